@@ -281,6 +281,7 @@ class Job:
         """
         self._raise_if_cancelled()
         self._hub.preempt(self)
+        self._hub.flush()
         self._raise_if_cancelled()
 
     def turn(self, priority: Priority) -> None:
@@ -410,6 +411,7 @@ class Hub:
         self._began = (Priority.PREFILL, 0.0)
         """Class and beginning of the slice under way."""
         self._stopping = False
+        self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
 
     # -- on any thread ---------------------------------------------------------------------------------------------
 
@@ -485,6 +487,19 @@ class Hub:
 
     # -- on the compute thread, for the job under way ------------------------------------------------------------------
 
+    def defer(self, fn: Callable[[A], object], argument: A) -> None:
+        """`post` at the job's next checkpoint, or when it gives the thread back.
+
+        A checkpoint comes right before the C library computes. A trio thread that is woken earlier takes the
+        interpreter's lock while the next step is prepared.
+        """
+        self._deferred.append((fn, argument))
+
+    def flush(self) -> None:
+        """Post what was deferred."""
+        while self._deferred:
+            self.post(*self._deferred.popleft())
+
     def park(self) -> None:
         """Give the thread back until somebody queues the job."""
         self._greenlet.switch()
@@ -550,6 +565,7 @@ class Hub:
             job.outcome = outcome.Error(error)
             self._end(job)
             return
+        self.flush()
         self._account()
         if job._greenlet.dead:
             self._end(job)

@@ -6,7 +6,7 @@ import hashlib
 import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import takewhile
+from itertools import repeat, takewhile
 from time import perf_counter
 
 import numpy as np
@@ -31,6 +31,7 @@ from meshmoe.engine.mtp import MtpSequence
 from meshmoe.engine.peers import Pipeline
 from meshmoe.engine.sampling import Choice, Sampler
 from meshmoe.engine.step import Backend
+from meshmoe.native.library import ThreadPool
 
 PIPELINE_FAILURES_MAX = 8
 """A sequence that peers have failed more often, with no token between, has no layers computed by them any more."""
@@ -48,6 +49,7 @@ class Request:
         events: What the client gets.
         writer: What has been written; ``writer.ids`` is all that has to be read.
         stats: Counters.
+        arrived_s: ``perf_counter()`` when it was admitted.
         sequence: What has been read.
         pipelines: Which layers of the sequence peers compute, from its beginning on.
         steps: Steps under way with its rows. Then nobody else may touch the sequence; but where one waits for peers,
@@ -88,7 +90,8 @@ class Request:
         """
         self.stats = stats or GenerationStats()
         self.events = events
-        self.writer = Writer(model, asked, tokens_max, constraint, self.stats, clock(), clock)
+        self.writer = Writer(model, asked, tokens_max, constraint, self.stats, clock(), clock, backend.threads)
+        self.arrived_s = perf_counter()
         self.steps = self.turn = 0
         self.broken: Exception | None = None
         self.cancelled = False
@@ -197,23 +200,26 @@ class Request:
     def prefill_rows(self, count: int) -> list[Row]:
         """The next tokens of a prompt."""
         ids, begin = self.writer.ids, self.sequence.reading
-        return [
-            Row(
-                self.sequence,
-                max(ids[at], -1),
-                self.stats,
-                decode=False,
-                logits=at == len(ids) - 1,
-                seen=self._seen.get(at),
-                ahead=next((places.stop - 1 - at for places in self._whole if at in places), 0),
-            )
-            for at in range(begin, begin + count)
-        ]
+        end, alike = begin + count, map(repeat, (self.stats, False, False, None, 0))
+        # Without a call of Python for each: a card waits while thousands are made.
+        rows = list(map(tuple.__new__, repeat(Row), zip(repeat(self.sequence), ids[begin:end], *alike)))
+        for at in range(begin, end) if self._asked.pictures else ():
+            if ids[at] < 0 or self._whole:
+                ahead = next((places.stop - 1 - at for places in self._whole if at in places), 0)
+                rows[at - begin] = rows[at - begin]._replace(
+                    token=max(ids[at], -1), seen=self._seen.get(at), ahead=ahead
+                )
+        if end == len(ids):
+            rows[-1] = rows[-1]._replace(logits=True)
+        return rows
 
     def decode_rows(self, lengths: DraftLengths, beside: int, most: int) -> list[Row]:
         """The last token, and drafts behind it."""
-        self.drafts = self._draft(lengths, beside, most)
-        return [Row(self.sequence, token, self.stats) for token in (self.writer.ids[-1], *self.drafts[0])]
+        rows = [Row(self.sequence, self.writer.ids[-1], self.stats)]
+        if self._mode.length:
+            self.drafts = self._draft(lengths, beside, most)
+            rows += [Row(self.sequence, token, self.stats) for token in self.drafts[0]]
+        return rows
 
     def _draft(self, lengths: DraftLengths, beside: int, most: int) -> tuple[list[int], int]:
         writer, mode = self.writer, self._mode
@@ -248,38 +254,41 @@ class Request:
 
     # -- what comes of a step ----------------------------------------------------------------------------------------
 
-    def prefilled(self, logits: Tensor | None, hidden: Tensor) -> list[GenerationEvent]:
+    def prefilled(self, logits: Sequence[Tensor], hidden: Tensor | None) -> list[GenerationEvent]:
         """Tokens of a prompt have been read.
 
         Args:
-            logits: ``[vocabulary]``, of the last token if it was the prompt's last.
+            logits: ``[vocabulary]`` of the last token if it was the prompt's last; else empty.
             hidden: ``[n, H]``, what the last n were behind the last layer; perhaps none.
         """
-        self._learn(hidden)
-        if logits is not None:
+        if hidden is not None:
+            self._learn(hidden)
+        if logits:
             self.sequence.publish(self._digests)
-            return self._write([self.writer.sampler.choose(logits)])
+            return self._write([self.writer.sampler.choose(logits[0])])
         if not self._asked.progress or self.stats.completion_tokens:
             return []
         read, total = self.sequence.length, len(self.writer.ids)
         return [PromptProgressEvent(read=read, total=total, shared=self.stats.shared_tokens)]
 
-    def decoded(self, logits: Tensor, hidden: Tensor, lengths: DraftLengths) -> list[GenerationEvent]:
+    def decoded(self, logits: Sequence[Tensor], hidden: Tensor | None, lengths: DraftLengths) -> list[GenerationEvent]:
         """The rows of `decode_rows` have been read; wrong drafts are forgotten.
 
         Args:
-            logits: ``[n, vocabulary]``, of these rows.
+            logits: ``[vocabulary]`` of each of these n rows.
             hidden: ``[n, H]``, what they were behind the last layer; perhaps none.
             lengths: Learns which drafts were right.
         """
-        (drafts, context), length, chosen, stats = self.drafts, self.sequence.length, list[Choice](), self.stats
+        (drafts, context), length, stats = self.drafts, self.sequence.length, self.stats
+        chosen: list[Choice] = []
         for at, row in enumerate(logits):
             chosen.append(self.writer.sampler.choose(row))
             token_id = chosen[-1].token_id
             if at == len(drafts) or token_id != drafts[at] or token_id in self.writer.ends:
                 break
         self.sequence.truncate(length - len(logits) + len(chosen))
-        self._learn(hidden[: len(chosen)])
+        if hidden is not None:
+            self._learn(hidden[: len(chosen)])
         stats.decode_steps += 1
         stats.decode_tokens += len(chosen)
         if drafts:
@@ -329,9 +338,10 @@ class Writer:
         stats: GenerationStats,
         admitted_at: float,
         clock: Callable[[], float] = perf_counter,
+        threads: ThreadPool | None = None,
     ) -> None:
         self.ids = named_by_pictures(asked)
-        self.sampler = Sampler(asked.sampling, asked.prompt_ids, constraint, *model.never)
+        self.sampler = Sampler(asked.sampling, asked.prompt_ids, constraint, *model.never, threads)
         self.room = tokens_max
         own_ends = frozenset() if asked.sampling.ignore_eos else model.eos_ids
         self.ends = own_ends.union(asked.sampling.stop_token_ids)
@@ -359,7 +369,7 @@ class Writer:
         self.room -= 1
         self.ids.append(choice.token_id)
         piece, stopped = self._text.push(choice.token_id)
-        top = tuple(TokenLogprob(token_id, token_text(self._tokenizer, token_id), lp) for token_id, lp in choice.top)
+        top = tuple([TokenLogprob(token, token_text(self._tokenizer, token), lp) for token, lp in choice.top])
         event = TokenEvent(token_id=choice.token_id, text=piece, logprob=choice.logprob, top_logprobs=top)
         if stopped or (last and self.sampler.complete):
             return [event, self._finish("stop")]

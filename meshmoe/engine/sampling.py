@@ -15,6 +15,9 @@ alike: at least with probability (1 - d) / (1 + d) at total variation distance d
 (Daliri, Musco and Suresh 2024, "Coupling without Communication and Drafter-Invariant Speculative Decoding"): the
 model's own winner is the token, always, and a draft only decides how many of them one pass can tell.
 docs/concepts.md says why not the rejection rule.
+
+The C library finds the winner without sorting (``native/source/sampling.h``). Where that winner is at the edge of a
+filter, it leaves the decision to the definition, which is `distribution`.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ import math
 import secrets
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
+from ctypes import addressof
 from typing import NamedTuple
 
 import numpy as np
@@ -33,6 +37,7 @@ from torch import Tensor
 from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.engine.generation import LOGIT_BIAS_MAX, STOP_STRINGS_MAX, TEMPERATURE_MIN, SamplingParams
 from meshmoe.engine.grammar import Constraint
+from meshmoe.native.library import SamplingTable, ThreadPool, locked_library
 
 LOGPROBS_MAX = 20
 """Most tokens reported beside a chosen one, as in OpenAI's interface."""
@@ -67,6 +72,7 @@ class Sampler:
         constraint: Says which tokens may come next; None for all.
         never: Tokens that the model's authors never want to be written.
         never_first: Those that must not begin an answer.
+        threads: Share a race of the whole vocabulary; None for none.
     """
 
     def __init__(
@@ -76,6 +82,7 @@ class Sampler:
         constraint: Constraint | None = None,
         never: Sequence[int] = (),
         never_first: Sequence[int] = (),
+        threads: ThreadPool | None = None,
     ) -> None:
         self._params = params
         self._constraint = constraint
@@ -88,7 +95,13 @@ class Sampler:
         self._last = None if params.penalty_tokens is None else deque(prompt_ids, params.penalty_tokens)
         """The only tokens that penalties see, where they do not see all."""
         self._bias = _indexed(params.logit_bias)
-        self._never, self._never_first = torch.tensor(never), torch.tensor([*never, *never_first])
+        self._never, self._never_first = (np.array(ids, np.int64) for ids in (never, [*never, *never_first]))
+        self._adjusts = bool(
+            params.logit_bias or never or never_first or self._counted or params.repetition_penalty != 1
+        )
+        temperature = params.temperature if params.temperature >= TEMPERATURE_MIN else 0.0
+        self._table = SamplingTable(self._key, params.top_p, params.min_p, temperature, min(params.top_k, 1 << 30))
+        self._threads = threads or ThreadPool(1)
         self._place = 0
         """Tokens chosen so far."""
 
@@ -107,7 +120,7 @@ class Sampler:
             MeshmoeError: The logits are not numbers, which a damaged checkpoint can cause.
         """
         params = self._params
-        logits = logits.to(torch.float32)
+        logits = logits if logits.dtype is torch.float32 else logits.float()
         token_id = self._winner(logits if self._constraint is None else self._constraint.allow(logits), ())
         self._place += 1
         if self._constraint is not None:
@@ -137,30 +150,41 @@ class Sampler:
         return self._winner(logits.to(torch.float32), ahead)
 
     def _winner(self, logits: Tensor, ahead: Sequence[int]) -> int:
+        scores = (self._adjusted(logits, ahead) if self._adjusts else logits).contiguous()
+        place = self._place + len(ahead)
+        found: int = locked_library().meshmoe_sample(
+            self._threads.address, addressof(self._table), scores.data_ptr(), scores.numel(), place
+        )
+        return found if found >= 0 else self._winner_by_definition(scores, place)
+
+    def _adjusted(self, logits: Tensor, ahead: Sequence[int]) -> Tensor:
+        """The logits with bias and penalties, and without suppressed tokens."""
         params = self._params
         if self._bias is not None:
-            logits = logits.index_add(0, *self._bias)
+            ids, amounts = self._bias
+            logits = _with(logits, ids, logits.numpy()[ids] + amounts)
         never = self._never if self._place or ahead else self._never_first
         if len(never):
-            allowed = logits.index_fill(0, never, -math.inf)
+            allowed = _with(logits, never, -math.inf)
             logits = allowed if self._constraint is None or bool(allowed.isfinite().any()) else logits
         if self._last is not None:
             counts = Counter(deque([*self._last, *ahead], params.penalty_tokens))
             seen = list(counts)
         else:
-            counts = self._counts + Counter(ahead) if self._counted else Counter()
-            seen = list(self._seen | dict.fromkeys(ahead)) if params.repetition_penalty != 1.0 else []
+            counts = self._counts + Counter(ahead) if ahead else self._counts
+            seen = list(self._seen | dict.fromkeys(ahead) if ahead else self._seen)
         scores = penalised(logits, seen, params.repetition_penalty)
-        if self._counted:
-            scores = less_of_the_same(scores, counts, params)
-        values = scores.numpy()
-        best = int(values.argmax())  # a third of the time that torch takes for a vocabulary of 4,096
+        return less_of_the_same(scores, counts, params) if self._counted else scores
+
+    def _winner_by_definition(self, scores: Tensor, place: int) -> int:
+        params, values = self._params, scores.numpy()
+        best = int(values.argmax())
         if not math.isfinite(values[best]):
             raise MeshmoeError("the model's logits are not numbers; verify the checkpoint, it may be damaged")
         if params.temperature < TEMPERATURE_MIN:
             return best
         ids, probs = distribution(scores, params)
-        delays = self._delays(self._place + len(ahead), len(scores))[ids.numpy()]
+        delays = self._delays(place, len(scores))[ids.numpy()]
         return int(ids[int((probs.numpy() / delays).argmax())])
 
     def _delays(self, place: int, vocabulary: int) -> NDArray[np.float64]:
@@ -179,9 +203,10 @@ def penalised(logits: Tensor, seen: list[int], penalty: float) -> Tensor:
     """
     if penalty == 1.0 or not seen:
         return logits
-    ids = torch.tensor(seen)
-    values = logits[ids]
-    return logits.index_copy(0, ids, torch.where(values < 0, values * penalty, values / penalty))
+    ids, factor = np.fromiter(seen, np.int64, len(seen)), np.float32(penalty)
+    values = logits.numpy()[ids]
+    with np.errstate(over="ignore"):  # what is forbidden by the least number stays so
+        return _with(logits, ids, np.where(values < 0, values * factor, values / factor))
 
 
 def less_of_the_same(scores: Tensor, counts: Mapping[int, int], params: SamplingParams) -> Tensor:
@@ -192,17 +217,26 @@ def less_of_the_same(scores: Tensor, counts: Mapping[int, int], params: Sampling
         counts: How often each token that has been written was written.
         params: With the penalties.
     """
-    costs = [(token, -(n * params.frequency_penalty + params.presence_penalty)) for token, n in counts.items()]
-    indexed = _indexed(costs)
-    return scores if indexed is None else scores.index_add(0, *indexed)
+    if not counts:
+        return scores
+    ids, times = (np.fromiter(part, np.int64, len(counts)) for part in (counts, counts.values()))
+    costs = (times * params.frequency_penalty + params.presence_penalty).astype(np.float32)
+    return _with(scores, ids, scores.numpy()[ids] - costs)
 
 
-def _indexed(amounts: Sequence[tuple[int, float]]) -> tuple[Tensor, Tensor] | None:
+def _with(logits: Tensor, ids: NDArray[np.int64], values: NDArray[np.float32] | float) -> Tensor:
+    """A copy in which some tokens have other values. numpy makes it, since torch would wake its threads."""
+    copy = logits.numpy().copy()
+    copy[ids] = values
+    return torch.from_numpy(copy)
+
+
+def _indexed(amounts: Sequence[tuple[int, float]]) -> tuple[NDArray[np.int64], NDArray[np.float32]] | None:
     """Token ids, and float32 amounts to be added to their logits; None if there are none."""
     if not amounts:
         return None
     ids, values = zip(*amounts, strict=True)
-    return torch.tensor(ids), torch.tensor(values, dtype=torch.float32)
+    return np.array(ids, np.int64), np.array(values, np.float32)
 
 
 def distribution(scores: Tensor, params: SamplingParams) -> tuple[Tensor, Tensor]:

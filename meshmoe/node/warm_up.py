@@ -2,11 +2,15 @@
 
 Experts come to the cards, kernels are compiled or taken from the cache, and passes of few rows are recorded. A first
 start takes compilers seconds; later ones take none.
+
+A recording (a CUDA graph) is of one number of rows, and is void once the card's buffers grow. So the longest pass comes
+first, and then every number of rows that a decode step can have, the largest first.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 
 import torch
 import trio
@@ -15,14 +19,17 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.job import Job, Priority
-from meshmoe.engine.kv_blocks import NoBlocksError, Row
+from meshmoe.engine.kv_blocks import BLOCK_TOKENS, NoBlocksError, Row
 from meshmoe.engine.peers import PipelineError
 from meshmoe.node.expert_times import whole_run
 
 _log = logging.getLogger(__name__)
 
-ROWS = (1, 2, 4, 8, 16, 100)
-"""Rows of the steps that are tried: each size may need kernels of its own."""
+PROMPT_ROWS = 100
+"""Of a first pass, which has the kernels of prompts made, and tells how many rows the card has room for."""
+
+STEP_ROWS_MAX = 24
+"""Rows of decode steps that are recorded: one for each text that a node writes at once, or for a draft."""
 
 WARM_UP_S = 180.0
 """Longer it does not keep a node from serving."""
@@ -35,24 +42,46 @@ async def warm_up(engine: Engine) -> None:
             before = -1
             while (card := engine.backend.card) is not None and card.experts > before:
                 before = card.experts
-                await engine.compute.run(Priority.PREFILL, _pass, engine, 1)
-            for rows in ROWS if card is not None else ():
-                for _ in range(2):  # the second finds what the first has needed
-                    await engine.compute.run(Priority.PREFILL, _pass, engine, rows)
+                await engine.compute.run(Priority.PREFILL, _passes, engine, [1])
+            if card is not None:
+                await engine.compute.run(Priority.PREFILL, _passes, engine, [PROMPT_ROWS])
+                await _record(engine, whole=card.experts >= len(engine.pool.experts()))
         except (MeshmoeError, NoBlocksError, MemoryError, PipelineError) as error:
             _log.info("the card was not warmed up: %s", error)  # texts go on all the same, as after any such failure
 
 
-def _pass(job: Job, engine: Engine, count: int) -> None:
-    """Compute some rows with the layers that are whole here; on the compute thread."""
-    backend, run = engine.backend, whole_run(engine)
+async def _record(engine: Engine, *, whole: bool) -> None:
+    """Run the steps that texts will need; ``whole`` says whether all experts are on cards."""
+    backend, counts = engine.backend, [16, 8, 4, 2, 1]
+    if whole:  # else nothing is recorded, and a long pass takes seconds
+        behind = [STEP_ROWS_MAX, *counts]  # attention has other kernels and buffers in long texts
+        room = min(engine.model.context_length, backend.tokens_max - BLOCK_TOKENS) - sum(behind)
+        if room > 0:
+            await engine.compute.run(Priority.PREFILL, _passes, engine, [min(backend.rows_max, room), *behind])
+        counts = [STEP_ROWS_MAX, *range(STEP_ROWS_MAX, 0, -1)]
+    for count in counts:
+        texts = min(pool.available for pool in (backend.blocks, backend.blocks.states) if pool is not None)
+        if count <= texts:  # a pass is recorded when it follows one of the same shape
+            await engine.compute.run(Priority.PREFILL, _passes, engine, [1] * (1 + whole), count)
+
+
+def _passes(job: Job, engine: Engine, lengths: Sequence[int], count: int = 1) -> None:
+    """Read ``count`` texts, in passes of so many tokens of each, with the layers that are whole here."""
+    backend, run, stats = engine.backend, whole_run(engine), GenerationStats()
     if not run:
         return
-    batch, text = backend.batch(job), backend.sequence()
-    rows = [Row(text, at % backend.sizes.vocabulary, GenerationStats(), logits=count - at <= 16) for at in range(count)]
+    batch, sizes = backend.batch(job), backend.sizes
+    texts = [backend.sequence() for _ in range(count)]
     try:
-        hidden = [torch.randn(count, backend.sizes.hidden).to(backend.sizes.dtype)] if run.start else []
-        batch.compute_layers(rows, run.start, run.stop, hidden)
+        for length in lengths:
+            rows = [
+                Row(text, (number + at) % sizes.vocabulary, stats, logits=length - at <= STEP_ROWS_MAX)
+                for number, text in enumerate(texts)
+                for at in range(length)
+            ]
+            hidden = [torch.randn(len(rows), sizes.hidden).to(sizes.dtype)] if run.start else []
+            batch.compute_layers(rows, run.start, run.stop, hidden)
     finally:
         batch.close()
-        text.close()
+        for text in texts:
+            text.close()

@@ -227,20 +227,24 @@ def test_which_card_is_opened(device, number, tmp_path, monkeypatch):
 def test_the_bench_says_what_it_finds(tmp_path, monkeypatch):
     card = EmulatedCard(1 << 30)
     small = {"WRITTEN": 4, "STREAMS": ((1, 8), (2, 8)), "PROMPTS": (16,), "PART_STREAMS": ((1, 8),), "PART_PROMPTS": ()}
-    for name, value in {**small, "BITS_PASSES": (1, 70), "BITS_FAR": 600}.items():
+    for name, value in {**small, "BITS_PASSES": (1, 70), "BITS_FAR": 600, "API_STREAMS": ((2, 8),)}.items():
         monkeypatch.setattr(f"meshmoe.lab.bench.card.{name}", value)
+    monkeypatch.setattr("meshmoe.node.warm_up.STEP_ROWS_MAX", 2)
+    monkeypatch.setattr("meshmoe.engine.card_engine.CARD_ROWS_MAX", 256)
     lines = []
     model_path = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
     report = try_cards(lambda: [card], CardTrial(["qwen3_moe"], [model_path], turns=1), lines.append)
     assert report.equal and report.differences == {"qwen3_moe": [], "model": []}
     assert lines[1:3] == ["qwen3_moe: the same bits", "model: the same bits"]
-    assert [line.rpartition(":")[0] for line in lines[3:]] == [
+    assert [line.rpartition(":")[0] for line in lines[3:] if "ready after" not in line] == [
         "model: one text behind 8 tokens",
         "model: 2 texts behind 8 tokens",
         "model: a prompt of 16 tokens",
+        "model: 2 texts behind 8 tokens over the API",
         "model: one text behind 8 tokens",
     ]
-    assert [figure.there == 1 for figure in report.figures] == [True, True, True, False]
+    assert [figure.there == 1 for figure in report.figures] == [True, True, True, True, False]
+    assert report.figures[3].engine == report.figures[1].rate
     assert all(figure.rate > 0 for figure in report.figures)
 
 
@@ -328,7 +332,7 @@ def test_logits_can_be_all_that_peers_leave(qwen, cards):
         batch._floats("logits", 3, model.native.logits)[:] = 0
         end = len(model.native.layers)
         assert residents.run(batch._workspace, end, end) == end
-        assert torch.equal(batch._logits(), expected)
+        assert torch.equal(torch.stack(batch._logits()), expected)
         batch.close()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from itertools import product
 
 import numpy as np
 import pytest
@@ -22,6 +23,7 @@ from transformers.generation.logits_process import (
 from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.sampling import Sampler, check_params, distribution, less_of_the_same, penalised
+from meshmoe.native.library import ThreadPool
 
 # Values without ties and not so close together that rounding could order them differently.
 rows = st.lists(st.integers(-4000, 4000), min_size=2, max_size=600, unique=True).map(
@@ -100,6 +102,36 @@ def test_logprobs_are_of_the_unmodified_distribution(logits, n, temperature):
     order = sorted(range(len(logits)), key=lambda i: (-float(logits[i]), i))[:n]
     assert [token for token, _ in choice.top] == order
     assert [lp for _, lp in choice.top] == pytest.approx([float(expected[i]) for i in order], abs=1e-4)
+
+
+@pytest.mark.parametrize("size", [1, 5, 128, 131, 3000, 40_001])
+@pytest.mark.parametrize("logits_are", ["flat", "peaked", "often equal", "mostly forbidden"])
+def test_the_library_finds_the_winner_of_the_definition(size, logits_are, monkeypatch):
+    rng, define, undecided = np.random.default_rng(size), Sampler._winner_by_definition, []
+    monkeypatch.setattr(Sampler, "_winner_by_definition", lambda *told: undecided.append(1) or define(*told))
+    filters = list(product([0.2, 1.3], [0, 1, 20, 700], [1e-6, 0.5, 0.95, 1.0], [0.0, 0.05]))
+    with ThreadPool(2) as threads:
+        for temperature, top_k, top_p, min_p in filters:
+            logits = torch.from_numpy(rng.standard_normal(size, np.float32)) * (1 if logits_are == "flat" else 4)
+            if logits_are == "often equal":
+                logits = logits.round()
+            if logits_are == "mostly forbidden":
+                logits[rng.permutation(size)[9:]] = -math.inf
+            seed = int(rng.integers(-(1 << 63), 1 << 63))
+            params = SamplingParams(temperature=temperature, top_k=top_k, top_p=top_p, min_p=min_p, seed=seed)
+            sampler = Sampler(params, (), threads=threads)
+            for place in range(2):
+                assert sampler.choose(logits).token_id == define(sampler, logits, place), params
+    assert logits_are == "often equal" or len(undecided) < len(filters) / 8
+
+
+@pytest.mark.parametrize("value", [math.nan, math.inf])
+@pytest.mark.parametrize("at", [0, 77, 255, 299])
+def test_one_logit_that_is_not_a_number_is_an_error(value, at):
+    logits = torch.randn(300)
+    logits[at] = value
+    with pytest.raises(MeshmoeError, match="not numbers"):
+        Sampler(SamplingParams(), ()).choose(logits)
 
 
 def test_a_seed_repeats_and_seeds_differ():

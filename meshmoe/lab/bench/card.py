@@ -5,11 +5,12 @@ from __future__ import annotations
 import gc
 import os
 import random
+import sys
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -22,6 +23,7 @@ from torch import Tensor
 
 from meshmoe.core.box import memory
 from meshmoe.core.errors import CapacityError
+from meshmoe.core.files import gguf_files
 from meshmoe.engine.card_engine import CardResidents, CardShare, names_of, reserve_bytes
 from meshmoe.engine.drafts import OFF
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
@@ -33,12 +35,17 @@ from meshmoe.engine.native_engine import NativeEngine, Residents
 from meshmoe.engine.native_families import FAMILIES
 from meshmoe.engine.native_model import NativeModel
 from meshmoe.engine.pool import ExpertPool
+from meshmoe.lab.bench.card_api import Write, open_api
+from meshmoe.lab.bench.card_llama import LlamaBench, RowName
+from meshmoe.lab.bench.openai_stream import ServerError
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.random_gguf import GgufShape, make_random_gguf
 from meshmoe.lab.tiny_models import TINY_FAMILIES, TINY_VARIANTS, make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.card import CardMemory, Device
 from meshmoe.native.library import ThreadPool
+from meshmoe.node.node import SWITCH_S
+from meshmoe.node.warm_up import warm_up
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 _NOT_ON_CARDS = {"deepseek_v4", "glm5_next_text", "qwen4_exp_text"}
@@ -51,6 +58,9 @@ _FAR_SEEING = {"deepseek_v32", "glm_moe_dsa", "llama4_text", "minimax_m3_vl_text
 WRITTEN = 64
 STREAMS = ((1, 64), (1, 1000), (1, 4096), (2, 64), (4, 64), (16, 64))
 """Texts at once, and the tokens that each is begun with."""
+
+API_STREAMS = ((1, 64), (16, 64))
+"""Those of them that are asked for over the API, too."""
 
 PROMPTS = (512, 2048, 4096, 8000)
 PART_STREAMS, PART_PROMPTS = ((1, 64), (4, 64)), (2048,)
@@ -79,6 +89,8 @@ class CardTrial:
         layers: That random ones have; 0 for as many as this box has room for.
         threads: Of the processor beside the card.
         turns: Medians of this many.
+        llama: The directory of llama.cpp's programs, which measure the same rows; None for none.
+        skip: Parts that are left out: ``bits``, ``whole`` (all experts on the card), ``api``, ``half``.
     """
 
     families: Sequence[str] = ()
@@ -87,6 +99,8 @@ class CardTrial:
     layers: int = 0
     threads: int = 1
     turns: int = 3
+    llama: Path | None = None
+    skip: Collection[str] = ()
 
 
 @dataclass
@@ -112,11 +126,14 @@ class CardFigure(msgspec.Struct, frozen=True):
 
     Attributes:
         model: Its file.
-        what: ``write`` or ``read``.
+        what: ``write`` or ``read``; ``api`` is ``write`` as a client of the API sees it.
         texts: At once.
         tokens: Of each prompt.
         rate: Tokens a second, of all texts together; the median of the turns.
         there: Share of the experts that lay on the card.
+        first_s: Until all texts had their first token.
+        theirs: llama.cpp's rate; None where it was not measured.
+        engine: For ``api``, the rate without the API.
     """
 
     model: str
@@ -125,12 +142,21 @@ class CardFigure(msgspec.Struct, frozen=True):
     tokens: int
     rate: float
     there: float
+    first_s: float = 0.0
+    theirs: float | None = None
+    engine: float | None = None
 
     def __str__(self) -> str:
         texts = "one text" if self.texts == 1 else f"{self.texts} texts"
-        what = f"{texts} behind {self.tokens:,}" if self.what == "write" else f"a prompt of {self.tokens:,}"
-        there = "" if self.there == 1 else f", {self.there:.0%} of the experts on the card"
-        return f"{self.model}: {what} tokens: {self.rate:,.1f} tokens/s{there}"
+        what = f"a prompt of {self.tokens:,}" if self.what == "read" else f"{texts} behind {self.tokens:,}"
+        parts = [f"{self.rate:,.1f} tokens/s"]
+        if self.there != 1:
+            parts.append(f"{self.there:.0%} of the experts on the card")
+        if self.engine is not None:
+            parts += [f"{self.rate / self.engine:.1%} of the engine's", f"first token after {self.first_s:.3f} s"]
+        if self.theirs is not None:
+            parts += [f"llama.cpp {self.theirs:,.1f}", f"ratio {self.rate / self.theirs:.2f}"]
+        return f"{self.model}: {what} tokens{' over the API' if self.what == 'api' else ''}: {', '.join(parts)}"
 
 
 # -- bits ------------------------------------------------------------------------------------------------------------
@@ -284,59 +310,49 @@ def resident_pool(model: MoeModel, checkpoint: Checkpoint) -> ExpertPool:
 class _Trial:
     """One engine on a card, and what is measured with it."""
 
-    def __init__(self, engine: Engine, name: str, turns: int, tell: Callable[[CardFigure], None]) -> None:
-        self._engine, self._name, self._turns, self._tell = engine, name, turns, tell
+    def __init__(self, engine: Engine, name: str, turns: int, theirs: Mapping[RowName, float]) -> None:
+        self._engine, self._name, self._turns, self._theirs = engine, name, turns, theirs
         self._rng = random.Random(1)
+        self._ours = dict[RowName, float]()
 
-    @property
-    def _there(self) -> int:
-        card = self._engine.backend.card
-        return 0 if card is None else card.experts
+    async def row(self, what: str, texts: int, tokens: int, write: Write | None = None) -> CardFigure:
+        """Measure with prompts that nobody has read; the engine continues them, or ``write``."""
+        model, rates, firsts_s = self._engine.model, list[float](), list[float]()
+        vocabulary = range(3, min(model.vocabulary_size, model.tokenizer.vocab_size))
+        for turn in range(self._turns + 1):
+            prompts = [self._rng.choices(vocabulary, k=tokens) for _ in range(texts)]
+            times = await (write or self._write)(prompts, 1 if what == "read" else WRITTEN)
+            if turn:  # a pass of a new size prepares something
+                firsts_s.append(max(own[0] for own in times))
+                rates.append(tokens / firsts_s[-1] if what == "read" else _rate(times))
+        card, like = self._engine.backend.card, ("write" if what == "api" else what, texts, tokens)
+        there = 0 if card is None else card.experts / len(model.experts)
+        beside = self._theirs.get(like), self._ours.get(like)
+        rate = self._ours[what, texts, tokens] = median(rates)
+        return CardFigure(self._name, what, texts, tokens, rate, there, median(firsts_s), *beside)
 
-    async def warm(self) -> None:
-        """Have experts come to the card, and kernels made."""
-        before = -1
-        while self._there > before:
-            before = self._there
-            await self._write(64, 4)
+    async def _write(self, prompts: list[list[int]], written: int) -> list[list[float]]:
+        """See `Write`."""
+        sampling = SamplingParams(max_tokens=written, ignore_eos=True)
+        times, began_s = [list[float]() for _ in prompts], perf_counter()
 
-    async def measure(self, streams: Sequence[tuple[int, int]], prompts: Sequence[int]) -> None:
-        """Tell all rows."""
-        for texts, tokens in streams:
-            await self._row("write", texts, tokens, partial(self._written, texts, tokens))
-        for tokens in prompts:
-            await self._row("read", 1, tokens, partial(self._read, tokens))
+        async def write(prompt: list[int], own: list[float]) -> None:
+            async with self._engine.generate(GenerationRequest(prompt_ids=tuple(prompt), sampling=sampling)) as events:
+                own += [perf_counter() - began_s async for event in events if isinstance(event, TokenEvent)]
 
-    async def _row(self, what: str, texts: int, tokens: int, measure: Callable[[], Awaitable[float]]) -> None:
-        await measure()  # a pass of a new size prepares something
-        rates = [await measure() for _ in range(self._turns)]
-        there = self._there / len(self._engine.model.experts)
-        self._tell(CardFigure(self._name, what, texts, tokens, median(rates), there))
-
-    async def _written(self, texts: int, tokens: int) -> float:
-        """While all texts are written."""
-        times = [list[float]() for _ in range(texts)]
         async with trio.open_nursery() as nursery:
-            for own in times:
-                nursery.start_soon(self._write, tokens, WRITTEN, own)
-        begin, end = max(own[0] for own in times), min(own[-1] for own in times)
-        if begin >= end:  # some had ended before others began
-            begin, end = min(own[0] for own in times), max(own[-1] for own in times)
-        return sum(begin < at <= end for own in times for at in own) / (end - begin)
+            for pair in zip(prompts, times, strict=True):
+                nursery.start_soon(write, *pair)
+        return times
 
-    async def _read(self, tokens: int) -> float:
-        began, times = perf_counter(), list[float]()
-        await self._write(tokens, 1, times)
-        return tokens / (times[0] - began)
 
-    async def _write(self, tokens: int, written: int, times: list[float] | None = None) -> None:
-        """Continue a prompt that nobody has read; ``times`` gets when each token came."""
-        prompt = tuple(self._rng.randrange(3, self._engine.model.vocabulary_size) for _ in range(tokens))
-        request = GenerationRequest(prompt_ids=prompt, sampling=SamplingParams(max_tokens=written, ignore_eos=True))
-        async with self._engine.generate(request) as events:
-            async for event in events:
-                if isinstance(event, TokenEvent) and times is not None:
-                    times.append(perf_counter())
+def _rate(times: Sequence[Sequence[float]]) -> float:
+    """Tokens a second while all texts are written, of when each token of each came."""
+    begin, end = max(own[0] for own in times), min(own[-1] for own in times)
+    within = [[at for at in own if begin <= at <= end] for own in times]
+    if all(own and own[0] < own[-1] for own in within):  # each by itself: tokens of a step come one after the other
+        return sum(sum(at > own[0] for at in own) / (own[-1] - own[0]) for own in within)
+    return sum(map(len, times)) / max(own[-1] for own in times)  # some had ended before others began
 
 
 def try_cards(open_cards: Callable[[], list[Device]], trial: CardTrial, tell: Progress) -> CardReport:
@@ -359,17 +375,20 @@ def try_cards(open_cards: Callable[[], list[Device]], trial: CardTrial, tell: Pr
         report.differences[name] = found
         tell(f"{name}: {'DIFFERENT: ' + ', '.join(found) if found else 'the same bits'}")
 
-    for family in trial.families:
+    for family in () if "bits" in trial.skip else trial.families:
         compared(family, differences(family, *devices))
 
     def measure(path: Path) -> None:
         checkpoint = Checkpoint.open(path)
         model = load_moe_model(checkpoint, device=devices)
         pool = resident_pool(model, checkpoint)
-        compared(path.stem, model_differences(model, pool, trial.threads))
-        trio.run(_measure, path.stem, model, pool, trial, partial(_keep, report, tell))
+        if "bits" not in trial.skip:
+            compared(path.stem, model_differences(model, pool, trial.threads))
+        for part in ("whole", "half"):
+            if part not in trial.skip:
+                report.figures += _measure(path, model, pool, trial, tell, half=part == "half")
         del model, pool
-        gc.collect()  # and the next model the box's
+        gc.collect()  # the next model needs the box's memory
 
     for path in trial.models:
         measure(path)
@@ -382,11 +401,6 @@ def try_cards(open_cards: Callable[[], list[Device]], trial: CardTrial, tell: Pr
     return report
 
 
-def _keep(report: CardReport, tell: Progress, figure: CardFigure) -> None:
-    report.figures.append(figure)
-    tell(str(figure))
-
-
 def _layers_with_room(shape: GgufShape, weights: str) -> int:
     """How many of a model's layers this box has memory for, beside its embedding and head."""
     outside, whole = (shape.size_bytes(weights, layers) for layers in (0, shape.layers))
@@ -396,28 +410,68 @@ def _layers_with_room(shape: GgufShape, weights: str) -> int:
     return min(shape.layers, int(room * shape.layers))
 
 
-async def _measure(
-    name: str, model: MoeModel, pool: ExpertPool, trial: CardTrial, tell: Callable[[CardFigure], None]
-) -> None:
+def _measure(
+    path: Path, model: MoeModel, pool: ExpertPool, trial: CardTrial, tell: Progress, *, half: bool
+) -> list[CardFigure]:
+    """Tell the rows of a card that has all experts, or ``half`` of them."""
     assert model.native is not None
-    texts = max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for texts, tokens in STREAMS)
-    kv_bytes = 2 * model.cache.bytes_for(max(texts, *PROMPTS))
+    most = max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for texts, tokens in STREAMS)
+    kv_bytes = 2 * model.cache.bytes_for(max(most, *PROMPTS)) + 40 * model.cache.fixed_bytes  # half is for states
     limits = EngineLimits(threads=trial.threads, drafts=OFF, kv_cache_bytes=kv_bytes)
+    streams = [pair for pair in (PART_STREAMS if half else STREAMS) if pair[1] + WRITTEN <= model.context_length]
+    prompts = [tokens for tokens in (PART_PROMPTS if half else PROMPTS) if tokens < model.context_length]
+    theirs, figures = dict[RowName, float](), list[CardFigure]()
 
-    async def run(streams: Sequence[tuple[int, int]], prompts: Sequence[int]) -> None:
+    def keep(figure: CardFigure) -> None:
+        figures.append(figure)
+        tell(str(figure))
+
+    async def run(stack: ExitStack) -> None:
+        began_s = perf_counter()
         async with open_engine(model, pool, limits=limits) as engine:
-            measured = _Trial(engine, name, trial.turns, tell)
-            await measured.warm()
-            await measured.measure(streams, prompts)
-        del engine, measured
-        gc.collect()  # the next one needs the card's memory
+            if isinstance(engine.backend, NativeEngine) and isinstance(engine.backend.residents, CardResidents):
+                stack.callback(engine.backend.residents.close)  # whoever comes next needs the card's memory
+            await warm_up(engine)
+            tell(f"{path.stem}: ready after {perf_counter() - began_s:.1f} s")
+            measured = _Trial(engine, path.stem, trial.turns, theirs)
+            for texts, tokens in streams:
+                keep(await measured.row("write", texts, tokens))
+            for tokens in prompts:
+                keep(await measured.row("read", 1, tokens))
+            if not half and "api" not in trial.skip:
+                async with open_api(engine) as write:
+                    try:
+                        for texts, tokens in API_STREAMS:
+                            keep(await measured.row("api", texts, tokens, write))
+                    except ServerError as error:
+                        tell(f"{path.stem}: {error}")
 
-    await run(STREAMS, PROMPTS)
-    needed_bytes, others = model.native.token_trunk_bytes + kv_bytes + pool.used_bytes // 2, list[CardMemory]()
-    for device in model.cards:  # as if other programs had the rest
-        free_bytes = device.free_bytes() - reserve_bytes(device)
-        if free_bytes > needed_bytes:
-            others.append(CardMemory(device, free_bytes - needed_bytes))
-        needed_bytes -= min(needed_bytes, free_bytes)
-    if others:
-        await run(PART_STREAMS, PART_PROMPTS)
+    needed_bytes = model.native.token_trunk_bytes + kv_bytes + pool.used_bytes // 2
+    rooms = [device.free_bytes() - reserve_bytes(device) for device in model.cards]
+    if half and sum(rooms) <= needed_bytes and "whole" not in trial.skip:
+        return []  # those rows were of no more than half
+    if trial.llama is not None:  # first, while the card is free
+        offloaded = len(model.native.layers) // 2 if half else 0
+        file = path if path.is_file() else next(iter(gguf_files(path)), path)
+        llama = LlamaBench(trial.llama, file, trial.threads, offloaded, trial.turns, tell)
+        theirs = llama.rates(streams, prompts, WRITTEN)
+    with _as_in_a_node(), ExitStack() as stack:
+        for device, free_bytes in zip(model.cards, rooms, strict=True):
+            if half and free_bytes > needed_bytes:  # as if other programs had the rest
+                stack.enter_context(closing(CardMemory(device, free_bytes - needed_bytes)))
+            needed_bytes -= min(needed_bytes, free_bytes)
+        trio.run(run, stack)
+    return figures
+
+
+@contextmanager
+def _as_in_a_node() -> Iterator[None]:
+    """Have the interpreter switch threads and collect garbage as it does in a node."""
+    before_s = sys.getswitchinterval()
+    sys.setswitchinterval(SWITCH_S)
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+        sys.setswitchinterval(before_s)

@@ -175,6 +175,24 @@ def llama(
 @click.option(
     "--shape", type=click.Choice(["qwen3-30b", "qwen3.6-35b", "gpt-oss-20b"]), default="qwen3-30b", show_default=True
 )
+@click.option(
+    "--type",
+    "kinds",
+    multiple=True,
+    metavar="TYPE",
+    help="Of random models; may be repeated.  [default: all of --shape]",
+)
+@click.option(
+    "--program",
+    type=PATH,
+    help="llama.cpp's directory with llama-bench and llama-batched-bench, or one of them: its figures beside ours.",
+)
+@click.option(
+    "--skip",
+    multiple=True,
+    type=click.Choice(["bits", "whole", "api", "half"]),
+    help="Leave out bits, all rows with all experts on the card, those over the API, or with half; may be repeated.",
+)
 @click.option("--layers", type=click.IntRange(1), help="Of random models.  [default: all that there is memory for]")
 @click.option(
     "--family",
@@ -189,6 +207,9 @@ def llama(
 def card(
     models: tuple[Path, ...],
     shape: str,
+    kinds: tuple[str, ...],
+    program: Path | None,
+    skip: tuple[str, ...],
     layers: int | None,
     families: tuple[str, ...],
     threads: int | None,
@@ -198,9 +219,10 @@ def card(
     """Try this box's card: are all bits the processor's, and how fast is it?
 
     Compares tiny models of every family, and all sizes of passes with models as people use them; measures these with
-    all experts on the card, and with half of them there. Exit code 1 if any bits differ.
+    all experts on the card, also over the API, and with half of them there. Exit code 1 if any bits differ.
     """
     from meshmoe.lab.bench.card import CARD_FAMILIES, CardTrial, try_cards
+    from meshmoe.lab.bench.card_llama import llama_directory
     from meshmoe.lab.random_gguf import GGUF_SHAPES
     from meshmoe.native.cuda import open_cards
     from meshmoe.node.settings import auto_threads
@@ -208,8 +230,12 @@ def card(
     chosen = () if families == ("none",) else families or CARD_FAMILIES
     if unknown := sorted(set(chosen) - set(CARD_FAMILIES)):
         raise ConfigError(f"--family: cards do not compute {unknown[0]}: give one of {', '.join(CARD_FAMILIES)}")
-    random = None if models else GGUF_SHAPES[shape]
-    trial = CardTrial(chosen, models, random, layers or 0, threads or auto_threads(), turns)
+    known = GGUF_SHAPES[shape].kinds
+    if unknown := sorted(set(kinds) - set(known)):
+        raise ConfigError(f"--type: {shape} is not made in {unknown[0]}: give {' or '.join(known)}")
+    random = None if models else replace(GGUF_SHAPES[shape], kinds=kinds or known)
+    directory = None if program is None else llama_directory(program)
+    trial = CardTrial(chosen, models, random, layers or 0, threads or auto_threads(), turns, directory, skip)
     report = try_cards(open_cards, trial, _progress if as_json else click.echo)
     if as_json:
         found = {"load": psutil.getloadavg(), "differences": report.differences, "figures": report.figures}

@@ -127,13 +127,13 @@ def node_server(name: str, socket_path: Path) -> ServerAddress:
 
 
 async def ask(
-    server: ServerAddress, prompt: str, max_tokens: int, answer: StreamedAnswer | None = None
+    server: ServerAddress, prompt: str | list[int], max_tokens: int, answer: StreamedAnswer | None = None
 ) -> StreamedAnswer:
     """Have a prompt continued greedily, by exactly ``max_tokens`` tokens if the server can be told so.
 
     Args:
         server: Who is asked.
-        prompt: A text.
+        prompt: A text, or token ids.
         max_tokens: To write.
         answer: Filled as tokens come, for whoever looks on meanwhile.
 

@@ -1,0 +1,104 @@
+"""llama.cpp's figures for the rows of ``meshmoe bench card``. Each start loads the model, so it measures many rows."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import msgspec
+
+from meshmoe.core.errors import ConfigError
+from meshmoe.lab.bench.turns import Progress
+
+RUN_S_MAX = 600.0
+"""For one start of a program."""
+
+_SINGLE, _BATCHED = "llama-bench", "llama-batched-bench"
+
+RowName = tuple[str, int, int]
+"""``write`` or ``read``, texts at once, and the tokens of each prompt."""
+
+
+def llama_directory(path: Path) -> Path:
+    """The directory with llama.cpp's benches, of which a path names one, or the directory itself.
+
+    Raises:
+        ConfigError: They are not there.
+    """
+    directory = (path if path.is_dir() else path.parent).absolute()
+    for name in (_SINGLE, _BATCHED):
+        if not os.access(directory / name, os.X_OK):
+            raise ConfigError(f"--program: {directory} has no {name} that can be run: give llama.cpp's build/bin")
+    return directory
+
+
+@dataclass(frozen=True)
+class LlamaBench:
+    """llama.cpp with all layers of a model on the card.
+
+    Attributes:
+        directory: Of its programs.
+        model: A GGUF file.
+        threads: Of the processor beside the card.
+        offloaded: Layers whose experts stay in the box's memory.
+        turns: Medians of this many, behind one that does not count.
+        tell: Hears of each start, and of what fails; those rows are left out.
+    """
+
+    directory: Path
+    model: Path
+    threads: int
+    offloaded: int
+    turns: int
+    tell: Progress
+
+    def rates(self, streams: Sequence[tuple[int, int]], prompts: Sequence[int], written: int) -> dict[RowName, float]:
+        """Tokens a second.
+
+        Args:
+            streams: Texts at once, and the tokens that each is begun with.
+            prompts: Lengths of those that are read.
+            written: Tokens of each text.
+        """
+        found, repeats = dict[RowName, list[float]](), self.turns + 1
+        each = "-r", repeats, "-o", "jsonl"
+        if depths := [tokens for texts, tokens in streams if texts == 1]:
+            for row in self._run(_SINGLE, "-p", 0, "-n", written, "-d", _listed(depths), *each):
+                found["write", 1, row["n_depth"]] = row["samples_ts"]
+        if prompts:  # apart, since each prompt would be read at each depth
+            for row in self._run(_SINGLE, "-p", _listed(prompts), "-n", 0, *each):
+                found["read", 1, row["n_prompt"]] = row["samples_ts"]
+        if several := [pair for pair in streams if pair[0] > 1]:
+            counts, lengths = (sorted(set(column)) for column in zip(*several, strict=True))
+            sizes = "-npp", _listed(lengths), "-ntg", written, "-npl", _listed(sorted(counts * repeats))
+            context = 2 * counts[-1] * (lengths[-1] + written)
+            for row in self._run(_BATCHED, "-c", max(2048, context), *sizes, "--output-format", "jsonl"):
+                found.setdefault(("write", row["pl"], row["pp"]), []).append(row["speed_tg"])
+        return {name: median(rates[1:] or rates) for name, rates in found.items()}
+
+    def _run(self, program: str, *asked: object) -> Iterator[dict[str, Any]]:
+        offload = ("-ncmoe", self.offloaded) if self.offloaded else ()
+        words = [str(word) for word in ("-ngl", 99, "-fa", 1, "-t", self.threads, *offload, *asked)]
+        self.tell(f"{program} {' '.join(words)}")
+        command = [str(self.directory / program), "-m", str(self.model), *words]
+        try:
+            done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=RUN_S_MAX)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            self.tell(f"{program} has failed: {error}")
+            return
+        lines = [line[line.index('{"') :] for line in done.stdout.splitlines() if '{"' in line and line.endswith("}")]
+        if done.returncode or not lines:
+            said = " ".join(done.stderr.strip().splitlines()[-3:])
+            self.tell(f"{program} has failed with exit code {done.returncode}: {said}")
+        if any('"gpu_info": ""' in line for line in lines):
+            self.tell(f"{program} has found NO CARD: its figures are the processor's")
+        yield from map(msgspec.json.decode, lines)
+
+
+def _listed(numbers: Iterable[int]) -> str:
+    return ",".join(map(str, numbers))
