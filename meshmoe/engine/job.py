@@ -353,6 +353,11 @@ class StopFlag:
         self._number = np.zeros(16, np.int32)  # a line of cache: other threads write it
         self.address = int(self._number.ctypes.data)
 
+    @property
+    def is_set(self) -> bool:
+        """Whether somebody wants the thread."""
+        return self._number.item(0) != 0
+
     def set(self) -> None:
         """Let the library come back soon; on any thread."""
         self._number[0] = 1
@@ -486,6 +491,11 @@ class Hub:
             self.cancel(job)
 
     # -- on the compute thread, for the job under way ------------------------------------------------------------------
+
+    @property
+    def wanted(self) -> bool:
+        """Whether anything else waits for the thread."""
+        return self.stop_flag.is_set or bool(self._unwinding or self._queue)
 
     def defer(self, fn: Callable[[A], object], argument: A) -> None:
         """`post` at the job's next checkpoint, or when it gives the thread back.

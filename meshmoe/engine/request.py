@@ -148,6 +148,16 @@ class Request:
         return self.events.room >= EVENTS_A_TOKEN_MAX
 
     @property
+    def burst_max(self) -> int:
+        """How many tokens may be chosen before any is written. Drafts that were asked for are made for each token."""
+        if self._mode.kind in ("fixed", "lookup"):
+            return 1
+        most = min(self.writer.room, self.events.room + 1 - EVENTS_A_TOKEN_MAX)
+        if self._switch is not None and not self.sequence.long:
+            most = min(most, self._switch + 1 - len(self.writer.ids))
+        return most
+
+    @property
     def chunk(self) -> int | None:
         """See `Backend.chunk`."""
         return self._backend.chunk(self.sequence.reading, len(self._asked.prompt_ids), len(self.writer.ids))
@@ -296,6 +306,13 @@ class Request:
             lengths.checked(context, len(drafts), right)
             stats.drafted_tokens += len(drafts)
             stats.accepted_tokens += right
+        self.pipeline_failures = 0
+        return self._write(chosen)
+
+    def burst(self, chosen: list[Choice]) -> list[GenerationEvent]:
+        """Tokens have been chosen, a pass each, and all but the last have been read."""
+        self.stats.decode_steps += len(chosen)
+        self.stats.decode_tokens += len(chosen)
         self.pipeline_failures = 0
         return self._write(chosen)
 

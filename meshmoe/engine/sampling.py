@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import math
 import secrets
+from array import array
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from ctypes import addressof
@@ -72,7 +73,7 @@ class Sampler:
         constraint: Says which tokens may come next; None for all.
         never: Tokens that the model's authors never want to be written.
         never_first: Those that must not begin an answer.
-        threads: Share a race of the whole vocabulary; None for none.
+        threads: Share a race of the whole vocabulary, or the races of several texts; None for none.
     """
 
     def __init__(
@@ -102,6 +103,8 @@ class Sampler:
         temperature = params.temperature if params.temperature >= TEMPERATURE_MIN else 0.0
         self._table = SamplingTable(self._key, params.top_p, params.min_p, temperature, min(params.top_k, 1 << 30))
         self._threads = threads or ThreadPool(1)
+        self._scratch: Tensor | None = None
+        """Adjusted logits: the pages of a new copy would take longer than the draw."""
         self._place = 0
         """Tokens chosen so far."""
 
@@ -110,18 +113,37 @@ class Sampler:
         """Whether the prescribed form allows nothing more."""
         return self._constraint is not None and self._constraint.complete
 
-    def choose(self, logits: Tensor) -> Choice:
+    @staticmethod
+    def draw_together(samplers: Sequence[Sampler], logits: Sequence[Tensor]) -> list[int]:
+        """Run the next races of several texts on all threads, for `choose`; -1 where one is left to that.
+
+        Args:
+            samplers: Of the texts; they have the same threads.
+            logits: ``[V]`` float32 for each; not changed.
+        """
+        if len(samplers) == 1:
+            return [-1]
+        pairs = zip(samplers, logits, strict=True)
+        entered = {addressof(one._table): one._enter(row, ()) for one, row in pairs if one._constraint is None}
+        tables = array("Q", entered)
+        locked_library().meshmoe_sample_rows(samplers[0]._threads.address, *tables.buffer_info())
+        return [one._table.token if one._constraint is None else -1 for one in samplers]
+
+    def choose(self, logits: Tensor, drawn: int = -1) -> Choice:
         """Choose the next token.
 
         Args:
             logits: ``[V]``, any floating dtype; not changed.
+            drawn: What `draw_together` has found for them.
 
         Raises:
             MeshmoeError: The logits are not numbers, which a damaged checkpoint can cause.
         """
         params = self._params
         logits = logits if logits.dtype is torch.float32 else logits.float()
-        token_id = self._winner(logits if self._constraint is None else self._constraint.allow(logits), ())
+        token_id = drawn
+        if token_id < 0:
+            token_id = self._winner(logits if self._constraint is None else self._constraint.allow(logits), ())
         self._place += 1
         if self._constraint is not None:
             self._constraint.accept(token_id)
@@ -150,31 +172,37 @@ class Sampler:
         return self._winner(logits.to(torch.float32), ahead)
 
     def _winner(self, logits: Tensor, ahead: Sequence[int]) -> int:
-        scores = (self._adjusted(logits, ahead) if self._adjusts else logits).contiguous()
-        place = self._place + len(ahead)
-        found: int = locked_library().meshmoe_sample(
-            self._threads.address, addressof(self._table), scores.data_ptr(), scores.numel(), place
-        )
-        return found if found >= 0 else self._winner_by_definition(scores, place)
+        scores = self._enter(logits, ahead)
+        found: int = locked_library().meshmoe_sample(self._threads.address, addressof(self._table))
+        return found if found >= 0 else self._winner_by_definition(scores, self._table.place)
+
+    def _enter(self, logits: Tensor, ahead: Sequence[int]) -> Tensor:
+        """Tell the library's table of a race; returns the scores, which have to live until it is run."""
+        scores, table = self._adjusted(logits, ahead) if self._adjusts else logits.contiguous(), self._table
+        table.logits, table.count, table.place = scores.data_ptr(), scores.numel(), self._place + len(ahead)
+        return scores
 
     def _adjusted(self, logits: Tensor, ahead: Sequence[int]) -> Tensor:
         """The logits with bias and penalties, and without suppressed tokens."""
-        params = self._params
+        if self._scratch is None or self._scratch.shape != logits.shape:
+            self._scratch = torch.empty(logits.shape, dtype=torch.float32)
+        params, scores = self._params, self._scratch.numpy()  # torch would wake its threads
+        scores[:] = logits.numpy()
         if self._bias is not None:
-            ids, amounts = self._bias
-            logits = _with(logits, ids, logits.numpy()[ids] + amounts)
+            scores[self._bias[0]] += self._bias[1]
         never = self._never if self._place or ahead else self._never_first
         if len(never):
-            allowed = _with(logits, never, -math.inf)
-            logits = allowed if self._constraint is None or bool(allowed.isfinite().any()) else logits
+            before, scores[never] = scores[never], -math.inf
+            if self._constraint is not None and not np.isfinite(scores).any():
+                scores[never] = before
         if self._last is not None:
             counts = Counter(deque([*self._last, *ahead], params.penalty_tokens))
             seen = list(counts)
         else:
             counts = self._counts + Counter(ahead) if ahead else self._counts
             seen = list(self._seen | dict.fromkeys(ahead) if ahead else self._seen)
-        scores = penalised(logits, seen, params.repetition_penalty)
-        return less_of_the_same(scores, counts, params) if self._counted else scores
+        penalised(self._scratch, seen, params.repetition_penalty, in_place=True)
+        return less_of_the_same(self._scratch, counts if self._counted else {}, params, in_place=True)
 
     def _winner_by_definition(self, scores: Tensor, place: int) -> int:
         params, values = self._params, scores.numpy()
@@ -193,42 +221,43 @@ class Sampler:
         return -np.log1p(-np.maximum(uniform, _UNIFORM_MIN))
 
 
-def penalised(logits: Tensor, seen: list[int], penalty: float) -> Tensor:
+def penalised(logits: Tensor, seen: list[int], penalty: float, *, in_place: bool = False) -> Tensor:
     """Divide the positive and multiply the negative logits of ``seen`` tokens by ``penalty``.
 
     Args:
-        logits: ``[V]``; not changed.
+        logits: ``[V]``.
         seen: Distinct token ids.
         penalty: 1 changes nothing.
+        in_place: Whether to change the logits, and not a copy.
     """
     if penalty == 1.0 or not seen:
         return logits
     ids, factor = np.fromiter(seen, np.int64, len(seen)), np.float32(penalty)
+    logits = logits if in_place else logits.clone()
     values = logits.numpy()[ids]
     with np.errstate(over="ignore"):  # what is forbidden by the least number stays so
-        return _with(logits, ids, np.where(values < 0, values * factor, values / factor))
+        logits.numpy()[ids] = np.where(values < 0, values * factor, values / factor)
+    return logits
 
 
-def less_of_the_same(scores: Tensor, counts: Mapping[int, int], params: SamplingParams) -> Tensor:
+def less_of_the_same(
+    scores: Tensor, counts: Mapping[int, int], params: SamplingParams, *, in_place: bool = False
+) -> Tensor:
     """Subtract what frequency and presence penalty ask for, as OpenAI's interface defines them.
 
     Args:
-        scores: ``[V]`` float32; not changed.
+        scores: ``[V]`` float32.
         counts: How often each token that has been written was written.
         params: With the penalties.
+        in_place: Whether to change the scores, and not a copy.
     """
     if not counts:
         return scores
     ids, times = (np.fromiter(part, np.int64, len(counts)) for part in (counts, counts.values()))
     costs = (times * params.frequency_penalty + params.presence_penalty).astype(np.float32)
-    return _with(scores, ids, scores.numpy()[ids] - costs)
-
-
-def _with(logits: Tensor, ids: NDArray[np.int64], values: NDArray[np.float32] | float) -> Tensor:
-    """A copy in which some tokens have other values. numpy makes it, since torch would wake its threads."""
-    copy = logits.numpy().copy()
-    copy[ids] = values
-    return torch.from_numpy(copy)
+    scores = scores if in_place else scores.clone()
+    scores.numpy()[ids] -= costs
+    return scores
 
 
 def _indexed(amounts: Sequence[tuple[int, float]]) -> tuple[NDArray[np.int64], NDArray[np.float32]] | None:

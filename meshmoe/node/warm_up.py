@@ -29,7 +29,7 @@ PROMPT_ROWS = 100
 """Of a first pass, which has the kernels of prompts made, and tells how many rows the card has room for."""
 
 STEP_ROWS_MAX = 24
-"""Rows of decode steps that are recorded: one for each text that a node writes at once, or for a draft."""
+"""Rows of decode steps that are recorded: one for each text that a node writes at once."""
 
 WARM_UP_S = 180.0
 """Longer it does not keep a node from serving."""
@@ -61,8 +61,10 @@ async def _record(engine: Engine, *, whole: bool) -> None:
         counts = [STEP_ROWS_MAX, *range(STEP_ROWS_MAX, 0, -1)]
     for count in counts:
         texts = min(pool.available for pool in (backend.blocks, backend.blocks.states) if pool is not None)
-        if count <= texts:  # a pass is recorded when it follows one of the same shape
+        if count <= texts:  # a pass is recorded the second time that its shape is seen
             await engine.compute.run(Priority.PREFILL, _passes, engine, [1] * (1 + whole), count)
+    for rows in range(min(1 + backend.drafts.length, STEP_ROWS_MAX), 1, -1) if whole else ():  # a token and its drafts
+        await engine.compute.run(Priority.PREFILL, _passes, engine, [rows, rows])
 
 
 def _passes(job: Job, engine: Engine, lengths: Sequence[int], count: int = 1) -> None:

@@ -77,7 +77,7 @@ def gaps(rows):
     pairs = [(one, then) for one, then in pairwise(PASSES) if one[0] == then[0] == rows]
     found, busy = ([1e3 * (then[at] - one[at + 1]) for one, then in pairs] for at in (1, 3))
     PASSES.clear()
-    return f"median {median(found):.3f} ms, mean {mean(found):.3f}, of the processor {median(busy):.3f}"
+    return f"median {median(found):.3f} ms, mean {mean(found):.3f}, of which it computed {mean(busy):.3f}"
 
 
 async def write(engine, tokens, written, how):
@@ -97,7 +97,7 @@ async def measure(model, pool, threads):
                 PASSES.clear()
                 async with trio.open_nursery() as nursery:
                     for _ in range(texts):
-                        nursery.start_soon(write, engine, 64, 12 + 160 // texts, how)
+                        nursery.start_soon(write, engine, 64, 30 + 160 // texts, how)
                 print(f"{name}, {texts} texts: {gaps(texts)}", flush=True)
         around = []
         for _ in range(7):

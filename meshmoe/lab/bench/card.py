@@ -347,12 +347,10 @@ class _Trial:
 
 
 def _rate(times: Sequence[Sequence[float]]) -> float:
-    """Tokens a second while all texts are written, of when each token of each came."""
-    begin, end = max(own[0] for own in times), min(own[-1] for own in times)
-    within = [[at for at in own if begin <= at <= end] for own in times]
-    if all(own and own[0] < own[-1] for own in within):  # each by itself: tokens of a step come one after the other
-        return sum(sum(at > own[0] for at in own) / (own[-1] - own[0]) for own in within)
-    return sum(map(len, times)) / max(own[-1] for own in times)  # some had ended before others began
+    """Tokens a second from when all texts had begun until all had ended, of when each token of each came."""
+    begin, end = max(own[0] for own in times), max(own[-1] for own in times)
+    begin = begin if begin < end else 0.0
+    return sum(at > begin for own in times for at in own) / (end - begin)
 
 
 def try_cards(open_cards: Callable[[], list[Device]], trial: CardTrial, tell: Progress) -> CardReport:

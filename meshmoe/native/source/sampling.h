@@ -14,6 +14,10 @@ typedef struct {
     double min_p;
     float temperature; /* 0 takes the likeliest */
     int32_t top_k;
+    const float *logits;
+    uint64_t place; /* in the text */
+    int32_t count;  /* of logits */
+    int32_t token;  /* the result */
 } Sampling;
 
 typedef struct {
@@ -26,7 +30,6 @@ typedef struct {
     const float *logits;
     int count;
     int tiles;
-    uint64_t place;
     float maximum;
     float floor; /* tokens with a lower score do not run */
     Runner likeliest;
@@ -135,14 +138,26 @@ static double weight_from(const Race *r, float least) {
         if (token_score(r, r->maxima[tile]) < least) {
             continue;
         }
-        const int end = logit_tile_end(r, tile);
-        float sums[16] = {0};
-        for (int at = tile * LOGIT_TILE; at < end; at += 16) {
-            const int n = end - at < 16 ? end - at : 16;
-            for (int i = 0; i < n; i++) {
-                const float score = token_score(r, r->logits[at + i]);
-                sums[i] += exp_of(score < least ? -INFINITY : score);
+        const float *x = r->logits + tile * LOGIT_TILE;
+        const int n = logit_tile_end(r, tile) - tile * LOGIT_TILE;
+        float weights[LOGIT_TILE];
+        for (int i = 0; i < n; i++) {
+            const float score = token_score(r, x[i]);
+            weights[i] = score < least ? -INFINITY : score;
+        }
+        for (int i = n; i < LOGIT_TILE; i++) {
+            weights[i] = -INFINITY;
+        }
+        for (int i = 0; i < LOGIT_TILE; i++) {
+            weights[i] = exp_of(weights[i]);
+        }
+        float sums[16];
+        for (int lane = 0; lane < 16; lane += LANES) {
+            Floats sum = f_set(0);
+            for (int at = lane; at < LOGIT_TILE; at += 16) {
+                sum = f_add(sum, f_load(weights + at));
             }
+            f_store(sums + lane, sum);
         }
         total += sum_of(sums);
     }
@@ -151,7 +166,7 @@ static double weight_from(const Race *r, float least) {
 
 /* 53 random bits for each of four neighbouring tokens: Philox 4x64-10 (Salmon et al. 2011), counted as numpy does. */
 INLINE_FN void draw_four(const Race *r, int token, uint64_t *to) {
-    uint64_t c[4] = {(uint64_t)token / 4 + 1, r->place, 0, 0};
+    uint64_t c[4] = {(uint64_t)token / 4 + 1, r->how->place, 0, 0};
 #pragma GCC unroll 10
     for (uint64_t round = 0; round < 10; round++) {
         const unsigned __int128 first = (unsigned __int128)0xD2E7470EE14C6C93u * c[0];
@@ -222,14 +237,15 @@ static int race_winner(ThreadPool *threads, Race *r) {
 
 /* The token at a place of a text. UNDECIDED where the winner is so near the edge of top-p or min-p that rounding, or
  * the order of equal tokens, says whether it may run; and for logits that are not numbers. */
-int meshmoe_sample(ThreadPool *threads, const Sampling *how, const float *logits, int count, uint64_t place) {
+int meshmoe_sample(ThreadPool *threads, const Sampling *how) {
+    const float *logits = how->logits;
+    const int count = how->count;
     const float near = 2e-5f;
     Race r; /* its tables are written before they are read */
     r.how = how;
     r.logits = logits;
     r.count = count;
     r.tiles = (count + LOGIT_TILE - 1) / LOGIT_TILE;
-    r.place = place;
     const int likeliest = r.tiles < LOGIT_TILES_MAX ? find_likeliest(&r) : UNDECIDED;
     if (likeliest == UNDECIDED || !how->temperature) {
         return likeliest;
@@ -265,4 +281,15 @@ int meshmoe_sample(ThreadPool *threads, const Sampling *how, const float *logits
         }
         r.floor = nextafterf(score, 0);
     }
+}
+
+static void sample_some(void *what, int begin, int end) {
+    Sampling **rows = what;
+    for (int i = begin; i < end; i++) {
+        rows[i]->token = meshmoe_sample(0, rows[i]);
+    }
+}
+/* The same for several texts, which the threads share: their logits are more than a core's cache holds. */
+void meshmoe_sample_rows(ThreadPool *threads, Sampling **rows, int count) {
+    parallel_for(threads, sample_some, rows, count);
 }
