@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 import shutil
 
@@ -150,6 +151,7 @@ def test_the_memory_of_a_card_is_divided():
 def test_texts_go_on_when_a_card(how, others, qwen, tmp_path, caplog):
     """The only one, or the last of several."""
     plain, pool = qwen
+    gc.collect()  # engines of other tests have memory of the same cards
     small_bytes = 524 << 20  # of which 512 stay free
     cards = [EmulatedCard(small_bytes if others else 2 << 30, number) for number in range(others + 1)]
     card = cards[-1]

@@ -29,6 +29,13 @@ BEGUN = 5
 pytestmark = pytest.mark.skipif(shutil.which("g++") is None, reason="emulated cards need g++")
 
 
+@pytest.fixture(autouse=True)
+def short_warm_up(monkeypatch):
+    """An emulated card takes long for each row."""
+    monkeypatch.setattr("meshmoe.node.warm_up.STEP_ROWS_MAX", 2)
+    monkeypatch.setattr("meshmoe.engine.card_engine.CARD_ROWS_MAX", 256)
+
+
 def test_a_text_begun_on_a_card_goes_on_without_one(tmp_path):
     directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
 
