@@ -14,7 +14,7 @@ from meshmoe.core.files import cache_dir
 from meshmoe.native.build import SOURCES
 from meshmoe.native.card import FUNCTIONS, KERNELS, CardError, DriverTable
 
-_FLAGS = "-x c++ -std=c++17 -O1 -ffp-contract=off -mavx2 -mfma -mf16c -fPIC -shared -w"
+_FLAGS = "-x c++ -std=c++17 -O1 -fno-strict-aliasing -fno-gnu-unique -ffp-contract=off -mavx2 -mfma -mf16c -fPIC -shared -w"
 
 
 class EmulatedCard:
@@ -32,9 +32,9 @@ class EmulatedCard:
         """Have a card with so much memory; what is not used costs nothing. Each ``number`` is another one."""
         self.memory_bytes, self.others_bytes, self._number = memory_bytes, 0, number
         self._libraries = list[CDLL]()
-        self.driver = DriverTable(shared_bytes=99 << 10)
-        whole = self._compile('#include "kernels.h"\n')
-        for field, function in FUNCTIONS.items():
+        self.driver = DriverTable(shared_bytes=99 << 10, multiprocessors=4)
+        whole = self._compile("")  # the driver alone
+        for field, function in (FUNCTIONS | {"launch_early": "cuLaunchKernelEx"}).items():
             setattr(self.driver, field, cast(getattr(whole, function), c_void_p).value)
         self.take(0)
         self.fail(0)

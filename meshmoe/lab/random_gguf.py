@@ -203,6 +203,8 @@ def _draw(name: str, kind: str, shape: tuple[int, ...], rng: np.random.Generator
     at, deviation, second = _BLOCK_SCALES[kind]
     scales = np.array([gain / deviation, second * gain / deviation][: 2 if second else 1], np.float16)
     blocks[:, at : at + scales.nbytes] = scales.view(np.uint8)
+    if not second:  # the mean of codes is not 0: with scales of one sign, all tokens would choose the same experts
+        blocks[:, at + 1] |= rng.integers(0, 2, len(blocks), np.uint8) << 7
     return blocks
 
 

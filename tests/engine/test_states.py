@@ -20,7 +20,7 @@ from meshmoe.native.library import TAKEN_BACK
 from tests.engine.support import complete, pool_of, subset
 from tests.engine.test_batch import Bench, digests_of
 
-IDS = [random.Random(3).randrange(3, 288) for _ in range(LASTING_TOKENS + 600)]
+IDS = random.Random(3).choices(range(3, 288), k=LASTING_TOKENS + 600)
 
 
 @pytest.fixture(

@@ -23,7 +23,7 @@ from meshmoe.native.library import ROW, Kind, LayerTable, ModelTable, ThreadPool
 from meshmoe.native.matrix import PANEL, pack, plain_matrix
 from tests.native.test_formats import SCHEMES
 
-ROWS, TOKENS = (1, 3, 40), 40
+ROWS, TOKENS = (1, 3, 20, 150), 150
 FAST = ("Q4_0", "BF16")
 """Each kind of weights needs kernels of its own: the others are for `make slow`."""
 
@@ -67,7 +67,7 @@ def test_products_have_the_librarys_bits(scheme, times, card):
     model = ModelTable(hidden=stored.inputs, norm_eps=1e-6, embedding_scale=1.0, norm=norm.data_ptr())
     model.embedding, model.head, none = embedding.table, head.table, (LayerTable * 1)()
     model.layers = addressof(none)
-    there, pages = Card(card, model), np.zeros(TOKENS, np.int64)
+    pages = np.zeros(TOKENS, np.int64)
 
     def logits(rows, run):
         workspace = WorkspaceTable(threads=threads.address)
@@ -85,7 +85,8 @@ def test_products_have_the_librarys_bits(scheme, times, card):
         for rows in ROWS:
             expected = logits(rows, lambda workspace: library().meshmoe_run(byref(model), byref(workspace), 0, 0))
             assert np.abs(expected).max() > 0
-            assert np.array_equal(logits(rows, lambda workspace: there.run(workspace, 0, 0)), expected)
+            for card.driver.multiprocessors in (1, 132)[: 2 if rows < TOKENS else 1]:  # the kernel depends on them
+                assert np.array_equal(logits(rows, lambda workspace: Card(card, model).run(workspace, 0, 0)), expected)
 
 
 def names_of(kind: Kind | None) -> Sequence[str]:
