@@ -209,11 +209,12 @@ class LocalMesh:
         """A node that is not started yet, listening on free loopback ports."""
         own = {"MESHMOE_SOCKET": "", **(environment or {})}
         node = LocalNode(name, self.directory / name, ["--listen", "127.0.0.1:0", *arguments], own)
+        node.prefix = list(self._prefix)
         self.nodes[NodeId(name)] = node
         return node
 
     def follow(self, placement: Path) -> None:
-        """Have the nodes that `start_nodes` adds hold what a file says: see `meshmoe.lab.placement.following`."""
+        """Have the nodes that are added from now on hold what a file says: see `meshmoe.lab.placement.following`."""
         self._prefix = (sys.executable, "-m", "meshmoe.lab.placement.following", str(placement))
 
     async def start_nodes(

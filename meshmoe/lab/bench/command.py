@@ -175,6 +175,24 @@ def prefill(**options: Any) -> None:
 
 
 @bench.command()
+@click.option("--model", type=MODEL, metavar="DIR", help="Another model than the bundled one.")
+@click.option("--nodes", type=click.IntRange(2, 16), multiple=True, help="In a chain; may be repeated. [default: 2, 3]")
+@click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for the nodes.")
+@click.option("--max-tokens", type=click.IntRange(2), default=128, show_default=True, help="Of each answer.")
+@click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help="Medians of this many.")
+@click.option("--json", "as_json", is_flag=True, help="All numbers, for programs.")
+def chain(**options: Any) -> None:
+    """Measure one text on nodes with an equal part of the layers each, beside one node that has them all.
+
+    All nodes run on this box, and on its card if it has one, without drafts. The first and the last node of each chain
+    are asked in turns, and their tokens are compared with the single node's.
+    """
+    from meshmoe.lab.bench.chain import run_chain
+
+    run_chain(**options)
+
+
+@bench.command()
 @_contest_options
 @click.option("--rate", type=click.FloatRange(0.001), default=4.0, show_default=True, help="Requests a second.")
 @click.option("--requests", type=click.IntRange(1), default=40, show_default=True, help="In a turn.")

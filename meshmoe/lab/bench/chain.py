@@ -1,0 +1,175 @@
+"""``meshmoe bench chain``: one text on nodes with an equal part of the layers each, beside one node that has them all.
+
+The nodes are processes of this box, and share its processors and cards. One text keeps one node of a chain busy at a
+time, so whatever the chain takes longer is the cost of passing a token on.
+"""
+
+from __future__ import annotations
+
+import math
+import shlex
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import click
+import msgspec
+import numpy as np
+import psutil
+import trio
+
+from meshmoe.core.errors import ConfigError
+from meshmoe.lab.bench.openai_stream import ServerError, StreamedAnswer, ask, node_server
+from meshmoe.lab.bench.turns import Progress, short_prompt
+from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
+from meshmoe.lab.placement.forecast import model_of
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.placement.mesh import ModelBytes
+
+ROUTES_S = 15.0
+"""How long nodes may take to find the way through each other's layers."""
+
+
+class ChainFigure(msgspec.Struct, frozen=True):
+    """Medians of the turns.
+
+    Attributes:
+        nodes: In the chain.
+        asked: Which of them was asked, from 1: the first has the first layers.
+        token_ms: From a text's first token to its last, a token.
+        usual_ms: The median time between two tokens.
+        waited_ms: For which the asked node waited for the others, a token.
+        rounds: How often it did so, a token.
+        of_one: Tokens a second over those of one node in the same turn.
+        same: Whether all tokens were those of one node.
+    """
+
+    nodes: int
+    asked: int
+    token_ms: float
+    usual_ms: float
+    waited_ms: float
+    rounds: float
+    of_one: float
+    same: bool
+
+
+def run_chain(
+    model: Path | None, nodes: tuple[int, ...], join: str, max_tokens: int, turns: int, as_json: bool
+) -> None:
+    """Do what ``meshmoe bench chain`` does, whose help tells it."""
+    counts, path = sorted({1, *(nodes or (2, 3))}), model or bundled_model_dir()
+    sizes = model_of(Checkpoint.open(path))
+    if counts[-1] > len(sizes.exists):
+        raise ConfigError(f"--nodes: this model has {len(sizes.exists)} layers of experts, too few for {counts[-1]}")
+    flags = ["--model", str(path), "--drafts", "off", "--kv-cache-disk", "off", *shlex.split(join)]
+    figures, load = trio.run(_measure, sizes, counts, flags, max_tokens, turns), psutil.getloadavg()
+    if as_json:
+        sys.stdout.write(msgspec.json.encode({"load": load, "figures": figures}).decode() + "\n")
+    else:
+        click.echo(f"{chain_table(figures)}\n\nload of this machine: {', '.join(f'{one:.1f}' for one in load)}")
+
+
+async def _measure(
+    sizes: ModelBytes, counts: Sequence[int], flags: Sequence[str], max_tokens: int, turns: int
+) -> list[ChainFigure]:
+    began_s = trio.current_time()
+
+    def tell(words: str) -> None:
+        click.echo(f"{trio.current_time() - began_s:5.1f} s  {words}", err=True)
+
+    async with AsyncExitStack() as stack:
+        meshes = dict[int, LocalMesh]()
+        for count in counts:
+            directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mm-", ignore_cleanup_errors=True))
+            meshes[count] = await stack.enter_async_context(open_local_mesh(Path(directory)))
+        tell(f"starting {sum(counts)} nodes")
+        async with trio.open_nursery() as nursery:
+            for count, mesh in meshes.items():
+                nursery.start_soon(_start, mesh, sizes, count, flags, tell)
+        asked = {(count, at): [*meshes[count].nodes.values()][at - 1] for count in counts for at in (1, count)}
+        for node in asked.values():
+            await _warm_up(node)
+        found: dict[tuple[int, int], list[StreamedAnswer]] = {key: [] for key in asked}
+        for turn in range(turns):
+            for key, node in asked.items():
+                found[key].append(await _write(node, turn, max_tokens))
+            rates = (f"node {at} of {count}: {1 / _token_s(own[-1]):.1f}" for (count, at), own in found.items())
+            tell(f"tokens a second at {', '.join(rates)}")
+    return [_figure(*key, answers, found[1, 1]) for key, answers in found.items()]
+
+
+async def _start(mesh: LocalMesh, sizes: ModelBytes, count: int, flags: Sequence[str], tell: Progress) -> None:
+    """Start a chain. Its nodes are told what to hold, so that each run measures the same cuts."""
+    owners = np.arange(len(sizes.exists)) * count // len(sizes.exists)
+    held: dict[str, Any] = {f"box-{at + 1}": sizes.exists & (owners == at)[:, None] for at in range(count)}
+    np.savez(mesh.directory / "held.npz", **held)
+    mesh.follow(mesh.directory / "held.npz")
+    for name, own in held.items():
+        percent = min(100, math.ceil(100 * sizes.expert_bytes[own].sum() / sizes.expert_bytes.sum()) + 1)
+        peer = ["--peer", await mesh.join_word("box-1")] if mesh.nodes else []
+        mesh.add(name, "--no-discovery", "--capacity", f"{percent}%", *flags).start(*peer)
+    tell(f"the chain of {count} is started")
+    await mesh.wait_serving()
+    for at, (node, own) in enumerate(zip(mesh.nodes.values(), held.values(), strict=True), 1):
+        status = await node.wait_status(partial(_holds, int(own.sum())), "holding its layers")
+        on_card = f", {status['card']['experts']} of them on {status['card']['name']}" if status["card"] else ""
+        tell(f"node {at} of {count} serves with {status['peers'][0]['experts_held']} experts{on_card}")
+    await mesh.wait_settled()
+
+
+def _holds(experts: int, status: dict[str, Any]) -> bool:
+    return bool(status["peers"][0]["experts_held"] >= experts)
+
+
+async def _warm_up(node: LocalNode) -> None:
+    """Have a node write until its tokens go round the chain once."""
+    until_s = trio.current_time() + ROUTES_S
+    while (await _write(node, 0, 8)).report["rounds_per_token"] > 1 and trio.current_time() < until_s:  # noqa: ASYNC110
+        await trio.sleep(0.2)
+
+
+async def _write(node: LocalNode, number: int, max_tokens: int) -> StreamedAnswer:
+    answer = await ask(node_server(node.name, node.socket_path), short_prompt("prose", number), max_tokens)
+    if answer.error:
+        raise ServerError(f"{node.name}: {answer.error}; log: {node.last_words()}")
+    return answer
+
+
+def _token_s(answer: StreamedAnswer) -> float:
+    return float(answer.report["decode_s"] / answer.report["decode_tokens"])
+
+
+def _figure(nodes: int, asked: int, answers: list[StreamedAnswer], alone: list[StreamedAnswer]) -> ChainFigure:
+    pairs = list(zip(answers, alone, strict=True))
+    return ChainFigure(
+        nodes=nodes,
+        asked=asked,
+        token_ms=1e3 * median(map(_token_s, answers)),
+        usual_ms=1e3 * median(then - before for one in answers for before, then in pairwise(one.arrivals_s)),
+        waited_ms=1e3 * median(one.report["remote_wait_s"] / len(one.ids) for one in answers),
+        rounds=median(one.report["rounds_per_token"] for one in answers),
+        of_one=median(_token_s(theirs) / _token_s(ours) for ours, theirs in pairs),
+        same=all(ours.ids == theirs.ids for ours, theirs in pairs),
+    )
+
+
+def chain_table(figures: Sequence[ChainFigure]) -> str:
+    """The figures as a Markdown table."""
+    lines = [
+        "| nodes | asked | tok/s | of one node | ms a token | median | waited for peers | rounds | tokens |",
+        "|---|---|---|---|---|---|---|---|---|",
+    ]
+    lines += [
+        f"| {one.nodes} | {one.asked} | {1e3 / one.token_ms:.1f} | {one.of_one:.2f} | {one.token_ms:.2f} "
+        f"| {one.usual_ms:.2f} | {one.waited_ms:.2f} | {one.rounds:.1f} | {'the same' if one.same else 'DIFFERENT'} |"
+        for one in figures
+    ]
+    return "\n".join(lines)
