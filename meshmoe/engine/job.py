@@ -34,11 +34,6 @@ from meshmoe.transport.base import run_soon
 T = TypeVar("T")
 A = TypeVar("A")
 
-Attempt = Callable[[A, Callable[[T | None], None]], Callable[[], bool] | None]
-"""Begins what an argument asks for, without trio, and has a function called with the result, once and on any thread;
-with None if another way has to be found. Returns what gives it up, which tells whether there still was something to
-give up; None if nothing was begun."""
-
 SHARE_MIN = 0.25
 """The least part of the time of higher classes that a waiting class earns."""
 
@@ -172,17 +167,6 @@ class Call(Generic[T]):
         elif self._give_up is not None and self._give_up():
             self._end(outcome.Error(CallAbandonedError()))
 
-    def _attempt(self, begin: Attempt[A, T], fn: Callable[[A], Awaitable[T]], argument: A) -> None:
-        def done(result: T | None) -> None:
-            if result is None:
-                self._go_on(fn, argument)
-            else:
-                self._settle(result)
-
-        self._give_up = begin(argument, done)
-        if self._give_up is None:
-            self._go_on(fn, argument)
-
     def _settle(self, result: T | Exception) -> None:
         self._end(outcome.Error(result) if isinstance(result, Exception) else outcome.Value(result))
 
@@ -297,16 +281,16 @@ class Job:
     def call(self, fn: Callable[..., Callable[[], bool]], *args: Any) -> Call[Any]:
         """Begin ``fn(*args, done)`` here, which has ``done`` called with a result or an exception, once, on any thread.
 
-        It returns what gives it up, as an `Attempt` does.
+        It returns what gives it up, which tells whether there still was something to give up.
         """
         call: Call[Any] = Call(self)
         call._give_up = fn(*args, call._settle)
         return call
 
-    def ask(self, attempt: Attempt[A, T], fn: Callable[[A], Awaitable[T]], argument: A) -> Call[T]:
-        """Make an attempt; if it comes to nothing, ``await fn(argument)`` on trio, in the nursery given to the job."""
+    def ask(self, fn: Callable[[A], Awaitable[T]], argument: A) -> Call[T]:
+        """Begin ``await fn(argument)`` on trio, in the nursery given to the job."""
         call: Call[T] = Call(self)
-        call._attempt(attempt, fn, argument)
+        call._go_on(fn, argument)
         return call
 
     def interrupt(self) -> None:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from time import perf_counter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor
 
@@ -12,7 +12,7 @@ from meshmoe.core.errors import ExpertUnavailableError, PeerError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.job import Call, CallAbandonedError, Job, JobCancelled
 from meshmoe.engine.kv_blocks import Row
-from meshmoe.engine.peers import LayerCall
+from meshmoe.engine.peers import LayerCall, Pipeline, StepRows
 
 if TYPE_CHECKING:
     from meshmoe.engine.step import Backend
@@ -22,17 +22,34 @@ class BatchAbandonedError(Exception):
     """`meshmoe.engine.step.Batch.abandon` was called."""
 
 
+class Direct(Protocol):
+    """Has peers compute for a decode step, out of its workspace and into it; within the batch's job.
+
+    Both return whether that was done. If not, the batch asks by the way that every engine has, for every case.
+    """
+
+    def layers(self, batch: PeerCalls, pipeline: Pipeline, rows: StepRows) -> bool:
+        """Have a pipeline computed; to be tried for every step of it. Raises as `PeerCalls.wait`."""
+        ...
+
+    def experts(self, batch: PeerCalls, layer: int, meanwhile: Callable[[], None]) -> bool:
+        """Have the experts computed that a MoE layer lacks here, and the others ``meanwhile``."""
+        ...
+
+
 class PeerCalls:
     """The calls of one batch, one at a time.
 
     Attributes:
+        job: In which the batch computes.
+        workspace: Where the C library's working memory of the batch lies; 0 if it has none.
         rows: What the batch reads.
         awaited: What it waits for right now.
         waited_s: Seconds for which it had nothing to do but wait.
     """
 
     def __init__(self, backend: Backend, job: Job) -> None:
-        self._backend, self._job = backend, job
+        self._backend, self.job, self.workspace = backend, job, 0
         self.rows: Sequence[Row] = ()
         self.awaited: Call[Any] | None = None
         self.waited_s = 0.0
@@ -40,11 +57,11 @@ class PeerCalls:
     def ask(self, layer: int, hidden: Tensor, wanted: dict[int, list[int]]) -> Call[dict[int, Tensor]]:
         """Ask for experts; see `LayerCall`. Raises `ExpertUnavailableError` where there is nobody to ask."""
         remote, row = self._backend.remote, self.rows[0]
-        if remote is None or not self._job.may_call:
+        if remote is None or not self.job.may_call:
             named = ", ".join(str(ExpertId(layer, expert)) for expert in wanted)
             raise ExpertUnavailableError(f"not resident, and there are no peers to ask: experts {named}")
         self._asked = LayerCall(layer, hidden, wanted, row.decode, row.stats)
-        return self._job.ask(remote.attempt, remote.compute, self._asked)
+        return self.job.ask(remote.compute, self._asked)
 
     def outputs(self, call: Call[dict[int, Tensor]]) -> dict[int, Tensor]:
         """Wait for the outputs that `ask` has asked for, in order. Raises as `wait`, and `PeerError` for others."""
@@ -55,7 +72,7 @@ class PeerCalls:
                 raise PeerError(f"expert {layer}/{expert}: the mesh did not answer what was asked")
         return {expert: answers[expert] for expert in wanted}
 
-    def wait(self, call: Call[Any]) -> Any:
+    def wait(self, call: Call[Any], rounds: int = 1) -> Any:
         """Let others compute until a call is answered. Raises `BatchAbandonedError`, and what the call raises."""
         began, self.awaited, requests = perf_counter(), call, {id(row.stats): row for row in self.rows}.values()
         self._backend.waits()
@@ -73,6 +90,6 @@ class PeerCalls:
             for row in requests:
                 row.stats.remote_wait_s += took_s
         for row in requests:
-            row.stats.decode_rounds += row.decode
-            row.stats.prefill_rounds += not row.decode
+            row.stats.decode_rounds += rounds * row.decode
+            row.stats.prefill_rounds += rounds * (not row.decode)
         return found

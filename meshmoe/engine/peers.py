@@ -147,10 +147,6 @@ class LayerCall(NamedTuple):
 class RemoteExperts(Protocol):
     """Computes single experts elsewhere."""
 
-    def attempt(self, call: LayerCall, done: Callable[[dict[int, Tensor] | None], None]) -> Callable[[], bool] | None:
-        """Begin `compute` on the compute thread, where all is as usual; see `meshmoe.engine.job.Attempt`."""
-        ...
-
     async def compute(self, call: LayerCall) -> dict[int, Tensor]:
         """Compute every expert of ``call`` somewhere; the result maps expert index to ``[len(rows), H]``. On trio.
 

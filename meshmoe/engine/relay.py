@@ -3,8 +3,8 @@
 Where peers compute some layers of a text, or single experts, each of its tokens waits for everything that stands
 between the network and the arithmetic of each of them. So the C library receives such questions, computes and answers
 or sends on by itself. For layers Python prepares a text whenever it has had a step of it in hand (`Relay.prepare`), for
-the rest of a page of 32 tokens. Steps at the two ends of a page, prompts, forks and all that fails go by Python
-(`meshmoe.engine.layer_server`).
+the rest of a page of 32 tokens. The step that begins a page, prompts, forks and all that fails go by Python
+(`meshmoe.engine.layer_server`). At home the library makes questions of a batch's workspace, and puts answers there.
 
 A text is Python's or the library's, never both: `Relay.take_back` ends what `Relay.prepare` has begun. All of that
 happens on the compute thread, so it needs no lock.
@@ -16,31 +16,31 @@ import ctypes
 import hashlib
 import struct
 from array import array
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from ctypes import Structure, c_char, c_int32, c_int64, c_void_p
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from ctypes import Structure, c_char, c_char_p, c_int, c_int32, c_int64, c_uint64, c_void_p
 from pathlib import Path
-from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import finalize
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.job import Bell, Hub, Job
 from meshmoe.engine.kv_blocks import BLOCK_TOKENS, KvSequence
-from meshmoe.engine.peers import LayerOutput, Pipeline, StepRows
-from meshmoe.native.library import ROW, TAKEN_BACK, library
+from meshmoe.engine.peers import Pipeline
+from meshmoe.native.library import ROW, library
+from meshmoe.transport.messages import SequenceRows
 
 if TYPE_CHECKING:
     from meshmoe.engine.native_engine import NativeEngine
 
-_TEXTS, _ROWS_MAX, _NODES_MAX = 128, 64, 64
-_MAGIC = 0x31594C52
-_STEP, _DONE, _EXPERTS = 0, 1, 3
+ROWS_MAX, NODES_MAX = 64, 64
+"""Of a step, and of its pipeline."""
+
+_TEXTS = 128
+_MAGIC, _DONE = 0x31594C52, 1
 
 _TEXT = np.dtype(
     [
@@ -52,9 +52,8 @@ _TEXT = np.dtype(
 )
 """``PreparedText``."""
 
-_HEAD = struct.Struct("<IiQQiiii64s")
-"""``RelayHead``: magic, kind, version, call, rows, texts, hops, MoE layers, home. In ``ExpertsHead`` the counts are
-the MoE layer, rows, experts, and pairs of a row and an expert."""
+_HEAD = struct.Struct("<Ii8xQ80x")
+"""``RelayHead``, of which Python reads magic, kind and call."""
 _HOP = struct.Struct("<64sii")
 _ROWS = struct.Struct("<Qii")
 """``RelayText``."""
@@ -65,7 +64,17 @@ _ZMQ = "msg_init", "msg_recv", "msg_data", "msg_size", "msg_more", "msg_gets", "
 VERSION = 1
 """Of messages: it grows when another node would misread one."""
 
-LEFT_OUT_S = 60.0
+_BRIEF = {
+    "take": (c_void_p, c_void_p),
+    "forget": (None, c_void_p),
+    "traffic": (None, c_void_p, c_char_p, c_void_p),
+    "ask_layers": (c_int64, c_void_p, c_void_p, c_char_p, c_int, c_char_p, c_int, c_uint64),
+    "take_layers": (c_int, c_void_p, c_void_p, c_char_p, c_int, c_char_p, c_int64, c_void_p),
+    "lacking": (c_int, c_void_p, c_void_p, c_int, c_void_p),
+    "ask_experts": (c_int64, c_void_p, c_void_p, c_int, c_char_p, c_int, c_char_p, c_uint64),
+    "take_experts": (c_int64, c_void_p, c_void_p, c_int, c_char_p, c_int, c_char_p, c_int64),
+}
+"""Functions that take microseconds. They keep the interpreter's lock, since having it back may take far longer."""
 
 TextKey = tuple[NodeId, int, int, int]
 """Whose text it is, its name there, and the layers that are computed here, from the first to before the last."""
@@ -82,13 +91,15 @@ class _Table(Structure):
         ("refused", c_int64),
         ("computed_ns", c_int64),
         ("pairs", c_int64),
+        ("chosen", c_void_p),
+        ("chosen_rows", c_int64),
     )
 
 
 class _Message(Structure):
     """``RelayMessage``; its content follows."""
 
-    _fields_ = (("next", c_void_p), ("sender", c_char * 64), ("size", c_int64))
+    _fields_ = (("next", c_void_p), ("sender", c_char * 64), ("arrived_ns", c_int64), ("size", c_int64))
 
 
 class RelayAnswer(NamedTuple):
@@ -98,17 +109,21 @@ class RelayAnswer(NamedTuple):
         call: Its number.
         sender: Who has answered.
         content: What is behind ``RelayHead``; None where somebody has refused it.
+        arrived_s: ``monotonic()`` when it came; the compute thread may have been busy then.
     """
 
     call: int
     sender: NodeId
     content: bytes | None
+    arrived_s: float
 
 
 class Relay:
-    """See the module. Belongs to the compute thread, but for `receive`, `follow` and `admit`.
+    """See the module. Belongs to the compute thread, but for `receive`, `follow`, `traffic` and `admit`.
 
     Attributes:
+        reached: Peers that can be asked.
+        row_bytes: What a row for an expert moves, there and back.
         answered: Hears of answers.
         blame: Hears who has sent what is no message.
     """
@@ -124,12 +139,15 @@ class Relay:
         Raises:
             OSError: This pyzmq does not show libzmq's functions.
         """
-        self._lib, self._node = library(), node
+        self._lib = library()
+        self._brief = {
+            name: ctypes.PYFUNCTYPE(*types)((f"meshmoe_relay_{name}", self._lib)) for name, types in _BRIEF.items()
+        }
         self._stop_flag = hub.stop_flag  # the library writes to it for as long as messages arrive
         digest = hashlib.blake2b(bytes([VERSION]) + basis, digest_size=8)
-        self._version = int.from_bytes(digest.digest(), "little")
+        version = int.from_bytes(digest.digest(), "little")
         functions = (c_void_p * len(_ZMQ))(*_zmq_functions())
-        address = self._lib.meshmoe_relay_new(functions, node.encode(), self._version, self._stop_flag.address)
+        address = self._lib.meshmoe_relay_new(functions, node.encode(), version, self._stop_flag.address)
         if not address:
             raise MemoryError
         self._address = int(address)
@@ -142,10 +160,9 @@ class Relay:
         self._free = list(range(_TEXTS))
         self._engine: NativeEngine | None = None
         self._bell = Bell()
-        self._hops: dict[Pipeline, bytes] = {}
-        self._peers: frozenset[NodeId] = frozenset()
-        self._left_out_s: dict[NodeId, float] = {}
-        """Who was late, and until when (``monotonic()``) steps for it go by Python."""
+        self._traffic = defaultdict[NodeId, "ctypes.Array[c_int64]"](c_int64 * 2)
+        self.reached: frozenset[NodeId] = frozenset()
+        self.row_bytes = 0
         self.answered: Callable[[RelayAnswer], None] = lambda _: None
         self.blame: Callable[[NodeId], None] = lambda _: None
 
@@ -168,9 +185,16 @@ class Relay:
         Returns:
             Whether there was a place for it.
         """
+        self.traffic(peer)  # the library's counters go with its place
         found = bool(self._lib.meshmoe_relay_peer(self._address, peer.encode(), socket))
-        self._peers = self._peers | {peer} if found and socket else self._peers - {peer}
+        self.reached = self.reached | {peer} if found and socket else self.reached - {peer}
         return found
+
+    def traffic(self, peer: NodeId) -> tuple[int, int]:
+        """Bytes that were sent to a peer, and received from it."""
+        counts = self._traffic[peer]
+        self._brief["traffic"](self._address, peer.encode(), counts)
+        return counts[0], counts[1]
 
     def admit(self, members: Iterable[tuple[str, NodeId]]) -> None:
         """Listen to the owners of these keys alone (64 hex digits each)."""
@@ -211,23 +235,31 @@ class Relay:
             self._bell.ring()
 
     def _take(self) -> None:
-        at = self._lib.meshmoe_relay_take(self._address)
+        at = self._brief["take"](self._address)
         if not at:
             return None
         message = _Message.from_address(at)
         sender, content = NodeId(message.sender.decode()), ctypes.string_at(at + ctypes.sizeof(_Message), message.size)
-        self._lib.meshmoe_relay_forget(at)
-        if len(content) < _HEAD.size or _HEAD.unpack_from(content)[0] != _MAGIC:
+        arrived_s = message.arrived_ns / 1e9
+        self._brief["forget"](at)
+        magic, kind, call = _HEAD.unpack_from(content) if len(content) >= _HEAD.size else (0, 0, 0)
+        if magic != _MAGIC:
             return self.blame(sender)
-        _, kind, _, call, *_ = _HEAD.unpack_from(content)
-        return self.answered(RelayAnswer(call, sender, content[_HEAD.size :] if kind == _DONE else None))
+        return self.answered(RelayAnswer(call, sender, content[_HEAD.size :] if kind == _DONE else None, arrived_s))
 
     # -- computing for peers ---------------------------------------------------------------------------------------
 
-    def serve(self, job: Job, engine: NativeEngine) -> None:
-        """Compute for peers while others want the thread, too, until cancelled."""
-        self._engine = engine
+    def attach(self, engine: NativeEngine) -> None:
+        """Compute with an engine, and ask for it; before any of both."""
+        self._engine, model = engine, engine.model
+        self.row_bytes = 2 * model.expert_hidden * model.dtype.itemsize
+        self._numbers = (c_int32 * max(NODES_MAX, ROWS_MAX * model.top_k))()
+        self._chosen = np.full((len(engine.residents.addresses), ROWS_MAX, model.top_k), -1, np.int32)
+        self._table.chosen = self._chosen.ctypes.data
         self.compute_anew()
+
+    def serve(self, job: Job) -> None:
+        """Compute for peers while others want the thread, too, until cancelled."""
         while True:
             self._lib.meshmoe_relay_run(self._address)
             self._bell.wait(job)
@@ -250,8 +282,11 @@ class Relay:
             sequence: What has been read of it.
         """
         engine, first = self._engine, sequence.length // BLOCK_TOKENS * BLOCK_TOKENS
-        if engine is None or sequence.lost or not 0 < sequence.length - first < BLOCK_TOKENS - 1:
+        if engine is None or sequence.lost or sequence.length == first:
             return
+        if self._table.chosen_rows:
+            engine.residents.called(self._chosen, 0)
+            self._chosen[:], self._table.chosen_rows = -1, 0
         if not self._free:
             self.take_back(next(iter(self._prepared)))
         place = self._free.pop()
@@ -280,108 +315,49 @@ class Relay:
 
     # -- asking peers ----------------------------------------------------------------------------------------------
 
-    def step(self, pipeline: Pipeline, rows: StepRows, hidden: Tensor | None) -> bytes | None:
-        """A step as `send` takes it; None where it is not plain enough.
+    def ask_layers(self, workspace: int, hops: bytes, texts: Sequence[SequenceRows], call: int) -> int:
+        """Send a batch's rows through a pipeline; the answer comes as a `RelayAnswer`.
 
         Args:
-            pipeline: Who computes which layers.
-            rows: What is read.
-            hidden: As for `RemoteLayers.run_pipeline`.
-        """
-        plain = rows.decode and rows.size <= _ROWS_MAX and len(rows.wanted) == rows.size
-        if not plain or not all(self.reaches(layers.node) for layers in pipeline):
-            return None
-        for one in rows.sequences:
-            at = one.length % BLOCK_TOKENS
-            if one.digests or not at or at + one.rows >= BLOCK_TOKENS or one.rows > TAKEN_BACK:
-                return None
-        hops = self._hops.get(pipeline)
-        if hops is None:
-            if len(self._hops) > _NODES_MAX:
-                self._hops.clear()
-            hops = b"".join(_HOP.pack(layers.node.encode(), layers.begin, layers.end) for layers in pipeline)
-            self._hops[pipeline] = hops
-        texts = b"".join(_ROWS.pack(one.name, one.length, one.rows) for one in rows.sequences)
-        if hidden is None:
-            content = np.array(rows.tokens, np.int32).tobytes()
-        else:
-            content = ctypes.string_at(hidden.data_ptr(), hidden.nbytes)
-        counts = rows.size, len(rows.sequences), len(pipeline), 0
-        head = _HEAD.pack(_MAGIC, _STEP, self._version, 0, *counts, self._node.encode())
-        return head + hops + texts + content
-
-    def leave_out(self, pipeline: Pipeline) -> None:
-        """One of these has not answered in time, and nobody knows why; on any thread."""
-        self._left_out_s.update((layers.node, monotonic() + LEFT_OUT_S) for layers in pipeline)
-
-    def reaches(self, peer: NodeId) -> bool:
-        """Whether steps can go there."""
-        until_s = self._left_out_s.get(peer) if self._left_out_s else None
-        return peer in self._peers and (until_s is None or monotonic() > until_s)
-
-    def send(self, step: bytes, call: int, peer: NodeId) -> bool:
-        """Send a step under a number; returns whether the connection has taken it."""
-        numbered = b"%b%b%b" % (step[:16], call.to_bytes(8, "little"), step[24:])
-        return bool(self._lib.meshmoe_relay_send(self._address, peer.encode(), numbered, len(numbered)))
-
-    def ask_experts(
-        self, peer: NodeId, call: int, layer: int, rows: Mapping[int, Sequence[int]], hidden: Tensor
-    ) -> int:
-        """Have a peer compute experts under a number.
-
-        Args:
-            peer: One that is reached.
-            call: The number.
-            layer: MoE layer ordinal.
-            rows: For each expert, which rows of ``hidden`` it computes.
-            hidden: ``[R, H]`` contiguous, in the model's dtype.
+            workspace: Where the batch's lies.
+            hops: Of `pack_hops`.
+            texts: Whose rows they are.
+            call: The question's number.
 
         Returns:
-            Bytes that were sent; 0 if the connection has not taken them. The answer comes as a `RelayAnswer`; see
-            `read_outputs`.
+            Bytes that were sent; 0 if the connection has not taken them.
         """
-        distinct = sorted({row for some in rows.values() for row in some})
-        if len(distinct) > _ROWS_MAX:
-            return 0
-        if len(distinct) < len(hidden):
-            hidden = hidden[distinct]
-        places, starts, wanted = {row: at for at, row in enumerate(distinct)}, array("i", [0]), array("i")
-        for some in rows.values():
-            wanted.extend(places[row] for row in some)
-            starts.append(len(wanted))
-        counts = layer, len(distinct), len(rows), len(wanted)
-        head = _HEAD.pack(_MAGIC, _EXPERTS, self._version, call, *counts, self._node.encode())
-        content = ctypes.string_at(hidden.data_ptr(), hidden.nbytes)
-        message = b"".join((head, array("i", rows).tobytes(), starts.tobytes(), wanted.tobytes(), content))
-        return len(message) * int(self._lib.meshmoe_relay_send(self._address, peer.encode(), message, len(message)))
+        told, nodes = b"".join([_ROWS.pack(one.name, one.length, one.rows) for one in texts]), len(hops) // _HOP.size
+        return int(self._brief["ask_layers"](self._address, workspace, hops, nodes, told, len(texts), call))
 
-    def read(self, content: bytes, pipeline: Pipeline, rows: StepRows) -> LayerOutput | None:
-        """What a step's answer says; None if it does not fit the step."""
-        assert self._engine is not None
-        sizes = self._engine.sizes
-        layers = sum(at >= 0 for at in sizes.moe[pipeline[0].begin : pipeline[-1].end])
-        hidden_bytes = rows.size * sizes.hidden * sizes.dtype.itemsize
-        if len(content) != hidden_bytes + 2 * layers * rows.size * sizes.top_k:
-            return None
-        hidden = torch.empty(rows.size, sizes.hidden, dtype=sizes.dtype)
-        ctypes.memmove(hidden.data_ptr(), content, hidden_bytes)
-        chosen = np.frombuffer(content, np.int16, offset=hidden_bytes).reshape(layers, rows.size, sizes.top_k)
-        return LayerOutput(hidden, chosen)
+    def take_layers(self, workspace: int, hops: bytes, content: bytes) -> list[int] | None:
+        """Put the answer into the workspace; returns each node's expert calls, or None if it does not fit the step."""
+        nodes = len(hops) // _HOP.size
+        fits = self._brief["take_layers"](self._address, workspace, hops, nodes, content, len(content), self._numbers)
+        return self._numbers[:nodes] if fits else None
+
+    def lacking(self, workspace: int, layer: int) -> dict[int, int]:
+        """The experts of a MoE layer that a batch of `ROWS_MAX` at most needs from elsewhere, and for how many rows."""
+        counts: dict[int, int] = {}
+        for expert in self._numbers[: self._brief["lacking"](self._address, workspace, layer, self._numbers)]:
+            counts[expert] = counts.get(expert, 0) + 1
+        return counts
+
+    def ask_experts(self, workspace: int, layer: int, experts: Sequence[int], peer: NodeId, call: int) -> int:
+        """Have a peer compute some of those; otherwise as `ask_layers`."""
+        told = array("i", experts).tobytes()
+        return int(self._brief["ask_experts"](self._address, workspace, layer, told, len(experts), peer.encode(), call))
+
+    def take_experts(self, workspace: int, layer: int, experts: Sequence[int], content: bytes) -> float | None:
+        """Put their outputs into the workspace; returns the seconds that they took, or None if they do not fit."""
+        told = array("i", experts).tobytes(), len(experts), content, len(content)
+        took_ns: int = self._brief["take_experts"](self._address, workspace, layer, *told)
+        return None if took_ns < 0 else took_ns / 1e9
 
 
-def read_outputs(content: bytes, rows: int, hidden: Tensor) -> tuple[Tensor, float] | None:
-    """The outputs of experts in an answer, and the seconds that they took; None if it is not one.
-
-    Args:
-        content: Of the `RelayAnswer`.
-        rows: Of all experts.
-        hidden: What they were asked about.
-    """
-    if len(content) != 8 + rows * hidden.shape[1] * hidden.element_size():
-        return None
-    outputs = torch.empty(rows, hidden.shape[1], dtype=hidden.dtype)
-    ctypes.memmove(outputs.data_ptr(), content[8:], outputs.nbytes)
-    return outputs, int.from_bytes(content[:8], "little") / 1e9
+def pack_hops(pipeline: Pipeline) -> bytes:
+    """A pipeline as it travels."""
+    return b"".join(_HOP.pack(layers.node.encode(), layers.begin, layers.end) for layers in pipeline)
 
 
 def _zmq_functions() -> list[int | None]:

@@ -13,13 +13,15 @@ from __future__ import annotations
 
 import math
 import random
+import secrets
 from collections import deque
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 import msgspec
 import trio
+import zmq
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.ids import NodeId
@@ -33,12 +35,16 @@ from meshmoe.transport.base import (
     ParcelQueue,
     QueuedParcel,
     QueueFullError,
+    RelayConnection,
     Transport,
     UnreachableError,
     checked_parcel,
     open_service_nursery,
 )
 from meshmoe.transport.codec import Frame
+from meshmoe.transport.keyring import Keyring
+from meshmoe.transport.zmq_socket import ZmqSocket
+from meshmoe.transport.zmq_transport import RelaySocket, ZmqTransport
 
 BREAK_AFTER_S = 2.0
 """Heartbeat interval + timeout of the real transport (`meshmoe.transport.zmq_options`)."""
@@ -58,7 +64,8 @@ async def open_impaired_transport(
     timer = open_precise_timer()
     try:
         async with open_service_nursery() as nursery:
-            transport = ImpairedTransport(inner, links, seed, nursery, timer)
+            kind = ImpairedZmqTransport if isinstance(inner, ZmqTransport) else ImpairedTransport
+            transport = kind(inner, links, seed, nursery, timer)
             nursery.start_soon(transport._run)
             try:
                 yield transport
@@ -305,6 +312,88 @@ class ImpairedTransport:
         self._advance(link)
         link.model.hold(lane, len(stalled) > 0)  # what has arrived just now may have stalled anew
         self._plan(link)
+
+
+class ImpairedZmqTransport(ImpairedTransport):
+    """Implements `meshmoe.transport.base.ThreadedTransport`: what relays send passes the emulated links, too."""
+
+    _inner: ZmqTransport
+
+    @property
+    def keyring(self) -> Keyring | None:
+        """See `ThreadedTransport.keyring`."""
+        return self._inner.keyring
+
+    def hand_data(self, take: Callable[[Parcel], None]) -> None:
+        """See `ThreadedTransport.hand_data`."""
+        self._inner.hand_data(take)
+
+    def receive_by(self, receive: Callable[[int], bytes]) -> None:
+        """See `ThreadedTransport.receive_by`."""
+        self._inner.receive_by(receive)
+
+    def post_data(self, peer: NodeId, frames: Sequence[Frame]) -> bool:
+        """See `ThreadedTransport.post_data`; emulated links belong to the trio thread."""
+        return peer not in self._links and self._inner.post_data(peer, frames)
+
+    def open_relay(self, peer: NodeId) -> RelayConnection | None:
+        """See `ThreadedTransport.open_relay`."""
+        real = self._inner.open_relay(peer)
+        if real is None:
+            return None
+        detour = _Detour(real)
+        self._nursery.start_soon(self._carry, peer, detour)
+        return detour
+
+    async def _carry(self, peer: NodeId, detour: _Detour) -> None:
+        with suppress(trio.ClosedResourceError):
+            while True:
+                message = _Relayed(detour.real, (await detour.outlet.recv())[0].bytes)
+                link = self._links.get(peer)
+                if link is None:
+                    message.deliver()
+                elif not link.broken:
+                    self._advance(link)
+                    link.dropped_parcels += not link.queues[Lane.DATA].offer(QueuedParcel(message, len(message[0])))
+                    self._plan(link)
+
+    def _deliver(self, link: _EmulatedLink, arrival: Arrival) -> None:
+        if isinstance(arrival.parcel.frames, _Relayed):
+            arrival.parcel.frames.deliver()
+        else:
+            super()._deliver(link, arrival)
+
+
+class _Detour:
+    """A `RelayConnection` that ends in this process, at ``outlet``; the ``real`` one begins behind the link."""
+
+    def __init__(self, real: RelaySocket) -> None:
+        self._inlet, outlet = (real.raw.context.socket(zmq.PAIR) for _ in range(2))
+        channel = f"inproc://relay-{secrets.token_hex(8)}"
+        outlet.bind(channel)
+        self._inlet.connect(channel)
+        self.real, self.outlet, self.socket = real, ZmqSocket(outlet), self._inlet.underlying
+
+    @property
+    def current(self) -> bool:
+        return self.real.current
+
+    def close(self) -> None:
+        self._inlet.close(0)
+        self.outlet.close()
+        self.real.close()
+
+
+class _Relayed(list[Frame]):
+    """A relay's message as the one frame of a parcel."""
+
+    def __init__(self, real: RelaySocket, content: bytes) -> None:
+        super().__init__([content])
+        self._real = real
+
+    def deliver(self) -> None:
+        with suppress(zmq.ZMQError):  # lost with its connection: home asks again
+            self._real.raw.send(self[0], zmq.NOBLOCK)
 
 
 # Bytes closer to zero than this are rounding.

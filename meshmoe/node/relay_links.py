@@ -15,7 +15,8 @@ from meshmoe.engine.native_engine import NativeEngine
 from meshmoe.engine.relay import Relay, RelayAnswer
 from meshmoe.node.network import Network
 from meshmoe.remote.client import Client
-from meshmoe.transport.zmq_transport import RelaySocket, ZmqTransport
+from meshmoe.remote.direct import DirectCalls
+from meshmoe.transport.base import RelayConnection, ThreadedTransport
 
 LOOK_S = 1.0
 """How often connections are looked after while one is missing."""
@@ -29,23 +30,22 @@ logger = logging.getLogger(__name__)
 class RelayLinks:
     """See the module. On the trio thread."""
 
-    def __init__(self, network: Network, transport: ZmqTransport, relay: Relay, engine: Engine) -> None:
+    def __init__(self, network: Network, transport: ThreadedTransport, relay: Relay, engine: Engine) -> None:
         self._network, self._transport, self._relay, self._compute = network, transport, relay, engine.compute
         assert isinstance(engine.backend, NativeEngine)
         self._backend = engine.backend
-        self._sockets: dict[NodeId, RelaySocket] = {}
+        self._sockets: dict[NodeId, RelayConnection] = {}
         self._keyring = transport.keyring
         self._banned = False
         """Whether somebody was left out when members were last told."""
 
     async def run(self) -> None:
         """Connect to peers that relay, until cancelled."""
-        assert self._transport.thread is not None
         self._admit()
         if self._keyring is not None:
             self._keyring.on_change(lambda _: self._admit())
-        self._compute.submit(Priority.PEER_DECODE, self._relay.serve, self._backend, ended=lambda _: None)
-        self._transport.thread.receive_by(self._relay.receive)
+        self._compute.submit(Priority.PEER_DECODE, self._relay.serve, ended=lambda _: None)
+        self._transport.receive_by(self._relay.receive)
         try:
             while True:
                 if self._banned:
@@ -64,19 +64,19 @@ class RelayLinks:
         serving = self._network.peers.serving()
         wanted = {name for name, view in serving.items() if view.info is not None and view.info.relays}
         for peer, socket in list(self._sockets.items()):
-            if peer not in wanted or not self._transport.leads_to(peer, socket):
+            if peer not in wanted or not socket.current:
                 self._drop(peer)
         for peer in wanted - self._sockets.keys():
             opened = self._transport.open_relay(peer)
             if opened is not None:
                 self._sockets[peer] = opened
-                if not self._relay.follow(peer, opened.raw.underlying):
+                if not self._relay.follow(peer, opened.socket):
                     self._drop(peer)
         return wanted == self._sockets.keys()
 
     def _drop(self, peer: NodeId) -> None:
         self._relay.follow(peer, None)
-        self._sockets.pop(peer).raw.close(0)
+        self._sockets.pop(peer).close()
 
     def _admit(self) -> None:
         """Listen to members alone."""
@@ -97,8 +97,8 @@ def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks |
         engine: Computes.
         client: Asks peers.
     """
-    transport, backend = network.messenger.transport, engine.backend
-    if not isinstance(transport, ZmqTransport) or not isinstance(backend, NativeEngine) or network.basis is None:
+    transport, backend = network.messenger.threaded, engine.backend
+    if transport is None or not isinstance(backend, NativeEngine) or network.basis is None:
         return None
     hub, calls, messenger = engine.compute.hub, network.calls, network.messenger
     try:
@@ -114,6 +114,7 @@ def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks |
         messenger.on_trio(messenger.blame, peer, "bad_message", "neither a step nor an answer to one")
 
     relay.answered, relay.blame = answered, blame
-    backend.relay = client.relay = relay
+    relay.attach(backend)
+    backend.relay, backend.direct = relay, DirectCalls(relay, client, messenger, calls, network.peers)
     hub.tell(partial(setattr, hub, "beside"), relay)
     return RelayLinks(network, transport, relay, engine)

@@ -95,6 +95,10 @@ def _peers(status: NodeStatus, network: Network, worker: Worker | None) -> list[
             peer.layers = planner.layers(NodeId(peer.node))
             peer.saves_ms = None if saves_s is None else round(1e3 * saves_s, 3)
             peer.expert_calls = worker.client.calls_by_peer[NodeId(peer.node)]
+            if (relay := worker.engine.backend.relay) is not None:
+                sent_bytes, received_bytes = relay.traffic(NodeId(peer.node))
+                peer.sent_bytes += sent_bytes
+                peer.received_bytes += received_bytes
     return peers
 
 

@@ -31,12 +31,16 @@ def choose_holders(
     Returns:
         For each chosen peer its experts, ascending.
     """
-    if len(rows) == 1:  # the common case of decode: no set to speak of
+    given: dict[NodeId, list[int]] = {}
+    if max(map(len, holders.values())) == 1:  # nothing to choose, and a token waits for this at every layer
+        for expert in sorted(rows):
+            given.setdefault(holders[expert][0], []).append(expert)
+        return given
+    if len(rows) == 1:  # no set to speak of
         ((expert, count),) = rows.items()
         return {min(holders[expert], key=lambda peer: (time_s(peer, count), peer)): [expert]}
     bound_s = SLACK * max(min(time_s(peer, count) for peer in holders[expert]) for expert, count in rows.items())
     waiting = dict(sorted(rows.items()))
-    given: dict[NodeId, list[int]] = {}
     load = dict.fromkeys({peer for expert in rows for peer in holders[expert]}, 0)
 
     def give(expert: int, peer: NodeId) -> None:

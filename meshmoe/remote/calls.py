@@ -235,17 +235,28 @@ Holders = Mapping[int, Sequence[NodeId]]
 
 
 def plan_calls(
-    call: LayerCall, holders: Holders, mesh: MeshKnowledge, times: PeerTimes, patience: CallPatience
+    layer: int,
+    counts: Mapping[int, int],
+    size_bytes: int,
+    holders: Holders,
+    mesh: MeshKnowledge,
+    times: PeerTimes,
+    patience: CallPatience,
+    *,
+    decode: bool,
 ) -> tuple[dict[NodeId, list[int]], float]:
-    """Choose who computes which experts of a layer, as a set, and how many seconds to wait for them."""
-    size_bytes, counts = row_bytes(call.hidden), {expert: len(call.rows[expert]) for expert in holders}
+    """Choose who computes which experts of a layer, as a set, and how many seconds to wait for them.
+
+    ``counts`` has the rows of each expert, and each row moves ``size_bytes``.
+    """
     chosen = choose_holders(counts, holders, lambda peer, rows: mesh.call_time_s(peer, rows * size_bytes))
-    budget_s = patience.attempt_s if call.decode else patience.prefill_attempt_s
+    budget_s = patience.attempt_s if decode else patience.prefill_attempt_s
     # Without anybody else to turn to, nothing is gained by giving a peer up early.
-    if call.decode and all(len(mesh.holders(ExpertId(call.layer, expert))) > 1 for expert in holders):
+    if decode and all(len(mesh.holders(ExpertId(layer, expert))) > 1 for expert in holders):
         budget_s = max(times.deadline_s(peer, budget_s) for peer in chosen)
-    rows = {peer: sum(counts[expert] for expert in experts) for peer, experts in chosen.items()}
-    return chosen, max(budget_s, *(4 * mesh.call_time_s(peer, rows[peer] * size_bytes) for peer in chosen))
+    for peer, experts in chosen.items():
+        budget_s = max(budget_s, 4 * mesh.call_time_s(peer, sum(map(counts.__getitem__, experts)) * size_bytes))
+    return chosen, budget_s
 
 
 class PeerGoneError(PeerError):

@@ -11,7 +11,7 @@ last one answers. Who is dead, cut off or stopped is found out by membership and
 deadlines: how long a box takes is its own affair, and a prompt on a small one takes long. A node that has failed is
 left out for a while, and the sequences are prefilled again by another way.
 
-What is computed does not depend on who computed it.
+Plain decode steps do not come here: see `meshmoe.remote.direct`. What is computed does not depend on who computed it.
 """
 
 from __future__ import annotations
@@ -32,16 +32,13 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.model import MoeModel
 from meshmoe.engine.peers import LayerCall, LayerOutput, Pipeline, PipelineError, StepRows
-from meshmoe.engine.relay import Relay, RelayAnswer
 from meshmoe.remote.calls import (
     REPLY_HEADER_BYTES,
     CallLatency,
     CallPatience,
     CallTable,
     Home,
-    LateError,
     MeshKnowledge,
-    PeerGoneError,
     PendingCall,
     Question,
     is_finite,
@@ -49,9 +46,9 @@ from meshmoe.remote.calls import (
     pack_tensor,
     plan_calls,
     read_outputs,
+    row_bytes,
     unpack_tensor,
 )
-from meshmoe.remote.direct import DirectCalls
 from meshmoe.remote.peer_times import PeerTimes, SpotChecks
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
@@ -73,9 +70,6 @@ logger = logging.getLogger(__name__)
 PIPELINE_BUDGET_S = 600.0
 """After which nobody waits for a pipeline any more: a bound, and no measure of anything."""
 
-RELAY_BUDGET_S = 5.0
-"""The same for a step without Python: then it is asked for again, with Python."""
-
 
 @dataclass(slots=True)
 class _Search:
@@ -89,12 +83,12 @@ class _Search:
 
 
 class Client:
-    """See the module. On the trio thread, but for `attempt` and what is about layer ranges.
+    """See the module. On the trio thread, but for what is about layer ranges.
 
     Attributes:
         checks: Of a sample of answers, if any.
         pipeline_calls: How many were sent, answered and failed, and how many of them were relayed.
-        relay: Takes plain questions to peers; None where nothing does.
+        times: How long peers take, and who is passed over.
     """
 
     def __init__(
@@ -123,7 +117,7 @@ class Client:
         self._calls = calls
         self._mesh = mesh
         self.patience = patience or CallPatience()
-        self._times = PeerTimes()
+        self.times = PeerTimes()
         self.latency = CallLatency()
         self._home, self._model, self.checks = home, model, checks
         self.calls_by_peer: Counter[NodeId] = Counter()
@@ -131,10 +125,6 @@ class Client:
         self._pipelines: tuple[Pipeline, ...] = ()
         self._left_out: set[NodeId] = set()
         self._clock = trio.lowlevel.current_clock()
-        self.relay: Relay | None = None
-        self._direct = DirectCalls(
-            messenger, calls, mesh, self.patience, home, self._times, self.latency, self.calls_by_peer
-        )
         for answer in (ExpertReply, ExpertMoved, CallFailed, PipelineReply, PipelineFailed):
             messenger.on(answer, self._settle, anywhere=True)
 
@@ -146,12 +136,6 @@ class Client:
             self._messenger.on_trio(self._messenger.faults.update, ["late_replies"])
 
     # -- single experts ----------------------------------------------------------------------------------------------
-
-    def attempt(self, call: LayerCall, done: Callable[[dict[int, Tensor] | None], None]) -> Callable[[], bool] | None:
-        """See `RemoteExperts.attempt`."""
-        if self.relay is None or self.checks is not None:  # they look at every answer
-            return None
-        return self._direct.attempt(self.relay, call, done)
 
     async def compute(self, call: LayerCall) -> dict[int, Tensor]:
         """Compute every expert of ``call`` somewhere in the mesh.
@@ -197,13 +181,17 @@ class Client:
             if search.waiting:
                 await self._await_change(call, search)
             return
-        await self._ask_all(call, search, *plan_calls(call, askable, self._mesh, self._times, self.patience))
+        counts, size_bytes = {expert: len(call.rows[expert]) for expert in askable}, row_bytes(call.hidden)
+        planned = plan_calls(
+            call.layer, counts, size_bytes, askable, self._mesh, self.times, self.patience, decode=call.decode
+        )
+        await self._ask_all(call, search, *planned)
 
     def _candidates(self, layer: int, expert: int, search: _Search) -> list[NodeId]:
         known = [*self._mesh.holders(ExpertId(layer, expert)), *search.hinted.get(expert, ())]
         avoid, now_s = search.avoid.get(expert, set()), trio.current_time()
         candidates = sorted({peer for peer in known if peer not in avoid})
-        trusted = [peer for peer in candidates if not self._times.distrusted(peer, now_s)]
+        trusted = [peer for peer in candidates if not self.times.distrusted(peer, now_s)]
         return trusted or candidates
 
     async def _await_change(self, call: LayerCall, search: _Search) -> None:
@@ -259,7 +247,7 @@ class Client:
             problem = await self._use(asked, experts, call, search)
         if scope.cancelled_caught:
             self._messenger.faults["call_timeouts"] += 1
-            self._times.missed(asked.peer, trio.current_time())
+            self.times.missed(asked.peer, trio.current_time())
             self._messenger.try_post(asked.peer, Lane.DATA, CallCancel(id=asked.id))
         if problem:
             logger.info("expert call to %s: %s", asked.peer, problem)
@@ -270,7 +258,7 @@ class Client:
         try:
             decoded = await asked.answer()
             if call.decode:
-                self._times.answered(asked.peer, asked.answered_s - asked.sent_s)
+                self.times.answered(asked.peer, asked.answered_s - asked.sent_s)
                 self.latency.note(asked.answered_s - asked.sent_s, asked.answered_s)
                 self._observe(asked, decoded)
             return self._take(decoded, asked.peer, experts, call, search)
@@ -335,7 +323,7 @@ class Client:
         if not self._left_out:
             return self._pipelines
         now_s = self._clock.current_time()
-        self._left_out -= {peer for peer in self._left_out.copy() if not self._times.distrusted(peer, now_s)}
+        self._left_out -= {peer for peer in self._left_out.copy() if not self.times.distrusted(peer, now_s)}
         return [one for one in self._pipelines if self._left_out.isdisjoint(layers.node for layers in one)]
 
     def take_pipelines(self, pipelines: tuple[Pipeline, ...]) -> None:
@@ -350,40 +338,6 @@ class Client:
         done: Callable[[LayerOutput | Exception], None],
     ) -> Callable[[], bool]:
         """See `RemoteLayers.run_pipeline`."""
-        relay = self.relay
-        step = None if relay is None else relay.step(pipeline, rows, hidden)
-        if relay is None or step is None:
-            return partial(self._calls.end, self._call(pipeline, rows, hidden, done))
-        nodes, expires_s = [layers.node for layers in pipeline], self._clock.current_time() + RELAY_BUDGET_S
-        under_way: list[int] = []
-
-        def answered(peer: NodeId, outcome: Decoded | RelayAnswer | PeerError) -> None:
-            content = outcome.content if isinstance(outcome, RelayAnswer) else None
-            found = None if content is None else relay.read(content, pipeline, rows)
-            if found is not None and is_finite(found.hidden):
-                self.pipeline_calls["relayed"] += 1
-                self._done(pipeline, found, done)
-            elif isinstance(outcome, PeerGoneError):
-                self._answered(pipeline, rows, done, peer, outcome)
-            else:  # refused, too late, or no answer to this: all else is for Python
-                if isinstance(outcome, LateError):
-                    relay.leave_out(pipeline)
-                under_way[:] = [self._call(pipeline, rows, hidden, done)]
-
-        under_way.append(self._calls.begin(Question(nodes, expires_s, answered)))
-        if not relay.send(step, under_way[0], nodes[0]) and self._calls.end(under_way[0]):
-            under_way[:] = [self._call(pipeline, rows, hidden, done)]
-        self.pipeline_calls["sent"] += 1
-        return lambda: self._calls.end(under_way[0])
-
-    def _call(
-        self,
-        pipeline: Pipeline,
-        rows: StepRows,
-        hidden: Tensor | None,
-        done: Callable[[LayerOutput | Exception], None],
-    ) -> int:
-        """Have any step computed; returns the number of the call."""
         nodes = [layers.node for layers in pipeline]
         expires_s = self._clock.current_time() + PIPELINE_BUDGET_S
         number = self._calls.begin(Question(nodes, expires_s, partial(self._answered, pipeline, rows, done)))
@@ -411,7 +365,7 @@ class Client:
             self.pipeline_calls["sent"] += 1
         except WireError as error:  # so many texts that no message holds them
             self._calls.settle(number, nodes[0], PeerError(str(error)))
-        return number
+        return partial(self._calls.end, number)
 
     def _answered(
         self,
@@ -429,13 +383,10 @@ class Client:
         except PeerError as error:
             if isinstance(error, WireError):
                 self._messenger.on_trio(self._messenger.blame, peer, "bad_reply", error)
-            self._leave_out(peer)
+            self.leave_out(peer)
             return done(PipelineError(str(error)))
         except Exception as error:  # a refusal, or no memory is left for it
             return done(error)
-        return self._done(pipeline, found, done)
-
-    def _done(self, pipeline: Pipeline, found: LayerOutput, done: Callable[[LayerOutput | Exception], None]) -> None:
         self.pipeline_calls["answered"] += 1
         assert self._model is not None
         at, moe = 0, self._model.sizes.moe
@@ -453,7 +404,7 @@ class Client:
             self.pipeline_calls["failed"] += 1
             forgotten = message.reason == "forgotten"
             if not forgotten:
-                self._leave_out(peer)
+                self.leave_out(peer)
             raise PipelineError(f"{peer}: {message.reason}", forgotten=forgotten)
         layers = sum(at >= 0 for at in sizes.moe[pipeline[0].begin : pipeline[-1].end])
         count = rows.size
@@ -476,9 +427,9 @@ class Client:
             raise WireError(f"{pipeline[-1].node} has sent values that are no numbers")
         return LayerOutput(found, chosen)
 
-    def _leave_out(self, peer: NodeId) -> None:
+    def leave_out(self, peer: NodeId) -> None:
         """Ask a node for no layer ranges for a while, which doubles each time."""
-        self._times.missed(peer, self._clock.current_time())
+        self.times.missed(peer, self._clock.current_time())
         logger.info("%s computes no layers for this node for a while", peer)
         self._left_out.add(peer)
 

@@ -1,158 +1,211 @@
-"""Expert calls from the compute thread straight to the network, and their answers back: the usual case of a token.
+"""Calls of decode steps, from the compute thread straight to the network and back: the usual case of a token.
 
-Every layer whose experts are elsewhere waits for such a call, and turns of trio's loop at both ends would take longer
-than the network does. So this is done without trio, and at the peer without Python (`meshmoe.engine.relay`). Where
-anything is out of the ordinary, from an expert that nobody holds to a peer that is late, nothing comes of it, and
-`meshmoe.remote.client.Client.compute` finds another way.
+A token waits for every such call, and turns of trio's loop or of torch's dispatcher would take longer than the network
+does. So the C library makes the question of a batch's workspace, computes it at the peer, and puts the answer into the
+workspace (`meshmoe.engine.relay`). What is left for this module is whom to ask, and how long to wait. Where anything is
+out of the ordinary, from an expert that nobody holds to a peer that is late, nothing comes of it, and the batch turns
+to `meshmoe.remote.client.Client`.
 """
 
 from __future__ import annotations
 
-import threading
-from collections import Counter
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 from functools import partial
+from time import monotonic
+from typing import TYPE_CHECKING
 
 import trio
-from torch import Tensor
 
-from meshmoe.core.errors import MeshmoeError, PeerError
+from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.engine.peers import LayerCall
-from meshmoe.engine.relay import Relay, RelayAnswer, read_outputs
-from meshmoe.remote.calls import (
-    CallLatency,
-    CallPatience,
-    CallTable,
-    Home,
-    LateError,
-    MeshKnowledge,
-    Question,
-    is_finite,
-    plan_calls,
-)
+from meshmoe.engine.job import Call
+from meshmoe.engine.kv_blocks import BLOCK_TOKENS, SNAPSHOT_TOKENS
+from meshmoe.engine.peer_calls import PeerCalls
+from meshmoe.engine.peers import Pipeline, PipelineError, StepRows
+from meshmoe.engine.relay import NODES_MAX, ROWS_MAX, Relay, RelayAnswer, pack_hops
+from meshmoe.native.library import TAKEN_BACK
+from meshmoe.remote.calls import CallTable, LateError, MeshKnowledge, PeerGoneError, Question, plan_calls
 from meshmoe.remote.peer_times import PeerTimes
 from meshmoe.transport.messenger import Messenger
 
-Done = Callable[[dict[int, Tensor] | None], None]
+if TYPE_CHECKING:
+    from meshmoe.remote.client import Client
+
+STEP_BUDGET_S = 5.0
+"""How long a row may take through a pipeline until such steps have been timed, and at most."""
+
+PAUSE_STEPS_MIN, PAUSE_STEPS_MAX = 32, 1024
+"""Steps that go by Python before a pipeline that has failed is tried again."""
+
+_KEPT_MAX = 1024
+"""Pipelines that are remembered, and texts of each."""
+
+Outcome = tuple[NodeId, RelayAnswer | PeerError]
+"""An answer and who gave it; or why there is none, and who is to blame."""
+
+
+class Chain:
+    """What home knows of a pipeline. A step that fails may be computed twice, so those that would are not tried.
+
+    Attributes:
+        nodes: In their order.
+        hops: The pipeline as it travels.
+        times: Of its steps, under the name of its first node.
+    """
+
+    def __init__(self, pipeline: Pipeline) -> None:
+        self.nodes, self.hops, self.times = [layers.node for layers in pipeline], pack_hops(pipeline), PeerTimes()
+        self._pages: dict[int, int] = {}
+        """For each text, the page that the nodes have prepared."""
+        self._pause = self._pause_left = 0
+
+    def takes(self, rows: StepRows) -> bool:
+        """Whether a step needs nothing that Python would have to decide at these nodes."""
+        if self._pause_left or not rows.decode or not len(rows.wanted) == rows.size <= ROWS_MAX:
+            return False
+        for one in rows.sequences:
+            (page, at), end = divmod(one.length, BLOCK_TOKENS), one.length + one.rows
+            if self._pages.get(one.name) != page or not at or at + one.rows > BLOCK_TOKENS:
+                return False
+            if one.digests or one.rows > TAKEN_BACK or not end % SNAPSHOT_TOKENS:
+                return False
+        return len(self.nodes) <= NODES_MAX
+
+    def by_python(self, rows: StepRows) -> None:
+        """A step goes by Python, which prepares the pages in which its texts end."""
+        if len(self._pages) > _KEPT_MAX:
+            self._pages.clear()
+        self._pages.update((one.name, (one.length + one.rows) // BLOCK_TOKENS) for one in rows.sequences)
+        self._pause_left = max(0, self._pause_left - 1)
+
+    def answered(self, took_s: float) -> None:
+        """A step has come back."""
+        self.times.answered(self.nodes[0], took_s)
+        self._pause = max(0, self._pause - 1)
+
+    def failed(self) -> None:
+        """A step was refused, or late. If that goes on, as where a node lacks a busy expert, pauses grow."""
+        self._pause = self._pause_left = min(PAUSE_STEPS_MAX, 4 * self._pause + PAUSE_STEPS_MIN)
 
 
 class DirectCalls:
-    """See the module. On any thread."""
+    """See the module, and `meshmoe.engine.peer_calls.Direct`. Belongs to the compute thread."""
 
     def __init__(
-        self,
-        messenger: Messenger,
-        calls: CallTable,
-        mesh: MeshKnowledge,
-        patience: CallPatience,
-        home: Home | None,
-        times: PeerTimes,
-        latency: CallLatency,
-        calls_by_peer: Counter[NodeId],
+        self, relay: Relay, client: Client, messenger: Messenger, calls: CallTable, mesh: MeshKnowledge
     ) -> None:
-        self._messenger, self._calls, self._mesh, self._patience = messenger, calls, mesh, patience
-        self._home, self._times, self._latency, self._calls_by_peer = home, times, latency, calls_by_peer
+        self._relay, self._client, self._messenger, self._calls, self._mesh = relay, client, messenger, calls, mesh
         self._clock = trio.lowlevel.current_clock()
-
-    def attempt(self, relay: Relay, call: LayerCall, done: Done) -> Callable[[], bool] | None:
-        """See `meshmoe.engine.peers.RemoteExperts.attempt`."""
-        if not call.decode:
-            return None
-        now_s, names = self._clock.current_time(), {expert: ExpertId(call.layer, expert) for expert in call.rows}
-        holders = {expert: self._holders(relay, name, now_s) for expert, name in names.items()}
-        if not all(holders.values()) or (self._home and any(map(self._home.has, names.values()))):
-            return None
-        chosen, budget_s = plan_calls(call, holders, self._mesh, self._times, self._patience)
-        layer = _Layer(call, done, set(chosen))
-        if not all(self._ask(relay, layer, peer, experts, now_s, budget_s) for peer, experts in chosen.items()):
-            self._end(layer, None)
-        if layer.ended:  # perhaps while there was more to ask
-            self._forget(layer)
-        return partial(self._end, layer, None, told=False)
-
-    def _holders(self, relay: Relay, expert: ExpertId, now_s: float) -> list[NodeId]:
-        reached = filter(relay.reaches, self._mesh.holders(expert))
-        return [peer for peer in reached if not self._times.distrusted(peer, now_s)]
+        self._chains: dict[Pipeline, Chain] = {}
 
     def _ask(
-        self, relay: Relay, layer: _Layer, peer: NodeId, experts: list[int], now_s: float, budget_s: float
-    ) -> bool:
-        try:
-            answered = partial(self._answered, layer, experts, now_s)
-            number = self._calls.begin(Question([peer], now_s + budget_s, answered))
-        except MeshmoeError:
-            return False
-        layer.numbers.append(number)
-        rows = {expert: layer.call.rows[expert] for expert in experts}
-        sent_bytes = relay.ask_experts(peer, number, layer.call.layer, rows, layer.call.hidden)
-        layer.call.stats.sent_bytes += sent_bytes
-        return sent_bytes > 0
+        self, nodes: Sequence[NodeId], budget_s: float, send: Callable[[int], int], done: Callable[[Outcome], None]
+    ) -> Callable[[], bool]:
+        """Have ``send`` ask under a new number; for `meshmoe.engine.job.Job.call`."""
+        expires_s = self._clock.current_time() + budget_s
+        number = self._calls.begin(Question(nodes, expires_s, lambda peer, answer: done((peer, answer))))
+        if not send(number):
+            self._calls.settle(number, nodes[0], PeerError(f"the connection to {nodes[0]} takes nothing now"))
+        return partial(self._calls.end, number)
 
-    def _answered(
-        self, layer: _Layer, experts: list[int], sent_s: float, peer: NodeId, answer: RelayAnswer | PeerError
-    ) -> None:
-        if isinstance(answer, LateError):
-            self._messenger.faults["call_timeouts"] += 1
-            self._times.missed(peer, self._clock.current_time())
+    # -- layer ranges ------------------------------------------------------------------------------------------------
+
+    def layers(self, batch: PeerCalls, pipeline: Pipeline, rows: StepRows) -> bool:
+        """See `Direct.layers`."""
+        chain = self._chains.get(pipeline)
+        if chain is None:
+            if len(self._chains) > _KEPT_MAX:
+                self._chains.clear()
+            chain = self._chains[pipeline] = Chain(pipeline)
+        if chain.takes(rows) and self._relay.reached.issuperset(chain.nodes):
+            if self._pass_on(batch, chain, rows):
+                return True
+            chain.failed()
+        chain.by_python(rows)
+        return False
+
+    def _pass_on(self, batch: PeerCalls, chain: Chain, rows: StepRows) -> bool:
+        relay, client, sent_s = self._relay, self._client, monotonic()
+        budget_s = rows.size * chain.times.deadline_s(chain.nodes[0], STEP_BUDGET_S)
+        send = partial(relay.ask_layers, batch.workspace, chain.hops, rows.sequences)
+        peer, answer = batch.wait(batch.job.call(self._ask, chain.nodes, budget_s, send))
+        if isinstance(answer, PeerGoneError):
+            client.leave_out(peer)
+            raise PipelineError(str(answer))
+        if isinstance(answer, LateError):  # it has taken so long at least, and the next one may
+            chain.times.answered(chain.nodes[0], budget_s)
         if isinstance(answer, PeerError) or answer.content is None:
-            self._end(layer, None)
-            return
-        call, took_s = layer.call, self._clock.current_time() - sent_s
-        counts = [len(call.rows[expert]) for expert in experts]
-        found = read_outputs(answer.content, sum(counts), call.hidden)
-        if found is None or not is_finite(found[0]):
-            self._messenger.on_trio(self._messenger.blame, peer, "bad_reply", "outputs of experts that are none")
-            self._end(layer, None)
-            return
-        outputs, computed_s = found
-        self._times.answered(peer, took_s)
-        self._latency.note(took_s, sent_s + took_s)
-        self._mesh.observe_call(peer, took_s - computed_s)
-        self._calls_by_peer[peer] += sum(counts)
-        call.stats.received_bytes += len(answer.content)
-        with layer.lock:
-            layer.outputs.update(zip(experts, outputs.split_with_sizes(counts), strict=True))
-            layer.waits_for.discard(peer)
-            whole = not layer.waits_for
-        if whole:
-            self._end(layer, layer.outputs)
-
-    def _end(self, layer: _Layer, outputs: dict[int, Tensor] | None, *, told: bool = True) -> bool:
-        """End a layer's calls, once; returns whether that was now."""
-        with layer.lock:
-            if layer.ended:
-                return False
-            layer.ended = True
-        self._forget(layer)
-        if told:
-            layer.done(outputs)
+            return False
+        pairs = relay.take_layers(batch.workspace, chain.hops, answer.content)
+        if pairs is None:
+            return False
+        chain.answered(answer.arrived_s - sent_s)
+        for node, count in zip(chain.nodes, pairs, strict=True):
+            client.calls_by_peer[node] += count
+        for kind in ("sent", "answered", "relayed"):
+            client.pipeline_calls[kind] += 1
         return True
 
-    def _forget(self, layer: _Layer) -> None:
-        for number in list(layer.numbers):  # another thread may still be asking
-            self._calls.end(number)
+    # -- single experts ----------------------------------------------------------------------------------------------
 
+    def experts(self, batch: PeerCalls, layer: int, meanwhile: Callable[[], None]) -> bool:
+        """See `Direct.experts`."""
+        relay, client, now_s = self._relay, self._client, self._clock.current_time()
+        trusted = {peer for peer in relay.reached if not client.times.distrusted(peer, now_s)}
+        # Spot checks look at every answer.
+        if not trusted or client.checks is not None or not batch.rows[0].decode or len(batch.rows) > ROWS_MAX:
+            return False
+        counts = relay.lacking(batch.workspace, layer)
+        holders = {e: [peer for peer in self._mesh.holders(ExpertId(layer, e)) if peer in trusted] for e in counts}
+        if not holders or not all(holders.values()):
+            return False
+        chosen, budget_s = plan_calls(
+            layer, counts, relay.row_bytes, holders, self._mesh, client.times, client.patience, decode=True
+        )
+        calls, sent_s = list[Call[Outcome]](), monotonic()
+        try:
+            for peer, experts in chosen.items():
+                send = partial(self._send_experts, batch, layer, experts, peer)
+                calls.append(batch.job.call(self._ask, [peer], budget_s, send))
+            meanwhile()
+            for call, experts in zip(calls, chosen.values(), strict=True):
+                peer, answer = batch.wait(call, rounds=int(call is calls[0]))
+                if not self._take_experts(batch, layer, experts, sent_s, peer, answer):
+                    return False
+                client.calls_by_peer[peer] += sum(map(counts.__getitem__, experts))
+            return True
+        finally:
+            for call in calls:
+                call.abandon()
 
-@dataclass(slots=True, eq=False)
-class _Layer:
-    """All calls for one layer.
+    def _send_experts(self, batch: PeerCalls, layer: int, experts: list[int], peer: NodeId, number: int) -> int:
+        sent_bytes = self._relay.ask_experts(batch.workspace, layer, experts, peer, number)
+        batch.rows[0].stats.sent_bytes += sent_bytes
+        return sent_bytes
 
-    Attributes:
-        call: What is asked for.
-        done: Told once.
-        waits_for: Peers that have not answered.
-        numbers: Of the calls.
-        outputs: So far.
-        ended: Whether `done` is or was told.
-        lock: For the last three.
-    """
-
-    call: LayerCall
-    done: Done
-    waits_for: set[NodeId]
-    numbers: list[int] = field(default_factory=list)
-    outputs: dict[int, Tensor] = field(default_factory=dict)
-    ended: bool = False
-    lock: threading.Lock = field(default_factory=threading.Lock)
+    def _take_experts(
+        self,
+        batch: PeerCalls,
+        layer: int,
+        experts: list[int],
+        sent_s: float,
+        peer: NodeId,
+        answer: RelayAnswer | PeerError,
+    ) -> bool:
+        """Returns whether the outputs are in their places."""
+        client, now_s = self._client, self._clock.current_time()
+        if isinstance(answer, LateError):
+            self._messenger.on_trio(self._messenger.faults.update, ["call_timeouts"])
+            client.times.missed(peer, now_s)
+        if isinstance(answer, PeerError) or answer.content is None:
+            return False
+        computed_s = self._relay.take_experts(batch.workspace, layer, experts, answer.content)
+        if computed_s is None:
+            self._messenger.on_trio(self._messenger.blame, peer, "bad_reply", "outputs of experts that are none")
+            return False
+        took_s = answer.arrived_s - sent_s
+        client.times.answered(peer, took_s)
+        client.latency.note(took_s, now_s)
+        self._mesh.observe_call(peer, took_s - computed_s)
+        batch.rows[0].stats.received_bytes += len(answer.content)
+        return True

@@ -24,6 +24,7 @@ from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.transport.codec import FRAMES_MAX, HEADER_BYTES_MAX, PARCEL_BYTES_MAX, Frame
+from meshmoe.transport.keyring import Keyring
 from meshmoe.transport.messages import CHUNK_BYTES
 
 
@@ -137,6 +138,24 @@ class Transport(Protocol):
         ...
 
 
+class RelayConnection(Protocol):
+    """A connection to a peer's data lane that the C library writes to (`meshmoe.engine.relay`)."""
+
+    @property
+    def socket(self) -> int:
+        """The address of libzmq's socket."""
+        ...
+
+    @property
+    def current(self) -> bool:
+        """Whether the peer's data lane is still connected where this leads."""
+        ...
+
+    def close(self) -> None:
+        """Close it, when the library uses it no more, and before the transport."""
+        ...
+
+
 @runtime_checkable
 class ThreadedTransport(Transport, Protocol):
     """A transport with a thread for the data lane, and a way to send there without trio."""
@@ -153,6 +172,19 @@ class ThreadedTransport(Transport, Protocol):
 
         Who gets False posts on the trio thread, where parcels may wait, and errors have names.
         """
+        ...
+
+    @property
+    def keyring(self) -> Keyring | None:
+        """Who may connect; None in the clear."""
+        ...
+
+    def open_relay(self, peer: NodeId) -> RelayConnection | None:
+        """Connect a relay to a peer; None while its data lane is not connected."""
+        ...
+
+    def receive_by(self, receive: Callable[[int], bytes]) -> None:
+        """Let a relay take what is its own from the data lane, after `hand_data`; see `InboundLane.wait`."""
         ...
 
 

@@ -15,6 +15,7 @@ import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 import trio
@@ -231,10 +232,7 @@ class ZmqTransport:
         return outbound is not None and outbound.post_at_once(frames)
 
     def open_relay(self, peer: NodeId) -> RelaySocket | None:
-        """Connect for a relay (`meshmoe.engine.relay`) to where a peer's data lane is; None while it is not connected.
-
-        Whoever asks closes it, before the transport.
-        """
+        """See `ThreadedTransport.open_relay`."""
         outbound = self._outbound.get(peer, {}).get(Lane.DATA)
         if outbound is None or not outbound.connected or outbound.address is None:
             return None
@@ -244,12 +242,16 @@ class ZmqTransport:
         name = b"r/%d/%d/%b" % (self._generation, secrets.randbits(62), self._node.encode("ascii"))
         self._knobs.apply_sending(raw, Lane.DATA, name, own, key)
         raw.connect(f"tcp://{outbound.address}")
-        return RelaySocket(raw, outbound.address)
+        return RelaySocket(raw, partial(self._leads_to, peer, outbound.address))
 
-    def leads_to(self, peer: NodeId, relay: RelaySocket) -> bool:
-        """Whether a peer's data lane is still connected where a relay is."""
+    def _leads_to(self, peer: NodeId, address: str) -> bool:
         outbound = self._outbound.get(peer, {}).get(Lane.DATA)
-        return outbound is not None and outbound.connected and outbound.address == relay.address
+        return outbound is not None and outbound.connected and outbound.address == address
+
+    def receive_by(self, receive: Callable[[int], bytes]) -> None:
+        """See `ThreadedTransport.receive_by`."""
+        assert self.thread is not None
+        self.thread.receive_by(receive)
 
     def reachable(self, peer: NodeId, lane: Lane) -> bool:
         """See `Transport.reachable`."""
@@ -371,10 +373,24 @@ class ZmqTransport:
 
 
 class RelaySocket(NamedTuple):
-    """A connection that the C library writes to, and where it leads."""
+    """See `meshmoe.transport.base.RelayConnection`."""
 
     raw: zmq.Socket[bytes]
-    address: str
+    leads_there: Callable[[], bool]
+
+    @property
+    def socket(self) -> int:
+        """See `RelayConnection.socket`."""
+        return self.raw.underlying
+
+    @property
+    def current(self) -> bool:
+        """See `RelayConnection.current`."""
+        return self.leads_there()
+
+    def close(self) -> None:
+        """See `RelayConnection.close`."""
+        self.raw.close(0)
 
 
 class Target(NamedTuple):

@@ -63,7 +63,7 @@ def subset(pool: ExpertPool, experts: Iterable[ExpertId]) -> ExpertPool:
 
 def on_trio(job: Job, fn: Callable[..., Awaitable[T]], *args: object) -> Call[T]:
     """Have ``await fn(*args)`` done while the job goes on."""
-    return job.ask(lambda *_: None, lambda _: fn(*args), None)
+    return job.ask(lambda _: fn(*args), None)
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -137,9 +137,6 @@ class Scattered:
 
     def __post_init__(self) -> None:
         self._random = random.Random(self.seed)
-
-    def attempt(self, call, done):
-        return None
 
     async def compute(self, call: LayerCall) -> dict[int, Tensor]:
         self.running += 1

@@ -111,9 +111,6 @@ def test_a_step_that_is_stuck_does_not_keep_others_from_writing():
     class Stuck(Scattered):
         """Answers, once asked by the first writer's step, when the others have ended."""
 
-        def attempt(self, call, done):
-            return None
-
         async def compute(self, call):
             if call.decode and not self.calls:
                 self.calls.append(call)

@@ -52,9 +52,6 @@ def test_errors_go_to_the_request_that_they_belong_to():
         def __init__(self, inner):
             self.inner = inner
 
-        def attempt(self, call, done):
-            return None
-
         async def compute(self, call):
             if call.layer == 4 and len(call.hidden) >= 7:  # together with others, too
                 raise ExpertUnavailableError("expert 4/9 is gone")
@@ -91,9 +88,6 @@ def test_errors_go_to_the_request_that_they_belong_to():
 @pytest.mark.parametrize("answer", ["nothing", "rows", "dtype"])
 def test_nonsense_from_the_mesh_is_an_error(answer):
     class Wrong:
-        def attempt(self, call, done):
-            return None
-
         async def compute(self, call):
             if answer == "nothing":
                 return {}

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 import threading
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 import zmq
@@ -13,25 +16,23 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.job import StopFlag
 from meshmoe.engine.model import load_moe_model
 from meshmoe.engine.native_engine import NativeEngine, Residents
-from meshmoe.engine.peers import StepRows
-from meshmoe.engine.relay import Relay
+from meshmoe.engine.relay import Relay, pack_hops
 from meshmoe.lab.tiny_models import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.native.library import ThreadPool, library
+from meshmoe.native.library import ThreadPool, WorkspaceTable, library
 from meshmoe.transport.messages import LayerRange, SequenceRows
 from tests.engine.support import pool_of
 
-HERE = NodeId("here")
-PIPELINE = (LayerRange("here", 1, 3), LayerRange("there", 3, 4))
-ROWS = StepRows([SequenceRows(7, 33, 2)], [], True, [0, 1], 2)
+HERE, THERE = NodeId("here"), NodeId("there")
+HOPS = pack_hops((LayerRange(HERE, 1, 2), LayerRange(THERE, 2, 3)))
 
 
 class Ends:
-    """A relay without a model, and a connection to it."""
+    """A relay, a connection to it, and a peer's relay with a batch of two rows."""
 
-    def __init__(self, context):
-        self.relay = Relay(HERE, b"weights", type("Hub", (), {"stop_flag": StopFlag()}))
-        self.relay._peers = frozenset({HERE, NodeId("there")})
+    def __init__(self, context, engine):
+        self.engine = engine
+        self.relay, self.asker = self.new_relay(HERE), self.new_relay(THERE)
         self.heard = []
         self.relay.blame, self.relay.answered = self.heard.append, self.heard.append
         self.socket = context.socket(zmq.ROUTER)
@@ -41,9 +42,23 @@ class Ends:
         for one in (self.peer, self.waker):
             one.set(zmq.LINGER, 0)
             one.connect(f"tcp://127.0.0.1:{port}")
+        self.inlet, self.asked = context.socket(zmq.PAIR), context.socket(zmq.PAIR)
+        self.asked.bind("inproc://asked")
+        self.inlet.connect("inproc://asked")
+        self.asker.follow(HERE, self.inlet.underlying)
+        self.table = WorkspaceTable()
+        self.workspace = ctypes.addressof(self.table)
+        assert library().meshmoe_fit(self.workspace, ctypes.byref(engine.residents.model), 2, 0)
+        chosen, top_k = ctypes.cast(self.table.chosen, ctypes.POINTER(ctypes.c_int32)), engine.sizes.top_k
+        chosen[0], chosen[top_k], chosen[top_k + 1] = 2, 2, 5  # one expert computes both rows, one the second
 
-    def receive(self, *messages):
-        """Have the relay take these, and what others send leave to the caller."""
+    def new_relay(self, node, basis=b"weights"):
+        relay = Relay(node, basis, SimpleNamespace(stop_flag=StopFlag()))
+        relay.attach(self.engine)
+        return relay
+
+    def compute(self, *messages):
+        """Have the relay take these, leave what others send to the caller, and compute what it can."""
         found = []
         thread = threading.Thread(target=lambda: found.append(self.relay.receive(self.socket.underlying)))
         thread.start()
@@ -54,36 +69,26 @@ class Ends:
         self.waker.send(b"a parcel")
         thread.join(10)
         assert found and self.socket.recv() == b"a parcel"
+        library().meshmoe_relay_run(self.relay._address)
+        self.relay.look()
 
 
 @pytest.fixture
-def ends():
-    with zmq.Context() as context:
-        yield Ends(context)
+def ends(tmp_path, request):
+    checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path))
+    model = load_moe_model(checkpoint, getattr(request, "param", torch.bfloat16))
+    residents = Residents(model.native, pool_of(checkpoint, model, model.experts))
+    residents.refresh()
+    with zmq.Context() as context, ThreadPool(1) as threads:
+        ends = Ends(context, NativeEngine(residents, None, 16 << 20, threads))
+        yield ends
+        library().meshmoe_clear(ends.workspace)
         context.destroy(0)
 
 
 def test_what_is_no_step_is_told_and_others_get_theirs(ends):
-    ends.receive(b"nonsense", b"")
-    ends.relay.look()
+    ends.compute(b"nonsense", b"")
     assert ends.heard == ["there", "there"]
-
-
-def test_steps_are_plain_within_a_page(ends):
-    hidden = torch.zeros(2, 8, dtype=torch.bfloat16)
-    for length, rows, plain in ((33, 2, True), (32, 1, False), (62, 2, False), (61, 2, True), (5, 30, False)):
-        step = ROWS._replace(sequences=[SequenceRows(7, length, rows)], wanted=list(range(rows)), size=rows)
-        assert (ends.relay.step(PIPELINE, step, hidden) is not None) == plain
-    assert ends.relay.step(PIPELINE, ROWS._replace(decode=False), hidden) is None
-    ends.relay.leave_out(PIPELINE)
-    assert ends.relay.step(PIPELINE, ROWS, hidden) is None
-
-
-@pytest.fixture
-def qwen(tmp_path):
-    checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path))
-    model = load_moe_model(checkpoint, torch.bfloat16)
-    return model, pool_of(checkpoint, model, model.experts)
 
 
 def changes_of(message, count=400):
@@ -98,41 +103,58 @@ def changes_of(message, count=400):
     return found
 
 
-def compute(ends, qwen, messages):
-    """Have the relay receive these, and compute what it can."""
-    model, pool = qwen
-    with ThreadPool(1) as threads:
-        engine = ends.relay._engine = NativeEngine(Residents(model.native, pool), None, 16 << 20, threads)
-        engine.residents.refresh()
-        ends.relay.compute_anew()
-        ends.receive(*messages)
-        ends.relay._lib.meshmoe_relay_run(ends.relay._address)
-        ends.relay.look()
-
-
-def test_steps_that_are_cut_or_changed_are_refused(ends, qwen):
+def test_steps_that_are_cut_or_changed_are_refused(ends):
     """Every count in a message is looked at before it is used; no text is known, so nothing is computed."""
-    hidden = torch.zeros(2, qwen[0].native.hidden, dtype=torch.bfloat16)
-    messages = changes_of(ends.relay.step(PIPELINE, ROWS, hidden))
-    compute(ends, qwen, messages)
+    sent_bytes = ends.asker.ask_layers(ends.workspace, HOPS, [SequenceRows(7, 33, 2)], 9)
+    assert ends.asker.traffic(HERE) == (sent_bytes, 0)
+    messages = changes_of(ends.asked.recv())
+    ends.compute(*messages)
     assert ends.relay._table.steps == 0 < ends.relay._table.refused
     assert ends.relay._table.refused + len(ends.heard) == len(messages)
 
 
-def question_about(ends, hidden):
-    """What asks for two experts: one computes both rows, one the second."""
-    sent = []
-    ends.relay._lib = type("Lib", (), {"meshmoe_relay_send": lambda *told: sent.append(told[-2]) or 1})()
-    try:
-        assert ends.relay.ask_experts(NodeId("there"), 9, 1, {2: [0, 1], 5: [1]}, hidden) == len(sent[0])
-    finally:
-        ends.relay._lib = library()
-    return sent[0].replace(HERE.encode().ljust(64, b"\0"), b"there".ljust(64, b"\0"))
-
-
-def test_questions_for_experts_that_are_cut_or_changed_are_refused_or_told(ends, qwen):
-    hidden = torch.ones(2, qwen[0].native.hidden, dtype=torch.bfloat16)
-    messages = changes_of(question_about(ends, hidden))
-    compute(ends, qwen, messages)
+def test_questions_for_experts_that_are_cut_or_changed_are_refused_or_told(ends):
+    assert ends.asker.ask_experts(ends.workspace, 0, [2, 5], HERE, 9)
+    messages = changes_of(ends.asked.recv())
+    ends.compute(*messages)
     assert ends.relay.pairs > 0 < ends.relay._table.refused
     assert ends.relay._table.refused + len(ends.heard) < len(messages)
+
+
+@pytest.mark.parametrize("basis", [b"weights", b"other weights"])
+def test_only_the_same_weights_and_arithmetic_are_served(ends, basis):
+    asker, text, called = ends.new_relay(THERE, basis), ends.engine.sequence(), []
+    asker.follow(HERE, ends.inlet.underlying)
+    text.reserve(1)
+    ends.engine.blocks.fill(text.blocks[0], torch.zeros(ends.engine.blocks.block_bytes, dtype=torch.uint8))
+    text.length = text.reading = 1
+    ends.relay.prepare((THERE, 7, 1, 2), 1, text)
+    assert asker.ask_layers(ends.workspace, HOPS, [SequenceRows(7, 1, 2)], 2)
+    assert asker.ask_experts(ends.workspace, 0, [2, 5], HERE, 3)
+    ends.compute(ends.asked.recv(), ends.asked.recv())
+    ends.relay.take_back((THERE, 7, 1, 2))
+    ends.engine.residents.called = lambda chosen, _: called.append(int((chosen >= 0).sum()))
+    ends.relay.prepare((THERE, 7, 1, 2), 4, text)
+    expected = (3, 3, [2 * ends.engine.sizes.top_k]) if basis == b"weights" else (1, 0, [])
+    assert (text.length, ends.relay.pairs, called) == expected
+
+
+@pytest.mark.parametrize("ends", [torch.float32, torch.bfloat16, torch.float16], indirect=True)
+def test_answers_that_do_not_fit_are_not_taken(ends):
+    sizes = ends.engine.sizes
+
+    def rows(count, last=1.0):
+        hidden = torch.ones(count, sizes.hidden, dtype=sizes.dtype)
+        hidden[-1, -1] = last
+        return hidden.view(torch.uint8).numpy().tobytes()
+
+    def chosen(expert=3):
+        return np.full((2, 2, sizes.top_k), expert, np.int16).tobytes()
+
+    took = (2000).to_bytes(8, "little")
+    assert ends.asker.take_experts(ends.workspace, 0, [2, 5], took + rows(3)) == 2e-6
+    for content in (b"", took + rows(2), took + rows(4), took + rows(3, torch.inf), took + rows(3, torch.nan)):
+        assert ends.asker.take_experts(ends.workspace, 0, [2, 5], content) is None
+    assert ends.asker.take_layers(ends.workspace, HOPS, rows(2) + chosen()) == [2 * sizes.top_k] * 2
+    for content in (b"", rows(2), rows(2, torch.nan) + chosen(), rows(2) + chosen(-2), rows(2) + chosen(999)):
+        assert ends.asker.take_layers(ends.workspace, HOPS, content) is None

@@ -155,9 +155,6 @@ def test_cancelling_all_of_a_step_ends_its_call_to_peers():
     class Never:
         running = 0
 
-        def attempt(self, call, done):
-            return None
-
         async def compute(self, call):
             self.running += 1
             try:

@@ -6,6 +6,7 @@ import math
 import shutil
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import torch
 import trio
@@ -100,6 +101,31 @@ def test_a_box_whose_card_fails_while_it_is_timed_is_timed_anew(tmp_path, monkey
     found = trio.run(main)
     assert [math.isinf(times.card_byte_s) for times in found] == [False, True, True, True]
     assert len(runs) == expert_times.MOMENTS + 1 + 3 * expert_times.MOMENTS
+
+
+def test_a_chain_of_cards(tmp_path):
+    """Each card computes one layer; steps pass from card to card without Python, whichever end is asked."""
+    directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model", dtype=torch.bfloat16)
+    long = msgspec.structs.replace(GREEDY, max_tokens=40)
+
+    async def main():
+        (alone,) = await written_alone(directory, [PROMPT], [long])
+        cards = {f"card-{at}": EmulatedCard(number=at) for at in range(3)}
+        ranges = tuple(LayerRange(name, at, at + 1) for at, name in enumerate(cards))
+        async with open_test_mesh(tmp_path) as mesh:
+            for name, card in cards.items():
+                await mesh.add(name, directory, 1.0, device=card, kv_cache_bytes=16 << 20)
+            await mesh.settle()
+            with trio.fail_after(60):
+                while any(len(node.worker.engine.backend.relay.reached) < 2 for node in mesh.nodes):
+                    await trio.sleep(0.05)
+            for home, pipeline in ((mesh.nodes[0], ranges[1:]), (mesh.nodes[2], ranges[:2])):
+                run_pipelines(home, (pipeline,))
+                before = cards["card-1"].count("launches")
+                assert await written(home, PROMPT, long) == alone
+                assert cards["card-1"].count("launches") - before >= home.worker.client.pipeline_calls["relayed"] > 0
+
+    trio.run(main)
 
 
 @pytest.mark.parametrize("what", ["the card fails", "its node dies"])

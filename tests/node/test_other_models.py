@@ -131,7 +131,7 @@ def test_a_call_from_another_arithmetic_is_refused(tmp_path: Path, models: tuple
             await mesh.settle()
             served = b.worker.server.rows_served
             a.network.calls.basis = b"another"
-            a.worker.client.relay._version += 1  # the same for what is asked without Python
+            a.worker.engine.backend.direct = None  # tests/engine/test_relay.py has what is asked without Python
             with trio.move_on_after(1.0):
                 await written(a, PROMPT, GREEDY)
             assert b.worker.server.rows_served == served

@@ -10,9 +10,11 @@ import pytest
 import torch
 import trio
 
+from meshmoe.core.config import LinkShape
 from meshmoe.core.messages import Lane
 from meshmoe.engine.drafts import parse_draft_mode
 from meshmoe.engine.native_families import FAMILIES
+from meshmoe.lab.emulated_links import open_impaired_transport
 from meshmoe.lab.tiny_models import make_tiny_checkpoint
 from meshmoe.remote.calls import CallTable, pack_tensor
 from meshmoe.remote.client import Client
@@ -56,19 +58,19 @@ def run_pipelines(node, pipelines):
     node.worker.client.__class__ = type("Told", (Client,), {"_pipelines": always})
 
 
-def run(tmp_path, model, case):
+def run(tmp_path, model, case, **settings):
     """Run ``case(asker, holder, layers)``: the holder computes all layers for the asker, and has all experts."""
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
-            asker = await mesh.add("asker", model, 0.3)
+            asker = await mesh.add("asker", model, 0.3, **settings)
             holder = await mesh.add("holder", model, 1.0)
             await mesh.settle()
             layers = asker.worker.model.config.num_hidden_layers
             run_pipelines(asker, ((LayerRange("holder", 0, layers),),))
             with trio.fail_after(60):
-                relay = asker.worker.client.relay
-                while relay is not None and not relay.reaches("holder"):
+                relay = asker.worker.engine.backend.relay
+                while relay is not None and "holder" not in relay.reached:
                     await trio.sleep(0.05)
                 await case(asker, holder, layers)
 
@@ -96,23 +98,51 @@ def test_all_layers_at_a_peer_and_two_requests_at_once(tmp_path, any_model):
     run(tmp_path, any_model, case)
 
 
-@pytest.mark.parametrize("fault", ["another arithmetic", "lost on the way", "no answer to this step"])
+@pytest.mark.parametrize("fault", ["refused", "lost on the way", "no answer to this step"])
 def test_steps_that_cannot_be_relayed_go_by_python(tmp_path, model, fault, monkeypatch):
     async def case(asker, holder, layers):
         (expected,) = await written_alone(model, [PROMPT], [GREEDY])
-        relay = asker.worker.client.relay
-        if fault == "another arithmetic":
-            relay._version += 1
+        relay = asker.worker.engine.backend.relay
+        if fault == "refused":
+            holder.worker.engine.backend.relay.prepare = lambda *_: None
         elif fault == "lost on the way":
-            monkeypatch.setattr("meshmoe.remote.client.RELAY_BUDGET_S", 0.2)
-            relay.send = lambda *_: True
+            monkeypatch.setattr("meshmoe.remote.direct.STEP_BUDGET_S", 0.2)
+            relay.ask_layers = lambda *_: 1
         else:
-            relay.read = lambda *_: None
+            relay.take_layers = lambda *_: None
         assert await written(asker, PROMPT, GREEDY) == expected
         counts = asker.worker.client.pipeline_calls
         assert not counts["relayed"] and not counts["failed"]
 
     run(tmp_path, model, case)
+
+
+@pytest.mark.parametrize("family", ["qwen3_moe", "qwen3_next", "deepseek_v4"])
+@pytest.mark.parametrize("drafts", ["off", "3"])
+def test_texts_pass_the_ends_of_pages_without_a_refusal(tmp_path, tmp_path_factory, family, drafts):
+    model, long = model_of(family, tmp_path_factory), msgspec.structs.replace(GREEDY, max_tokens=80)
+
+    async def case(asker, holder, layers):
+        (expected,) = await written_alone(model, [PROMPT[:215]], [long])
+        assert await written(asker, PROMPT[:215], long) == expected
+        assert not holder.worker.engine.backend.relay._table.refused
+        relayed = asker.worker.client.pipeline_calls["relayed"]
+        assert relayed > (64 if drafts == "off" else 8)
+        (peer,) = [peer for peer in asker.status().peers if peer.node == "holder"]
+        assert peer.received_bytes > asker.network.messenger.transport.stats("holder").received_bytes + 100 * relayed
+
+    run(tmp_path, model, case, drafts=parse_draft_mode(drafts))
+
+
+def test_relayed_steps_pass_emulated_links(tmp_path, model):
+    async def case(asker, holder, layers):
+        (expected,) = await written_alone(model, [PROMPT], [GREEDY])
+        began_s = trio.current_time()
+        assert await written(asker, PROMPT, GREEDY) == expected
+        relayed = asker.worker.client.pipeline_calls["relayed"]
+        assert trio.current_time() - began_s > 0.05 * relayed > 0
+
+    run(tmp_path, model, case, links={"holder": LinkShape(0.1, 1e8)}, emulate=open_impaired_transport)
 
 
 def test_who_asks_before_it_can_be_answered_gets_its_answer(tmp_path, model):

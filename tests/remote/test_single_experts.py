@@ -24,14 +24,14 @@ def test_experts_of_a_peer(tmp_path, family, dtype):
             asker = await mesh.add("asker", model, 0.3, spans=False)
             holder = await mesh.add("holder", model, 1.0, spans=False)
             await mesh.settle()
-            relay = asker.worker.client.relay
+            relay = asker.worker.engine.backend.relay
             with trio.fail_after(60):
-                while not relay.reaches(NodeId("holder")):
+                while NodeId("holder") not in relay.reached:
                     await trio.sleep(0.05)
                 expected = await written_alone(model, [PROMPT], [GREEDY, SEEDED])
-                before = holder.worker.client.relay.pairs
+                before = holder.worker.engine.backend.relay.pairs
                 assert [await written(asker, PROMPT, sampling) for sampling in (GREEDY, SEEDED)] == expected
-            assert holder.worker.client.relay.pairs - before > GREEDY.max_tokens
+            assert holder.worker.engine.backend.relay.pairs - before > GREEDY.max_tokens
             assert not asker.network.messenger.faults
 
     trio.run(main)

@@ -16,11 +16,12 @@ import tempfile
 import time
 import timeit
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
+from ctypes import POINTER, c_int32, cast
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 import msgspec
 import torch
@@ -28,15 +29,19 @@ import trio
 import zmq
 
 from meshmoe.core.config import Capacity
+from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.engine.generation import GenerationStats
-from meshmoe.engine.job import Call, Job, Priority
-from meshmoe.engine.peers import LayerCall, StepRows
+from meshmoe.engine.job import Job, Priority
+from meshmoe.engine.kv_blocks import Row
+from meshmoe.engine.peer_calls import PeerCalls
+from meshmoe.engine.peers import StepRows
 from meshmoe.engine.pool import Expert
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.random_checkpoint import BenchShape, make_bench_checkpoint
+from meshmoe.native.library import WorkspaceTable
 from meshmoe.node.node import Node
 from meshmoe.node.settings import NodeSettings
 from meshmoe.remote.calls import pack_tensor, unpack_tensor
@@ -54,6 +59,7 @@ _START_S = 60.0
 _CALM_LOOKS = 3
 _SPAWN = multiprocessing.get_context("spawn")
 _ASKER, _ECHO = NodeId("asker"), NodeId("echo")
+_PIPELINE = (LayerRange(_ECHO, 0, _SHAPE.layers),)
 _PAYLOAD = b"x" * (2 * HIDDEN)
 
 
@@ -185,45 +191,44 @@ def _lacking(node: Node) -> ExpertId | None:
     return next((expert for expert in lacking if network.peers.holders(expert)), None)
 
 
-def _ask_expert(node: Node) -> Callable[[Job], Call[Any]]:
+def _ask_expert(node: Node, batch: PeerCalls) -> Callable[[], object]:
     assert node.worker is not None
-    remote, expert = node.worker.client, _lacking(node)
-    assert expert is not None
-    hidden = torch.randn(1, HIDDEN).to(torch.bfloat16)
-    call = LayerCall(expert.layer, hidden, {expert.index: [0]}, True, GenerationStats())
-    return lambda job: job.ask(remote.attempt, remote.compute, call)
+    direct, expert = node.worker.engine.backend.direct, _lacking(node)
+    assert direct is not None and expert is not None
+    chosen = cast(WorkspaceTable.from_address(batch.workspace).chosen, POINTER(c_int32))
+    chosen[expert.layer] = expert.index  # in the router's place
+    return partial(direct.experts, batch, expert.layer, lambda: None)
 
 
-def _ask_layers(node: Node) -> Callable[[Job], Call[Any]]:
-    assert node.worker is not None
-    remote, pipeline = node.worker.client, (LayerRange(_ECHO, 0, _SHAPE.layers),)
-    begun = False
-
-    def ask(job: Job) -> Call[Any]:
-        """Read the third token, again and again; the first two go by Python."""
-        nonlocal begun
-        at, begun = 2 * begun, True
-        rows = StepRows([SequenceRows(1, at, 1 if at else 2)], [5] if at else [5, 5], True, [0], 1 if at else 2)
-        return job.call(remote.run_pipeline, pipeline, rows, None)
-
-    return ask
+def _ask_layers(node: Node, batch: PeerCalls) -> Callable[[], object]:
+    """Read a text's second token, again and again."""
+    assert node.worker is not None and node.worker.engine.backend.direct is not None
+    rows = StepRows([SequenceRows(batch.rows[0].sequence.name, 1, 1)], [5], True, [0], 1)
+    return partial(node.worker.engine.backend.direct.layers, batch, _PIPELINE, rows)
 
 
 async def _node_rounds(
-    node: Node, rounds: int, ask: Callable[[Node], Callable[[Job], Call[Any]]], read_bytes: int = 0
+    node: Node, rounds: int, ask: Callable[[Node, PeerCalls], Callable[[], object]], read_bytes: int = 0
 ) -> list[float]:
     assert node.worker is not None
-    begin, weights = ask(node), torch.ones(read_bytes, dtype=torch.uint8)
+    backend, weights = node.worker.engine.backend, torch.ones(read_bytes, dtype=torch.uint8)
+    if backend.direct is None:
+        raise PeerError("this pyzmq hides libzmq's functions, so the C library makes no calls: install pyzmq's wheel")
 
     def go_round(job: Job) -> list[float]:
         took_s = []
-        for _ in range(rounds):
-            job.checkpoint()
-            if read_bytes:
-                weights.amax()
-            began = time.perf_counter()
-            begin(job).wait()
-            took_s.append(time.perf_counter() - began)
+        with closing(backend.batch(job)) as batch, closing(backend.sequence()) as text:
+            batch.forward([Row(text, 5, GenerationStats())], [_PIPELINE])  # fills the workspace
+            call = ask(node, batch.peers)
+            for _ in range(rounds):
+                job.checkpoint()
+                if read_bytes:
+                    weights.amax()
+                began = time.perf_counter()
+                if call():
+                    took_s.append(time.perf_counter() - began)
+        if rounds and not took_s:
+            raise PeerError("the other node has answered no call: try again when this box is less busy")
         return took_s
 
     async with trio.open_nursery() as nursery:
@@ -338,7 +343,7 @@ async def _steps(node: Node) -> dict[str, float]:
 
     def on_compute(job: Job) -> dict[str, float]:
         def go_to_trio() -> None:
-            job.ask(lambda *_: None, trio.sleep, 0).wait()
+            job.ask(trio.sleep, 0).wait()
 
         hop = 1e6 * median(timeit.repeat(go_to_trio, number=1, repeat=500))
         return {

@@ -31,7 +31,7 @@ from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
 from meshmoe.lab.placement.forecast import model_of
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.placement.mesh import ModelBytes
+from meshmoe.placement.mesh import Mask, ModelBytes
 
 ROUTES_S = 15.0
 """How long nodes may take to find the way through each other's layers."""
@@ -62,25 +62,35 @@ class ChainFigure(msgspec.Struct, frozen=True):
 
 
 def run_chain(
-    model: Path | None, nodes: tuple[int, ...], join: str, max_tokens: int, turns: int, as_json: bool
+    model: Path | None, nodes: tuple[int, ...], split: str, join: str, max_tokens: int, turns: int, as_json: bool
 ) -> None:
     """Do what ``meshmoe bench chain`` does, whose help tells it."""
     counts, path = sorted({1, *(nodes or (2, 3))}), model or bundled_model_dir()
     sizes = model_of(Checkpoint.open(path))
-    if counts[-1] > len(sizes.exists):
-        raise ConfigError(f"--nodes: this model has {len(sizes.exists)} layers of experts, too few for {counts[-1]}")
+    chains = [_parts(sizes, count, split) for count in counts]
     flags = ["--model", str(path), "--drafts", "off", "--kv-cache-disk", "off", *shlex.split(join)]
-    figures, load = trio.run(_measure, sizes, counts, flags, max_tokens, turns), psutil.getloadavg()
+    flags += ["--no-spans"] if split == "experts" else []
+    figures, load = trio.run(_measure, sizes, chains, flags, max_tokens, turns), psutil.getloadavg()
     if as_json:
         sys.stdout.write(msgspec.json.encode({"load": load, "figures": figures}).decode() + "\n")
     else:
         click.echo(f"{chain_table(figures)}\n\nload of this machine: {', '.join(f'{one:.1f}' for one in load)}")
 
 
+def _parts(sizes: ModelBytes, count: int, split: str) -> list[Mask]:
+    """What each of so many nodes holds: some ``layers``, or some ``experts`` of every layer."""
+    axis = ("layers", "experts").index(split)
+    length = sizes.exists.shape[axis]
+    if count > length:
+        raise ConfigError(f"--nodes: this model has {length} {split} to split, too few for {count} nodes")
+    owners = np.indices(sizes.exists.shape)[axis] * count // length
+    return [sizes.exists & (owners == at) for at in range(count)]
+
+
 async def _measure(
-    sizes: ModelBytes, counts: Sequence[int], flags: Sequence[str], max_tokens: int, turns: int
+    sizes: ModelBytes, chains: Sequence[list[Mask]], flags: Sequence[str], max_tokens: int, turns: int
 ) -> list[ChainFigure]:
-    began_s = trio.current_time()
+    began_s, counts = trio.current_time(), [len(parts) for parts in chains]
 
     def tell(words: str) -> None:
         click.echo(f"{trio.current_time() - began_s:5.1f} s  {words}", err=True)
@@ -92,11 +102,11 @@ async def _measure(
             meshes[count] = await stack.enter_async_context(open_local_mesh(Path(directory)))
         tell(f"starting {sum(counts)} nodes")
         async with trio.open_nursery() as nursery:
-            for count, mesh in meshes.items():
-                nursery.start_soon(_start, mesh, sizes, count, flags, tell)
+            for parts in chains:
+                nursery.start_soon(_start, meshes[len(parts)], sizes, parts, flags, tell)
         asked = {(count, at): [*meshes[count].nodes.values()][at - 1] for count in counts for at in (1, count)}
         for node in asked.values():
-            await _warm_up(node)
+            await _warm_up(node, 0.0 if "--no-spans" in flags else ROUTES_S)
         found: dict[tuple[int, int], list[StreamedAnswer]] = {key: [] for key in asked}
         for turn in range(turns):
             for key, node in asked.items():
@@ -106,10 +116,10 @@ async def _measure(
     return [_figure(*key, answers, found[1, 1]) for key, answers in found.items()]
 
 
-async def _start(mesh: LocalMesh, sizes: ModelBytes, count: int, flags: Sequence[str], tell: Progress) -> None:
+async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: Sequence[str], tell: Progress) -> None:
     """Start a chain. Its nodes are told what to hold, so that each run measures the same cuts."""
-    owners = np.arange(len(sizes.exists)) * count // len(sizes.exists)
-    held: dict[str, Any] = {f"box-{at + 1}": sizes.exists & (owners == at)[:, None] for at in range(count)}
+    count = len(parts)
+    held: dict[str, Any] = {f"box-{at}": own for at, own in enumerate(parts, 1)}
     np.savez(mesh.directory / "held.npz", **held)
     mesh.follow(mesh.directory / "held.npz")
     for name, own in held.items():
@@ -129,9 +139,9 @@ def _holds(experts: int, status: dict[str, Any]) -> bool:
     return bool(status["peers"][0]["experts_held"] >= experts)
 
 
-async def _warm_up(node: LocalNode) -> None:
+async def _warm_up(node: LocalNode, most_s: float) -> None:
     """Have a node write until its tokens go round the chain once."""
-    until_s = trio.current_time() + ROUTES_S
+    until_s = trio.current_time() + most_s
     while (await _write(node, 0, 8)).report["rounds_per_token"] > 1 and trio.current_time() < until_s:  # noqa: ASYNC110
         await trio.sleep(0.2)
 

@@ -177,6 +177,13 @@ def prefill(**options: Any) -> None:
 @bench.command()
 @click.option("--model", type=MODEL, metavar="DIR", help="Another model than the bundled one.")
 @click.option("--nodes", type=click.IntRange(2, 16), multiple=True, help="In a chain; may be repeated. [default: 2, 3]")
+@click.option(
+    "--split",
+    type=click.Choice(["layers", "experts"]),
+    default="layers",
+    show_default=True,
+    help="With experts, each node has a part of every layer's, and all compute at once.",
+)
 @click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for the nodes.")
 @click.option("--max-tokens", type=click.IntRange(2), default=128, show_default=True, help="Of each answer.")
 @click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help="Medians of this many.")

@@ -73,9 +73,6 @@ class _Far:
         self._engine = engine
         self._rtt_s = rtt_s
 
-    def attempt(self, call: LayerCall, done: object) -> None:
-        return None
-
     async def compute(self, call: LayerCall) -> dict[int, Tensor]:
         arrives_s = trio.current_time() + self._rtt_s
         outputs = await self._engine.answer(call, deadline=trio.current_time() + 60.0)

@@ -96,9 +96,6 @@ class _Reckoned:
         """On the compute thread of the node."""
         return thread_time() + self.link_s
 
-    def attempt(self, call: LayerCall, done: object) -> None:
-        return None
-
     async def compute(self, call: LayerCall) -> dict[int, Tensor]:
         outputs = await self._engine.answer(call, deadline=trio.current_time() + 60.0)
         sent = len({number for numbers in call.rows.values() for number in numbers})

@@ -1,4 +1,5 @@
-/* What nodes ask of each other for every token, without an interpreter: what passes between them. relay_compute.h computes it.
+/* What nodes ask of each other for every token, without an interpreter: what passes between them. relay_ask.h asks it,
+ * relay_compute.h computes it.
  *
  * Two things are asked for: layers of a decode step (pipeline parallelism), and single experts of a layer (expert parallelism).
  * Whatever is not plain (an unknown text, a missing expert, another version) is refused, and home asks again by Python's way.
@@ -90,6 +91,7 @@ typedef struct {
 typedef struct RelayMessage {
     struct RelayMessage *next;
     char sender[NAME_BYTES];
+    int64_t arrived_ns; /* CLOCK_MONOTONIC */
     int64_t size;
     uint8_t data[];
 } RelayMessage;
@@ -98,6 +100,13 @@ typedef struct {
     RelayMessage *last;
     int count;
 } RelayQueue;
+
+typedef struct {
+    char node[NAME_BYTES];
+    void *socket; /* 0: this place is free */
+    int64_t sent_bytes;
+    int64_t received_bytes;
+} RelayPeer;
 
 typedef int (*RunLayers)(const void *of, Workspace *b, int begin, int end);
 typedef int (*ServeExperts)(const void *of, Workspace *b, int at, const Expert *const *experts, const int32_t *starts,
@@ -110,6 +119,9 @@ typedef struct {
     int64_t refused;
     int64_t computed_ns;
     int64_t pairs; /* of a row and an expert, computed for others */
+    /* What the last rows of peers' steps have chosen, [MoE layers][RELAY_ROWS][top k]; Python's memory. */
+    int32_t *chosen;
+    int64_t chosen_rows; /* ever */
     /* from here on known here alone */
     Zmq zmq;
     char node[NAME_BYTES];
@@ -125,16 +137,19 @@ typedef struct {
     int roused;
     RelayQueue arrived; /* what others ask for */
     RelayQueue answers;
-    struct {
-        char node[NAME_BYTES];
-        void *socket;
-    } peers[RELAY_PEERS];
+    RelayPeer peers[RELAY_PEERS];
     struct {
         char key[KEY_BYTES];
         char node[NAME_BYTES];
     } *members;
     int member_count; /* -1 where connections have no keys */
 } Relay;
+
+static int64_t relay_now_ns(void) {
+    struct timespec t;
+    clock_gettime(CLOCK_MONOTONIC, &t);
+    return t.tv_sec * 1000000000LL + t.tv_nsec;
+}
 
 Relay *meshmoe_relay_new(const Zmq *zmq, const char *node, uint64_t version, volatile int32_t *stop) {
     Relay *r = calloc(1, sizeof *r);
@@ -183,6 +198,26 @@ int meshmoe_relay_peer(Relay *r, const char *node, void *socket) {
     }
     pthread_mutex_unlock(&r->lock);
     return at >= 0;
+}
+/* With the lock; 0 for a node to which there is no socket. */
+static RelayPeer *find_peer(Relay *r, const char *node) {
+    for (RelayPeer *p = r->peers; p < r->peers + RELAY_PEERS; p++) {
+        if (p->socket && !strcmp(p->node, node)) {
+            return p;
+        }
+    }
+    return 0;
+}
+/* Add the bytes that were sent to a node, and received from it, since this was last asked. */
+void meshmoe_relay_traffic(Relay *r, const char *node, int64_t *sent_and_received) {
+    pthread_mutex_lock(&r->lock);
+    RelayPeer *p = find_peer(r, node);
+    if (p) {
+        sent_and_received[0] += p->sent_bytes;
+        sent_and_received[1] += p->received_bytes;
+        p->sent_bytes = p->received_bytes = 0;
+    }
+    pthread_mutex_unlock(&r->lock);
 }
 /* Listen to these alone: keys and names, each `count` times, as in `members`. Returns whether there was the memory. */
 int meshmoe_relay_members(Relay *r, const char *keys_and_nodes, int count) {
@@ -257,20 +292,25 @@ static void put_aside(Relay *r, const char *connection, void *message) {
     if (!m) {
         return;
     }
+    m->arrived_ns = relay_now_ns();
     m->size = (int64_t)size;
     memcpy(m->data, r->zmq.msg_data(message), size);
     pthread_mutex_lock(&r->lock);
     name_sender(r, message, connection, m->sender);
+    RelayPeer *p = find_peer(r, m->sender);
+    if (p) {
+        p->received_bytes += m->size;
+    }
     RelayQueue *queue = asks_for(m) >= 0 ? &r->arrived : &r->answers;
     if (*m->sender && queue->count < RELAY_WAITING) {
         append(queue, m);
         r->steps_waiting = r->arrived.count;
         r->answers_waiting = r->answers.count;
         *r->stop = 1;
-        pthread_cond_signal(&r->there);
         m = 0;
     }
     pthread_mutex_unlock(&r->lock);
+    pthread_cond_signal(&r->there); /* without the lock, for which the compute thread would go to sleep again */
     free(m);
 }
 /* Receive on the data lane's socket. Connections whose name begins with r are for the relay, and what they bring is put aside. Returns
@@ -309,15 +349,13 @@ int meshmoe_relay_receive(Relay *r, void *socket, char *connection) {
 
 /* -- sending --------------------------------------------------------------------------------------------------------- */
 
-/* Returns whether a connection to that node has taken it. */
-int meshmoe_relay_send(Relay *r, const char *node, const void *from, int64_t size) {
-    int sent = 0;
+/* Returns the bytes that a connection to that node has taken: all, or 0. */
+static int64_t relay_send(Relay *r, const char *node, const void *from, int64_t size) {
     pthread_mutex_lock(&r->lock);
-    for (int i = 0; i < RELAY_PEERS; i++) {
-        if (r->peers[i].socket && !strcmp(r->peers[i].node, node)) {
-            sent = r->zmq.send(r->peers[i].socket, from, (size_t)size, ZMQ_DO_NOT_WAIT) >= 0;
-            break;
-        }
+    RelayPeer *p = find_peer(r, node);
+    const int64_t sent = p && r->zmq.send(p->socket, from, (size_t)size, ZMQ_DO_NOT_WAIT) >= 0 ? size : 0;
+    if (sent) {
+        p->sent_bytes += sent;
     }
     pthread_mutex_unlock(&r->lock);
     return sent;
@@ -327,6 +365,6 @@ static void refuse(Relay *r, const RelayHead *h) {
     answer.kind = RELAY_REFUSED;
     answer.rows = answer.texts = answer.hops = answer.moe_layers = 0;
     r->refused++;
-    meshmoe_relay_send(r, answer.home, &answer,
-                       sizeof answer); /* if it does not get there, home waits no longer than for a dead node */
+    relay_send(r, answer.home, &answer,
+               sizeof answer); /* if it does not get there, home waits no longer than for a dead node */
 }

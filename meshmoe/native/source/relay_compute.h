@@ -35,6 +35,9 @@ typedef struct {
 static int width_of(const Model *m) { /* of what is between two layers */
     return m->hidden * (m->layer_count && m->layers->streams ? m->layers->streams->count : 1);
 }
+static float *between_layers(const Model *m, const Workspace *b, int row) {
+    return (m->layers->streams ? b->streams : b->x) + row * padded(width_of(m));
+}
 static int moe_between(const Model *m, int begin, int end) {
     int count = 0;
     for (int i = begin; i < end; i++) {
@@ -130,7 +133,6 @@ static void send_on(Relay *r, const RelayStep *s, int first) {
     const int own = moe_between(m, begin, s->hops->end);
     const int rows = s->head.rows;
     const int last = s->head.hops == 1;
-    const float *x = m->layers->streams ? b->streams : b->x;
     const int64_t row_bytes = (int64_t)width * (int64_t)float_bytes(m->dtype);
     const int64_t picks_before = 2LL * s->head.moe_layers * rows * m->top_k;
     const int64_t most = (int64_t)sizeof(RelayHead) + s->head.hops * (int64_t)sizeof(RelayHop) +
@@ -156,9 +158,7 @@ static void send_on(Relay *r, const RelayStep *s, int first) {
         next += sizeof(RelayText) * (size_t)head.texts;
     }
     for (int i = first; i < first + rows; i++, next += row_bytes) {
-        for (int j = 0; j < width; j++) {
-            put_number(m->dtype, next, j, x[i * padded(width) + j]);
-        }
+        put_numbers(m->dtype, next, between_layers(m, b, i), width);
     }
     memcpy(next, s->chosen, (size_t)picks_before);
     next += picks_before;
@@ -169,7 +169,7 @@ static void send_on(Relay *r, const RelayStep *s, int first) {
             memcpy(next, &expert, 2);
         }
     }
-    if (!meshmoe_relay_send(r, last ? head.home : s->hops[1].node, made, next - made)) {
+    if (!relay_send(r, last ? head.home : s->hops[1].node, made, next - made)) {
         refuse(r, &s->head);
     }
     free(made);
@@ -193,7 +193,7 @@ static int compute_steps(Relay *r, RelayStep *steps, int count, int rows) {
             for (int i = 0; i < s->texts[t].rows; i++, at++) {
                 b->rows[at] = p->rows[s->texts[t].length + i - p->first];
                 if (begin) {
-                    take_row(m->dtype, given, width, (m->layers->streams ? b->streams : b->x) + at * padded(width));
+                    take_row(m->dtype, given, width, between_layers(m, b, at));
                     given += (int64_t)width * (int64_t)float_bytes(m->dtype);
                 } else {
                     memcpy(&b->rows[at].token, given, 4);
@@ -255,10 +255,18 @@ static int gather_steps(Relay *r, RelayStep *steps, int *rows) {
     return count;
 }
 
-static int64_t relay_now_ns(void) {
-    struct timespec t;
-    clock_gettime(CLOCK_MONOTONIC, &t);
-    return t.tv_sec * 1000000000LL + t.tv_nsec;
+/* Keep what the rows of these layers have chosen: a card holds the experts that are called most. */
+static void note_chosen(Relay *r, const RelayHop *layers) {
+    const int64_t k = r->model->top_k;
+    for (int row = 0; row < r->b.count; row++, r->chosen_rows++) {
+        for (int l = layers->begin; l < layers->end; l++) {
+            const int moe = r->model->layers[l].moe;
+            if (moe >= 0) {
+                memcpy(r->chosen + (moe * RELAY_ROWS + r->chosen_rows % RELAY_ROWS) * k,
+                       r->b.chosen + (moe * r->b.count + row) * k, 4 * (size_t)k);
+            }
+        }
+    }
 }
 
 /* Compute steps that have arrived, and send them on. Returns whether there were any. */
@@ -269,6 +277,9 @@ static int run_steps(Relay *r) {
     const int64_t began = relay_now_ns();
     const int done = count && compute_steps(r, steps, count, rows);
     r->computed_ns += relay_now_ns() - began;
+    if (done) {
+        note_chosen(r, steps->hops);
+    }
     for (int i = 0, first = 0; i < count; first += steps[i++].head.rows) {
         RelayStep *s = steps + i;
         for (int t = 0; t < s->head.texts; t++) {
@@ -357,7 +368,7 @@ static int serve_experts(Relay *r, const RelayMessage *message) {
     memcpy(made + sizeof head, &took, 8);
     r->computed_ns += took;
     r->pairs += h->pairs;
-    meshmoe_relay_send(r, message->sender, made, size); /* if it does not get there, home asks again */
+    relay_send(r, message->sender, made, size); /* if it does not get there, home asks again */
     free(made);
     return 1;
 }

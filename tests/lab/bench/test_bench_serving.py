@@ -79,6 +79,18 @@ def test_how_much_faster_two_boxes_read_a_prompt(tmp_path):
     assert min(one["tokens_per_s"], two["tokens_per_s"]) > 0
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("split", ["layers", "experts"])
+def test_one_text_on_a_chain(tmp_path, split):
+    make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny")
+    asked = ["chain", "--model", str(tmp_path / "tiny"), "--split", split, "--turns", "1", "--max-tokens", "8"]
+    done = CliRunner().invoke(bench, [*asked, "--nodes", "2", "--json"])
+    assert done.exit_code == 0, done.output
+    found = [(one["nodes"], one["asked"], one["rounds"] > 0, one["same"]) for one in json.loads(done.stdout)["figures"]]
+    assert found == [(1, 1, False, True), (2, 1, True, True), (2, 2, True, True)]
+    assert "too few for 16 nodes" in str(CliRunner().invoke(bench, [*asked, "--nodes", "16"]).exception)
+
+
 @pytest.mark.parametrize("on_every_disk", [False, True])
 def test_who_has_the_files_and_how_long_they_may_be_read(tmp_path, monkeypatch, on_every_disk):
     (tmp_path / "pair.toml").write_text(TOPOLOGY)
