@@ -147,13 +147,15 @@ class LocalNode:
             while True:
                 if self.exit_code is not None:
                     raise NodeFailedError(f"node {self.name} ended with code {self.exit_code}: {self.last_words()}")
+                began_s = trio.current_time()
                 try:
                     status = await self.status()
                     if condition(status):
                         return status
                 except httpx.TransportError:
                     pass
-                await trio.sleep(0.05)
+                # A status of thousands of experts takes a node's time from what is waited for.
+                await trio.sleep(min(1.0, max(0.05, 5 * (trio.current_time() - began_s))))
         reason = status.get("serving", {}).get("reason", "") or status.get("phase", "its socket does not answer")
         raise NodeFailedError(
             f"node {self.name} is not {what} after {timeout_s:.0f} s: {reason}; log: {self.last_words()}"
@@ -209,12 +211,11 @@ class LocalMesh:
         """A node that is not started yet, listening on free loopback ports."""
         own = {"MESHMOE_SOCKET": "", **(environment or {})}
         node = LocalNode(name, self.directory / name, ["--listen", "127.0.0.1:0", *arguments], own)
-        node.prefix = list(self._prefix)
         self.nodes[NodeId(name)] = node
         return node
 
     def follow(self, placement: Path) -> None:
-        """Have the nodes that are added from now on hold what a file says: see `meshmoe.lab.placement.following`."""
+        """Have the nodes that `start_nodes` adds hold what a file says: see `meshmoe.lab.placement.following`."""
         self._prefix = (sys.executable, "-m", "meshmoe.lab.placement.following", str(placement))
 
     async def start_nodes(

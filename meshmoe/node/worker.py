@@ -35,7 +35,7 @@ from meshmoe.node.network import Network
 from meshmoe.node.pipeline_routes import PipelineRoutes
 from meshmoe.node.placement_driver import PlacementDriver
 from meshmoe.node.places import KV_FILES, PACKED
-from meshmoe.node.relay_links import RelayLinks, open_relay
+from meshmoe.node.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.node.serving import Coverage, Serving
 from meshmoe.node.settings import NodeSettings, auto_capacity_bytes
 from meshmoe.node.warm_up import warm_up
@@ -101,6 +101,7 @@ class Worker:
         while self.problem() is not None:
             with trio.move_on_after(1.0):
                 await self.placement.peers.wait_changed()
+            await trio.sleep(PAUSE_S)
         await warm_up(self.engine)
         self.warm = True
 

@@ -142,7 +142,13 @@ def test_relayed_steps_pass_emulated_links(tmp_path, model):
         relayed = asker.worker.client.pipeline_calls["relayed"]
         assert trio.current_time() - began_s > 0.05 * relayed > 0
 
-    run(tmp_path, model, case, links={"holder": LinkShape(0.1, 1e8)}, emulate=open_impaired_transport)
+    run(
+        tmp_path,
+        model,
+        case,
+        links={"holder": LinkShape(rtt_s=0.1, rate_bytes_per_s=1e8)},
+        emulate=open_impaired_transport,
+    )
 
 
 def test_who_asks_before_it_can_be_answered_gets_its_answer(tmp_path, model):

@@ -12,7 +12,6 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -25,6 +24,7 @@ import psutil
 import trio
 
 from meshmoe.core.errors import ConfigError
+from meshmoe.core.files import cache_dir
 from meshmoe.lab.bench.openai_stream import ServerError, StreamedAnswer, ask, node_server
 from meshmoe.lab.bench.turns import Progress, short_prompt
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
@@ -66,8 +66,10 @@ def run_chain(
 ) -> None:
     """Do what ``meshmoe bench chain`` does, whose help tells it."""
     counts, path = sorted({1, *(nodes or (2, 3))}), model or bundled_model_dir()
-    sizes = model_of(Checkpoint.open(path))
+    checkpoint = Checkpoint.open(path, cache_dir=cache_dir())
+    sizes = model_of(checkpoint)
     chains = [_parts(sizes, count, split) for count in counts]
+    checkpoint.manifest(cache_dir=cache_dir())  # once, and not by the first node of each chain
     flags = ["--model", str(path), "--drafts", "off", "--kv-cache-disk", "off", *shlex.split(join)]
     flags += ["--no-spans"] if split == "experts" else []
     figures, load = trio.run(_measure, sizes, chains, flags, max_tokens, turns), psutil.getloadavg()
@@ -121,22 +123,18 @@ async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: S
     count = len(parts)
     held: dict[str, Any] = {f"box-{at}": own for at, own in enumerate(parts, 1)}
     np.savez(mesh.directory / "held.npz", **held)
-    mesh.follow(mesh.directory / "held.npz")
     for name, own in held.items():
         percent = min(100, math.ceil(100 * sizes.expert_bytes[own].sum() / sizes.expert_bytes.sum()) + 1)
         peer = ["--peer", await mesh.join_word("box-1")] if mesh.nodes else []
-        mesh.add(name, "--no-discovery", "--capacity", f"{percent}%", *flags).start(*peer)
+        node = mesh.add(name, "--no-discovery", "--capacity", f"{percent}%", *flags)
+        node.prefix = [sys.executable, "-m", "meshmoe.lab.placement.holding", str(mesh.directory / "held.npz")]
+        node.start(*peer)
     tell(f"the chain of {count} is started")
     await mesh.wait_serving()
-    for at, (node, own) in enumerate(zip(mesh.nodes.values(), held.values(), strict=True), 1):
-        status = await node.wait_status(partial(_holds, int(own.sum())), "holding its layers")
+    for at, node in enumerate(mesh.nodes.values(), 1):
+        status = await node.status()
         on_card = f", {status['card']['experts']} of them on {status['card']['name']}" if status["card"] else ""
         tell(f"node {at} of {count} serves with {status['peers'][0]['experts_held']} experts{on_card}")
-    await mesh.wait_settled()
-
-
-def _holds(experts: int, status: dict[str, Any]) -> bool:
-    return bool(status["peers"][0]["experts_held"] >= experts)
 
 
 async def _warm_up(node: LocalNode, most_s: float) -> None:

@@ -1,0 +1,48 @@
+"""As `meshmoe.lab.placement.following`, for a node that loads its part at once and promises nothing.
+
+Custody takes some milliseconds of one thread for each of thousands of experts, and no token waits for it. A bench whose
+nodes all have the model's files, and all stay, is spared that.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+import trio
+
+from meshmoe.core.box import cores
+from meshmoe.engine.model import MoeModel
+from meshmoe.lab.placement import following
+from meshmoe.node import worker
+from meshmoe.node.custody_driver import CustodyDriver
+from meshmoe.node.model_source import ModelSource
+from meshmoe.node.network import Network
+
+_AT_ONCE = 256
+"""Experts that come to the pool between two turns of the event loop."""
+
+
+class Holder(CustodyDriver):
+    """Loads what the first plan wants."""
+
+    def __init__(self, network: Network, source: ModelSource, model: MoeModel, *others: Any) -> None:
+        super().__init__(network, source, model, *others)
+        self._load = partial(model.load_expert, source.source)
+
+    async def run(self) -> None:
+        """See `CustodyDriver.run`."""
+        await self._follows.wait()
+        wanted = sorted(self.wanted)
+        with ThreadPoolExecutor(cores()) as threads:
+            for at in range(0, len(wanted), _AT_ONCE):
+                some = wanted[at : at + _AT_ONCE]
+                loaded: list[Any] = await trio.to_thread.run_sync(list, threads.map(self._load, some))
+                for expert, weights in zip(some, loaded, strict=True):
+                    self._pool.add(expert, weights)
+
+
+if __name__ == "__main__":
+    vars(worker)["CustodyDriver"] = Holder
+    following.main()
