@@ -18,7 +18,7 @@ import struct
 from array import array
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from ctypes import Structure, c_char, c_char_p, c_int, c_int32, c_int64, c_uint64, c_void_p
+from ctypes import Structure, c_char, c_int32, c_int64, c_void_p
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import finalize
@@ -30,7 +30,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.job import Bell, Hub, Job
 from meshmoe.engine.kv_blocks import BLOCK_TOKENS, KvSequence
 from meshmoe.engine.peers import Pipeline
-from meshmoe.native.library import ROW, library
+from meshmoe.native.library import ROW, library, locked_library
 from meshmoe.transport.messages import SequenceRows
 
 if TYPE_CHECKING:
@@ -63,18 +63,6 @@ _ZMQ = "msg_init", "msg_recv", "msg_data", "msg_size", "msg_more", "msg_gets", "
 
 VERSION = 1
 """Of messages: it grows when another node would misread one."""
-
-_BRIEF = {
-    "take": (c_void_p, c_void_p),
-    "forget": (None, c_void_p),
-    "traffic": (None, c_void_p, c_char_p, c_void_p),
-    "ask_layers": (c_int64, c_void_p, c_void_p, c_char_p, c_int, c_char_p, c_int, c_uint64),
-    "take_layers": (c_int, c_void_p, c_void_p, c_char_p, c_int, c_char_p, c_int64, c_void_p),
-    "lacking": (c_int, c_void_p, c_void_p, c_int, c_void_p),
-    "ask_experts": (c_int64, c_void_p, c_void_p, c_int, c_char_p, c_int, c_char_p, c_uint64),
-    "take_experts": (c_int64, c_void_p, c_void_p, c_int, c_char_p, c_int, c_char_p, c_int64),
-}
-"""Functions that take microseconds. They keep the interpreter's lock, since having it back may take far longer."""
 
 TextKey = tuple[NodeId, int, int, int]
 """Whose text it is, its name there, and the layers that are computed here, from the first to before the last."""
@@ -139,10 +127,7 @@ class Relay:
         Raises:
             OSError: This pyzmq does not show libzmq's functions.
         """
-        self._lib = library()
-        self._brief = {
-            name: ctypes.PYFUNCTYPE(*types)((f"meshmoe_relay_{name}", self._lib)) for name, types in _BRIEF.items()
-        }
+        self._lib, self._brief = library(), locked_library()
         self._stop_flag = hub.stop_flag  # the library writes to it for as long as messages arrive
         digest = hashlib.blake2b(bytes([VERSION]) + basis, digest_size=8)
         version = int.from_bytes(digest.digest(), "little")
@@ -193,7 +178,7 @@ class Relay:
     def traffic(self, peer: NodeId) -> tuple[int, int]:
         """Bytes that were sent to a peer, and received from it."""
         counts = self._traffic[peer]
-        self._brief["traffic"](self._address, peer.encode(), counts)
+        self._brief.meshmoe_relay_traffic(self._address, peer.encode(), counts)
         return counts[0], counts[1]
 
     def admit(self, members: Iterable[tuple[str, NodeId]]) -> None:
@@ -235,13 +220,13 @@ class Relay:
             self._bell.ring()
 
     def _take(self) -> None:
-        at = self._brief["take"](self._address)
+        at = self._brief.meshmoe_relay_take(self._address)
         if not at:
             return None
         message = _Message.from_address(at)
         sender, content = NodeId(message.sender.decode()), ctypes.string_at(at + ctypes.sizeof(_Message), message.size)
         arrived_s = message.arrived_ns / 1e9
-        self._brief["forget"](at)
+        self._brief.meshmoe_relay_forget(at)
         magic, kind, call = _HEAD.unpack_from(content) if len(content) >= _HEAD.size else (0, 0, 0)
         if magic != _MAGIC:
             return self.blame(sender)
@@ -328,30 +313,38 @@ class Relay:
             Bytes that were sent; 0 if the connection has not taken them.
         """
         told, nodes = b"".join([_ROWS.pack(one.name, one.length, one.rows) for one in texts]), len(hops) // _HOP.size
-        return int(self._brief["ask_layers"](self._address, workspace, hops, nodes, told, len(texts), call))
+        return int(self._brief.meshmoe_relay_ask_layers(self._address, workspace, hops, nodes, told, len(texts), call))
 
     def take_layers(self, workspace: int, hops: bytes, content: bytes) -> list[int] | None:
         """Put the answer into the workspace; returns each node's expert calls, or None if it does not fit the step."""
         nodes = len(hops) // _HOP.size
-        fits = self._brief["take_layers"](self._address, workspace, hops, nodes, content, len(content), self._numbers)
+        fits = self._brief.meshmoe_relay_take_layers(
+            self._address, workspace, hops, nodes, content, len(content), self._numbers
+        )
         return self._numbers[:nodes] if fits else None
 
     def lacking(self, workspace: int, layer: int) -> dict[int, int]:
         """The experts of a MoE layer that a batch of `ROWS_MAX` at most needs from elsewhere, and for how many rows."""
         counts: dict[int, int] = {}
-        for expert in self._numbers[: self._brief["lacking"](self._address, workspace, layer, self._numbers)]:
+        for expert in self._numbers[
+            : self._brief.meshmoe_relay_lacking(self._address, workspace, layer, self._numbers)
+        ]:
             counts[expert] = counts.get(expert, 0) + 1
         return counts
 
     def ask_experts(self, workspace: int, layer: int, experts: Sequence[int], peer: NodeId, call: int) -> int:
         """Have a peer compute some of those; otherwise as `ask_layers`."""
         told = array("i", experts).tobytes()
-        return int(self._brief["ask_experts"](self._address, workspace, layer, told, len(experts), peer.encode(), call))
+        return int(
+            self._brief.meshmoe_relay_ask_experts(
+                self._address, workspace, layer, told, len(experts), peer.encode(), call
+            )
+        )
 
     def take_experts(self, workspace: int, layer: int, experts: Sequence[int], content: bytes) -> float | None:
         """Put their outputs into the workspace; returns the seconds that they took, or None if they do not fit."""
         told = array("i", experts).tobytes(), len(experts), content, len(content)
-        took_ns: int = self._brief["take_experts"](self._address, workspace, layer, *told)
+        took_ns: int = self._brief.meshmoe_relay_take_experts(self._address, workspace, layer, *told)
         return None if took_ns < 0 else took_ns / 1e9
 
 
