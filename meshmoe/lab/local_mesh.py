@@ -147,13 +147,15 @@ class LocalNode:
             while True:
                 if self.exit_code is not None:
                     raise NodeFailedError(f"node {self.name} ended with code {self.exit_code}: {self.last_words()}")
+                began_s = trio.current_time()
                 try:
                     status = await self.status()
                     if condition(status):
                         return status
                 except httpx.TransportError:
                     pass
-                await trio.sleep(0.05)
+                # A status of thousands of experts takes a node's time from what is waited for.
+                await trio.sleep(min(1.0, max(0.05, 5 * (trio.current_time() - began_s))))
         reason = status.get("serving", {}).get("reason", "") or status.get("phase", "its socket does not answer")
         raise NodeFailedError(
             f"node {self.name} is not {what} after {timeout_s:.0f} s: {reason}; log: {self.last_words()}"
