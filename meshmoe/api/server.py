@@ -224,7 +224,7 @@ class Connection:
         """Send ``data``; a client that does not take it in time is cut off."""
         # A token's line nearly always fits into the socket's buffer. Waiting until it does takes trio a deadline and
         # another round of its loop, a quarter of what a streamed token costs in all.
-        data = data[self._send_now(data) :]
+        data = data[self.send_now(data) :]
         if not data:
             return
         try:
@@ -241,7 +241,7 @@ class Connection:
             self.gone.set()
             raise trio.ClosedResourceError from None
 
-    def _send_now(self, data: bytes) -> int:
+    def send_now(self, data: bytes) -> int:
         """Send what can be sent without waiting; returns how much that was. Errors are left to who waits."""
         if self.socket.did_shutdown_SHUT_WR:
             return 0
@@ -345,6 +345,10 @@ class Http1Server(TCPServer):
 
     async def protocol_send(self, event: Event) -> None:
         """Write; a client that has gone needs no time to think of another request."""
+        if isinstance(event, RawData) and not self.send_lock.locked():  # taking the lock costs a round of trio's loop
+            if not (rest := event.data[self._connection.send_now(event.data) :]):
+                return
+            event = RawData(rest)
         if not (isinstance(event, Updated) and self._connection.gone.is_set()):
             await super().protocol_send(event)
 
