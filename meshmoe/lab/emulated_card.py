@@ -14,7 +14,9 @@ from meshmoe.core.files import cache_dir
 from meshmoe.native.build import SOURCES
 from meshmoe.native.card import FUNCTIONS, KERNELS, CardError, DriverTable
 
-_FLAGS = "-x c++ -std=c++17 -O1 -fno-strict-aliasing -fno-gnu-unique -ffp-contract=off -mavx2 -mfma -mf16c -fPIC -shared -w"
+_FLAGS = (
+    "-x c++ -std=c++17 -O1 -fno-strict-aliasing -fno-gnu-unique -ffp-contract=off -mavx2 -mfma -mf16c -fPIC -shared -w"
+)
 
 
 class EmulatedCard:

@@ -21,6 +21,8 @@ static void parallel_copy(ThreadPool *threads, void *to, const void *from, int64
 }
 
 enum { STREAM_SLOTS = 16, MANY_ROWS = 16 };
+/* Guests travel several times as fast as single experts that are placed. So the first layers of a long pass send all, and time that. */
+enum { STREAM_TRIALS = 8, TRIAL_ROWS = 256 };
 /* What an expert takes for some rows, of what it takes for one: eight at once are computed about as fast as weights are read. */
 static double work_for(int rows) { return (7 + rows) / 8.; }
 typedef struct {
@@ -81,13 +83,14 @@ static int stream_experts(Card *c, const Workspace *b, int at, const int32_t *ca
     if (b->count < MANY_ROWS || !c->forms[at].up.outputs || c->send_s == 0 || c->read_s == 0) {
         return 0;
     }
+    const int trial = c->streamed < STREAM_TRIALS && b->count >= TRIAL_ROWS;
     int32_t guests[EXPERTS_MAX];
     int count = 0;
     int pairs = 0;
     int64_t most = 0;
     for (int e = 0; e < l->expert_count; e++) {
-        if (called[e] && c->send_s < c->read_s * work_for(called[e]) && like_others(c->forms + at, l->experts[e]) &&
-            has_kernels(c, l->experts[e])) {
+        if (called[e] && (trial || c->send_s < c->read_s * work_for(called[e])) &&
+            like_others(c->forms + at, l->experts[e]) && has_kernels(c, l->experts[e])) {
             update_max(&most, expert_bytes(l->experts[e]));
             guests[count++] = e;
             pairs += called[e];
@@ -97,9 +100,15 @@ static int stream_experts(Card *c, const Workspace *b, int at, const int32_t *ca
     const int64_t bytes = count ? in_lines((int64_t)sizeof(CardExpert) * l->expert_count) + STREAM_SLOTS * most : 0;
     room_for_use(c, GUESTS, bytes);
     uint8_t *staged = pinned(c, STAGED_GUESTS, 2 * bytes);
+    const double began_s = now_s();
     for (int i = 0; i < count && !c->error; i += STREAM_SLOTS) {
         feed_guests(c, b, at, guests + i, least_of_two(STREAM_SLOTS, count - i), called,
                     staged + i / STREAM_SLOTS % 2 * bytes);
+    }
+    if (trial && count && !c->error) {
+        TRY(c->driver.await(c->driver.event));
+        least_time(&c->send_s, began_s, (double)(count * most));
+        c->streamed++;
     }
     return pairs;
 }

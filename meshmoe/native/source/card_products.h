@@ -64,7 +64,7 @@ static int launch_matvec(Card *c, CardProducts *all, int count, int panels) {
     if (all->panels * all->rows > 6 || smem * all->rows > c->driver.shared_bytes) {
         return 0;
     }
-    if (all->panels == 1 && !TUNE(0, 0)) { /* so much that no multiprocessor takes more blocks than its share */
+    if (all->panels == 1) { /* so much that no multiprocessor takes more blocks than its share */
         update_max(&smem, c->driver.shared_bytes / (all->rows + 1));
     }
     launch_kernel(c, kernel_for(all->of, count, MATVEC), blocks, all->rows, 1, MATVEC_THREADS / (all->rows > 2 ? 2 : 1),
