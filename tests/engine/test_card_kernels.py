@@ -106,6 +106,13 @@ def test_prompts_with_keys_and_values_in_eight_bits(tmp_path):
     assert different(*model, card_of(4, 99), [[70], [1], [40, 3]]) == []
 
 
+@pytest.mark.parametrize("weights", ["published", "4bit"])
+def test_a_dense_model(weights, tmp_path):
+    """It has no router, and all rows go to all slices."""
+    model, pool = loaded("llama", tmp_path, weights=weights)
+    assert different(model.native, pool, card_of(2, 99), [[1], [3, 1], [40]]) == []
+
+
 @pytest.mark.parametrize("experts", [8, 200])
 def test_experts_that_were_guessed_wrong_are_computed_again(experts, tmp_path, monkeypatch):
     card = card_of(4, 99)

@@ -50,6 +50,7 @@ static int kernel_for(const CardProduct *of, int count, int kernel) {
 }
 /* Returns whether the matrices are small enough for matvec(). */
 static int launch_matvec(Card *c, CardProducts *all, int count, int panels) {
+    enum { PANELS_MAX = 6 }; /* for a multiprocessor, times rows */
     int blocks = 0;
     int64_t smem = 0;
     all->panels = divide_up(panels, (int)c->driver.multiprocessors);
@@ -61,7 +62,7 @@ static int launch_matvec(Card *c, CardProducts *all, int count, int panels) {
         blocks += divide_up(panels_of(of->m.outputs), all->panels);
         update_max(&smem, runs * (all->panels * run_bytes(of->m.kind, RUN_BLOCKS) + RUN_BLOCKS * (int)sizeof(Q8Block)));
     }
-    if (all->panels * all->rows > 6 || smem * all->rows > c->driver.shared_bytes) {
+    if (all->panels * all->rows > PANELS_MAX || smem * all->rows > c->driver.shared_bytes) {
         return 0;
     }
     if (all->panels == 1) { /* so much that no multiprocessor takes more blocks than its share */
@@ -83,6 +84,7 @@ static void launch_matmul(Card *c, CardProducts *all, int count, int widest, int
         at_least_int(&scales_bytes, matmul_scales_bytes(of[i].m.kind));
         at_least_int(&runs, divide_up(of[i].m.inputs, RUN_BLOCKS * BLOCK));
     }
+    /* One stage is being filled at any time, unless all runs have room. 512 bytes are the kernels' own. */
     const int fit = (int)((smem_share(c, blocks, all->tiles.rows == 4 ? 5 : 4) - 512 - scales_bytes) / stage_bytes);
     all->stages = fit >= runs ? runs + 1 : greater_of(2, least_of_two(fit, all->tiles.tiles ? 4 : 8));
     if (all->top_k.experts) { /* UP and DOWN are on the card together */
@@ -90,16 +92,10 @@ static void launch_matmul(Card *c, CardProducts *all, int count, int widest, int
     }
     all->prefetch_bytes =
         all->tiles.tiles ? 0 : (int)(PREFETCH_BYTES * c->driver.multiprocessors / (blocks * MATMUL_WARPS) / 16 * 16);
-    launch_kernel(c,
-                  kernel_for(of, count,
-                             all->top_k.experts     ? MATMUL_TOP_K
-                             : all->tiles.rows == 4 ? MATMUL_4
-                                                    : MATMUL_16),
-                  divide_up(widest, all->inner ? 2 : MATMUL_WARPS), all->tiles.count,
-                  all->heads   ? all->heads
-                  : all->inner ? 1
-                               : count,
-                  32 * MATMUL_WARPS, scales_bytes + least_of_two(all->stages, runs) * stage_bytes, all);
+    const int kernel = all->top_k.experts ? MATMUL_TOP_K : all->tiles.rows == 4 ? MATMUL_4 : MATMUL_16;
+    const int matrices = all->heads ? all->heads : all->inner ? 1 : count;
+    launch_kernel(c, kernel_for(of, count, kernel), divide_up(widest, all->inner ? 2 : MATMUL_WARPS), all->tiles.count,
+                  matrices, 32 * MATMUL_WARPS, scales_bytes + least_of_two(all->stages, runs) * stage_bytes, all);
 }
 static void launch_prefill(Card *c, CardProducts *all, int count, int widest) {
     CardProduct *of = all->of + all->first;
@@ -168,7 +164,7 @@ static CardProduct with_inputs(Card *c, CardProduct of, int i, int rows) {
     if (of.m.perm || !of.q8) {
         room_for_use(c, Q8_ORDERED + i, (int64_t)sizeof(Q8Block) * rows * blocks);
         const CardRounding rounding = {of.x, of.m.perm, AT(Q8Block, Q8_ORDERED + i), of.stride, of.m.inputs, 0};
-        launch_kernel(c, ROUND, divide_up(blocks, 8), rows, 1, 256, 0, &rounding);
+        launch_kernel(c, ROUND, rows, divide_up(blocks, 8), 1, 256, 0, &rounding);
         of.q8 = rounding.to;
     }
     of.stride = blocks;
@@ -206,7 +202,7 @@ static void multiply_heads_gpu(Card *c, const Matrix *m, int heads, const float 
     all.of[0] = (CardProduct){*m, AT(Q8Block, Q8_ON), x, y, heads * all.x_stride, heads * y_stride};
     if (!is_float(m->kind)) {
         const CardRounding rounding = {x, 0, AT(Q8Block, Q8_ON), stride, m->inputs, 0};
-        launch_kernel(c, ROUND, (int)(blocks + 7) / 8, rows * heads, 1, 256, 0, &rounding);
+        launch_kernel(c, ROUND, rows * heads, divide_up((int)blocks, 8), 1, 256, 0, &rounding);
     }
     launch_products(c, &all, 1);
 }
