@@ -14,7 +14,7 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kv_blocks import Row
 from meshmoe.engine.model import load_moe_model
 from meshmoe.engine.native_engine import NativeEngine, Residents
-from meshmoe.lab.bench.card import _Alone, equal_shares, fill, resident_pool
+from meshmoe.lab.bench.card import _Alone, equal_shares, fill, model_differences, resident_pool
 from meshmoe.lab.emulated_card import EmulatedCard
 from meshmoe.lab.random_gguf import GGUF_SHAPES, _attention, _experts, _norms, make_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
@@ -158,3 +158,9 @@ def test_a_card_copies_states_within_a_pass(family, tmp_path, monkeypatch):
             found = batch.forward([Row(second, token, GenerationStats()) for token in ids[shared : shared + 3]])
             assert torch.equal(found, whole[shared : shared + 3])
         batch.close()
+
+
+def test_the_bench_has_room_for_the_states_of_all_its_texts(tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.lab.bench.card.BITS_PASSES", (1,))
+    monkeypatch.setattr("meshmoe.lab.bench.card.BITS_FAR", 8)
+    assert model_differences(*loaded("qwen3_5_moe_text", tmp_path, device=card_of(4, 99)), 1) == []

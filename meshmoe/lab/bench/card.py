@@ -234,10 +234,16 @@ def differences(family: str, *devices: Device, chunks: int = 0) -> list[str]:
     return found
 
 
+def _kv_bytes(model: MoeModel, tokens: int) -> int:
+    """Room for so many tokens, and for the states of 20 texts and their snapshots, which get half of it."""
+    assert model.native is not None
+    return 2 * (model.cache.bytes_for(tokens) + 40 * model.native.state_bytes)
+
+
 def passes(residents: Residents, model: MoeModel, threads: int) -> Iterator[tuple[str, Tensor, Tensor]]:
     """What passes of all sizes give: their names, logits and hidden states."""
     rng = random.Random(2)
-    room_bytes = 2 * model.cache.bytes_for(BITS_FAR + 2 * sum(BITS_PASSES) + 20 * BLOCK_TOKENS)
+    room_bytes = _kv_bytes(model, BITS_FAR + 2 * sum(BITS_PASSES) + 20 * BLOCK_TOKENS)
     with ThreadPool(threads) as pool:
         engine = NativeEngine(residents, None, room_bytes, pool)
         job: Job = _Alone()  # type: ignore[assignment]
@@ -414,7 +420,7 @@ def _measure(
     """Tell the rows of a card that has all experts, or ``half`` of them."""
     assert model.native is not None
     most = max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for texts, tokens in STREAMS)
-    kv_bytes = 2 * model.cache.bytes_for(max(most, *PROMPTS)) + 40 * model.cache.fixed_bytes  # half is for states
+    kv_bytes = _kv_bytes(model, max(most, *PROMPTS))
     limits = EngineLimits(threads=trial.threads, drafts=OFF, kv_cache_bytes=kv_bytes)
     streams = [pair for pair in (PART_STREAMS if half else STREAMS) if pair[1] + WRITTEN <= model.context_length]
     prompts = [tokens for tokens in (PART_PROMPTS if half else PROMPTS) if tokens < model.context_length]
