@@ -20,7 +20,7 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.peers import Pipeline
 from meshmoe.node.placement_driver import PlacementDriver
-from meshmoe.placement.mesh import Ints, Sight
+from meshmoe.placement.mesh import Floats, Ints, Sight
 from meshmoe.placement.token_time import best_way, layer_times, time_of
 from meshmoe.remote.client import Client
 from meshmoe.transport.messages import LayerRange
@@ -34,7 +34,7 @@ LOOK_ANYHOW_S = 10 * LOOK_S
 """How often even where nothing is new: demand, and what others say of their links, change without a word."""
 
 GAIN_MIN = 0.1
-"""The share of the present route's time that another one must save."""
+"""The share of the present route's time that another one must save, and of a layer's that asking for experts must."""
 
 STEPS_MIN = 16
 """Tokens that tell what they take."""
@@ -43,7 +43,7 @@ BESIDES_S = 300e-6
 """At each node of a token's way, beside reading and links, until tokens have told: Python, sampling, waking up."""
 
 AT_HOME = 0.75
-"""A layer counts as so much shorter at home: boxes that are alike measure different speeds."""
+"""What home computes itself counts as so much shorter: boxes that are alike measure different speeds."""
 
 
 class PipelineRoutes:
@@ -120,23 +120,21 @@ class PipelineRoutes:
         held[home] = False
         for expert in own:
             held[home, expert.layer, expert.index] = True
-        layer_s = np.where(
-            self._layers >= 0, layer_times(known, held).mean(axis=2)[:, self._layers], known.trunk_s[:, None]
-        )
-        near_s = layer_s.copy()
-        near_s[home] *= AT_HOME
+        lacks = (known.calls >= 0) & ~held[:, np.arange(held.shape[1])[:, None], known.calls]  # [node, token, layer, k]
+        moe = self._layers >= 0
+        layer_s = np.where(moe, layer_times(known, held).mean(axis=2)[:, self._layers], known.trunk_s[:, None])
+        asks = moe * lacks.any(axis=3).mean(axis=1)[:, self._layers]
+        own_share = 1 - moe * lacks[home].mean(axis=(0, 2))[self._layers]
 
         def reckoned(way: Ints) -> tuple[float, int]:
             """Seconds for a token, and nodes that it visits."""
             return float(known.head_s[home]) + time_of(way, home, known.hop_s, layer_s), len({home, *way.tolist()})
 
-        way = best_way(home, known.hop_s, np.add.reduceat(near_s, self._begins, axis=1))
-        way = np.repeat(way, np.diff([*self._begins, len(self._layers)]))
         now = np.array([place.get(name, -1) for name in self._present], np.int64)
-        if len(now) and now.min() >= 0:
+        usable = len(now) and now.min() >= 0
+        if usable:
             self._learn(*reckoned(now))
-            if time_of(way, home, known.hop_s, near_s) > (1 - GAIN_MIN) * time_of(now, home, known.hop_s, near_s):
-                way = now
+        way = choose_way(home, known.hop_s, layer_s, asks, own_share, self._begins, now if usable else None)
         present = tuple(known.nodes[node] for node in way)
         if present != self._present:
             self._present = present
@@ -157,6 +155,33 @@ class PipelineRoutes:
                 runs = [(name, [at for at, _ in run]) for name, run in groupby(places, key=lambda place: place[1])]
                 pipelines.append(tuple(LayerRange(name, run[0], run[-1] + 1) for name, run in runs))
         return tuple(pipelines)
+
+
+def choose_way(
+    home: int, hop_s: Floats, layer_s: Floats, asks: Floats, own: Floats, begins: Sequence[int], present: Ints | None
+) -> Ints:
+    """Choose who computes each layer.
+
+    Args:
+        home: Whose tokens.
+        hop_s: ``[from, to]``.
+        layer_s: ``[nodes, layers]``, with the experts that others compute for it.
+        asks: ``[nodes, layers]``, the share of tokens that need such experts.
+        own: ``[layers]``, the share of the called experts that home holds.
+        begins: Layers at which another node may take over.
+        present: The way so far; None if there is none, or a node of it is gone.
+    """
+    near_s = layer_s / (1 - GAIN_MIN * asks)
+    near_s[home] *= 1 - (1 - AT_HOME) * own
+    way = best_way(home, hop_s, np.add.reduceat(near_s, begins, axis=1))
+    way = np.repeat(way, np.diff([*begins, len(own)]))
+    if present is None:
+        return way
+    # A way with fewer round trips need not save much: the way back would have to, so the two do not take turns.
+    hops = (1 - np.eye(len(hop_s))) / 2
+    fewer = time_of(way, home, hops, asks) <= time_of(present, home, hops, asks) - 0.5
+    faster = time_of(way, home, hop_s, near_s) <= (1 - GAIN_MIN) * time_of(present, home, hop_s, near_s)
+    return way if fewer or faster else present
 
 
 def _described(pipelines: Sequence[Pipeline]) -> str:
