@@ -46,13 +46,14 @@ class PeerCalls:
         rows: What the batch reads.
         awaited: What it waits for right now.
         waited_s: Seconds for which it had nothing to do but wait.
+        served_s: Seconds for which a peer computed the last experts that `Direct` brought.
     """
 
     def __init__(self, backend: Backend, job: Job) -> None:
         self._backend, self.job, self.workspace = backend, job, 0
         self.rows: Sequence[Row] = ()
         self.awaited: Call[Any] | None = None
-        self.waited_s = 0.0
+        self.waited_s = self.served_s = 0.0
 
     def ask(self, layer: int, hidden: Tensor, wanted: dict[int, list[int]]) -> Call[dict[int, Tensor]]:
         """Ask for experts; see `LayerCall`. Raises `ExpertUnavailableError` where there is nobody to ask."""

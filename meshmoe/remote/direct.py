@@ -203,7 +203,7 @@ class DirectCalls:
         if computed_s is None:
             self._messenger.on_trio(self._messenger.blame, peer, "bad_reply", "outputs of experts that are none")
             return False
-        took_s = answer.arrived_s - sent_s
+        took_s, batch.served_s = answer.arrived_s - sent_s, computed_s
         client.times.answered(peer, took_s)
         client.latency.note(took_s, now_s)
         self._mesh.observe_call(peer, took_s - computed_s)

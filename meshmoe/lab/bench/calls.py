@@ -111,10 +111,13 @@ async def _measure(rounds: int, turns: int, progress: Progress) -> CallFigure:
                 note("raw", await trio.to_thread.run_sync(_raw_rounds, rounds))
                 note("transport", await _parcel_rounds(rounds, "parcel"))
                 note("messages", await _parcel_rounds(rounds, "messages"))
-                note("node", await _node_rounds(caller, rounds, _ask_expert))
-                note("cold", await _node_rounds(caller, rounds // 20, _ask_expert, read_bytes=64 << 20))
-                note("layers", await _node_rounds(caller, rounds, _ask_layers))
+                note("node", (await _node_rounds(caller, rounds, _ask_expert))[0])
+                cold_s, served_s = await _node_rounds(caller, rounds // 20, _ask_expert, read_bytes=64 << 20)
+                note("cold", cold_s)
+                note("served", served_s)
+                note("layers", (await _node_rounds(caller, rounds, _ask_layers))[0])
             steps = await _steps(caller)
+    steps["the expert at the other node, after 64 MiB"] = median(found.pop("served"))
     medians = {kind: median(values) for kind, values in found.items()}
     return CallFigure(**medians, steps=steps)
 
@@ -209,14 +212,15 @@ def _ask_layers(node: Node, batch: PeerCalls) -> Callable[[], object]:
 
 async def _node_rounds(
     node: Node, rounds: int, ask: Callable[[Node, PeerCalls], Callable[[], object]], read_bytes: int = 0
-) -> list[float]:
+) -> tuple[list[float], list[float]]:
+    """Seconds that each call has taken, and that the other node has computed single experts for it."""
     assert node.worker is not None
     backend, weights = node.worker.engine.backend, torch.ones(read_bytes, dtype=torch.uint8)
     if backend.direct is None:
         raise PeerError("this pyzmq hides libzmq's functions, so the C library makes no calls: install pyzmq's wheel")
 
-    def go_round(job: Job) -> list[float]:
-        took_s = []
+    def go_round(job: Job) -> tuple[list[float], list[float]]:
+        took_s, served_s = [], []
         with closing(backend.batch(job)) as batch, closing(backend.sequence()) as text:
             batch.forward([Row(text, 5, GenerationStats())], [_PIPELINE])  # fills the workspace
             call = ask(node, batch.peers)
@@ -227,9 +231,10 @@ async def _node_rounds(
                 began = time.perf_counter()
                 if call():
                     took_s.append(time.perf_counter() - began)
+                    served_s.append(batch.peers.served_s)
         if rounds and not took_s:
             raise PeerError("the other node has answered no call: try again when this box is less busy")
-        return took_s
+        return took_s, served_s
 
     async with trio.open_nursery() as nursery:
         return await node.worker.engine.compute.run(Priority.DECODE, go_round, nursery=nursery)

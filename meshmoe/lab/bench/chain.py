@@ -26,7 +26,7 @@ import trio
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import cache_dir
 from meshmoe.lab.bench.openai_stream import ServerError, StreamedAnswer, ask, node_server
-from meshmoe.lab.bench.turns import Progress, short_prompt
+from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
 from meshmoe.lab.placement.forecast import model_of
 from meshmoe.model.bundled import bundled_model_dir
@@ -145,7 +145,8 @@ async def _warm_up(node: LocalNode, most_s: float) -> None:
 
 
 async def _write(node: LocalNode, number: int, max_tokens: int) -> StreamedAnswer:
-    answer = await ask(node_server(node.name, node.socket_path), short_prompt("prose", number), max_tokens)
+    """Continue a prompt so short that waiting for it does not count."""
+    answer = await ask(node_server(node.name, node.socket_path), f"{number}.", max_tokens)
     if answer.error:
         raise ServerError(f"{node.name}: {answer.error}; log: {node.last_words()}")
     return answer
