@@ -129,9 +129,11 @@ def test_a_call_from_another_arithmetic_is_refused(tmp_path: Path, models: tuple
             a = await mesh.add("a", models[0], 0.6)
             b = await mesh.add("b", models[0], 0.6)
             await mesh.settle()
-            served = b.worker.server.rows_served
             a.network.calls.basis = b"another"
             a.worker.engine.backend.direct = None  # tests/engine/test_relay.py has what is asked without Python
+            while len(a.network.calls):  # a node that has just begun times some calls
+                await trio.sleep(0.01)
+            served = b.worker.server.rows_served
             with trio.move_on_after(1.0):
                 await written(a, PROMPT, GREEDY)
             assert b.worker.server.rows_served == served
