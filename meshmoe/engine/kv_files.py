@@ -178,7 +178,8 @@ class KvFiles:
                     continue
 
     async def _keep(self, pool: BlockPool, digests: list[bytes]) -> None:
-        used_ns = {digest: time.time_ns() - at for at, digest in enumerate(digests)}
+        now_ns = time.time_ns()
+        used_ns = {digest: now_ns - at for at, digest in enumerate(digests)}
         lacking = [digest for digest in digests if self._name(pool, digest) not in self._files]
         for begin in range(0, len(lacking), TOGETHER):
             contents = await self._compute.run(Priority.PREFILL, _contents, pool, lacking[begin : begin + TOGETHER])

@@ -64,11 +64,15 @@ def test_a_restart_goes_on_with_the_same_tokens(tmp_path, family):
         assert stat.S_IMODE(path.stat().st_mode) == (0o700 if path.is_dir() else 0o600)
 
 
-def test_other_weights_begin_anew_and_short_texts_are_not_kept(tmp_path):
+def test_other_weights_begin_anew(tmp_path):
     live(tmp_path, IDS, files=12)
     assert live(tmp_path, IDS, weights="others")[0][1] == 0
-    live(tmp_path / "short", IDS[:250])
-    assert not (tmp_path / "short").exists()
+
+
+def test_short_texts_are_not_kept(tmp_path):
+    short = IDS[::-1][:240]  # with its answer it has seven full blocks
+    live(tmp_path, short, IDS, files=12)
+    assert len(written(tmp_path)) == 12
 
 
 def test_a_damaged_file_costs_time_and_one_line(tmp_path, caplog):
@@ -103,3 +107,11 @@ def test_the_newest_text_stays_within_the_bound(tmp_path):
     live(tmp_path, others, bytes_max=size_bytes * 3 // 2, files=14)
     assert sum(path.stat().st_size for path in written(tmp_path)) <= size_bytes * 3 // 2
     assert live(tmp_path, others)[0][1] == 384
+
+
+def test_an_older_text_loses_its_end_and_keeps_its_beginning(tmp_path):
+    live(tmp_path, IDS, files=12)
+    file_bytes = written(tmp_path)[0].stat().st_size
+    # The 24th file finds no room, so the disk is cleared to nine tenths of the bound: four files go.
+    live(tmp_path, IDS[::-1], bytes_max=23 * file_bytes, files=20)
+    assert live(tmp_path, IDS)[0][1] >= 8 * BLOCK_TOKENS
