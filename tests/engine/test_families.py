@@ -78,7 +78,7 @@ def test_position_frequencies_that_switch_with_length(length, tmp_path):
     checkpoint = Checkpoint.open(tmp_path)
     model = load_moe_model(checkpoint, torch.float32)
     assert model.cache.switch_tokens == 300
-    prompt = tuple(random.Random(length).randrange(3, model.vocabulary_size) for _ in range(length))
+    prompt = tuple(random.Random(length).choices(range(3, model.vocabulary_size), k=length))
 
     async def main():
         async with open_engine(model, pool_of(checkpoint, model, model.experts)) as engine:

@@ -18,7 +18,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, complete, pool_of
 from tests.model.gguf_support import plain_tensors, write_gguf
 
-PROMPT = tuple(random.Random(2).randrange(3, 280) for _ in range(60))
+PROMPT = tuple(random.Random(2).choices(range(3, 280), k=60))
 SAFETENSORS = {
     "fp8": (
         packers.fp8(lambda _: (32, 32), "weight_scale_inv"),

@@ -24,7 +24,7 @@ from tests.engine.support import complete, pool_of
 from tests.engine.test_batch import Bench
 from tests.model.mtp_layers import JOINING, OTHERS, make_with_mtp
 
-IDS = [random.Random(6).randrange(3, 288) for _ in range(60)]
+IDS = random.Random(6).choices(range(3, 288), k=60)
 GREEDY = Sampler(SamplingParams(temperature=0.0), ())
 
 

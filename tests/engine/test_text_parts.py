@@ -19,7 +19,7 @@ from meshmoe.lab.tiny_models import byte_tokenizer, randomize, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, complete, pool_of
 
-PROMPTS = [tuple(random.Random(length).randrange(3, 288) for _ in range(length)) for length in (90, 7)]
+PROMPTS = [tuple(random.Random(length).choices(range(3, 288), k=length)) for length in (90, 7)]
 
 TEXT = {
     "vocab_size": 288,

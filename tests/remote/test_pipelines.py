@@ -22,7 +22,7 @@ from meshmoe.transport.messages import LayerRange, PipelineCall, PipelineFailed,
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
 
-PROMPT = tuple(random.Random(4).randrange(3, 200) for _ in range(300))
+PROMPT = tuple(random.Random(4).choices(range(3, 200), k=300))
 
 GENERAL = next(family for family in ("hunyuan_v1_moe", "flex_olmo", "dbrx") if family not in FAMILIES)
 """What transformers' modules compute."""
