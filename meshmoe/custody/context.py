@@ -127,14 +127,16 @@ class Survey:
         """Take in a new view; returns the experts of which something changed."""
         changed: set[ExpertId] = set()
         for node in [node for node in self.nodes if node not in nodes]:
+            changed |= _stranded_of(self.nodes[node])
             changed |= self._index(self.nodes.pop(node), None)
             self._unclaimed_bytes.pop(node, None)
         for node, view in nodes.items():
             known = self.nodes.get(node)
             if node != self._me and known is not view:
                 self.nodes[node] = view
+                changed |= _stranded_of(known) ^ _stranded_of(view)
                 changed |= self._index(known, view)
-        return changed
+        return {expert for expert in changed if expert in self._expert_bytes}
 
     def claims(self, expert: ExpertId) -> list[tuple[int, Claim]]:
         """The others' standing claims with their slots, one a node."""
@@ -163,6 +165,14 @@ class Survey:
     def storers(self) -> frozenset[NodeId]:
         """Other nodes that have all of the model on disk."""
         return frozenset(node for node, view in self.nodes.items() if view.info is not None and view.info.stores_model)
+
+    def disks(self, expert: ExpertId) -> frozenset[NodeId]:
+        """Other nodes that are known to have the expert on disk."""
+        return frozenset(
+            node
+            for node, view in self.nodes.items()
+            if view.info is not None and (view.info.stores_model or expert in view.info.stranded)
+        )
 
     def is_leaving(self, node: NodeId) -> bool:
         """Whether a node has said that it will go."""
@@ -227,6 +237,10 @@ def _claim(entry: tuple[int, Claim]) -> Claim:
 
 def _state(view: NodeView | None) -> str | None:
     return None if view is None or view.info is None else view.info.state
+
+
+def _stranded_of(view: NodeView | None) -> set[ExpertId]:
+    return set() if view is None or view.info is None else {ExpertId(*expert) for expert in view.info.stranded}
 
 
 def _claims_of(view: NodeView, unlike: NodeView | None = None) -> Iterator[tuple[ExpertId, tuple[int, Claim]]]:

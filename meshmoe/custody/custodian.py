@@ -36,6 +36,7 @@ from meshmoe.custody.events import Adopted, Drop, Found, HandOverEnded, HandOver
 from meshmoe.custody.intake import RATE_MIN_BYTES_PER_S, Intakes
 from meshmoe.custody.messages import BATCH_MAX, ClaimAnswers, ClaimQuestions, Question, Standing
 from meshmoe.custody.rule import AskId, Claim
+from meshmoe.gossip.messages import STRANDED_MAX
 
 Claims = list[tuple[int, Claim]]
 """Of one expert, with their slots."""
@@ -146,7 +147,16 @@ class Custodian:
     def _has_source(self, expert: ExpertId) -> bool:
         """Whether the weights can be had from this disk, or from anybody."""
         survey = self._context.survey
-        return expert in self._context.on_disk or bool(survey.holders(expert) or survey.storers())
+        return expert in self._context.on_disk or bool(survey.holders(expert) or survey.disks(expert))
+
+    def stranded(self) -> tuple[ExpertId, ...]:
+        """Vacancies that this node has on disk and no room for, and that others would not know where to fetch."""
+        context = self._context
+        if len(context.on_disk) == len(context.expert_bytes) or context.survey.storers():
+            return ()
+        waiting = (expert for expert in self._vacancies if self._is_full(expert, context.me))
+        found = (expert for expert in waiting if expert in context.on_disk and not context.survey.holders(expert))
+        return tuple(sorted(found)[:STRANDED_MAX])
 
     def _make_room(self, expert: ExpertId) -> bool:
         """Whether there is room for an expert; if not, begin to drop replicas that nobody relies on."""

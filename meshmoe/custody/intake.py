@@ -212,7 +212,7 @@ class Intakes:
         """Whom to ask for pieces: after each failure the next of those who have it."""
         survey = self._context.survey
         holders = survey.holders(expert)
-        sources = list(succession(expert, holders)) + list(succession(expert, survey.storers() - holders))
+        sources = list(succession(expert, holders)) + list(succession(expert, survey.disks(expert) - holders))
         return sources[intake.turn % len(sources)] if sources else None
 
     def _has_credit(self) -> bool:

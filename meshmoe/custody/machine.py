@@ -128,6 +128,11 @@ class CustodyMachine:
         return self._custodian.to_take_over.keys()
 
     @property
+    def stranded(self) -> tuple[ExpertId, ...]:
+        """For `NodeInfo.stranded`."""
+        return self._custodian.stranded()
+
+    @property
     def intakes(self) -> int:
         """Experts on their way in."""
         return len(self._intakes)

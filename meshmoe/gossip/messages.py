@@ -20,12 +20,23 @@ from msgspec import Meta
 from numpy.typing import ArrayLike, NDArray
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.core.messages import ByteCount, Digest, Endpoints, Generation, LayerIndex, Message, NodeName, ShortText
+from meshmoe.core.messages import (
+    ByteCount,
+    Digest,
+    Endpoints,
+    ExpertIndex,
+    Generation,
+    LayerIndex,
+    Message,
+    NodeName,
+    ShortText,
+)
 
 VALUE_BYTES_MAX = 8192
 """Of one entry: a bitmap of the 65,536 experts that a layer may have at most."""
 
 LINKS_MAX = 256
+STRANDED_MAX = 64
 
 Micros = Annotated[int, Meta(ge=0, lt=1 << 40)]
 PerSecond = Annotated[int, Meta(ge=0, lt=1 << 50)]
@@ -63,6 +74,8 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     """What it computes in (`meshmoe.node.basis`); empty until its model is loaded."""
     relays: bool = False
     """Whether steps can come and go by the C library (`meshmoe.engine.relay`)."""
+    stranded: Annotated[tuple[tuple[LayerIndex, ExpertIndex], ...], Meta(max_length=STRANDED_MAX)] = ()
+    """Experts on its disk that it has no room for, and of which it knows no other source; the first few."""
 
 
 class Load(msgspec.Struct, frozen=True, array_like=True):

@@ -40,6 +40,7 @@ def announce(
         memory_bytes_per_s=worker.memory_bytes_per_s if worker is not None else 0,
         arithmetic=network.basis.arithmetic if network.basis is not None else "",
         relays=worker is not None and worker.relay_links is not None,
+        stranded=worker.custody.stranded if worker is not None else (),
     )
     network.gossip.publish(info)
     if worker is None:

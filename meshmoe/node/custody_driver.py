@@ -89,6 +89,7 @@ class CustodyDriver:
     Attributes:
         machine: Decides.
         moves: Custody under way, as of the last events: the machine itself may be thinking in its thread.
+        stranded: Experts that others should fetch from this node's disk, likewise.
         memory_bytes: For experts; their pool has more room where a mesh without enough memory holds some on its disks.
         settled: How often weights have begun to follow other plans.
         moved: Custody that came from another node or went to one, with the time, seconds of `now_s`; the latest last.
@@ -132,6 +133,7 @@ class CustodyDriver:
         self.moved: deque[tuple[float, Adopted | Released]] = deque(maxlen=MOVES_KEPT)
         self.given = self.taken = self.settled = 0
         self.moves: list[Move] = []
+        self.stranded: tuple[ExpertId, ...] = ()
         self._planned: Follow | None = None
         self._intake = UnitIntake(source.source, pool, network.unit_client, model.load_expert, self.feed)
         self.feed(self._intake.on_disk())
@@ -190,7 +192,7 @@ class CustodyDriver:
                 with trio.move_on_after(max(0.0, self.machine.next_deadline() - now_s())):
                     await self._woken.wait()
             events, self._inbox = list(self._inbox) or [Tick()], deque()
-            effects, self.moves = await trio.to_thread.run_sync(self._think, events)
+            effects, self.moves, self.stranded = await trio.to_thread.run_sync(self._think, events)
             await self._persist(effects)
             for effect in effects:
                 self._carry_out(effect)
@@ -200,9 +202,10 @@ class CustodyDriver:
                     self._moved_bytes += event.length
                     self._intake.forget_piece(event.expert, event.offset)
 
-    def _think(self, events: Iterable[CustodyEvent]) -> tuple[list[CustodyEffect], list[Move]]:
+    def _think(self, events: Iterable[CustodyEvent]) -> tuple[list[CustodyEffect], list[Move], tuple[ExpertId, ...]]:
         """In a thread: with thousands of experts a new plan takes a part of a second."""
-        return [effect for event in events for effect in self.machine.handle(event, now_s())], self.machine.moves
+        effects = [effect for event in events for effect in self.machine.handle(event, now_s())]
+        return effects, self.machine.moves, self.machine.stranded
 
     async def _follow_view(self) -> None:
         """Tell the machine of every change in what others tell; what placement wants follows from it."""

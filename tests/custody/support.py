@@ -19,11 +19,13 @@ def experts(count):
     return {ExpertId(0, index): SIZE for index in range(count)}
 
 
-def view(name, *, capacity=10, claims=None, free=0, stores=False, state="serving", generation=7, copies=(), epoch=1):
+def view(
+    name, *, capacity=10, claims=None, free=0, stores=False, state="serving", generation=7, copies=(), epoch=1, **more
+):
     """What ``name`` tells: ``claims`` is slot by expert index; it holds what it claims, and ``copies``."""
     claims = claims or {}
     stamps = {index: stamp_of(slot, Claim(epoch, NodeId(name), generation)) for index, slot in claims.items()}
-    info = NodeInfo(state, Endpoints("10.0.0.1", 7337), "test", DIGEST, capacity * SIZE, stores_model=stores)
+    info = NodeInfo(state, Endpoints("10.0.0.1", 7337), "test", DIGEST, capacity * SIZE, stores_model=stores, **more)
     return NodeView(
         NodeId(name),
         generation,

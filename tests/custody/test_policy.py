@@ -90,6 +90,28 @@ def test_what_is_here_already_is_not_looked_at_for_every_expert_that_comes(monke
     assert looked_at[ExpertId(0, 20)] < 20
 
 
+def test_a_full_node_tells_what_its_disk_alone_has():
+    node = Alone(3, capacity=1, on_disk=(0, 1))
+    node.wait(20)
+    (left,) = {E0, E1} - node.machine.custody.keys()
+    assert node.machine.stranded == (left,)
+    node.see(view("a", stores=True))
+    assert node.machine.stranded == ()
+    node.see(view("a", copies=[left.index]))
+    assert node.machine.stranded == ()
+
+
+def test_a_stranded_expert_is_fetched_by_a_node_with_room():
+    node = Alone(2, capacity=2, on_disk=())
+    node.see(view("a", capacity=1, claims={0: 0}))
+    node.wait(20)
+    assert node.of(Lost) == [Lost(E1)]
+    node.see(view("a", capacity=1, claims={0: 0}, stranded=((0, 1), (7, 7))))  # the second is none of this model
+    node.wait(20)
+    assert node.of(Found) == [Found(E1)]
+    assert {asked.peer for asked in node.of(RequestPiece) if asked.expert == E1} == {"a"}
+
+
 def test_a_lost_expert_is_reported_when_the_last_who_stores_it_goes():
     node = Alone(2, capacity=1, on_disk=(0,))
     node.see(view("a", stores=True, state="leaving"))

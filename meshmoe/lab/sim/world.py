@@ -462,6 +462,7 @@ class SimNode:
             self.capacity_bytes,
             stores_model=len(self.disk.whole_units()) == len(self.world.expert_bytes),
             spans=True,
+            stranded=self.custody.machine.stranded if self.custody is not None else (),
         )
         self.mesh.publish(info)
 

@@ -20,7 +20,7 @@ from meshmoe.membership.table import MemberTable
 from tests.custody.exhaustive.mutants import ForgetMinted
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(12), 555])  # the last strands an expert on the disk of a full node
 def test_seed_is_clean(seed):
     outcome = run_seed(seed)
     assert outcome.messages > 500
