@@ -6,7 +6,7 @@ BIN := .venv/bin
 export PYTHONDONTWRITEBYTECODE :=
 ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
 
-.PHONY: demo test slow lint types check journeys soak load sim failover audit fuzz chaos wheels clean help
+.PHONY: demo test slow lint types check journeys soak load sim failover audit fuzz sanitize chaos wheels clean help
 
 help:           ## Show this list
 	@grep -E '^[a-z]+: .*## ' Makefile | sed -E 's/^([a-z]+):.*## /\1\t/' | sort
@@ -49,6 +49,11 @@ audit: .venv/dev  ## Known weaknesses of the pinned dependencies (asks pypi.org)
 
 fuzz: .venv/dev  ## Fuzz one target with atheris (TARGET=wire SECONDS=60)
 	@$(BIN)/pip install -q -c constraints.txt atheris && $(BIN)/python -m tests.fuzz $(or $(TARGET),wire) --seconds $(or $(SECONDS),60)
+
+sanitize: .venv/dev  ## The cards' kernels on the emulated card, under AddressSanitizer and with their threads in reverse order
+	@LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" ASAN_OPTIONS=detect_leaks=0 \
+	SHIM_ORDER=1 SHIM_FLAGS="-fsanitize=address --param asan-stack=0" \
+	$(BIN)/python -m pytest -m "" --capture=sys -n 2 tests/engine/test_card_kernels.py tests/engine/test_card_engine.py
 
 chaos: .venv/runtime  ## Ten minutes of faults on five real processes, every promise checked (DURATION=600s SEED=1)
 	@$(BIN)/meshmoe chaos --duration $(or $(DURATION),600s) --seed $(or $(SEED),1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import os
 import shutil
 import subprocess
 from collections.abc import Iterable
@@ -84,14 +85,15 @@ class EmulatedCard:
 
     def _compile(self, source: str) -> CDLL:
         emulator = Path(__file__).with_name("emulated_card.h")
-        digest = hashlib.blake2b(source.encode() + _FLAGS.encode(), digest_size=8)
+        flags = f"{_FLAGS} {os.environ.get('SHIM_FLAGS', '')}"  # for `make sanitize`
+        digest = hashlib.blake2b(source.encode() + flags.encode(), digest_size=8)
         for path in (emulator, *sorted(KERNELS.iterdir()), *sorted(SOURCES.iterdir())):
             digest.update(path.read_bytes())
         path = cache_dir() / "emulated" / f"{digest.hexdigest()}.so"
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
             part = path.with_suffix(f".{id(self)}")
-            command = ["g++", *_FLAGS.split(), "-include", emulator, "-I", KERNELS, "-I", SOURCES, "-o", part, "-"]
+            command = ["g++", *flags.split(), "-include", emulator, "-I", KERNELS, "-I", SOURCES, "-o", part, "-"]
             done = subprocess.run(list(map(str, command)), input=source, text=True, capture_output=True)
             if done.returncode:
                 raise CardError(f"kernels do not compile: {done.stderr[:1000]}")
