@@ -73,6 +73,7 @@ def _body(at: int, question: str) -> dict[str, Any]:
     return {"model": "default", "messages": messages, "max_tokens": TOKENS, "temperature": 0}
 
 
+@pytest.mark.slow
 def test_three_nodes_see_what_transformers_sees(tmp_path_factory: pytest.TempPathFactory) -> None:
     directory = _whole(fetched(MODEL), tmp_path_factory.mktemp("m") / "SmolVLM")
     wanted = _reference(directory)
