@@ -1,13 +1,16 @@
-"""A real limit of memory for some processes: a control group of their own, below that of the tests."""
+"""A real limit of memory for some processes: on their address space, or by a control group below that of the tests."""
 
 from __future__ import annotations
 
 import os
 import re
+import resource
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+import psutil
 
 HOG = """
 import sys
@@ -17,6 +20,24 @@ while len(taken) < {mib} // 4:
 sys.stdin.read()
 """
 """A program that takes so much memory and keeps it, until its standard input ends."""
+
+WITH_FREE_HEAP = ["env", f"MALLOC_TOP_PAD_={1 << 30}"]
+"""Precedes a command that `deny_memory` will limit: its heap has room left, so that only new mappings fail.
+
+Otherwise chance decides whether the interpreter gets the few kilobytes that it needs to say no.
+"""
+
+
+def deny_memory(pid: int) -> None:
+    """Let a process map no more memory."""
+    _, hard = resource.prlimit(pid, resource.RLIMIT_AS)
+    resource.prlimit(pid, resource.RLIMIT_AS, (psutil.Process(pid).memory_info().vms - (64 << 20), hard))
+
+
+def allow_memory(pid: int) -> None:
+    """Undo `deny_memory`."""
+    _, hard = resource.prlimit(pid, resource.RLIMIT_AS)
+    resource.prlimit(pid, resource.RLIMIT_AS, (hard, hard))
 
 
 class MemoryGroup:

@@ -1,12 +1,10 @@
 """A node whose box has no memory left, in the middle of ten streams elsewhere: none of them shows it."""
 
 import itertools
-import resource
 import signal
 import subprocess
 import sys
 
-import psutil
 import pytest
 import trio
 
@@ -15,7 +13,7 @@ from meshmoe.lab.random_checkpoint import BENCH_SHAPES, make_bench_checkpoint
 from meshmoe.model.bundled import bundled_model_dir
 from tests.mesh.conftest import TOKENS
 from tests.mesh.failover import start, stream_all
-from tests.mesh.memory_limit import HOG, choose_first, memory_group
+from tests.mesh.memory_limit import HOG, WITH_FREE_HEAP, choose_first, deny_memory, memory_group
 
 pytestmark = pytest.mark.mesh
 
@@ -68,13 +66,11 @@ def test_a_node_that_gets_no_more_memory(tmp_path, expected):
 
     async def main():
         async with open_local_mesh(tmp_path) as mesh:
-            await start(mesh, SHARES, [])
+            await start(mesh, SHARES, [], {"dog": WITH_FREE_HEAP})
             victim, staying = mesh.nodes["dog"], [mesh.nodes["ant"], mesh.nodes["bee"]]
 
             async def fault():
-                _, hard = resource.prlimit(victim.pid, resource.RLIMIT_AS)
-                taken = psutil.Process(victim.pid).memory_info().vms
-                resource.prlimit(victim.pid, resource.RLIMIT_AS, (taken - (64 << 20), hard))
+                deny_memory(victim.pid)
 
             streams = await stream_all(staying, TOKENS, fault)
             if victim.exit_code is None:

@@ -10,7 +10,6 @@ import sys
 import time
 from pathlib import Path
 
-import psutil
 import pytest
 import trio
 
@@ -24,6 +23,7 @@ from meshmoe.lab.tiny_models import make_tiny_checkpoint
 from meshmoe.node.node import Node
 from meshmoe.node.security import Security
 from meshmoe.transport.messages import Hello
+from tests.mesh.memory_limit import WITH_FREE_HEAP, allow_memory, deny_memory
 from tests.node.support import GREEDY, open_test_mesh, settings, written
 from tests.node.test_admission import impostor
 
@@ -134,13 +134,12 @@ def test_other_programs_take_the_memory(tmp_path, model):
     async def main():
         async with open_local_mesh(tmp_path) as mesh:
             node = mesh.add("a", "--model", str(model), "--threads", "1", "--no-discovery")
+            node.prefix = WITH_FREE_HEAP
             node.start()
             await mesh.wait_serving("a")
             asked = {"model": "default", "prompt": "ab", "max_tokens": 8, "temperature": 0, "ignore_eos": True}
             tokens = (await node.complete(asked))["choices"][0]["meshmoe"]["token_ids"]
-            _, hard = resource.prlimit(node.pid, resource.RLIMIT_AS)
-            taken = psutil.Process(node.pid).memory_info().vms
-            resource.prlimit(node.pid, resource.RLIMIT_AS, (taken - (64 << 20), hard))
+            deny_memory(node.pid)
             words = []
             for _ in range(3):
                 with trio.fail_after(30), pytest.raises(NodeFailedError) as refused:
@@ -148,7 +147,7 @@ def test_other_programs_take_the_memory(tmp_path, model):
                 words.append(str(refused.value))
             assert all("this box has no memory left" in each for each in words), words
             assert node.exit_code is None
-            resource.prlimit(node.pid, resource.RLIMIT_AS, (hard, hard))
+            allow_memory(node.pid)
             with trio.fail_after(30):
                 assert (await node.complete(asked))["choices"][0]["meshmoe"]["token_ids"] == tokens
 
