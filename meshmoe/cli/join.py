@@ -31,6 +31,7 @@ from meshmoe.core.config import parse_capacity, parse_profile
 from meshmoe.core.errors import ConfigError, StartAgainError, cause
 from meshmoe.core.files import SOCKET_NAME, is_usable, private_dir
 from meshmoe.core.ids import NodeId, node_id
+from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
 from meshmoe.core.units import parse_size
 from meshmoe.engine.drafts import parse_draft_mode
@@ -263,7 +264,7 @@ def join(  # noqa: D103 - the help text stands above
     log = Log(log_format, verbose=verbose, node=node)
     if elsewhere is not None:
         logging.getLogger("meshmoe").warning("%s", elsewhere)
-    with own_state(state, socket_path):
+    with own_state(state, socket_path), checked_thread_starts():
         if not settings.insecure:
             own_key_pair(state)  # a place that cannot be written is told now, and not once torch is loaded
         settings = dataclasses.replace(settings, model=fetched(model, log.console()))

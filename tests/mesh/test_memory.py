@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 
+import httpx
 import pytest
 import trio
 
@@ -73,9 +74,9 @@ def test_a_node_that_gets_no_more_memory(tmp_path, expected):
                 deny_memory(victim.pid)
 
             streams = await stream_all(staying, TOKENS, fault)
-            if victim.exit_code is None:
-                with pytest.raises(NodeFailedError, match="no memory left"):
-                    await victim.complete({"model": "default", "prompt": "a", "max_tokens": 4})
+            with pytest.raises((NodeFailedError, httpx.TransportError)) as refused:
+                await victim.complete({"model": "default", "prompt": "a", "max_tokens": 4})
+            assert "no memory left" in str(refused.value) or await victim.wait(60) is not None
             return [stream.tokens for stream in streams]
 
     assert trio.run(main) == expected
