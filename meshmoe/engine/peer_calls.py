@@ -45,6 +45,7 @@ class PeerCalls:
         workspace: Where the C library's working memory of the batch lies; 0 if it has none.
         rows: What the batch reads.
         awaited: What it waits for right now.
+        abandoned: Whether the batch should give up; whoever begins a forward takes this back first.
         waited_s: Seconds for which it had nothing to do but wait.
         served_s: Seconds for which a peer computed the last experts that `Direct` brought.
     """
@@ -53,7 +54,14 @@ class PeerCalls:
         self._backend, self.job, self.workspace = backend, job, 0
         self.rows: Sequence[Row] = ()
         self.awaited: Call[Any] | None = None
+        self.abandoned = False
         self.waited_s = self.served_s = 0.0
+
+    def abandon(self) -> None:
+        """Give up the call that is awaited, and all later ones."""
+        self.abandoned = True
+        if self.awaited is not None:
+            self.awaited.abandon()
 
     def ask(self, layer: int, hidden: Tensor, wanted: dict[int, list[int]]) -> Call[dict[int, Tensor]]:
         """Ask for experts; see `LayerCall`. Raises `ExpertUnavailableError` where there is nobody to ask."""
@@ -76,6 +84,8 @@ class PeerCalls:
     def wait(self, call: Call[Any], rounds: int = 1) -> Any:
         """Let others compute until a call is answered. Raises `BatchAbandonedError`, and what the call raises."""
         began, self.awaited, requests = perf_counter(), call, {id(row.stats): row for row in self.rows}.values()
+        if self.abandoned:  # it may have come before there was a call to see
+            call.abandon()
         self._backend.waits()
         try:
             found = call.wait()

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+import threading
 
 import pytest
 import torch
 import trio
+import trio.testing
 
 from meshmoe.core.errors import RequestError
 from meshmoe.core.ids import ExpertId
@@ -14,6 +16,7 @@ from meshmoe.engine.compute import ComputeError
 from meshmoe.engine.drafts import parse_draft_mode
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest
+from meshmoe.engine.peer_calls import PeerCalls
 from meshmoe.engine.pool import ExpertPool
 from meshmoe.engine.request import Writer
 from meshmoe.engine.sampling import SamplingParams
@@ -149,6 +152,36 @@ def test_a_prompt_for_which_there_can_never_be_room():
             assert len((await complete(engine, (5,) * 80, ignore_eos=True)).ids) == 16
 
     trio.run(main)
+
+
+def test_a_cancel_between_asking_a_peer_and_waiting_for_it_is_not_lost(monkeypatch):
+    cancelled, wait, answered = threading.Event(), PeerCalls.wait, []
+
+    def wait_late(*args):
+        cancelled.wait(30)
+        return wait(*args)
+
+    class Slow:
+        asked = trio.Event()
+
+        async def compute(self, call):
+            self.asked.set()
+            await trio.sleep(20)
+            answered.append(call.layer)
+            return {}
+
+    async def main():
+        async with open_engine(edge()[1], ExpertPool(1 << 20), Slow()) as engine, trio.open_nursery() as nursery:
+            nursery.start_soon(complete, engine, PROMPTS[0])
+            await Slow.asked.wait()
+            nursery.cancel_scope.cancel()
+            with trio.CancelScope(shield=True):
+                await trio.testing.wait_all_tasks_blocked()
+            cancelled.set()
+
+    monkeypatch.setattr(PeerCalls, "wait", wait_late)
+    trio.run(main)
+    assert not answered
 
 
 def test_cancelling_all_of_a_step_ends_its_call_to_peers():
