@@ -5,6 +5,8 @@ BIN := .venv/bin
 # Where an environment forbids it, every process of a test would compile this checkout's modules again.
 export PYTHONDONTWRITEBYTECODE :=
 ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
+# A test that hangs prints its threads' stacks and fails.
+DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 
 .PHONY: demo test slow lint types check journeys soak load sim failover audit fuzz sanitize chaos wheels clean help
 
@@ -15,10 +17,10 @@ demo: .venv/runtime  ## A mesh of three processes on this box answers prompts; e
 	@$(BIN)/meshmoe demo
 
 test: .venv/dev  ## The default test suite, on all cores
-	@$(BIN)/python -m pytest $(ALL_CORES)
+	@$(BIN)/python -m pytest $(ALL_CORES) $(DEADLINE)
 
 slow: .venv/dev  ## Tests that take many seconds each, mostly to show more of what others show; CI runs them, too
-	@$(BIN)/python -m pytest -m slow $(ALL_CORES)
+	@$(BIN)/python -m pytest -m slow $(ALL_CORES) $(DEADLINE)
 
 lint: .venv/dev  ## Style, import directions
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports

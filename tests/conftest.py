@@ -17,6 +17,9 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+EARLY = ("remote",)
+"""Directories of long files that mostly wait: at the end they would leave the cores idle."""
+
 settings.register_profile("meshmoe", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("meshmoe")
 
@@ -43,7 +46,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         group = "mesh" if item.get_closest_marker("mesh") else item.nodeid.partition("::")[0]
         item.add_marker(pytest.mark.xdist_group(group))
-    items.sort(key=lambda item: item.get_closest_marker("mesh") is None)
+    items.sort(key=lambda item: (item.get_closest_marker("mesh") is None, item.path.parent.name not in EARLY))
 
 
 def pytest_collection_finish() -> None:

@@ -25,7 +25,7 @@ def unfrozen():
     before = gc.get_threshold()
     yield
     gc.set_threshold(*before)
-    gc.unfreeze()
+    gc.freeze()  # as the suite has it: a collection of everything would stall later tests for seconds
 
 
 def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, unfrozen):
