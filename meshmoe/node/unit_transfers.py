@@ -35,7 +35,7 @@ from meshmoe.model.store import PartialStore
 from meshmoe.model.unit_names import UnitName
 from meshmoe.node.hub_units import HubUnits, Pace, open_hub_units
 from meshmoe.remote.calls import CallTable
-from meshmoe.transport.base import Parcel
+from meshmoe.transport.base import Parcel, start_unless_closed
 from meshmoe.transport.codec import Decoded, Frame
 from meshmoe.transport.messages import CHUNK_BYTES, Unit, UnitChunk, UnitLacking, UnitRequest
 from meshmoe.transport.messenger import Messenger
@@ -271,7 +271,7 @@ class UnitServer:
             self._messenger.faults["bulk_busy"] += 1  # not answered: the asker's deadline brings it back
         else:
             self._serving[parcel.sender] += 1
-            self._nursery.start_soon(self._serve, parcel.sender, request, unit)
+            start_unless_closed(self._nursery, self._serve, parcel.sender, request, unit)
 
     async def _serve(self, peer: NodeId, request: UnitRequest, unit: UnitName) -> None:
         try:
@@ -345,20 +345,15 @@ class UnitIntake:
         self._told: dict[ExpertId, trio.Event] = {}
         """Set when the outcome of the last piece asked for has been told; for each expert with pieces on their way."""
         self._nursery: trio.Nursery | None = None
-        self._stopped = False
-        """The node stops: custody may still ask in the same moment, and nothing comes of it."""
         self._on_disk = frozenset[ExpertId]()
         self._failures = 0
         """Since an expert was loaded: custody tries again, for as long as the disk is full."""
 
     async def run(self) -> None:
         """Own the tasks, until cancelled."""
-        try:
-            async with trio.open_nursery() as nursery:
-                self._nursery = nursery
-                await trio.sleep_forever()
-        finally:
-            self._stopped = True
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            await trio.sleep_forever()
 
     def on_disk(self) -> OnDisk:
         """Which experts this node's disk has."""
@@ -372,12 +367,10 @@ class UnitIntake:
 
     def request(self, asked: RequestPiece) -> None:
         """Answered by `PieceArrived` or `PieceFailed`."""
-        if self._stopped:
-            return
         assert self._nursery is not None
         before, told = self._told.get(asked.expert), trio.Event()
         self._told[asked.expert] = told
-        self._nursery.start_soon(self._fetch, asked, before, told)
+        start_unless_closed(self._nursery, self._fetch, asked, before, told)
 
     def store(self, expert: ExpertId, offset: int) -> None:
         """Append the piece that has arrived."""
@@ -399,14 +392,12 @@ class UnitIntake:
     # -- one step after the other ------------------------------------------------------------
 
     def _then(self, expert: ExpertId, step: Step) -> None:
-        if self._stopped:
-            return
         if expert in self._steps:
             self._steps[expert].append(step)
             return
         assert self._nursery is not None
         self._steps[expert] = deque([step])
-        self._nursery.start_soon(self._drain, expert)
+        start_unless_closed(self._nursery, self._drain, expert)
 
     async def _drain(self, expert: ExpertId) -> None:
         steps = self._steps[expert]

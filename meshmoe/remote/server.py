@@ -27,7 +27,7 @@ from meshmoe.engine.kv_blocks import ROWS_MAX, NoBlocksError
 from meshmoe.engine.peers import LayerOutput, PeerStep, PipelineError, StepRows
 from meshmoe.engine.pool import NotResidentError
 from meshmoe.remote.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
-from meshmoe.transport.base import Parcel, QueueFullError
+from meshmoe.transport.base import Parcel, QueueFullError, start_unless_closed
 from meshmoe.transport.codec import Decoded, TensorFrame
 from meshmoe.transport.messages import (
     CallCancel,
@@ -260,7 +260,7 @@ class Server:
         except PeerError as error:
             if self._nursery is None or (peer != call.home and not isinstance(error, QueueFullError)):
                 return self._lost_way(peer, call, error)
-            self._nursery.start_soon(self._send_later, peer, call, message, tensor, *chosen)
+            start_unless_closed(self._nursery, self._send_later, peer, call, message, tensor, *chosen)
         return None
 
     async def _send_later(

@@ -12,7 +12,7 @@ breaks may be lost. Whoever needs an answer sets a deadline.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from typing import NamedTuple, Protocol, runtime_checkable
 
@@ -414,6 +414,14 @@ def run_soon(token: trio.lowlevel.TrioToken, fn: Callable[..., object], *args: o
     """
     with suppress(trio.RunFinishedError):
         token.run_sync_soon(_run_unless_closed, fn, args)
+
+
+def start_unless_closed(nursery: trio.Nursery, fn: Callable[..., Awaitable[object]], *args: object) -> None:
+    """Start a task in another task's nursery; nothing happens if that has closed, as it does when a node stops.
+
+    No flag of the owner can tell this in time: a nursery closes a turn of the loop before its owner goes on.
+    """
+    _run_unless_closed(nursery.start_soon, (fn, *args))
 
 
 def _run_unless_closed(fn: Callable[..., object], args: tuple[object, ...]) -> None:

@@ -125,3 +125,28 @@ def test_weights_are_loaded_on_a_thread_of_their_own():
     assert told == [UnitLoaded(EXPERT)]
     assert pool.get(EXPERT) is weights
     assert threads[0] is not threading.current_thread()
+
+
+@pytest.mark.parametrize("turns", range(6))
+def test_custody_may_ask_in_any_moment_of_a_stop(turns):
+    """A nursery closes a turn of the loop before its task goes on, and trio shuffles the tasks of a turn."""
+    told = []
+
+    class Whole(Source):
+        def has_expert(self, expert):
+            return True
+
+    async def main():
+        intake = UnitIntake(Whole(), ExpertPool(1), Client(0), None, told.append)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(intake.run)
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
+            for _ in range(turns):
+                await trio.lowlevel.cancel_shielded_checkpoint()
+            intake.load(EXPERT)
+            intake.request(RequestPiece(OTHER, PEER, 0, PIECE))
+
+    for _ in range(20):
+        trio.run(main)
+    assert told == []
