@@ -99,7 +99,7 @@ def test_a_server_with_workers_over_the_links(tmp_path):
             assert rival.name == Path(sys.executable).name + " 2"
             # One event of each worker, whose connection and text went over a link.
             assert (answer.error, len(answer.arrivals_s)) == ("", 2)
-            assert wires.figures().packets - before >= 12
+            assert wires.figures().packets - before >= 2 * 4, "a handshake and a text each; FINs may be under way"
         answer = await ask(rival.server, "anything", 2)
         assert "cannot be reached" in answer.error
 
