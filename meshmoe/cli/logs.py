@@ -40,6 +40,8 @@ class Log:
         never_wait()
         logging.basicConfig(level=logging.WARNING, handlers=[self._handler()])
         logging.getLogger("meshmoe").setLevel(logging.DEBUG if verbose else logging.INFO)
+        # It warns with a traceback of each address that the box has lost; discovery follows such moves.
+        logging.getLogger("zeroconf").setLevel(logging.WARNING if verbose else logging.ERROR)
 
     def bind(self, **values: Any) -> None:
         """Add ``values`` to every later line."""

@@ -164,6 +164,7 @@ class Membership:
                 if origin.node != sender or origin.generation != generation:
                     return
                 self._hear_all([origin, *updates], now)
+                self._table.locate(origin)
                 self._prober.answer(sender, message)
             case ProbeAck(updates=updates):
                 self._hear_all(updates, now)
@@ -196,6 +197,7 @@ class Membership:
 
     def _learned(self, update: MemberUpdate, now: float) -> None:
         self._table.hear(update, now)
+        self._table.locate(update)
         node = NodeId(update.node)
         member = self._table.members.get(node)
         if member is None:

@@ -1,6 +1,6 @@
 """The members as this node believes them, and what each piece of news changes.
 
-All changes of belief go through `MemberTable.hear` (somebody's word) or `MemberTable.convict` (this node's own
+All changes of state go through `MemberTable.hear` (somebody's word) or `MemberTable.convict` (this node's own
 verdict). Invariants: what is held of a member only rises in the order of `MemberReport`; every suspect has a
 `Suspicion` and two timers (verify, judge); every member that is alive, suspect or dead is connected, one that left is
 not, but for a visit; a verdict is passed only by a node whose own probes of the suspect have failed during the
@@ -107,6 +107,23 @@ class MemberTable:
         member = Member(node, merged.generation, merged.incarnation, merged.state, endpoints, since_s)
         self._enter(known, member, accusers, now, spread=spread)
 
+    def locate(self, own_word: MemberUpdate) -> None:
+        """Look for a member where it has just said that it is, in a hello, a welcome or a probe.
+
+        The order of reports cannot settle that: a hello tells no incarnation, and an ack tells one without a place.
+        Where the word was out of date, the member's next probe corrects it.
+        """
+        node, endpoints = NodeId(own_word.node), own_word.endpoints
+        known = self.members.get(node)
+        if known is None or known.generation != own_word.generation or known.state is LEFT:
+            return
+        if endpoints is None or endpoints == known.endpoints == self._connected.get(node):
+            return
+        self.members[node] = msgspec.structs.replace(known, endpoints=endpoints)
+        self._connect(node, endpoints)
+        if known.state is ALIVE:
+            self._local.out.append(MemberAlive(self.members[node]))
+
     def answered(self, node: NodeId, generation: int, incarnation: int, now: float) -> None:
         """A member has answered a probe: proof of life at ``incarnation``, which may refute what is held against it."""
         member = self.members.get(node)
@@ -183,16 +200,13 @@ class MemberTable:
 
     def tell_of_later_life(self, node: NodeId, endpoints: Endpoints) -> None:
         """A node came under a generation lower than that of a life which is over: its clock was set back. Tell it."""
-        self._connected[node] = endpoints
-        self._local.out.append(Connect(node, endpoints))
+        self._connect(node, endpoints)
         self._local.out.append(Send(node, MemberNews([self.update_of(node)])))
 
     def visit(self, node: NodeId) -> None:
         """Connect to a member that left, until `end_visit`."""
-        member = self.members[node]
         self._visited = node
-        self._connected[node] = member.endpoints
-        self._local.out.append(Connect(node, member.endpoints))
+        self._connect(node, self.members[node].endpoints)
 
     def end_visit(self) -> None:
         """Nobody has answered, or a later life has, which stays connected."""
@@ -220,8 +234,7 @@ class MemberTable:
         self.members[node] = member
         self.present_count += member.state.present - (was is not None and was.present)
         if member.state is not LEFT and (new_life or self._connected.get(node) != member.endpoints):
-            self._connected[node] = member.endpoints
-            out.append(Connect(node, member.endpoints))
+            self._connect(node, member.endpoints)
         if member.state is not SUSPECT:
             self._end_suspicion(node)
         if member.state is SUSPECT:
@@ -295,6 +308,10 @@ class MemberTable:
             member.endpoints if member.state is not LEFT else None,
             [str(accuser) for accuser in named],
         )
+
+    def _connect(self, node: NodeId, endpoints: Endpoints) -> None:
+        self._connected[node] = endpoints
+        self._local.out.append(Connect(node, endpoints))
 
     def _disconnect(self, node: NodeId) -> None:
         if self._connected.pop(node, None) is not None:

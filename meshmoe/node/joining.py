@@ -408,6 +408,7 @@ async def keep_reuniting(
         due = due or [one for one in lasting if now_s - told_s.get(one, start_s) >= GREET_AGAIN_S][:1]
         told_s = {one: at_s for one, at_s in told_s.items() if now_s - at_s < GREET_AGAIN_S}
         for contact in due:
+            network.follow_addresses()  # discovery may have seen a move first, and the answer goes where the hello says
             try:
                 welcome = await greeter.greet([contact], hello())
             except JoinError as error:

@@ -168,18 +168,18 @@ class Network:
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self._part_from_others)
-            await self._follow_addresses()
+            while True:
+                await next_beat(ADDRESSES_EVERY_S)
+                self.follow_addresses()
 
-    async def _follow_addresses(self) -> None:
-        """Tell the others when this box gets other addresses."""
-        while True:
-            await next_beat(ADDRESSES_EVERY_S)
-            now = endpoints_now(self.messenger.transport.endpoints, self._advertise)
-            # Without a network nobody could be told; and the old addresses may be back in a moment.
-            if now != self.endpoints and now.host != LOOPBACK:
-                logger.info("this box is at %s now", ", ".join(now.hosts))
-                self.endpoints = now
-                self.membership.feed(Moved(now))
+    def follow_addresses(self) -> None:
+        """Tell the others if this box has other addresses now."""
+        now = endpoints_now(self.messenger.transport.endpoints, self._advertise)
+        # Without a network nobody could be told; and the old addresses may be back in a moment.
+        if now != self.endpoints and now.host != LOOPBACK:
+            logger.info("this box is at %s now", ", ".join(now.hosts))
+            self.endpoints = now
+            self.membership.feed(Moved(now))
 
     async def _part_from_others(self) -> None:
         """Go on without members that have come back with another model, or compute otherwise."""

@@ -8,6 +8,7 @@ import pytest
 from meshmoe.membership.config import LAN, WAN
 from meshmoe.membership.events import (
     FarewellFinished,
+    Learned,
     LocalHealth,
     MemberAlive,
     MemberDead,
@@ -15,8 +16,9 @@ from meshmoe.membership.events import (
     MemberLeft,
     MemberSuspect,
     NameConflict,
+    Received,
 )
-from meshmoe.membership.messages import MemberState
+from meshmoe.membership.messages import MemberNews, MemberState, MemberUpdate
 from tests.membership.virtual import Path, VirtualNet
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
@@ -352,3 +354,31 @@ def test_a_box_that_comes_back_at_another_address_is_found_again(seed, away_s):
         return net.converged() and all(member and member.endpoints == laptop.endpoints for member in known)
 
     assert net.run(15, until=found)
+
+
+def in_touch(net, one, other):
+    places = {one.connections[other.node], one.membership.members[other.node].endpoints}
+    return places == {other.endpoints} and net.converged()
+
+
+@seeds
+def test_a_late_hello_from_the_old_address_does_not_part_two_nodes(seed):
+    net = VirtualNet(seed)
+    desk, laptop = net.mesh(2)
+    old = laptop.endpoints
+    net.move(laptop)
+    net.run(5)
+    desk.connections[laptop.node] = old  # the doorkeeper answers there before it tells the machine
+    net.feed(desk, Learned(laptop.node, laptop.generation, old))
+    net.run(30)
+    assert in_touch(net, desk, laptop)
+    assert not net.seen(MemberDead)
+
+
+def test_a_members_own_probe_corrects_the_place_that_others_tell():
+    net = VirtualNet(0)
+    desk, laptop, other = net.mesh(3)
+    stale = MemberUpdate(laptop.node, laptop.generation, 1, ALIVE, laptop.endpoints)
+    net.move(laptop)
+    net.feed(desk, Received(other.node, other.generation, MemberNews([stale])))
+    assert net.run(15, until=lambda: in_touch(net, desk, laptop))

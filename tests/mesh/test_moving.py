@@ -111,6 +111,7 @@ def test_a_laptop_opened_on_another_network_and_then_everybody_behind_a_new_rout
             cable.address(0, "10.88.0.1")
             cable.address(1, "10.88.0.2")
             took_s.append(await whole_again())
+            assert "Traceback" not in desk.log_path.read_text() + laptop.log_path.read_text()
             sys.stdout.write(f"whole again after {took_s[0]:.1f} s, and after {took_s[1]:.1f} s\n")
 
     trio.run(main)
