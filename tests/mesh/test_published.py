@@ -76,7 +76,7 @@ async def answered(
     return ids, text
 
 
-@pytest.mark.parametrize("weights", ["published", "4bit"])
+@pytest.mark.parametrize("weights", ["published", pytest.param("4bit", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "name",
     [

@@ -88,6 +88,7 @@ def test_a_part_has_the_model_s_name_and_the_other_part_needs_no_second_reading(
     assert hub.sent_bytes < 0.9 * total
 
 
+@pytest.mark.slow
 def test_capacity_profile_and_trunk_only_say_how_much(hub: Hub, tmp_path: Path, manifest: Path) -> None:
     whole = Checkpoint.open(hub.directory)
     experts = len(whole.layout.experts())

@@ -112,7 +112,7 @@ def test_kernels_compile_for_every_card(kind, card_kind):
     assert all(name.encode() in code for name in names_of(kind))
 
 
-@pytest.mark.parametrize("kind", [None, Kind.F16, *(pytest.param(kind, marks=pytest.mark.slow) for kind in Kind)])
+@pytest.mark.parametrize("kind", [Kind.F16, *(pytest.param(kind, marks=pytest.mark.slow) for kind in (None, *Kind))])
 def test_nothing_is_rounded_as_a_card_likes(kind):
     """No approximations, and no numbers below the normal ones taken for 0."""
     code = translated(kind, "compute_86").decode()

@@ -50,7 +50,9 @@ async def mesh_texts(tmp_path, directory, count, seed):
         return texts, rounds
 
 
-@pytest.mark.parametrize("count", [1, 2, 3, 5])
+@pytest.mark.parametrize(
+    "count", [1, pytest.param(2, marks=pytest.mark.slow), 3, pytest.param(5, marks=pytest.mark.slow)]
+)
 def test_any_number_of_nodes_writes_what_one_writes(tmp_path, count):
     directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
     seed = 100 + count

@@ -37,7 +37,11 @@ def model(tmp_path_factory):
     return model_of("qwen3_moe", tmp_path_factory)
 
 
-@pytest.fixture(scope="module", params=["qwen3_moe", "glm5_next_text", GENERAL])
+def slow(*families):
+    return [pytest.param(family, marks=pytest.mark.slow) for family in families]
+
+
+@pytest.fixture(scope="module", params=["qwen3_moe", *slow("glm5_next_text", GENERAL)])
 def either_model(request, tmp_path_factory):
     """One that the C library computes, one with several hidden states a token, one that transformers' modules do."""
     return model_of(request.param, tmp_path_factory)
@@ -45,7 +49,7 @@ def either_model(request, tmp_path_factory):
 
 @pytest.fixture(
     scope="module",
-    params=["qwen3_moe", "qwen3_next", "deepseek_v3", "glm_moe_dsa", "deepseek_v4", "qwen4_exp_text", GENERAL],
+    params=["qwen3_moe", "qwen3_next", GENERAL, *slow("deepseek_v3", "glm_moe_dsa", "deepseek_v4", "qwen4_exp_text")],
 )
 def any_model(request, tmp_path_factory):
     """Keys and values, a state beside them, latents, some that are picked; what transformers' modules compute."""
@@ -117,7 +121,7 @@ def test_steps_that_cannot_be_relayed_go_by_python(tmp_path, model, fault, monke
     run(tmp_path, model, case)
 
 
-@pytest.mark.parametrize("family", ["qwen3_moe", "qwen3_next", "deepseek_v4"])
+@pytest.mark.parametrize("family", ["qwen3_moe", *slow("qwen3_next", "deepseek_v4")])
 @pytest.mark.parametrize("drafts", ["off", "3"])
 def test_texts_pass_the_ends_of_pages_without_a_refusal(tmp_path, tmp_path_factory, family, drafts):
     model, long = model_of(family, tmp_path_factory), msgspec.structs.replace(GREEDY, max_tokens=80)
