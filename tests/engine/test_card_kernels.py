@@ -52,10 +52,10 @@ def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, 
     return model.native, resident_pool(model, checkpoint)
 
 
-def outputs(residents, passes):
+def outputs(residents, passes, kv_bytes=16 << 20):
     rng = random.Random(3)
     with ThreadPool(1) as threads:
-        engine = NativeEngine(residents, None, 16 << 20, threads)
+        engine = NativeEngine(residents, None, kv_bytes, threads)
         batch, texts = engine.batch(_Alone()), [engine.sequence() for _ in range(16)]
         for counts in passes:
             rows = [
@@ -67,13 +67,13 @@ def outputs(residents, passes):
         batch.close()
 
 
-def different(model, pool, card, passes):
+def different(model, pool, card, passes, **sizes):
     """The passes whose bits are not the processor's."""
-    residents = CardResidents(model, pool, equal_shares(model, 1 << 30, card))
+    residents = CardResidents(model, pool, equal_shares(model, 4 << 30, card))
     while fill(residents):
         pass
-    ours = outputs(residents, passes)
-    theirs = outputs(Residents(model, pool), passes)
+    ours = outputs(residents, passes, **sizes)
+    theirs = outputs(Residents(model, pool), passes, **sizes)
     return [counts for counts, *pair in zip(passes, ours, theirs, strict=True) if not torch.equal(*pair)]
 
 
