@@ -57,7 +57,7 @@ sanitize: .venv/dev  ## The cards' kernels on the emulated card, under AddressSa
 	SHIM_ORDER=1 SHIM_NAN=1 SHIM_FLAGS="-fsanitize=address --param asan-stack=0" \
 	$(BIN)/python -m pytest -m "" --capture=sys -n 2 tests/engine/test_card_kernels.py tests/engine/test_card_engine.py
 
-ON_CARD := $(BIN)/python -m pytest -m card tests/engine/test_real_card.py
+ON_CARD := $(BIN)/python -m pytest -m card $(DEADLINE) tests/engine/test_real_card.py
 SANITIZER := compute-sanitizer --error-exitcode 1 --tool
 
 card: .venv/dev  ## On an NVIDIA card that nobody else uses: it is lost and filled in mid-text; bits under compute-sanitizer

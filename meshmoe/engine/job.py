@@ -294,10 +294,6 @@ class Job:
         call._go_on(fn, argument)
         return call
 
-    def interrupt(self) -> None:
-        """Let the C library come back soon; on any thread."""
-        self._hub.interrupt()
-
     def post(self, fn: Callable[..., object], *args: Any) -> None:
         """Run ``fn(*args)`` on the trio thread soon; calls keep their order, and ``fn`` must not raise."""
         self._hub.post(fn, *args)
@@ -418,13 +414,9 @@ class Hub:
     def tell(self, fn: Callable[[Any], None], argument: Any) -> None:
         """Run ``fn(argument)`` on the compute thread, between two slices; it must not raise."""
         self._inbox.put((fn, argument))
-        self.interrupt()
+        self.stop_flag.set()
         if self._idle_since is not None and self.beside is not None:
             self.beside.rouse()
-
-    def interrupt(self) -> None:
-        """Let the C library come back soon."""
-        self.stop_flag.set()
 
     def post(self, fn: Callable[..., object], *args: Any) -> None:
         """See `run_soon`."""

@@ -170,9 +170,6 @@ class _Alone:
     def checkpoint(self) -> None:
         pass
 
-    def interrupt(self) -> None:
-        pass
-
 
 def outputs(residents: Residents, ids: Sequence[int], chunks: int = 0) -> Iterator[Tensor]:
     """Logits and hidden states of a prompt, of single tokens, and after tokens that were taken back.
