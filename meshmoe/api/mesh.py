@@ -205,7 +205,7 @@ async def mesh_events(request: Request) -> ASGIApp:
 async def mesh_status(request: Request) -> JsonResponse:
     """Answer ``GET /mesh/status``."""
     feed: StatusFeed = request.app.state.feed
-    status = feed.status()
+    status = await feed.next_status()
     return JsonResponse(without_token(status) if request.scope["state"]["over_tcp"] else status)
 
 
@@ -216,7 +216,7 @@ async def mesh_history(request: Request) -> JsonResponse:
 
 INTERVAL_S = 1.0
 SHARED_S = 0.1
-"""Whoever asks for a status gets one that is at most so old."""
+"""The least time between two statuses, however many ask."""
 
 WATCHERS_MAX = 256
 
@@ -261,16 +261,21 @@ class StatusFeed:
         self._watchers: set[Watcher] = set()
         self._someone = trio.Event()
         self._status: NodeStatus | None = None
-        self._made_s = -1.0
+        self._due_s = 0.0
         self._shown: Any = None
         self._samples_end_s = 0.0
 
     def status(self) -> NodeStatus:
         """The status, at most `SHARED_S` old."""
         now_s = trio.current_time()
-        if self._status is None or now_s - self._made_s > SHARED_S:
-            self._status, self._made_s = self._service.status(), now_s
+        if self._status is None or now_s >= self._due_s:
+            self._status, self._due_s = self._service.status(), now_s + SHARED_S
         return self._status
+
+    async def next_status(self) -> NodeStatus:
+        """A status that is made after this call, so it shows all that the caller has done; waits `SHARED_S` at most."""
+        await trio.sleep_until(self._due_s)
+        return self.status()
 
     @contextmanager
     def watching(self, *, private: bool) -> Iterator[Watcher]:

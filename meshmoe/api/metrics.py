@@ -30,7 +30,7 @@ async def metrics(request: Request) -> Response:
     """Answer ``GET /metrics``."""
     feed: StatusFeed = request.app.state.feed
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_NodeCollector(feed.status(), request.app.state.service.meters()))
+    registry.register(_NodeCollector(await feed.next_status(), request.app.state.service.meters()))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
 

@@ -10,6 +10,7 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
+from trio.testing import MockClock
 
 from meshmoe.api import mesh
 from meshmoe.api.mesh import StatusFeed, merge_patch
@@ -50,6 +51,33 @@ def test_whole_first_then_patches(served: Served) -> None:
                 break
     with served.client() as client:
         assert shown == client.get("/mesh/status").json()
+
+
+@pytest.mark.parametrize("path", ["/mesh/status", "/metrics"])
+def test_a_status_shows_what_happened_before_it_was_asked_for(
+    path: str, served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mesh, "SHARED_S", 0.2)
+    with served.client() as client:
+        assert "a_new_fault" not in client.get(path).text
+        served.service.faults = {"a_new_fault": 1}
+        assert "a_new_fault" in client.get(path).text
+
+
+def test_many_who_ask_share_one_status() -> None:
+    service = ScriptedService()
+
+    async def main() -> None:
+        feed = StatusFeed(service)
+        await feed.next_status()
+        assert trio.current_time() == 0, "the first does not wait"
+        async with trio.open_nursery() as nursery:
+            for _ in range(50):
+                nursery.start_soon(feed.next_status)
+        assert trio.current_time() == mesh.SHARED_S
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+    assert service.statuses == 2
 
 
 def test_samples_come_along(served: Served) -> None:
