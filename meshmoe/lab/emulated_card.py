@@ -10,6 +10,8 @@ import subprocess
 from collections.abc import Iterable
 from ctypes import CDLL, byref, c_int, c_int64, c_size_t, c_uint64, c_void_p, cast
 from pathlib import Path
+from tempfile import NamedTemporaryFile
+from uuid import uuid4
 
 from meshmoe.core.files import cache_dir
 from meshmoe.native.build import SOURCES
@@ -32,58 +34,70 @@ class EmulatedCard:
     integrated = False
 
     def __init__(self, memory_bytes: int = 8 << 30, number: int = 0) -> None:
-        """Have a card with so much memory; what is not used costs nothing. Each ``number`` is another one."""
+        """Have a card with so much memory; what is not used costs nothing.
+
+        Cards that compute at the same time need a ``number`` each: kernels keep their threads in variables.
+        """
         self.memory_bytes, self.others_bytes, self._number = memory_bytes, 0, number
-        self._libraries = list[CDLL]()
         self.driver = DriverTable(shared_bytes=99 << 10, multiprocessors=4)
-        whole = self._compile("")  # the driver alone
+        compiled = self._compile("")  # the driver alone
+        with NamedTemporaryFile(dir=compiled.parent) as own:  # a copy has its own count of memory, and its own failure
+            self._library = CDLL(shutil.copyfile(compiled, own.name))
         for field, function in (FUNCTIONS | {"launch_early": "cuLaunchKernelEx"}).items():
-            setattr(self.driver, field, cast(getattr(whole, function), c_void_p).value)
+            setattr(self.driver, field, cast(getattr(self._library, function), c_void_p).value)
         self.take(0)
-        self.fail(0)
 
     def kernels(self, names: Iterable[str], source: str) -> list[int]:
         """See `Device`."""
-        found = self._compile(source)
+        found = CDLL(str(self._compile(source)))
         return [int(cast(getattr(found, name), c_void_p).value or 0) for name in names]
 
     def free_bytes(self) -> int:
         """See `Device`."""
+        self._check()
         return self.memory_bytes - self.others_bytes - self.count("bytes")
 
     def allocate(self, size_bytes: int) -> int:
         """See `Device`."""
         address = c_uint64()
-        if error := self._libraries[0].cuMemAlloc_v2(byref(address), c_size_t(size_bytes)):
+        if error := self._library.cuMemAlloc_v2(byref(address), c_size_t(size_bytes)):
             raise CardError(f"{self.name} has no memory left", error)
         return address.value
 
     def release(self, address: int) -> None:
         """See `Device`."""
-        self._libraries[0].cuMemFree_v2(c_uint64(address))
+        self._library.cuMemFree_v2(c_uint64(address))
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
         """See `Device`."""
+        self._check()
         ctypes.memmove(to, source, size_bytes)
 
     def count(self, what: str) -> int:
         """``launches`` of kernels so far, or how often something with the bytes that `watch` was told was ``sent``."""
-        return c_int64.in_dll(self._libraries[0], f"emulated_{what}").value
+        return c_int64.in_dll(self._library, f"emulated_{what}").value
 
     def watch(self, address: int) -> None:
         """See `count`."""
-        c_void_p.in_dll(self._libraries[0], "emulated_watched").value = address
+        c_void_p.in_dll(self._library, "emulated_watched").value = address
 
     def take(self, size_bytes: int) -> None:
         """Have another program take so much of its memory, in all."""
         self.others_bytes = size_bytes
-        c_int64.in_dll(self._libraries[0], "emulated_bytes_max").value = self.memory_bytes - size_bytes
+        c_int64.in_dll(self._library, "emulated_bytes_max").value = self.memory_bytes - size_bytes
 
     def fail(self, error: int = 719) -> None:
         """Have every call say this from now on; 0 mends it."""
-        c_int.in_dll(self._libraries[0], "emulated_failure").value = error
+        c_int.in_dll(self._library, "emulated_failure").value = error
 
-    def _compile(self, source: str) -> CDLL:
+    def _check(self) -> None:
+        """Raise `CardError` if the card is lost; a full one still answers calls that need no memory."""
+        code = c_int.in_dll(self._library, "emulated_failure").value
+        error = CardError(f"{self.name} has failed (error {code})", code)
+        if code and not error.out_of_memory:
+            raise error
+
+    def _compile(self, source: str) -> Path:
         emulator = Path(__file__).with_name("emulated_card.h")
         flags = f"{_FLAGS} {os.environ.get('SHIM_FLAGS', '')}"  # for `make sanitize`
         digest = hashlib.blake2b(source.encode() + flags.encode(), digest_size=8)
@@ -92,7 +106,7 @@ class EmulatedCard:
         path = cache_dir() / "emulated" / f"{digest.hexdigest()}.so"
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
-            part = path.with_suffix(f".{id(self)}")
+            part = path.with_suffix(f".{uuid4()}")
             command = ["g++", *flags.split(), "-include", emulator, "-I", KERNELS, "-I", SOURCES, "-o", part, "-"]
             done = subprocess.run(list(map(str, command)), input=source, text=True, capture_output=True)
             if done.returncode:
@@ -101,8 +115,7 @@ class EmulatedCard:
         if self._number:  # the same code with variables of its own
             own = path.with_suffix(f".{self._number}.so")
             if not own.exists():
-                shutil.copyfile(path, part := own.with_suffix(f".{id(self)}"))
+                shutil.copyfile(path, part := own.with_suffix(f".{uuid4()}"))
                 part.replace(own)
             path = own
-        self._libraries.append(ctypes.CDLL(str(path)))
-        return self._libraries[-1]
+        return path

@@ -51,7 +51,7 @@ class RelayLinks:
                 if self._banned:
                     self._admit()
                 complete = self._follow()
-                self._compute.hub.tell(lambda _: self._backend.residents.refresh(), None)
+                self._compute.hub.tell(lambda _: self._backend.refresh(), None)
                 with trio.move_on_after(math.inf if complete else LOOK_S):
                     await self._network.peers.wait_changed()
                 await trio.sleep(PAUSE_S)

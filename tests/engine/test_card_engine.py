@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import gc
+import itertools
 import math
 import shutil
 
@@ -15,6 +15,7 @@ from meshmoe.engine.card_engine import CardResidents, CardShare, LayerBytes, div
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kv_blocks import CARD_ROWS_MAX, Row
+from meshmoe.engine.kv_files import KvDisk
 from meshmoe.engine.model import load_moe_model
 from meshmoe.engine.native_engine import NativeEngine, Residents
 from meshmoe.lab import tiny_models
@@ -146,21 +147,33 @@ def test_the_memory_of_a_card_is_divided():
         divide([card], sizes, 1 << 50)
 
 
+def fail_in_mid_text(monkeypatch, card, *, full=False):
+    """Have a card fail at the fifth pass from now; one that is ``full`` has memory again after that pass."""
+    run, passes = CardResidents.run, itertools.count(1)
+
+    def failing(*arguments):
+        if next(passes) == 5:
+            card.fail(2 if full else 719)
+        try:
+            return run(*arguments)
+        finally:
+            if full:
+                card.fail(0)
+
+    monkeypatch.setattr(CardResidents, "run", failing)
+
+
 @pytest.mark.parametrize("others", [0, 1])
 @pytest.mark.parametrize("how", ["fails", "is full", "fails between two texts"])
-def test_texts_go_on_when_a_card(how, others, qwen, tmp_path, caplog):
+def test_texts_go_on_when_a_card(how, others, qwen, tmp_path, caplog, monkeypatch):
     """The only one, or the last of several."""
     plain, pool = qwen
-    gc.collect()  # engines of other tests have memory of the same cards
     small_bytes = 524 << 20  # of which 512 stay free
     cards = [EmulatedCard(small_bytes if others else 2 << 30, number) for number in range(others + 1)]
     card = cards[-1]
     checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path, seed=5))
     model = load_moe_model(checkpoint, torch.float32, device=cards)
     prompts = [tuple(IDS[at : at + 40]) for at in (0, 0, 100)]
-
-    def told():
-        return any("card" in one.message for one in caplog.records)
 
     async def main():
         async with open_engine(plain, pool) as engine:
@@ -173,25 +186,44 @@ def test_texts_go_on_when_a_card(how, others, qwen, tmp_path, caplog):
 
             assert [one.device for one in engine.backend.residents.cards] == cards
             await write(0)
+            if how == "fails between two texts":
+                card.fail()
+            else:
+                fail_in_mid_text(monkeypatch, card, full=how == "is full")
             async with trio.open_nursery() as nursery:
-                if how == "fails between two texts":
-                    card.fail()
                 for at in (1, 2):
                     nursery.start_soon(write, at)
-                while how != "fails between two texts" and not engine.stats().tokens_written > 14:
-                    await trio.sleep(0.001)
-                if how == "fails":
-                    card.fail()
-                elif how == "is full":
-                    card.fail(2)
-                    while len(found) < 3 and not told():
-                        await trio.sleep(0.001)
-                    card.fail(0)
             assert [found[at] for at in range(3)] == expected
 
     trio.run(main)
-    card.fail(0)
-    assert told()
+    assert any("card" in one.message for one in caplog.records)
+
+
+@pytest.mark.parametrize(
+    ("family", "copy"), [("qwen3_moe", "put"), pytest.param("qwen3_5_moe_text", "copy", marks=pytest.mark.slow)]
+)
+def test_a_text_goes_on_whose_cached_prefix_cannot_be_copied(family, copy, tmp_path, monkeypatch):
+    """From the disk, or from a snapshot of recurrent layers. Kernels still run, and would read what is not there."""
+    monkeypatch.setattr("meshmoe.engine.kv_files.LONG_BLOCKS", 1)
+    monkeypatch.setattr("meshmoe.engine.kv_blocks.SNAPSHOT_TOKENS", 32)
+    model, pool = loaded(family, tmp_path / "model", dtype=torch.float32, device=EmulatedCard())
+    limits = EngineLimits(kv_cache_bytes=16 << 20, kv_disk=KvDisk(tmp_path / "kv", "m", 1 << 30))
+
+    def fail(*_):
+        raise CardError("memory cannot be copied", 2)
+
+    async def write():
+        with trio.fail_after(300):
+            async with open_engine(model, pool, limits=limits) as engine:
+                answer = await complete(engine, tuple(IDS[:40]), max_tokens=4, ignore_eos=True)
+                while not any(tmp_path.glob("kv/*/*.state" if model.native.state_bytes else "kv/*/*.block")):
+                    await trio.sleep(0.01)
+                return answer.ids, engine.backend.card
+
+    expected, use = trio.run(write)
+    assert use is not None
+    monkeypatch.setattr(CardMemory, copy, fail)
+    assert trio.run(write) == (expected, None)
 
 
 def test_a_card_that_is_wanted_must_do(qwen, tmp_path, caplog):
@@ -355,7 +387,7 @@ def test_layers_are_divided_by_the_memory_of_cards():
 
 
 @pytest.mark.parametrize("when", ["at the start", "in mid-text"])
-def test_other_cards_go_on_without_one(when, qwen, tmp_path, caplog):
+def test_other_cards_go_on_without_one(when, qwen, tmp_path, caplog, monkeypatch):
     """Also where there is one that no kernel can be compiled for."""
     plain, pool = qwen
     cards = [EmulatedCard((512 << 20) + (12 << 20), number) for number in range(2)]
@@ -370,20 +402,12 @@ def test_other_cards_go_on_without_one(when, qwen, tmp_path, caplog):
         # with all experts there is no room for that on one card
         async with open_engine(model, pool, limits=EngineLimits(kv_cache_bytes=11 << 20)) as engine:
             assert [one.device for one in engine.backend.residents.cards] == cards[when == "at the start" :]
-
-            async def fail():
-                while when == "in mid-text" and not engine.stats().tokens_written > 3:
-                    await trio.sleep(0.001)
-                cards[0].fail()
-
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(fail)
-                found = (await complete(engine, tuple(IDS[:40]), max_tokens=12, ignore_eos=True)).ids
+            fail_in_mid_text(monkeypatch, cards[0])
+            found = (await complete(engine, tuple(IDS[:40]), max_tokens=12, ignore_eos=True)).ids
             assert found == expected
             assert [one.device for one in engine.backend.residents.cards] == cards[1:]
             assert engine.backend.card.experts > 0
 
     trio.run(main)
-    cards[0].fail(0)
     words = "does without that card" if when == "at the start" else "computes with an emulated card from now on"
     assert any(words in one.message for one in caplog.records)

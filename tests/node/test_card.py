@@ -84,6 +84,28 @@ def test_a_node_serves_once_its_card_is_ready(tmp_path):
     trio.run(main)
 
 
+def test_a_node_goes_on_whose_card_fails_while_it_is_idle(tmp_path, monkeypatch):
+    """News of the mesh have it look at its card outside any pass."""
+    directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
+    device = EmulatedCard()
+    monkeypatch.setattr("meshmoe.engine.card_engine.LOOK_S", 0.0)
+    monkeypatch.setattr(expert_times, "AGAIN_S", (math.inf,))  # a timed pass would find the failure first
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            node = await mesh.add("card", directory, 1.0, device=device, kv_cache_bytes=16 << 20)
+            await mesh.settle()
+            expected = await written(node, PROMPT, GREEDY)
+            device.fail()
+            await mesh.add("plain", directory, 1.0)
+            with trio.fail_after(60):
+                while node.status().card is not None:
+                    await trio.sleep(0.01)
+            assert await written(node, PROMPT, GREEDY) == expected
+
+    trio.run(main)
+
+
 def test_a_box_whose_card_fails_while_it_is_timed_is_timed_anew(tmp_path, monkeypatch):
     checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path))
     card = EmulatedCard()
@@ -159,6 +181,7 @@ def test_layers_computed_on_a_peers_card(what, tmp_path):
                     elif len(text) == BEGUN:
                         card.stop()
             assert plain.worker.client.pipeline_calls["answered"] >= BEGUN
+            assert await written(plain, PROMPT, GREEDY) == text  # the first may have ended before it was heard
             assert what != "the card fails" or card.status().card is None
             return text
 
