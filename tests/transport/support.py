@@ -85,19 +85,17 @@ def free_port(count: int = 3) -> int:
         return first
 
 
-async def fill(transport, peer, lane, frames, quiet_s=0.1):
+async def fill(transport, peer, lane, frames):
     """Post until the queue is full and stays so; returns how many parcels that took."""
-    posted = 0
-    while True:
+    posted = refusals = 0
+    while refusals < 25:  # counted, not timed: no queue drains while the process stalls
         try:
             transport.post(peer, lane, [b"%d" % posted, *frames])
-            posted += 1
+            posted, refusals = posted + 1, 0
         except QueueFullError:
-            with trio.move_on_after(quiet_s):
-                await transport.send(peer, lane, [b"%d" % posted, *frames])
-                posted += 1
-                continue
-            return posted
+            refusals += 1
+            await trio.sleep(0.005)
+    return posted
 
 
 async def receive_all(transport: Transport, lane: Lane, count: int) -> list[list[bytes]]:
