@@ -314,13 +314,13 @@ class ZmqTransport:
         if lane is Lane.CONTROL:
             self._control_lost_s[peer] = trio.current_time()
         elif not self._closed:
-            self._nursery.start_soon(self._note_if_alone, peer, lane)
+            self._nursery.start_soon(self._note_if_alone, peer, lane, trio.current_time())
 
-    async def _note_if_alone(self, peer: NodeId, lane: Lane) -> None:
+    async def _note_if_alone(self, peer: NodeId, lane: Lane, lost_s: float) -> None:
         """Say what it may mean when large messages break their connection, and small ones go on passing."""
         await trio.sleep(LANE_ALONE_S)
         slept_s = max(self._awake_since_s, self._control_lost_s.get(peer, -math.inf))  # this box, or that one
-        if trio.current_time() - slept_s < 2 * LANE_ALONE_S or not self.connected(peer, Lane.CONTROL):
+        if lost_s - slept_s < LANE_ALONE_S or not self.connected(peer, Lane.CONTROL):
             return
         count = self._broke_alone[peer] = self._broke_alone[peer] + 1
         if count > 1 and is_told(count):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 
 import pytest
@@ -23,28 +24,25 @@ def test_a_peers_call_is_served_within_a_chunk_of_prefill():
         rng = random.Random(2)
         prompt = tuple(rng.randrange(1, 4096) for _ in range(1500))
         hidden = torch.randn(1, 256)
-        waits = []
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(complete, engine, prompt)
-            request = await first_running(engine)
-            chunks_before = []
-            while request.sequence.length < 1200:
-                before, started = request.sequence.length, trio.current_time()
-                await engine.compute_experts(3, [(5, [0])], hidden, decode=True, deadline=started + 10)
-                waits.append(trio.current_time() - started)
-                chunks_before.append(request.sequence.length - before)
-                await trio.sleep(0.005)
-            nursery.cancel_scope.cancel()
-        assert len(waits) > 8
-        assert sorted(chunks_before)[len(chunks_before) // 2] == 0
-        assert max(chunks_before) <= 256
+        run, events = engine.backend.residents.run, []
+
+        def answer(output):
+            events.append("answered" if isinstance(output, torch.Tensor) else output)
+
+        def run_beside_a_call(workspace, begin, end):
+            if not events or events[-1] == "read":
+                events.append("asked")
+                engine.serve_experts(3, [(5, [0])], hidden, decode=True, expires_s=math.inf, answer=answer)
+            reached = run(workspace, begin, end)
+            if reached == end:
+                events.append("read")
+            return reached
+
+        engine.backend.residents.run = run_beside_a_call
+        await complete(engine, prompt, max_tokens=1)
+        assert events[:15] == ["asked", "answered", "read"] * 5
 
     with_engine(test)
-
-
-async def first_running(engine):
-    await until(lambda: engine._running)
-    return engine._running[0]
 
 
 def test_errors_go_to_the_request_that_they_belong_to():

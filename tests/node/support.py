@@ -64,6 +64,14 @@ class TestMesh:
         self.nodes.append(node)
         return node
 
+    async def remove(self, node: Node) -> None:
+        """Stop a node and wait until it has ended: before that, its name and its key are taken."""
+        self.nodes.remove(node)
+        node.stop()
+        with trio.fail_after(READY_TIMEOUT_S):
+            while any(task.name == node.settings.node for task in self.nursery.child_tasks):
+                await trio.sleep(0.01)
+
     async def settle(self, *nodes: Node) -> None:
         """Wait until all are ready, nothing moves, every expert has a custodian, and all see the same holders."""
         nodes = nodes or tuple(self.nodes)

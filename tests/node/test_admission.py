@@ -83,8 +83,7 @@ def test_a_copy_of_a_living_node_is_told_so_and_does_no_harm(tmp_path, model):
             assert (present(first), present(second)) == ({"second"}, {"first"})
             assert not second.is_stopping
 
-            mesh.nodes.remove(second)
-            second.stop()
+            await mesh.remove(second)
             again = await mesh.add("second", model, 1.0, state_dir=copy, peers=(by_first._replace(ticket=None),))
             await until(lambda: present(first) == {"second"} and present(again) == {"first"})
 
@@ -190,8 +189,7 @@ def test_a_member_comes_back_without_a_token_and_a_name_is_not_given_twice(tmp_p
             await trio.sleep(0.5)
             for name in ("node.key", "mesh.msgpack"):
                 assert stat.S_IMODE((tmp_path / "second" / name).stat().st_mode) == 0o600
-            second.stop()
-            mesh.nodes.remove(second)
+            await mesh.remove(second)
             await until(lambda: "second" not in present(first))
             await mesh.add("second", model, 1.0, peers=(contact._replace(key=None, ticket=None),))
             assert first.security.member_list.records["second"].key == key

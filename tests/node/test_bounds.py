@@ -229,9 +229,7 @@ def test_an_address_that_is_none_does_not_end_the_node(tmp_path, model):
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
             second = await mesh.add("second", model, 1.0)
-            second.stop()
-            mesh.nodes.remove(second)
-            await trio.sleep(0.5)
+            await mesh.remove(second)
             for host in ("127.0.0.1;lo", "a b", "..", "/etc", "[::1", "x" * 253):
                 async with impostor(first, second.security.keyring.own, "second") as post:
                     hello = Hello(node="second", generation=1 << 60, endpoints=Endpoints(host, 1, 2, 3), software="bad")

@@ -46,9 +46,7 @@ def test_what_was_fetched_is_not_fetched_again_and_damage_is_mended(tmp_path, mo
                 await mesh.settle()
                 sent.append(server.unit_server.sent_bytes - before)
                 store = node.model_source.source
-                node.stop()
-                mesh.nodes.remove(node)
-                await trio.sleep(0.5)
+                await mesh.remove(node)
                 if life == 1:  # a bad disk: one expert's bytes change behind our back
                     expert = min(store.stored_experts())
                     path = store.directory / UnitName.of_expert(expert).path

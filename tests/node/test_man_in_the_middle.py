@@ -144,8 +144,7 @@ def test_what_a_member_says_arrives_as_it_was_said_or_not_at_all(tmp_path, model
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
             second = await mesh.add("second", model, 1.0)
-            second.stop()
-            mesh.nodes.remove(second)
+            await mesh.remove(second)
             await until(lambda: "second" not in present(first))
             heard: list[int] = []
             first.network.messenger._handlers[CallCancel] = lambda _parcel, decoded: heard.append(decoded.message.id)

@@ -15,7 +15,7 @@ from meshmoe.lab.tiny_models import make_tiny_checkpoint
 from meshmoe.membership.events import Learned
 from meshmoe.node import node as node_module
 from meshmoe.node.node import Node
-from tests.node.support import GREEDY, TestMesh, open_test_mesh, settings, written, written_alone
+from tests.node.support import GREEDY, open_test_mesh, settings, written, written_alone
 
 PROMPT = (5, 90, 17, 44, 201, 8)
 
@@ -38,14 +38,6 @@ def free_ports() -> int:
     raise AssertionError("no ports")
 
 
-async def ended(mesh: TestMesh, node: Node) -> None:
-    node.stop()
-    mesh.nodes.remove(node)
-    with trio.fail_after(20):
-        while mesh.nursery.child_tasks and any(task.name == node.settings.node for task in mesh.nursery.child_tasks):
-            await trio.sleep(0.02)
-
-
 @pytest.mark.parametrize(
     ("changes", "told"),
     [({"model": 1}, "join without --model"), ({"weights": "4bit"}, "--weights published"), ({"dtype": "float16"}, "f")],
@@ -59,7 +51,7 @@ def test_a_member_that_comes_back_otherwise_is_refused(
             a = await mesh.add("a", models[0], 1.0)
             b = await mesh.add("b", models[0], 1.0)
             await mesh.settle()
-            await ended(mesh, b)
+            await mesh.remove(b)
             own = {**changes, "model": models[changes.get("model", 0)]}
             back = Node(settings(tmp_path, "b", share=1.0, **own))
             with pytest.raises((JoinError, BaseExceptionGroup)) as raised, trio.fail_after(60):
@@ -79,7 +71,7 @@ def test_two_that_meet_with_other_models_go_on_apart(
             a = await mesh.add("a", models[0], 1.0)
             b = await mesh.add("b", models[0], 1.0)
             await mesh.settle()
-            await ended(mesh, b)
+            await mesh.remove(b)
             monkeypatch.setattr(node_module, "former_members", lambda _: [])  # as if the network were cut just then
             b = await mesh.add("b", models[1], 1.0, peers=())
             b.network.membership.feed(Learned(NodeId("a"), a.generation, a.network.endpoints))
@@ -95,7 +87,7 @@ def test_two_that_meet_with_other_models_go_on_apart(
                 assert not node.network.membership.present()
                 assert [await written(node, PROMPT, GREEDY)] == await written_alone(model, [PROMPT], [GREEDY])
             monkeypatch.undo()
-            await ended(mesh, b)
+            await mesh.remove(b)
             b = await mesh.add("b", models[0], 1.0, peers=())
             with trio.fail_after(20):
                 while not (a.network.membership.present() and b.network.membership.present()):
@@ -111,8 +103,8 @@ def test_a_node_without_files_goes_on_with_the_model_of_its_mesh(tmp_path: Path,
             listen = "127.0.0.1", free_ports()
             b = await mesh.add("b", None, 0.6, listen=listen)
             await mesh.settle()
-            await ended(mesh, a)
-            await ended(mesh, b)
+            await mesh.remove(a)
+            await mesh.remove(b)
             b = await mesh.add("b", None, 0.6, peers=(), listen=listen)
             assert b.model_name == "m1"
             a = await mesh.add("a", models[0], 0.6, peers=())
@@ -150,8 +142,8 @@ def test_a_node_without_files_gives_way_to_another_model(tmp_path: Path, models:
             a = await mesh.add("a", models[0], 0.6)
             b = await mesh.add("b", None, 0.6, listen=listen)
             await mesh.settle()
-            await ended(mesh, a)
-            await ended(mesh, b)
+            await mesh.remove(a)
+            await mesh.remove(b)
             a = Node(settings(tmp_path, "a", models[1], 0.6))
             with pytest.raises((StartAgainError, BaseExceptionGroup)) as raised, trio.fail_after(60):
                 async with trio.open_nursery() as nursery:

@@ -85,16 +85,19 @@ def free_port(count: int = 3) -> int:
         return first
 
 
-async def fill(transport, peer, lane, frames):
+QUIET_REFUSALS = 20
+
+
+async def fill(transport, peer, lane, frames, quiet_s=0.1):
     """Post until the queue is full and stays so; returns how many parcels that took."""
     posted = refusals = 0
-    while refusals < 25:  # counted, not timed: no queue drains while the process stalls
+    while refusals < QUIET_REFUSALS:  # counted, not timed: no queue drains while the process stalls
         try:
             transport.post(peer, lane, [b"%d" % posted, *frames])
             posted, refusals = posted + 1, 0
         except QueueFullError:
             refusals += 1
-            await trio.sleep(0.005)
+            await trio.sleep(quiet_s / QUIET_REFUSALS)
     return posted
 
 

@@ -361,12 +361,13 @@ async def test_a_lane_that_breaks_alone_is_told_of(caplog, monkeypatch):
         a.connect(B, b.endpoints)
         await until(lambda: a.connected(B, Lane.CONTROL))
         a._lost(B, Lane.DATA)
-        await trio.sleep(0.2)
+        await until(lambda: a._broke_alone[B] == 1)
         assert not caplog.records, "once is chance"
         for lane in (Lane.DATA, Lane.CONTROL, Lane.BULK):  # as after sleep
             a._lost(B, lane)
         time.sleep(1.3)  # noqa: ASYNC251 - the process stands still
         a._lost(B, Lane.DATA)
+        await until(lambda: a._control_lost_s[B] < a._awake_since_s)
         await trio.sleep(0.2)
         assert not caplog.records
         a._lost(B, Lane.DATA)
