@@ -17,6 +17,8 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.chance import seed_draws
+
 EARLY = ("remote",)
 """Directories of long files that mostly wait: at the end they would leave the cores idle."""
 
@@ -53,6 +55,11 @@ def pytest_collection_finish() -> None:
     """Have no collection of garbage look at a million objects that stay until the end."""
     gc.freeze()
     gc.enable()
+
+
+def pytest_runtest_setup() -> None:
+    """Have every test draw the same, whichever ran before it."""
+    seed_draws()
 
 
 @pytest.fixture(scope="session", autouse=True)

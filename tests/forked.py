@@ -26,6 +26,7 @@ from pathlib import Path
 import pytest
 
 from meshmoe.lab import local_mesh
+from tests.chance import seed_draws
 
 _COMMANDS = [
     "meshmoe.model.quick_imports",
@@ -143,6 +144,7 @@ def _main(arguments: list[str], environment: dict[str, str], said: Sequence[Path
     sys.argv = ["meshmoe", *arguments]
     from meshmoe.cli.main import main
 
+    seed_draws()
     try:
         main()
     finally:

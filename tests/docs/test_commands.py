@@ -133,7 +133,7 @@ def test_commands_work(block: Block, node: RunningNode, tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, f"{block}\n{script}\n{done.stdout}\n{done.stderr}"
-    assert '"error"' not in done.stdout
+    assert '"error":' not in done.stdout  # as a key: a model may write the word
 
 
 def test_the_pages_have_commands() -> None:
