@@ -30,7 +30,7 @@ def llama_directory(path: Path) -> Path:
     Raises:
         ConfigError: They are not there.
     """
-    directory = (path if path.is_dir() else path.parent).absolute()
+    directory = (path.parent if path.is_file() else path).absolute()
     for name in (_SINGLE, _BATCHED):
         if not os.access(directory / name, os.X_OK):
             raise ConfigError(f"--program: {directory} has no {name} that can be run: give llama.cpp's build/bin")

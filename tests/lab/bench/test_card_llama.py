@@ -35,6 +35,8 @@ def test_rates_are_read_and_a_failure_costs_only_its_rows(fails, tmp_path):
 def test_missing_programs_are_named(tmp_path):
     with pytest.raises(ConfigError, match="has no llama-bench"):
         llama_directory(tmp_path)
+    with pytest.raises(ConfigError, match="/mistyped has no llama-bench"):
+        llama_directory(programs(tmp_path) / "mistyped")
 
 
 @pytest.mark.parametrize("name", ["card", "cuda"])
