@@ -414,7 +414,7 @@ class PromptEncoder:
             RequestError: One of them is no token of this model, or they do not fit into the context.
         """
         self._require_fit(token_ids, "prompt")
-        vocabulary = len(self._service.tokenizer)
+        vocabulary = self._service.vocabulary_size
         for token_id in (min(token_ids), max(token_ids)) if token_ids else ():
             if not 0 <= token_id < vocabulary:
                 raise wrong("prompt", f"token id {token_id} is outside of the vocabulary of {vocabulary} tokens")

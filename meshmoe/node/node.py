@@ -414,6 +414,11 @@ class Node:
         return self.worker.serving.eyes if self.worker is not None else None
 
     @property
+    def vocabulary_size(self) -> int:
+        """Token ids of the model, often padded beyond the tokenizer's; raises while the model is not loaded."""
+        return self._ready_worker().model.vocabulary_size
+
+    @property
     def context_tokens(self) -> int:
         """Longest sequence of the model; raises while the model is not loaded."""
         return self._ready_worker().model.context_length

@@ -28,6 +28,10 @@ class EngineService:
         return self.engine.model.tokenizer
 
     @property
+    def vocabulary_size(self) -> int:
+        return self.engine.model.vocabulary_size
+
+    @property
     def context_tokens(self) -> int:
         return self.engine.model.context_length
 

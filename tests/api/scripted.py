@@ -85,6 +85,10 @@ class ScriptedService:
         self.faults = {"timeouts": 2, "retries": 0}
 
     @property
+    def vocabulary_size(self) -> int:
+        return len(self.tokenizer)
+
+    @property
     def tokenizer(self) -> Any:
         if self.not_ready is not None:
             raise self.not_ready

@@ -36,6 +36,7 @@ class _EngineAlone:
     def __init__(self, engine: Engine) -> None:
         self.tokenizer, self.sampling = engine.model.tokenizer, engine.model.sampling
         self.context_tokens, self.generate = engine.model.context_length, engine.generate
+        self.vocabulary_size = engine.model.vocabulary_size
 
     def require_ready(self) -> None:
         """It always is."""
