@@ -8,7 +8,7 @@ ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
 # A test that hangs prints its threads' stacks and fails.
 DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 
-.PHONY: demo test slow lint types check journeys soak load sim failover audit fuzz sanitize card chaos wheels clean help
+.PHONY: demo test slow lint types check journeys soak load sim failover audit fuzz sanitize gpu card chaos wheels clean help
 
 help:           ## Show this list
 	@grep -E '^[a-z]+: .*## ' Makefile | sed -E 's/^([a-z]+):.*## /\1\t/' | sort
@@ -55,16 +55,18 @@ fuzz: .venv/dev  ## Fuzz one target with atheris (TARGET=wire SECONDS=60)
 sanitize: .venv/dev  ## The cards' kernels on the emulated card, under AddressSanitizer and with their threads in reverse order
 	@LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" ASAN_OPTIONS=detect_leaks=0 \
 	SHIM_ORDER=1 SHIM_NAN=1 SHIM_FLAGS="-fsanitize=address --param asan-stack=0" \
-	$(BIN)/python -m pytest -m "" --capture=sys -n 2 tests/engine/test_card_kernels.py tests/engine/test_card_engine.py
+	$(BIN)/python -m pytest -m "" --capture=sys -n 2 tests/engine/test_gpu_kernels.py tests/engine/test_gpu_backend.py
 
-ON_CARD := $(BIN)/python -m pytest -m card $(DEADLINE) tests/engine/test_real_card.py
+ON_GPU := $(BIN)/python -m pytest -m gpu $(DEADLINE) tests/engine/test_real_gpu.py
 SANITIZER := compute-sanitizer --error-exitcode 1 --tool
 
-card: .venv/dev  ## On an NVIDIA card that nobody else uses: it is lost and filled in mid-text; bits under compute-sanitizer
-	@$(ON_CARD) -k "not bits"
-	@$(SANITIZER) memcheck $(ON_CARD) -n auto -k bits
-	@$(SANITIZER) synccheck $(ON_CARD) -n auto -k bits
-	@$(SANITIZER) racecheck $(ON_CARD) -n auto -k "bits and not published"
+card: gpu
+
+gpu: .venv/dev  ## On an NVIDIA card that nobody else uses: it is lost and filled in mid-text; bits under compute-sanitizer
+	@$(ON_GPU) -k "not bits"
+	@$(SANITIZER) memcheck $(ON_GPU) -n auto -k bits
+	@$(SANITIZER) synccheck $(ON_GPU) -n auto -k bits
+	@$(SANITIZER) racecheck $(ON_GPU) -n auto -k "bits and not published"
 
 chaos: .venv/runtime  ## Ten minutes of faults on five real processes, every promise checked (DURATION=600s SEED=1)
 	@$(BIN)/meshmoe chaos --duration $(or $(DURATION),600s) --seed $(or $(SEED),1)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from meshmoe.compat import forwarding
+
 if TYPE_CHECKING:
     from meshmoe.client import connect, connect_async
 
 __version__ = "0.1.0"
 
 __all__ = ["__version__", "connect", "connect_async"]
+
+forwarding.install()
 
 
 def __getattr__(name: str) -> Any:

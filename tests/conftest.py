@@ -76,7 +76,7 @@ def _nodes_are_forked() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def tiny(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Path]:
     """Tiny checkpoints, each made once a session; leave them as they are."""
-    from meshmoe.lab.tiny_models import make_tiny_checkpoint
+    from meshmoe.lab.models.tiny import make_tiny_checkpoint
 
     made: dict[tuple[object, ...], Path] = {}
 

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 from transformers import AutoConfig
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.lab.tiny_models import TINY_FAMILIES
+from meshmoe.lab.models.tiny import TINY_FAMILIES
 from meshmoe.model.architecture import ExpertsModule, _apply_gate, experts_kind, find_experts_modules, text_model
 from meshmoe.model.experts import load_expert
-from meshmoe.model.source import WeightSource
+from meshmoe.model.store.source import WeightSource
 
 NAMED_FAMILIES = (
     "mixtral",

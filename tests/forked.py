@@ -34,7 +34,7 @@ _COMMANDS = [
     "meshmoe.cli.model",
     "meshmoe.cli.model_fetch",
     "meshmoe.model.checkpoint",
-    "meshmoe.model.hub_parts",
+    "meshmoe.model.hub.parts",
     "huggingface_hub.file_download",
     "psutil",
     "transformers.models.qwen3_moe.modeling_qwen3_moe",
@@ -44,8 +44,8 @@ _NODES = [
     *_COMMANDS,
     "meshmoe.cli.join",
     "meshmoe.node.node",
-    "meshmoe.engine.scheduler",
-    "meshmoe.api.server",
+    "meshmoe.engine.scheduler.scheduler",
+    "meshmoe.api.http.server",
 ]
 IN_NETWORK = ("ip", "netns", "exec")
 _CLONE_NEWNET = 0x40000000

@@ -17,14 +17,19 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.answer import ChoiceEvent, Dialect, encode_line, respond
-from meshmoe.api.chat import arguments_object, ask, call_id, content_logprobs
-from meshmoe.api.chat_template import CalledFunction, CalledTool, ChatBody, ChatMessage, Tool, is_begun
-from meshmoe.api.content import Content, ContentPart
 from meshmoe.api.errors import JsonResponse, error_answer, unsupported
-from meshmoe.api.forms import MessageReader, Part, form_of
-from meshmoe.api.reasoning import ON
-from meshmoe.api.requests import (
+from meshmoe.api.openai.chat import arguments_object, ask, call_id, content_logprobs
+from meshmoe.api.prompt.chat_template import (
+    CalledFunction,
+    CalledTool,
+    ChatBody,
+    ChatMessage,
+    Tool,
+    has_assistant_prefill,
+)
+from meshmoe.api.prompt.content import Content, ContentPart
+from meshmoe.api.prompt.reasoning import ON
+from meshmoe.api.prompt.request_body import (
     TOP_LOGPROBS_MAX,
     GenerationFields,
     JsonObjectFormat,
@@ -33,6 +38,8 @@ from meshmoe.api.requests import (
     sampling_params,
     schema_of,
 )
+from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_line, respond
+from meshmoe.api.tools.model_formats import MessageReader, Part, tool_format_of
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.node.node import Node
 
@@ -44,7 +51,7 @@ REPEAT_LAST_N_DEFAULT = 64
 NEVER = "9999-12-31T23:59:59Z"
 
 
-class CalledBefore(msgspec.Struct, frozen=True):
+class PastToolCall(msgspec.Struct, frozen=True):
     """A call in the history."""
 
     function: CalledFunction
@@ -58,7 +65,7 @@ class Message(msgspec.Struct, frozen=True):
     content: str | None = None
     thinking: str | None = None
     images: list[Any] | None = None
-    tool_calls: list[CalledBefore] | None = None
+    tool_calls: list[PastToolCall] | None = None
     tool_name: str | None = None
     tool_call_id: str | None = None
 
@@ -131,12 +138,12 @@ async def show(request: Request) -> JsonResponse:
     service: Node = request.app.state.service
     asked = await read_request(request, GenerationFields)
     tokenizer, model = service.tokenizer, _model(service)
-    form, family = form_of(tokenizer), model["details"]["family"]
+    form, family = tool_format_of(tokenizer), model["details"]["family"]
     own = getattr(tokenizer, "response_template", None) is not None
     capabilities = {
         "completion": True,
         "tools": tokenizer.chat_template and (own or (form is not None and form.calls_tools)),
-        "vision": service.eyes is not None and not service.eyes.blindness,
+        "vision": service.vision is not None and not service.vision.unsupported_reason,
         "thinking": own or (form is not None and form.reasons(tokenizer)),
     }
     return JsonResponse(
@@ -213,7 +220,7 @@ async def _answer(
         messages=messages,
         tools=list(tools),
         reasoning_effort="none" if body.think is False else body.think if isinstance(body.think, str) else ON,
-        continue_final_message=is_begun(messages),
+        continue_final_message=has_assistant_prefill(messages),
         logprobs=body.logprobs,
         top_logprobs=body.top_logprobs,
     )
@@ -221,7 +228,7 @@ async def _answer(
     generations, (reader,) = await ask(
         service, request.app.state.encoder, asked, truncate=body.truncate is not False, context=context or ()
     )
-    asked_for, shown = generations[0], {place for one in generations[0].pictures for place in one.places}
+    asked_for, shown = generations[0], {place for one in generations[0].images for place in one.places}
     said = [token for at, token in enumerate(asked_for.prompt_ids) if at not in shown]
     dialect = OllamaDialect(service, body, reader, said)
     return await respond(request, generations, dialect, stream=body.stream is not False)
@@ -297,8 +304,8 @@ def _content(text: str | None, images: list[Any] | None) -> Content:
     """A text with its pictures."""
     if not images:
         return text or ""
-    pictures: list[ContentPart] = [{"type": "image", "source": {"type": "base64", "data": each}} for each in images]
-    return [{"type": "text", "text": text or ""}, *pictures]
+    parts: list[ContentPart] = [{"type": "image", "source": {"type": "base64", "data": each}} for each in images]
+    return [{"type": "text", "text": text or ""}, *parts]
 
 
 class OllamaDialect(Dialect):

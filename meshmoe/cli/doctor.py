@@ -28,13 +28,13 @@ from rich.console import Console
 from meshmoe import __version__
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
-from meshmoe.core.box import DESCRIPTORS_MIN, descriptors_to_be_had, memory
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import base_dir, check_length
+from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
 from meshmoe.core.units import format_size
-from meshmoe.native.card import CardError
-from meshmoe.native.cuda import CudaCard, find_compiler
-from meshmoe.node.addresses import Way, box_addresses, everywhere
+from meshmoe.native.cuda import CudaGpu, find_compiler
+from meshmoe.native.gpu import GpuError
+from meshmoe.node.cluster.addresses import InterfaceKind, everywhere, local_addresses
 from meshmoe.node.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads
 from meshmoe.node.status import NodeStatus, PeerStatus
 
@@ -75,7 +75,7 @@ def doctor(ports: bool, as_json: bool, socket_path: Path) -> None:
       meshmoe doctor               before the first start, or when something is odd
       meshmoe doctor --json        for monitoring
     """
-    findings = [*box_findings(socket_path, ports=ports), *mesh_findings(socket_path, ports=ports)]
+    findings = [*machine_findings(socket_path, ports=ports), *mesh_findings(socket_path, ports=ports)]
     if as_json:
         sys.stdout.write(msgspec.json.encode(findings).decode() + "\n")
     else:
@@ -110,7 +110,7 @@ class Finding(msgspec.Struct):
     advice: str = ""
 
 
-def box_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
+def machine_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
     """Everything that can be seen without a node.
 
     Args:
@@ -119,7 +119,7 @@ def box_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
     """
     yield _software()
     yield _cpu()
-    yield _card()
+    yield _gpu()
     yield _memory()
     yield from _directories(socket_path)
     yield _files()
@@ -176,18 +176,18 @@ def _cpu() -> Finding:
     return Finding("cpu", "ok" if wide else "note", words, advice)
 
 
-def _card() -> Finding:
+def _gpu() -> Finding:
     try:
-        card = CudaCard()
-    except CardError as error:
-        return Finding("card", "ok" if error.no_card else "note", f"none: {error}")
-    words = f"{card.name}, {format_size(card.free_bytes())} free of {format_size(card.memory_bytes)}"
+        gpu = CudaGpu()
+    except GpuError as error:
+        return Finding("card", "ok" if error.no_gpu else "note", f"none: {error}")
+    words = f"{gpu.name}, {format_size(gpu.free_bytes())} free of {format_size(gpu.memory_bytes)}"
     try:
-        words += f" at {card.rate_bytes_per_s() / 1e9:,.0f} GB/s"
+        words += f" at {gpu.rate_bytes_per_s() / 1e9:,.0f} GB/s"
         find_compiler()
-    except CardError as error:
+    except GpuError as error:
         return Finding("card", "note", f"{words}, not used", str(error))
-    if card.integrated:
+    if gpu.integrated:
         return Finding("card", "note", f"{words}, which is the box's memory", "it is used with `--device cuda` only")
     return Finding("card", "ok", words)
 
@@ -233,7 +233,7 @@ def _directories(socket_path: Path) -> Iterator[Finding]:
 
 
 def _files() -> Finding:
-    most = descriptors_to_be_had()
+    most = descriptor_limit()
     if most < FILES_MIN:
         advice = "enough for a small mesh only: " if most >= DESCRIPTORS_MIN else ""
         advice += "raise the hard limit (`ulimit -Hn`, LimitNOFILE= of a service, --ulimit nofile= of a container)"
@@ -256,12 +256,12 @@ def _clock() -> Finding:
 
 
 def _network() -> Finding:
-    found = [address for address in box_addresses() if address.is_v4 or everywhere() == "::"]
+    found = [address for address in local_addresses() if address.is_v4 or everywhere() == "::"]
     if not found:
         return Finding(
             "network", "note", "no address but loopback", "only nodes of this box can join, until it has one"
         )
-    told = [address.host for address in found if address.way is not Way.INSIDE] or [found[0].host]
+    told = [address.host for address in found if address.way is not InterfaceKind.INSIDE] or [found[0].host]
     several = "peers are told all of them, and use what works; --advertise gives them another" if len(told) > 1 else ""
     return Finding("network", "ok", ", ".join(told), several)
 

@@ -64,7 +64,7 @@ class Label(NamedTuple):
 
 
 Shape = Stroke | Disc | Label
-Picture = list[Shape]
+PromptImage = list[Shape]
 
 
 def save_graph(graph: nx.Graph[str], path: Path, title: str) -> None:
@@ -82,13 +82,13 @@ def save_graph(graph: nx.Graph[str], path: Path, title: str) -> None:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from error
 
 
-def picture(graph: nx.Graph[str]) -> Picture:
+def graph_shapes(graph: nx.Graph[str]) -> PromptImage:
     """Lay ``graph`` out."""
     places = _places(graph)
     size_max = max((data["size"] for _, data in graph.nodes(data=True)), default=1) or 1
-    strokes: Picture = []
-    discs: Picture = []
-    labels: Picture = []
+    strokes: PromptImage = []
+    discs: PromptImage = []
+    labels: PromptImage = []
     for a, b in graph.edges:
         data = graph.edges[a, b]
         (x1, y1), (x2, y2) = places[a], places[b]
@@ -154,7 +154,7 @@ def svg(graph: nx.Graph[str], title: str) -> str:
         f"<style>{_STYLE}</style>",
         '<rect class="paper" width="100%" height="100%"/>',
     ]
-    for shape in picture(graph):
+    for shape in graph_shapes(graph):
         match shape:
             case Stroke(x1, y1, x2, y2, faint):
                 dashed = " faint" if faint else ""
@@ -195,7 +195,7 @@ def _png(graph: nx.Graph[str], path: Path, _title: str) -> None:
     image = Image.new("RGB", (WIDTH_PX * _FINER, HEIGHT_PX * _FINER), PAPER)
     draw = ImageDraw.Draw(image)
     fonts: dict[int, Any] = {px: ImageFont.load_default(px * _FINER) for px in (_FONT_PX, _SMALL_PX)}
-    for shape in picture(graph):
+    for shape in graph_shapes(graph):
         match shape:
             case Stroke(x1, y1, x2, y2, _):
                 draw.line([x1 * _FINER, y1 * _FINER, x2 * _FINER, y2 * _FINER], FAINT, 2 * _FINER)

@@ -50,7 +50,7 @@ def guarded(call: Callable[[], Any]) -> int:
         sys.stdout.flush()
         return result if isinstance(result, int) else 0
     except SystemExit as end:
-        if isinstance(end.__context__, BrokenPipeError) or nobody_reads():  # rich and click make it a 1
+        if isinstance(end.__context__, BrokenPipeError) or stdout_is_broken():  # rich and click make it a 1
             return EXIT_BROKEN_PIPE
         return end.code if isinstance(end.code, int) else 1
     except BaseException as error:
@@ -77,7 +77,7 @@ def _report(error: BaseException) -> int:
     if isinstance(error, MemoryError):
         _say("this box has no memory left: free some, or give less with --capacity and --kv-cache")
         return CapacityError.exit_code
-    if _is_full_card(error):
+    if _is_full_gpu(error):
         _say("the card has no memory left: free some, or give less with --capacity and --kv-cache")
         return CapacityError.exit_code
     if isinstance(error, click.UsageError):
@@ -110,7 +110,7 @@ def _is_interrupt(error: BaseException) -> bool:
     return isinstance(error, KeyboardInterrupt | click.Abort)
 
 
-def _is_full_card(error: BaseException) -> bool:
+def _is_full_gpu(error: BaseException) -> bool:
     torch = sys.modules.get("torch")  # takes seconds to import; who has not done that has filled no card
     return torch is not None and isinstance(error, torch.OutOfMemoryError)
 
@@ -165,7 +165,7 @@ def prepare() -> None:
         sys.stderr = io.TextIOWrapper(buffer, encoding, "backslashreplace", line_buffering=True)
 
 
-def never_wait() -> None:
+def make_nonblocking() -> None:
     """Have no line of the log hold this process up from now on."""
     buffer = getattr(sys.stderr, "buffer", None)
     raw = getattr(buffer, "raw", None)
@@ -173,7 +173,7 @@ def never_wait() -> None:
         raw.patient = False
 
 
-def nobody_reads() -> bool:
+def stdout_is_broken() -> bool:
     """Whether standard output is a pipe whose reader has gone."""
     poll = select.poll()
     poll.register(1, 0)

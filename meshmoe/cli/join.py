@@ -18,25 +18,25 @@ from typing import Any
 
 import click
 
-from meshmoe.api.access import (
+from meshmoe.api.http.listeners import (
     listen_http,
     listening_unix_socket,
     parse_http_address,
     parse_origin,
     read_api_key,
 )
-from meshmoe.cli.options import MODEL_OR_NAME, PATH, socket_option
-from meshmoe.core.box import DESCRIPTORS_MIN, descriptors_to_be_had
+from meshmoe.cli.options import MODEL_OR_NAME, PATH, RenamedOption, socket_option
 from meshmoe.core.config import parse_capacity, parse_profile
 from meshmoe.core.errors import ConfigError, StartAgainError, cause
 from meshmoe.core.files import SOCKET_NAME, is_usable, private_dir
 from meshmoe.core.ids import NodeId, node_id
+from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit
 from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
 from meshmoe.core.units import parse_size
-from meshmoe.engine.drafts import parse_draft_mode
-from meshmoe.node.addresses import everywhere, is_here_only
-from meshmoe.node.places import (
+from meshmoe.engine.speculative import parse_draft_mode
+from meshmoe.node.cluster.addresses import everywhere, is_here_only
+from meshmoe.node.paths import (
     cache_dir,
     own_state,
     read_data_file,
@@ -167,7 +167,9 @@ that one; with --model it begins one. A box without the model's files gets what 
     help="Have this share of what peers compute computed by another peer, too, and compare.",
 )
 @click.option(
+    "--images-from",
     "--pictures-from",
+    cls=RenamedOption,
     multiple=True,
     metavar="PLACE",
     help="Fetch pictures that requests name by addresses below https://HOST/, or in a directory; may be repeated.",
@@ -201,7 +203,7 @@ def join(  # noqa: D103 - the help text stands above
     http: str | None,
     api_key_file: Path | None,
     cors_origins: tuple[str, ...],
-    pictures_from: tuple[str, ...],
+    images_from: tuple[str, ...],
     profile: str | None,
     drafts: str,
     threads: int | None,
@@ -242,7 +244,7 @@ def join(  # noqa: D103 - the help text stands above
         http=parse_http_address(http, keyed=api_key is not None) if http is not None else None,
         api_key=api_key,
         cors_origins=tuple(parse_origin(origin, keyed=api_key is not None) for origin in cors_origins),
-        pictures_from=_places(pictures_from),
+        images_from=_places(images_from),
         state_dir=state,
         cache_dir=cache_dir(),
         **as_told,  # flags that need no reading, under the names that they have there
@@ -256,10 +258,10 @@ def join(  # noqa: D103 - the help text stands above
 
     import trio
 
-    from meshmoe.cli.living import live
     from meshmoe.cli.logs import Log
     from meshmoe.cli.model_fetch import fetched
-    from meshmoe.node.security import own_key_pair
+    from meshmoe.cli.serve import live
+    from meshmoe.node.cluster.security import own_key_pair
 
     log = Log(log_format, verbose=verbose, node=node)
     if elsewhere is not None:
@@ -281,7 +283,7 @@ def _kept_name(state: Path | None) -> NodeId | None:
     """What a node is called in its mesh, whatever the box or the container is called by now."""
     if state is None or not was_member(state):
         return None
-    from meshmoe.node.security import name_in_mesh
+    from meshmoe.node.cluster.security import name_in_mesh
 
     return name_in_mesh(state)
 
@@ -313,7 +315,7 @@ def _on_emulated_links(settings: NodeSettings, topology: str) -> NodeSettings:
     from meshmoe.lab.topology import emulated_links
 
     links = emulated_links(topology, settings.node)
-    from meshmoe.lab.emulated_links import open_impaired_transport  # takes time, which a wrong name should not cost
+    from meshmoe.lab.emulation.links import open_impaired_transport  # takes time, which a wrong name should not cost
 
     return dataclasses.replace(settings, links=links, emulate=open_impaired_transport, links_file=topology)
 
@@ -321,9 +323,9 @@ def _on_emulated_links(settings: NodeSettings, topology: str) -> NodeSettings:
 def _places(texts: tuple[str, ...]) -> tuple[str, ...]:
     if not texts:
         return ()
-    from meshmoe.api.picture_files import parse_place
+    from meshmoe.api.prompt.image_files import parse_image_source
 
-    return tuple(map(parse_place, texts))
+    return tuple(map(parse_image_source, texts))
 
 
 def _host(text: str) -> str:
@@ -342,7 +344,7 @@ def _host(text: str) -> str:
 def _allow_descriptors() -> None:
     """Raise the soft limit of open files: a peer takes a dozen descriptors, a local client one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = descriptors_to_be_had()
+    wanted = descriptor_limit()
     if soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     if wanted < DESCRIPTORS_MIN:

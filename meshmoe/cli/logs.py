@@ -16,7 +16,7 @@ from typing import IO, Any, cast
 
 from rich.console import Console
 
-from meshmoe.cli.failures import never_wait
+from meshmoe.cli.failures import make_nonblocking
 
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
@@ -37,7 +37,7 @@ class Log:
         self._json = log_format == "json" or (log_format == "auto" and not sys.stderr.isatty())
         # One for both, so that what is logged goes above what moves.
         self._people = Console(stderr=True, highlight=False)
-        never_wait()
+        make_nonblocking()
         logging.basicConfig(level=logging.WARNING, handlers=[self._handler()])
         logging.getLogger("meshmoe").setLevel(logging.DEBUG if verbose else logging.INFO)
         # It warns with a traceback of each address that the box has lost; discovery follows such moves.

@@ -18,10 +18,10 @@ from meshmoe.cli.options import MODEL, PATH
 from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
-from meshmoe.node.places import PACKED, cache_dir, data_dir, model_name, read_data_file, shipped_names, state_dir
+from meshmoe.node.paths import PACKED, cache_dir, data_dir, model_name, read_data_file, shipped_names, state_dir
 
 if TYPE_CHECKING:
-    from meshmoe.model.source import WeightSource
+    from meshmoe.model.store.source import WeightSource
 
 
 class Folder(msgspec.Struct):
@@ -151,7 +151,7 @@ def info(directory: Path | None, as_json: bool) -> None:
     """
     import meshmoe.model.quick_imports  # noqa: F401 - before what it imports
     from meshmoe.model.bundled import bundled_model_dir
-    from meshmoe.model.store import PartialStore, open_model
+    from meshmoe.model.store.partial import PartialStore, open_model
     from meshmoe.model.tokenizer import load_tokenizer
 
     source = open_model(directory or bundled_model_dir(), cache_dir())
@@ -178,7 +178,7 @@ def manifest(directory: Path | None, target: Path | None) -> None:
     """
     from meshmoe.core.files import write_whole
     from meshmoe.model.bundled import bundled_model_dir
-    from meshmoe.model.store import PartialStore, open_model
+    from meshmoe.model.store.partial import PartialStore, open_model
 
     source = open_model(directory or bundled_model_dir(), cache_dir())
     found = source.manifest if isinstance(source, PartialStore) else source.manifest(cache_dir=cache_dir())
@@ -193,7 +193,7 @@ model.add_command(show_list)
 
 def describe(checkpoint: WeightSource) -> ModelInfo:
     """What ``info`` shows; reads no weights."""
-    from meshmoe.model.unit_names import UnitName
+    from meshmoe.model.store.unit_names import UnitName
 
     here = [expert for expert in checkpoint.experts() if checkpoint.has_expert(expert)]
     layers = checkpoint.layout.layers

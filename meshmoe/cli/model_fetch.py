@@ -26,13 +26,13 @@ from meshmoe.core.config import Capacity, parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, WireError
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.units import format_size
-from meshmoe.node.places import is_unfinished, place_for, read_data_file, remember, repository_of
+from meshmoe.node.paths import is_unfinished, place_for, read_data_file, remember, repository_of
 from meshmoe.node.settings import capacity_of, default_node_name
 
 if TYPE_CHECKING:
-    from meshmoe.model.hub import HubModel
+    from meshmoe.model.hub.download import HubModel
     from meshmoe.model.layout import Layout
-    from meshmoe.model.manifest import Manifest
+    from meshmoe.model.store.manifest import Manifest
 
 Choose = Callable[["Layout"], Collection[ExpertId]]
 
@@ -114,7 +114,7 @@ def _choice(
         raise ConfigError("--name goes with --capacity or --profile")
     if part is capacity is profile is None and not trunk_only:
         return None
-    from meshmoe.model.hub_parts import experts_of_part, experts_that_fit, parse_part
+    from meshmoe.model.hub.parts import experts_of_part, experts_that_fit, parse_part
 
     if trunk_only:
         return lambda _: ()
@@ -138,7 +138,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: _Ba
     """Fetch what is missing of a model, into a directory that is locked."""
     with progress.console.status(f"asking the hub for {name}"):  # also while modules are imported
         import meshmoe.model.quick_imports  # noqa: F401 - before what it imports
-        from meshmoe.model.hub import fetch, look_up
+        from meshmoe.model.hub.download import fetch, look_up
 
         wanted = look_up(name, revision, directory)
     remember(name, directory)
@@ -174,10 +174,10 @@ def _fetch_parts(
 ) -> None:
     from meshmoe.core.files import lock_directory
     from meshmoe.model.checkpoint import Checkpoint
-    from meshmoe.model.hub import look_up
-    from meshmoe.model.hub_parts import fetch_parts, look_inside, work_dir
-    from meshmoe.model.store import PartialStore, is_store
-    from meshmoe.model.tensors import INDEX_FILE, SINGLE_FILE
+    from meshmoe.model.formats.tensors import INDEX_FILE, SINGLE_FILE
+    from meshmoe.model.hub.download import look_up
+    from meshmoe.model.hub.parts import fetch_headers, fetch_parts, work_dir
+    from meshmoe.model.store.partial import PartialStore, is_store
 
     if any((directory / file).exists() for file in (SINGLE_FILE, INDEX_FILE)):
         Checkpoint.open(directory)
@@ -197,7 +197,7 @@ def _fetch_parts(
             shutil.rmtree(probe)
         else:
             probe.rename(work)
-        parts = look_inside(model, work, choose)
+        parts = fetch_headers(model, work, choose)
         experts, part = len(parts.remote.layout.experts()), "slices" if parts.remote.architecture.dense else "experts"
         first = "" if manifest is not None else f"; all {format_size(parts.total_bytes)} are read once for the digests"
         console.print(
@@ -219,7 +219,7 @@ def _told(name: str, found: HubModel) -> str:
 
 
 def _manifest_from(path: Path | None) -> Manifest | None:
-    from meshmoe.model.manifest import decode_manifest
+    from meshmoe.model.store.manifest import decode_manifest
 
     if path is None:
         return None

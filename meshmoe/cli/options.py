@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -10,7 +11,25 @@ import click
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import SOCKET_VARIABLE, at_home, default_socket_path, gguf_files, is_gguf, require_whole
-from meshmoe.node.places import find_model, is_to_fetch, repository_of
+from meshmoe.node.paths import find_model, needs_download, repository_of
+
+
+class RenamedOption(click.Option):
+    """An option whose first flag is shown in help. Its other flags are released spellings that still work."""
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        """Return the option's line in help, with the first flag only."""
+        shown = copy.copy(self)
+        shown.opts = self.opts[:1]
+        return click.Option.get_help_record(shown, ctx)
+
+
+def hidden_alias(command: click.Command, name: str) -> click.Command:
+    """Return a command under a released name, which help does not list."""
+    alias = copy.copy(command)
+    alias.name = name
+    alias.hidden = True
+    return alias
 
 
 class _Model(click.ParamType[Path]):
@@ -62,7 +81,7 @@ class _ModelOrName(click.ParamType[Path | str]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path | str:
         """A path, or a name of the hub; also where the address of its page was copied."""
         name = repository_of(value) if isinstance(value, str) else ""
-        return name if is_to_fetch(name) else MODEL.convert(name or value, param, ctx)
+        return name if needs_download(name) else MODEL.convert(name or value, param, ctx)
 
 
 MODEL_OR_NAME = _ModelOrName()

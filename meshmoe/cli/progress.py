@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from rich.console import Console
 
 from meshmoe.core.units import format_size
-from meshmoe.node.addresses import is_here_only
+from meshmoe.node.cluster.addresses import is_here_only
 from meshmoe.node.status import NodeStatus
 
 if TYPE_CHECKING:
@@ -114,11 +114,11 @@ async def wait_until_served(node: Node, console: Console) -> None:
         if not told and status.coverage is not None and status.coverage.missing_bytes:
             told = True
             console.print(f"not serving yet: {status.serving.reason}", markup=False, soft_wrap=True)
-            tell_join_command(console, status)
+            print_join_command(console, status)
         await trio.sleep(0.25)
 
 
-def tell_join_command(console: Console, status: NodeStatus) -> None:
+def print_join_command(console: Console, status: NodeStatus) -> None:
     """What to type on other boxes, on a line of its own that can be copied whole."""
     own = next((peer.address for peer in status.peers if peer.is_self), "")
     if is_here_only(own.rpartition(":")[0].strip("[]")):

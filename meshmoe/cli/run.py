@@ -86,7 +86,7 @@ def run(
         if prompt is None:
             talk.hold()
         else:
-            talk.answer([*map(_picture, images), {"type": "text", "text": prompt}] if images else prompt)
+            talk.answer([*map(_image, images), {"type": "text", "text": prompt}] if images else prompt)
         return
     asked = {"max_tokens": MAX_TOKENS_DEFAULT, **_greedy_if_base(client), **asked, "prompt": prompt}
     _Written(show=not as_json).take(client.post_events("/v1/completions", asked))
@@ -201,7 +201,7 @@ class _Conversation:
             _write_messages(self._file, messages)
 
 
-def _picture(file: Path) -> dict[str, Any]:
+def _image(file: Path) -> dict[str, Any]:
     """A picture as a part of a message."""
     try:
         data = base64.b64encode(file.read_bytes()).decode()

@@ -11,7 +11,7 @@ from click.shell_completion import get_completion_class
 
 from meshmoe import __version__
 from meshmoe.core.errors import ConfigError
-from meshmoe.node.places import data_dir, shipped_folder
+from meshmoe.node.paths import data_dir, shipped_folder
 
 _COMPLETIONS = {
     "bash": "bash-completion/completions/meshmoe",

@@ -22,7 +22,7 @@ from rich.text import Text
 
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.drawing import PALETTE
-from meshmoe.cli.progress import tell_join_command
+from meshmoe.cli.progress import print_join_command
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_rate, format_size
 from meshmoe.node.status import (
@@ -83,7 +83,7 @@ def show_status(status: NodeStatus, *, experts: bool = False) -> None:
         console.print(part)
     if status.join_command and not experts:  # not while it is watched: a command in two lines is two broken ones
         console.print()
-        tell_join_command(console, status)
+        print_join_command(console, status)
 
 
 def status_console() -> Console:
@@ -98,7 +98,7 @@ def status_parts(console: Console, status: NodeStatus) -> Iterator[RenderableTyp
     """What is printed one below the other."""
     yield Text.assemble(
         (status.node, "bold"),
-        f"  {status.phase}, up {duration_words(status.uptime_s)}, {format_size(status.rss_bytes)} of memory, ",
+        f"  {status.phase}, up {format_long_duration(status.uptime_s)}, {format_size(status.rss_bytes)} of memory, ",
         f"meshmoe {status.software}",
     )
     model, part = status.model, status.part
@@ -110,14 +110,14 @@ def status_parts(console: Console, status: NodeStatus) -> Iterator[RenderableTyp
             f"({format_size(model.expert_bytes_total)}), trunk {format_size(model.trunk_bytes)}, "
             f"context {model.context_tokens} tokens, digest {model.digest[:12]}"
         )
-    if status.card is not None:
-        card, rate = status.card, status.peers[0].read_bytes_per_s if status.peers else 0
+    if status.gpu is not None:
+        gpu, rate = status.gpu, status.peers[0].read_bytes_per_s if status.peers else 0
         speeds = f"; weights are read at {rate / 1e9:.3g} GB/s" if rate else ""
-        if card.memory_bytes_per_s:
-            speeds += f", in the box's memory at {card.memory_bytes_per_s / 1e9:.3g} GB/s"
+        if gpu.memory_bytes_per_s:
+            speeds += f", in the box's memory at {gpu.memory_bytes_per_s / 1e9:.3g} GB/s"
         yield Text(
-            f"card     {card.name}, {format_size(card.memory_bytes)}: {card.experts} {part}s are there "
-            f"({format_size(card.expert_bytes)}){speeds}"
+            f"card     {gpu.name}, {format_size(gpu.memory_bytes)}: {gpu.experts} {part}s are there "
+            f"({format_size(gpu.expert_bytes)}){speeds}"
         )
     yield from _serving(status.serving, part)
     if status.coverage is not None:
@@ -241,14 +241,14 @@ def ended_lines(ended: list[MigrationEndStatus], part: str) -> Iterator[Text]:
     """What has lately changed hands."""
     for each in ended[:ENDED_SHOWN_MAX]:
         what = f"{part} {each.expert} {each.outcome} {'to' if each.outcome == 'given' else 'from'} {each.peer}"
-        yield Text.assemble((f"{duration_words(each.ago_s)} ago  ", "dim"), what)
+        yield Text.assemble((f"{format_long_duration(each.ago_s)} ago  ", "dim"), what)
 
 
 def exchange_lines(exchanges: list[ExchangeStatus], part: str) -> Iterator[Text]:
     """The last changes of the plan, the latest first: why experts move."""
     for each in exchanges[: -ENDED_SHOWN_MAX - 1 : -1]:
         yield Text.assemble(
-            (f"{duration_words(max(0.0, time.time() - each.at_s))} ago  ", "dim"),
+            (f"{format_long_duration(max(0.0, time.time() - each.at_s))} ago  ", "dim"),
             f"plan {each.plan_version} {f'with {each.partner}' if each.partner else 'alone'}: ",
             f"{len(each.adds)} {part}s more, {len(each.drops)} less here, ",
             (f"saves {each.gain_ms_per_token:.3g} ms a token", "green" if each.gain_ms_per_token > 0 else ""),
@@ -291,7 +291,7 @@ def _node_cells(console: Console, peer: PeerStatus) -> Row:
         "address": Text(peer.address),
         "experts": Text(str(peer.experts_held)),
         "layers": Text(peer.layers or "-"),
-        "saves": Text(why_words(peer) or "-"),
+        "saves": Text(format_placement_reason(peer) or "-"),
         "held": Text(f"{format_size(peer.held_bytes)} / {format_size(peer.capacity_bytes)}"),
         "used": _bar(console, share),
         "rtt": Text("-" if peer.rtt_ms is None else format_duration(peer.rtt_ms / 1000)),
@@ -304,7 +304,7 @@ def _node_cells(console: Console, peer: PeerStatus) -> Row:
     }
 
 
-def why_words(peer: PeerStatus) -> str:
+def format_placement_reason(peer: PeerStatus) -> str:
     """Why a node holds what it does."""
     if not peer.layers:
         return ""
@@ -331,7 +331,7 @@ def _migration_cells(console: Console, migration: MigrationStatus, part: str) ->
     }
 
 
-def duration_words(duration_s: float) -> str:
+def format_long_duration(duration_s: float) -> str:
     """``3 min 5 s``, ``2 d 2 h``: two units, as people say it."""
     minutes, seconds = divmod(int(duration_s), 60)
     hours, minutes = divmod(minutes, 60)
@@ -430,7 +430,7 @@ def watched(client: NodeClient) -> Iterator[NodeStatus]:
 
 
 def apply_patch(shown: dict[str, Any], patch: dict[str, Any]) -> None:
-    """Bring ``shown`` up to date; see `meshmoe.api.mesh.merge_patch`."""
+    """Bring ``shown`` up to date; see `meshmoe.api.admin.mesh.merge_patch`."""
     for name, value in patch.items():
         if isinstance(value, dict) and isinstance(shown.get(name), dict):
             apply_patch(shown[name], value)
@@ -467,7 +467,7 @@ def status_graph(status: NodeStatus) -> nx.Graph[str]:
         gone = peer.state in ("dead", "left")
         held = f"{peer.experts_held} {part}s" if not experts else f"{peer.experts_held / experts:.0%} of the {part}s"
         if peer.layers and not gone:
-            held = f"layers {peer.layers}: {why_words(peer)}"
+            held = f"layers {peer.layers}: {format_placement_reason(peer)}"
         graph.add_node(
             peer.node,
             label=peer.node,

@@ -149,7 +149,7 @@ def event_of(line: str) -> dict[str, Any] | None:
     return event
 
 
-class Place(NamedTuple):
+class Endpoint(NamedTuple):
     """A node's API.
 
     Attributes:
@@ -184,7 +184,7 @@ class Place(NamedTuple):
         return {} if is_near else None
 
 
-def place_of(where: str | Path | None, api_key: str | None) -> Place:
+def place_of(where: str | Path | None, api_key: str | None) -> Endpoint:
     """Understand what ``connect`` was given.
 
     Raises:
@@ -192,14 +192,14 @@ def place_of(where: str | Path | None, api_key: str | None) -> Place:
     """
     headers = {"authorization": f"Bearer {api_key}"} if api_key else {}
     if isinstance(where, str) and where.startswith(("http://", "https://")):
-        return Place(None, where.rstrip("/"), headers)
+        return Endpoint(None, where.rstrip("/"), headers)
     path = default_socket_path() if where is None else Path(where)
     check_length(path)
-    return Place(path, "http://localhost", headers)
+    return Endpoint(path, "http://localhost", headers)
 
 
 @contextmanager
-def in_words(place: Place) -> Iterator[None]:
+def translate_errors(place: Endpoint) -> Iterator[None]:
     """Around whatever talks to the node.
 
     Raises:

@@ -13,14 +13,14 @@ from meshmoe.client.answer import (
     CHAT,
     COMPLETIONS,
     Answer,
+    Endpoint,
     Message,
     Options,
-    Place,
     body_of,
     event_of,
-    in_words,
     place_of,
     status_of,
+    translate_errors,
 )
 from meshmoe.core.errors import raise_for
 from meshmoe.node.status import NodeStatus
@@ -54,7 +54,7 @@ class Stream:
 class Mesh:
     """The mesh, through one of its nodes; made by `connect`."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: Endpoint) -> None:
         self._place = place
         transport = None if place.transport is None else httpx.HTTPTransport(**place.transport)
         self._http = httpx.Client(transport=transport, **place.client)
@@ -99,7 +99,7 @@ class Mesh:
         Raises:
             NoNodeError: There is no node.
         """
-        with in_words(self._place):
+        with translate_errors(self._place):
             return status_of(self._http.get("/mesh/status"))
 
     def _stream(self, path: str, asked: str | Sequence[Message], options: Options) -> Stream:
@@ -107,7 +107,7 @@ class Mesh:
         return Stream(self._pieces(path, body_of(path, asked, options), answer), answer)
 
     def _pieces(self, path: str, body: dict[str, object], answer: Answer) -> Generator[str]:
-        with in_words(self._place), self._http.stream("POST", path, json=body) as response:
+        with translate_errors(self._place), self._http.stream("POST", path, json=body) as response:
             if response.status_code >= 400:
                 raise_for(response.status_code, response.read())
             for line in response.iter_lines():
@@ -143,7 +143,7 @@ class AsyncStream:
         answer: All that has come so far; whole once the iteration has ended.
     """
 
-    def __init__(self, http: httpx.AsyncClient, place: Place, path: str, body: dict[str, object]) -> None:
+    def __init__(self, http: httpx.AsyncClient, place: Endpoint, path: str, body: dict[str, object]) -> None:
         self._http = http
         self._place = place
         self._path = path
@@ -152,7 +152,7 @@ class AsyncStream:
         self.answer = Answer()
 
     async def __aenter__(self) -> AsyncStream:
-        with in_words(self._place):
+        with translate_errors(self._place):
             request = self._http.build_request("POST", self._path, json=self._body)
             response = await self._http.send(request, stream=True)
             self._response = response
@@ -169,7 +169,7 @@ class AsyncStream:
 
     async def __aiter__(self) -> AsyncIterator[str]:
         assert self._response is not None, "use it in `async with`"
-        with in_words(self._place):
+        with translate_errors(self._place):
             async with aclosing(self._response.aiter_lines()) as lines:  # type: ignore[type-var]  # a generator, typed less
                 async for line in lines:
                     event = event_of(line)
@@ -181,7 +181,7 @@ class AsyncStream:
 class AsyncMesh:
     """The mesh, through one of its nodes; made by `connect_async`."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: Endpoint) -> None:
         self._place = place
         transport = None if place.transport is None else httpx.AsyncHTTPTransport(**place.transport)
         self._http = httpx.AsyncClient(transport=transport, **place.client)
@@ -214,7 +214,7 @@ class AsyncMesh:
 
     async def status(self) -> NodeStatus:
         """As `Mesh.status`."""
-        with in_words(self._place):
+        with translate_errors(self._place):
             return status_of(await self._http.get("/mesh/status"))
 
 

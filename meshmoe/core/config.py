@@ -54,8 +54,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         capacity: What may be used for experts.
         threads: Compute threads.
         memory_rate: Read bandwidth of that memory.
-        card: What experts may take of a card beside it, as a part of ``capacity``.
-        card_rate: Read bandwidth of the card's memory.
+        gpu: GPU memory that experts may use, as a part of ``capacity``.
+        gpu_rate: Read bandwidth of the GPU's memory.
         disk_rate: Read bandwidth of the disk that holds the checkpoint.
         power: Watts under load, for people who plan.
     """
@@ -66,10 +66,22 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     capacity: str | None = None
     threads: int | None = None
     memory_rate: str | None = None
-    card: str | None = None
-    card_rate: str | None = None
+    gpu: str | None = None
+    gpu_rate: str | None = None
     disk_rate: str | None = None
     power: int | None = None
+    # Released spellings of gpu and gpu_rate.
+    card: str | None = None
+    card_rate: str | None = None
+
+    def __post_init__(self) -> None:
+        for current, released in (("gpu", "card"), ("gpu_rate", "card_rate")):
+            values = {getattr(self, current), getattr(self, released)} - {None}
+            if len(values) > 1:
+                raise ValueError(f"{current} and {released} are the same setting: keep only {current}")
+            for value in values:
+                msgspec.structs.force_setattr(self, current, value)
+                msgspec.structs.force_setattr(self, released, value)
 
     @property
     def memory_bytes(self) -> int | None:
@@ -82,14 +94,14 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return None if self.memory_rate is None else parse_rate(self.memory_rate)
 
     @property
-    def card_bytes(self) -> int:
+    def gpu_bytes(self) -> int:
         """``card`` in bytes."""
-        return 0 if self.card is None else parse_size(self.card)
+        return 0 if self.gpu is None else parse_size(self.gpu)
 
     @property
-    def card_rate_bytes_per_s(self) -> float | None:
-        """``card_rate`` in bytes a second."""
-        return None if self.card_rate is None else parse_rate(self.card_rate)
+    def gpu_rate_bytes_per_s(self) -> float | None:
+        """``gpu_rate`` in bytes a second."""
+        return None if self.gpu_rate is None else parse_rate(self.gpu_rate)
 
     @property
     def disk_rate_bytes_per_s(self) -> float | None:
@@ -182,8 +194,8 @@ def parse_profile(text: str, where: str) -> Profile:
     profile: Profile = read_toml(text, where, Profile)
     try:
         _ = profile.memory_bytes, profile.memory_rate_bytes_per_s, profile.disk_rate_bytes_per_s
-        if (profile.card_rate_bytes_per_s is None) != (not profile.card_bytes):
-            raise ConfigError("card and card_rate need each other")
+        if (profile.gpu_rate_bytes_per_s is None) != (not profile.gpu_bytes):
+            raise ConfigError("gpu and gpu_rate need each other")
         profile.parsed_capacity()
     except ConfigError as error:
         raise ConfigError(f"{where}: {error}") from None

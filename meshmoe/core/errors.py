@@ -92,6 +92,13 @@ class OverloadedError(MeshmoeError):
     kind = "rate_limit_error"
 
 
+class NotReadyError(MeshmoeError):
+    """The node is starting, leaving or stopping: another moment, or another node, would serve the request."""
+
+    http_status = 503
+    kind = "not_serving_error"
+
+
 class NoNodeError(MeshmoeError):
     """Nobody answers at the socket."""
 
@@ -109,7 +116,7 @@ def cause(error: BaseException) -> BaseException:
     return (meant_for_people or ordinary or leaves)[0]
 
 
-def is_told(count: int) -> bool:
+def should_log(count: int) -> bool:
     """Whether the log has a line for the ``count``-th fault of a kind: the 1st, 2nd, 4th, 8th ..., no flood."""
     return count & (count - 1) == 0
 

@@ -13,7 +13,7 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Message
 from meshmoe.core.rendezvous import rendezvous_scores
 from meshmoe.custody.events import CustodyEffect
-from meshmoe.custody.records import Book, Memory
+from meshmoe.custody.records import CustodyRecords, Memory
 from meshmoe.custody.rule import SLOTS_MAX, Claim, claim_of
 from meshmoe.gossip.messages import unpack_bitmap
 from meshmoe.gossip.store import NodeView
@@ -413,7 +413,7 @@ class Context:
 
     config: CustodyConfig
     expert_bytes: Mapping[ExpertId, int]
-    book: Book
+    book: CustodyRecords
     memory: Memory
     survey: Survey
     plan: SlotPlan

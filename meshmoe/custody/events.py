@@ -93,7 +93,7 @@ class SetCapacity(msgspec.Struct, frozen=True):
 
 
 class SetRate(msgspec.Struct, frozen=True):
-    """How fast weights may come in from now on (`meshmoe.node.custody_driver.Pacer`)."""
+    """How fast weights may come in from now on (`meshmoe.node.instance.custody_driver.Pacer`)."""
 
     bytes_per_s: float
 
@@ -114,7 +114,7 @@ class Persist(msgspec.Struct, frozen=True):
     state: CustodyState
 
 
-class Tell(msgspec.Struct, frozen=True):
+class PublishClaims(msgspec.Struct, frozen=True):
     """Publish these claims by gossip, urgently."""
 
     claims: tuple[Claims, ...]
@@ -194,4 +194,4 @@ class HandOverEnded(msgspec.Struct, frozen=True):
     kept: tuple[tuple[ExpertId, str], ...] = ()
 
 
-CustodyEffect = Persist | Tell | Send | ExpertEffect | HandOverProgress | HandOverEnded
+CustodyEffect = Persist | PublishClaims | Send | ExpertEffect | HandOverProgress | HandOverEnded

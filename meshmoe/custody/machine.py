@@ -34,9 +34,9 @@ from meshmoe.custody.events import (
     PieceArrived,
     PieceFailed,
     Planned,
+    PublishClaims,
     SetCapacity,
     SetRate,
-    Tell,
     UnitFailed,
     UnitLoaded,
     UnitOpened,
@@ -46,8 +46,8 @@ from meshmoe.custody.events import (
 from meshmoe.custody.former import FormerRelease
 from meshmoe.custody.intake import Intakes
 from meshmoe.custody.messages import ClaimAnswers, ClaimQuestions
-from meshmoe.custody.records import Book, CustodyState, Memory
-from meshmoe.custody.rule import CustodyRule, Life
+from meshmoe.custody.records import CustodyRecords, CustodyState, Memory
+from meshmoe.custody.rule import CustodyRule, NodeRun
 from meshmoe.membership.events import Received, Tick
 
 
@@ -69,7 +69,7 @@ class CustodyMachine:
     def __init__(
         self,
         config: CustodyConfig,
-        life: Life,
+        life: NodeRun,
         model_digest: str,
         expert_bytes: Mapping[ExpertId, int],
         capacity_bytes: int,
@@ -89,7 +89,7 @@ class CustodyMachine:
             now: Monotonic seconds.
             rule: The custody rule; only tests give another one.
         """
-        book = Book(life, model_digest, expert_bytes, rule or CustodyRule(), state)
+        book = CustodyRecords(life, model_digest, expert_bytes, rule or CustodyRule(), state)
         survey, memory = Survey(life.node, expert_bytes), Memory(capacity_bytes)
         plan = planned_slots(expert_bytes, {life.node: capacity_bytes}, config.slots, {})
         self.context = Context(config, expert_bytes, book, memory, survey, plan, now)
@@ -183,7 +183,7 @@ class CustodyMachine:
         self._questions.flush()
         state, claims = context.book.flush()
         before: list[CustodyEffect] = [] if state is None else [Persist(state)]
-        return [*before, *([Tell(claims)] if claims else []), *context.out]
+        return [*before, *([PublishClaims(claims)] if claims else []), *context.out]
 
     def _take_in(self, event: CustodyEvent) -> None:
         context = self.context

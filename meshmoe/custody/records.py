@@ -1,6 +1,7 @@
 """What one node keeps about all experts: its records, the file that outlives a life, and its room in memory.
 
-Nobody else touches a record. Every change goes through the custody rule and is noted in the `Book`; `Book.flush` says
+Nobody else touches a record. Every change goes through the custody rule and is noted in the `CustodyRecords`;
+`CustodyRecords.flush` says
 what must be written and told on account of it, and the machine does so before everything else that the same event
 caused. So the file is on disk
 
@@ -24,7 +25,7 @@ from msgspec import Meta
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Digest, ExpertIndex, Generation, LayerIndex, NodeName
-from meshmoe.custody.rule import SLOTS_MAX, AskId, Claim, Custody, CustodyRule, Epoch, Life, Slot, stamp_of
+from meshmoe.custody.rule import SLOTS_MAX, AskId, Claim, Custody, CustodyRule, Epoch, NodeRun, Slot, stamp_of
 from meshmoe.gossip.messages import Claims
 
 _MAGIC = b"meshmoe custody 1\n"
@@ -118,12 +119,12 @@ def next_generation(state: CustodyState | None, wall_ms: int) -> int:
 _BLANK = Custody()
 
 
-class Book:
+class CustodyRecords:
     """The records; see the module's text."""
 
     def __init__(
         self,
-        life: Life,
+        life: NodeRun,
         model_digest: str,
         expert_bytes: Mapping[ExpertId, int],
         rule: CustodyRule,

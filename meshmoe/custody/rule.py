@@ -71,7 +71,7 @@ def claim_of(stamp: int, node: NodeId, generation: int) -> tuple[int, Claim]:
     return slot, Claim(epoch, node, generation)
 
 
-class Life(NamedTuple):
+class NodeRun(NamedTuple):
     """Who a node is from one start to the next."""
 
     node: NodeId
@@ -140,7 +140,7 @@ class CustodyRule:
         """Whether a claim may be minted in ``slot``: a first one, or a greater one where ours stands already."""
         return custody.resident and (custody.claim is None or custody.slot == slot)
 
-    def mint(self, custody: Custody, slot: int, life: Life) -> Custody:
+    def mint(self, custody: Custody, slot: int, life: NodeRun) -> Custody:
         """Make the promise. The caller writes it to disk, then publishes it."""
         assert self.may_mint(custody, slot), "minted without weights, or in a second slot"
         epoch = max(custody.seen[slot].epoch, custody.minted[slot]) + 1
@@ -165,7 +165,7 @@ class CustodyRule:
             return False
         return claim > custody.claim if slot == custody.slot else slots == 1
 
-    def ask(self, custody: Custody, slot: int, peer: NodeId, life: Life, until_s: float) -> Custody:
+    def ask(self, custody: Custody, slot: int, peer: NodeId, life: NodeRun, until_s: float) -> Custody:
         """Put a question; an earlier one is forgotten."""
         number = custody.asks + 1
         return custody._replace(ask=Ask(AskId(life.generation, number), slot, peer, until_s), asks=number)

@@ -18,28 +18,28 @@ import trio
 from torch import Tensor
 
 from meshmoe import __version__
-from meshmoe.core.box import memory
 from meshmoe.core.errors import OverloadedError, RequestError
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.card_engine import CardShares, LayerBytes, ModelNeeds, divide, on_cards
-from meshmoe.engine.compute import ComputeThread, open_compute
-from meshmoe.engine.drafts import AUTO, DraftMode
+from meshmoe.core.resources import memory
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.gpu import GpuShares, LayerBytes, ModelNeeds, divide, on_gpus
+from meshmoe.engine.backends.transformers.backend import TransformersBackend
+from meshmoe.engine.backends.transformers.experts import CALL_ROWS_MAX
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
-from meshmoe.engine.grammar import Grammars
-from meshmoe.engine.job import Job, Priority
-from meshmoe.engine.kv_files import KvDisk, KvFiles
-from meshmoe.engine.layer_server import LayerServer
-from meshmoe.engine.model import MoeModel
-from meshmoe.engine.modules_engine import ModulesEngine
-from meshmoe.engine.modules_experts import CALL_ROWS_MAX
-from meshmoe.engine.native_engine import NativeEngine, Residents
-from meshmoe.engine.peers import LayerCall, PeerStep, RemoteExperts, RemoteLayers
-from meshmoe.engine.pool import ExpertPool
-from meshmoe.engine.request import EventQueue, Request
-from meshmoe.engine.sampling import check_params
-from meshmoe.engine.scheduler import Scheduler
-from meshmoe.engine.step import Backend
-from meshmoe.native.card import CardError
+from meshmoe.engine.kvcache.disk import KvDisk, KvFiles
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.engine.remote_interface import LayerCall, PeerStep, RemoteExperts, RemoteLayers
+from meshmoe.engine.runtime.job import Job, Priority
+from meshmoe.engine.runtime.thread import ComputeThread, open_compute
+from meshmoe.engine.sampling.grammar import Grammars
+from meshmoe.engine.sampling.sampler import check_params
+from meshmoe.engine.scheduler.layer_server import LayerServer
+from meshmoe.engine.scheduler.request import EventQueue, Request
+from meshmoe.engine.scheduler.scheduler import Scheduler
+from meshmoe.engine.speculative import AUTO, DraftMode
+from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import ThreadPool, library
 from meshmoe.native.matrix import Matrix
 from meshmoe.transport.base import open_service_nursery
@@ -119,7 +119,7 @@ class Engine:
 
     def __init__(
         self,
-        model: MoeModel,
+        model: LoadedModel,
         pool: ExpertPool,
         limits: EngineLimits,
         compute: ComputeThread,
@@ -338,7 +338,7 @@ class Engine:
 
 @asynccontextmanager
 async def open_engine(
-    model: MoeModel,
+    model: LoadedModel,
     pool: ExpertPool,
     remote: RemoteExperts | None = None,
     limits: EngineLimits | None = None,
@@ -349,7 +349,7 @@ async def open_engine(
     """Run an engine for as long as the block lasts.
 
     Args:
-        model: From `load_moe_model`; several engines may share it.
+        model: From `load_model`; several engines may share it.
         pool: The node's resident experts.
         remote: The mesh; without it a layer whose experts are not all resident fails.
         limits: None for the defaults.
@@ -375,7 +375,7 @@ async def open_engine(
         yield Engine(model, pool, limits, compute, nursery, backend, clock)
 
 
-def _arithmetic(model: MoeModel, backend: Backend) -> str:
+def _arithmetic(model: LoadedModel, backend: Backend) -> str:
     """Names what the bits of keys and values, and their order, depend on beside tokens and weights."""
     blocks, library_file = backend.blocks, Path(library()._name).name
     sizes = blocks.block_bytes, blocks.states.block_bytes if blocks.states is not None else 0
@@ -383,30 +383,30 @@ def _arithmetic(model: MoeModel, backend: Backend) -> str:
 
 
 def _open_backend(
-    model: MoeModel,
+    model: LoadedModel,
     pool: ExpertPool,
     remote: RemoteExperts | None,
     limits: EngineLimits,
     threads: ThreadPool,
 ) -> Backend:
     kv_bytes = limits.kv_cache_bytes
-    if model.cards:
+    if model.gpus:
         assert model.native is not None
         try:
-            residents, card_kv_bytes = on_cards(model.native, pool, model.cards, _card_needs(model, limits))
-            return NativeEngine(residents, remote, card_kv_bytes, threads, limits.drafts, model.mtp)
-        except CardError as error:
-            if model.card_wanted:
+            residents, gpu_kv_bytes = on_gpus(model.native, pool, model.gpus, _gpu_needs(model, limits))
+            return NativeBackend(residents, remote, gpu_kv_bytes, threads, limits.drafts, model.mtp)
+        except GpuError as error:
+            if model.gpu_wanted:
                 raise
             _log.warning("%s: this node computes with its processor", error)
     kv_bytes = default_kv_cache_bytes(model, limits.active_max, pool) if kv_bytes is None else kv_bytes
     if model.modules is not None:
-        return ModulesEngine(model.modules, model.config, model.layers, pool, remote, kv_bytes, threads)
+        return TransformersBackend(model.modules, model.config, model.layers, pool, remote, kv_bytes, threads)
     assert model.native is not None
-    return NativeEngine(Residents(model.native, pool), remote, kv_bytes, threads, limits.drafts, model.mtp)
+    return NativeBackend(ResidentExperts(model.native, pool), remote, kv_bytes, threads, limits.drafts, model.mtp)
 
 
-def check_request(request: GenerationRequest, model: MoeModel, room_tokens: int) -> int:
+def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: int) -> int:
     """Check a request.
 
     Args:
@@ -451,7 +451,7 @@ def check_request(request: GenerationRequest, model: MoeModel, room_tokens: int)
 
 
 def check_call(
-    layer: int, rows_by_expert: Sequence[tuple[int, Sequence[int]]], hidden: Tensor, model: MoeModel
+    layer: int, rows_by_expert: Sequence[tuple[int, Sequence[int]]], hidden: Tensor, model: LoadedModel
 ) -> list[list[int]]:
     """Check a peer's call; its arguments are those of `Engine.compute_experts`.
 
@@ -526,7 +526,7 @@ class Admission:
             yield
 
 
-def default_kv_cache_bytes(model: MoeModel, active_max: int, pool: ExpertPool) -> int:
+def default_kv_cache_bytes(model: LoadedModel, active_max: int, pool: ExpertPool) -> int:
     """Room for keys and values: what all requests could need at most.
 
     No more than a quarter of the free memory, and than half of what experts leave free once they have come: the other
@@ -539,16 +539,16 @@ def default_kv_cache_bytes(model: MoeModel, active_max: int, pool: ExpertPool) -
     return min(most, max(least, min(free_bytes // 4, left_bytes // 2)))
 
 
-def card_shares(model: MoeModel, limits: EngineLimits) -> CardShares:
+def gpu_shares(model: LoadedModel, limits: EngineLimits) -> GpuShares:
     """How the memory of the box's cards would be divided now.
 
     Raises:
-        CardError: There is too little.
+        GpuError: There is too little.
     """
-    return divide(model.cards, *_card_needs(model, limits))
+    return divide(model.gpus, *_gpu_needs(model, limits))
 
 
-def _card_needs(model: MoeModel, limits: EngineLimits) -> ModelNeeds:
+def _gpu_needs(model: LoadedModel, limits: EngineLimits) -> ModelNeeds:
     native = model.native
     assert native is not None
     most, count = limits.active_max * model.cache.bytes_for(model.context_length), len(native.moe)

@@ -10,8 +10,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from meshmoe.engine.drafts import DraftMode
-from meshmoe.model.tower import Look
+from meshmoe.engine.speculative import DraftMode
+from meshmoe.model.vision.encoder import PreparedImage
 
 STOP_STRINGS_MAX = 256
 LOGIT_BIAS_MAX = 1024
@@ -67,7 +67,7 @@ class SamplingParams(msgspec.Struct, frozen=True, kw_only=True):
     drafts: DraftMode | None = None
 
 
-class Picture(msgspec.Struct, frozen=True, kw_only=True):
+class PromptImage(msgspec.Struct, frozen=True, kw_only=True):
     """A picture in a prompt.
 
     Attributes:
@@ -76,7 +76,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
         whole: Whether each of them sees all others where a layer has a window (Gemma 4); then they follow each other.
     """
 
-    look: Look
+    look: PreparedImage
     places: tuple[int, ...]
     whole: bool = False
 
@@ -93,10 +93,15 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     prompt_ids: tuple[int, ...]
-    pictures: tuple[Picture, ...] = ()
+    pictures: tuple[PromptImage, ...] = ()
     positions: NDArray[np.int32] | None = None
     sampling: SamplingParams = SamplingParams()
     progress: bool = False
+
+    @property
+    def images(self) -> tuple[PromptImage, ...]:
+        """The images in the prompt. The field keeps its released name, because struct fields cannot have aliases."""
+        return self.pictures
 
 
 class TokenLogprob(msgspec.Struct, frozen=True):

@@ -263,8 +263,8 @@ class Gossip:
         """An urgent change of somebody else came by."""
         peers = self._store.peers
         chosen = self._rng.sample(peers, min(self._config.fanout, len(peers)))
-        speakable = (self._store.speakable(replica.node) for replica in fresh)
-        self._push_all(self._backlogs(speakable), chosen, relay=True, urgent=True)
+        shareable = (self._store.shareable(replica.node) for replica in fresh)
+        self._push_all(self._backlogs(shareable), chosen, relay=True, urgent=True)
 
     def _tells_directly(self, peers: list[NodeId]) -> bool:
         """Whether everybody is told directly, and nobody passes on."""
@@ -272,9 +272,9 @@ class Gossip:
 
     def _from_others(self) -> list[_Backlog]:
         """What is to be passed on, from a random owner on, so that under a tight budget none always comes last."""
-        backlogs = self._backlogs(self._store.all_speakable())
+        backlogs = self._backlogs(self._store.all_shareable())
         for delta in self._loose:
-            replica = self._store.speakable(NodeId(delta.node))
+            replica = self._store.shareable(NodeId(delta.node))
             if replica is not None and replica.generation == delta.generation:
                 backlogs.append(_Backlog(replica, delta.after, delta))
         self._loose.clear()
@@ -413,7 +413,7 @@ class Gossip:
         theirs = {NodeId(digest.node): digest for digest in message.digests}
         replicas = [
             replica
-            for replica in self._store.all_speakable()
+            for replica in self._store.all_shareable()
             if replica.node != sender and message.covers(replica.node)
         ]
         self._rng.shuffle(replicas)  # when not all fits, different answerers send different parts
@@ -440,7 +440,7 @@ class Gossip:
         room = self._room()
         if not room or not self._store.is_peer(sender):
             return
-        found = ((self._store.speakable(NodeId(want.node)), want) for want in wants)
+        found = ((self._store.shareable(NodeId(want.node)), want) for want in wants)
         deltas, _ = _missing(((replica, want) for replica, want in found if replica is not None), room)
         if deltas:
             self._send(sender, GossipPush(deltas, relay=False))

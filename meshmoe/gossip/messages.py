@@ -71,9 +71,9 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     memory_bytes_per_s: PerSecond = 0
     """Of a box with a card: the same with experts that lie in its memory; 0 when not yet measured."""
     arithmetic: ShortText = ""
-    """What it computes in (`meshmoe.node.basis`); empty until its model is loaded."""
+    """What it computes in (`meshmoe.node.cluster.compatibility`); empty until its model is loaded."""
     relays: bool = False
-    """Whether steps can come and go by the C library (`meshmoe.engine.relay`)."""
+    """Whether steps can come and go by the C library (`meshmoe.engine.backends.native.relay`)."""
     stranded: Annotated[tuple[tuple[LayerIndex, ExpertIndex], ...], Meta(max_length=STRANDED_MAX)] = ()
     """Experts on its disk that it has no room for, and of which it knows no other source; the first few."""
 

@@ -96,7 +96,7 @@ class Store:
         self._departed.pop(node, None)
         replica = self.replicas.get(node)
         if replica is not None and replica.generation < generation:
-            replica.start_life(generation)
+            replica.start_generation(generation)
         self._refresh(node)
         return known is None or known.generation != generation
 
@@ -167,7 +167,7 @@ class Store:
             present is not None and generation < present.generation
         )
 
-    def speakable(self, node: NodeId) -> Replica | None:
+    def shareable(self, node: NodeId) -> Replica | None:
         """The replica of an owner if it may be passed on: this node's own, or that of a present node's present life."""
         if node == self.own.node:
             return self.own
@@ -176,10 +176,10 @@ class Store:
             return None
         return replica
 
-    def all_speakable(self) -> Iterator[Replica]:
+    def all_shareable(self) -> Iterator[Replica]:
         """All replicas that may be passed on, this node's own first."""
         yield self.own
-        yield from filter(None, map(self.speakable, self._present))
+        yield from filter(None, map(self.shareable, self._present))
 
     def digests(self, pick: float) -> tuple[list[NodeDigest], NodeId | None, NodeId | None]:
         """What is here, of at most `NODES_MAX` owners; ``pick`` in [0, 1) chooses the range of names if there are more.
@@ -242,7 +242,7 @@ class Replica:
         """How much is here."""
         return NodeDigest(self.node, self.generation, self.upto)
 
-    def start_life(self, generation: int) -> set[str]:
+    def start_generation(self, generation: int) -> set[str]:
         """Drop everything for a later generation; returns the keys dropped."""
         dropped = set(self.entries)
         self.generation = generation
@@ -261,7 +261,7 @@ class Replica:
         if delta.generation < self.generation:
             return changed, False
         if delta.generation > self.generation:
-            changed = self.start_life(delta.generation)
+            changed = self.start_generation(delta.generation)
         gap = delta.after > self.upto
         for entry in delta.entries:
             if entry.version > self.upto and self._put(entry):

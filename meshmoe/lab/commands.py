@@ -66,7 +66,7 @@ def plan(**options: Any) -> None:
 @click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for the nodes.")
 @click.option("--only", metavar="KINDS", help=f"Of {', '.join(KINDS)}; or `none`, but requests of all kinds.")
 @click.option("--netns", is_flag=True, help="Each node in a network namespace, so that cables can be pulled (root).")
-@click.option("--timeline", "picture", type=PATH, metavar="FILE", help="Draw the run as SVG.")
+@click.option("--timeline", "image", type=PATH, metavar="FILE", help="Draw the run as SVG.")
 def chaos(**options: Any) -> None:
     """Do everything bad to a mesh of real processes while it serves, and check every promise.
 

@@ -24,9 +24,9 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_duration, format_rate
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, Use, adapt, open_local_mesh
 from meshmoe.lab.topology import Topology, parse_topology
-from meshmoe.model.store import open_model
+from meshmoe.model.store.partial import open_model
 from meshmoe.model.tokenizer import load_tokenizer
-from meshmoe.node.places import cache_dir, read_data_file
+from meshmoe.node.paths import cache_dir, read_data_file
 
 ADAPT_S_MAX = 90.0
 """How long the demo waits until nothing moves any more, and nodes have all that they draft with."""

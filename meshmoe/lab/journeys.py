@@ -27,16 +27,16 @@ import httpx
 import trio
 
 import meshmoe
-from meshmoe.api.server import serve_api
+from meshmoe.api.http.server import serve_api
 from meshmoe.client.answer import NO_TLS
 from meshmoe.core.config import Capacity
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.token import parse_peer
-from meshmoe.lab.random_checkpoint import BenchShape, make_bench_checkpoint
+from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.node.instance.worker import Worker
 from meshmoe.node.node import Node
 from meshmoe.node.settings import NodeSettings
-from meshmoe.node.worker import Worker
 
 SHAPE = BenchShape(hidden=128, layers=4, experts=16, top_k=4, expert_width=128)
 SHARE = 0.6
@@ -78,17 +78,17 @@ DECISION = Journey(
         *("lab/", "api/", "remote/", "engine/", "admission/", "membership/"),
         *(
             "node/node.py",
-            "node/joining.py",
-            "node/network.py",
-            "node/worker.py",
-            "node/serving.py",
-            "node/pipeline_routes.py",
+            "node/handshake.py",
+            "node/cluster/network.py",
+            "node/instance/worker.py",
+            "node/instance/serving.py",
+            "node/instance/pipeline_routes.py",
         ),
-        *("node/admission_driver.py", "node/membership_driver.py"),
+        *("node/cluster/admission_driver.py", "node/cluster/membership_driver.py"),
     ),
     left_out=(
         "membership/",
-        "node/membership_driver.py",
+        "node/cluster/membership_driver.py",
         "transport/",
         "core/messages.py",
         "gossip/messages.py",
@@ -160,7 +160,7 @@ async def watch_journeys(directory: Path) -> dict[Journey, list[str]]:
     with watch.installed(), trio.fail_after(TIMEOUT_S):
         async with (
             _open_node(directory, "first", model=model) as first,
-            _open_node(directory, "second", peers=(parse_peer(first.join_word()),)) as second,
+            _open_node(directory, "second", peers=(parse_peer(first.join_token()),)) as second,
         ):
             with watch.during(DECISION) as decision:
                 await _until(lambda: _at_rest(first, second))

@@ -246,7 +246,7 @@ class LocalMesh:
                 added.listen(f"{wires.host(name)}:0")
         first, *others = topology.nodes
         self.nodes[first].start(*first_flags)
-        address = await self.join_word(first)
+        address = await self.join_token(first)
         for name in others:
             self.nodes[name].start("--peer", address)
         await self.wait_serving(*topology.nodes)
@@ -274,7 +274,7 @@ class LocalMesh:
             return False
         return True
 
-    async def join_word(self, name: str) -> str:
+    async def join_token(self, name: str) -> str:
         """What another node's ``--peer`` takes to join through this one, as soon as it can."""
         node = self.nodes[NodeId(name)]
         status = await node.wait_status(lambda s: bool(s["model"] and s["peers"]), "listening", self.start_timeout_s)

@@ -15,7 +15,7 @@ from meshmoe.core.config import LinkShape, parse_capacity, read_toml
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.units import parse_rate, parse_share
-from meshmoe.node.places import read_data_file
+from meshmoe.node.paths import read_data_file
 
 LINK_PRESETS: dict[str, LinkShape] = {
     "lan": LinkShape(rtt_s=0.3e-3, rate_bytes_per_s=1e9 / 8),

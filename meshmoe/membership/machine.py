@@ -157,7 +157,7 @@ class Membership:
             return
         known = self._table.members.get(sender)
         if known is not None and generation < known.generation:
-            self._table.note_earlier_life(sender, generation, now)
+            self._table.note_earlier_run(sender, generation, now)
             return
         match message:
             case Probe(origin=origin, updates=updates):
@@ -204,7 +204,7 @@ class Membership:
             return
         if member.generation != update.generation:
             if not member.state.present and update.endpoints is not None:
-                self._table.tell_of_later_life(node, update.endpoints)
+                self._table.report_later_run(node, update.endpoints)
             return
         if not self._table.can_send_to(node):
             return

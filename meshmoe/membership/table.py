@@ -190,7 +190,7 @@ class MemberTable:
         self._disconnect(node)
         self._local.out.append(MemberForgotten(member))
 
-    def note_earlier_life(self, node: NodeId, generation: int, now: float) -> None:
+    def note_earlier_run(self, node: NodeId, generation: int, now: float) -> None:
         """A message came from an earlier life than the one known: in flight, or are there two living nodes?"""
         member = self.members[node]
         settled = now - self._life_since_s[node] > self._local.config.conflict_grace_s
@@ -198,7 +198,7 @@ class MemberTable:
             self._conflicts[node] = generation
             self._local.out.append(NameConflict(node, generation, member))
 
-    def tell_of_later_life(self, node: NodeId, endpoints: Endpoints) -> None:
+    def report_later_run(self, node: NodeId, endpoints: Endpoints) -> None:
         """A node came under a generation lower than that of a life which is over: its clock was set back. Tell it."""
         self._connect(node, endpoints)
         self._local.out.append(Send(node, MemberNews([self.update_of(node)])))

@@ -36,9 +36,9 @@ from transformers.utils.generic import ContextManagers
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.config_file import brief
-from meshmoe.model.quantization import Quantization
+from meshmoe.model.formats.quantization import Quantization
+from meshmoe.model.formats.tensors import TensorSpec
 from meshmoe.model.slices import computes_by_slices, feed_forward_of
-from meshmoe.model.tensors import TensorSpec
 
 CONTEXT_LENGTH_DEFAULT = 8192
 """For state-space models whose configuration names no longest sequence."""

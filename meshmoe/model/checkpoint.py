@@ -18,13 +18,9 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.config_file import load_config
 from meshmoe.model.experts import expert_shapes
-from meshmoe.model.gguf_files import GgufFiles, find_gguf, small_files_of
-from meshmoe.model.layout import Layout, plan_layout
-from meshmoe.model.manifest import Manifest, compute_manifest, fingerprint, recall, remember, small_files
-from meshmoe.model.mlx import MlxFiles
-from meshmoe.model.quantization import check_old_gptq
-from meshmoe.model.source import Progress, WeightSource
-from meshmoe.model.tensors import (
+from meshmoe.model.formats.mlx import MlxFiles
+from meshmoe.model.formats.quantization import check_old_gptq
+from meshmoe.model.formats.tensors import (
     INDEX_FILE,
     SINGLE_FILE,
     Excerpt,
@@ -39,8 +35,12 @@ from meshmoe.model.tensors import (
     refuse_pointer,
     view_as,
 )
-from meshmoe.model.tower_unit import OF_TOWER, TowerUnit, processor_files
-from meshmoe.model.unit_names import UnitName
+from meshmoe.model.gguf.files import GgufFiles, find_gguf, small_files_of
+from meshmoe.model.layout import Layout, plan_layout
+from meshmoe.model.store.manifest import Manifest, compute_manifest, fingerprint, recall, remember, small_files
+from meshmoe.model.store.source import Progress, WeightSource
+from meshmoe.model.store.unit_names import UnitName
+from meshmoe.model.vision.encoder_unit import ENCODER_KEY, EncoderUnit, processor_files
 
 
 class Checkpoint(WeightSource):
@@ -193,17 +193,17 @@ class Checkpoint(WeightSource):
         return self._files
 
     @cached_property
-    def tower(self) -> TowerUnit | None:
+    def vision_encoder(self) -> EncoderUnit | None:
         """What sees pictures, as peers get it; None where there is nothing."""
-        small, keys = processor_files(self.directory), list(filter(OF_TOWER.search, self.layout.ignored))
-        return TowerUnit(small, self._files, keys) if small and keys else None
+        small, keys = processor_files(self.directory), list(filter(ENCODER_KEY.search, self.layout.ignored))
+        return EncoderUnit(small, self._files, keys) if small and keys else None
 
     def has_unit(self, unit: UnitName) -> bool:
         """See `WeightSource`."""
         if unit.kind == "manifest":
             return self._manifest is not None
         if unit.kind == "tower":
-            return self.tower is not None
+            return self.vision_encoder is not None
         if unit.kind == "file":
             return (self.directory / unit.path).is_file()
         return unit.kind == "trunk" or self.has_expert(unit.expert_id)
@@ -213,7 +213,7 @@ class Checkpoint(WeightSource):
         if unit.kind == "trunk":
             return self.trunk_bytes
         if unit.kind == "tower":
-            return 0 if self.tower is None else self.tower.size_bytes
+            return 0 if self.vision_encoder is None else self.vision_encoder.size_bytes
         if unit.kind == "expert":
             return self.expert_bytes(unit.expert_id)
         return len(self._encoded_manifest()) if unit.kind == "manifest" else file_bytes(self.directory / unit.path)
@@ -222,8 +222,8 @@ class Checkpoint(WeightSource):
         """See `WeightSource`."""
         if unit.kind == "trunk":
             return self._read(self._trunk, offset_bytes, length_bytes)
-        if unit.kind == "tower" and self.tower is not None:
-            return self.tower.read(offset_bytes, length_bytes)
+        if unit.kind == "tower" and self.vision_encoder is not None:
+            return self.vision_encoder.read(offset_bytes, length_bytes)
         if unit.kind == "expert":
             return self._read(self._expert_segments(unit.expert_id), offset_bytes, length_bytes)
         if unit.kind == "manifest":

@@ -15,7 +15,7 @@ from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import decode_text, encoding_of
-from meshmoe.model.unit_names import LAYERS_MAX, MODEL_FILES
+from meshmoe.model.store.unit_names import LAYERS_MAX, MODEL_FILES
 
 _MESSAGE_CHARS = 300
 

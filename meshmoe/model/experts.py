@@ -22,10 +22,10 @@ import torch
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture, ExpertForm, ExpertWeights, bias_of, is_bias
+from meshmoe.model.formats.quantization import WEIGHT
+from meshmoe.model.formats.tensors import DTYPE_CODES, TensorSpec, aligned_buffer, aligned_views, bytes_of, view_as
 from meshmoe.model.layout import MoeLayer, Piece
-from meshmoe.model.quantization import WEIGHT
-from meshmoe.model.source import WeightSource
-from meshmoe.model.tensors import DTYPE_CODES, TensorSpec, aligned_buffer, aligned_views, bytes_of, view_as
+from meshmoe.model.store.source import WeightSource
 from meshmoe.native.matrix import GGUF_BLOCKS, ExpertMatrices, Scheme, StoredMatrix, dequantize, plain_matrix
 
 _LOCK = threading.Lock()

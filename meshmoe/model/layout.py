@@ -4,7 +4,8 @@ An expert's *unit* is the concatenation of its raw tensor pieces in ascending or
 ``{}`` for the expert's index). Keys and contents decide a unit, and nothing else: the same weights in other shards give
 the same unit. A tensor that holds a whole layer's experts is cut along its first axis.
 
-A few-bit weight is stored in several tensors (`meshmoe.model.quantization`); each of them belongs where its weight
+A few-bit weight is stored in several tensors (`meshmoe.model.formats.quantization`); each of them belongs
+where its weight
 does.
 
 A dense layer's experts are slices of its feed-forward (`meshmoe.model.slices`): of its tensors they have rows, or
@@ -25,11 +26,19 @@ from transformers.core_model_loading import dot_natural_key
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture, ExpertsShape, bias_of
-from meshmoe.model.gguf_families import EMBEDDING, EXPERT_PARTS
-from meshmoe.model.gguf_names import GgufNames
-from meshmoe.model.quantization import CODES, WEIGHT, count_weights, is_needless, is_plain, owners_of_unknown, split_key
+from meshmoe.model.formats.quantization import (
+    CODES,
+    WEIGHT,
+    count_weights,
+    is_needless,
+    is_plain,
+    owners_of_unknown,
+    split_key,
+)
+from meshmoe.model.formats.tensors import Runs, TensorSpec
+from meshmoe.model.gguf.families import EMBEDDING, EXPERT_PARTS
+from meshmoe.model.gguf.names import GgufNames
 from meshmoe.model.slices import count_slices, cut_of
-from meshmoe.model.tensors import Runs, TensorSpec
 
 INDEX_MARK = "{}"
 WHOLE = "-"

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.gguf_families import EMBEDDING
-from meshmoe.model.quantization import WEIGHT, is_plain
+from meshmoe.model.formats.quantization import WEIGHT, is_plain
+from meshmoe.model.gguf.families import EMBEDDING
 from meshmoe.native.matrix import Scheme, StoredMatrix, plain_matrix
 
 _ROWS = 16

@@ -19,7 +19,7 @@ import torch
 import torch.nn.functional as functional
 from torch import Tensor, nn
 
-from meshmoe.model.tensors import BLOCKS, TensorSpec
+from meshmoe.model.formats.tensors import BLOCKS, TensorSpec
 
 SLICES_MAX = 8
 """Slices of a layer at most; so many boxes can share it."""
@@ -117,7 +117,7 @@ def cut_of(part: str, shape: tuple[int, ...], *, inputs: bool, turned: bool, hal
     """Tell how to cut one tensor of a weight ``[outputs, inputs]``.
 
     Args:
-        part: Which part of the weight it is, see `meshmoe.model.quantization`.
+        part: Which part of the weight it is, see `meshmoe.model.formats.quantization`.
         shape: Its own.
         inputs: Whether the weight is cut along its inputs (down) or its outputs (gate, up).
         turned: Whether its parts are stored as ``[inputs, outputs]``.

@@ -16,15 +16,15 @@ from transformers import GenerationConfig
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.architecture import BUILD_LOCK, Architecture, find_experts_modules, quiet_transformers, strip_experts
 from meshmoe.model.config_file import brief, in_utf8
-from meshmoe.model.gguf_names import joined
+from meshmoe.model.formats.quantization import WEIGHT, count_weights, is_plain
+from meshmoe.model.formats.tensors import ALIGNMENT_BYTES, DTYPE_CODES, TensorSpec, aligned_views
+from meshmoe.model.gguf.names import joined
 from meshmoe.model.layout import TrunkWeight, is_table
-from meshmoe.model.quantization import WEIGHT, count_weights, is_plain
-from meshmoe.model.source import WeightSource
-from meshmoe.model.tensors import ALIGNMENT_BYTES, DTYPE_CODES, TensorSpec, aligned_views
+from meshmoe.model.store.source import WeightSource
 from meshmoe.native.matrix import Scheme, StoredMatrix, dequantize
 
 
-class FewBitWeights(Mapping[str, StoredMatrix]):
+class QuantizedWeights(Mapping[str, StoredMatrix]):
     """Matrices by the parameter's name, read when they are asked for: whoever packs them needs no room for all."""
 
     def __init__(
@@ -64,7 +64,7 @@ class Trunk(NamedTuple):
     """
 
     module: nn.Module
-    matrices: FewBitWeights
+    matrices: QuantizedWeights
 
     def dequantize(self, names: Iterable[str]) -> None:
         """Bring some few-bit weights into memory."""
@@ -110,9 +110,9 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
     """
     stock: Any = source.architecture.model_class
     reader = _TrunkReader(source)
-    few_bit = {weight.name: weight for weight in source.layout.trunk_weights if reader.is_few_bit(weight)}
+    is_quantized_kind = {weight.name: weight for weight in source.layout.trunk_weights if reader.is_quantized(weight)}
     config = copy.deepcopy(source.config)
-    tied = _tied_names(source, few_bit)
+    tied = _tied_names(source, is_quantized_kind)
     if tied:
         config.tie_word_embeddings = False
     absent: dict[str, nn.Parameter] = {}
@@ -120,7 +120,7 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
     def init(self: Any, config: Any, *args: Any, **kwargs: Any) -> None:
         stock.__init__(self, config, *args, **kwargs)
         strip_experts(self)
-        for name in {name.partition("/")[0] for name in (*few_bit, *tied)}:
+        for name in {name.partition("/")[0] for name in (*is_quantized_kind, *tied)}:
             path, _, leaf = name.rpartition(".")
             owner = self.get_submodule(path)
             absent[name] = getattr(owner, leaf)
@@ -134,7 +134,7 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
             model, info = trunk_class.from_pretrained(
                 None,
                 config=config,
-                state_dict=_named(source.architecture, reader, few_bit),
+                state_dict=_named(source.architecture, reader, is_quantized_kind),
                 dtype=dtype or source.dtype,
                 output_loading_info=True,
                 ignore_mismatched_sizes=True,  # reported below, in one line
@@ -166,7 +166,7 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
         setattr(model.get_submodule(path), leaf, empty)
     if tied:
         model.config.tie_word_embeddings = True
-    return Trunk(model, FewBitWeights(reader.matrix, few_bit, tied))
+    return Trunk(model, QuantizedWeights(reader.matrix, is_quantized_kind, tied))
 
 
 def _named(architecture: Architecture, reader: _TrunkReader, apart: Container[str]) -> dict[str, Any]:
@@ -193,12 +193,12 @@ def _named(architecture: Architecture, reader: _TrunkReader, apart: Container[st
     return found | {name: joined(name, parts, architecture.config) for name, parts in parted.items()}
 
 
-def _tied_names(source: WeightSource, few_bit: Mapping[str, TrunkWeight]) -> dict[str, str]:
+def _tied_names(source: WeightSource, is_quantized_kind: Mapping[str, TrunkWeight]) -> dict[str, str]:
     """Parameters that are the same weights as a few-bit embedding, and that."""
     if not getattr(source.config.get_text_config(), "tie_word_embeddings", False):  # not all families have it
         return {}
     tied: Any = getattr(source.architecture.model_class, "_tied_weights_keys", None) or {}
-    return {name: owner for name, owner in dict(tied).items() if owner in few_bit}
+    return {name: owner for name, owner in dict(tied).items() if owner in is_quantized_kind}
 
 
 class _TrunkReader:
@@ -208,7 +208,7 @@ class _TrunkReader:
         self._source = source
         self.weights = source.layout.trunk_weights
 
-    def is_few_bit(self, weight: TrunkWeight) -> bool:
+    def is_quantized(self, weight: TrunkWeight) -> bool:
         """Whether it is a parameter of two axes that is stored in few bits, or a part of one."""
         if len(self._source.architecture.parameters[weight.parameter]) != 2:
             return False

@@ -31,9 +31,14 @@ _FLAGS = (
 )
 
 
+def source_files() -> list[Path]:
+    """List the C library's source files, in a fixed order."""
+    return sorted(SOURCES.rglob("*.[ch]"))
+
+
 def library_path(processor: str, directory: Path) -> Path:
     """Where the library for a kind of processor lies, once it has been compiled."""
-    return _path(processor, f"{_FLAGS} {FLAGS[processor]}", sorted(SOURCES.iterdir()), directory)
+    return _path(processor, f"{_FLAGS} {FLAGS[processor]}", source_files(), directory)
 
 
 def _path(name: str, flags: str, sources: Iterable[Path], directory: Path) -> Path:
@@ -54,8 +59,8 @@ def build(processors: Iterable[str], directory: Path, target: str | None = None)
     Raises:
         NativeError: There is no compiler, or it fails.
     """
-    source = str(SOURCES / "meshmoe.c")
-    _build({library_path(kind, directory): [*FLAGS[kind].split(), source] for kind in processors}, directory, target)
+    source = ["-I", str(SOURCES), str(SOURCES / "meshmoe.c")]
+    _build({library_path(kind, directory): [*FLAGS[kind].split(), *source] for kind in processors}, directory, target)
 
 
 def build_file(source: Path, directory: Path) -> Path:

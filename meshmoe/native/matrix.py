@@ -276,7 +276,7 @@ class Matrix:
         """Size of the packed weights."""
         return int(self.table.panel_bytes) * -(-self.outputs // PANEL)
 
-    def let_go(self) -> None:
+    def release_pages(self) -> None:
         """Have the system take memory back that a file was mapped to; whoever needs the weights reads them again."""
         for kept in self._kept:
             if isinstance(kept, mmap.mmap):

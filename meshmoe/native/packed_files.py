@@ -147,7 +147,7 @@ class PackedFiles:
         """Whether the disk has room for a file; if not, models that nobody uses now make some."""
         spare_bytes = min(_FREE_BYTES_MIN, int(shutil.disk_usage(self._directory).total * _FREE_SHARE_MIN))
         wanted_bytes = size_bytes + spare_bytes
-        self._full = make_room(self._directory, wanted_bytes, self._directory.parent) < wanted_bytes
+        self._full = free_disk_space(self._directory, wanted_bytes, self._directory.parent) < wanted_bytes
         return not self._full
 
 
@@ -184,7 +184,7 @@ class PackedModel:
         return True
 
 
-def make_room(directory: Path, wanted_bytes: int, root: Path | None = None) -> int:
+def free_disk_space(directory: Path, wanted_bytes: int, root: Path | None = None) -> int:
     """Free bytes on a directory's disk; where they are too few, packed models that nobody uses go first.
 
     Args:

@@ -16,14 +16,14 @@ from meshmoe.core.files import lock_directory, write_whole
 from meshmoe.core.ids import NodeId
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest
-from meshmoe.model.source import WeightSource
-from meshmoe.model.store import PartialStore, is_store
-from meshmoe.model.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
-from meshmoe.node.network import Network
-from meshmoe.node.places import MODELS, model_name
+from meshmoe.model.store.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest
+from meshmoe.model.store.partial import PartialStore, is_store
+from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
+from meshmoe.node.cluster.network import Network
+from meshmoe.node.paths import MODELS, model_name
 from meshmoe.node.settings import NodeSettings
-from meshmoe.node.unit_transfers import UnitClient
+from meshmoe.node.weights.transfer import UnitClient
 from meshmoe.transport.messages import Welcome
 
 logger = logging.getLogger(__name__)
@@ -196,7 +196,7 @@ async def fetch_model(
         await _verify_trunk(store)
         for unit in store.missing():
             if unit.kind == "trunk":  # by now there is a configuration, with which the hub's files can be compared
-                nursery.start_soon(unit_client.look_at_hub, store, welcome.model_origin)
+                nursery.start_soon(unit_client.enable_hub, store, welcome.model_origin)
             await unit_client.fetch(store, unit, peers)
     except PeerError as error:
         raise JoinError(f"cannot get the model of the mesh: {error}; start this node again to go on") from error

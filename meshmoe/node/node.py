@@ -22,35 +22,35 @@ from numpy.typing import NDArray
 
 from meshmoe import __version__
 from meshmoe.core.config import LinkShape
-from meshmoe.core.errors import JoinError, MeshmoeError, RequestError, StartAgainError
+from meshmoe.core.errors import JoinError, MeshmoeError, NotReadyError, RequestError, StartAgainError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.token import Contact
 from meshmoe.core.units import format_size
 from meshmoe.custody.records import next_generation
-from meshmoe.custody.rule import Life
-from meshmoe.engine.compute import ComputeError
+from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
-from meshmoe.engine.model import MoeModel, load_moe_model
+from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.membership.events import Learned
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.native.packed_files import PackedFiles
-from meshmoe.node.admission_driver import AdmissionDriver
-from meshmoe.node.announcing import State, announce
-from meshmoe.node.basis import Basis, arithmetic_of
-from meshmoe.node.custody_driver import CustodyFile
-from meshmoe.node.eyes import Eyes
-from meshmoe.node.joining import Doorkeeper, Greeter, RefusedError, come_back, former_members, keep_reuniting
+from meshmoe.node.cluster.admission_driver import AdmissionDriver
+from meshmoe.node.cluster.compatibility import ModelFingerprint, arithmetic_of
+from meshmoe.node.cluster.network import Network, open_listening
+from meshmoe.node.cluster.security import Security
+from meshmoe.node.handshake import JoinClient, JoinServer, RefusedError, former_members, keep_reconnecting, rejoin
+from meshmoe.node.instance.announcing import State, announce
+from meshmoe.node.instance.custody_driver import CustodyFile
+from meshmoe.node.instance.serving import HistorySample, Meters
+from meshmoe.node.instance.vision import VisionService
+from meshmoe.node.instance.worker import Worker, open_worker
 from meshmoe.node.model_source import ModelSource, model_of_mesh, open_last_model, open_model
-from meshmoe.node.network import Network, open_listening
-from meshmoe.node.places import PACKED
+from meshmoe.node.paths import PACKED
 from meshmoe.node.reporting import model_status, with_network, with_worker
-from meshmoe.node.security import Security
-from meshmoe.node.serving import HistorySample, Meters, NotReadyError
 from meshmoe.node.settings import NodeSettings, rss_bytes
 from meshmoe.node.status import LeaveProgress, NodeStatus, ServingStatus, TransferStatus
-from meshmoe.node.unit_transfers import UnitServer
-from meshmoe.node.worker import Worker, open_worker
+from meshmoe.node.weights.transfer import UnitServer
 from meshmoe.transport.base import EmulatedTransport, next_beat
 from meshmoe.transport.messages import Hello, Welcome
 
@@ -146,9 +146,9 @@ class Node:
             trio.open_nursery() as nursery,
         ):
             network = Network(settings, self.generation, transport, self.security, rng, self.stop)
-            self.network, network.on_other_model = network, self._give_way
-            greeter = Greeter(network.messenger, network.admission)
-            Doorkeeper(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
+            self.network, network.on_other_model = network, self._adopt_peer_model
+            greeter = JoinClient(network.messenger, network.admission)
+            JoinServer(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
             nursery.start_soon(network.run)
             nursery.start_soon(self._announce_regularly, network)
 
@@ -156,25 +156,25 @@ class Node:
             self.model_source = source
             self.unit_server = UnitServer(network.messenger, source.source)
             nursery.start_soon(self.unit_server.run)
-            nursery.start_soon(network.unit_client.look_at_hub, source.source, source.origin)
+            nursery.start_soon(network.unit_client.enable_hub, source.source, source.origin)
             model = await self._load_trunk(source)
-            network.basis = Basis(source.manifest.model_digest, arithmetic_of(settings, model))
+            network.basis = ModelFingerprint(source.manifest.model_digest, arithmetic_of(settings, model))
             network.calls.basis = network.basis.digest
             if welcome is not None and welcome.arithmetic not in ("", network.basis.arithmetic):
                 raise JoinError(
                     f"{welcome.node} computes with {welcome.arithmetic}, this node with {network.basis.arithmetic}: "
                     "start it with the same --weights, --dtype and release"
                 )
-            life = Life(settings.node, self.generation)
+            life = NodeRun(settings.node, self.generation)
             async with open_worker(settings, network, source, model, self.custody_file, life, nursery) as worker:
                 self.worker, self.phase = worker, "serving"
                 self._announce(network)
                 self.ready.set()
                 async with trio.open_nursery() as working:
                     working.start_soon(worker.run)
-                    working.start_soon(self._mind_compute, worker)
+                    working.start_soon(self._stop_on_compute_failure, worker)
                     hello = partial(self._hello, network, source)
-                    working.start_soon(keep_reuniting, network, greeter, settings.peers, hello, self._heard)
+                    working.start_soon(keep_reconnecting, network, greeter, settings.peers, hello, self._heard)
                     await self._stop.wait()
                     await self._before_stop()  # clients of open streams are told before the engine goes away under them
                     working.cancel_scope.cancel()
@@ -202,7 +202,7 @@ class Node:
         return await open_model(settings.model or bundled_model_dir(), settings.cache_dir, self._note_reading)
 
     async def _join(
-        self, greeter: Greeter, network: Network, nursery: trio.Nursery
+        self, greeter: JoinClient, network: Network, nursery: trio.Nursery
     ) -> tuple[ModelSource, Welcome | None]:
         """Come into the mesh, or back into it; returns its model, or this node's own where it begins alone."""
         self.phase, own = "joining", self._own
@@ -218,12 +218,12 @@ class Node:
         self.phase = "fetching"
         return await model_of_mesh(welcome, own, network, self.settings, nursery), welcome
 
-    async def _come_back(self, greeter: Greeter, network: Network) -> Welcome | None:
+    async def _come_back(self, greeter: JoinClient, network: Network) -> Welcome | None:
         """Find those again with whom this node was in a mesh; who needs them for its model waits for them."""
         own, hello = self._own, partial(self._hello, network)
         while former := former_members(network):
             try:
-                welcome = await come_back(greeter, former, hello, own)
+                welcome = await rejoin(greeter, former, hello, own)
             except RefusedError as error:
                 if error.reason != "other_model" or self.settings.model is not None or own is None:
                     raise
@@ -242,11 +242,11 @@ class Node:
             await trio.sleep(COME_BACK_EVERY_S)
         return None
 
-    async def _load_trunk(self, source: ModelSource) -> MoeModel:
+    async def _load_trunk(self, source: ModelSource) -> LoadedModel:
         self.phase, settings = "loading", self.settings
         files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
         load = partial(
-            load_moe_model,
+            load_model,
             source.source,
             None if settings.dtype == "auto" else DTYPES[settings.dtype],
             settings.decode,
@@ -258,7 +258,7 @@ class Node:
         )
         return await trio.to_thread.run_sync(load)
 
-    async def _mind_compute(self, worker: Worker) -> None:
+    async def _stop_on_compute_failure(self, worker: Worker) -> None:
         """A node that cannot compute must not go on promising experts: it ends, and the others take over."""
         error = await worker.engine.compute.wait_failed()
         what = f"{type(error).__name__}: {error}".rstrip(": ")
@@ -326,7 +326,7 @@ class Node:
         if member and hello.model_digest not in (None, manifest.model_digest):
             if self.network.admission is not None:
                 self.network.admission.met(NodeId(hello.node), hello.endpoints)
-            if self._give_way(NodeId(hello.node)):
+            if self._adopt_peer_model(NodeId(hello.node)):
                 return None
         return Welcome(
             node=self.settings.node,
@@ -341,7 +341,7 @@ class Node:
             model_origin=source.origin,
         )
 
-    def _give_way(self, node: NodeId) -> bool:
+    def _adopt_peer_model(self, node: NodeId) -> bool:
         """Take the model of a member that brings another one, if nobody has told this node to serve its own, and it
         has too little of that to answer anybody."""
         assert self.network is not None
@@ -409,9 +409,9 @@ class Node:
         return self._ready_worker().model.tokenizer
 
     @property
-    def eyes(self) -> Eyes | None:
+    def vision(self) -> VisionService | None:
         """What reads pictures; None while the model is not loaded."""
-        return self.worker.serving.eyes if self.worker is not None else None
+        return self.worker.serving.vision if self.worker is not None else None
 
     @property
     def vocabulary_size(self) -> int:
@@ -447,7 +447,7 @@ class Node:
             waits = f", and waits for {self._waits_for}" if self._waits_for else ""
             return NotReadyError(f"node {self.settings.node} is {self.phase}{waits}: try again in a moment")
         problem = self.worker.problem()
-        if problem is None and not self.worker.warm and self.worker.engine.backend.card is not None:
+        if problem is None and not self.worker.warm and self.worker.engine.backend.gpu is not None:
             return NotReadyError(f"node {self.settings.node} is preparing its card: try again in a moment")
         return problem
 
@@ -463,7 +463,7 @@ class Node:
 
     def status(self) -> NodeStatus:
         """A snapshot."""
-        problem, source, security, word = self._problem(), self.model_source, self.security, self.join_word()
+        problem, source, security, word = self._problem(), self.model_source, self.security, self.join_token()
         known = security.member_list if security is not None else None
         status = NodeStatus(
             node=self.settings.node,
@@ -489,7 +489,7 @@ class Node:
                 status = with_worker(status, self.network, self.worker, problem)
         return status
 
-    def join_word(self) -> str:
+    def join_token(self) -> str:
         """What ``--peer`` on another box takes: a token, or an insecure mesh's address; empty before there is one."""
         admission = self.network.admission if self.network is not None else None
         if self.network is None or (admission is not None and admission.security.member_list is None):

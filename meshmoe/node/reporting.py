@@ -10,14 +10,15 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.custody.events import Adopted
 from meshmoe.membership.messages import Member, MemberState
-from meshmoe.model.unit_names import UnitName
-from meshmoe.node.custody_driver import now_s
+from meshmoe.model.store.unit_names import UnitName
+from meshmoe.node.cluster.network import Network
+from meshmoe.node.instance.custody_driver import now_s
+from meshmoe.node.instance.worker import Worker
 from meshmoe.node.model_source import ModelSource
-from meshmoe.node.network import Network
 from meshmoe.node.status import (
     AgreementStatus,
-    CardStatus,
     CustodyStatus,
+    GpuStatus,
     LinkStatus,
     MigrationEndStatus,
     MigrationStatus,
@@ -28,7 +29,6 @@ from meshmoe.node.status import (
     SpotCheckStatus,
     TransferStatus,
 )
-from meshmoe.node.worker import Worker
 
 LOST_SHOWN_MAX = 64
 """Names of lost experts in the status; all of them are counted."""
@@ -151,7 +151,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
     """Add what a node knows once it has its model; ``problem`` is what stands against serving."""
     custody, machine, view = worker.custody, worker.custody.machine, network.gossip.view
     placement, planner, lost = worker.placement, worker.placement.planner, network.peers.lost
-    card = worker.engine.backend.card
+    gpu = worker.engine.backend.gpu
     others = (node for node in view.disagreeing() if node != network.peers.node)  # it tells of changes a little later
     differ, checks = [str(node) for node in others], worker.client.checks
     return replace(
@@ -180,7 +180,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             exchanges=[replace(each, at_s=each.at_s + time.time() - time.monotonic()) for each in placement.changes],
             expected_ms=round(1e3 * worker.routes.expected_s, 3) if worker.routes is not None else 0.0,
         ),
-        card=None if card is None else CardStatus(**card._asdict(), memory_bytes_per_s=worker.memory_bytes_per_s),
+        gpu=None if gpu is None else GpuStatus(**gpu._asdict(), memory_bytes_per_s=worker.memory_bytes_per_s),
         agreement=AgreementStatus(digest=view.holder_digest().hex(), equal=not differ, differ=differ),
         spot_checks=None
         if checks is None

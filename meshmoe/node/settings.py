@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Literal
 
 import psutil
 
-from meshmoe.core.box import cores, memory
 from meshmoe.core.config import Capacity, LinkShape, Profile
 from meshmoe.core.ids import NodeId, node_id
+from meshmoe.core.resources import cores, memory
 from meshmoe.core.token import Contact
-from meshmoe.engine.drafts import AUTO, DraftMode
+from meshmoe.engine.speculative import AUTO, DraftMode
 
 if TYPE_CHECKING:  # it takes time to import, which whoever only asks for help should not wait for
-    from meshmoe.native.card import Device
+    from meshmoe.native.gpu import Device
     from meshmoe.transport.base import Emulation
 
 DEFAULT_PORT = 7337
@@ -39,17 +39,18 @@ class NodeSettings:
         threads: Compute threads.
         kv_cache_bytes: Room for the keys and values of all requests; None for the engine's default.
         kv_disk_bytes: What of them may be kept on disk, to go on from after a restart; 0 for nothing.
-        decode: ``auto``, ``lean`` or ``generic``: how the model is computed (`load_moe_model`).
+        decode: ``auto``, ``lean`` or ``generic``: how the model is computed (`load_model`).
         drafts: How tokens are guessed ahead.
-        weights: What plain weights are rounded to (`load_moe_model`).
-        kv_cache_type: What keys and values are rounded to (`load_moe_model`).
-        device: Where to compute (`load_moe_model`): ``auto``, ``cpu``, ``cuda`` or an opened card.
+        weights: What plain weights are rounded to (`load_model`).
+        kv_cache_type: What keys and values are rounded to (`load_model`).
+        device: Where to compute (`load_model`): ``auto``, ``cpu``, ``cuda`` or an opened card.
         dtype: ``auto`` (the checkpoint's own), ``float32``, ``bfloat16`` or ``float16``.
         socket_path: The local socket.
         http: Host and port of the API; None for the socket alone.
         api_key: What requests over TCP must bring; None asks for none, and then the port is loopback's.
         cors_origins: Of web pages that may use the API.
-        pictures_from: Below which addresses requests may name pictures; see `meshmoe.api.picture_files.parse_place`.
+        images_from: Below which addresses requests may name pictures; see
+            `meshmoe.api.prompt.image_files.parse_image_source`.
         served_model_names: What programs may call the model, beside its own name.
         state_dir: What outlives the node.
         cache_dir: What can be computed again.
@@ -84,7 +85,7 @@ class NodeSettings:
     http: tuple[str, int] | None = None
     api_key: str | None = field(default=None, repr=False)
     cors_origins: tuple[str, ...] = ()
-    pictures_from: tuple[str, ...] = ()
+    images_from: tuple[str, ...] = ()
     served_model_names: tuple[str, ...] = ()
     state_dir: Path
     cache_dir: Path

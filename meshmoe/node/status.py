@@ -68,7 +68,7 @@ class LinkStatus(msgspec.Struct, kw_only=True):
     rate_bytes_per_s: float | None = None
 
 
-class CardStatus(msgspec.Struct, kw_only=True):
+class GpuStatus(msgspec.Struct, kw_only=True):
     """The card that a node computes on beside its processor.
 
     Attributes:
@@ -251,7 +251,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         links: Links of the mesh whose ends have measured them, this node's own included.
         migrations: Under way at this node.
         migrations_ended: The last 32, the latest first.
-        card: None where the processor computes alone.
+        gpu: None on a node without a GPU.
         shadows: None; kept for programs that read it.
     """
 
@@ -280,9 +280,13 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     migrations_ended: list[MigrationEndStatus] = []
     placement: PlacementStatus | None = None
     agreement: AgreementStatus | None = None
-    card: CardStatus | None = None
+    gpu: GpuStatus | None = None
     shadows: None = None
     schema: int = SCHEMA
+    card: GpuStatus | None = None  # the released spelling of gpu
+
+    def __post_init__(self) -> None:
+        self.gpu = self.card = self.gpu or self.card
 
     @property
     def part(self) -> str:

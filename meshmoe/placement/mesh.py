@@ -1,8 +1,10 @@
 """The facts that a plan is made from: the sizes of a model, the speed and memory of each box, links, and use.
 
-Boxes and links are a networkx graph: a node has its `Box`, an edge ``rtt_s`` and ``rate_bytes_per_s``. Where two boxes
+Boxes and links are a networkx graph: a node has its `Machine`, an edge ``rtt_s`` and ``rate_bytes_per_s``.
+Where two boxes
 have no link of their own, messages take the fastest way over others. `mesh_of` makes arrays of a graph, which is what
-plans are judged by; `sight_of` makes the graph that one node sees, out of gossip and of what it has measured itself.
+plans are judged by; `planner_view_of` makes the graph that one node sees, out of gossip and of what it has
+measured itself.
 """
 
 from __future__ import annotations
@@ -90,7 +92,7 @@ class ModelBytes:
 
 
 @dataclass(frozen=True, slots=True)
-class Box:
+class Machine:
     """A node's speed, memory and use.
 
     Attributes:
@@ -99,8 +101,8 @@ class Box:
         disk_s: The same with weights that its disk has to be asked for; infinite where all must be in memory.
         spans: Whether it passes layers on, and computes some for others.
         tokens_per_s: That its own requests ask for.
-        card_bytes: Of ``memory_bytes``, or copies of them: on a card, where trunk and most called experts lie.
-        card_s: Seconds a byte there.
+        gpu_bytes: Of ``memory_bytes``, or copies of them: on a card, where trunk and most called experts lie.
+        gpu_s: Seconds a byte there.
         row_share: What a further row takes, of the first.
     """
 
@@ -109,8 +111,8 @@ class Box:
     disk_s: float = math.inf
     spans: bool = True
     tokens_per_s: float = 0.0
-    card_bytes: int = 0
-    card_s: float = math.inf
+    gpu_bytes: int = 0
+    gpu_s: float = math.inf
     row_share: float = ROW_SHARE
 
 
@@ -195,24 +197,28 @@ def mesh_of(
         ValueError: Two nodes do not reach each other.
     """
     names = tuple(graph)
-    boxes: list[Box] = [graph.nodes[name]["box"] for name in names]
+    machines: list[Machine] = [graph.nodes[name]["box"] for name in names]
     rtt_s, byte_s = _links(graph, 2 * model.row_bytes)
-    whats = "read_s", "disk_s", "card_bytes", "card_s", "row_share"
-    read_s, disk_s, card_bytes, card_s, row_share = (np.array([getattr(box, what) for box in boxes]) for what in whats)
-    room_bytes, part = rooms(model, np.array([box.memory_bytes for box in boxes], np.int64), np.isfinite(disk_s))
+    whats = "read_s", "disk_s", "gpu_bytes", "gpu_s", "row_share"
+    read_s, disk_s, gpu_bytes, gpu_s, row_share = (
+        np.array([getattr(machine, what) for machine in machines]) for what in whats
+    )
+    room_bytes, part = rooms(
+        model, np.array([machine.memory_bytes for machine in machines], np.int64), np.isfinite(disk_s)
+    )
     work, alone = 1 + row_share * prompt_rows, np.eye(len(names), dtype=bool)
     size = float(model.expert_bytes[model.exists].mean())
-    spans = np.array([box.spans for box in boxes], bool)
+    spans = np.array([machine.spans for machine in machines], bool)
     hop_s = rtt_s / 2 + HOP_S + (1 + prompt_rows) * model.streams * model.row_bytes * byte_s
-    tokens_per_s = np.array([box.tokens_per_s for box in boxes])
+    tokens_per_s = np.array([machine.tokens_per_s for machine in machines])
     # Who has not asked yet may ask any time: a tenth of what the others do, or all alike.
     expected = np.maximum(tokens_per_s, 0.1 * tokens_per_s.mean()) if tokens_per_s.any() else np.ones(len(names))
     sample = uniform_calls(model) if calls is None or not len(calls) else calls[-CALLS_MAX:].astype(np.int16)
     from_disk_s = np.array(
         [0.0 if here == 1 else (1 - in_memory(model, sample, here)) * s for here, s in zip(part, disk_s, strict=True)]
     )
-    trunk_s = np.minimum(read_s, card_s)
-    there = np.array([in_memory(model, sample, part) for part in card_bytes / np.maximum(1, room_bytes)])
+    trunk_s = np.minimum(read_s, gpu_s)
+    there = np.array([in_memory(model, sample, part) for part in gpu_bytes / np.maximum(1, room_bytes)])
     both_s = np.maximum(there * trunk_s, (1 - there) * read_s)  # card and processor compute at the same time
     return MeshCosts(
         model=model,
@@ -326,11 +332,11 @@ class OwnUse:
 
 
 @dataclass(frozen=True)
-class Sight:
+class PlannerView:
     """The view of the mesh that one node plans with.
 
     Attributes:
-        graph: Nodes that serve, with their `Box`, and links.
+        graph: Nodes that serve, with their `Machine`, and links.
         plans: What they are to hold, as they tell; without those that have not planned yet.
         demand: ``[layers, experts]``, calls a second of each node's own requests.
         use: Of this node.
@@ -350,9 +356,9 @@ class Sight:
         return mesh_of(model, self.graph, _calls(model, self), prompt_rows=rows)
 
 
-def sight_of(
+def planner_view_of(
     me: NodeId, model: ModelBytes, views: Mapping[NodeId, NodeView], link: Callable[[NodeId], Link | None], use: OwnUse
-) -> Sight:
+) -> PlannerView:
     """Put together what a node sees.
 
     Args:
@@ -370,7 +376,7 @@ def sight_of(
     for name, view in serving.items():
         assert view.info is not None
         tokens_per_s = float(demand[name].sum()) / (model.top_k * len(model.expert_bytes))
-        graph.add_node(name, box=_box(model, view.info, usual, tokens_per_s))
+        graph.add_node(name, box=_machine(model, view.info, usual, tokens_per_s))
     measured = {name: link(name) for name in views if name != me}
     own = {name: found or UNKNOWN for name, found in measured.items()}
     names = sorted(serving)
@@ -380,10 +386,10 @@ def sight_of(
             graph.add_edge(one, other, rtt_s=rtt_s, rate_bytes_per_s=rate)
     plans = {name: view.plan for name, view in serving.items() if view.plan is not None}
     whole = all(view.info is not None for view in views.values()) and None not in measured.values()
-    return Sight(graph, plans, demand, use, whole)
+    return PlannerView(graph, plans, demand, use, whole)
 
 
-def _box(model: ModelBytes, info: NodeInfo, usual: float, tokens_per_s: float) -> Box:
+def _machine(model: ModelBytes, info: NodeInfo, usual: float, tokens_per_s: float) -> Machine:
     """A node as it tells of itself."""
     fast_s = read_s = 1 / (info.read_bytes_per_s or usual)
     if info.card_bytes:
@@ -391,7 +397,7 @@ def _box(model: ModelBytes, info: NodeInfo, usual: float, tokens_per_s: float) -
     disk_s, row_share = 1 / DISK_BYTES_PER_S if info.maps else math.inf, ROW_SHARE
     if info.expert_rows_per_s:
         row_share = min(1.0, 1 / (info.expert_rows_per_s * float(model.expert_bytes[model.exists].mean()) * fast_s))
-    return Box(info.capacity_bytes, read_s, disk_s, info.spans, tokens_per_s, info.card_bytes, fast_s, row_share)
+    return Machine(info.capacity_bytes, read_s, disk_s, info.spans, tokens_per_s, info.card_bytes, fast_s, row_share)
 
 
 def _between(
@@ -416,7 +422,7 @@ def _demand(model: ModelBytes, view: NodeView) -> Floats:
     return np.where(model.exists, demand, 0.0)
 
 
-def _calls(model: ModelBytes, sight: Sight) -> NDArray[np.int16] | None:
+def _calls(model: ModelBytes, sight: PlannerView) -> NDArray[np.int16] | None:
     """A sample of everybody's calls: this node's own as they were, and for the others' some drawn by their rates."""
     own = sight.use.calls
     others = [rates for rates in sight.demand.values() if rates.any()]

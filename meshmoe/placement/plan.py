@@ -123,7 +123,7 @@ def best_plan(mesh: MeshCosts, today: Mask, rng: np.random.Generator) -> tuple[M
     some = sorted(kinds.values(), key=lambda end: end.cost_s)[: ENDS if len(mesh.nodes) <= LARGE else ENDS - 1]
     plans = [(cost_s(mesh, today, today), today)]
     for end in some:
-        held = spell_out(mesh, today, end.teams, parts_of(mesh, end))
+        held = assign_experts(mesh, today, end.teams, parts_of(mesh, end))
         plans.append((cost_s(mesh, held, today), held))
     _, best = min(plans[1:], key=lambda plan: plan[0])
     more = filled(mesh, best, range(len(best)))
@@ -139,7 +139,7 @@ def own_choice(mesh: MeshCosts, today: Mask, node: int) -> Mask:
     others = today.copy()
     others[node] = False
     parts = parts_of(mesh, End(0.0, (teams[node],), np.array([begin])))
-    return filled(mesh, spell_out(mesh, today, [teams[node]], parts, others), [node])
+    return filled(mesh, assign_experts(mesh, today, [teams[node]], parts, others), [node])
 
 
 def _teams(mesh: MeshCosts, rng: np.random.Generator, least: int, most: int) -> tuple[Team, ...]:
@@ -367,7 +367,7 @@ STAYS = 0.8
 """An expert stays with its holder where another one would be better by less than this factor."""
 
 
-def spell_out(
+def assign_experts(
     mesh: MeshCosts, today: Mask, teams: Sequence[tuple[int, ...]], parts: Floats, others: Mask | None = None
 ) -> Mask:
     """Say who holds which experts: ``[nodes, layers, experts]``.

@@ -28,7 +28,7 @@ from meshmoe.core.messages import Message
 from meshmoe.core.rendezvous import rendezvous_scores
 from meshmoe.gossip.messages import Plan
 from meshmoe.membership.events import Send
-from meshmoe.placement.mesh import Mask, MeshCosts, ModelBytes, Sight, nearest, pack_held, unpack_held
+from meshmoe.placement.mesh import Mask, MeshCosts, ModelBytes, PlannerView, nearest, pack_held, unpack_held
 from meshmoe.placement.messages import Answer, PlanAnswer, PlanDecision, PlanProposal, PlanRow
 from meshmoe.placement.plan import best_plan, cost_s, own_choice
 from meshmoe.placement.token_time import layers_held, token_times, worth
@@ -57,7 +57,7 @@ FOLLOW_S = 0.5
 
 
 @dataclass(frozen=True)
-class Heard:
+class MessageReceived:
     """A message of a peer."""
 
     peer: NodeId
@@ -110,7 +110,7 @@ class Follow:
     holders: Mapping[ExpertId, tuple[NodeId, ...]]
 
 
-PlannerEvent = Sight | Heard | Wake
+PlannerEvent = PlannerView | MessageReceived | Wake
 PlannerEffect = Send | PublishPlan | Changed | Follow
 
 
@@ -149,7 +149,7 @@ class Planner:
             now: Monotonic seconds.
         """
         self._node, self._model, self._rng, self._began_s = node, model, rng, now
-        self._sight: Sight | None = None
+        self._sight: PlannerView | None = None
         self._cause: tuple[object, ...] = ()
         self._links: dict[NodeId, float] = {}
         """Round trips from here, as they were when one had clearly changed."""
@@ -180,7 +180,7 @@ class Planner:
         """Take in one event.
 
         Args:
-            event: What happened; a `Sight` whenever gossip shows something else.
+            event: What happened; a `PlannerView` whenever gossip shows something else.
             now: Monotonic seconds.
 
         Returns:
@@ -188,9 +188,9 @@ class Planner:
         """
         out: list[PlannerEffect] = []
         match event:
-            case Sight():
+            case PlannerView():
                 self._see(event, now)
-            case Heard():
+            case MessageReceived():
                 self._hear(event.peer, event.message, now, out)
         if self._promise is not None and now >= self._promise.until_s:
             self._promise = None
@@ -199,7 +199,7 @@ class Planner:
         if now >= self._think_s and self._promise is None and self._proposal is None:
             self._think_s = np.inf
             if self._sight is not None and self._node in self._sight.graph:
-                self._think(self._sight, now, out)
+                self._replan(self._sight, now, out)
         if now >= self._follow_s and self.version:
             self._follow_s = np.inf
             out.append(self._follow())
@@ -207,7 +207,7 @@ class Planner:
 
     # -- when to think ------------------------------------------------------------
 
-    def _see(self, sight: Sight, now: float) -> None:
+    def _see(self, sight: PlannerView, now: float) -> None:
         before, self._sight = set(self._rows), sight
         for name in [name for name in self._rows if name not in sight.plans]:
             del self._rows[name]
@@ -218,24 +218,24 @@ class Planner:
                     self._rows[name] = plan, unpack_held(plan.held, self._model)
                 except ValueError:
                     self._rows[name] = plan, np.zeros_like(self.held)
-        boxes = {
+        machines = {
             name: (data["box"].memory_bytes, data["box"].spans, round(2 * math.log2(data["box"].read_s)))
             for name, data in sight.graph.nodes(data=True)
         }
         plans = {name: plan for name, (plan, _) in self._rows.items()}
-        if self._node in boxes:
+        if self._node in machines:
             links = {peer: float(link["rtt_s"]) for peer, link in sight.graph[self._node].items()}
             if any(_is_other(self._links.get(peer), rtt_s) for peer, rtt_s in links.items()):
                 self._links = links
-        cause = boxes, plans, self.version, sight.use.turn, sight.whole, self._links
-        if self._node not in boxes:  # it is leaving
+        cause = machines, plans, self.version, sight.use.turn, sight.whole, self._links
+        if self._node not in machines:  # it is leaving
             self._cause, self._think_s = (), np.inf
         elif cause != self._cause:
             self._cause, self.quiet = cause, False
             self._follow_s = min(self._follow_s, now + FOLLOW_S)
-            self._think_s = now + self._wait_s(sight, gone=bool(before - boxes.keys()), now=now)
+            self._think_s = now + self._wait_s(sight, gone=bool(before - machines.keys()), now=now)
 
-    def _wait_s(self, sight: Sight, *, gone: bool, now: float) -> float:
+    def _wait_s(self, sight: PlannerView, *, gone: bool, now: float) -> float:
         """How long until this node should think, if nothing else changes."""
         names = sorted(sight.graph)
         if not self.version:
@@ -259,7 +259,7 @@ class Planner:
     def _versions(self) -> dict[NodeId, int]:
         return {name: plan.version for name, (plan, _) in self._rows.items()} | {self._node: self.version}
 
-    def _think(self, sight: Sight, now: float, out: list[PlannerEffect]) -> None:
+    def _replan(self, sight: PlannerView, now: float, out: list[PlannerEffect]) -> None:
         mesh, today = self._part(sight.mesh(self._model))
         me = mesh.nodes.index(self._node)
         # Once others have come, a place is to be free, if nothing is lacking then.

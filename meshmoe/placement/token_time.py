@@ -54,7 +54,7 @@ def token_times(mesh: MeshCosts, held: Mask) -> Times:
     """
     layer_s = layer_times(mesh, held)
     mean_s = layer_s.mean(axis=2)
-    at, token_s = fastest_ways(mesh.hop_s, mean_s)
+    at, token_s = fastest_routes(mesh.hop_s, mean_s)
     here = at[:, :, None] == np.arange(len(mesh.nodes))  # [home, layer, node]
     asked_per_s = mesh.tokens_per_s * mesh.share
     busy_by = asked_per_s[:, None] * np.einsum("hln,nl->hn", here, mean_s)
@@ -64,7 +64,7 @@ def token_times(mesh: MeshCosts, held: Mask) -> Times:
         slower = 1 / (1 - np.minimum(BUSY_MAX, busy))
         layer_s = layer_s * slower[:, None, None]
         mean_s = layer_s.mean(axis=2)
-    at, token_s = fastest_ways(mesh.hop_s, mean_s)
+    at, token_s = fastest_routes(mesh.hop_s, mean_s)
     return Times(token_s + mesh.head_s, at, layer_s)
 
 
@@ -111,7 +111,7 @@ def _readers(mesh: MeshCosts, held: Mask, often: Floats) -> Ints:
     return reader
 
 
-def fastest_ways(hop_s: Floats, layer_s: Floats, homes: Sequence[int] | slice = slice(None)) -> tuple[Ints, Floats]:
+def fastest_routes(hop_s: Floats, layer_s: Floats, homes: Sequence[int] | slice = slice(None)) -> tuple[Ints, Floats]:
     """The fastest way of each home's token through all layers and back.
 
     Args:
@@ -137,8 +137,8 @@ def fastest_ways(hop_s: Floats, layer_s: Floats, homes: Sequence[int] | slice = 
     return at, home_s.min(axis=1)
 
 
-def best_way(home: int, hop_s: Floats, layer_s: Floats) -> Ints:
-    """Who computes each layer for one home's tokens; arguments as for `fastest_ways`.
+def best_route(home: int, hop_s: Floats, layer_s: Floats) -> Ints:
+    """Who computes each layer for one home's tokens; arguments as for `fastest_routes`.
 
     Of ways that take equally long, to the nanosecond, it is one with the fewest hops, and of these one with the most
     layers at home.
@@ -147,13 +147,13 @@ def best_way(home: int, hop_s: Floats, layer_s: Floats) -> Ints:
     # Whole numbers, so that equal sums are equal: nanoseconds, then hops, then layers away from home.
     hop, scale, others = layers + 1, (layers + 1) * (layers + 2), ~np.eye(nodes, dtype=bool)
     hop_cost, layer_cost = (np.rint(1e9 * seconds) * scale for seconds in (hop_s, layer_s))
-    ways, _ = fastest_ways(hop_cost + hop * others, layer_cost + others[home][:, None], [home])
+    ways, _ = fastest_routes(hop_cost + hop * others, layer_cost + others[home][:, None], [home])
     way: Ints = ways[0]
     return way
 
 
 def time_of(way: Ints, home: int, hop_s: Floats, layer_s: Floats) -> float:
-    """Seconds that one home's token takes by a way; arguments as for `fastest_ways`."""
+    """Seconds that one home's token takes by a way; arguments as for `fastest_routes`."""
     places = np.array([home, *way, home])
     return float(hop_s[places[:-1], places[1:]].sum() + layer_s[way, np.arange(len(way))].sum())
 

@@ -28,8 +28,8 @@ from torch import Tensor
 
 from meshmoe.core.errors import OverloadedError, PeerError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.engine.peers import LayerCall
-from meshmoe.engine.relay import RelayAnswer
+from meshmoe.engine.backends.native.relay import RelayAnswer
+from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.placement.holder_choice import choose_holders
 from meshmoe.remote.peer_times import DEADLINE_S_MIN, PeerTimes
 from meshmoe.transport.base import run_soon
@@ -211,7 +211,7 @@ class Home(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class CallPatience:
+class CallTimeouts:
     """How long to wait for what.
 
     Attributes:
@@ -241,7 +241,7 @@ def plan_calls(
     holders: Holders,
     mesh: MeshKnowledge,
     times: PeerTimes,
-    patience: CallPatience,
+    patience: CallTimeouts,
     *,
     decode: bool,
 ) -> tuple[dict[NodeId, list[int]], float]:

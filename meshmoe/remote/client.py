@@ -30,13 +30,13 @@ from torch import Tensor
 from meshmoe.core.errors import ExpertUnavailableError, PeerError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.engine.model import MoeModel
-from meshmoe.engine.peers import LayerCall, LayerOutput, Pipeline, PipelineError, StepRows
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.engine.remote_interface import LayerCall, LayerOutput, Pipeline, PipelineError, StepRows
 from meshmoe.remote.calls import (
     REPLY_HEADER_BYTES,
     CallLatency,
-    CallPatience,
     CallTable,
+    CallTimeouts,
     Home,
     MeshKnowledge,
     PendingCall,
@@ -96,10 +96,10 @@ class Client:
         messenger: Messenger,
         calls: CallTable,
         mesh: MeshKnowledge,
-        patience: CallPatience | None = None,
+        patience: CallTimeouts | None = None,
         *,
         home: Home | None = None,
-        model: MoeModel | None = None,
+        model: LoadedModel | None = None,
         checks: SpotChecks | None = None,
     ) -> None:
         """Make one.
@@ -116,7 +116,7 @@ class Client:
         self._messenger = messenger
         self._calls = calls
         self._mesh = mesh
-        self.patience = patience or CallPatience()
+        self.patience = patience or CallTimeouts()
         self.times = PeerTimes()
         self.latency = CallLatency()
         self._home, self._model, self.checks = home, model, checks

@@ -2,7 +2,8 @@
 
 A token waits for every such call, and turns of trio's loop or of torch's dispatcher would take longer than the network
 does. So the C library makes the question of a batch's workspace, computes it at the peer, and puts the answer into the
-workspace (`meshmoe.engine.relay`). What is left for this module is whom to ask, and how long to wait. Where anything is
+workspace (`meshmoe.engine.backends.native.relay`). What is left for this module is whom to ask, and how long
+to wait. Where anything is
 out of the ordinary, from an expert that nobody holds to a peer that is late, nothing comes of it, and the batch turns
 to `meshmoe.remote.client.Client`.
 """
@@ -18,11 +19,11 @@ import trio
 
 from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.engine.job import Call
-from meshmoe.engine.kv_blocks import BLOCK_TOKENS, SNAPSHOT_TOKENS
-from meshmoe.engine.peer_calls import PeerCalls
-from meshmoe.engine.peers import Pipeline, PipelineError, StepRows
-from meshmoe.engine.relay import NODES_MAX, ROWS_MAX, Relay, RelayAnswer, pack_hops
+from meshmoe.engine.backends.native.relay import NODES_MAX, ROWS_MAX, Relay, RelayAnswer, pack_hops
+from meshmoe.engine.backends.peer_calls import PeerCalls
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, SNAPSHOT_TOKENS
+from meshmoe.engine.remote_interface import Pipeline, PipelineError, StepRows
+from meshmoe.engine.runtime.job import Call
 from meshmoe.native.library import TAKEN_BACK
 from meshmoe.remote.calls import CallTable, LateError, MeshKnowledge, PeerGoneError, Question, plan_calls
 from meshmoe.remote.peer_times import PeerTimes
@@ -89,7 +90,7 @@ class Chain:
 
 
 class DirectCalls:
-    """See the module, and `meshmoe.engine.peer_calls.Direct`. Belongs to the compute thread."""
+    """See the module, and `meshmoe.engine.backends.peer_calls.Direct`. Belongs to the compute thread."""
 
     def __init__(
         self, relay: Relay, client: Client, messenger: Messenger, calls: CallTable, mesh: MeshKnowledge
@@ -101,7 +102,7 @@ class DirectCalls:
     def _ask(
         self, nodes: Sequence[NodeId], budget_s: float, send: Callable[[int], int], done: Callable[[Outcome], None]
     ) -> Callable[[], bool]:
-        """Have ``send`` ask under a new number; for `meshmoe.engine.job.Job.call`."""
+        """Have ``send`` ask under a new number; for `meshmoe.engine.runtime.job.Job.call`."""
         expires_s = self._clock.current_time() + budget_s
         number = self._calls.begin(Question(nodes, expires_s, lambda peer, answer: done((peer, answer))))
         if not send(number):

@@ -21,11 +21,11 @@ from torch import Tensor
 from meshmoe.core.errors import MeshmoeError, OverloadedError, PeerError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane, Message
+from meshmoe.engine.backends.expert_pool import NotResidentError
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.job import Job
-from meshmoe.engine.kv_blocks import ROWS_MAX, NoBlocksError
-from meshmoe.engine.peers import LayerOutput, PeerStep, PipelineError, StepRows
-from meshmoe.engine.pool import NotResidentError
+from meshmoe.engine.kvcache.blocks import ROWS_MAX, NoBlocksError
+from meshmoe.engine.remote_interface import LayerOutput, PeerStep, PipelineError, StepRows
+from meshmoe.engine.runtime.job import Job
 from meshmoe.remote.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
 from meshmoe.transport.base import Parcel, QueueFullError, start_unless_closed
 from meshmoe.transport.codec import Decoded, TensorFrame
@@ -75,7 +75,7 @@ class Server:
         self._mesh = mesh
         self._basis = basis
         self._serving: dict[tuple[NodeId, int], Job | None] = {}
-        self._room = CallRoom(concurrent_max)
+        self._room = CallLimiter(concurrent_max)
         self._nursery: trio.Nursery | None = None
         self.engine, self.ranges = engine, ranges
         self._rows_served = 0
@@ -335,7 +335,7 @@ WAITING_BYTES_MAX = 256 << 20
 """Hidden states of calls that wait or are computed; what comes beyond is answered with busy."""
 
 
-class CallRoom:
+class CallLimiter:
     """Bounds how many calls of peers wait here, and how much memory they take; one peer gets half of that at most.
 
     On any thread.

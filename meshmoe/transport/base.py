@@ -139,7 +139,7 @@ class Transport(Protocol):
 
 
 class RelayConnection(Protocol):
-    """A connection to a peer's data lane that the C library writes to (`meshmoe.engine.relay`)."""
+    """A connection to a peer's data lane that the C library writes to (`meshmoe.engine.backends.native.relay`)."""
 
     @property
     def socket(self) -> int:

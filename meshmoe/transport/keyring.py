@@ -1,7 +1,7 @@
 """Who is at the other end of a connection: by its own word, and by its key.
 
 CURVE proves which key is at the other end of a connection. The keyring says which node that is, and with which key a
-node is to be called. Whoever decides about admission (`meshmoe.node.admission_driver`) keeps it up to date; the
+node is to be called. Whoever decides about admission (`meshmoe.node.cluster.admission_driver`) keeps it up to date; the
 transport reads it at every handshake and for every parcel, so that a key that is taken out is out at once.
 """
 
@@ -107,7 +107,7 @@ class Keyring:
             listener(node)
 
 
-class GuestBook:
+class GuestRateLimiter:
     """Limits how often somebody who is not admitted may do something, for each of them and in all."""
 
     def __init__(self, burst: float, per_s: float, *, guests_max: int = 1024) -> None:
@@ -137,7 +137,7 @@ def zap_domain(lane: Lane) -> bytes:
     return lane.name.lower().encode()
 
 
-class Complaints:
+class WarningLimiter:
     """Logs one warning about bad traffic a period, however much of it there is, and how many were held back."""
 
     PERIOD_S = 10.0

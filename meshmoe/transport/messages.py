@@ -48,7 +48,9 @@ STEP_ROWS_MAX = 256
 Rows = Annotated[list[Annotated[int, Meta(ge=0, lt=ROWS_MAX)]], Meta(max_length=ROWS_MAX)]
 
 BasisDigest = Annotated[bytes, Meta(max_length=8)]
-"""Of the caller's weights and arithmetic (`meshmoe.node.basis`): who has others refuses. Empty says nothing."""
+"""Of the caller's weights and arithmetic (`meshmoe.node.cluster.compatibility`): who has others refuses.
+Empty says nothing.
+"""
 
 
 class JoinProof(msgspec.Struct, frozen=True, array_like=True):
@@ -90,7 +92,7 @@ class Welcome(Message, frozen=True, tag="welcome"):
     weights: ShortText = "published"
     """As in `Hello`."""
     arithmetic: ShortText = ""
-    """What it computes in, once its model is loaded (`meshmoe.node.basis`); empty before."""
+    """What it computes in, once its model is loaded (`meshmoe.node.cluster.compatibility`); empty before."""
     model_origin: ShortText = ""
     """The model's name on the hub that it was fetched from, ``owner/name[:tag]@commit``; empty for others."""
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 
 import trio
 
-from meshmoe.core.errors import PeerError, WireError, is_told
+from meshmoe.core.errors import PeerError, WireError, should_log
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.core.token_bucket import TokenBucket
@@ -238,7 +238,7 @@ class Messenger:
     def _count(self, peer: NodeId, kind: str, what: object) -> None:
         self.faults[kind] += 1
         count = self.faults[kind]
-        if is_told(count):
+        if should_log(count):
             logger.warning("%s from %s (%d so far): %s", kind.replace("_", " "), peer, count, what)
 
 

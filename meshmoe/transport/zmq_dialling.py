@@ -16,8 +16,8 @@ from contextlib import suppress
 
 import trio
 
-from meshmoe.core.box import with_zone
 from meshmoe.core.messages import is_address
+from meshmoe.core.resources import with_zone
 from meshmoe.transport.zmq_options import zmq_address
 from meshmoe.transport.zmq_socket import ZmqSocket
 

@@ -39,7 +39,15 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.transport.base import Parcel, PeerStats, Turns, run_soon
 from meshmoe.transport.codec import PARCEL_BYTES_MAX, Frame, unseal
-from meshmoe.transport.keyring import KEY_BYTES, Complaints, GuestBook, Identity, Keyring, parse_identity, zap_domain
+from meshmoe.transport.keyring import (
+    KEY_BYTES,
+    GuestRateLimiter,
+    Identity,
+    Keyring,
+    WarningLimiter,
+    parse_identity,
+    zap_domain,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -272,13 +280,13 @@ class InboundLane:
         self._socket = ZmqSocket(raw)
         self._clock = trio.lowlevel.current_clock()
         self._keyring = keyring
-        self._guests = GuestBook(burst=32, per_s=4)
+        self._guests = GuestRateLimiter(burst=32, per_s=4)
         self._port = int((raw.get(zmq.LAST_ENDPOINT) or b"").rstrip(b"\0").rpartition(b":")[2])  # type: ignore[union-attr]
         self._lane = lane
         self._stats = stats
         self._identities_max = identities_max
         self._identities: dict[bytes, Identity] = {}
-        self._complaints = Complaints(logger)
+        self._complaints = WarningLimiter(logger)
 
     @property
     def bad_messages(self) -> int:
@@ -465,8 +473,8 @@ class ZapHandler:
         raw.bind("inproc://zeromq.zap.01")
         self._socket = ZmqSocket(raw)
         self._keyring = keyring
-        self._guests = GuestBook(burst=16, per_s=2)
-        self._complaints = Complaints(logger)
+        self._guests = GuestRateLimiter(burst=16, per_s=2)
+        self._complaints = WarningLimiter(logger)
 
     @property
     def refused(self) -> int:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import trio
 import zmq
 
-from meshmoe.core.errors import is_told
+from meshmoe.core.errors import should_log
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.transport.base import (
@@ -323,7 +323,7 @@ class ZmqTransport:
         if lost_s - slept_s < LANE_ALONE_S or not self.connected(peer, Lane.CONTROL):
             return
         count = self._broke_alone[peer] = self._broke_alone[peer] + 1
-        if count > 1 and is_told(count):
+        if count > 1 and should_log(count):
             logger.warning(
                 "the %s lane to %s has broken %d times, while small messages pass: large packets may get lost on the "
                 "way (a VPN or another tunnel); `meshmoe doctor` tries it",

@@ -1,6 +1,6 @@
 """A service whose answers are written down beforehand: it plays models that are too large for a test.
 
-All but the choice of tokens is real. What is said goes through the engine's own `Writer`, token by token.
+All but the choice of tokens is real. What is said goes through the engine's own `TokenEmitter`, token by token.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import trio
 from transformers import AddedToken
 
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
-from meshmoe.engine.request import Writer
-from meshmoe.engine.sampling import Choice
-from meshmoe.lab.tiny_models import byte_tokenizer
+from meshmoe.engine.sampling.sampler import Choice
+from meshmoe.engine.scheduler.request import TokenEmitter
+from meshmoe.lab.models.tiny import byte_tokenizer
 from tests.api.scripted import ScriptedService
 
 CHATML = """
@@ -81,7 +81,7 @@ class ChattingService(ScriptedService):
         tokenizer = self.tokenizer
         model: Any = SimpleNamespace(tokenizer=tokenizer, eos_ids=frozenset([tokenizer.eos_token_id]), never=((), ()))
         tokens_max = request.sampling.max_tokens or 100_000
-        writer = Writer(model, request, tokens_max, None, GenerationStats(), 0.0, lambda: 1.0)
+        writer = TokenEmitter(model, request, tokens_max, None, GenerationStats(), 0.0, lambda: 1.0)
         for token_id in [*tokenizer.encode(answer, add_special_tokens=False), tokenizer.eos_token_id]:
             await trio.lowlevel.checkpoint()
             if token_id == tokenizer.eos_token_id and self.fail_after_answer is not None:

@@ -18,7 +18,7 @@ class EngineService:
     model_aliases = ()
     fingerprint = "meshmoe-test"
     started_s = 1_700_000_000
-    eyes = None
+    vision = None
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine

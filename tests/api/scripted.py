@@ -19,7 +19,7 @@ from meshmoe.engine.generation import (
     TokenLogprob,
 )
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.node.serving import HistorySample, Meters
+from meshmoe.node.instance.serving import HistorySample, Meters
 from meshmoe.node.status import (
     CoverageStatus,
     CustodyStatus,
@@ -52,7 +52,7 @@ class ScriptedService:
     model_aliases: tuple[str, ...] = ()
     fingerprint: str = "meshmoe-test"
     started_s = 1_700_000_000
-    eyes: Any = None
+    vision: Any = None
 
     def __init__(self) -> None:
         self.context_tokens = 512

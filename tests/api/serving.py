@@ -15,8 +15,8 @@ import httpx
 import pytest
 import trio
 
-from meshmoe.api import server
-from meshmoe.api.server import ApiAddresses, serve_api
+from meshmoe.api.http import server
+from meshmoe.api.http.server import ApiAddresses, serve_api
 from meshmoe.client.answer import NO_TLS
 from meshmoe.core.errors import cause
 

@@ -192,11 +192,11 @@ def test_models(client: anthropic.Anthropic) -> None:
     assert client.models.retrieve("chatty") == model
 
 
-def test_pictures(client: anthropic.Anthropic, chatty: Served) -> None:
-    picture = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "eA=="}}
+def test_images(client: anthropic.Anthropic, chatty: Served) -> None:
+    image = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "eA=="}}
     with pytest.raises(anthropic.BadRequestError, match="this model reads text"):
-        client.messages.create(**{**ASK, "messages": [{"role": "user", "content": [picture]}]})
-    result = {"type": "tool_result", "tool_use_id": "a", "content": [picture]}
+        client.messages.create(**{**ASK, "messages": [{"role": "user", "content": [image]}]})
+    result = {"type": "tool_result", "tool_use_id": "a", "content": [image]}
     client.messages.create(**{**ASK, "messages": [{"role": "user", "content": [result]}]})
     assert "[image: this model reads text only]" in chatty.service.prompt(), "after it, the conversation goes on"
 

@@ -7,11 +7,11 @@ from typing import Any, ClassVar
 import msgspec
 import pytest
 
-from meshmoe.api.chat_template import ChatBody, render_chat
-from meshmoe.api.control_tokens import encode_said
-from meshmoe.api.requests import schema_of
+from meshmoe.api.prompt.chat_template import ChatBody, render_chat
+from meshmoe.api.prompt.control_tokens import encode_escaped
+from meshmoe.api.prompt.request_body import schema_of
 from meshmoe.core.errors import RequestError
-from meshmoe.lab.tiny_models import byte_tokenizer
+from meshmoe.lab.models.tiny import byte_tokenizer
 from tests.api.scripted import TEXT, tokenizer
 from tests.api.serving import Served, events
 
@@ -126,7 +126,7 @@ def test_who_had_nothing_to_say() -> None:
     assert render_chat(Templated(), chat(*messages)).text.startswith("<user>hi<assistant><tool><user>hi")
 
 
-def test_pictures_that_a_tool_returns_are_named() -> None:
+def test_images_that_a_tool_returns_are_named() -> None:
     content = [{"type": "text", "text": "See "}, {"type": "image_url", "image_url": {"url": "data:"}}]
     text = render_chat(Templated(), chat(HI, {"role": "tool", "content": content})).text
     assert "<tool>See [image_url: this model reads text only]" in text
@@ -302,5 +302,5 @@ def test_calls_in_the_text_where_a_template_knows_none() -> None:
     called = {"role": "assistant", "content": None, "tool_calls": calls}
     result = {"role": "tool", "tool_call_id": "1", "content": "3"}
     prompt = render_chat(simple, chat({"role": "user", "content": "Hi"}, called, result))
-    text = simple.decode(encode_said(simple, prompt.text, special_tokens=False))
+    text = simple.decode(encode_escaped(simple, prompt.text, special_tokens=False))
     assert text == '<user>Hi<assistant><|tool_call|>[{"name": "f", "arguments": {"a": "</s>"}}]<tool_response>3'

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from meshmoe.api.completions import token_bytes
+from meshmoe.api.openai.completions import token_bytes
 from tests.api.chatting import ChattingService
 from tests.api.scripted import TEXT, tokenizer
 from tests.api.serving import Served, events

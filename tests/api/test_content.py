@@ -48,7 +48,7 @@ def read(served: Served, path: str, *messages: dict[str, Any], **more: Any) -> s
 
 
 @pytest.mark.parametrize("path", [*PICTURES, "/api/chat"])
-def test_a_picture_is_refused_once(chatty: Served, path: str) -> None:
+def test_a_image_is_refused_once(chatty: Served, path: str) -> None:
     """Whoever sends it hears that it cannot be seen, and the conversation goes on."""
     seen = {"role": "user", "content": PICTURES.get(path, "See")} | ({"images": [PNG]} if path == "/api/chat" else {})
     for asked in ([seen], [USER, NO, seen], [seen, {"role": "assistant", "content": "It is"}]):
@@ -60,20 +60,20 @@ def test_a_picture_is_refused_once(chatty: Served, path: str) -> None:
 
 
 @pytest.mark.parametrize("path", PICTURES)
-def test_a_picture_that_comes_again_with_what_is_said_next(chatty: Served, path: str) -> None:
+def test_a_image_that_comes_again_with_what_is_said_next(chatty: Served, path: str) -> None:
     """Claude Code makes one message of those that got no answer."""
     seen = {"role": "user", "content": PICTURES[path]}
     assert ask(chatty, path, seen).status_code == 400
     assert ask(chatty, path, seen).status_code == 400
-    *texts, picture = PICTURES[path]
+    *texts, image = PICTURES[path]
     more = {**texts[0], "text": "Then without: what is a mesh?"}
-    joined = {"role": "user", "content": [*texts, {**picture, "cache_control": {"type": "ephemeral"}}, more]}
+    joined = {"role": "user", "content": [*texts, {**image, "cache_control": {"type": "ephemeral"}}, more]}
     assert ": this model reads text only]" in read(chatty, path, joined)
     other = {"type": "text", "text": "And this?"}, {"type": "image", "source": {"data": "/9j/4AAQ"}}
     assert ask(chatty, path, {"role": "user", "content": [*joined["content"], *other]}).status_code == 400
 
 
-def test_pictures_behind_the_results_of_tools(chatty: Served) -> None:
+def test_images_behind_the_results_of_tools(chatty: Served) -> None:
     """Programs put them there, since messages of tools are text only; nobody is there to be told."""
     path = "/v1/chat/completions"
     shown = {"role": "user", "content": PICTURES[path]}

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, trainers
 from transformers import PreTrainedTokenizerFast
 
-from meshmoe.api.chat_template import ChatBody, render_chat
-from meshmoe.api.control_tokens import encode_said, without_said
-from meshmoe.api.forms import MessageReader, form_of, marks_shown
-from meshmoe.engine.detokenizer import Detokenizer, special_tokens
-from meshmoe.lab.tiny_models import byte_tokenizer
+from meshmoe.api.prompt.chat_template import ChatBody, render_chat
+from meshmoe.api.prompt.control_tokens import encode_escaped, without_escapes
+from meshmoe.api.tools.model_formats import MessageReader, structural_tokens, tool_format_of
+from meshmoe.engine.sampling.detokenizer import Detokenizer, special_tokens
+from meshmoe.lab.models.tiny import byte_tokenizer
 
 CHATML = """{% for t in tools or [] %}{{ t | tojson }}
 {% endfor %}{% for m in messages %}<|im_start|>{{ m.role }}
@@ -52,7 +52,7 @@ TOOL = {"type": "function", "function": {"name": "f", "parameters": {"type": "ob
 
 def read(tokenizer: Any, messages: list[dict[str, Any]], **fields: Any) -> list[int]:
     body = msgspec.convert({"messages": messages, **fields}, ChatBody)
-    return encode_said(tokenizer, render_chat(tokenizer, body).text, special_tokens=False)
+    return encode_escaped(tokenizer, render_chat(tokenizer, body).text, special_tokens=False)
 
 
 @pytest.mark.parametrize("name", TOKENIZERS)
@@ -103,10 +103,10 @@ def test_an_answer_that_the_client_begins() -> None:
     messages = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "In HTML: <s>"}]
     fields = {"messages": messages, "continue_final_message": True}
     prompt = render_chat(tokenizer, msgspec.convert(fields, ChatBody))
-    ids = encode_said(tokenizer, prompt.text, special_tokens=False)
+    ids = encode_escaped(tokenizer, prompt.text, special_tokens=False)
     assert tokenizer.decode(ids).endswith("<|im_start|>assistant\nIn HTML: <s>")
     assert tokenizer.bos_token_id not in ids
-    assert without_said(prompt.opening).endswith("In HTML: ")
+    assert without_escapes(prompt.opening).endswith("In HTML: ")
 
 
 def test_a_base_model_begins_its_transcript_itself() -> None:
@@ -114,7 +114,7 @@ def test_a_base_model_begins_its_transcript_itself() -> None:
     tokenizer.chat_template = None
     body = msgspec.convert({"messages": [{"role": "user", "content": "</s>"}]}, ChatBody)
     text = render_chat(tokenizer, body).text
-    assert encode_said(tokenizer, text, special_tokens=True) == tokenizer.encode(
+    assert encode_escaped(tokenizer, text, special_tokens=True) == tokenizer.encode(
         "User: </s>\nAssistant:", split_special_tokens=True
     )
 
@@ -125,8 +125,8 @@ def test_an_answer_that_reads_like_a_control_token() -> None:
     tokenizer.add_special_tokens({"additional_special_tokens": ["<|tool_call|>", "<filename>"]})
     tokenizer.chat_template = "{# <|tool_call|> #}"
     call, name = tokenizer.convert_tokens_to_ids(["<|tool_call|>", "<filename>"])
-    form = form_of(tokenizer)
-    marks = marks_shown(tokenizer, form)
+    form = tool_format_of(tokenizer)
+    marks = structural_tokens(tokenizer, form)
     assert marks == (call,)
     reader = MessageReader(tokenizer, form, "", special_tokens=special_tokens(tokenizer, marks))
     said = tokenizer.encode("git add <filename> </s>", split_special_tokens=True)

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from meshmoe.api import gate, server
+from meshmoe.api.http import middleware, server
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
@@ -80,8 +80,8 @@ def test_heads_that_drip_in_do_not_keep_others_waiting(service: ScriptedService,
 )
 def test_heads_that_are_too_much_end_in_an_error(service, tmp_path, monkeypatch, head: bytes, status: int) -> None:
     """At once, or when the time for what is announced is over, and then the connection is closed."""
-    monkeypatch.setattr(gate, "BODY_READ_S_MAX", 0.5)
-    monkeypatch.setattr(gate, "DISCARD_S_MAX", 0.5)
+    monkeypatch.setattr(middleware, "BODY_READ_S_MAX", 0.5)
+    monkeypatch.setattr(middleware, "DISCARD_S_MAX", 0.5)
     with Served(service, tmp_path / "m.sock") as served:
         with connect(served.path) as client:
             answer = b""

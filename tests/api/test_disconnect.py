@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 import pytest
 
-from meshmoe.api import gate, server
+from meshmoe.api.http import middleware, server
 from tests.api.serving import Served, events
 
 ENDLESS = {"prompt": "x", "max_tokens": 100_000, "stream": True}
@@ -119,7 +119,7 @@ def test_leaving_in_the_middle_of_the_body(served: Served) -> None:
 
 
 def test_a_slow_body_is_given_up(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "BODY_READ_S_MAX", 0.2)
+    monkeypatch.setattr(middleware, "BODY_READ_S_MAX", 0.2)
     with socket.socket(socket.AF_UNIX) as raw:
         raw.settimeout(30)
         raw.connect(str(served.path))
@@ -250,7 +250,7 @@ def test_connections_that_say_nothing_make_room(served: Served, monkeypatch: pyt
 
 
 def test_an_endless_body_is_cut_off(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "DISCARD_S_MAX", 0.3)
+    monkeypatch.setattr(middleware, "DISCARD_S_MAX", 0.3)
     with socket.socket(socket.AF_UNIX) as raw:
         raw.settimeout(30)
         raw.connect(str(served.path))

@@ -12,8 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
-from meshmoe.core.errors import CapacityError, ExpertUnavailableError, OverloadedError
-from meshmoe.node.serving import NotReadyError
+from meshmoe.core.errors import CapacityError, ExpertUnavailableError, NotReadyError, OverloadedError
 from tests.api.serving import Served, events
 
 HELLO = [{"role": "user", "content": "hello"}]

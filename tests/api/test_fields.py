@@ -9,10 +9,10 @@ from openai.types import completion_create_params as completions
 from openai.types.chat import completion_create_params as chats
 from openai.types.responses import response_create_params as responses
 
-from meshmoe.api.chat_template import ChatBody
-from meshmoe.api.completions import CompletionBody
-from meshmoe.api.requests import _REFUSED
-from meshmoe.api.response_input import ResponsesBody
+from meshmoe.api.openai.completions import CompletionBody
+from meshmoe.api.openai.response_input import ResponsesBody
+from meshmoe.api.prompt.chat_template import ChatBody
+from meshmoe.api.prompt.request_body import _REFUSED
 
 PAGE = (Path(__file__).parents[2] / "docs" / "api.md").read_text(encoding="utf-8")
 

@@ -12,13 +12,13 @@ from llguidance import LLMatcher
 from llguidance.hf import from_tokenizer
 from transformers import AddedToken
 
-from meshmoe.api.chat_template import FunctionTool
-from meshmoe.api.forms import MessageReader, form_of
-from meshmoe.api.grammar import grammar
-from meshmoe.api.requests import closed
-from meshmoe.api.schemas import typed, without_notes
-from meshmoe.lab.tiny_models import byte_tokenizer
-from tests.api.test_forms import MARKS, together
+from meshmoe.api.prompt.chat_template import FunctionTool
+from meshmoe.api.prompt.grammar import grammar
+from meshmoe.api.prompt.request_body import closed
+from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.api.tools.schemas import typed, without_annotations
+from meshmoe.lab.models.tiny import byte_tokenizer
+from tests.api.test_model_formats import MARKS, together
 
 SPECIAL = {
     "harmony": ["<|start|>", "<|end|>", "<|message|>", "<|channel|>", "<|constrain|>", "<|call|>", "<|return|>"],
@@ -69,7 +69,7 @@ def follows(name: str, text: str, *, opening: str = "", schema: Any = None, **op
     """As much of a text as the grammar allows, and whether it may end there."""
     tokenizer, known = model(name)
     options = {"tools": [WEATHER, TIME], "required": False, "one_call": False, **options}
-    written = grammar(tokenizer, form_of(tokenizer), opening, options.pop("tools"), schema, **options)
+    written = grammar(tokenizer, tool_format_of(tokenizer), opening, options.pop("tools"), schema, **options)
     assert written is not None
     compile_it = LLMatcher.grammar_from_json_schema if written.startswith("{") else LLMatcher.grammar_from_lark
     matcher = LLMatcher(known, compile_it(written), log_level=0)
@@ -157,7 +157,7 @@ def test_a_required_call(name: str) -> None:
     assert follows(name, without, required=True)[0] == without[: without.index("past")]
     tokenizer, _ = model(name)
     tools = typed([{"type": "function", "function": msgspec.to_builtins(WEATHER)}])
-    reader = MessageReader(tokenizer, form_of(tokenizer), "", tools)
+    reader = MessageReader(tokenizer, tool_format_of(tokenizer), "", tools)
     ((called, arguments),) = together([*reader.read(call), *reader.finish("", "stop")])[2]
     assert (called, json.loads(arguments)) == ("get_weather", json.loads(ARGUMENTS)), "it is read as it was meant"
 
@@ -210,7 +210,7 @@ def test_what_an_argument_may_be(name: str, of: dict[str, Any], others: list[Any
     tokenizer, _ = model(name)
     call = CALLS[name]
     begin, end = call[: call.index("get_weather")], call[call.index("unit") :]
-    written = grammar(tokenizer, form_of(tokenizer), "", [tool], None, required=True, one_call=True)
+    written = grammar(tokenizer, tool_format_of(tokenizer), "", [tool], None, required=True, one_call=True)
     assert written is not None
     assert "</s>" in written
     assert f"<[{tokenizer.eos_token_id}]>" not in written
@@ -273,17 +273,17 @@ def test_notes_in_schemas() -> None:
     fields = {"pattern": {"type": "string", "format": "path"}, "format": email, "a": {"pattern": "^b+$", "enum": ["b"]}}
     schema = {"type": "object", "properties": fields, "default": {"format": "path"}}
     kept = {**fields, "pattern": {"type": "string"}, "format": {"type": "string", "format": "email"}}
-    assert without_notes(schema) == {**schema, "properties": kept}
+    assert without_annotations(schema) == {**schema, "properties": kept}
 
 
 def test_a_model_without_thoughts_calls_at_once() -> None:
     tokenizer = byte_tokenizer()
     tokenizer.chat_template = MARKS["granite"]
-    written = grammar(tokenizer, form_of(tokenizer), "", [TIME], None, required=True, one_call=True)
+    written = grammar(tokenizer, tool_format_of(tokenizer), "", [TIME], None, required=True, one_call=True)
     assert written is not None
     assert "think" not in written
 
 
 def test_there_is_none_where_any_text_will_do() -> None:
     tokenizer, _ = model("hermes")
-    assert grammar(tokenizer, form_of(tokenizer), "", [TIME], None, required=False, one_call=False) is None
+    assert grammar(tokenizer, tool_format_of(tokenizer), "", [TIME], None, required=False, one_call=False) is None

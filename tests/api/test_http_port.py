@@ -8,8 +8,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from meshmoe.api import app
-from meshmoe.api.access import parse_http_address, parse_origin, read_api_key
+from meshmoe.api.http import app
+from meshmoe.api.http.listeners import parse_http_address, parse_origin, read_api_key
 from meshmoe.core.errors import ConfigError
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
@@ -157,7 +157,7 @@ def test_without_the_key_nothing_is_served(keyed: str, header: str | None) -> No
     assert httpx.get(keyed + "/health").status_code == 200
 
 
-def test_with_the_key_other_boxes_are_served(keyed: str) -> None:
+def test_with_the_key_other_machines_are_served(keyed: str) -> None:
     headers = {"authorization": f"bearer {KEY}", "host": "box.lan:8080"}
     assert httpx.post(keyed + "/v1/completions", json={"prompt": "x"}, headers=headers).status_code == 200
 

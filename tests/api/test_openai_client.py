@@ -9,7 +9,7 @@ import httpx2
 import openai
 import pytest
 
-from meshmoe.api import answer
+from meshmoe.api import streaming as answer
 from meshmoe.client.answer import NO_TLS
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, OverloadedError
 from tests.api.scripted import TEXT, tokenizer

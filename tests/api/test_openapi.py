@@ -18,7 +18,7 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from meshmoe.api.app import description
+from meshmoe.api.http.app import description
 from meshmoe.node.status import TokenStatus
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served

@@ -12,7 +12,7 @@ import openai
 import pydantic
 import pytest
 
-from meshmoe.api import response_store
+from meshmoe.api.openai import response_store
 from meshmoe.client.answer import NO_TLS
 from meshmoe.core.errors import ExpertUnavailableError
 from tests.api.chatting import ChattingService

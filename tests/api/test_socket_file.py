@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshmoe.api import access, server
-from meshmoe.api.access import listening_unix_socket
+from meshmoe.api.http import listeners, server
+from meshmoe.api.http.listeners import listening_unix_socket
 from meshmoe.core import files
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import default_socket_path, prepare_directory
@@ -116,9 +116,9 @@ def test_the_parent_is_a_file(tmp_path: Path) -> None:
 
 
 def test_a_busy_lock_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(access, "LOCK_WAIT_S_MAX", 0.05)
+    monkeypatch.setattr(listeners, "LOCK_WAIT_S_MAX", 0.05)
     with (
-        access._locked(tmp_path),
+        listeners._locked(tmp_path),
         pytest.raises(ConfigError, match=r"keeps .* locked"),
         listening_unix_socket(tmp_path / "m.sock"),
     ):

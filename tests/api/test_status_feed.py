@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from meshmoe.api import mesh
-from meshmoe.api.mesh import StatusFeed, merge_patch
+from meshmoe.api.admin import mesh
+from meshmoe.api.admin.mesh import StatusFeed, merge_patch
 from meshmoe.cli.status_view import apply_patch
 from meshmoe.core.errors import OverloadedError
-from meshmoe.node.serving import HistorySample
+from meshmoe.node.instance.serving import HistorySample
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from meshmoe.api import answer
+from meshmoe.api import streaming
 from meshmoe.core.errors import CapacityError, OverloadedError
 from tests.api.serving import Served, events
 
@@ -17,8 +17,8 @@ ASKED = {**PROMPT, "max_tokens": 3, "stream": True}
 
 @pytest.fixture(autouse=True)
 def sooner(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answer, "HEADERS_S_MAX", 0.01)
-    monkeypatch.setattr(answer, "SILENCE_S_MAX", 0.02)
+    monkeypatch.setattr(streaming, "HEADERS_S_MAX", 0.01)
+    monkeypatch.setattr(streaming, "SILENCE_S_MAX", 0.02)
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -43,7 +43,7 @@ def test_comments_while_a_token_takes_long(served: Served) -> None:
 
 
 def test_what_is_refused_at_once_keeps_its_status(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(answer, "HEADERS_S_MAX", 30)
+    monkeypatch.setattr(streaming, "HEADERS_S_MAX", 30)
     with served.client() as client:
         for error, status in ((OverloadedError("too many wait"), 429), (CapacityError("3 MiB lack"), 503)):
             served.service.refuse = error

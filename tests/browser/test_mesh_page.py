@@ -46,7 +46,7 @@ def mesh(tmp_path: Path) -> Iterator[LocalMesh]:
                     name, "--capacity", "70%", "--links", "three-rooms", "--threads", "1", "--http", "127.0.0.1:0"
                 )
             nodes.nodes[NodeId("attic")].start()
-            address = await nodes.join_word("attic")
+            address = await nodes.join_token("attic")
             for name in NAMES[1:]:
                 nodes.nodes[NodeId(name)].start("--peer", address)
             await nodes.wait_serving(*NAMES)
@@ -84,7 +84,7 @@ def test_a_real_mesh_loses_a_node(mesh: LocalMesh, opened: Callable[..., Page]) 
     # Each figure over time has had a sample with a finished request in it.
     expect(page.locator("#charts")).not_to_contain_text("no request has finished yet", timeout=15_000)
     _assert_accessible(page)
-    _picture(page, "page-light.png")
+    _image(page, "page-light.png")
     mesh.nodes[NodeId("shop")].send_signal(signal.SIGKILL)
     row = page.locator("#nodes tbody tr", has=page.locator("[data-node=shop]"))
     expect(row).to_contain_text("dead", timeout=30_000)
@@ -97,14 +97,14 @@ def test_a_real_mesh_loses_a_node(mesh: LocalMesh, opened: Callable[..., Page]) 
     assert texts[0] == texts[1]
     page.emulate_media(color_scheme="dark")
     _assert_accessible(page)
-    _picture(page, "page-dark.png")
+    _image(page, "page-dark.png")
     status = _status_on_a_terminal(mesh)
     assert "attic" in status.plain
     assert "dead" in status.plain
     page.goto("about:blank")
     page.set_viewport_size({"width": 1010, "height": 200})
     page.set_content(_as_page(status))
-    _picture(page, "status.png")
+    _image(page, "status.png")
 
 
 def _assert_accessible(page: Page) -> None:
@@ -137,7 +137,7 @@ def _as_page(text: Text) -> str:
     return console.export_html(code_format=f'{form}<pre style="{style}">{{code}}</pre>')
 
 
-def _picture(page: Page, name: str) -> None:
+def _image(page: Page, name: str) -> None:
     """Leave a picture of the page, in 128 colours: small enough to be kept with the source."""
     directory = os.environ.get("MESHMOE_SCREENSHOTS")
     if directory is not None:

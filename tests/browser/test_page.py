@@ -15,9 +15,9 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, expect
 
-from meshmoe.api.content import PICTURE
-from meshmoe.model.tower import Look
-from meshmoe.node.serving import HistorySample
+from meshmoe.api.prompt.content import IMAGE
+from meshmoe.model.vision.encoder import PreparedImage
+from meshmoe.node.instance.serving import HistorySample
 from meshmoe.node.status import AgreementStatus, ExchangeStatus, LinkStatus, NodeStatus, PlacementStatus
 from tests.api.chatting import ChattingService
 from tests.api.scripted import ScriptedService, tokenizer
@@ -138,18 +138,20 @@ def test_a_chat_streams(url: str, opened: Opened, service: ThreeNodes, mode: str
     expect(page.locator("#messages")).to_contain_text(given)
 
 
-def test_pictures_go_with_a_message(url: str, opened: Opened, service: ThreeNodes) -> None:
+def test_images_go_with_a_message(url: str, opened: Opened, service: ThreeNodes) -> None:
     """By button, paste and drop; the service's own eyes tell what has arrived."""
     seen = list[bytes]()
 
-    async def look(data: bytes) -> Look:
+    async def look(data: bytes) -> PreparedImage:
         seen.append(data)
-        return Look(sha256(data).digest(), "", 0, {})
+        return PreparedImage(sha256(data).digest(), "", 0, {})
 
     async def mark() -> str:
-        return PICTURE
+        return IMAGE
 
-    service.eyes = SimpleNamespace(blindness="", places=(), look=look, mark=mark, place=lambda request, _: request)
+    service.vision = SimpleNamespace(
+        unsupported_reason="", places=(), look=look, mark=mark, place=lambda request, _: request
+    )
     page = opened(url)
     expect(page.locator("#add-picture")).to_be_visible()
     files = [{"name": f"{name}.png", "mimeType": "image/png", "buffer": name.encode()} for name in ("one", "two")]

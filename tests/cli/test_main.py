@@ -96,7 +96,7 @@ def test_errors_are_one_line_with_their_exit_code(capsys: pytest.CaptureFixture[
     assert capsys.readouterr().err == "meshmoe: a flag is wrong\nmeshmoe: too small\nmeshmoe: odd\n"
 
 
-def test_a_box_and_a_card_without_memory_say_what_to_do(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_machine_and_a_gpu_without_memory_say_what_to_do(capsys: pytest.CaptureFixture[str]) -> None:
     for error, who in ((MemoryError(), "this box"), (torch.OutOfMemoryError("CUDA out of memory."), "the card")):
         assert call_failing_with(error) == 4
         said = capsys.readouterr().err

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from click.testing import Result
 
-from meshmoe.lab.packers import gptq, pack_checkpoint
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.packers import gptq, pack_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 
 
-def test_info_counts_boxes(invoke: Callable[..., Result]) -> None:
+def test_info_counts_machines(invoke: Callable[..., Result]) -> None:
     found = json.loads(invoke("model", "info", "--json").stdout)
     assert (found["family"], found["moe_layers"], found["top_k"]) == ("qwen3_moe", 8, 4)
     assert sum(found["experts_per_layer"]) == 256

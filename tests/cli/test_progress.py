@@ -10,7 +10,7 @@ import trio
 from msgspec.structs import replace
 from rich.console import Console
 
-from meshmoe.cli import living
+from meshmoe.cli import serve
 from meshmoe.cli.progress import first_request
 from meshmoe.node.status import CoverageStatus, ServingStatus
 from tests.api.engine_service import engine_service
@@ -38,7 +38,7 @@ def test_it_serves_when_a_request_would_be_and_says_before_what_it_waits_for():
             ready=ready, settings=SimpleNamespace(socket_path="/s"), tokenizer=service.tokenizer, status=lambda: waits
         )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(living._announce, node, ("0.0.0.0", 8080), Console(file=said, width=80), None)
+            nursery.start_soon(serve._announce, node, ("0.0.0.0", 8080), Console(file=said, width=80), None)
             with trio.fail_after(5):
                 while "4 of 8 experts" not in said.getvalue():
                     await trio.sleep(0.01)

@@ -389,7 +389,7 @@ def test_paths_that_no_shell_has_seen(served: Served, invoke: Invoke, monkeypatc
         assert invoke("run", "hello", "--max-tokens", "1", f"--socket={home}/m.sock").exit_code == 0
 
 
-def test_a_picture_goes_with_the_prompt(served: Served, invoke: Invoke, tmp_path: Path) -> None:
+def test_a_image_goes_with_the_prompt(served: Served, invoke: Invoke, tmp_path: Path) -> None:
     file = tmp_path / "a.png"
     assert "cannot read it" in invoke("run", "--image", str(file), "What is it?").stderr
     file.write_bytes(b"x")

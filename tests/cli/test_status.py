@@ -11,7 +11,7 @@ from click.testing import Result
 from rich.console import Console
 
 from meshmoe.cli import status_view
-from meshmoe.cli.status_view import duration_words, show_status
+from meshmoe.cli.status_view import format_long_duration, show_status
 from meshmoe.core.ids import in_runs
 from meshmoe.node.status import AgreementStatus, ExchangeStatus, NodeStatus, PlacementStatus, ServingStatus
 from tests.api.scripted import ScriptedService
@@ -149,4 +149,4 @@ def test_ranges() -> None:
     [(8.9, "8 s"), (65, "1 min 5 s"), (3 * 3600 + 125, "3 h 2 min"), (50 * 3600.0, "2 d 2 h")],
 )
 def test_uptime(uptime_s: float, text: str) -> None:
-    assert duration_words(uptime_s) == text
+    assert format_long_duration(uptime_s) == text

@@ -27,8 +27,8 @@ Invoke = Callable[..., Result]
 
 @pytest.fixture(autouse=True)
 def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshmoe.api.mesh.INTERVAL_S", 0.05)
-    monkeypatch.setattr("meshmoe.api.mesh.SHARED_S", 0.01)
+    monkeypatch.setattr("meshmoe.api.admin.mesh.INTERVAL_S", 0.05)
+    monkeypatch.setattr("meshmoe.api.admin.mesh.SHARED_S", 0.01)
 
 
 def test_watching_sees_what_changes(served: Served) -> None:

@@ -8,7 +8,7 @@ import sys
 import msgspec
 from meshmoe.api.response_types import GenerationReport
 from meshmoe.client.answer import STATUS
-from meshmoe.model.manifest import _REMEMBERED
+from meshmoe.model.store.manifest import _REMEMBERED
 from meshmoe.native.packed_files import _INDEX
 from meshmoe.transport.codec import CODEC, TensorHeader
 

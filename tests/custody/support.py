@@ -3,9 +3,19 @@
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Endpoints
 from meshmoe.custody.context import DEFAULT
-from meshmoe.custody.events import Drop, Dropped, LoadUnit, OnDisk, OpenUnit, Tell, UnitLoaded, UnitOpened, ViewChanged
+from meshmoe.custody.events import (
+    Drop,
+    Dropped,
+    LoadUnit,
+    OnDisk,
+    OpenUnit,
+    PublishClaims,
+    UnitLoaded,
+    UnitOpened,
+    ViewChanged,
+)
 from meshmoe.custody.machine import CustodyMachine
-from meshmoe.custody.rule import Claim, Life, stamp_of
+from meshmoe.custody.rule import Claim, NodeRun, stamp_of
 from meshmoe.gossip.messages import Holdings, Load, NodeInfo
 from meshmoe.gossip.store import NodeView
 from meshmoe.membership.events import Received, Send, Tick
@@ -43,7 +53,7 @@ class Alone:
         """``sizes`` are those of single experts, by index, where they are not `SIZE`."""
         self.now = 100.0
         self.experts = experts(count) | {ExpertId(0, index): size for index, size in (sizes or {}).items()}
-        self.machine = CustodyMachine(DEFAULT, Life(ME, 9), DIGEST, self.experts, capacity * SIZE, None, self.now)
+        self.machine = CustodyMachine(DEFAULT, NodeRun(ME, 9), DIGEST, self.experts, capacity * SIZE, None, self.now)
         self.effects = []
         stored = range(count) if on_disk is None else on_disk
         self.stored = {ExpertId(0, index) for index in stored}
@@ -82,4 +92,4 @@ class Alone:
 
     def told(self):
         """The claims of layer 0 as they were published last."""
-        return self.of(Tell)[-1].claims[-1].epoch_of()
+        return self.of(PublishClaims)[-1].claims[-1].epoch_of()

@@ -6,7 +6,7 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.custody.context import DEFAULT
 from meshmoe.custody.events import Found, Lost, PieceArrived, Planned, RequestPiece, Want
 from meshmoe.custody.messages import ClaimAnswers, ClaimQuestions, Standing
-from meshmoe.custody.records import Book
+from meshmoe.custody.records import CustodyRecords
 from tests.custody.support import Alone, view
 
 E0, E1, E2 = (ExpertId(0, index) for index in range(3))
@@ -78,13 +78,13 @@ def test_pieces_asked_for_in_advance_are_bounded_over_all_experts_and_the_first_
 
 def test_what_is_here_already_is_not_looked_at_for_every_expert_that_comes(monkeypatch):
     node, looked_at = Alone(100, capacity=101), Counter()
-    look = Book.__getitem__
+    look = CustodyRecords.__getitem__
 
     def counted(book, expert):
         looked_at[expert] += 1
         return look(book, expert)
 
-    monkeypatch.setattr(Book, "__getitem__", counted)
+    monkeypatch.setattr(CustodyRecords, "__getitem__", counted)
     node.feed(Want(tuple(node.experts)))
     assert len(node.machine.resident) == 100
     assert looked_at[ExpertId(0, 20)] < 20

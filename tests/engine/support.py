@@ -18,14 +18,14 @@ from torch import Tensor
 import meshmoe.model.bundled
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId
+from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, SamplingParams, TokenEvent
-from meshmoe.engine.job import Call, Job
-from meshmoe.engine.model import MoeModel, load_moe_model
-from meshmoe.engine.peers import LayerCall, RemoteExperts
-from meshmoe.engine.pool import ExpertPool
+from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.engine.remote_interface import LayerCall, RemoteExperts
+from meshmoe.engine.runtime.job import Call, Job
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.source import WeightSource
+from meshmoe.model.store.source import WeightSource
 from meshmoe.placement.demand import Routed
 
 T = TypeVar("T")
@@ -34,9 +34,9 @@ EDGE_12M = Path(meshmoe.model.bundled.__file__).parent / "edge-12m"
 
 
 @cache
-def edge(dtype: torch.dtype = torch.float32) -> tuple[Checkpoint, MoeModel]:
+def edge(dtype: torch.dtype = torch.float32) -> tuple[Checkpoint, LoadedModel]:
     checkpoint = Checkpoint.open(EDGE_12M)
-    return checkpoint, load_moe_model(checkpoint, dtype)
+    return checkpoint, load_model(checkpoint, dtype)
 
 
 @cache
@@ -46,7 +46,7 @@ def edge_pool(dtype: torch.dtype = torch.float32) -> ExpertPool:
     return pool_of(checkpoint, model, model.experts)
 
 
-def pool_of(source: WeightSource, model: MoeModel, experts: Iterable[ExpertId]) -> ExpertPool:
+def pool_of(source: WeightSource, model: LoadedModel, experts: Iterable[ExpertId]) -> ExpertPool:
     pool = ExpertPool(1 << 32)
     for expert in experts:
         pool.add(expert, model.load_expert(source, expert))

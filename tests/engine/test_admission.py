@@ -12,10 +12,10 @@ import trio
 import trio.testing
 
 from meshmoe.core.errors import OverloadedError
-from meshmoe.engine import modules_engine
+from meshmoe.engine.backends.transformers import backend as backend_module
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import TokenEvent
-from meshmoe.engine.model import load_moe_model
+from meshmoe.engine.loaded_model import load_model
 from tests.engine.support import Scattered, complete, edge, edge_pool, request, subset, until, with_engine
 
 
@@ -69,16 +69,16 @@ def test_a_consumers_exception_comes_out_as_it_is():
 
 @pytest.mark.parametrize("decode", ["lean", "generic"])
 def test_cancellation_at_random_points_leaves_nothing_behind(decode, monkeypatch):
-    model, whole = load_moe_model(edge()[0], torch.float32, decode), edge_pool()
+    model, whole = load_model(edge()[0], torch.float32, decode), edge_pool()
     caches = weakref.WeakSet()
-    new_cache = modules_engine.new_cache
+    new_cache = backend_module.new_cache
 
     def watched(*arguments):
         cache = new_cache(*arguments)
         caches.add(cache)
         return cache
 
-    monkeypatch.setattr(modules_engine, "new_cache", watched)
+    monkeypatch.setattr(backend_module, "new_cache", watched)
 
     async def main():
         rng = random.Random(5)

@@ -10,16 +10,16 @@ import torch
 import trio
 
 from meshmoe.core.errors import MeshmoeError
-from meshmoe.engine import scheduler
-from meshmoe.engine.drafts import AUTO, OFF
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.backends.native.backend import NativeBatch, ResidentExperts
 from meshmoe.engine.engine import EngineLimits, open_engine
-from meshmoe.engine.native_engine import NativeBatch, Residents
-from meshmoe.engine.sampling import Sampler
-from meshmoe.engine.step import Backend
-from meshmoe.native.card import CardError
+from meshmoe.engine.sampling.sampler import Sampler
+from meshmoe.engine.scheduler import scheduler
+from meshmoe.engine.speculative import AUTO, OFF
+from meshmoe.native.gpu import GpuError
 from tests.engine.support import complete, edge, edge_pool
 from tests.engine.test_batch import IDS
-from tests.engine.test_card_engine import loaded
+from tests.engine.test_gpu_backend import loaded
 
 LONG = {"max_tokens": 40, "ignore_eos": True, "logprobs": 1}
 WAYS = [
@@ -32,7 +32,7 @@ WAYS = [
 def as_on_a_card(monkeypatch):
     """Without any limit of time; returns what gets the rows of each ordinary step."""
     steps, read = [], NativeBatch.read
-    monkeypatch.setattr(Backend, "card_alone", True)
+    monkeypatch.setattr(Backend, "gpu_only", True)
     monkeypatch.setattr(scheduler, "BURST_S", math.inf)
     monkeypatch.setattr(scheduler, "TOGETHER_S", math.inf)
     monkeypatch.setattr(NativeBatch, "read", lambda batch, rows, *more: steps.append(rows) or read(batch, rows, *more))
@@ -111,18 +111,18 @@ def test_a_snapshot_of_a_state_is_taken_within_a_burst(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("lacks", ["the card", "memory"])
 def test_texts_go_on_behind_a_pass_that_fails(lacks, qwen, monkeypatch):
-    expected, run, passes = written(*qwen, WAYS)[0], Residents.run, []
+    expected, run, passes = written(*qwen, WAYS)[0], ResidentExperts.run, []
 
     def failing(residents, workspace, begin, end):
         if workspace.stop is None and passes.append(1) is None and len(passes) == 3:
             if lacks == "memory":
                 return -1_000_000
-            raise CardError("it has failed")
+            raise GpuError("it has failed")
         return run(residents, workspace, begin, end)
 
     as_on_a_card(monkeypatch)
-    monkeypatch.setattr(Residents, "run", failing)
-    monkeypatch.setattr(Residents, "after", lambda residents, _: Residents(residents.native, qwen[1]))
+    monkeypatch.setattr(ResidentExperts, "run", failing)
+    monkeypatch.setattr(ResidentExperts, "after", lambda residents, _: ResidentExperts(residents.native, qwen[1]))
     assert written(*qwen, WAYS)[0] == expected and len(passes) > 3
 
 

@@ -9,9 +9,9 @@ import pytest
 import torch
 from transformers.cache_utils import DynamicLayer
 
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.modules_model import CacheTraits, GrowingLayer, cache_bytes, new_cache
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.engine.backends.transformers.model import CacheTraits, GrowingLayer, cache_bytes, new_cache
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import edge
 
@@ -40,7 +40,7 @@ def test_growing_in_place_is_concatenation():
 )
 def test_what_a_probe_finds(family, stock, chunks, token_bytes, tmp_path):
     make_tiny_checkpoint(family, tmp_path)
-    traits = load_moe_model(Checkpoint.open(tmp_path)).cache
+    traits = load_model(Checkpoint.open(tmp_path)).cache
     assert (traits.stock, traits.chunks) == (stock, chunks)
     assert traits.token_bytes > 0
     assert token_bytes in (None, traits.token_bytes)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from meshmoe.engine.kv_blocks import ROWS_MAX
-from meshmoe.engine.scheduler import ROWS_MIN, ROWS_MIN_ALONE, ChunkRows
+from meshmoe.engine.kvcache.blocks import ROWS_MAX
+from meshmoe.engine.scheduler.scheduler import ROWS_MIN, ROWS_MIN_ALONE, ChunkRows
 
 
 def read(chunks, cost, target_s, beside, tokens, position=0):

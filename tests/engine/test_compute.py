@@ -11,8 +11,8 @@ import trio
 import trio.testing
 
 from meshmoe.core.errors import OverloadedError
-from meshmoe.engine.compute import ComputeError, open_compute
-from meshmoe.engine.job import Priority
+from meshmoe.engine.runtime.job import Priority
+from meshmoe.engine.runtime.thread import ComputeError, open_compute
 from tests.engine.support import on_trio, until
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -135,7 +135,7 @@ def test_a_job_that_gets_no_memory_to_begin_with_fails_alone(monkeypatch):
     async def main():
         async with open_compute(threads=1, jobs_max=5) as compute:
             with monkeypatch.context() as patched:
-                patched.setattr("meshmoe.engine.job.greenlet.greenlet", NoMemory)
+                patched.setattr("meshmoe.engine.runtime.job.greenlet.greenlet", NoMemory)
                 with pytest.raises(MemoryError):
                     await compute.run(Priority.DECODE, lambda job: 1)
             assert await compute.run(Priority.DECODE, lambda job: 2) == 2

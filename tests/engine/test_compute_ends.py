@@ -13,8 +13,8 @@ import pytest
 import trio
 import trio.testing
 
-from meshmoe.engine.compute import ComputeError, open_compute
-from meshmoe.engine.job import JobCancelled, Priority
+from meshmoe.engine.runtime.job import JobCancelled, Priority
+from meshmoe.engine.runtime.thread import ComputeError, open_compute
 from tests.engine.support import on_trio, until
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -161,7 +161,7 @@ def test_stopping_has_a_deadline(caplog):
 
 FROZEN = """
 import gc, threading, trio
-from meshmoe.engine.job import Hub
+from meshmoe.engine.runtime.job import Hub
 
 async def main():
     hubs = []

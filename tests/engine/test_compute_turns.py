@@ -10,8 +10,8 @@ import pytest
 import trio
 import trio.testing
 
-from meshmoe.engine.compute import open_compute
-from meshmoe.engine.job import Priority
+from meshmoe.engine.runtime.job import Priority
+from meshmoe.engine.runtime.thread import open_compute
 from tests.engine.support import until
 
 pytestmark = pytest.mark.filterwarnings("error")

@@ -8,9 +8,9 @@ from functools import partial
 import pytest
 import trio
 
-from meshmoe.engine import scheduler
 from meshmoe.engine.engine import EngineLimits, open_engine
-from meshmoe.engine.scheduler import Scheduler
+from meshmoe.engine.scheduler import scheduler
+from meshmoe.engine.scheduler.scheduler import Scheduler
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset
 
 RNG = random.Random(8)

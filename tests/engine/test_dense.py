@@ -6,10 +6,10 @@ import pytest
 import torch
 import trio
 
+from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.engine import open_engine
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.native_families import FAMILIES
-from meshmoe.lab.tiny_models import DENSE_FAMILIES, make_tiny_checkpoint
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.models.tiny import DENSE_FAMILIES, make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, complete, pool_of
 from tests.families import sample_ids, stock_model
@@ -31,7 +31,7 @@ def greedy(model, ids):
 @pytest.mark.parametrize("family", DENSE_FAMILIES)
 def test_tokens_are_those_of_transformers(family, tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint(family, tmp_path, seed=5))
-    model = load_moe_model(checkpoint, torch.float32)
+    model = load_model(checkpoint, torch.float32)
     assert (model.native is not None) == (checkpoint.family in FAMILIES and not family.endswith("e2b"))
     slices = [4, 4, 8, 8] if family.endswith("e2b") else [4] * len(model.layers)  # its last layers are twice as wide
     assert [layer.n_experts for layer in model.layers] == [layer.top_k for layer in model.layers] == slices

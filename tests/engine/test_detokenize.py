@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
-from meshmoe.engine.detokenizer import Detokenizer, StopMatcher, decode_with, token_text
+from meshmoe.engine.sampling.detokenizer import Detokenizer, StopMatcher, decode_with, token_text
 from tests.engine.support import EDGE_12M
 
 EDGE = AutoTokenizer.from_pretrained(EDGE_12M)

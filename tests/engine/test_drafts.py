@@ -9,9 +9,9 @@ import pytest
 import torch
 import trio
 
-from meshmoe.engine.drafts import parse_draft_mode
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
+from meshmoe.engine.speculative import parse_draft_mode
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset
 
 SCHEMA = json.dumps({"type": "object", "properties": {"sum": {"type": "integer"}}, "required": ["sum"]})

@@ -11,10 +11,10 @@ import torch
 import trio
 from transformers import AutoModelForCausalLM
 
+from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.engine import open_engine
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.native_families import FAMILIES
-from meshmoe.lab.tiny_models import TINY_FAMILIES, make_tiny_checkpoint
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.models.tiny import TINY_FAMILIES, make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, complete, pool_of
 
@@ -32,7 +32,7 @@ ALL = [
 def test_greedy_tokens_are_stock(family, tmp_path):
     make_tiny_checkpoint(family, tmp_path, seed=3)
     checkpoint = Checkpoint.open(tmp_path)
-    model = load_moe_model(checkpoint, torch.float32)
+    model = load_model(checkpoint, torch.float32)
     rng = random.Random(family)
     # Longer than one chunk, shorter than one chunk.
     prompts = [tuple(rng.randrange(3, model.vocabulary_size) for _ in range(n)) for n in (270, 9)]
@@ -76,7 +76,7 @@ def test_position_frequencies_that_switch_with_length(length, tmp_path):
     }
     path.write_text(json.dumps(config))
     checkpoint = Checkpoint.open(tmp_path)
-    model = load_moe_model(checkpoint, torch.float32)
+    model = load_model(checkpoint, torch.float32)
     assert model.cache.switch_tokens == 300
     prompt = tuple(random.Random(length).choices(range(3, model.vocabulary_size), k=length))
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import torch
 import trio
 
-from meshmoe.engine.grammar import Grammars
-from meshmoe.lab.tiny_models import byte_tokenizer
+from meshmoe.engine.sampling.grammar import Grammars
+from meshmoe.lab.models.tiny import byte_tokenizer
 
 
 def test_any_token_is_none_that_ends_a_text() -> None:

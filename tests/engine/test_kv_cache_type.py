@@ -8,13 +8,13 @@ import pytest
 import torch
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.engine.card_engine import CardResidents
-from meshmoe.engine.model import MoeModel, load_moe_model
-from meshmoe.engine.native_engine import Residents
-from meshmoe.lab import tiny_models
-from meshmoe.lab.bench.card import equal_shares, outputs
-from meshmoe.lab.emulated_card import EmulatedCard
-from meshmoe.lab.tiny_models import make_tiny_checkpoint, tiny_config
+from meshmoe.engine.backends.native.backend import ResidentExperts
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.lab.bench.gpu import equal_shares, outputs
+from meshmoe.lab.emulation.gpu import EmulatedGpu
+from meshmoe.lab.models import tiny as tiny_models
+from meshmoe.lab.models.tiny import make_tiny_checkpoint, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import pool_of
 from tests.engine.test_batch import IDS, Bench
@@ -40,7 +40,7 @@ def checkpoint(request, tmp_path_factory):
         return Checkpoint.open(make_tiny_checkpoint(request.param, tmp_path_factory.mktemp("model"), seed=5))
 
 
-def logits(model: MoeModel, checkpoint: Checkpoint, *pieces: int) -> torch.Tensor:
+def logits(model: LoadedModel, checkpoint: Checkpoint, *pieces: int) -> torch.Tensor:
     bench = Bench(model, pool_of(checkpoint, model, model.experts))
     text, ids, found = bench.engine.sequence(), iter(IDS), []
     for count in pieces:
@@ -49,8 +49,8 @@ def logits(model: MoeModel, checkpoint: Checkpoint, *pieces: int) -> torch.Tenso
 
 
 def test_a_text_is_nearly_the_same_in_half_the_memory(checkpoint):
-    plain = load_moe_model(checkpoint, torch.bfloat16)
-    small = load_moe_model(checkpoint, torch.bfloat16, kv_cache_type="q8_0")
+    plain = load_model(checkpoint, torch.bfloat16)
+    small = load_model(checkpoint, torch.bfloat16, kv_cache_type="q8_0")
     assert small.cache.token_bytes * 32 == plain.cache.token_bytes * 17
     expected = logits(plain, checkpoint, 256, TOKENS - 256)
     found = logits(small, checkpoint, 256, TOKENS - 256)
@@ -61,15 +61,15 @@ def test_a_text_is_nearly_the_same_in_half_the_memory(checkpoint):
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("g++") is None, reason="emulated cards need g++")
-def test_a_card_has_the_same_bits(checkpoint):
-    model = load_moe_model(checkpoint, torch.bfloat16, kv_cache_type="q8_0")
+def test_a_gpu_has_the_same_bits(checkpoint):
+    model = load_model(checkpoint, torch.bfloat16, kv_cache_type="q8_0")
     assert model.native is not None
     if checkpoint.family in SPARSE:
-        assert model.native.off_card == "sparse attention in q8_0"
+        assert model.native.gpu_unsupported == "sparse attention in q8_0"
         return
     pool = pool_of(checkpoint, model, model.experts)
-    there = CardResidents(model.native, pool, equal_shares(model.native, 2 * pool.used_bytes, EmulatedCard()))
-    expected = outputs(Residents(model.native, pool), IDS, 2)
+    there = GpuResidentExperts(model.native, pool, equal_shares(model.native, 2 * pool.used_bytes, EmulatedGpu()))
+    expected = outputs(ResidentExperts(model.native, pool), IDS, 2)
     assert all(torch.equal(*pair) for pair in zip(outputs(there, IDS, 2), expected, strict=True))
 
 
@@ -79,12 +79,12 @@ def test_rotations_that_do_not_fit_are_not_computed(tmp_path, monkeypatch):
     monkeypatch.setattr(tiny_models, "tiny_config", lambda _family: config)
     checkpoint = Checkpoint.open(make_tiny_checkpoint("deepseek_v3", tmp_path, seed=5))
     with pytest.raises(CheckpointError, match="rotations of 16 numbers in keys of 8"):
-        load_moe_model(checkpoint, decode="lean")
+        load_model(checkpoint, decode="lean")
 
 
 def test_heads_that_do_not_fit_and_modules_are_refused(tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path, seed=5))
     with pytest.raises(CheckpointError, match="heads of 16 numbers are not kept in q8_0: leave --kv-cache-type away"):
-        load_moe_model(checkpoint, kv_cache_type="q8_0")
+        load_model(checkpoint, kv_cache_type="q8_0")
     with pytest.raises(CheckpointError, match="only the C library has --kv-cache-type: leave it away"):
-        load_moe_model(checkpoint, decode="generic", kv_cache_type="q8_0")
+        load_model(checkpoint, decode="generic", kv_cache_type="q8_0")

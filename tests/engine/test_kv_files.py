@@ -9,12 +9,12 @@ import pytest
 import torch
 import trio
 
-from meshmoe.engine import kv_files
 from meshmoe.engine.engine import EngineLimits, open_engine
-from meshmoe.engine.kv_blocks import BLOCK_TOKENS, SNAPSHOT_TOKENS
-from meshmoe.engine.kv_files import KvDisk
-from meshmoe.engine.model import load_moe_model
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.engine.kvcache import disk as disk_module
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, SNAPSHOT_TOKENS
+from meshmoe.engine.kvcache.disk import KvDisk
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import complete, edge, edge_pool, pool_of
 
@@ -23,7 +23,7 @@ IDS = tuple(random.Random(1).choices(range(3, 288), k=400))
 
 @pytest.fixture(autouse=True)
 def shorter(monkeypatch):
-    monkeypatch.setattr(kv_files, "LONG_BLOCKS", 8)
+    monkeypatch.setattr(disk_module, "LONG_BLOCKS", 8)
 
 
 def live(directory, *prompts, model=None, bytes_max=1 << 30, weights="m", files=None):
@@ -53,7 +53,7 @@ def test_a_restart_goes_on_with_the_same_tokens(tmp_path, family):
     model, shared = None, len(IDS) // BLOCK_TOKENS * BLOCK_TOKENS
     if family is not None:
         checkpoint = Checkpoint.open(make_tiny_checkpoint(family, tmp_path / family, seed=5))
-        loaded = load_moe_model(checkpoint, torch.float32, decode="lean")
+        loaded = load_model(checkpoint, torch.float32, decode="lean")
         model, shared = (loaded, pool_of(checkpoint, loaded, loaded.experts)), SNAPSHOT_TOKENS
     directory = tmp_path / "kv"
     ((expected, none),) = live(None, IDS, model=model)
@@ -93,7 +93,7 @@ def test_a_full_disk_ends_the_keeping_with_one_line(tmp_path, monkeypatch, caplo
     def full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(kv_files, "_checksum", full)
+    monkeypatch.setattr(disk_module, "_checksum", full)
     live(tmp_path, IDS, IDS[::-1])
     assert not any(path.is_file() for path in tmp_path.rglob("*"))
     (line,) = caplog.messages

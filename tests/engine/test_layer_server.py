@@ -3,8 +3,8 @@
 import math
 from types import SimpleNamespace
 
-from meshmoe.engine.layer_server import LayerServer
-from meshmoe.engine.peers import PeerStep, StepRows
+from meshmoe.engine.remote_interface import PeerStep, StepRows
+from meshmoe.engine.scheduler.layer_server import LayerServer
 from meshmoe.transport.messages import SequenceRows
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshmoe.engine.drafts import CONTEXTS, PromptLookup
+from meshmoe.engine.speculative import CONTEXTS, PromptLookup
 
 
 def searched(ids, count):

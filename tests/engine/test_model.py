@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.engine.model import load_moe_model
-from meshmoe.lab import tiny_models
-from meshmoe.lab.tiny_models import make_tiny_checkpoint, tiny_config
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.models import tiny as tiny_models
+from meshmoe.lab.models.tiny import make_tiny_checkpoint, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 
 
@@ -23,7 +23,7 @@ def test_weights_wider_than_the_configuration_says(tmp_path):
     x = torch.randn(3, 64)
 
     def outputs(source, dtype):
-        model = load_moe_model(source, dtype)
+        model = load_model(source, dtype)
         expert = model.load_expert(source, model.experts[-1])
         assert expert.size_bytes == model.expert_bytes[-1]
         return expert.compute(model.layers[-1].module, x.to(dtype))
@@ -58,16 +58,16 @@ def test_configurations_that_only_computing_finds_impossible(decode, changes, to
     path = make_tiny_checkpoint("qwen3_moe", tmp_path) / "config.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | changes))
     with pytest.raises(CheckpointError, match=told) as caught:
-        load_moe_model(Checkpoint.open(tmp_path), decode=decode)
+        load_model(Checkpoint.open(tmp_path), decode=decode)
     assert "\n" not in str(caught.value)
 
 
 def test_the_sampling_that_its_authors_recommend(tmp_path):
     path = make_tiny_checkpoint("qwen3_moe", tmp_path) / "generation_config.json"
-    assert load_moe_model(Checkpoint.open(tmp_path)).sampling == {}
+    assert load_model(Checkpoint.open(tmp_path)).sampling == {}
     recommended = {"temperature": 0.6, "top_k": 20, "top_p": 0.95, "min_p": 0.0, "repetition_penalty": 1.05}
     path.write_text(json.dumps(json.loads(path.read_text()) | {"do_sample": True, **recommended}))
-    assert load_moe_model(Checkpoint.open(tmp_path)).sampling == recommended
+    assert load_model(Checkpoint.open(tmp_path)).sampling == recommended
 
 
 def test_a_layer_that_sees_what_none_has_picked(tmp_path, monkeypatch):
@@ -77,4 +77,4 @@ def test_a_layer_that_sees_what_none_has_picked(tmp_path, monkeypatch):
     monkeypatch.setattr(tiny_models, "tiny_config", lambda _: config)
     checkpoint = Checkpoint.open(make_tiny_checkpoint("glm5_next_text", tmp_path))
     with pytest.raises(CheckpointError, match="picks none: indexer_types"):
-        load_moe_model(checkpoint)
+        load_model(checkpoint)

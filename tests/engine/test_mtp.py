@@ -10,12 +10,12 @@ import trio
 from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from meshmoe.engine.drafts import AUTO, MTP, OFF, DraftLengths, parse_draft_mode
+from meshmoe.engine.backends.native.mtp import MtpDrafts, MtpModel, MtpSequence, quantize_head
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import SamplingParams
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.mtp import MtpDrafts, MtpModel, MtpSequence, in_four_bits
-from meshmoe.engine.sampling import Sampler
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.sampling.sampler import Sampler
+from meshmoe.engine.speculative import AUTO, MTP, OFF, DraftLengths, parse_draft_mode
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.mtp import open_mtp
 from meshmoe.native.library import Kind
@@ -80,7 +80,7 @@ def reference(directory, ids, count):
 
 def test_it_guesses_what_a_plain_reference_does(directory):
     checkpoint = Checkpoint.open(directory)
-    model = load_moe_model(checkpoint, torch.float32, decode="lean")
+    model = load_model(checkpoint, torch.float32, decode="lean")
     assert model.mtp is None
     bench = Bench(model, pool_of(checkpoint, model, model.experts))
     drafts = MtpDrafts(MtpModel(open_mtp(checkpoint), model.native, rounded=False), 1 << 20, bench.threads)
@@ -98,7 +98,7 @@ def test_it_guesses_what_a_plain_reference_does(directory):
 
 def test_a_text_that_it_has_not_followed(directory):
     checkpoint = Checkpoint.open(directory)
-    model = load_moe_model(checkpoint, torch.float32, mtp=True)
+    model = load_model(checkpoint, torch.float32, mtp=True)
     bench = Bench(model, pool_of(checkpoint, model, model.experts))
     drafts = MtpDrafts(model.mtp, 3 * model.mtp.native.block_bytes, bench.threads)
     text, hidden = MtpSequence(drafts), torch.randn(60, model.native.hidden)
@@ -121,7 +121,7 @@ def test_a_text_that_it_has_not_followed(directory):
 @pytest.mark.parametrize("mode", ["1", "3", "auto"])
 def test_no_text_depends_on_it(directory, mode):
     checkpoint = Checkpoint.open(directory)
-    model = load_moe_model(checkpoint, torch.bfloat16, mtp=True)
+    model = load_model(checkpoint, torch.bfloat16, mtp=True)
     pool = pool_of(checkpoint, model, model.experts)
     prompts = [tuple(IDS), tuple(IDS[:9]), tuple(IDS * 5)]
 
@@ -169,7 +169,7 @@ def test_whether_it_pays_is_measured():
 
 def test_a_head_in_four_bits():
     weights = torch.randn(9000, 64)
-    coarse = in_four_bits(pack(plain_matrix(weights)))
+    coarse = quantize_head(pack(plain_matrix(weights)))
     assert torch.equal(
         torch.from_numpy(coarse.unpack()), torch.from_numpy(pack(plain_matrix(weights), None, Kind.Q4_0).unpack())
     )

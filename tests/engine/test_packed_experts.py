@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 import torch
 
-import meshmoe.engine.model as model_module
+import meshmoe.engine.loaded_model as model_module
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.model import load_moe_model
+from meshmoe.engine.loaded_model import load_model
 from meshmoe.native.packed_files import PackedFiles
 from tests.engine.support import edge
 
@@ -18,12 +18,12 @@ from tests.engine.support import edge
 def test_an_expert_is_packed_once(weights, tmp_path, monkeypatch):
     checkpoint, expert = edge()[0], ExpertId(3, 5)
     files, x = partial(PackedFiles, tmp_path, "edge", "0" * 40), torch.randn(3, 256)
-    assert load_moe_model(checkpoint, torch.float32, weights=weights, files=files).files is None, "too small for files"
+    assert load_model(checkpoint, torch.float32, weights=weights, files=files).files is None, "too small for files"
     assert not list(tmp_path.iterdir())
     monkeypatch.setattr(model_module, "SIZE_BYTES_MIN", 0)
     monkeypatch.setattr("meshmoe.native.packed_files.SIZE_BYTES_MIN", 0)
-    in_memory = load_moe_model(checkpoint, torch.float32, weights=weights).load_expert(checkpoint, expert)
-    model = load_moe_model(checkpoint, torch.float32, weights=weights, files=files)
+    in_memory = load_model(checkpoint, torch.float32, weights=weights).load_expert(checkpoint, expert)
+    model = load_model(checkpoint, torch.float32, weights=weights, files=files)
     first = model.load_expert(checkpoint, expert)
     monkeypatch.setattr(model_module, "load_expert_matrices", pytest.fail)
     again = model.load_expert(checkpoint, expert)

@@ -12,8 +12,8 @@ import trio.testing
 
 from meshmoe.core.errors import ExpertUnavailableError, OverloadedError, PeerError, RequestError
 from meshmoe.core.ids import ExpertId
+from meshmoe.engine.backends.expert_pool import ExpertPool, NotResidentError
 from meshmoe.engine.engine import open_engine
-from meshmoe.engine.pool import ExpertPool, NotResidentError
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset, until, with_engine
 
 

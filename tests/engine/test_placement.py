@@ -10,9 +10,9 @@ import torch
 import trio
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.drafts import OFF
+from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import EngineLimits, open_engine
-from meshmoe.engine.pool import ExpertPool
+from meshmoe.engine.speculative import OFF
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset, until
 
 PROMPTS = ("The history of the", "def read(self, path):\n", "37 + 48 =", "butter: ", "static int open(")

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.pool import ExpertPool, NotResidentError, PoolChange
+from meshmoe.engine.backends.expert_pool import ExpertPool, NotResidentError, PoolChange
 
 A, B = ExpertId(0, 1), ExpertId(2, 3)
 

@@ -13,11 +13,11 @@ import torch
 import zmq
 
 from meshmoe.core.ids import NodeId
-from meshmoe.engine.job import StopFlag
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.native_engine import NativeEngine, Residents
-from meshmoe.engine.relay import Relay, pack_hops
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.relay import Relay, pack_hops
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.runtime.job import StopFlag
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool, WorkspaceTable, library
 from meshmoe.transport.messages import LayerRange, SequenceRows
@@ -76,11 +76,11 @@ class Ends:
 @pytest.fixture
 def ends(tmp_path, request):
     checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path))
-    model = load_moe_model(checkpoint, getattr(request, "param", torch.bfloat16))
-    residents = Residents(model.native, pool_of(checkpoint, model, model.experts))
+    model = load_model(checkpoint, getattr(request, "param", torch.bfloat16))
+    residents = ResidentExperts(model.native, pool_of(checkpoint, model, model.experts))
     residents.refresh()
     with zmq.Context() as context, ThreadPool(1) as threads:
-        ends = Ends(context, NativeEngine(residents, None, 16 << 20, threads))
+        ends = Ends(context, NativeBackend(residents, None, 16 << 20, threads))
         yield ends
         library().meshmoe_clear(ends.workspace)
         context.destroy(0)

@@ -9,9 +9,9 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.modules_experts import aligned, compute_layer, group_by_expert
-from meshmoe.engine.pool import Expert, ExpertPool
-from meshmoe.lab.tiny_models import randomize, tiny_config
+from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
+from meshmoe.engine.backends.transformers.experts import aligned, compute_layer, group_by_expert
+from meshmoe.lab.models.tiny import randomize, tiny_config
 from meshmoe.model.architecture import expert_form, find_experts_modules
 from meshmoe.model.experts import plain_matrices
 

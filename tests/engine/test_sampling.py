@@ -22,7 +22,13 @@ from transformers.generation.logits_process import (
 
 from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.engine.generation import SamplingParams
-from meshmoe.engine.sampling import Sampler, check_params, distribution, less_of_the_same, penalised
+from meshmoe.engine.sampling.sampler import (
+    Sampler,
+    apply_frequency_penalties,
+    apply_repetition_penalty,
+    check_params,
+    distribution,
+)
 from meshmoe.native.library import ThreadPool
 
 # Values without ties and not so close together that rounding could order them differently.
@@ -45,7 +51,7 @@ examples = settings(max_examples=150, deadline=None)
 def test_what_is_left_is_what_transformers_leaves(logits, temperature, top_k, top_p, min_p, penalty, data):
     seen = data.draw(st.lists(st.integers(0, len(logits) - 1), max_size=20))
     params = SamplingParams(temperature=temperature, top_k=top_k, top_p=top_p, min_p=min_p, repetition_penalty=penalty)
-    scores = penalised(logits, list(dict.fromkeys(seen)), penalty)
+    scores = apply_repetition_penalty(logits, list(dict.fromkeys(seen)), penalty)
     processors = LogitsProcessorList()
     if penalty != 1.0:
         processors.append(RepetitionPenaltyLogitsProcessor(penalty))
@@ -232,7 +238,7 @@ def test_penalties_for_the_last_tokens_only():
 def test_frequency_and_presence_penalty_by_their_definition():
     """OpenAI: mu[j] - c[j] * alpha_frequency - float(c[j] > 0) * alpha_presence, with c of the text written so far."""
     params = SamplingParams(frequency_penalty=0.75, presence_penalty=0.5)
-    scores = less_of_the_same(torch.tensor([1.0, 2.0, 3.0]), {0: 3, 2: 1}, params)
+    scores = apply_frequency_penalties(torch.tensor([1.0, 2.0, 3.0]), {0: 3, 2: 1}, params)
     assert scores.tolist() == [1.0 - 3 * 0.75 - 0.5, 2.0, 3.0 - 0.75 - 0.5]
     logits = torch.tensor([4.0, 3.9, 3.0, -1.0])
     # 4.0 | 3.9 | 2.75 3.0 | ... the prompt's tokens are not counted.

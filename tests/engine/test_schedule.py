@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshmoe.engine.job import Priority, RunQueue, earned_share
+from meshmoe.engine.runtime.job import Priority, RunQueue, earned_share
 
 
 def test_classes_then_first_come():

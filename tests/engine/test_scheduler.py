@@ -12,14 +12,14 @@ import trio.testing
 
 from meshmoe.core.errors import RequestError
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.compute import ComputeError
-from meshmoe.engine.drafts import parse_draft_mode
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.backends.peer_calls import PeerCalls
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest
-from meshmoe.engine.peer_calls import PeerCalls
-from meshmoe.engine.pool import ExpertPool
-from meshmoe.engine.request import Writer
-from meshmoe.engine.sampling import SamplingParams
+from meshmoe.engine.runtime.thread import ComputeError
+from meshmoe.engine.sampling.sampler import SamplingParams
+from meshmoe.engine.scheduler.request import TokenEmitter
+from meshmoe.engine.speculative import parse_draft_mode
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset
 
 RNG = random.Random(8)
@@ -235,7 +235,7 @@ def test_a_text_that_the_end_of_the_engine_cuts_off_does_not_end_like_a_whole_on
 
 
 def test_those_that_cannot_be_sampled_cost_the_others_no_token(monkeypatch):
-    take = Writer.take
+    take = TokenEmitter.take
     prompts = [tuple(range(10 * i + 3, 10 * i + 8)) for i in range(8)]
     failing = {prompts[3]: 0, prompts[5]: 7}
     """After how many tokens."""
@@ -246,7 +246,7 @@ def test_those_that_cannot_be_sampled_cost_the_others_no_token(monkeypatch):
         return take(writer, choice, last=last)
 
     expected = together(torch.float32, EngineLimits(active_max=1), prompts)
-    monkeypatch.setattr(Writer, "take", fail_for_some)
+    monkeypatch.setattr(TokenEmitter, "take", fail_for_some)
 
     async def main():
         found = {}

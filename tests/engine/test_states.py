@@ -10,11 +10,11 @@ import trio
 
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.drafts import OFF, parse_draft_mode
 from meshmoe.engine.engine import EngineLimits, open_engine
-from meshmoe.engine.kv_blocks import LASTING_TOKENS, SNAPSHOT_TOKENS, NoBlocksError
-from meshmoe.engine.model import load_moe_model
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.engine.kvcache.blocks import LASTING_TOKENS, SNAPSHOT_TOKENS, NoBlocksError
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.speculative import OFF, parse_draft_mode
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import TAKEN_BACK
 from tests.engine.support import complete, pool_of, subset
@@ -37,7 +37,7 @@ IDS = random.Random(3).choices(range(3, 288), k=LASTING_TOKENS + 600)
 )
 def model(request, tmp_path_factory):
     checkpoint = Checkpoint.open(make_tiny_checkpoint(request.param, tmp_path_factory.mktemp(request.param), seed=5))
-    loaded = load_moe_model(checkpoint, torch.float32, decode="lean")
+    loaded = load_model(checkpoint, torch.float32, decode="lean")
     return loaded, pool_of(checkpoint, loaded, loaded.experts)
 
 

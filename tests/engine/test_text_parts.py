@@ -12,10 +12,10 @@ import trio
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
+from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.engine import open_engine
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.native_families import FAMILIES
-from meshmoe.lab.tiny_models import byte_tokenizer, randomize, tiny_config
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.models.tiny import byte_tokenizer, randomize, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, complete, pool_of
 
@@ -117,7 +117,7 @@ def saved(directory, config, auto):
 def check(model, directory, *, native):
     """A node writes what transformers writes, also where a peer has half of the experts."""
     checkpoint = Checkpoint.open(directory)
-    loaded = load_moe_model(checkpoint, torch.float32)
+    loaded = load_model(checkpoint, torch.float32)
     assert (loaded.native is not None) == native
 
     async def main():

@@ -11,12 +11,12 @@ import trio
 from safetensors.torch import load_file, save_file
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.engine.drafts import OFF
+from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.engine import EngineLimits, open_engine
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.native_families import FAMILIES
-from meshmoe.lab import tiny_models
-from meshmoe.lab.tiny_models import TINY_FAMILIES, make_tiny_checkpoint, tiny_config
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.speculative import OFF
+from meshmoe.lab.models import tiny as tiny_models
+from meshmoe.lab.models.tiny import TINY_FAMILIES, make_tiny_checkpoint, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, called, complete, pool_of
 
@@ -40,7 +40,7 @@ def prompts_of(checkpoint):
 
 def written(checkpoint, dtype, decode, here=None):
     """Texts and log-probabilities, on a node that has the experts ``here`` (all if None) and a peer with the others."""
-    model = load_moe_model(checkpoint, dtype, decode=decode)
+    model = load_model(checkpoint, dtype, decode=decode)
     assert (model.native is not None) == (decode != "generic")
     here = model.experts if here is None else here
     there = [expert for expert in model.experts if expert not in here]
@@ -94,7 +94,7 @@ def test_bfloat16_tokens_part_from_the_exact_ones_only_at_near_ties(whole):
 def test_placement_changes_no_bit(family, whole, share):
     dtype = torch.bfloat16
     rng = random.Random(f"{share} {family.config.model_type}")
-    here = [expert for expert in load_moe_model(family, dtype).experts if rng.random() < share]
+    here = [expert for expert in load_model(family, dtype).experts if rng.random() < share]
     expected, stats, called_here = whole(dtype, "lean")
     split, split_stats, split_called = written(family, dtype, "lean", here)
     assert split == expected
@@ -107,9 +107,9 @@ def test_placement_changes_no_bit(family, whole, share):
 
 def test_a_family_that_the_library_does_not_know(tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint("longcat_flash", tmp_path))
-    assert load_moe_model(checkpoint, torch.float32).native is None
+    assert load_model(checkpoint, torch.float32).native is None
     with pytest.raises(CheckpointError, match="longcat_flash is not known"):
-        load_moe_model(checkpoint, torch.float32, decode="lean")
+        load_model(checkpoint, torch.float32, decode="lean")
 
 
 def test_a_table_of_ngrams_in_eight_bits(tmp_path):

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, SamplingParams
-from meshmoe.engine.model import _eos_ids
-from meshmoe.engine.request import Writer
-from meshmoe.engine.sampling import Choice
-from meshmoe.lab.tiny_models import byte_tokenizer
+from meshmoe.engine.loaded_model import _eos_ids
+from meshmoe.engine.sampling.sampler import Choice
+from meshmoe.engine.scheduler.request import TokenEmitter
+from meshmoe.lab.models.tiny import byte_tokenizer
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def written(tokenizer, text, **sampling):
     """What comes out when the model writes ``text``, and why it ends."""
     model = SimpleNamespace(tokenizer=tokenizer, eos_ids=frozenset([tokenizer.eos_token_id]), never=((), ()))
     request = GenerationRequest(prompt_ids=(5,), sampling=SamplingParams(**sampling))
-    writer = Writer(model, request, 100, None, GenerationStats(), 0.0, lambda: 1.0)
+    writer = TokenEmitter(model, request, 100, None, GenerationStats(), 0.0, lambda: 1.0)
     shown = ""
     for token_id in tokenizer.encode(text, add_special_tokens=False):
         for event in writer.take(Choice(token_id, None, ())):

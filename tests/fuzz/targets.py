@@ -18,9 +18,9 @@ import msgspec
 from hypothesis import HealthCheck, Phase, given, settings
 
 from meshmoe.admission.member_list import MemberList, MemberListNews, MemberListState, SecretStaleError, new_secret
-from meshmoe.api.chat_template import ChatBody
-from meshmoe.api.completions import CompletionBody
-from meshmoe.api.requests import decode_body, sampling_params
+from meshmoe.api.openai.completions import CompletionBody
+from meshmoe.api.prompt.chat_template import ChatBody
+from meshmoe.api.prompt.request_body import decode_body, sampling_params
 from meshmoe.core.config import parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, PeerError, RequestError, WireError
 from meshmoe.core.ids import ExpertId, NodeId
@@ -30,7 +30,7 @@ from meshmoe.custody.context import DEFAULT as CUSTODY
 from meshmoe.custody.machine import CustodyMachine
 from meshmoe.custody.messages import CUSTODY_MESSAGES
 from meshmoe.custody.records import decode_state
-from meshmoe.custody.rule import Life
+from meshmoe.custody.rule import NodeRun
 from meshmoe.gossip import messages as news
 from meshmoe.gossip.config import DEFAULT as GOSSIP
 from meshmoe.gossip.machine import Gossip
@@ -40,11 +40,11 @@ from meshmoe.membership.config import PRESETS
 from meshmoe.membership.events import Received, Send
 from meshmoe.membership.machine import Membership
 from meshmoe.membership.messages import MEMBERSHIP_MESSAGES
-from meshmoe.model.manifest import decode_manifest
-from meshmoe.model.tensors import INDEX_FILE, SINGLE_FILE, TensorFiles
+from meshmoe.model.formats.tensors import INDEX_FILE, SINGLE_FILE, TensorFiles
+from meshmoe.model.store.manifest import decode_manifest
 from meshmoe.placement.mesh import pack_held
 from meshmoe.placement.messages import PLAN_MESSAGES, PlanDecision, PlanProposal, PlanRow
-from meshmoe.placement.planner import Heard, Planner, Wake
+from meshmoe.placement.planner import MessageReceived, Planner, Wake
 from meshmoe.transport.codec import CODEC, seal, unseal
 from meshmoe.transport.keyring import parse_identity
 from tests.model.test_manifest import small_manifest
@@ -110,10 +110,10 @@ def plans(data: bytes) -> None:
     if data[0] % 2:
         promised = PlanProposal(7, {me: PlanRow(planner.version, pack_held(planner.held))})
         planner.held = planner.held & False  # so that what is proposed is a gain
-        planner.handle(Heard(peer, promised), 1e4)
+        planner.handle(MessageReceived(peer, promised), 1e4)
         if isinstance(message, PlanDecision):
             message = PlanDecision(7, message.done)
-    for effect in planner.handle(Heard(peer, message), 1e4):
+    for effect in planner.handle(MessageReceived(peer, message), 1e4):
         if isinstance(effect, Send):
             CODEC.encode(effect.message)  # what it says to anything can be said
     planner.handle(Wake(), 2e4)
@@ -127,7 +127,7 @@ def _planner() -> Planner:
 
 def custody() -> CustodyMachine:
     sizes = {ExpertId(layer, index): 1000 for layer in range(2) for index in range(4)}
-    return CustodyMachine(CUSTODY, Life(ME, 9), "a" * 40, sizes, 8000, None, 0.0)
+    return CustodyMachine(CUSTODY, NodeRun(ME, 9), "a" * 40, sizes, 8000, None, 0.0)
 
 
 def gossip(data: bytes) -> None:

@@ -7,11 +7,11 @@ import pytest
 from click.testing import CliRunner
 
 from meshmoe.core.errors import CapacityError
-from meshmoe.engine.model import load_moe_model
-from meshmoe.lab import random_checkpoint
+from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.command import bench
-from meshmoe.lab.random_checkpoint import BENCH_SHAPES, BenchShape, FamilyShape, make_bench_checkpoint
-from meshmoe.lab.tiny_models import tiny_config
+from meshmoe.lab.models import random_checkpoint
+from meshmoe.lab.models.random_checkpoint import BENCH_SHAPES, BenchShape, FamilyShape, make_bench_checkpoint
+from meshmoe.lab.models.tiny import tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.trunk import load_trunk
 
@@ -58,7 +58,7 @@ class TinyFamily(FamilyShape):
 def test_other_families(tmp_path, family):
     checkpoint = Checkpoint.open(make_bench_checkpoint(tmp_path, TinyFamily(family, 8)))
     assert checkpoint.config.model_type == family
-    assert load_moe_model(checkpoint).native is not None
+    assert load_model(checkpoint).native is not None
 
 
 def test_as_many_experts_as_are_asked_for():

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.messages import Lane
-from meshmoe.lab.emulated_links import BREAK_AFTER_S, open_impaired_transport
+from meshmoe.lab.emulation.links import BREAK_AFTER_S, open_impaired_transport
 from meshmoe.lab.topology import LINK_PRESETS
 from meshmoe.transport.base import QueueFullError, UnreachableError
 from tests.transport.memory import MemoryHub

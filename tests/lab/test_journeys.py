@@ -9,9 +9,12 @@ from meshmoe.lab.journeys import COMPLETION, DECISION, watch_journeys
 @pytest.mark.slow
 def test_both_journeys_are_followed_to_their_ends(tmp_path):
     files = trio.run(watch_journeys, tmp_path)
-    assert {"api/completions.py", "engine/scheduler.py", "remote/client.py", "remote/server.py"} <= set(
-        files[COMPLETION]
-    )
-    assert {"placement/planner.py", "custody/machine.py", "engine/pool.py"} <= set(files[DECISION])
+    assert {
+        "api/openai/completions.py",
+        "engine/scheduler/scheduler.py",
+        "remote/client.py",
+        "remote/server.py",
+    } <= set(files[COMPLETION])
+    assert {"placement/planner.py", "custody/machine.py", "engine/backends/expert_pool.py"} <= set(files[DECISION])
     assert not any(path.startswith(("custody/", "lab/")) for path in files[COMPLETION])
     assert not any(path.startswith(("membership/", "transport/", "api/")) for path in files[DECISION])

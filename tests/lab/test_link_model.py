@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.messages import Lane
-from meshmoe.lab.emulated_links import LinkModel
+from meshmoe.lab.emulation.links import LinkModel
 from meshmoe.transport.base import LaneLimits, ParcelQueue, QueuedParcel
 
 SHAPE = LinkShape(rtt_s=0.010, rate_bytes_per_s=1e6)

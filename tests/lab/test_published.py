@@ -1,8 +1,8 @@
-"""Published repositories, shrunk, serve; `python -m meshmoe.lab.published` tries them all."""
+"""Published repositories, shrunk, serve; `python -m meshmoe.lab.models.published` tries them all."""
 
 import pytest
 
-from meshmoe.lab.published import published, try_published
+from meshmoe.lab.models.published import published, try_published
 
 OFTEN = ("deepseek-ai/DeepSeek-V3", "nvidia/Gemma-4-26B-A4B-NVFP4", "openai/gpt-oss-20b")
 REFUSED = {"moonshotai/Kimi-K3": "'kimi_k3'"}

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.native_engine import Residents
-from meshmoe.lab.bench.card import outputs, resident_pool
-from meshmoe.lab.random_gguf import GGUF_SHAPES, _attention, _experts, _norms, make_random_gguf
+from meshmoe.engine.backends.native.backend import ResidentExperts
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.bench.gpu import outputs, resident_pool
+from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _attention, _experts, _norms, make_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.gguf_files import GgufFiles
+from meshmoe.model.gguf.files import GgufFiles
 
 FIXTURES = Path(__file__).parents[1] / "model" / "gguf_fixtures"
 
@@ -49,6 +49,6 @@ def test_a_random_file_computes(weights, tmp_path):
     path = make_random_gguf(tmp_path / "some.gguf", shape, weights, 2)
     assert abs(path.stat().st_size - shape.size_bytes(weights, 2)) < 1 << 16
     checkpoint = Checkpoint.open(path)
-    model = load_moe_model(checkpoint)
-    found = list(outputs(Residents(model.native, resident_pool(model, checkpoint)), range(3, 43)))
+    model = load_model(checkpoint)
+    found = list(outputs(ResidentExperts(model.native, resident_pool(model, checkpoint)), range(3, 43)))
     assert all(torch.isfinite(one).all() and 0.01 < one.float().std() < 100 for one in found)

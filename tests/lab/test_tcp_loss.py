@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from meshmoe.lab.emulated_links import RTO_MIN_S, SEGMENT_BYTES, TLP_SLACK_S, retransmission_delay_s
+from meshmoe.lab.emulation.links import RTO_MIN_S, SEGMENT_BYTES, TLP_SLACK_S, retransmission_delay_s
 
 RTT_S = 0.020
 LOSS = 0.001

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import AutoTokenizer
 
-from meshmoe.lab.tiny_models import TINY_FAMILIES, TINY_VOCAB, byte_tokenizer, make_tiny_checkpoint
+from meshmoe.lab.models.tiny import TINY_FAMILIES, TINY_VOCAB, byte_tokenizer, make_tiny_checkpoint
 from meshmoe.model.architecture import find_experts_modules
 from tests.families import compute_expert, sample_ids, stock_model
 

@@ -1,11 +1,11 @@
 """How soon a death is known to all, and that loss alone kills nobody.
 
-Many more seeds: ``.venv/bin/python -m tests.membership.figures``.
+Many more seeds: ``.venv/bin/python -m tests.benchmarks.membership``.
 """
 
 import pytest
 
-from tests.membership.figures import detect
+from tests.benchmarks.membership import detect
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -335,7 +335,7 @@ def test_a_seed_repeats_a_run_exactly():
 
 @seeds
 @pytest.mark.parametrize("away_s", [0.0, 60.0, pytest.param(2 * 3600.0, marks=pytest.mark.slow)])
-def test_a_box_that_comes_back_at_another_address_is_found_again(seed, away_s):
+def test_a_machine_that_comes_back_at_another_address_is_found_again(seed, away_s):
     """A laptop is closed and opened on another network: buried, or forgotten, where it was."""
     net = VirtualNet(seed)
     laptop, *others = net.mesh(5)
@@ -346,7 +346,7 @@ def test_a_box_that_comes_back_at_another_address_is_found_again(seed, away_s):
         net.heal()
     net.move(laptop)
     contact = others[0]
-    if away_s > LAN.dead_retain_s:  # nobody knows where anybody is: `meshmoe.node.joining` says hello
+    if away_s > LAN.dead_retain_s:  # nobody knows where anybody is: `meshmoe.node.handshake` says hello
         net.introduce(laptop, contact)
 
     def found() -> bool:

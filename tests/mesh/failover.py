@@ -124,7 +124,7 @@ async def start(
         mesh.add(name, "--capacity", share, "--threads", "1", *flags).prefix = (prefixes or {}).get(name, [])
     first, *others = shares
     mesh.nodes[first].start()
-    address = await mesh.join_word(first)
+    address = await mesh.join_token(first)
     for name in others:
         mesh.nodes[name].start("--peer", address)
     await mesh.wait_serving(*shares)
@@ -176,7 +176,7 @@ async def run_case(
             staying = [node for node in mesh.nodes.values() if node is not victim]
 
             async def fault() -> None:
-                address = await mesh.join_word("ant")
+                address = await mesh.join_token("ant")
                 if case == "join":
                     newcomer = mesh.add("dog", "--capacity", shares["dog"], "--threads", "1", *flags)
                     newcomer.start("--peer", address)

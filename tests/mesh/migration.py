@@ -19,7 +19,7 @@ from typing import Any
 import trio
 
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
-from meshmoe.lab.random_checkpoint import BenchShape, make_bench_checkpoint
+from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 
 SHAPE = BenchShape(hidden=512, layers=4, experts=24, top_k=4, expert_width=1024)
 """Experts of 3 MiB, 96 of them."""
@@ -83,7 +83,7 @@ async def start_bee(mesh: LocalMesh, flags: list[str], share: str) -> LocalNode:
     """Start the second node (again), and wait until it takes requests."""
     bee = mesh.nodes.get("bee") or mesh.add("bee", *flags)
     await bee.stop()
-    bee.start("--capacity", share, "--peer", await mesh.join_word("ant"))
+    bee.start("--capacity", share, "--peer", await mesh.join_token("ant"))
     await bee.wait_status(lambda s: s["serving"]["ready"], "serving")
     return bee
 

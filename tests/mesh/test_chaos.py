@@ -4,14 +4,14 @@ import pytest
 from click.testing import CliRunner
 
 from meshmoe.cli.main import cli
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 
 pytestmark = [pytest.mark.mesh, pytest.mark.soak]
 
 
 def test_every_promise_is_kept(tmp_path):
     model = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
-    picture = tmp_path / "run.svg"
+    image = tmp_path / "run.svg"
     flags = (
         "--seed",
         1,
@@ -24,9 +24,9 @@ def test_every_promise_is_kept(tmp_path):
         "--tokens",
         12,
         "--timeline",
-        picture,
+        image,
     )
     result = CliRunner().invoke(cli, ["chaos", *map(str, flags)])
     assert result.exit_code == 0, result.output + result.stderr
     assert "every promise was kept" in result.output
-    assert picture.read_text().startswith("<svg")
+    assert image.read_text().startswith("<svg")

@@ -16,7 +16,7 @@ import trio
 
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.local_mesh import LocalNode, open_local_mesh
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 
 pytestmark = pytest.mark.mesh
 
@@ -61,7 +61,7 @@ def test_a_mesh_is_found_asks_for_its_token_and_knows_its_members_again(tmp_path
                 mesh.add(name, "--threads", "1", "--discovery").prefix = space
             first, stranger, guest = (mesh.nodes[NodeId(name)] for name in ("a", "b", "c"))
             first.start("--model", str(model))
-            word = await mesh.join_word("a")
+            word = await mesh.join_token("a")
             await mesh.wait_serving("a")
             tokens = (await first.complete(ASKED))["choices"][0]["meshmoe"]["token_ids"]
 

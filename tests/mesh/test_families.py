@@ -12,7 +12,7 @@ import torch
 import trio
 
 from meshmoe.lab.local_mesh import LocalNode, open_local_mesh
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.families import stock_model
 from tests.mesh.failover import FROZEN_S, Stream, start
 

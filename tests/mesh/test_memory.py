@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from meshmoe.lab.local_mesh import NodeFailedError, open_local_mesh
-from meshmoe.lab.random_checkpoint import BENCH_SHAPES, make_bench_checkpoint
+from meshmoe.lab.models.random_checkpoint import BENCH_SHAPES, make_bench_checkpoint
 from meshmoe.model.bundled import bundled_model_dir
 from tests.mesh.conftest import TOKENS
 from tests.mesh.failover import start, stream_all
@@ -101,7 +101,7 @@ def test_a_small_container_under_load(tmp_path):
             small = mesh.add("small")
             small.prefix = group.prefix
             large.start("--model", str(model))
-            small.start("--peer", await mesh.join_word("large"))
+            small.start("--peer", await mesh.join_token("large"))
             await mesh.wait_serving()
             async with trio.open_nursery() as nursery:
                 for client in range(8):

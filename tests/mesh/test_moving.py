@@ -15,7 +15,7 @@ import trio
 
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.local_mesh import open_local_mesh
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 
 pytestmark = pytest.mark.mesh
 
@@ -77,10 +77,10 @@ def test_a_laptop_opened_on_another_network_and_then_everybody_behind_a_new_rout
             desk, laptop = (mesh.nodes[NodeId(name)] for name in ("desk", "laptop"))
             cable.address(1, "10.77.0.2")
             desk.start("--model", str(model))  # before its box has an address
-            await mesh.join_word("desk")
+            await mesh.join_token("desk")
             cable.address(0, "10.77.0.1")
             await desk.wait_status(lambda s: s["peers"][0]["address"] == "10.77.0.1:7337", "at its address", 30)
-            laptop.start("--peer", await mesh.join_word("desk"))
+            laptop.start("--peer", await mesh.join_token("desk"))
             await mesh.wait_serving()
             await mesh.wait_settled()
             expected = (await desk.complete(ASKED))["choices"][0]["meshmoe"]["token_ids"]

@@ -15,7 +15,7 @@ import trio
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from meshmoe.lab.local_mesh import LocalMesh, open_local_mesh
-from meshmoe.node.places import data_dir
+from meshmoe.node.paths import data_dir
 
 pytestmark = pytest.mark.mesh
 
@@ -94,7 +94,7 @@ def test_three_nodes_answer_as_transformers_does(name: str, weights: str, tmp_pa
             for node in NAMES:
                 mesh.add(node, *options)
             mesh.nodes[NAMES[0]].start("--model", str(directory))
-            address = await mesh.join_word(NAMES[0])
+            address = await mesh.join_token(NAMES[0])
             for node in NAMES[1:]:
                 mesh.nodes[node].start("--peer", address)
             await mesh.wait_serving(*NAMES)

@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file, save_file
 
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 
 JOINING = ("fc", "pre_fc_norm_embedding", "pre_fc_norm_hidden", "norm")
 """What Qwen calls the tensors beside the layer's own, and in the same order what DeepSeek and GLM do."""

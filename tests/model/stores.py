@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from meshmoe.model.source import WeightSource
-from meshmoe.model.store import PartialStore
-from meshmoe.model.unit_names import UnitName
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.unit_names import UnitName
 
 
 def receive(source: WeightSource, store: PartialStore, unit: UnitName, chunk_bytes: int = 10_000) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.model.tensors import ALIGNMENT_BYTES, aligned_buffer
+from meshmoe.model.formats.tensors import ALIGNMENT_BYTES, aligned_buffer
 
 HUGE = 2 << 20
 linux = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

@@ -16,14 +16,14 @@ from torch import nn
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.engine import open_engine
-from meshmoe.engine.model import load_moe_model
+from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import load_expert, load_expert_matrices
 from meshmoe.model.mtp import open_mtp
-from meshmoe.model.store import PartialStore
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.unit_names import UnitName
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import Trunk, load_trunk
-from meshmoe.model.unit_names import UnitName
 from meshmoe.native.matrix import StoredMatrix, dequantize
 from tests.engine.support import complete, pool_of
 from tests.model.gguf_fixtures.known import FIXTURES, known_table, known_weight
@@ -209,7 +209,7 @@ def test_a_converted_model_writes_the_same_tokens(name, tiny, tmp_path):
     write_gguf(tmp_path / "a.gguf", converted(original.directory, name, layers), "F32", name, metadata)
 
     def written(checkpoint):
-        model = load_moe_model(checkpoint, torch.float32)
+        model = load_model(checkpoint, torch.float32)
         assert model.native is not None
 
         async def main():
@@ -226,7 +226,7 @@ def test_a_converted_model_writes_the_same_tokens(name, tiny, tmp_path):
 def test_the_library_computes_what_the_file_has_in_parts(file):
     """Gate and up of shared experts, which the model has in one matrix."""
     checkpoint = Checkpoint.open(Path(__file__).parent / "gguf_fixtures" / f"{file}.gguf")
-    assert load_moe_model(checkpoint, torch.float32).native is not None
+    assert load_model(checkpoint, torch.float32).native is not None
 
 
 def test_the_layer_that_guesses_tokens():

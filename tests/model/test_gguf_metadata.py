@@ -12,8 +12,8 @@ import pytest
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.gguf_files import find_gguf, gguf_name
-from meshmoe.model.hub import choose_gguf
+from meshmoe.model.gguf.files import find_gguf, gguf_name
+from meshmoe.model.hub.download import choose_gguf
 from meshmoe.model.tokenizer import load_tokenizer
 
 FIXTURES = Path(__file__).parent / "gguf_fixtures"

@@ -9,8 +9,8 @@ import pytest
 from tokenizers import pre_tokenizers
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.gguf_families import Metadata
-from meshmoe.model.gguf_tokenizer import end_tokens, tokenizer_of
+from meshmoe.model.gguf.families import Metadata
+from meshmoe.model.gguf.tokenizer import end_tokens, tokenizer_of
 
 DEEPSEEK_END, DEEPSEEK_USER = "<\uff5cend\u2581of\u2581sentence\uff5c>", "<\uff5cUser\uff5c>"
 

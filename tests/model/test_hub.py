@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub_client import PatientClient, RangeReader
+from meshmoe.model.hub.client import PatientClient, RangeReader
 from tests.model.hub_support import COMMIT, REPO, Hub, fetch, fetching, open_hub
 
 LARGE = "vocab.txt"
@@ -276,7 +276,7 @@ def test_a_hub_that_has_to_get_a_file_itself_is_given_more_time_with_each_try(hu
 
 
 def test_a_hub_that_never_answers_is_given_up(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshmoe.model.hub_client.FIRST_BYTE_S_MAX", 0.3)
+    monkeypatch.setattr("meshmoe.model.hub.client.FIRST_BYTE_S_MAX", 0.3)
     hub.silent_s = [1.0, 1.0]
     with PatientClient(threading.Event()) as client, pytest.raises(CheckpointError, match="has not answered"):
         client.get(f"{hub.url}/api/models/{REPO}", timeout=0.1)
@@ -291,7 +291,7 @@ def test_no_answer_is_longer_than_what_hubs_send_at_once(
     hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     in_this_process(hub, monkeypatch)
-    monkeypatch.setattr("meshmoe.model.hub_client.RANGE_BYTES_MAX", 5 << 20)
+    monkeypatch.setattr("meshmoe.model.hub.client.RANGE_BYTES_MAX", 5 << 20)
     with (tmp_path / "file").open("ab") as out:
         RangeReader(REPO, COMMIT).append_to(out, LARGE, lambda _: None)
     assert (tmp_path / "file").read_bytes() == (hub.directory / LARGE).read_bytes()

@@ -9,8 +9,8 @@ import pytest
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub import choose_gguf
-from meshmoe.model.store import PartialStore
+from meshmoe.model.hub.download import choose_gguf
+from meshmoe.model.store.partial import PartialStore
 from tests.model.gguf_support import plain_tensors, write_gguf
 from tests.model.hub_support import REPO, fetch, open_hub
 

@@ -11,11 +11,11 @@ import trio
 import trio.testing
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.store import PartialStore
-from meshmoe.model.unit_names import UnitName
-from meshmoe.node.hub_units import Pace, open_hub_units
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.unit_names import UnitName
+from meshmoe.node.weights.hub_units import TransferTimes, open_hub_units
 from tests.forked import Forked
 from tests.model.hub_support import COMMIT, REPO, Hub, environment, open_hub
 from tests.model.test_hub import in_this_process
@@ -82,7 +82,7 @@ def test_a_wrong_name_and_no_network_are_one_line_each(tmp_path: Path) -> None:
     assert said.read_text().count("\n") == later.read_text().count("\n") == 1
 
 
-def test_another_box_finds_the_model_on_the_hub_too(tmp_path: Path) -> None:
+def test_another_machine_finds_the_model_on_the_hub_too(tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     make_tiny_checkpoint("qwen3_moe", repository)
     with open_hub(repository) as hub:
@@ -124,7 +124,7 @@ def test_experts_from_the_hub_are_those_of_the_mesh(tmp_path: Path, monkeypatch:
 
 
 def test_pieces_are_asked_for_where_they_come_sooner() -> None:
-    hub, peers = Pace(), Pace()
+    hub, peers = TransferTimes(), TransferTimes()
 
     async def main() -> list[int]:
         counts = [0, 0]

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub_client import RangeReader
-from meshmoe.model.store import PartialStore
-from meshmoe.model.tensors import TensorFiles
+from meshmoe.model.formats.tensors import TensorFiles
+from meshmoe.model.hub.client import RangeReader
+from meshmoe.model.store.partial import PartialStore
 from tests.forked import run
 from tests.model.hub_support import COMMIT, REPO, Hub, command, environment, fetch, fetching, open_hub
 
@@ -246,12 +246,12 @@ def test_a_server_that_sends_other_bytes_than_asked_for_is_refused(hub: Hub, mon
     """The size that the hub told at first is part of what is compared."""
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", hub.url)
     from meshmoe.core.errors import CheckpointError
-    from meshmoe.model import hub_client
+    from meshmoe.model.hub import client as client_module
 
     reader = RangeReader(REPO, COMMIT)
     name = sorted(hub.directory.glob("*.safetensors"))[0].name
     url = f"{hub.url}/{REPO}/resolve/{COMMIT}/{name}"
-    reader._sources[name] = hub_client._Source(url, url, 7)
+    reader._sources[name] = client_module._Source(url, url, 7)
     with pytest.raises(CheckpointError, match="the server sent"):
         reader.read_into(name, 0, memoryview(bytearray(4)))
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.model import hub_parts
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub_parts import survey
-from meshmoe.model.unit_names import UnitName
+from meshmoe.model.hub import parts as parts_module
+from meshmoe.model.hub.parts import survey
+from meshmoe.model.store.unit_names import UnitName
 
 TRUNK = UnitName("trunk")
 CHUNK_BYTES = 4096
@@ -35,8 +35,8 @@ class Remote(Checkpoint):
 
 @pytest.fixture
 def remote(tiny, monkeypatch) -> Remote:
-    monkeypatch.setattr(hub_parts, "CHUNK_BYTES", CHUNK_BYTES)
-    monkeypatch.setattr(hub_parts, "MARK_BYTES", MARK_BYTES)
+    monkeypatch.setattr(parts_module, "CHUNK_BYTES", CHUNK_BYTES)
+    monkeypatch.setattr(parts_module, "MARK_BYTES", MARK_BYTES)
     found = Remote.open(tiny())
     assert isinstance(found, Remote)
     assert found.trunk_bytes > 5 * MARK_BYTES

@@ -9,12 +9,12 @@ from transformers import AutoConfig
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
-from meshmoe.lab.tiny_models import TINY_FAMILIES, tiny_config
+from meshmoe.lab.models.tiny import TINY_FAMILIES, tiny_config
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import piece_places
+from meshmoe.model.formats.tensors import TensorSpec
 from meshmoe.model.layout import plan_layout
-from meshmoe.model.tensors import TensorSpec
 
 IGNORED_BYTES = {"longcat_flash": 2 * 2 * 48 * 64 * 4}
 """longcat's zero experts compute nothing, but its files have gate and up rows for them."""
@@ -196,7 +196,7 @@ def test_families_without_the_seam_are_turned_away(tmp_path):
 
 
 def test_one_expert_in_a_layer(tmp_path):
-    from meshmoe.lab.random_checkpoint import BenchShape, make_bench_checkpoint
+    from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 
     shape = BenchShape(64, 2, 4, 2, 16, experts=1, top_k=1, expert_width=32, vocab=288, dtype=torch.float32)
     checkpoint = Checkpoint.open(make_bench_checkpoint(tmp_path, shape))

@@ -11,11 +11,11 @@ from transformers import AutoConfig, AutoModelForImageTextToText
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
-from meshmoe.lab.tiny_models import randomize, tiny_config
+from meshmoe.lab.models.tiny import randomize, tiny_config
 from meshmoe.model.architecture import find_experts_modules
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import load_expert
-from meshmoe.model.tensors import ALIGNMENT_BYTES
+from meshmoe.model.formats.tensors import ALIGNMENT_BYTES
 from meshmoe.model.trunk import load_trunk
 from tests.families import (
     LOGITS_TOLERANCE,

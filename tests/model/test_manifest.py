@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 
 from meshmoe.core.errors import CheckpointError, WireError
 from meshmoe.core.ids import ExpertId
-from meshmoe.lab.tiny_models import TINY_FAMILIES
+from meshmoe.lab.models.tiny import TINY_FAMILIES
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.layout import plan_layout
-from meshmoe.model.manifest import (
+from meshmoe.model.store.manifest import (
     FileEntry,
     LayerEntry,
     Manifest,
@@ -27,7 +27,7 @@ from meshmoe.model.manifest import (
     check_layout,
     decode_manifest,
 )
-from meshmoe.model.unit_names import UnitName, digest_of
+from meshmoe.model.store.unit_names import UnitName, digest_of
 
 
 @pytest.mark.parametrize("family", TINY_FAMILIES)

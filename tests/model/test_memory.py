@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.lab.random_checkpoint import BenchShape, make_bench_checkpoint
+from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.trunk import load_trunk
 

@@ -14,12 +14,12 @@ from transformers import AutoModelForImageTextToText
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.mmproj import Mmproj, find_mmproj, tower_of
-from meshmoe.model.tensors import TensorFiles
-from meshmoe.model.tower import Tower
-from meshmoe.model.tower_unit import OF_TOWER
+from meshmoe.model.formats.tensors import TensorFiles
+from meshmoe.model.vision.encoder import VisionEncoder
+from meshmoe.model.vision.encoder_unit import ENCODER_KEY
+from meshmoe.model.vision.mmproj import Mmproj, encoder_directory, find_mmproj
 from tests.model.gguf_fixtures.known import known_weight
-from tests.seeing import FAMILIES
+from tests.vision_models import FAMILIES
 
 FIXTURES = Path(__file__).with_name("tower_fixtures")
 KNOWN = ("qwen3_vl_moe", "qwen3_5_moe", "gemma4", "mistral3")
@@ -46,19 +46,19 @@ class OfText:
 
 @pytest.mark.parametrize("family", KNOWN)
 def test_all_tensors_have_their_names_and_their_order(family: str, tmp_path: Path) -> None:
-    directory = tower_of(Mmproj(FIXTURES / f"mmproj-{family}-F16.gguf"), OfText(tmp_path, family))  # type: ignore[arg-type]
+    directory = encoder_directory(Mmproj(FIXTURES / f"mmproj-{family}-F16.gguf"), OfText(tmp_path, family))  # type: ignore[arg-type]
     found, auto = load_file(directory / "model.safetensors"), AutoModelForImageTextToText
     with torch.device("meta"):
         model: Any = auto.from_config(config_of(family)[0])
-    shapes = {name: tuple(one.shape) for name, one in model.named_parameters() if OF_TOWER.search(name)}
+    shapes = {name: tuple(one.shape) for name, one in model.named_parameters() if ENCODER_KEY.search(name)}
     assert {name: tuple(tensor.shape) for name, tensor in found.items()} == shapes
     for name, tensor in found.items():
         wanted = torch.from_numpy(known_weight(name, shapes[name]))
         assert tensor.equal(wanted.to(tensor.dtype)), name
-    assert Tower(directory, TensorFiles(directory), "cpu").mark
+    assert VisionEncoder(directory, TensorFiles(directory), "cpu").mark
 
 
-def test_a_tower_is_that_of_the_model_beside_it(tmp_path: Path) -> None:
+def test_a_encoder_is_that_of_the_model_beside_it(tmp_path: Path) -> None:
     model = shutil.copyfile(FIXTURES / "smolvlm" / "smolvlm-F16.gguf", tmp_path / "smolvlm-F16.gguf")
     assert find_mmproj(Checkpoint.open(model)) is None
     shutil.copyfile(FIXTURES / "mmproj-gemma4-F16.gguf", tmp_path / "mmproj-gemma4.gguf")

@@ -8,15 +8,15 @@ import torch
 from safetensors.torch import load_file
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.lab import packers
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models import packers
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import load_expert_matrices
+from meshmoe.model.formats.tensors import TensorSpec
 from meshmoe.model.layout import plan_layout
-from meshmoe.model.manifest import check_layout, decode_manifest
 from meshmoe.model.slices import count_slices, cut_of
-from meshmoe.model.tensors import TensorSpec
-from meshmoe.model.unit_names import UnitName
+from meshmoe.model.store.manifest import check_layout, decode_manifest
+from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.matrix import GGUF_BLOCKS, Scheme, dequantize
 from tests.model.gguf_support import write_gguf
 from tests.model.test_quantization import GPTQ, KINDS
@@ -89,7 +89,7 @@ IN_ORDER = {
 
 @pytest.mark.parametrize("kind", KINDS | IN_ORDER)
 @pytest.mark.parametrize("family", ["qwen3", "phi3"])
-def test_few_bit_weights_keep_their_numbers(family, kind, tmp_path):
+def test_quantized_weights_keep_their_numbers(family, kind, tmp_path):
     """Also where gate and up are one matrix, and where groups of inputs are in no order, which leaves one slice."""
     pack, config, _ = (KINDS | IN_ORDER)[kind]
     means = packers.pack_checkpoint(make_tiny_checkpoint(family, tmp_path), pack, config)

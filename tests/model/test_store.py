@@ -13,13 +13,13 @@ import torch
 
 from meshmoe.core.errors import CapacityError, CheckpointError, WireError
 from meshmoe.core.ids import ExpertId
-from meshmoe.model import store as store_module
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import load_expert
-from meshmoe.model.manifest import Manifest
-from meshmoe.model.store import SPARE_BYTES, PartialStore
+from meshmoe.model.store import partial as store_module
+from meshmoe.model.store.manifest import Manifest
+from meshmoe.model.store.partial import SPARE_BYTES, PartialStore
+from meshmoe.model.store.unit_names import UnitName
 from meshmoe.model.trunk import load_trunk
-from meshmoe.model.unit_names import UnitName
 from tests.families import LOGITS_TOLERANCE, NAMED_FAMILIES, install_local_experts, sample_ids, stock_model
 from tests.model.stores import fill, receive
 
@@ -331,7 +331,7 @@ def test_weights_leave_room_for_what_a_node_must_write_down(store, monkeypatch, 
     size_bytes = store.unit_bytes(EXPERT)
     usage = shutil.disk_usage(tmp_path)
     monkeypatch.setattr(store_module, "disk_usage", lambda _: usage._replace(free=SPARE_BYTES + 2 * size_bytes))
-    monkeypatch.setattr(store_module, "make_room", lambda _, wanted_bytes: SPARE_BYTES + 2 * size_bytes)
+    monkeypatch.setattr(store_module, "free_disk_space", lambda _, wanted_bytes: SPARE_BYTES + 2 * size_bytes)
     first, second, third = (UnitName("expert", "", 0, index) for index in range(3))
     assert (store.begin(first), store.begin(second)) == (0, 0)
     with pytest.raises(CapacityError, match=r"expert 0/2 needs .* more in .*, where 0 B are free; make room"):

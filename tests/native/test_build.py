@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from meshmoe.engine.native_compressed import CompressedTable, StreamsTable
+from meshmoe.engine.backends.native.compressed import CompressedTable, StreamsTable
 from meshmoe.native import build, library
 from meshmoe.native.build import NativeError, usable_kinds
 from meshmoe.native.library import ROW, LayerTable, ModelTable, WorkspaceTable

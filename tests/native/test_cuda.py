@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from meshmoe.native import card, cuda
+from meshmoe.native import cuda
+from meshmoe.native import gpu as gpu_module
 
 FUNCTIONS = sorted(
-    {name for module in (card, cuda) for name in re.findall(r'"(cu\w+)"', Path(module.__file__).read_text())}
+    {name for module in (gpu_module, cuda) for name in re.findall(r'"(cu\w+)"', Path(module.__file__).read_text())}
 )
 
 
@@ -27,10 +28,10 @@ def test_a_driver_that_lacks_a_function_is_named(lacking, tmp_path, monkeypatch)
     driver = ctypes.CDLL(str(tmp_path / "driver.so"))
     monkeypatch.setattr(cuda.ctypes, "CDLL", lambda _: driver)
     if lacking:
-        with pytest.raises(card.CardError, match=f"too old, it lacks {lacking}: install a newer one"):
-            cuda.CudaCard()
+        with pytest.raises(gpu_module.GpuError, match=f"too old, it lacks {lacking}: install a newer one"):
+            cuda.CudaGpu()
     else:
-        assert cuda.CudaCard().kind == "sm_00"
+        assert cuda.CudaGpu().kind == "sm_00"
 
 
 def test_compiled_kernels_are_kept_whole_and_bounded(tmp_path, monkeypatch):

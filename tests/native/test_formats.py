@@ -53,12 +53,12 @@ def gguf_blocks(scheme: Scheme) -> StoredMatrix:
     return StoredMatrix(scheme, OUTPUTS, INPUTS, raw.reshape(OUTPUTS, -1))
 
 
-def quantized(name: str) -> StoredMatrix:
+def gguf_quantized(name: str) -> StoredMatrix:
     codes = gguf.quants.quantize(WEIGHTS.numpy(), gguf.GGMLQuantizationType[name])
     return StoredMatrix(Scheme[name], OUTPUTS, INPUTS, torch.from_numpy(codes))
 
 
-def few_bits(scheme: Scheme, codes: Tensor, **parts: object) -> StoredMatrix:
+def quantized(scheme: Scheme, codes: Tensor, **parts: object) -> StoredMatrix:
     return StoredMatrix(scheme, OUTPUTS, INPUTS, codes, **parts)
 
 
@@ -67,27 +67,27 @@ SCHEMES: dict[str, Callable[[], StoredMatrix]] = {
     "F32": lambda: plain_matrix(WEIGHTS),
     "F16": lambda: plain_matrix(WEIGHTS.half()),
     "BF16": lambda: plain_matrix(WEIGHTS.bfloat16()),
-    **{name: lambda name=name: quantized(name) for name in ("Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q8_0")},
+    **{name: lambda name=name: gguf_quantized(name) for name in ("Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q8_0")},
     **{
         scheme.name: lambda scheme=scheme: gguf_blocks(scheme)
         for scheme in GGUF_BLOCKS
         if scheme.name not in ("Q4_0", "Q4_1", "Q5_0", "Q5_1", "Q8_0")
     },
-    "MXFP4": lambda: few_bits(Scheme.MXFP4, nibbles, scales=numbers(OUTPUTS, INPUTS // 32, above=118, below=124)),
-    "NVFP4": lambda: few_bits(
+    "MXFP4": lambda: quantized(Scheme.MXFP4, nibbles, scales=numbers(OUTPUTS, INPUTS // 32, above=118, below=124)),
+    "NVFP4": lambda: quantized(
         Scheme.NVFP4, nibbles, scales=numbers(OUTPUTS, INPUTS // 16, above=10, below=110), factor=0.003
     ),
-    "INT4 with zeros": lambda: few_bits(
+    "INT4 with zeros": lambda: quantized(
         Scheme.INT4, nibbles, scales=small(OUTPUTS, 4).half(), zeros=numbers(OUTPUTS, 4, below=16), group=128
     ),
-    "INT4 in another order": lambda: few_bits(
+    "INT4 in another order": lambda: quantized(
         Scheme.INT4, nibbles, scales=small(OUTPUTS, 8), group=64, perm=torch.randperm(INPUTS).int()
     ),
-    "INT8": lambda: few_bits(
+    "INT8": lambda: quantized(
         Scheme.INT8, numbers(OUTPUTS, INPUTS), scales=small(OUTPUTS, 4), zeros=numbers(OUTPUTS, 4), group=128
     ),
     **{
-        f"AFFINE{bits}": lambda bits=bits: few_bits(
+        f"AFFINE{bits}": lambda bits=bits: quantized(
             Scheme[f"AFFINE{bits}"],
             nibbles if bits == 4 else numbers(OUTPUTS, INPUTS, below=1 << bits),
             scales=small(OUTPUTS, INPUTS // 64).bfloat16(),
@@ -96,7 +96,7 @@ SCHEMES: dict[str, Callable[[], StoredMatrix]] = {
         )
         for bits in (4, 6, 8)
     },
-    "FP8": lambda: few_bits(
+    "FP8": lambda: quantized(
         Scheme.FP8,
         (WEIGHTS / 4).to(torch.float8_e4m3fn).view(torch.uint8),
         scales=small(OUTPUTS, 4),

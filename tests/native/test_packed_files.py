@@ -15,7 +15,7 @@ import torch
 from meshmoe.native import packed_files
 from meshmoe.native.library import Kind
 from meshmoe.native.matrix import LAYOUT, Matrix, Scheme, StoredMatrix, pack, plain_matrix
-from meshmoe.native.packed_files import PackedFiles, make_room, packed_models
+from meshmoe.native.packed_files import PackedFiles, free_disk_space, packed_models
 
 SIZE = 1 << 20
 X = torch.randn(2, 512, generator=torch.Generator().manual_seed(1))
@@ -118,10 +118,10 @@ def test_a_model_that_is_fetched_takes_the_room_of_packed_ones(tmp_path, monkeyp
     usage = type(shutil.disk_usage(tmp_path))
     count = lambda _: usage(100, 0, 100 - 10 * len(packed_models(tmp_path / "packed")))  # noqa: E731
     monkeypatch.setattr(packed_files.shutil, "disk_usage", count)
-    assert make_room(tmp_path, 70, tmp_path / "packed") == 70
-    assert make_room(tmp_path, 75, tmp_path / "packed") == 80
+    assert free_disk_space(tmp_path, 70, tmp_path / "packed") == 70
+    assert free_disk_space(tmp_path, 75, tmp_path / "packed") == 80
     assert not (tmp_path / "packed" / f"Q0-0-published-{LAYOUT}").exists(), "the longest unused goes first"
-    assert make_room(tmp_path, 200, tmp_path / "packed") == 100
+    assert free_disk_space(tmp_path, 200, tmp_path / "packed") == 100
 
 
 def test_a_full_disk_is_no_error(place, tmp_path, monkeypatch):

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from meshmoe.engine import native_engine
-from meshmoe.engine.kv_blocks import ROWS_MAX
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.native_families import FAMILIES
-from meshmoe.lab import tiny_models
-from meshmoe.lab.tiny_models import TINY_FAMILIES, tiny_config
+from meshmoe.engine.backends.native import backend as backend_module
+from meshmoe.engine.backends.native.families import FAMILIES
+from meshmoe.engine.kvcache.blocks import ROWS_MAX
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.models import tiny as tiny_models
+from meshmoe.lab.models.tiny import TINY_FAMILIES, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native import build, matrix
 from meshmoe.native.build import FLAGS, kinds_of, machine, usable_kinds
@@ -65,7 +65,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Recording:
             checkpoint = Checkpoint.open(
                 tiny_models.make_tiny_checkpoint(name, tmp_path_factory.mktemp("model"), seed=5)
             )
-            model = load_moe_model(
+            model = load_model(
                 checkpoint,
                 DTYPES[number % 3],
                 "lean",
@@ -73,7 +73,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Recording:
                 kv_cache_type="q8_0" if config is even else "auto",
             )
             bench = Bench(model, pool_of(checkpoint, model, model.experts), kv_bytes=tokens << 14)
-            patch.setattr(native_engine, "library", lambda: found)
+            patch.setattr(backend_module, "library", lambda: found)
             text = bench.engine.sequence()
             for begin in range(0, tokens, ROWS_MAX):
                 found.name = f"{name}, a prompt from {begin}"

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 import torch
 
-from meshmoe.engine import native_engine
-from meshmoe.engine.kv_blocks import ROWS_MAX
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.native_compressed import CompressedTable, StreamsTable
-from meshmoe.engine.native_gated import BlocksTable, NgramRowsTable, NgramsTable
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.engine.backends.native import backend as backend_module
+from meshmoe.engine.backends.native.compressed import CompressedTable, StreamsTable
+from meshmoe.engine.backends.native.gated import BlocksTable, NgramRowsTable, NgramsTable
+from meshmoe.engine.kvcache.blocks import ROWS_MAX
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native import reference
 from meshmoe.native.library import ROW, ExpertTable, LayerTable, MatrixTable, Mixer, ModelTable, library
@@ -137,10 +137,10 @@ def read(tmp_path_factory):
 
     def run(family):
         checkpoint = Checkpoint.open(make_tiny_checkpoint(family, tmp_path_factory.mktemp(family), seed=5))
-        model = load_moe_model(checkpoint, torch.float32, "lean")
+        model = load_model(checkpoint, torch.float32, "lean")
         bench, halves = Bench(model, pool_of(checkpoint, model, model.experts)), Halves()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(native_engine, "library", lambda: halves)
+            patch.setattr(backend_module, "library", lambda: halves)
             text = bench.engine.sequence()
             for begin in range(0, TOKENS, ROWS_MAX):
                 bench.read(text, TEXT[begin : begin + ROWS_MAX])

@@ -13,10 +13,10 @@ import trio
 from meshmoe.core.config import Capacity
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import parse_peer
+from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, SamplingParams, TokenEvent
-from meshmoe.engine.model import load_moe_model
-from meshmoe.engine.pool import ExpertPool
+from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.node import Node
 from meshmoe.node.settings import NodeSettings
@@ -56,7 +56,7 @@ class TestMesh:
     async def add(self, name: str, model: Path | None, share: float, **changes) -> Node:
         """Start a node and wait until it serves (whether or not the mesh covers the model)."""
         if self.nodes and "peers" not in changes:
-            changes["peers"] = (parse_peer(self.nodes[0].join_word()),)
+            changes["peers"] = (parse_peer(self.nodes[0].join_token()),)
         node = Node(settings(self.directory, name, model, share, **changes))
         self.nursery.start_soon(node.run, name=name)
         with trio.fail_after(READY_TIMEOUT_S):
@@ -124,7 +124,7 @@ async def written(node, prompt: tuple[int, ...], sampling: SamplingParams) -> li
 async def written_alone(directory: Path, prompts, samplings) -> list[list[tuple[int, float]]]:
     """What one node with everything resident writes, without any mesh."""
     checkpoint = Checkpoint.open(directory)
-    model = load_moe_model(checkpoint)
+    model = load_model(checkpoint)
     pool = ExpertPool(1 << 40)
     for expert in model.experts:
         pool.add(expert, model.load_expert(checkpoint, expert))

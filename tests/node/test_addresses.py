@@ -7,15 +7,22 @@ from types import SimpleNamespace
 import pytest
 
 from meshmoe.core.messages import Endpoints
-from meshmoe.node import addresses
-from meshmoe.node.addresses import Way, box_addresses, endpoints_now, everywhere, has_network, is_here_only
+from meshmoe.node.cluster import addresses
+from meshmoe.node.cluster.addresses import (
+    InterfaceKind,
+    endpoints_now,
+    everywhere,
+    has_network,
+    is_here_only,
+    local_addresses,
+)
 
 EVERYWHERE = Endpoints("0.0.0.0", 7337, 7338, 7339)
 LAN, TUNNEL = "up,broadcast,running,multicast", "up,pointopoint,running,noarp,multicast"
 
 
 @pytest.fixture
-def box(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, tuple[str, list[str]]]:
+def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, tuple[str, list[str]]]:
     """Interfaces by name: flags and addresses."""
     found: dict[str, tuple[str, list[str]]] = {"lo": ("up,loopback,running", ["127.0.0.1", "::1"])}
 
@@ -41,51 +48,53 @@ def bridge(root: Path, name: str, *ports: str) -> None:
         (root / port / ("device" if port.startswith("eth") else "statistics")).mkdir(parents=True)
 
 
-def test_all_ways_to_a_box_are_told_the_likeliest_first(box: dict[str, tuple[str, list[str]]], tmp_path: Path) -> None:
-    box["wg0"] = TUNNEL.replace(",multicast", ""), ["10.8.0.2"]
-    box["tailscale0"] = TUNNEL, ["100.64.0.7", "fd7a::7"]
-    box["docker0"] = LAN, ["172.17.0.1"]
-    box["br0"] = LAN, ["192.168.1.20", "fe80::1%br0", "fd00::20"]
-    box["eth1"] = LAN, ["169.254.3.4"]
-    box["wlan0"] = "up,broadcast,multicast", ["192.168.1.99"]
+def test_all_ways_to_a_machine_are_told_the_likeliest_first(
+    machine: dict[str, tuple[str, list[str]]], tmp_path: Path
+) -> None:
+    machine["wg0"] = TUNNEL.replace(",multicast", ""), ["10.8.0.2"]
+    machine["tailscale0"] = TUNNEL, ["100.64.0.7", "fd7a::7"]
+    machine["docker0"] = LAN, ["172.17.0.1"]
+    machine["br0"] = LAN, ["192.168.1.20", "fe80::1%br0", "fd00::20"]
+    machine["eth1"] = LAN, ["169.254.3.4"]
+    machine["wlan0"] = "up,broadcast,multicast", ["192.168.1.99"]
     bridge(tmp_path, "docker0", "veth12ab")
     bridge(tmp_path, "br0", "eth0", "vnet0")
     assert endpoints_now(EVERYWHERE, None).hosts == ("192.168.1.20", "169.254.3.4", "10.8.0.2", "100.64.0.7")
     both = endpoints_now(Endpoints("::", 7337), None)
     assert both.hosts == ("192.168.1.20", "fd00::20", "169.254.3.4", "10.8.0.2", "100.64.0.7", "fd7a::7")
-    assert [one.host for one in box_addresses() if one.way is Way.INSIDE] == ["172.17.0.1"]
+    assert [one.host for one in local_addresses() if one.way is InterfaceKind.INSIDE] == ["172.17.0.1"]
 
 
-def test_a_box_without_a_network_is_told_of_when_it_has_one(box: dict[str, tuple[str, list[str]]]) -> None:
+def test_a_machine_without_a_network_is_told_of_when_it_has_one(machine: dict[str, tuple[str, list[str]]]) -> None:
     assert endpoints_now(EVERYWHERE, None).hosts == ("127.0.0.1",)
-    box["eth0"] = LAN, ["fd00::20"]
+    machine["eth0"] = LAN, ["fd00::20"]
     assert endpoints_now(EVERYWHERE, None).hosts == ("127.0.0.1",), "IPv6 is not listened on"
-    box["eth0"] = LAN, ["fd00::20", "10.0.0.5"]
+    machine["eth0"] = LAN, ["fd00::20", "10.0.0.5"]
     assert endpoints_now(EVERYWHERE, None).hosts == ("10.0.0.5",)
 
 
-def test_what_the_user_says_holds(box: dict[str, tuple[str, list[str]]]) -> None:
-    box["eth0"] = LAN, ["10.0.0.5"]
+def test_what_the_user_says_holds(machine: dict[str, tuple[str, list[str]]]) -> None:
+    machine["eth0"] = LAN, ["10.0.0.5"]
     assert endpoints_now(EVERYWHERE, "box.example").hosts == ("box.example",)
     assert endpoints_now(Endpoints("10.0.0.6", 7337), None).hosts == ("10.0.0.6",)
 
 
-def test_a_network_without_ipv4_is_listened_on(box: dict[str, tuple[str, list[str]]]) -> None:
+def test_a_network_without_ipv4_is_listened_on(machine: dict[str, tuple[str, list[str]]]) -> None:
     assert everywhere() == "0.0.0.0"
-    box["eth0"] = LAN, ["fd00::20", "169.254.3.4"]
+    machine["eth0"] = LAN, ["fd00::20", "169.254.3.4"]
     assert everywhere() == "::"
     assert endpoints_now(Endpoints(everywhere(), 7337), None).hosts == ("fd00::20", "169.254.3.4")
-    box["eth0"] = LAN, ["fd00::20", "10.0.0.5"]
+    machine["eth0"] = LAN, ["fd00::20", "10.0.0.5"]
     assert everywhere() == "0.0.0.0"
 
 
-def test_a_cable_and_nothing_else(box: dict[str, tuple[str, list[str]]]) -> None:
-    box["eth0"] = LAN, ["fe80::1%eth0"]
+def test_a_cable_and_nothing_else(machine: dict[str, tuple[str, list[str]]]) -> None:
+    machine["eth0"] = LAN, ["fe80::1%eth0"]
     assert not has_network(), "a lease may be on its way"
     assert everywhere() == "::"
     assert endpoints_now(Endpoints("::", 7337), None).hosts == ("fe80::1",), "peers call the link otherwise"
     assert endpoints_now(Endpoints("fe80::1%eth0", 7337), None).hosts == ("fe80::1",)
-    box["eth0"] = LAN, ["fe80::1%eth0", "169.254.3.4"]
+    machine["eth0"] = LAN, ["fe80::1%eth0", "169.254.3.4"]
     assert endpoints_now(Endpoints("::", 7337), None).hosts == ("169.254.3.4",)
 
 

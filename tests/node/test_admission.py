@@ -16,10 +16,10 @@ from meshmoe.core.errors import ConfigError, JoinError, PeerError, RequestError,
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.token import parse_peer
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
-from meshmoe.node import joining
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.node import handshake
+from meshmoe.node.cluster.security import Security
 from meshmoe.node.node import Node
-from meshmoe.node.security import Security
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.messages import CallCancel
@@ -34,7 +34,7 @@ def model(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def short_wait(monkeypatch):
-    monkeypatch.setattr(joining, "ANSWER_TIMEOUT_S", 1.5)
+    monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 1.5)
 
 
 async def until(condition, within_s=90.0):
@@ -70,7 +70,7 @@ def test_a_copy_of_a_living_node_is_told_so_and_does_no_harm(tmp_path, model):
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
             second = await mesh.add("second", model, 1.0)
-            by_first, by_second = parse_peer(first.join_word()), parse_peer(second.join_word())
+            by_first, by_second = parse_peer(first.join_token()), parse_peer(second.join_token())
             copy = tmp_path / "copy"
             shutil.copytree(tmp_path / "second", copy)
             for name in ("second", "third"):
@@ -92,7 +92,7 @@ def test_a_copy_of_a_living_node_is_told_so_and_does_no_harm(tmp_path, model):
 
 @pytest.mark.parametrize("company", [True, False])
 def test_a_copy_that_was_started_alone_yields_when_it_meets_the_original(tmp_path, model, monkeypatch, company):
-    monkeypatch.setattr(joining, "GREET_AGAIN_S", 1.0)
+    monkeypatch.setattr(handshake, "GREET_AGAIN_S", 1.0)
     heard = {"original": [], "copy": []}
 
     async def main():
@@ -124,7 +124,7 @@ def test_a_copy_that_was_started_alone_yields_when_it_meets_the_original(tmp_pat
 
     async def tell(node, where):
         await node.ready.wait()
-        where.append(parse_peer(node.join_word())._replace(key=None, ticket=None, node=node.settings.node))
+        where.append(parse_peer(node.join_token())._replace(key=None, ticket=None, node=node.settings.node))
 
     trio.run(main)
 
@@ -133,7 +133,7 @@ def test_strangers_are_refused_and_nobody_hears_of_them(tmp_path, model):
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
-            contact = parse_peer(first.join_word())
+            contact = parse_peer(first.join_token())
             assert "an address alone" in await refused(mesh, "a", model, contact._replace(key=None, ticket=None))
             assert "it has no token" in await refused(mesh, "b", model, contact._replace(ticket=None))
             forged = ticket_of(new_secret(), contact.ticket.token, contact.ticket.expires_s)
@@ -169,7 +169,7 @@ def test_expired_and_revoked_tokens_admit_nobody(tmp_path, model, monkeypatch):
             assert "its token has expired" in await refused(mesh, "b", model, short)
             monkeypatch.undo()
             stretched = short._replace(ticket=type(short.ticket)(short.ticket.token, 0, short.ticket.secret))
-            monkeypatch.setattr(joining, "ANSWER_TIMEOUT_S", 1.5)
+            monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 1.5)
             assert "its proof is not one of this mesh" in await refused(mesh, "c", model, stretched)
 
     trio.run(main)
@@ -180,7 +180,7 @@ def test_a_member_comes_back_without_a_token_and_a_name_is_not_given_twice(tmp_p
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
             second = await mesh.add("second", model, 1.0)
-            contact = parse_peer(first.join_word())
+            contact = parse_peer(first.join_token())
             thief = {"state_dir": tmp_path / "thief"}
             words = await refused(mesh, "second", model, contact, **thief)
             assert "a node named second is in the mesh already" in words
@@ -250,7 +250,7 @@ def test_an_expelled_member_is_out_at_once_and_everywhere(tmp_path, model):
         async with trio.open_nursery() as nursery, open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
             second = await mesh.add("second", model, 1.0)
-            old_word = first.join_word()
+            old_word = first.join_token()
             out = Node(settings(tmp_path, "out", model, 1.0, peers=(parse_peer(old_word),)))
             ended = []
 
@@ -281,7 +281,7 @@ def test_an_expelled_member_is_out_at_once_and_everywhere(tmp_path, model):
             assert "its proof is not one of this mesh" in await refused(
                 mesh, "friend", model, parse_peer(old_word), state_dir=tmp_path / "friend"
             )
-            await mesh.add("new", model, 0.5, peers=(parse_peer(second.join_word()),))
+            await mesh.add("new", model, 0.5, peers=(parse_peer(second.join_token()),))
             await mesh.settle()
 
     trio.run(main)
@@ -292,7 +292,7 @@ def test_the_secret_is_rotated_while_the_mesh_works(tmp_path, model):
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
             second = await mesh.add("second", model, 1.0)
-            before = first.join_word()
+            before = first.join_token()
             second.keeper().rotate_secret()
             await until(lambda: first.security.member_list.digest() == second.security.member_list.digest())
             assert first.security.member_list.secret.epoch == 2

@@ -6,7 +6,7 @@ import pytest
 
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import Link
-from meshmoe.node.announcing import _link_news
+from meshmoe.node.instance.announcing import _link_news
 
 ME, PEER = NodeId("a"), NodeId("b")
 
@@ -21,7 +21,7 @@ def news(told, *, median_ms, least_ms, rate):
 
 
 @pytest.mark.parametrize(
-    ("median_ms", "least_ms", "rate", "is_told"),
+    ("median_ms", "least_ms", "rate", "should_log"),
     [
         (2.5, 0.5, 1e8, False),  # the box was busy
         (8.0, 0.5, 1e8, True),
@@ -29,6 +29,6 @@ def news(told, *, median_ms, least_ms, rate):
         (1.0, 0.5, 2e8, True),
     ],
 )
-def test_links_are_told_when_they_have_changed(median_ms, least_ms, rate, is_told):
+def test_links_are_told_when_they_have_changed(median_ms, least_ms, rate, should_log):
     told = Link(PEER, 1000, 100_000_000, 500)
-    assert bool(news(told, median_ms=median_ms, least_ms=least_ms, rate=rate)) == is_told
+    assert bool(news(told, median_ms=median_ms, least_ms=least_ms, rate=rate)) == should_log

@@ -17,11 +17,11 @@ from meshmoe.core.errors import MeshmoeError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.token import parse_peer
-from meshmoe.engine.compute import ComputeError
+from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.lab.local_mesh import NodeFailedError, open_local_mesh
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.node.cluster.security import Security
 from meshmoe.node.node import Node
-from meshmoe.node.security import Security
 from meshmoe.transport.messages import Hello
 from tests.mesh.memory_limit import WITH_FREE_HEAP, allow_memory, deny_memory
 from tests.node.support import GREEDY, open_test_mesh, settings, written
@@ -160,7 +160,7 @@ def test_a_node_that_cannot_compute_any_more_ends_and_nobody_waits_for_it(tmp_pa
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
-            second = Node(settings(tmp_path, "second", model, 1.0, peers=(parse_peer(first.join_word()),)))
+            second = Node(settings(tmp_path, "second", model, 1.0, peers=(parse_peer(first.join_token()),)))
             ended = []
 
             async def live():

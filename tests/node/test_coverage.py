@@ -5,8 +5,8 @@ from types import SimpleNamespace
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.gossip.messages import Holdings
 from meshmoe.gossip.store import View
-from meshmoe.node.peers import Peers
-from meshmoe.node.serving import Coverage
+from meshmoe.node.cluster.peers import Peers
+from meshmoe.node.instance.serving import Coverage
 
 ME, OTHER = NodeId("a"), NodeId("b")
 

@@ -9,7 +9,7 @@ import pytest
 from meshmoe.core.config import parse_profile
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.topology import parse_topology
-from meshmoe.node.places import read_data_file, shipped_names
+from meshmoe.node.paths import read_data_file, shipped_names
 
 
 def message_of(name: str) -> str:
@@ -69,10 +69,10 @@ def test_shipped_profiles_name_their_source(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", shipped_names("topology"))
-def test_shipped_topologies_connect_all_their_boxes(name: str) -> None:
+def test_shipped_topologies_connect_all_their_machines(name: str) -> None:
     topology = parse_topology(*read_data_file("topology", name, "--topology"))
     assert topology.description
-    for node, box in topology.nodes.items():
+    for node, machine in topology.nodes.items():
         assert set(topology.links_of(node)) == set(topology.nodes) - {node}
-        if box.profile is not None:
-            read_data_file("nodes", box.profile, "profile")
+        if machine.profile is not None:
+            read_data_file("nodes", machine.profile, "profile")

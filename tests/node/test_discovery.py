@@ -12,11 +12,11 @@ from zeroconf import ServiceInfo
 from meshmoe.core.errors import JoinError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import Contact
-from meshmoe.node import addresses, discovery
-from meshmoe.node.addresses import Address, Way
-from meshmoe.node.discovery import SERVICE, Beacon, Places, open_beacon, places_now, read_sighting
+from meshmoe.node.cluster import addresses, discovery
+from meshmoe.node.cluster.addresses import Address, InterfaceKind
+from meshmoe.node.cluster.discovery import SERVICE, Announcement, Beacon, open_beacon, places_now, read_sighting
 
-HERE = Places(["127.0.0.1"], ["127.0.0.1"])
+HERE = Announcement(["127.0.0.1"], ["127.0.0.1"])
 
 
 @pytest.fixture(autouse=True)
@@ -56,11 +56,11 @@ def test_a_mesh_is_found_and_forgotten() -> None:
     trio.run(main)
 
 
-def test_boxes_switched_on_together_make_one_mesh() -> None:
+def test_machines_switched_on_together_make_one_mesh() -> None:
     async def main() -> None:
         found: dict[str, str | None] = {}
 
-        async def box(stack: AsyncExitStack, name: str, nursery: trio.Nursery) -> None:
+        async def machine(stack: AsyncExitStack, name: str, nursery: trio.Nursery) -> None:
             beacon = await beacon_of(stack, name)
             sighting = await beacon.find_mesh()
             found[name] = None if sighting is None else sighting.node
@@ -71,7 +71,7 @@ def test_boxes_switched_on_together_make_one_mesh() -> None:
         async with AsyncExitStack() as stack:
             async with trio.open_nursery() as nursery:
                 for name in ("a", "b", "c"):
-                    nursery.start_soon(box, stack, name, nursery)
+                    nursery.start_soon(machine, stack, name, nursery)
             (starter,) = (name for name, whom in found.items() if whom is None)
             assert {whom for name, whom in found.items() if name != starter} == {starter}
 
@@ -111,13 +111,18 @@ def test_announcements_that_make_no_sense_are_not_heard(properties: dict[str, st
     assert read_sighting(ServiceInfo(SERVICE, f"x.{SERVICE}", port=1, properties=good)) is None
 
 
-def interfaces(monkeypatch: pytest.MonkeyPatch, *found: tuple[Way, str]) -> None:
-    monkeypatch.setattr(addresses, "box_addresses", lambda: [Address(*one) for one in found])
-    monkeypatch.setattr(discovery, "box_addresses", addresses.box_addresses)
+def interfaces(monkeypatch: pytest.MonkeyPatch, *found: tuple[InterfaceKind, str]) -> None:
+    monkeypatch.setattr(addresses, "local_addresses", lambda: [Address(*one) for one in found])
+    monkeypatch.setattr(discovery, "local_addresses", addresses.local_addresses)
 
 
 def test_where_a_node_is_announced(monkeypatch: pytest.MonkeyPatch) -> None:
-    interfaces(monkeypatch, (Way.NETWORK, "10.0.0.1"), (Way.TUNNEL, "100.64.0.1"), (Way.INSIDE, "172.17.0.1"))
+    interfaces(
+        monkeypatch,
+        (InterfaceKind.NETWORK, "10.0.0.1"),
+        (InterfaceKind.TUNNEL, "100.64.0.1"),
+        (InterfaceKind.INSIDE, "172.17.0.1"),
+    )
     assert places_now("0.0.0.0", None) == (["10.0.0.1"], ["10.0.0.1", "100.64.0.1"])
     assert places_now("0.0.0.0", "10.1.2.3") == (["10.0.0.1"], ["10.1.2.3"])
     assert places_now("0.0.0.0", "box.lan") == (["10.0.0.1"], ["10.0.0.1"])
@@ -143,7 +148,7 @@ def test_names_that_dns_cannot_hold_are_found() -> None:
     trio.run(main)
 
 
-def test_who_has_decided_to_start_a_mesh_goes_before_a_box_whose_clock_says_1970(
+def test_who_has_decided_to_start_a_mesh_goes_before_a_machine_whose_clock_says_1970(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def main() -> None:
@@ -159,7 +164,7 @@ def test_who_has_decided_to_start_a_mesh_goes_before_a_box_whose_clock_says_1970
     trio.run(main)
 
 
-def test_a_beacon_moves_with_its_box() -> None:
+def test_a_beacon_moves_with_its_machine() -> None:
     places = [HERE]
 
     async def main() -> None:
@@ -172,7 +177,7 @@ def test_a_beacon_moves_with_its_box() -> None:
             with trio.fail_after(10):
                 while listener.members() != [Contact((("127.0.0.1", 7337),), node=NodeId("a"))]:
                     await trio.sleep(0.05)
-                places.append(Places(["127.0.0.1"], ["10.9.9.9", "fd00::9"]))
+                places.append(Announcement(["127.0.0.1"], ["10.9.9.9", "fd00::9"]))
                 moved = Contact((("10.9.9.9", 7337), ("fd00::9", 7337)), node=NodeId("a"))
                 while listener.members() != [moved]:
                     await trio.sleep(0.05)

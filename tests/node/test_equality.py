@@ -7,7 +7,7 @@ import torch
 import trio
 from transformers import AutoModelForCausalLM
 
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, random_shares, written, written_alone
 
 PROMPTS = [(5, 17, 40, 8), tuple(range(3, 100, 2)), (64,)]

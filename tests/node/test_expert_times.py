@@ -6,8 +6,8 @@ import trio
 from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.engine import open_engine
-from meshmoe.engine.job import Priority
-from meshmoe.node.expert_times import ExpertTimes, _compute_run, measure_experts, whole_run
+from meshmoe.engine.runtime.job import Priority
+from meshmoe.node.instance.calibration import ExpertTimes, _compute_run, measure_experts, whole_run
 from tests.engine.support import edge, edge_pool, subset
 
 

@@ -10,11 +10,11 @@ import trio
 
 from meshmoe.core.errors import PeerError
 from meshmoe.core.messages import Lane
-from meshmoe.engine.compute import ComputeThread
-from meshmoe.engine.job import Priority
+from meshmoe.engine.runtime.job import Priority
+from meshmoe.engine.runtime.thread import ComputeThread
 from meshmoe.gossip.messages import Claims, Demand, Holdings, Link, Links
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
-from meshmoe.remote.server import CallRoom
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.remote.server import CallLimiter
 from meshmoe.transport.codec import TensorFrame, TensorHeader
 from meshmoe.transport.messages import ExpertCall, ExpertRows, Unit, UnitRequest
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
@@ -113,7 +113,7 @@ def test_calls_that_do_not_fit_the_model_reach_no_kernel_and_end_in_a_cut(tmp_pa
         return
         yield
 
-    monkeypatch.setattr("meshmoe.node.worker.measurements", unmeasured)
+    monkeypatch.setattr("meshmoe.node.instance.worker.measurements", unmeasured)
 
     submit = ComputeThread.submit
 
@@ -188,7 +188,7 @@ def test_no_name_of_a_unit_leads_out_of_the_store(tmp_path, model, add):
 
 
 def test_one_peer_does_not_take_all_the_room():
-    room = CallRoom(256)
+    room = CallLimiter(256)
     assert all(room.enter("a", 1 << 20) for _ in range(128))
     assert not room.enter("a", 1)
     assert room.enter("b", 100 << 20)

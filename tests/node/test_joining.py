@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from meshmoe.core.errors import CapacityError
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
-from meshmoe.model.store import PartialStore
-from meshmoe.model.unit_names import UnitName
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.unit_names import UnitName
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 from tests.transport.support import free_port
 
@@ -147,7 +147,7 @@ def test_a_mesh_of_other_files_is_not_joined(tmp_path, model):
 
 def test_who_lives_at_a_peer_address_later_is_met(tmp_path, model, monkeypatch):
     """The only node that knew both has gone, and another one has taken its place, knowing nobody."""
-    monkeypatch.setattr("meshmoe.node.joining.GREET_AGAIN_S", 0.5)
+    monkeypatch.setattr("meshmoe.node.handshake.GREET_AGAIN_S", 0.5)
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh:

@@ -6,12 +6,12 @@ import itertools
 import pytest
 import trio
 
-from meshmoe.engine import model as engine_model
-from meshmoe.lab.emulated_links import open_impaired_transport
+from meshmoe.engine import loaded_model as engine_model
+from meshmoe.lab.emulation.links import open_impaired_transport
 from meshmoe.lab.topology import LINK_PRESETS
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.native import packed_files
-from meshmoe.node import worker
+from meshmoe.node.instance import worker
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
 
 PROMPT = (120, 87, 400, 900, 33)

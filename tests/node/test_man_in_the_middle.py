@@ -18,8 +18,8 @@ from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.token import parse_peer
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
-from meshmoe.node import joining
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.node import handshake
 from meshmoe.node.node import Node
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring, new_key_pair
@@ -59,7 +59,7 @@ def model(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def short_wait(monkeypatch):
-    monkeypatch.setattr(joining, "ANSWER_TIMEOUT_S", 1.5)
+    monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 1.5)
 
 
 class Proxy:
@@ -106,7 +106,7 @@ async def in_the_middle(target: int, upward: Change, downward: Change = untouche
 
 def contact_by(node: Node, port: int):
     """What a newcomer has that was told to come to another port."""
-    return parse_peer(node.join_word())._replace(addresses=(("127.0.0.1", port),))
+    return parse_peer(node.join_token())._replace(addresses=(("127.0.0.1", port),))
 
 
 def test_who_joins_through_a_proxy_joins_only_if_it_changes_nothing(tmp_path, model):

@@ -11,7 +11,7 @@ import trio
 
 from meshmoe.core.errors import JoinError, StartAgainError, cause
 from meshmoe.core.ids import NodeId
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.membership.events import Learned
 from meshmoe.node import node as node_module
 from meshmoe.node.node import Node

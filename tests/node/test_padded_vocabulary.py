@@ -3,9 +3,9 @@
 import httpx
 import trio
 
-from meshmoe.api.server import serve_api
+from meshmoe.api.http.server import serve_api
 from meshmoe.client.answer import NO_TLS
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.node.support import open_test_mesh
 
 

@@ -4,11 +4,11 @@ import pytest
 import trio
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.hub_parts import experts_of_part
-from meshmoe.model.store import PartialStore
-from meshmoe.model.unit_names import UnitName
+from meshmoe.model.hub.parts import experts_of_part
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.unit_names import UnitName
 from tests.model.stores import fill
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
 

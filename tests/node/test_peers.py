@@ -4,7 +4,7 @@ import pytest
 
 from meshmoe.core.ids import NodeId
 from meshmoe.membership.table import RttEstimate
-from meshmoe.node.peers import Peers
+from meshmoe.node.cluster.peers import Peers
 from meshmoe.placement.mesh import HOP_S
 
 A, B, C = (NodeId(name) for name in "abc")

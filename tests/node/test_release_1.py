@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from meshmoe.core.ids import ExpertId
-from meshmoe.model.store import PartialStore
+from meshmoe.model.store.partial import PartialStore
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import UnitRequest

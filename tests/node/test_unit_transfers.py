@@ -6,13 +6,13 @@ import pytest
 import trio
 
 from meshmoe.core.errors import CheckpointError, PeerError
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.store import PartialStore
-from meshmoe.model.unit_names import UnitName
-from meshmoe.node import unit_transfers
-from meshmoe.node.hub_units import Pace
-from meshmoe.node.unit_transfers import UnitClient, UnitServer
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.unit_names import UnitName
+from meshmoe.node.weights import transfer
+from meshmoe.node.weights.hub_units import TransferTimes
+from meshmoe.node.weights.transfer import UnitClient, UnitServer
 from meshmoe.remote.calls import CallTable
 from meshmoe.transport.messenger import Messenger
 from tests.transport.memory import MemoryHub
@@ -24,7 +24,7 @@ TRUNK = UnitName("trunk")
 
 @pytest.fixture
 def checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setattr(unit_transfers, "CHUNK_BYTES", PIECE)
+    monkeypatch.setattr(transfer, "CHUNK_BYTES", PIECE)
     return Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path / "model"))
 
 
@@ -90,7 +90,7 @@ async def test_a_peer_that_dies_in_the_middle_is_replaced_and_nothing_is_fetched
         assert not len(client.calls)
     total = checkpoint.unit_bytes(TRUNK)
     assert content(store) == checkpoint.read_unit(TRUNK, 0, total)
-    assert min(second.offsets) >= (10 - unit_transfers.CREDIT) * PIECE, "it goes on where the first one ended"
+    assert min(second.offsets) >= (10 - transfer.CREDIT) * PIECE, "it goes on where the first one ended"
     assert sorted(second.offsets) == list(range(min(second.offsets), total, PIECE))
 
 
@@ -104,7 +104,7 @@ async def test_wrong_bytes_are_thrown_away_and_fetched_from_somebody_else(checkp
 
 @trio_test
 async def test_pieces_of_a_wrong_length_are_refused(checkpoint, store, monkeypatch):
-    monkeypatch.setattr(unit_transfers, "ROUNDS_MAX", 1)
+    monkeypatch.setattr(transfer, "ROUNDS_MAX", 1)
     async with client_of(b=Disk(checkpoint, 0, lambda *_: b"short")) as client:
         with pytest.raises(PeerError, match="b sent 5 bytes of the trunk at "):
             await client.fetch(store, TRUNK, lambda: (B,))
@@ -113,7 +113,7 @@ async def test_pieces_of_a_wrong_length_are_refused(checkpoint, store, monkeypat
 @trio_test
 async def test_the_trunk_comes_from_the_hub_where_that_is_faster(checkpoint, store):
     class Hub:
-        pace, offsets = Pace(), []
+        pace, offsets = TransferTimes(), []
 
         async def read(self, unit, offset, length):
             self.offsets.append(offset)

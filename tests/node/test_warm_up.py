@@ -7,13 +7,13 @@ from collections import Counter
 import pytest
 import trio
 
-from meshmoe.engine.drafts import DEPTH_MAX
+from meshmoe.engine.backends.native.backend import NativeBatch, ResidentExperts
 from meshmoe.engine.engine import EngineLimits, open_engine
-from meshmoe.engine.kv_blocks import ROWS_MAX
-from meshmoe.engine.native_engine import NativeBatch, Residents
-from meshmoe.native.card import CardUse
-from meshmoe.node.warm_up import warm_up
-from tests.engine.test_card_engine import loaded
+from meshmoe.engine.kvcache.blocks import ROWS_MAX
+from meshmoe.engine.speculative import DEPTH_MAX
+from meshmoe.native.gpu import GpuUse
+from meshmoe.node.instance.warm_up import warm_up
+from tests.engine.test_gpu_backend import loaded
 
 
 @pytest.mark.parametrize("family", ["qwen3_moe", "qwen3_next"])
@@ -25,7 +25,7 @@ def test_every_shape_of_a_decode_step_comes_twice_behind_the_longest_pass(family
         return compute(batch, rows, *more)
 
     monkeypatch.setattr(NativeBatch, "compute_layers", noted)
-    monkeypatch.setattr(Residents, "use", lambda _: CardUse("a card", 0, 0, len(model.experts), 0))
+    monkeypatch.setattr(ResidentExperts, "use", lambda _: GpuUse("a card", 0, 0, len(model.experts), 0))
 
     async def main():
         async with open_engine(model, pool) as engine:

@@ -7,7 +7,7 @@ import numpy as np
 
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.placement.agreed import PlannedMesh
-from meshmoe.placement.mesh import Box, ModelBytes
+from meshmoe.placement.mesh import Machine, ModelBytes
 
 MODELS = {  # layers, experts, top-k, bytes an expert, bytes of trunk a layer, bytes of a hidden state
     "Qwen3-30B": (48, 128, 8, 2.65e6, 10.6e6, 4096),
@@ -39,12 +39,12 @@ def model_of(name="small"):
     return ModelBytes(np.full((layers, experts), int(expert)), int(trunk), row, top_k)
 
 
-def graph_of(model, boxes, share, near_ms, far_ms=0.0, site=None, links=None):
+def graph_of(model, machines, share, near_ms, far_ms=0.0, site=None, links=None):
     """Boxes with 1 Gbit/s between them."""
     site, names = site or [0] * len(share), [NodeId(f"n{at:02d}") for at in range(len(share))]
     graph = nx.Graph()
-    for name, box, part in zip(names, boxes.split(), share, strict=True):
-        graph.add_node(name, box=Box(int(part * model.total_bytes), 1 / BOXES[box]))
+    for name, machine, part in zip(names, machines.split(), share, strict=True):
+        graph.add_node(name, box=Machine(int(part * model.total_bytes), 1 / BOXES[machine]))
     for a, b in (links or nx.complete_graph(len(share))).edges:
         rtt_s = (near_ms if site[a] == site[b] else far_ms) / 1e3
         graph.add_edge(names[a], names[b], rtt_s=rtt_s, rate_bytes_per_s=125e6)

@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshmoe.lab.placement.compare import annealed
-from meshmoe.placement.mesh import Box, ModelBytes, Sight, mesh_of
+from meshmoe.placement.mesh import Machine, ModelBytes, PlannerView, mesh_of
 from meshmoe.placement.plan import best_plan, cost_s, own_choice
 from meshmoe.placement.token_time import token_times
-from tests.placement.another_box_figures import TOLERANCE, before_and_after
+from tests.benchmarks.added_node_planned import TOLERANCE, before_and_after
 from tests.placement.meshes import BOXES, MESHES, graph_of, model_of
 
 TINY = ModelBytes(np.full((5, 6), 1000), 2000, 64, 2)
@@ -41,23 +41,23 @@ def test_two_sites_that_can_hold_the_model_keep_their_tokens():
     assert set(at[:2].ravel()) <= {0, 1} and set(at[2:].ravel()) <= {2, 3}
 
 
-@pytest.mark.parametrize("on_card", [0.0, 0.3, 1.0])
-def test_boxes_without_a_card_have_a_neighbours_compute(on_card):
+@pytest.mark.parametrize("on_gpu", [0.0, 0.3, 1.0])
+def test_machines_without_a_gpu_have_a_neighbours_compute(on_gpu):
     """Alike but for that card, and each has room for all."""
     model = model_of()
     graph = graph_of(model, "mini mini mini", [1.0] * 3, 0.3)
     first = graph.nodes[next(iter(graph))]
-    first["box"] = replace(first["box"], card_bytes=int(on_card * model.total_bytes), card_s=1 / BOXES["card"])
-    if not on_card:
-        first["box"] = replace(first["box"], card_s=np.inf)
+    first["box"] = replace(first["box"], gpu_bytes=int(on_gpu * model.total_bytes), gpu_s=1 / BOXES["card"])
+    if not on_gpu:
+        first["box"] = replace(first["box"], gpu_s=np.inf)
     mesh = mesh_of(model, graph, prompt_rows=0.0)
     times = token_times(mesh, planned(mesh))
-    assert ((times.at == 0).all(axis=1) == [True, bool(on_card), bool(on_card)]).all()
+    assert ((times.at == 0).all(axis=1) == [True, bool(on_gpu), bool(on_gpu)]).all()
     shares = np.diff(times.token_s) > 0
-    assert shares.any() == bool(on_card), "to a card of others it is a way"
+    assert shares.any() == bool(on_gpu), "to a card of others it is a way"
 
 
-def test_two_boxes_with_half_each_hand_over_once_and_do_not_divide_layers():
+def test_two_machines_with_half_each_hand_over_once_and_do_not_divide_layers():
     """A layer that both compute saves less than a call takes."""
     model = model_of("Qwen3-30B")
     graph = graph_of(model, "pi pi", [0.52, 0.52], 0.3)
@@ -116,7 +116,7 @@ def slower_with_another_box(seed):
 
 
 @pytest.mark.slow
-def test_another_box_never_makes_tokens_slower():
+def test_another_machine_never_makes_tokens_slower():
     assert not any(slower_with_another_box(seed) for seed in range(8))
 
 
@@ -124,13 +124,13 @@ def test_another_box_never_makes_tokens_slower():
     ("ignored", "alike_s", "seed"), [(("hop_s", "ask_s"), 1e-6, 1), (("trunk_s", "expert_s"), 1e-3, 7)]
 )
 def test_a_planner_that_ignores_links_or_speeds_is_caught_by_that(monkeypatch, ignored, alike_s, seed):
-    known = Sight.mesh
+    known = PlannerView.mesh
 
     def blind(sight, model, **rows):
         mesh = known(sight, model, **rows)
         return replace(mesh, **{what: np.full_like(getattr(mesh, what), alike_s) for what in ignored})
 
-    monkeypatch.setattr(Sight, "mesh", blind)
+    monkeypatch.setattr(PlannerView, "mesh", blind)
     assert slower_with_another_box(seed)
 
 
@@ -138,7 +138,7 @@ def test_memory_that_is_too_small_is_made_up_for_by_disks():
     graph = graph_of(TINY, "mini mini", [0.3, 0.3], 0.3)
     refused = mesh_of(TINY, graph)
     for _, data in graph.nodes(data=True):
-        data["box"] = Box(data["box"].memory_bytes, data["box"].read_s, 50 * data["box"].read_s)
+        data["box"] = Machine(data["box"].memory_bytes, data["box"].read_s, 50 * data["box"].read_s)
     served = mesh_of(TINY, graph)
     assert not planned(refused).any(axis=0).all()
     held = planned(served)

@@ -9,7 +9,7 @@ from meshmoe.lab.placement.agreed import PlannedMesh
 from meshmoe.membership.events import Send
 from meshmoe.placement.mesh import mesh_of, pack_held
 from meshmoe.placement.messages import PlanAnswer, PlanDecision, PlanProposal, PlanRow
-from meshmoe.placement.planner import PROMISE_S, Changed, Heard, Planner, Wake
+from meshmoe.placement.planner import PROMISE_S, Changed, MessageReceived, Planner, Wake
 from meshmoe.placement.token_time import token_times
 from tests.placement.meshes import MESHES, agreed_on, graph_of, model_of
 
@@ -71,7 +71,7 @@ class Desk:
         return [effect.message.answer for effect in self.hear(proposal) if isinstance(effect, Send)]
 
     def hear(self, message):
-        return self.planner.handle(Heard(self.peer, message), self.now_s)
+        return self.planner.handle(MessageReceived(self.peer, message), self.now_s)
 
 
 def test_who_sees_no_gain_refuses_and_nothing_happens():

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshmoe.placement.mesh import HOP_S, Box, ModelBytes, mesh_of
-from meshmoe.placement.token_time import LACK_S, best_way, fastest_ways, layers_held, time_of, token_times, worth
+from meshmoe.placement.mesh import HOP_S, Machine, ModelBytes, mesh_of
+from meshmoe.placement.token_time import LACK_S, best_route, fastest_routes, layers_held, time_of, token_times, worth
 
 MODEL = ModelBytes(np.full((4, 6), 1_000_000), 2_000_000, 100, 2)
 READ_S = 1e-9
@@ -19,7 +19,7 @@ TRUNK_S, EXPERT_S = 2e-3, 1e-3
 def two(rtt_s=1e-3, *, tokens_per_s=0.0, spans=True):
     graph = nx.Graph()
     for name in "ab":
-        graph.add_node(name, box=Box(MODEL.total_bytes, READ_S, spans=spans, tokens_per_s=tokens_per_s))
+        graph.add_node(name, box=Machine(MODEL.total_bytes, READ_S, spans=spans, tokens_per_s=tokens_per_s))
     graph.add_edge("a", "b", rtt_s=rtt_s, rate_bytes_per_s=1e12)
     calls = np.tile(np.array([0, 1], np.int16), (8, 4, 1))
     return mesh_of(MODEL, graph, calls, prompt_rows=0.0)
@@ -46,7 +46,7 @@ def test_the_rest_of_the_layers_is_two_hops_away():
 def test_all_hidden_states_of_a_token_go_along():
     graph = nx.Graph()
     for name in "ab":
-        graph.add_node(name, box=Box(MODEL.total_bytes, READ_S))
+        graph.add_node(name, box=Machine(MODEL.total_bytes, READ_S))
     graph.add_edge("a", "b", rtt_s=0.0, rate_bytes_per_s=1e6)
     hops_s = [mesh_of(replace(MODEL, streams=streams), graph, None, prompt_rows=0.0).hop_s[0, 1] for streams in (1, 4)]
     assert hops_s == pytest.approx([HOP_S + 100e-6, HOP_S + 400e-6])
@@ -97,15 +97,15 @@ def test_ways_are_those_of_the_route(nodes, layers, seed):
     places = rng.uniform(0, 5, (nodes, 2))
     hop_s = np.linalg.norm(places[:, None] - places, axis=2) * 1e-3
     layer_s = rng.uniform(0, 3, (nodes, layers)) * 1e-3
-    _, token_s = fastest_ways(hop_s, layer_s)
+    _, token_s = fastest_routes(hop_s, layer_s)
     for home in range(nodes):
-        assert token_s[home] == pytest.approx(time_of(best_way(home, hop_s, layer_s), home, hop_s, layer_s), abs=1e-7)
+        assert token_s[home] == pytest.approx(time_of(best_route(home, hop_s, layer_s), home, hop_s, layer_s), abs=1e-7)
 
 
 def test_messages_take_the_fastest_way_over_others_where_there_is_no_link():
     graph = nx.path_graph(["a", "b", "c"])
     for name in graph:
-        graph.nodes[name]["box"] = Box(1)
+        graph.nodes[name]["box"] = Machine(1)
     for _, _, link in graph.edges(data=True):
         link.update(rtt_s=1e-3, rate_bytes_per_s=1e9)
     assert mesh_of(MODEL, graph).ask_s[0, 2] == pytest.approx(2e-3 + 2 * HOP_S, rel=0.01)

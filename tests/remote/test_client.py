@@ -12,9 +12,9 @@ from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.engine.generation import GenerationStats
-from meshmoe.engine.peers import LayerCall
+from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.remote.calls import CallTable, pack_tensor, unpack_tensor
-from meshmoe.remote.client import CallPatience, Client
+from meshmoe.remote.client import CallTimeouts, Client
 from meshmoe.remote.peer_times import DEADLINE_S_MIN
 from meshmoe.transport.messages import CallCancel, CallFailed, ExpertCall, ExpertReply
 from meshmoe.transport.messenger import Messenger
@@ -140,7 +140,7 @@ async def test_a_late_call_is_waited_for():
 
 @virtual
 async def test_patience_is_of_the_whole_request():
-    async with open_bench(patience=CallPatience(attempt_s=1.0, total_s=10.0)) as bench:
+    async with open_bench(patience=CallTimeouts(attempt_s=1.0, total_s=10.0)) as bench:
         bench.slow.silent = bench.fast.silent = True
         began = trio.current_time()
 
@@ -164,7 +164,7 @@ async def test_patience_is_of_the_whole_request():
 
 @virtual
 async def test_an_expert_that_nobody_holds_is_waited_for_no_longer_than_the_request_may():
-    async with open_bench(patience=CallPatience(total_s=5.0)) as bench:
+    async with open_bench(patience=CallTimeouts(total_s=5.0)) as bench:
         bench.knowledge.of = ()
         began = trio.current_time()
         with pytest.raises(ExpertUnavailableError, match="no node holds it"):

@@ -5,14 +5,14 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from meshmoe.engine.compute import open_compute
+from meshmoe.engine.backends.native.relay import RelayAnswer
+from meshmoe.engine.backends.peer_calls import PeerCalls
 from meshmoe.engine.generation import GenerationStats
-from meshmoe.engine.job import Priority
-from meshmoe.engine.kv_blocks import Row
-from meshmoe.engine.peer_calls import PeerCalls
-from meshmoe.engine.peers import StepRows
-from meshmoe.engine.relay import RelayAnswer
-from meshmoe.remote.calls import CallPatience, CallTable
+from meshmoe.engine.kvcache.blocks import Row
+from meshmoe.engine.remote_interface import StepRows
+from meshmoe.engine.runtime.job import Priority
+from meshmoe.engine.runtime.thread import open_compute
+from meshmoe.remote.calls import CallTable, CallTimeouts
 from meshmoe.remote.direct import Chain, DirectCalls
 from meshmoe.remote.peer_times import PeerTimes
 from meshmoe.transport.messages import LayerRange, SequenceRows
@@ -70,7 +70,7 @@ def test_one_refusal_leaves_no_call_behind():
 
     relay = SimpleNamespace(reached={"a", "b"}, row_bytes=8, lacking=lambda *_: {0: 1, 1: 1}, ask_experts=ask_experts)
     mesh = SimpleNamespace(holders=lambda expert: ["c", "ab"[expert.index]], call_time_s=lambda *_: 0.001)
-    client = SimpleNamespace(times=PeerTimes(), patience=CallPatience(), checks=None)
+    client = SimpleNamespace(times=PeerTimes(), patience=CallTimeouts(), checks=None)
 
     def ask(job, direct):
         batch = PeerCalls(SimpleNamespace(waits=lambda: None), job)

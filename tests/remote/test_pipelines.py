@@ -12,10 +12,10 @@ import trio
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.messages import Lane
-from meshmoe.engine.drafts import parse_draft_mode
-from meshmoe.engine.native_families import FAMILIES
-from meshmoe.lab.emulated_links import open_impaired_transport
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.engine.backends.native.families import FAMILIES
+from meshmoe.engine.speculative import parse_draft_mode
+from meshmoe.lab.emulation.links import open_impaired_transport
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.remote.calls import CallTable, pack_tensor
 from meshmoe.remote.client import Client
 from meshmoe.transport.messages import LayerRange, PipelineCall, PipelineFailed, PipelineReply, SequenceRows

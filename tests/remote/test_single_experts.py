@@ -7,7 +7,7 @@ import torch
 import trio
 
 from meshmoe.core.ids import NodeId
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
 
 PROMPT = tuple(range(5, 45))

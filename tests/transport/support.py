@@ -14,7 +14,7 @@ import trio
 from meshmoe.core.config import LinkShape
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.messages import Lane
-from meshmoe.lab.emulated_links import open_impaired_transport
+from meshmoe.lab.emulation.links import open_impaired_transport
 from meshmoe.transport.base import Parcel, QueueFullError, Transport
 from meshmoe.transport.zmq_transport import open_zmq_transport
 from tests.transport.memory import MemoryHub

@@ -11,7 +11,7 @@ import zmq
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.transport.base import UnreachableError
-from meshmoe.transport.keyring import GuestBook, Keyring, new_key_pair
+from meshmoe.transport.keyring import GuestRateLimiter, Keyring, new_key_pair
 from meshmoe.transport.zmq_transport import Identity, identity_bytes, open_zmq_transport
 from tests.transport.support import A, B, C, contents, trio_test, until
 
@@ -170,7 +170,7 @@ def test_the_routing_id_of_a_connection_cannot_be_guessed():
 
 
 def test_guests_are_limited_each_and_all_together():
-    book = GuestBook(burst=2, per_s=1, guests_max=10)
+    book = GuestRateLimiter(burst=2, per_s=1, guests_max=10)
     assert book.admits(b"x", 0.0) and book.admits(b"x", 0.0) and not book.admits(b"x", 0.0)
     assert sum(book.admits(b"%d" % i, 0.0) for i in range(100)) == 6, "all together get four times what one gets"
     assert book.admits(b"x", 10.0)

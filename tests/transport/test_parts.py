@@ -11,7 +11,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.transport.base import LaneLimits, LinkStats, ParcelQueue, PeerStats, QueuedParcel, run_soon
-from meshmoe.transport.keyring import Complaints, Identity, identity_bytes, parse_identity
+from meshmoe.transport.keyring import Identity, WarningLimiter, identity_bytes, parse_identity
 from tests.transport.memory import MemoryHub
 from tests.transport.support import A, B, contents, trio_test
 
@@ -46,10 +46,10 @@ def test_counters_are_bounded():
 
 def test_complaints_are_counted_and_seldom_logged(caplog):
     async def main():
-        complaints = Complaints(logging.getLogger("test"))
+        complaints = WarningLimiter(logging.getLogger("test"))
         for _ in range(50):
             complaints.complain("bad")
-        await trio.sleep(Complaints.PERIOD_S + 1)
+        await trio.sleep(WarningLimiter.PERIOD_S + 1)
         complaints.complain("bad again")
         assert complaints.count == 51
 

@@ -33,14 +33,14 @@ from meshmoe.core.errors import PeerError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.token import Contact, parse_peer
+from meshmoe.engine.backends.expert_pool import Expert
+from meshmoe.engine.backends.peer_calls import PeerCalls
 from meshmoe.engine.generation import GenerationStats
-from meshmoe.engine.job import Job, Priority
-from meshmoe.engine.kv_blocks import Row
-from meshmoe.engine.peer_calls import PeerCalls
-from meshmoe.engine.peers import StepRows
-from meshmoe.engine.pool import Expert
+from meshmoe.engine.kvcache.blocks import Row
+from meshmoe.engine.remote_interface import StepRows
+from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.lab.bench.turns import Progress
-from meshmoe.lab.random_checkpoint import BenchShape, make_bench_checkpoint
+from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
 from meshmoe.native.library import WorkspaceTable
 from meshmoe.node.node import Node
 from meshmoe.node.settings import NodeSettings
@@ -149,7 +149,7 @@ def _run_holder(pipe: Connection, directory: Path, model: Path) -> None:
             nursery.start_soon(node.run)
             await node.ready.wait()
             gc.freeze()
-            pipe.send(node.join_word())
+            pipe.send(node.join_token())
             await trio.to_thread.run_sync(pipe.recv, abandon_on_cancel=True)
             node.stop()
 

@@ -125,7 +125,7 @@ async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: S
     np.savez(mesh.directory / "held.npz", **held)
     for name, own in held.items():
         percent = min(100, math.ceil(100 * sizes.expert_bytes[own].sum() / sizes.expert_bytes.sum()) + 1)
-        peer = ["--peer", await mesh.join_word("box-1")] if mesh.nodes else []
+        peer = ["--peer", await mesh.join_token("box-1")] if mesh.nodes else []
         node = mesh.add(name, "--no-discovery", "--capacity", f"{percent}%", *flags)
         node.prefix = [sys.executable, "-m", "meshmoe.lab.placement.holding", str(mesh.directory / "held.npz")]
         node.start(*peer)
@@ -133,8 +133,8 @@ async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: S
     await mesh.wait_serving()
     for at, node in enumerate(mesh.nodes.values(), 1):
         status = await node.status()
-        on_card = f", {status['card']['experts']} of them on {status['card']['name']}" if status["card"] else ""
-        tell(f"node {at} of {count} serves with {status['peers'][0]['experts_held']} experts{on_card}")
+        on_gpu = f", {status['card']['experts']} of them on {status['card']['name']}" if status["card"] else ""
+        tell(f"node {at} of {count} serves with {status['peers'][0]['experts_held']} experts{on_gpu}")
 
 
 async def _warm_up(node: LocalNode, most_s: float) -> None:

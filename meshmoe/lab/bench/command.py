@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import msgspec
 
-from meshmoe.cli.options import MODEL
-from meshmoe.lab.bench.engine import calls, card, cuda, decode, draft_cells, drafts, kernels, llama, make_model
+from meshmoe.cli.options import MODEL, RenamedOption, hidden_alias
+from meshmoe.lab.bench.engine import calls, cuda, decode, draft_cells, drafts, gpu, kernels, llama, make_model
 
 if TYPE_CHECKING:
     from meshmoe.lab.placement.compare import Gap, Score
@@ -85,8 +85,9 @@ def placement(quick: bool, as_json: bool, optimum: bool) -> None:
         click.echo("\n" + gap_table(distances))
 
 
-for command in (calls, card, cuda, decode, draft_cells, drafts, kernels, llama, make_model):
+for command in (calls, gpu, cuda, decode, draft_cells, drafts, kernels, llama, make_model):
     bench.add_command(command)
+bench.add_command(hidden_alias(gpu, "card"))
 
 
 @bench.command()
@@ -161,7 +162,9 @@ def links(**options: Any) -> None:
 @_contest_options
 @click.option("--tokens", type=click.IntRange(1), multiple=True, help="Of the prompt; may be repeated.  [default: 256]")
 @click.option(
+    "--machines",
     "--boxes",
+    cls=RenamedOption,
     type=click.IntRange(1, 16),
     default=1,
     show_default=True,

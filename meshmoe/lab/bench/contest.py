@@ -296,7 +296,7 @@ class Wanted:
     on_every_disk: bool = False
     settle_s: float | None = None
     rivals: Rivals = field(default_factory=Rivals)
-    boxes: int = 1
+    machines: int = 1
     placements: Mapping[str, Path] = field(default_factory=dict)
 
     @property
@@ -347,11 +347,11 @@ async def open_contestants(
             nodes = tuple(mesh.nodes.values())
             servers = tuple(node_server(node.name, node.socket_path) for node in nodes)
             contestants.append(Contestant(name, servers, nodes))
-        if wanted.boxes > 1:
-            progress(f"starting {wanted.boxes} boxes")
+        if wanted.machines > 1:
+            progress(f"starting {wanted.machines} boxes")
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mm-", ignore_cleanup_errors=True))
             mesh = await stack.enter_async_context(open_local_mesh(Path(directory), wanted.start_timeout_s))
-            contestants.append(await _start_boxes(mesh, wanted))
+            contestants.append(await _start_machines(mesh, wanted))
         contestants += [Contestant(url, (parse_server(url),)) for url in wanted.against]
         for number in range(len(wanted.rivals.commands)):
             assert topology is not None and wires is not None, "checked with the flags"
@@ -363,18 +363,18 @@ async def open_contestants(
         yield contestants
 
 
-async def _start_boxes(mesh: LocalMesh, wanted: Wanted) -> Contestant:
+async def _start_machines(mesh: LocalMesh, wanted: Wanted) -> Contestant:
     """Nodes with an equal part of the experts each, of which the first one is asked."""
     own = ["--model", str(wanted.model)] if wanted.model is not None else []
-    share = f"{100 / wanted.boxes + 1:.0f}%"  # rounded up: all of the model has to find a place
-    for number in range(wanted.boxes):
-        peer = ["--peer", await mesh.join_word("box-1")] if number else []
+    share = f"{100 / wanted.machines + 1:.0f}%"  # rounded up: all of the model has to find a place
+    for number in range(wanted.machines):
+        peer = ["--peer", await mesh.join_token("box-1")] if number else []
         flags = ["--no-discovery", "--capacity", share, *shlex.split(wanted.join)]
         mesh.add(f"box-{number + 1}", *flags).start(*own, *peer)
     await mesh.wait_serving()
     await mesh.wait_settled()
     nodes = tuple(mesh.nodes.values())
-    return Contestant(f"{wanted.boxes} boxes", (node_server(nodes[0].name, nodes[0].socket_path),), nodes)
+    return Contestant(f"{wanted.machines} boxes", (node_server(nodes[0].name, nodes[0].socket_path),), nodes)
 
 
 async def in_turns(

@@ -16,11 +16,11 @@ import torch
 import trio
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.engine.drafts import OFF
+from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, SamplingParams, TokenEvent
-from meshmoe.engine.model import Decode, MoeModel, load_moe_model
-from meshmoe.engine.pool import ExpertPool
+from meshmoe.engine.loaded_model import Decode, LoadedModel, load_model
+from meshmoe.engine.speculative import OFF
 from meshmoe.lab.bench.kernels import readers
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.model.checkpoint import Checkpoint
@@ -78,14 +78,14 @@ def measure_decode(
         context: Tokens of the prompt.
         turns: Of which the median is taken.
         progress: Told what is going on.
-        device: For the C library, see `load_moe_model`; the roofline is that of the box's memory.
+        device: For the C library, see `load_model`; the roofline is that of the box's memory.
     """
     checkpoint = Checkpoint.open(directory)
     progress("loading")
-    models: dict[Decode, MoeModel] = {}
+    models: dict[Decode, LoadedModel] = {}
     for path in ("lean", "generic"):
         lean = path == "lean"
-        model = load_moe_model(checkpoint, dtype, "auto" if lean else "generic", device if lean else None)
+        model = load_model(checkpoint, dtype, "auto" if lean else "generic", device if lean else None)
         if path == "generic" or model.native is not None:
             models[path] = model
     generic = models["generic"]
@@ -111,7 +111,7 @@ def measure_decode(
 
 
 async def _in_turns(
-    models: dict[Decode, MoeModel],
+    models: dict[Decode, LoadedModel],
     pool: ExpertPool,
     prompt: tuple[int, ...],
     tokens: int,
@@ -150,7 +150,7 @@ async def write_text(engine: Engine, prompt: tuple[int, ...], tokens: int) -> tu
     raise AssertionError("no finish event")
 
 
-def token_bytes(model: MoeModel) -> int:
+def token_bytes(model: LoadedModel) -> int:
     """Weights that a decode step reads: the trunk without the embedding table, the head, and the chosen experts."""
     experts = sum((layer.top_k or 0) * size for layer, size in zip(model.layers, model.expert_bytes, strict=True))
     if model.native is not None:
@@ -252,7 +252,7 @@ def measure_llama(
         lengths: Of prompts.
         turns: Of which the median is taken, after a prompt to warm up.
         progress: Told what is going on.
-        device: See `load_moe_model`; on a card llama.cpp has all layers there, too.
+        device: See `load_model`; on a card llama.cpp has all layers there, too.
 
     Raises:
         ConfigError: The program does not work.
@@ -260,8 +260,8 @@ def measure_llama(
     """
     checkpoint = Checkpoint.open(model_path)
     progress("loading")
-    model, pool = load_moe_model(checkpoint, device=device), ExpertPool(1 << 50)
-    layers = 99 if model.cards else 0
+    model, pool = load_model(checkpoint, device=device), ExpertPool(1 << 50)
+    layers = 99 if model.gpus else 0
     for expert in model.experts:
         pool.add(expert, model.load_expert(checkpoint, expert))
 

@@ -18,14 +18,14 @@ import numpy as np
 import trio
 from torch import Tensor
 
-from meshmoe.api.answer import report
+from meshmoe.api.streaming import report
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.drafts import OFF, parse_draft_mode
+from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationStats
-from meshmoe.engine.model import MoeModel, load_moe_model
-from meshmoe.engine.peers import LayerCall
-from meshmoe.engine.pool import ExpertPool
+from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.engine.remote_interface import LayerCall
+from meshmoe.engine.speculative import OFF, parse_draft_mode
 from meshmoe.lab.bench.decode import write_text
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.model.checkpoint import Checkpoint
@@ -103,7 +103,7 @@ def measure_drafts(
     """
     checkpoint = Checkpoint.open(directory)
     progress("loading")
-    model = load_moe_model(checkpoint, decode="lean")
+    model = load_model(checkpoint, decode="lean")
     whole = ExpertPool(1 << 50)
     for expert in model.experts:
         whole.add(expert, model.load_expert(checkpoint, expert))
@@ -111,7 +111,7 @@ def measure_drafts(
 
 
 async def _measure(
-    model: MoeModel,
+    model: LoadedModel,
     whole: ExpertPool,
     share: float,
     rtts_ms: Sequence[float],
@@ -173,7 +173,7 @@ def _figure(
     )
 
 
-def _pool(model: MoeModel, whole: ExpertPool, used: Sequence[object], share: float, held: Held) -> ExpertPool:
+def _pool(model: LoadedModel, whole: ExpertPool, used: Sequence[object], share: float, held: Held) -> ExpertPool:
     """A pool with a share of the experts: those used most in each layer, or whole layers and what is left of one."""
     pool, left = ExpertPool(1 << 50), round(share * len(model.experts))
     for at, layer in enumerate(model.layers):

@@ -204,7 +204,7 @@ def llama(
 @click.option("--threads", type=click.IntRange(1, 1024), metavar="N", help="Of the processor.  [default: as join]")
 @click.option("--turns", type=click.IntRange(1), default=3, show_default=True, help="Medians of this many.")
 @_json
-def card(
+def gpu(
     models: tuple[Path, ...],
     shape: str,
     kinds: tuple[str, ...],
@@ -221,22 +221,22 @@ def card(
     Compares tiny models of every family, and all sizes of passes with models as people use them; measures these with
     all experts on the card, also over the API, and with half of them there. Exit code 1 if any bits differ.
     """
-    from meshmoe.lab.bench.card import CARD_FAMILIES, CardTrial, try_cards
-    from meshmoe.lab.bench.card_llama import llama_directory
-    from meshmoe.lab.random_gguf import GGUF_SHAPES
-    from meshmoe.native.cuda import open_cards
+    from meshmoe.lab.bench.gpu import GPU_FAMILIES, GpuTrial, try_gpus
+    from meshmoe.lab.bench.gpu_llama import llama_directory
+    from meshmoe.lab.models.random_gguf import GGUF_SHAPES
+    from meshmoe.native.cuda import open_gpus
     from meshmoe.node.settings import auto_threads
 
-    chosen = () if families == ("none",) else families or CARD_FAMILIES
-    if unknown := sorted(set(chosen) - set(CARD_FAMILIES)):
-        raise ConfigError(f"--family: cards do not compute {unknown[0]}: give one of {', '.join(CARD_FAMILIES)}")
+    chosen = () if families == ("none",) else families or GPU_FAMILIES
+    if unknown := sorted(set(chosen) - set(GPU_FAMILIES)):
+        raise ConfigError(f"--family: cards do not compute {unknown[0]}: give one of {', '.join(GPU_FAMILIES)}")
     known = GGUF_SHAPES[shape].kinds
     if unknown := sorted(set(kinds) - set(known)):
         raise ConfigError(f"--type: {shape} is not made in {unknown[0]}: give {' or '.join(known)}")
     random = None if models else replace(GGUF_SHAPES[shape], kinds=kinds or known)
     directory = None if program is None else llama_directory(program)
-    trial = CardTrial(chosen, models, random, layers or 0, threads or auto_threads(), turns, directory, skip)
-    report = try_cards(open_cards, trial, _progress if as_json else click.echo)
+    trial = GpuTrial(chosen, models, random, layers or 0, threads or auto_threads(), turns, directory, skip)
+    report = try_gpus(open_gpus, trial, _progress if as_json else click.echo)
     if as_json:
         found = {"load": psutil.getloadavg(), "differences": report.differences, "figures": report.figures}
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
@@ -246,15 +246,15 @@ def card(
 
 @click.pass_context
 def _cuda(context: click.Context, /, streams: tuple[int, ...], **options: object) -> None:
-    context.invoke(card, **options)
+    context.invoke(gpu, **options)
 
 
 cuda = click.Command(
     "cuda",
     callback=_cuda,
-    params=[*card.params, click.Option(["--streams"], type=int, multiple=True)],
+    params=[*gpu.params, click.Option(["--streams"], type=int, multiple=True)],
     hidden=True,
-    help="Another name of `card`; --streams means nothing any more.",
+    help="Another name of `gpu`; --streams means nothing any more.",
 )
 
 
@@ -366,7 +366,7 @@ def draft_cells(
 )
 def make_model(directory: Path, name: str, experts: int | None, tokenizer: Path | None) -> None:
     """Write a random model for benches to DIRECTORY."""
-    from meshmoe.lab.random_checkpoint import BENCH_SHAPES, make_bench_checkpoint
+    from meshmoe.lab.models.random_checkpoint import BENCH_SHAPES, make_bench_checkpoint
     from meshmoe.model.bundled import bundled_model_dir
 
     shape = BENCH_SHAPES[name]

@@ -15,9 +15,9 @@ import torch
 import torch.nn.functional as functional
 from torch import Tensor
 
-from meshmoe.engine.pool import Expert
+from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.lab.bench.turns import Progress, in_turns
-from meshmoe.model.tensors import aligned_buffer
+from meshmoe.model.formats.tensors import aligned_buffer
 from meshmoe.native.library import Kind, ModelTable, WorkspaceTable, library
 from meshmoe.native.matrix import ExpertMatrices, plain_matrix
 

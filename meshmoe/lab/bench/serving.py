@@ -17,7 +17,7 @@ import psutil
 import trio
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.engine.drafts import parse_draft_mode
+from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.bench.contest import Contestant, Rivals, Wanted, drafting_ways, in_turns, mean_rtt_ms, open_contestants
 from meshmoe.lab.bench.load import (
     LoadFigure,
@@ -39,7 +39,7 @@ from meshmoe.lab.topology import Topology, parse_topology
 from meshmoe.lab.wires.wires import Wires, open_wires, round_trips
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.places import read_data_file
+from meshmoe.node.paths import read_data_file
 
 ADAPT_TEXTS_FROM = 1000
 """Numbers of the texts that a mesh writes to show its nodes' use: none that is measured."""
@@ -109,14 +109,14 @@ def run_prefill(
     turns: int,
     as_json: bool,
     tokens: tuple[int, ...],
-    boxes: int,
+    machines: int,
 ) -> None:
     """Do what ``meshmoe bench prefill`` does, whose help tells it."""
 
     async def run() -> list[dict[str, Any]]:
         found: list[dict[str, Any]] = []
         async with open_contestants(
-            Wanted(model, join, compare, against, boxes=boxes), None, "", _progress
+            Wanted(model, join, compare, against, machines=machines), None, "", _progress
         ) as contestants:
             numbers = count(1)
             for wanted in tokens or (256,):

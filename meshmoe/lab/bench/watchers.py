@@ -24,7 +24,7 @@ from meshmoe.lab.bench.openai_stream import ServerError
 from meshmoe.lab.bench.turns import OPENINGS, short_prompt
 from meshmoe.lab.local_mesh import LocalNode
 from meshmoe.lab.topology import parse_topology
-from meshmoe.node.places import read_data_file
+from meshmoe.node.paths import read_data_file
 
 _PAGE = re.compile(r"page: http://127\.0\.0\.1:(\d+)/")
 

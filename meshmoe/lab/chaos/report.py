@@ -27,7 +27,7 @@ OUTCOME_COLOURS = {
 
 
 DEADLINE_S = 100.0
-"""A request gives up waiting for experts after 60 s (`CallPatience.total_s`); the rest is for computing."""
+"""A request gives up waiting for experts after 60 s (`CallTimeouts.total_s`); the rest is for computing."""
 
 OUTCOMES = ("finished", "refused", "failed", "cut", "wrong", "hung")
 """What may become of a request: all its tokens; refused with a reason before it began; an error with a reason; its own

@@ -50,7 +50,7 @@ def run_chaos(
     join: str,
     only: str | None,
     netns: bool,
-    picture: Path | None,
+    image: Path | None,
 ) -> None:
     """Do what ``meshmoe chaos`` does, whose help tells it."""
     kinds = () if only == "none" else tuple(only.split(",")) if only else tuple(KINDS)
@@ -65,7 +65,7 @@ def run_chaos(
     findings = Findings(seed, parse_duration(duration), count)
     names = [f"n{number + 1}" for number in range(count)]
     with open_namespaces(names) if netns else nullcontext() as spaces:
-        trio.run(_run, findings, names, clients, tokens, model, flags, kinds, spaces, picture)
+        trio.run(_run, findings, names, clients, tokens, model, flags, kinds, spaces, image)
     if findings.problems:
         raise PromisesBrokenError(f"seed {seed} broke {len(findings.problems)} promises: {findings.problems[0]}")
 
@@ -79,7 +79,7 @@ async def _run(
     flags: list[str],
     kinds: tuple[str, ...],
     spaces: Namespaces | None,
-    picture: Path | None,
+    image: Path | None,
 ) -> None:
     console = Console(highlight=False)
     rng = Random(findings.seed)
@@ -105,7 +105,7 @@ async def _run(
             faults = Faults(nodes, Path(directory), lambda: word[0], now_s, Random(rng.random()), spaces)
             console.print(f"starting {findings.nodes} nodes, {share} of the experts each ...")
             nodes[names[0]].start(*own)
-            word[0] = await mesh.join_word(names[0])
+            word[0] = await mesh.join_token(names[0])
             for name in names[1:]:
                 nodes[name].start("--peer", word[0])
             await mesh.wait_serving(*names, timeout_s=START_S_MAX)
@@ -126,8 +126,8 @@ async def _run(
                 nursery.cancel_scope.cancel()
             await _check(mesh, names, nodes, findings, load, faults, warm, now_s)
     show(console, findings, load)
-    if picture is not None:
-        await trio.Path(picture).write_text(timeline(findings, names, faults.spans, load.requests), encoding="utf-8")
+    if image is not None:
+        await trio.Path(image).write_text(timeline(findings, names, faults.spans, load.requests), encoding="utf-8")
 
 
 async def _tokens_alone(mesh: LocalMesh, tokens: int, own: list[str]) -> dict[str, list[int]]:

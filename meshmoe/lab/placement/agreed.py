@@ -17,8 +17,8 @@ from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import Plan
 from meshmoe.lab.sim.process import Clock
 from meshmoe.membership.events import Send
-from meshmoe.placement.mesh import Box, Mask, ModelBytes, OwnUse, Sight
-from meshmoe.placement.planner import Changed, Heard, Planner, PlannerEffect, PlannerEvent, PublishPlan, Wake
+from meshmoe.placement.mesh import Machine, Mask, ModelBytes, OwnUse, PlannerView
+from meshmoe.placement.planner import Changed, MessageReceived, Planner, PlannerEffect, PlannerEvent, PublishPlan, Wake
 
 DELAY_S = 0.05
 """Of every message, and of gossip."""
@@ -115,7 +115,7 @@ class PlannedMesh:
     def _carry_out(self, name: NodeId, effect: PlannerEffect) -> None:
         match effect:
             case Send(peer=peer, message=message):
-                self._clock.after(DELAY_S, lambda: self._feed(peer, Heard(name, message)))
+                self._clock.after(DELAY_S, lambda: self._feed(peer, MessageReceived(name, message)))
             case PublishPlan(plan=plan):
                 self._plans[name] = plan
                 self._tell_all()
@@ -131,16 +131,18 @@ class PlannedMesh:
     def _see(self, me: NodeId, names: list[NodeId], plans: Mapping[NodeId, Plan]) -> None:
         self._feed(me, self._sight(me, names, plans))
 
-    def _sight(self, me: NodeId, names: list[NodeId], plans: Mapping[NodeId, Plan]) -> Sight:
+    def _sight(self, me: NodeId, names: list[NodeId], plans: Mapping[NodeId, Plan]) -> PlannerView:
         graph: nx.Graph[NodeId] = nx.Graph()
         wrong = np.random.default_rng([self._seed, 1, *me.encode()]).normal(0, self._noise, len(self._graph))
         for name, error in zip(self._graph, wrong, strict=True):
             if name in names:
-                box: Box = self._graph.nodes[name]["box"]
-                read_s = box.read_s * (1.0 if name == me else float(np.exp(error)))
-                graph.add_node(name, box=replace(box, read_s=read_s))
+                machine: Machine = self._graph.nodes[name]["box"]
+                read_s = machine.read_s * (1.0 if name == me else float(np.exp(error)))
+                graph.add_node(name, box=replace(machine, read_s=read_s))
         graph.add_edges_from((a, b, link) for a, b, link in self._graph.edges(data=True) if a in graph and b in graph)
-        return Sight(graph, {name: plan for name, plan in plans.items() if name in graph}, {}, self._use[me], True)
+        return PlannerView(
+            graph, {name: plan for name, plan in plans.items() if name in graph}, {}, self._use[me], True
+        )
 
 
 def agreed(model: ModelBytes, graph: nx.Graph[NodeId], use: OwnUse | None = None, seed: int = 0) -> PlannedMesh:

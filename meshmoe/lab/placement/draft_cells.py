@@ -23,15 +23,15 @@ import trio
 from numpy.typing import NDArray
 from torch import Tensor
 
-from meshmoe.api.answer import report
+from meshmoe.api.streaming import report
 from meshmoe.core.config import LinkShape
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.drafts import OFF, parse_draft_mode
+from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, SamplingParams, TokenEvent
-from meshmoe.engine.model import MoeModel, load_moe_model
-from meshmoe.engine.peers import LayerCall
-from meshmoe.engine.pool import ExpertPool
+from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.engine.remote_interface import LayerCall
+from meshmoe.engine.speculative import OFF, parse_draft_mode
 from meshmoe.lab.bench.turns import Progress, short_prompt
 from meshmoe.lab.placement.compare import CALL_S, KINDS, Cell, setting_of_cell
 from meshmoe.lab.placement.forecast import placements
@@ -149,7 +149,7 @@ def measure_draft_cells(directory: Path, trace: str, wanted: DraftCells, progres
     """
     checkpoint = Checkpoint.open(directory)
     progress("loading")
-    model = load_moe_model(checkpoint, decode="lean")
+    model = load_model(checkpoint, decode="lean")
     whole = ExpertPool(1 << 50)
     for expert in model.experts:
         whole.add(expert, model.load_expert(checkpoint, expert))
@@ -157,7 +157,7 @@ def measure_draft_cells(directory: Path, trace: str, wanted: DraftCells, progres
 
 
 async def _measure(
-    model: MoeModel, whole: ExpertPool, trace: str, wanted: DraftCells, progress: Progress
+    model: LoadedModel, whole: ExpertPool, trace: str, wanted: DraftCells, progress: Progress
 ) -> list[DraftCell]:
     recorded, found, texts = load_recorded(trace), [], range(WARM_TEXTS + wanted.texts)
     async with open_engine(model, whole, limits=EngineLimits(drafts=OFF)) as alone:
@@ -182,7 +182,7 @@ class _Cell(NamedTuple):
 
 
 async def _measure_cell(
-    model: MoeModel,
+    model: LoadedModel,
     pools: Sequence[ExpertPool],
     alone: Engine,
     asked: Sequence[Sequence[_AskedText]],

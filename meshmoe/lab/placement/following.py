@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 
 from meshmoe.core.ids import NodeId
-from meshmoe.node import placement_driver
-from meshmoe.placement.mesh import Mask, Sight
+from meshmoe.node.instance import placement_driver
+from meshmoe.placement.mesh import Mask, PlannerView
 from meshmoe.placement.messages import Answer, PlanProposal
 from meshmoe.placement.planner import Planner, PlannerEffect
 
@@ -32,7 +32,7 @@ class Follower(Planner):
         super().__init__(*planner)
         self._given = given
 
-    def _think(self, sight: Sight, now: float, out: list[PlannerEffect]) -> None:
+    def _replan(self, sight: PlannerView, now: float, out: list[PlannerEffect]) -> None:
         if not self.version:
             self._adopt(self._given, None, 0.0, out)
             self._see(sight, now)

@@ -25,12 +25,12 @@ from meshmoe.lab.placement.recorded import Recorded, halves
 from meshmoe.lab.topology import Topology, links_of
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
-from meshmoe.node.places import read_data_file
+from meshmoe.node.paths import read_data_file
 from meshmoe.placement.mesh import (
     DISK_BYTES_PER_S,
     READ_BYTES_PER_S,
-    Box,
     Floats,
+    Machine,
     Mask,
     MeshCosts,
     ModelBytes,
@@ -152,12 +152,12 @@ def setting_of(topology: Topology, profiles: Mapping[str, Profile], model: Model
         capacity = parse_capacity(node.capacity) if node.capacity is not None else profile.parsed_capacity()
         if capacity is None:
             raise ConfigError(f"{topology.name}: node {name} has no capacity: add one, or a profile that has")
-        graph.nodes[name]["box"] = Box(
+        graph.nodes[name]["box"] = Machine(
             min(model.total_bytes, capacity.resolve(model.total_bytes)),
             1 / (profile.memory_rate_bytes_per_s or READ_BYTES_PER_S),
             1 / (profile.disk_rate_bytes_per_s or DISK_BYTES_PER_S) if mapped else math.inf,
-            card_bytes=profile.card_bytes,
-            card_s=1 / profile.card_rate_bytes_per_s if profile.card_rate_bytes_per_s else math.inf,
+            gpu_bytes=profile.gpu_bytes,
+            gpu_s=1 / profile.gpu_rate_bytes_per_s if profile.gpu_rate_bytes_per_s else math.inf,
         )
         kinds = [node.domain] if node.domain in recorded.windows else list(recorded.windows)
         calls.append([halves(recorded.windows[kind]) for kind in kinds if kind is not None])

@@ -12,13 +12,13 @@ from typing import Any
 
 import trio
 
-from meshmoe.core.box import cores
-from meshmoe.engine.model import MoeModel
+from meshmoe.core.resources import cores
+from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.lab.placement import following
-from meshmoe.node import worker
-from meshmoe.node.custody_driver import CustodyDriver
+from meshmoe.node.cluster.network import Network
+from meshmoe.node.instance import worker
+from meshmoe.node.instance.custody_driver import CustodyDriver
 from meshmoe.node.model_source import ModelSource
-from meshmoe.node.network import Network
 
 _AT_ONCE = 256
 """Experts that come to the pool between two turns of the event loop."""
@@ -27,7 +27,7 @@ _AT_ONCE = 256
 class Holder(CustodyDriver):
     """Loads what the first plan wants."""
 
-    def __init__(self, network: Network, source: ModelSource, model: MoeModel, *others: Any) -> None:
+    def __init__(self, network: Network, source: ModelSource, model: LoadedModel, *others: Any) -> None:
         super().__init__(network, source, model, *others)
         self._load = partial(model.load_expert, source.source)
 

@@ -150,9 +150,9 @@ def pack(loads: Floats, room: Ints, allowed: NDArray[np.bool_] | None = None) ->
     for item in np.argsort(-loads, kind="stable"):
         able = [b for b in range(len(room)) if len(taken[b]) < room[b] and (allowed is None or allowed[item, b])]
         if able:
-            box = min(able, key=lambda b: (float(load[b] / room[b]), b))
-            taken[box].append(int(item))
-            load[box] += loads[item]
+            machine = min(able, key=lambda b: (float(load[b] / room[b]), b))
+            taken[machine].append(int(item))
+            load[machine] += loads[item]
     return taken
 
 

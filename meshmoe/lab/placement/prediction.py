@@ -20,7 +20,7 @@ from meshmoe.lab.placement.recorded import even_use, load_recorded
 from meshmoe.lab.topology import Topology, parse_topology
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.places import read_data_file
+from meshmoe.node.paths import read_data_file
 from meshmoe.placement.mesh import Mask
 
 
@@ -79,7 +79,7 @@ def _show(name: str, found: list[Forecast], parts: str) -> None:
     console.print(table)
 
 
-WIDTH, HEIGHT, BOX = 900, 700, 150
+WIDTH, HEIGHT, NODE_WIDTH = 900, 700, 150
 ROW = 8
 COLOURS = ("#0072b2", "#e69f00", "#009e73", "#d55e00", "#cc79a7", "#56b4e9")
 """Of kinds of links, the fastest first; told apart by colour-blind people, too (Okabe and Ito 2008)."""
@@ -111,10 +111,11 @@ def svg(topology: Topology, setting: Setting, forecast: Forecast, held: Mask) ->
     parts += _links(topology, places)
     height = 60 + ROW * len(exists)
     for number, name in enumerate(names):
-        x, y = places[name][0] - BOX / 2, places[name][1] - height / 2
+        x, y = places[name][0] - NODE_WIDTH / 2, places[name][1] - height / 2
         node = forecast.nodes[number]
         parts.append(
-            f'<rect x="{x:.0f}" y="{y:.0f}" width="{BOX}" height="{height}" rx="6" fill="#f4f6fa" stroke="#345"/>'
+            f'<rect x="{x:.0f}" y="{y:.0f}" width="{NODE_WIDTH}" height="{height}" '
+            'rx="6" fill="#f4f6fa" stroke="#345"/>'
         )
         parts.append(_text(places[name][0], y + 16, name, "#000"))
         sizes = f"{format_size(node.held_bytes)} of {format_size(node.capacity_bytes)}"
@@ -123,7 +124,7 @@ def svg(topology: Topology, setting: Setting, forecast: Forecast, held: Mask) ->
         parts.append(_text(places[name][0], y + 47, why, "#345"))
         for layer in range(len(exists)):
             share = held[number, layer].sum() / exists[layer].sum()
-            top, length = y + 54 + ROW * layer, share * (BOX - 20)
+            top, length = y + 54 + ROW * layer, share * (NODE_WIDTH - 20)
             parts.append(
                 f'<rect x="{x + 10:.0f}" y="{top:.0f}" width="{length:.1f}" height="{ROW - 2}" fill="#4a7ab5"/>'
             )

@@ -313,11 +313,11 @@ class Chaos:
         # Long enough, mostly, that each side buries the other and repairs what it lacks.
         duration_s = rng.choice((2.0, 8.0, 15.0)) * rng.uniform(0.5, 1.5)
         one_way = rng.random() < self._rates.one_way
-        world.network.split(sorted(world.boxes), world.clock.now + duration_s, one_way=one_way)
+        world.network.split(sorted(world.machines), world.clock.now + duration_s, one_way=one_way)
         world.note(f"the network is split for {duration_s:.1f} s{', in one direction' if one_way else ''}")
 
     def _clog(self) -> None:
-        sender, receiver = self._rng.sample(sorted(self._world.boxes), 2)
+        sender, receiver = self._rng.sample(sorted(self._world.machines), 2)
         duration_s = self._rng.uniform(0.5, 15.0)
         self.counts["clogs"] += 1
         self._world.note(f"{sender} to {receiver} is clogged for {duration_s:.1f} s")

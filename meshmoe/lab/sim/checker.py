@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Message
 from meshmoe.custody.context import DEFAULT
-from meshmoe.custody.events import Adopted, CustodyEffect, Drop, LoadUnit, Tell
+from meshmoe.custody.events import Adopted, CustodyEffect, Drop, LoadUnit, PublishClaims
 from meshmoe.custody.messages import ClaimAnswers
 from meshmoe.custody.rule import Claim, claim_of
 from meshmoe.gossip.messages import GossipDelta, GossipPush
@@ -62,7 +62,7 @@ class Checker(Watcher):
                 for answer in answers:
                     if answer.epoch is not None and ExpertId(answer.layer, answer.index) not in resident:
                         raise InvariantError(f"S2: {node.name} stands by {answer.layer}/{answer.index} without weights")
-            case Tell(claims=claims):
+            case PublishClaims(claims=claims):
                 for value in claims:
                     for index, stamp in value.epoch_of().items():
                         slot, claim = claim_of(stamp, node.name, node.generation)

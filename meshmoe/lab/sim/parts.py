@@ -32,10 +32,10 @@ from meshmoe.custody.events import (
     PieceArrived,
     PieceFailed,
     Planned,
+    PublishClaims,
     Released,
     RequestPiece,
     StorePiece,
-    Tell,
     UnitFailed,
     UnitLoaded,
     UnitOpened,
@@ -186,7 +186,7 @@ class MeshPart:
 
 
 class CustodyPart:
-    """Custody, memory and disk, driven as `meshmoe.node.custody_driver` does.
+    """Custody, memory and disk, driven as `meshmoe.node.instance.custody_driver` does.
 
     Events wait in an inbox and are handled in batches. If a batch changes the state file, its effects wait until the
     file is written, and so do all later events: a crash in between loses both, or only the effects.
@@ -265,7 +265,7 @@ class CustodyPart:
     def _carry_out(self, effect: CustodyEffect) -> None:
         node = self._node
         match effect:
-            case Tell(claims=claims):
+            case PublishClaims(claims=claims):
                 node.publish_claims(claims)
             case Send(peer=peer, message=message):
                 node.send(peer, message, must_be_connected=False)
@@ -326,7 +326,7 @@ class PiecesInOrder:
     """What becomes of pieces of units, in the order in which a life of a node has asked for them.
 
     The network lets messages overtake each other, and custody takes only the next piece of a unit. In the node a piece
-    that has come waits until the outcome of those before it is known (`meshmoe.node.unit_transfers`); without that,
+    that has come waits until the outcome of those before it is known (`meshmoe.node.weights.transfer`); without that,
     whole units would stand still here until the deadline of a piece that came too early.
     """
 

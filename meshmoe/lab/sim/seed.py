@@ -15,7 +15,7 @@ from meshmoe.custody.rule import CustodyRule
 from meshmoe.gossip.store import NodeView
 from meshmoe.lab.sim.chaos import Chaos, FaultRates, Plans, draw_rates
 from meshmoe.lab.sim.checker import Checker, InvariantError
-from meshmoe.lab.sim.world import Box, World
+from meshmoe.lab.sim.world import Machine, World
 from meshmoe.membership.messages import MemberState
 
 PLANNED_SHARE, AGREED_SHARE = 0.3, 0.08
@@ -72,7 +72,7 @@ def run_seed(seed: int, *, rule: CustodyRule | None = None, say: Callable[[str],
     rng = Random(f"meshmoe {seed}")
     rates = draw_rates(rng)
     world = _world(rng, rates, rule, say)
-    world.note(f"seed {seed}: {len(world.boxes)} nodes, {len(world.expert_bytes)} experts, {rates}")
+    world.note(f"seed {seed}: {len(world.machines)} nodes, {len(world.expert_bytes)} experts, {rates}")
     checker = Checker(world)
     chaos = Chaos(world, checker, rates, Random(rng.random()))
     plans_rng = Random(f"meshmoe plans {seed}")  # of its own: seeds that are known for something stay what they are
@@ -92,13 +92,13 @@ def run_seed(seed: int, *, rule: CustodyRule | None = None, say: Callable[[str],
         raise InvariantError(f"{what}\nat {world.clock.now:.3f} s; {replay}\n{log}") from error
     return Outcome(
         seed,
-        len(world.boxes),
+        len(world.machines),
         len(world.expert_bytes),
         dict(chaos.counts + (chaos.plans.counts if chaos.plans is not None else Counter())),
         settled_s,
         world.clock.now,
         world.network.carried,
-        [checker.adopted[name] for name in world.boxes],
+        [checker.adopted[name] for name in world.machines],
     )
 
 
@@ -114,15 +114,15 @@ def _world(rng: Random, rates: FaultRates, rule: CustodyRule | None, say: Callab
     names = [NodeId(f"n{i}") for i in range(rng.choice((3, 3, 4, 4, 5, 6, 7)))]
     plenty = rng.choice((0.8, 1.3, 2.2, 2.2, 3.0))
     share_bytes = sum(expert_bytes.values()) * plenty / len(names)
-    boxes = {
-        name: Box(
+    machines = {
+        name: Machine(
             int(share_bytes * rng.uniform(0.8, 1.5)),
             1.0 + rng.uniform(-rates.skew, rates.skew),
             rng.uniform(-3600.0, 3600.0),
         )
         for name in names
     }
-    return World(rng, expert_bytes, boxes, rule=rule, say=say)
+    return World(rng, expert_bytes, machines, rule=rule, say=say)
 
 
 @contextmanager
@@ -143,7 +143,7 @@ def _rubbish_lies_until_the_end() -> Iterator[None]:
 
 def _form(world: World, checker: Checker, rng: Random) -> None:
     """The boxes start one after the other, in fair weather; the first one has the checkpoint."""
-    for i, name in enumerate(world.boxes):
+    for i, name in enumerate(world.machines):
         world.start(name, world.new_disk(whole_model=i == 0 or rng.random() < 0.3))
         world.clock.run_until(world.clock.now + rng.choice((0.0, 0.3, 2.0)))
     end_s = FORM_S + world.clock.now

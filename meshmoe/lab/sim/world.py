@@ -26,15 +26,15 @@ from meshmoe.custody.events import (
 from meshmoe.custody.machine import CustodyMachine
 from meshmoe.custody.messages import CUSTODY_MESSAGES
 from meshmoe.custody.records import decode_state, next_generation
-from meshmoe.custody.rule import CustodyRule, Life
+from meshmoe.custody.rule import CustodyRule, NodeRun
 from meshmoe.gossip.messages import GOSSIP_MESSAGES, Claims, Load, NodeInfo, Plan
 from meshmoe.lab.sim.parts import CustodyPart, Disk, MeshPart, PlannerPart, model_of
 from meshmoe.lab.sim.process import Clock, Network, Process
 from meshmoe.membership.events import Farewell, Learned, LocalHealth, Received
 from meshmoe.membership.messages import MEMBERSHIP_MESSAGES
-from meshmoe.placement.mesh import Link, OwnUse, sight_of
+from meshmoe.placement.mesh import Link, OwnUse, planner_view_of
 from meshmoe.placement.messages import PLAN_MESSAGES
-from meshmoe.placement.planner import Heard
+from meshmoe.placement.planner import MessageReceived
 
 MODEL_DIGEST = "5a" * 20
 HELLO_S = 0.5
@@ -46,7 +46,7 @@ LAG_PROBE_S = 0.5
 Phase = Literal["joining", "serving", "leaving", "parting", "gone"]
 
 
-class Box(NamedTuple):
+class Machine(NamedTuple):
     """What stays the same from life to life of a node.
 
     Attributes:
@@ -67,7 +67,7 @@ class World:
         self,
         rng: Random,
         expert_bytes: dict[ExpertId, int],
-        boxes: dict[NodeId, Box],
+        machines: dict[NodeId, Machine],
         *,
         rule: CustodyRule | None = None,
         say: Callable[[str], None] | None = None,
@@ -85,7 +85,7 @@ class World:
         self.clock = Clock()
         self.network = Network(self.clock, rng)
         self.expert_bytes = expert_bytes
-        self.boxes = boxes
+        self.machines = machines
         self.rule = rule
         self.damage = 0.0
         """Share of units that are found damaged when they are loaded."""
@@ -131,13 +131,13 @@ class World:
             moves: Whether it listens elsewhere than its last life.
         """
         self.last_change_s = self.clock.now
-        box, last = self.boxes[name], self.nodes.get(name)
+        machine, last = self.machines[name], self.nodes.get(name)
         state = None if disk.state is None else decode_state(disk.state)
         # A node whose disk is lost has only its wall clock to be later than its earlier lives.
-        generation = next_generation(state, int((1e6 + self.clock.now + box.wall_ahead_s) * 1000))
+        generation = next_generation(state, int((1e6 + self.clock.now + machine.wall_ahead_s) * 1000))
         endpoints = last.endpoints if last is not None and not moves else Endpoints("10.0.0.1", next(self._ports))
         self.note(f"{name} starts as {generation} with {len(disk.whole_units())} units on disk")
-        node = SimNode(self, name, generation, endpoints, box.capacity_bytes, disk, box.clock_rate)
+        node = SimNode(self, name, generation, endpoints, machine.capacity_bytes, disk, machine.clock_rate)
         self.nodes[name] = self._listeners[endpoints] = node
         self.left.pop(name, None)
         others = [other for other in self.nodes if other != name]
@@ -354,7 +354,7 @@ class SimNode:
         world = self.world
         machine = CustodyMachine(
             DEFAULT,
-            Life(self.name, self.generation),
+            NodeRun(self.name, self.generation),
             MODEL_DIGEST,
             world.expert_bytes,
             self.capacity_bytes,
@@ -397,7 +397,7 @@ class SimNode:
         elif isinstance(message, CUSTODY_MESSAGES) and self.custody is not None:
             self.custody.feed(received)
         elif isinstance(message, PLAN_MESSAGES) and self.placement is not None:
-            self.placement.feed(Heard(sender, message))
+            self.placement.feed(MessageReceived(sender, message))
 
     def request(self, request: RequestPiece) -> None:
         """Ask a peer for a piece of a unit, on the bulk lane."""
@@ -493,7 +493,7 @@ class SimNode:
             seen = {name: (view.generation, view.info, view.plan and view.plan.version) for name, view in views.items()}
             if seen != self._planned_for:
                 self._planned_for = seen
-                self.placement.feed(sight_of(self.name, self.placement.model, views, self._link, OwnUse()))
+                self.placement.feed(planner_view_of(self.name, self.placement.model, views, self._link, OwnUse()))
 
     def _link(self, peer: NodeId) -> Link | None:
         """As probes have measured it; rates are not measured here."""

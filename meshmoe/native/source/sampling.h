@@ -1,4 +1,4 @@
-/* The next token of a row of logits: the winner of the race that meshmoe/engine/sampling.py defines, found without
+/* The next token of a row of logits: the winner of the race that meshmoe/engine/sampling/sampler.py defines, found without
  * sorting. One pass finds the maximum of each tile of logits; all else reads only tiles that can matter.
  *
  * A score is (logit - maximum) / temperature, and a weight is e to the score. */

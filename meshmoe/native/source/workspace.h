@@ -37,8 +37,9 @@ typedef struct {
     int32_t *topk_indices;
     float *index_scores;
     uint8_t *gathered_kv;
-    float *spare;        /* [rows][hidden]: changes places with `normed` where experts have inputs of their own */
-    float *streams;      /* [rows][streams][hidden]: in the place of x; behind them their weights. See streams.h */
+    float *spare; /* [rows][hidden]: changes places with `normed` where experts have inputs of their own */
+    float *
+        streams; /* [rows][streams][hidden]: in the place of x; behind them their weights. See blocks/hyper_connections.h */
     int32_t picks_known; /* whether an indexer has run in this batch */
     int32_t room;        /* padding */
     int64_t sizes[32];   /* bytes of each buffer, in the order of BUFFERS */

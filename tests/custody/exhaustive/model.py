@@ -31,7 +31,7 @@ from functools import cache
 from typing import Generic, NamedTuple, TypeVar
 
 from meshmoe.core.ids import NodeId
-from meshmoe.custody.rule import NO_CLAIM, AskId, Claim, Custody, CustodyRule, Life
+from meshmoe.custody.rule import NO_CLAIM, AskId, Claim, Custody, CustodyRule, NodeRun
 
 SOON_S = 1.0
 """Deadline of every question; the clock stands at 0, and time passes by moving a deadline into the past."""
@@ -155,7 +155,7 @@ class World:
         for i, name in enumerate(self.names):
             custody, slot = Custody(), self.bounds.nodes - 1 - i
             if slot < self.bounds.slots:
-                custody = self.rule.mint(self.rule.loaded(custody), slot, Life(name, 0))
+                custody = self.rule.mint(self.rule.loaded(custody), slot, NodeRun(name, 0))
                 claims.add((slot, custody.claim or NO_CLAIM))
             peers.append(self.peers.number(Peer(self._abstracted(custody), 0)))
         published = self.claim_sets.number(frozenset() if self.bounds.abstract else frozenset(claims))
@@ -187,7 +187,7 @@ class World:
     def _own_steps(self, i: int, peer: int, claims: int) -> Iterator[Step]:
         """What node ``i`` does by itself, or on hearing of a claim."""
         custody, generation = self.peers.values[peer]
-        name, life = self.names[i], Life(self.names[i], generation)
+        name, life = self.names[i], NodeRun(self.names[i], generation)
         published = self.claim_sets.values[claims]
 
         def step(label: str, then: Custody, *, claims: int = claims, asked: bool = False) -> Step:

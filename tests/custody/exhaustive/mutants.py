@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from meshmoe.core.ids import NodeId
-from meshmoe.custody.rule import Ask, AskId, Claim, Custody, CustodyRule, Life
+from meshmoe.custody.rule import Ask, AskId, Claim, Custody, CustodyRule, NodeRun
 from tests.custody.exhaustive.model import Bounds
 
 Published = frozenset[tuple[int, Claim]]
@@ -93,7 +93,7 @@ class TakeAnyAnswer(CustodyRule):
 class AskNumbersStartAnew(CustodyRule):
     """Numbers its questions from one in every life, and does not say which life asks."""
 
-    def ask(self, custody: Custody, slot: int, peer: NodeId, life: Life, until_s: float) -> Custody:
+    def ask(self, custody: Custody, slot: int, peer: NodeId, life: NodeRun, until_s: float) -> Custody:
         number = custody.asks + 1
         return custody._replace(ask=Ask(AskId(0, number), slot, peer, until_s), asks=number)
 
@@ -152,8 +152,8 @@ class ForgetMinted(CustodyRule):
 class ClaimsWithoutGeneration(CustodyRule):
     """A claim is ``(epoch, node)``: who lost its disk may mint one a second time, as another promise."""
 
-    def mint(self, custody: Custody, slot: int, life: Life) -> Custody:
-        return super().mint(custody, slot, Life(life.node, 0))
+    def mint(self, custody: Custody, slot: int, life: NodeRun) -> Custody:
+        return super().mint(custody, slot, NodeRun(life.node, 0))
 
 
 class Mutant(NamedTuple):

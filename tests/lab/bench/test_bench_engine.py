@@ -7,13 +7,13 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from meshmoe.engine.model import load_moe_model
+from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.calls import call_table, measure_calls
 from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.decode import token_bytes
 from meshmoe.lab.bench.kernels import measure_kernels
 from meshmoe.lab.bench.turns import in_turns
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 
 
@@ -76,7 +76,7 @@ def test_decode_as_a_table(tmp_path):
 
 def test_the_bytes_of_a_token(tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path, dtype=torch.bfloat16))
-    model = load_moe_model(checkpoint)
+    model = load_model(checkpoint)
     hidden, vocabulary, layers = 64, 288, 3
     attention = hidden * (4 * 16) * 2 + hidden * (2 * 16) * 2
     # Outputs stand in panels of 16, so a router of 8 is as large as one of 16.

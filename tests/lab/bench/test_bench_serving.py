@@ -13,7 +13,7 @@ from meshmoe.lab.bench import contest
 from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.contest import Wanted, open_contestants
 from meshmoe.lab.local_mesh import START_TIMEOUT_S, LocalMesh, LocalNode, NodeFailedError
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.lab.topology import parse_topology
 from tests.namespaces import skip_without_namespaces
 
@@ -69,7 +69,7 @@ def test_a_node_that_reads_prompts_beside_its_streams(tmp_path):
     assert figure["beside_p50_ms"] > 0
 
 
-def test_how_much_faster_two_boxes_read_a_prompt(tmp_path):
+def test_how_much_faster_two_machines_read_a_prompt(tmp_path):
     make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny")
     asked = ["prefill", "--model", str(tmp_path / "tiny"), "--turns", "1", "--tokens", "40", "--boxes", "2", "--json"]
     done = CliRunner().invoke(bench, asked)
@@ -137,7 +137,7 @@ def test_experts_that_still_move_are_told_or_fail(tmp_path, monkeypatch, settle_
 
     monkeypatch.setattr(LocalMesh, "wait_serving", serving)
     monkeypatch.setattr(LocalMesh, "wait_settled", moving)
-    monkeypatch.setattr(LocalMesh, "join_word", word)
+    monkeypatch.setattr(LocalMesh, "join_token", word)
     monkeypatch.setattr(LocalNode, "start", lambda self, *extra: None)
 
     async def main():

@@ -9,7 +9,7 @@ import torch
 from click.testing import CliRunner
 
 from meshmoe.lab.bench.command import bench
-from meshmoe.lab.tiny_models import make_tiny_checkpoint
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 
 
 @pytest.mark.slow

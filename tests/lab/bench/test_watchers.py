@@ -12,7 +12,7 @@ from tests.api.serving import Served
 
 
 def test_people_look_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshmoe.api.mesh.INTERVAL_S", 0.05)
+    monkeypatch.setattr("meshmoe.api.admin.mesh.INTERVAL_S", 0.05)
     service = ScriptedService()
 
     async def look(served: Served) -> Watched:

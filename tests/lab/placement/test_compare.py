@@ -16,7 +16,7 @@ def test_cells_cover_every_setting():
 
 def test_capacity_is_the_redundancy_asked_for():
     setting = setting_of_cell(load_recorded("edge-12m"), Cell("edge-12m", 1.13, "1:1:2", "wifi"))
-    room = np.array([box.memory_bytes for _, box in setting.graph.nodes(data="box")])
+    room = np.array([machine.memory_bytes for _, machine in setting.graph.nodes(data="box")])
     assert room.sum() / setting.model.total_bytes == pytest.approx(1.13, abs=0.01)
     assert room[2] / room[0] == pytest.approx(2, abs=0.03)
     assert {link["rtt_s"] for _, _, link in setting.graph.edges(data=True)} == {6e-3}

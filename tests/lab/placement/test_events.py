@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from meshmoe.lab.placement.paper import PaperRequest, Simulation, poisson_arrivals
-from meshmoe.placement.mesh import HOP_S, Box, ModelBytes, mesh_of
+from meshmoe.placement.mesh import HOP_S, Machine, ModelBytes, mesh_of
 
 MODEL = ModelBytes(np.full((2, 4), 1_000_000), 1_000_000, 1000, 2)
 RTT_S = 2e-3
@@ -14,7 +14,7 @@ RTT_S = 2e-3
 def mesh_with():
     graph = nx.Graph()
     for name in "ab":
-        graph.add_node(name, box=Box(MODEL.total_bytes, 1e-9))
+        graph.add_node(name, box=Machine(MODEL.total_bytes, 1e-9))
     graph.add_edge("a", "b", rtt_s=RTT_S, rate_bytes_per_s=1e7)
     return mesh_of(MODEL, graph, prompt_rows=0.0)
 

@@ -21,7 +21,7 @@ def tasks_of(model, evenness):
 
 def room_of(known):
     """What servers have room for, as shares of the model."""
-    return np.array([box.memory_bytes for _, box in known.graph.nodes(data="box")]) / known.model.total_bytes
+    return np.array([machine.memory_bytes for _, machine in known.graph.nodes(data="box")]) / known.model.total_bytes
 
 
 @pytest.mark.parametrize("model", MODELS, ids=lambda m: m.name)

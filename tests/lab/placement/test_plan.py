@@ -40,8 +40,8 @@ def test_plan_predicts_for_every_policy_and_draws(tmp_path: Path) -> None:
         assert 0 < node["held_bytes"] <= node["capacity_bytes"] and node["layers"]
         assert node["saves_ms"] is None, "neither could go"
         assert node["token_ms"] > 6.0 * node["rounds"]  # each waits for 5 ms, and 1 ms of jitter
-    picture = ElementTree.fromstring((tmp_path / "out.svg").read_text())
-    bars = [e for e in picture.iter() if e.attrib.get("fill") == "#4a7ab5"]
+    image = ElementTree.fromstring((tmp_path / "out.svg").read_text())
+    bars = [e for e in image.iter() if e.attrib.get("fill") == "#4a7ab5"]
     assert len(bars) == 2 * 8
 
 

@@ -19,7 +19,7 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
 
-from meshmoe.lab.packers import mxfp4
+from meshmoe.lab.models.packers import mxfp4
 from meshmoe.model.architecture import text_model
 
 _SMALL = {

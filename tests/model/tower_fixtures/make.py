@@ -13,7 +13,7 @@ from transformers import AutoModelForImageTextToText
 
 from tests.model.gguf_fixtures.known import known_weight
 from tests.model.test_mmproj import KNOWN, config_of
-from tests.seeing import seeing
+from tests.vision_models import seeing
 
 
 def main(sources: str) -> None:

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from transformers import MambaConfig, MambaForCausalLM
 
 from meshmoe.cli.main import cli
-from meshmoe.lab.tiny_models import byte_tokenizer, make_tiny_checkpoint
+from meshmoe.lab.models.tiny import byte_tokenizer, make_tiny_checkpoint
 from tests.node.bad_input.support import BOUND_S, Fails, Mesh, Models, ends_within, the_line
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from meshmoe.api.server import serve_api
+from meshmoe.api.http.server import serve_api
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import JoinToken, Ticket, parse_peer
 from meshmoe.node.node import Node
@@ -65,7 +65,7 @@ class Mesh:
             assert first.network is not None
             endpoints = first.network.endpoints
             self.address = endpoints.address()
-            self.word = first.join_word()
+            self.word = first.join_token()
             await self._start(nursery, "second", (parse_peer(self.word),))
             self.socket_path = self.directory / "first.sock"
             await nursery.start(serve_api, first, self.socket_path)

@@ -13,8 +13,9 @@ import pytest
 import trio
 
 from meshmoe.core.errors import PeerError
-from meshmoe.node import joining, knocking
-from meshmoe.node.unit_transfers import UnitClient
+from meshmoe.node import handshake
+from meshmoe.node.cluster import reachability
+from meshmoe.node.weights.transfer import UnitClient
 from tests.node.bad_input.support import Fails, Mesh, Models, free_port, three_free_ports, word_for
 
 
@@ -53,7 +54,7 @@ def test_a_name_that_cannot_be_one(fails: Fails) -> None:
 
 
 def test_something_else_listens_there(fails: Fails, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(joining, "ANSWER_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         line = fails("--peer", word_for(port), code=5)
@@ -69,7 +70,7 @@ def test_an_address_without_a_token(fails: Fails, mesh: Mesh) -> None:
 
 
 def test_the_port_of_another_lane(fails: Fails, mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(joining, "ANSWER_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(handshake, "ANSWER_TIMEOUT_S", 1.0)
     network = mesh.nodes[0].network
     assert network is not None
     line = fails("--peer", word_for(network.endpoints.data_port), code=5)
@@ -95,7 +96,7 @@ def test_silence(fails: Fails, monkeypatch: pytest.MonkeyPatch) -> None:
     async def silent(*_: Any) -> None:
         await trio.sleep_forever()
 
-    monkeypatch.setattr(knocking, "CONNECT_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(reachability, "CONNECT_TIMEOUT_S", 0.2)
     monkeypatch.setattr(trio, "open_tcp_stream", silent)
     line = fails("--peer", "192.0.2.1:7337", code=5)
     assert line.startswith("cannot join: no answer from 192.0.2.1:7337 within 0 s: check the address and the firewall")

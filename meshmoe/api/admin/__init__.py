@@ -1,0 +1,1 @@
+"""Routes that report on the mesh or administer it, and Prometheus metrics."""

@@ -1,0 +1,351 @@
+"""The node's own endpoints: its model and health, who belongs to the mesh, its use, its status, and leaving."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+import numpy as np
+import trio
+from msgspec import Meta
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from meshmoe.api.errors import JsonResponse, error_answer
+from meshmoe.api.prompt.request_body import require_model
+from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching
+from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
+from meshmoe.core.ids import NodeId
+from meshmoe.node.cluster.admission_driver import AdmissionDriver
+from meshmoe.node.node import Node
+from meshmoe.node.status import NodeStatus
+
+
+async def list_models(request: Request) -> JsonResponse:
+    """Answer ``GET /v1/models``."""
+    service: Node = request.app.state.service
+    names = (service.model_name, *service.model_aliases)
+    page = {"first_id": names[0], "last_id": names[-1], "has_more": False} if _is_anthropics(request) else {}
+    return JsonResponse({"object": "list", "data": [_model(request, name) for name in names], **page})
+
+
+async def one_model(request: Request) -> JsonResponse:
+    """Answer ``GET /v1/models/{id}``."""
+    service: Node = request.app.state.service
+    name = request.path_params["name"]
+    require_model(service, name)
+    return JsonResponse(_model(request, name if name in service.model_aliases else service.model_name))
+
+
+def _is_anthropics(request: Request) -> bool:
+    """Whether a client of Anthropic's API asks, which has this path, too, and needs more fields."""
+    return "anthropic-version" in request.headers
+
+
+def _model(request: Request, name: str) -> dict[str, Any]:
+    service: Node = request.app.state.service
+    model: dict[str, Any] = {"id": name, "object": "model", "created": service.started_s, "owned_by": "meshmoe"}
+    if _is_anthropics(request):
+        created = datetime.fromtimestamp(service.started_s, UTC).isoformat().replace("+00:00", "Z")
+        model |= {"type": "model", "display_name": name, "created_at": created, "lifecycle": "active"}
+    try:
+        # Only where it is so: clients then ask it to answer, and a base model to go on with a text.
+        taught_to_chat = {"chat_template": True} if service.tokenizer.chat_template else {}
+        sampling = {"sampling": service.sampling} if service.sampling else {}
+        sees = {"pictures": True} if service.vision is not None and not service.vision.unsupported_reason else {}
+        own = {"context_tokens": (tokens := service.context_tokens), **taught_to_chat, **sees, **sampling}
+        # Programs read where the context ends as vLLM and as llama.cpp tell it.
+        if _is_anthropics(request):
+            model["max_input_tokens"] = tokens
+        return {**model, "max_model_len": tokens, "meta": {"n_ctx": tokens}, "meshmoe": own}
+    except MeshmoeError:
+        return model
+
+
+async def health(request: Request) -> JsonResponse:
+    """Answer ``GET /health``: 200 if a request would be served now, else 503 with the reason."""
+    service: Node = request.app.state.service
+    try:
+        service.require_ready()
+    except MeshmoeError as error:
+        return JsonResponse({"status": "unavailable", "reason": str(error)}, status_code=503)
+    return JsonResponse({"status": "ok", "reason": ""})
+
+
+async def mesh_leave(request: Request) -> ASGIApp:
+    """Answer ``POST /mesh/leave``: leave the mesh, and tell how it goes, one JSON object a line.
+
+    The lines are `LeaveProgress`; the last one is ``{"done":true}``, or an error in OpenAI's shape. Leaving goes on if
+    the client stops listening: half-left is not a state that anybody would want to be in.
+    """
+
+    async def leave(scope: Scope, receive: Receive, send: Send) -> None:
+        pieces = StreamedResponse(send, b"application/x-ndjson")
+        try:
+            async with request.app.state.service.leave() as progress:
+                async for step in progress:
+                    await pieces.send(encode_line(step) + b"\n")
+                await pieces.send(b'{"done":true}\n', more=False)
+        except Exception as group:
+            error = cause(group)
+            if not pieces.started:
+                raise error from None
+            await pieces.send(encode_line(error_answer(error)) + b"\n", more=False)
+
+    return leave
+
+
+LIFETIME_S_MAX = 10 * 365 * 24 * 3600
+
+Body = TypeVar("Body")
+
+
+class NewTokenBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /mesh/tokens``; a lifetime of 0 is for ever."""
+
+    lifetime_s: Annotated[int, Meta(ge=0, le=LIFETIME_S_MAX)] = 24 * 3600
+    label: Annotated[str, Meta(max_length=64)] = ""
+
+
+class ExpelBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /mesh/expel``."""
+
+    node: Annotated[str, Meta(max_length=63)]
+
+
+async def tokens(request: Request) -> JsonResponse:
+    """Answer ``GET`` and ``POST /mesh/tokens``."""
+    keeper = _keeper(request)
+    if request.method == "POST":
+        body = await _body(request, NewTokenBody)
+        return JsonResponse(keeper.new_token(body.lifetime_s, body.label))
+    return JsonResponse({"tokens": keeper.tokens()})
+
+
+async def one_token(request: Request) -> Response:
+    """Answer ``DELETE /mesh/tokens/{id}``."""
+    _keeper(request).revoke_token(request.path_params["id"])
+    return JsonResponse({"revoked": True})
+
+
+async def rotate(request: Request) -> JsonResponse:
+    """Answer ``POST /mesh/rotate``."""
+    _keeper(request).rotate_secret()
+    return JsonResponse({"rotated": True})
+
+
+async def expel(request: Request) -> JsonResponse:
+    """Answer ``POST /mesh/expel``."""
+    body = await _body(request, ExpelBody)
+    await _keeper(request).expel(NodeId(body.node))
+    return JsonResponse({"expelled": body.node})
+
+
+def _keeper(request: Request) -> AdmissionDriver:
+    """Who decides; for the Unix socket alone, whose file says who may ask."""
+    if request.scope["state"]["over_tcp"]:
+        raise RequestError(
+            "who belongs to the mesh is decided on the Unix socket only", code="socket_only", http_status=403
+        )
+    keeper: AdmissionDriver = request.app.state.service.keeper()
+    return keeper
+
+
+async def _body(request: Request, kind: type[Body]) -> Body:
+    try:
+        return msgspec.json.decode(await request.body() or b"{}", type=kind)
+    except msgspec.MsgspecError as error:
+        raise RequestError(f"the body is not right: {error}") from None
+
+
+WINDOW_TOKENS_MAX = 512
+
+
+async def mesh_trace(request: Request) -> Response:
+    """Answer ``GET /mesh/trace``: what this node's own requests were routed to lately, as ``meshmoe plan`` reads it.
+
+    That is a numpy archive of one array, ``[windows, tokens, layers, top_k]``; ``window`` is its tokens.
+    """
+    service: Node = request.app.state.service
+    text = request.query_params.get("window", "64")
+    if not text.isdigit() or not 2 <= int(text) <= WINDOW_TOKENS_MAX:
+        raise RequestError(f"window is from 2 to {WINDOW_TOKENS_MAX} tokens, not {text[:20]!r}", param="window")
+    sets = service.routing(int(text))
+    if len(sets) < 2:
+        raise RequestError(f"this node has not written two windows of {text} tokens yet: ask it for text first")
+    buffer = io.BytesIO()
+    np.savez_compressed(buffer, allow_pickle=False, **{service.status().node: sets})
+    return Response(buffer.getvalue(), media_type="application/octet-stream")
+
+
+async def mesh_events(request: Request) -> ASGIApp:
+    """Answer ``GET /mesh/events``: the status as server-sent events, whole at first, then what changes every second.
+
+    It ends when the client goes or the node stops.
+    """
+
+    async def tell(scope: Scope, receive: Receive, send: Send) -> None:
+        pieces = StreamedResponse(send, Dialect.media_type)
+        feed: StatusFeed = request.app.state.feed
+        with feed.watching(private=not scope["state"]["over_tcp"]) as watcher, suppress(NotReadyError):
+            async with watching(request):
+                while True:
+                    await pieces.send(await watcher.next())
+        await pieces.send(b"", more=False)
+
+    return tell
+
+
+async def mesh_status(request: Request) -> JsonResponse:
+    """Answer ``GET /mesh/status``."""
+    feed: StatusFeed = request.app.state.feed
+    status = await feed.next_status()
+    return JsonResponse(without_token(status) if request.scope["state"]["over_tcp"] else status)
+
+
+async def mesh_history(request: Request) -> JsonResponse:
+    """Answer ``GET /mesh/history``."""
+    return JsonResponse(list(request.app.state.service.history()))
+
+
+INTERVAL_S = 1.0
+SHARED_S = 0.1
+"""The least time between two statuses, however many ask."""
+
+WATCHERS_MAX = 256
+
+
+class Watcher:
+    """Somebody who watches: a queue of one event; with the join command, which has a token, if it is private."""
+
+    def __init__(self, *, private: bool) -> None:
+        self.private = private
+        self._pending: bytes | None = None
+        self._arrived = trio.Event()
+
+    def put(self, patch: bytes, whole: bytes) -> None:
+        """Leave ``patch`` for the watcher; ``whole`` where it has not fetched what was left before."""
+        self._pending = patch if self._pending is None else whole
+        self._arrived.set()
+
+    async def next(self) -> bytes:
+        """Wait for the next event."""
+        await self._arrived.wait()
+        self._arrived = trio.Event()
+        event, self._pending = self._pending, None
+        assert event is not None
+        return event
+
+
+class StatusFeed:
+    """The statuses of one node, one a second for everybody who watches.
+
+    A status costs the node's loop a millisecond to make and to encode, so it is made once and shared: watchers get the
+    same bytes. What they get after the first whole status are *patches*: the members that have changed, objects within
+    objects likewise, lists whole (RFC 7386, but that null is a value: a status never loses a member). A watcher that
+    reads more slowly than statuses are made misses some, and then gets a whole one: its queue is one event long, and no
+    watcher costs the node more than that.
+
+    Args:
+        service: The node.
+    """
+
+    def __init__(self, service: Node) -> None:
+        self._service = service
+        self._watchers: set[Watcher] = set()
+        self._someone = trio.Event()
+        self._status: NodeStatus | None = None
+        self._due_s = 0.0
+        self._shown: Any = None
+        self._samples_end_s = 0.0
+
+    def status(self) -> NodeStatus:
+        """The status, at most `SHARED_S` old."""
+        now_s = trio.current_time()
+        if self._status is None or now_s >= self._due_s:
+            self._status, self._due_s = self._service.status(), now_s + SHARED_S
+        return self._status
+
+    async def next_status(self) -> NodeStatus:
+        """A status that is made after this call, so it shows all that the caller has done; waits `SHARED_S` at most."""
+        await trio.sleep_until(self._due_s)
+        return self.status()
+
+    @contextmanager
+    def watching(self, *, private: bool) -> Iterator[Watcher]:
+        """Watch; the first event is a whole status.
+
+        Args:
+            private: Whether the watcher is this node's user.
+
+        Raises:
+            OverloadedError: Too many do.
+        """
+        if len(self._watchers) >= WATCHERS_MAX:
+            raise OverloadedError(f"{WATCHERS_MAX} watch this node already: ask for GET /mesh/status now and then")
+        watcher = Watcher(private=private)
+        if not self._watchers:
+            self._shown = msgspec.to_builtins(without_token(self.status()))
+            self._someone.set()
+        # What the others were told last, so that the next patch fits everybody.
+        whole = self._whole(private=private)
+        watcher.put(whole, whole)
+        self._watchers.add(watcher)
+        try:
+            yield watcher
+        finally:
+            self._watchers.discard(watcher)
+            if not self._watchers:
+                self._someone = trio.Event()
+
+    async def run(self) -> None:
+        """Make statuses while somebody watches, until cancelled."""
+        while True:
+            await self._someone.wait()
+            await trio.sleep(INTERVAL_S)
+            if self._watchers:
+                self._tell()
+
+    def _tell(self) -> None:
+        now = msgspec.to_builtins(without_token(self.status()))
+        patch, self._shown = encode_event(merge_patch(self._shown, now), "patch"), now
+        samples = self._new_samples()
+        wholes: dict[bool, bytes] = {}
+        for watcher in self._watchers:
+            if watcher.private not in wholes and watcher._pending is not None:
+                wholes[watcher.private] = self._whole(private=watcher.private)
+            watcher.put(samples + patch, wholes.get(watcher.private, b""))
+
+    def _whole(self, *, private: bool) -> bytes:
+        shown = {**self._shown, "join_command": self.status().join_command} if private else self._shown
+        return encode_event(shown, "status")
+
+    def _new_samples(self) -> bytes:
+        history = self._service.history()
+        if not history or history[-1].at_s <= self._samples_end_s:
+            return b""
+        self._samples_end_s = history[-1].at_s
+        return encode_event(history[-1], "sample")
+
+
+def without_token(status: NodeStatus) -> NodeStatus:
+    """For clients that may be anybody: whoever can open a loopback port need not be this user."""
+    return msgspec.structs.replace(status, join_command="")
+
+
+def merge_patch(before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
+    """The members of ``after`` that ``before`` lacks or has otherwise; see `StatusFeed`."""
+    patch: dict[str, Any] = {}
+    for name, value in after.items():
+        known = before.get(name)
+        if isinstance(value, dict) and isinstance(known, dict):
+            if inner := merge_patch(known, value):
+                patch[name] = inner
+        elif name not in before or known != value:
+            patch[name] = value
+    return patch

@@ -1,0 +1,352 @@
+"""``POST /v1/messages``: a chat is answered, in the shape of Anthropic's API.
+
+A message is a list of blocks: thinking, text, uses of tools. Its stream tells of each when it begins, grows and ends.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, TypeVar
+
+import msgspec
+from msgspec import Meta
+from starlette.requests import Request
+from starlette.types import ASGIApp
+
+from meshmoe.api.errors import THREAD_UNSUPPORTED, JsonResponse, anthropic_error, wrong
+from meshmoe.api.openai.chat import arguments_object, ask, call_id
+from meshmoe.api.prompt.chat_template import (
+    CalledFunction,
+    CalledTool,
+    ChatBody,
+    ChatMessage,
+    FunctionName,
+    FunctionTool,
+    NamedToolChoice,
+    Tool,
+    has_assistant_prefill,
+)
+from meshmoe.api.prompt.client_tools import anthropic_tool
+from meshmoe.api.prompt.content import Content, ContentPart
+from meshmoe.api.prompt.reasoning import ON
+from meshmoe.api.prompt.request_body import GenerationFields, JsonSchemaFormat, read_request, tokens_max
+from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
+from meshmoe.api.tools.model_formats import MessageReader, Part
+from meshmoe.core.errors import RequestError
+from meshmoe.engine.generation import FinishEvent, GenerationStats, TokenEvent
+from meshmoe.node.node import Node
+
+
+class ToolUse(msgspec.Struct, frozen=True):
+    """A block ``tool_use``."""
+
+    name: str
+    id: str | None = None
+    input: dict[str, Any] | None = None
+
+
+class ToolResult(msgspec.Struct, frozen=True):
+    """A block ``tool_result``."""
+
+    tool_use_id: str | None = None
+    content: Content | None = None
+
+
+class AnthropicMessage(msgspec.Struct, frozen=True):
+    """A message."""
+
+    role: Literal["user", "assistant", "system"]
+    content: Content
+
+
+class OfferedTool(msgspec.Struct, frozen=True):
+    """A tool. Those that have a type of their own and run on Anthropic's servers are not offered to the model."""
+
+    name: str = ""
+    type: str | None = None
+    description: str | None = None
+    input_schema: dict[str, Any] | None = None
+    strict: bool | None = None
+
+
+class Choice(msgspec.Struct, frozen=True):
+    """``tool_choice``."""
+
+    type: Literal["auto", "any", "tool", "none"]
+    name: str = ""
+    disable_parallel_tool_use: bool | None = None
+
+
+class Thinking(msgspec.Struct, frozen=True):
+    """``thinking``; a budget is not held to."""
+
+    type: str
+
+
+class SchemaFormat(msgspec.Struct, frozen=True):
+    """``output_config.format``, which was ``output_format`` before."""
+
+    schema: dict[str, Any]
+
+
+class OutputConfig(msgspec.Struct, frozen=True):
+    """``output_config``."""
+
+    effort: str | None = None
+    format: SchemaFormat | None = None
+
+
+class MessagesBody(GenerationFields, kw_only=True):
+    """Body of ``POST /v1/messages`` and ``/v1/messages/count_tokens``."""
+
+    messages: Annotated[list[AnthropicMessage], Meta(min_length=1)]
+    n: Annotated[int, Meta(ge=1, le=1)] | None = None
+    system: Content | None = None
+    stop_sequences: list[str] | None = None
+    tools: list[OfferedTool] | None = None
+    tool_choice: Choice | None = None
+    thinking: Thinking | None = None
+    output_config: OutputConfig | None = None
+    output_format: SchemaFormat | None = None
+    compaction: None = None
+    thread: Any = None
+
+
+async def messages(request: Request) -> ASGIApp:
+    """Answer ``POST /v1/messages``."""
+    service: Node = request.app.state.service
+    body = await read_request(request, MessagesBody)
+    service.require_ready()
+    generations, (reader,) = await ask(service, request.app.state.encoder, as_chat(body))
+    dialect = MessagesDialect(service.model_name, body, reader, len(generations[0].prompt_ids))
+    return await respond(request, generations, dialect, stream=bool(body.stream))
+
+
+async def count_tokens(request: Request) -> JsonResponse:
+    """Answer ``POST /v1/messages/count_tokens``."""
+    service: Node = request.app.state.service
+    body = await read_request(request, MessagesBody)
+    generations, _ = await ask(service, request.app.state.encoder, as_chat(body))
+    return JsonResponse({"input_tokens": len(generations[0].prompt_ids)})
+
+
+_TOOL_CHANGES = ("tool_addition", "tool_removal")
+
+
+def _offered(body: MessagesBody) -> list[OfferedTool]:
+    """The tools at the end of the conversation, in which system messages may have added and removed some."""
+    known = list(body.tools or ())
+    removed = set[str]()
+    for index, said in enumerate(body.messages):
+        for block in said.content if isinstance(said.content, list) else ():
+            tool = block.get("tool")
+            if block.get("type") not in _TOOL_CHANGES or not isinstance(tool, dict):
+                continue
+            if "definition" in tool:
+                known.append(_converted(tool["definition"], OfferedTool, f"messages[{index}].content"))
+            name = str(tool.get("name", known[-1].name if known else ""))
+            (removed.add if block["type"] == "tool_removal" else removed.discard)(name)
+    return [tool for tool in known if tool.name not in removed]
+
+
+Kind = TypeVar("Kind")
+
+
+def _converted(block: Any, kind: type[Kind], where: str) -> Kind:
+    try:
+        return msgspec.convert(block, kind)
+    except msgspec.ValidationError as error:
+        raise wrong(where, str(error)) from None
+
+
+def _function(tool: OfferedTool) -> FunctionTool | None:
+    if tool.type in (None, "custom"):
+        return FunctionTool(tool.name, tool.description, tool.input_schema, tool.strict)
+    return anthropic_tool(tool.type, tool.name)
+
+
+_CHOICES: dict[str, Literal["auto", "required", "none"]] = {"auto": "auto", "any": "required", "none": "none"}
+
+
+def as_chat(body: MessagesBody) -> ChatBody:
+    """The same request as a chat.
+
+    Raises:
+        RequestError: A block lacks what its type needs, or the request counts on a conversation that is kept here.
+    """
+    if body.thread is not None:
+        raise RequestError(
+            "thread: no conversations are kept here: send all of it, without `thread`",
+            param="thread",
+            code=THREAD_UNSUPPORTED,
+        )
+    choice, config = body.tool_choice or Choice("auto"), body.output_config or OutputConfig()
+    effort = config.effort
+    if body.thinking is not None:
+        effort = "none" if body.thinking.type == "disabled" else effort or ON
+    shared = {name: getattr(body, name) for name in GenerationFields.__struct_fields__}
+    shared["stop"] = body.stop_sequences or body.stop
+    if body.max_tokens == 0:  # the prompt is to be read, for requests to come; the token is not told
+        shared["max_tokens"] = 1
+    if form := config.format or body.output_format:
+        shared["response_format"] = JsonSchemaFormat(schema=form.schema)
+    messages = _system(body.system) + [each for at, said in enumerate(body.messages) for each in _plain(said, at)]
+    return ChatBody(
+        **shared,
+        messages=messages,
+        continue_final_message=has_assistant_prefill(messages),
+        tools=[Tool(function) for tool in _offered(body) if (function := _function(tool)) is not None],
+        tool_choice=NamedToolChoice(FunctionName(choice.name)) if choice.type == "tool" else _CHOICES[choice.type],
+        parallel_tool_calls=not choice.disable_parallel_tool_use,
+        reasoning_effort=effort,
+    )
+
+
+def _system(system: Content | None) -> list[ChatMessage]:
+    texts = [system or ""] if not isinstance(system, list) else [str(block.get("text") or "") for block in system]
+    # Claude Code puts a line for the accounting first. It is another one each time, so that the prompt had to be read
+    # anew from its beginning.
+    text = "\n\n".join(text for text in texts if text and not text.startswith("x-anthropic-billing-header:"))
+    return [ChatMessage("system", text)] if text else []
+
+
+def _plain(said: AnthropicMessage, index: int) -> list[ChatMessage]:
+    """A message; results of tools, which are the user's here, are messages of their own."""
+    if isinstance(said.content, str):
+        return [ChatMessage(said.role, said.content)] if said.content or said.role != "system" else []
+    content, thoughts, calls, results = list[ContentPart](), list[str](), list[CalledTool](), list[ChatMessage]()
+    for at, block in enumerate(said.content):
+        kind, where = block.get("type"), f"messages[{index}].content[{at}]"
+        if kind == "thinking":
+            thoughts.append(str(block.get("thinking") or ""))
+        elif kind == "tool_use":
+            use = _converted(block, ToolUse, where)
+            calls.append(CalledTool(CalledFunction(use.name, use.input), use.id))
+        elif kind == "tool_result":
+            result = _converted(block, ToolResult, where)
+            results.append(ChatMessage("tool", result.content, tool_call_id=result.tool_use_id))
+        elif kind not in _TOOL_CHANGES:
+            if content and said.role != "assistant" and "image" not in (kind, content[-1].get("type")):
+                content.append({"type": "text", "text": "\n\n"})
+            content.append(block)
+    if said.role != "assistant":
+        silent = results or said.role == "system"
+        return results + ([ChatMessage(said.role, content)] if content or not silent else [])
+    return [ChatMessage("assistant", content, calls or None, reasoning_content="\n".join(thoughts) or None)]
+
+
+Json = dict[str, Any]
+
+
+class MessagesDialect(Dialect):
+    """One message.
+
+    Args:
+        model: Who answers.
+        body: What was asked.
+        reader: Takes the text apart.
+        prompt_tokens: Tokens read.
+    """
+
+    def __init__(self, model: str, body: MessagesBody, reader: MessageReader, prompt_tokens: int) -> None:
+        self._stop_sequences = body.stop_sequences or ()
+        self._tokens_max = tokens_max(body)
+        self._reader = reader
+        self._blocks: list[Json] = []
+        self._open = False
+        """Whether the last block may still grow."""
+        self._begun = False
+        self._message: Json = {
+            "id": f"msg_{secrets.token_hex(12)}",
+            "type": "message",
+            "role": "assistant",
+            "model": model,
+            "content": [],
+            "stop_reason": None,
+            "stop_sequence": None,
+            "usage": {"input_tokens": prompt_tokens, "output_tokens": 0},
+        }
+
+    def stream(self, ready: list[ChoiceEvent]) -> list[bytes]:
+        """Events for what came."""
+        events = [] if self._begun else [_event("message_start", message=self._message)]
+        self._begun = True
+        for _, event in ready:
+            if isinstance(event, TokenEvent):
+                events += self._grow(self._reader.read_tokens([event.text]))
+            elif isinstance(event, FinishEvent):
+                events += self._grow(self._reader.finish(event.text, event.reason)) + self._close()
+                usage = self._usage(event.stats)
+                events += [_event("message_delta", delta=self._end(event), usage=usage), _event("message_stop")]
+        return events
+
+    def stream_failure(self, error: BaseException) -> bytes:
+        """An event that Anthropic's clients raise."""
+        return _event(**anthropic_error(error))
+
+    def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Json:
+        """The message."""
+        finish = finishes[0]
+        self._grow(self._reader.read_tokens([event.text for event in tokens[0]]))
+        self._grow(self._reader.finish(finish.text, finish.reason))
+        return {**self._message, "content": self._blocks, **self._end(finish), "usage": self._usage(finish.stats)}
+
+    def _grow(self, parts: list[Part]) -> list[bytes]:
+        events: list[bytes] = []
+        if self._tokens_max == 0:
+            return events
+        for part in parts:
+            if part.call is not None:
+                used = arguments_object(part.call.arguments)
+                events += self._begin({"type": "tool_use", "id": call_id(), "name": part.call.name, "input": {}})
+                events.append(self._delta("input_json_delta", "partial_json", msgspec.json.encode(used).decode()))
+                self._blocks[-1] = {**self._blocks[-1], "input": used}
+                events += self._close()
+                continue
+            kind, text = ("thinking", part.reasoning) if part.reasoning else ("text", part.content)
+            if not self._open or self._blocks[-1]["type"] != kind:
+                # Signatures are Anthropic's way to know its own thoughts again.
+                events += self._begin({"type": kind, kind: "", **({"signature": ""} if kind == "thinking" else {})})
+            self._blocks[-1][kind] += text
+            events.append(self._delta(f"{kind}_delta", kind, text))
+        return events
+
+    def _begin(self, block: Json) -> list[bytes]:
+        events = self._close()
+        self._blocks.append(block)
+        self._open = True
+        return [*events, _event("content_block_start", index=len(self._blocks) - 1, content_block=block)]
+
+    def _delta(self, kind: str, name: str, text: str) -> bytes:
+        return _event("content_block_delta", index=len(self._blocks) - 1, delta={"type": kind, name: text})
+
+    def _close(self) -> list[bytes]:
+        was_open, self._open = self._open, False
+        return [_event("content_block_stop", index=len(self._blocks) - 1)] if was_open else []
+
+    def _end(self, finish: FinishEvent) -> Json:
+        """Why the message ends."""
+        sequence = finish.stop if finish.stop in self._stop_sequences else None
+        if sequence is not None:
+            reason = "stop_sequence"
+        elif finish.reason == "stop":
+            reason = "tool_use" if any(block["type"] == "tool_use" for block in self._blocks) else "end_turn"
+        elif self._tokens_max in (None, -1) or finish.stats.completion_tokens < self._tokens_max:
+            reason = "model_context_window_exceeded"
+        else:
+            reason = "max_tokens"
+        return {"stop_reason": reason, "stop_sequence": sequence}
+
+    def _usage(self, stats: GenerationStats) -> Json:
+        """Tokens that were here already count apart."""
+        return {
+            "input_tokens": stats.prompt_tokens - stats.shared_tokens,
+            "cache_read_input_tokens": stats.shared_tokens,
+            "cache_creation_input_tokens": 0,
+            "output_tokens": stats.completion_tokens if self._tokens_max != 0 else 0,
+        }
+
+
+def _event(type: str, **fields: Any) -> bytes:
+    return encode_event({"type": type, **fields}, type)

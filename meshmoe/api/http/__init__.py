@@ -1,0 +1,1 @@
+"""The HTTP server: listeners, connections, access control and the route table."""

@@ -1,0 +1,402 @@
+"""From the socket to a request: listens, and serves each connection with hypercorn until it ends or the node stops.
+
+Not hypercorn's own ``serve`` but the part under it, one `Http1Server` a connection: a prompt stop needs the listeners
+and the connections. hypercorn shields its writes from cancellation, so a client that stops reading would hold its
+handler, and a stopping node, for ever. Here a write has a deadline, and the server can end a connection from outside:
+closing the socket wakes a shielded write.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import select
+from collections.abc import Collection
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import h11
+import trio
+from hypercorn.app_wrappers import ASGIWrapper
+from hypercorn.config import Config
+from hypercorn.events import Closed, Event, RawData, Updated
+from hypercorn.logging import Logger
+from hypercorn.protocol.h11 import H11Protocol
+from hypercorn.trio.task_group import TaskGroup
+from hypercorn.trio.tcp_server import MAX_RECV, TCPServer
+from hypercorn.trio.worker_context import WorkerContext
+from hypercorn.typing import ConnectionState
+from hypercorn.utils import parse_socket_addr
+
+from meshmoe.api.admin.mesh import StatusFeed
+from meshmoe.api.errors import error_response
+from meshmoe.api.http.app import build_app
+from meshmoe.api.http.listeners import listen_http, listening_unix_socket
+from meshmoe.core.errors import ConfigError, RequestError, cause
+from meshmoe.node.node import Node
+from meshmoe.transport.base import next_beat
+
+CONNECTIONS_MAX = 512
+KEEP_ALIVE_S = 75.0
+"""For the next request on a connection, and for the whole head of any request."""
+
+WRITE_S_MAX = 30.0
+"""For one piece of an answer, which is at most some tens of kilobytes while it streams."""
+
+STOP_GRACE_S = 1.0
+"""For answers under way to end with an error that says why, before their connections are cut."""
+
+CLOSE_S_MAX = 1.0
+
+SOCKET_CHECK_S = 2.0
+"""How often to look whether the socket's file is there."""
+
+HANG_UP_CHECK_S = 0.1
+"""How often to look whether a client that sends nothing more still waits for its answer."""
+
+_FULL_BODY = b'{"error":{"message":"this node has too many connections: try again","type":"rate_limit_error"}}'
+_FULL = (
+    b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\ncontent-type: application/json\r\n"
+    b"content-length: %d\r\nconnection: close\r\n\r\n%b" % (len(_FULL_BODY), _FULL_BODY)
+)
+
+log = logging.getLogger("meshmoe.api")
+
+
+class ApiAddresses(NamedTuple):
+    """Where the API can be reached: the socket's path, and the TCP address if it was asked for."""
+
+    socket_path: Path
+    http: tuple[str, int] | None
+
+
+async def serve_api(
+    service: Node,
+    socket_path: Path,
+    http: tuple[str, int] | None = None,
+    *,
+    api_key: str | None = None,
+    origins: Collection[str] = (),
+    task_status: trio.TaskStatus[ApiAddresses] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    """Serve the API until cancelled.
+
+    When cancelled it stops listening at once, ends open streams with an error that says so, and returns within about a
+    second whatever the clients do. The socket file is gone then.
+
+    Args:
+        service: The node to speak for.
+        socket_path: Path of the Unix socket.
+        http: Host and port of an additional TCP listener, loopback only unless there is a key; port 0 takes a free one.
+        api_key: What requests over TCP must bring; None asks for none.
+        origins: Of web pages that may use the API (CORS).
+        task_status: Told the addresses when they are open.
+
+    Raises:
+        ConfigError: The socket or the port cannot be used.
+    """
+    with ExitStack() as stack:
+        sockets = [stack.enter_context(listening_unix_socket(socket_path))]
+        http_address = None
+        if http is not None:
+            sockets.append(stack.enter_context(listen_http(*http, keyed=api_key is not None)))
+            http_address = sockets[1].getsockname()[:2]
+        listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(sock)) for sock in sockets]
+        server = _Server(service, api_key, origins)
+        async with trio.open_nursery() as nursery:
+            handlers = await nursery.start(server.host_handlers)
+            nursery.start_soon(server.feed.run)
+            nursery.start_soon(server.keep_socket, socket_path, handlers)
+            try:
+                task_status.started(ApiAddresses(socket_path, http_address))
+                await trio.serve_listeners(server.handle, listeners, handler_nursery=handlers)
+            finally:
+                server.stopping.set()
+
+
+class _Server:
+    """The connections, and what they share."""
+
+    def __init__(self, service: Node, api_key: str | None, origins: Collection[str]) -> None:
+        self.stopping = trio.Event()
+        self.feed = StatusFeed(service)
+        app = build_app(service, self.feed, self.stopping, api_key, origins)
+        self._app = ASGIWrapper(app)  # type: ignore[arg-type]  # says Any for messages, means it
+        self._config = Config()
+        self._config.accesslog = None
+        self._config.errorlog = log
+        self._config.logger_class = _OneLineLogger
+        self._config.keep_alive_timeout = KEEP_ALIVE_S
+        self._config.include_server_header = False
+        self._context = WorkerContext(None)
+        self._connections: dict[Connection, Http1Server] = {}
+        """Oldest first."""
+        self._all_closed = trio.Event()
+
+    async def host_handlers(self, *, task_status: trio.TaskStatus[trio.Nursery]) -> None:
+        """Hold the nursery of the connections, out of reach of the cancellation that starts the stop."""
+        await trio.lowlevel.checkpoint_if_cancelled()  # nobody would say that it stops
+        with trio.CancelScope(shield=True):
+            async with trio.open_nursery() as nursery:
+                task_status.started(nursery)
+                await self.stopping.wait()
+                await self._context.terminated.set()
+                nursery.start_soon(self._cut_off, nursery)
+
+    async def keep_socket(self, path: Path, handlers: trio.Nursery) -> None:
+        """Listen anew where the socket's file has gone: systemd empties runtime directories at a user's last logout."""
+        while True:
+            await _deletion(path)
+            with suppress(ConfigError), listening_unix_socket(path) as made:  # else there is no place for it yet
+                log.warning("%s had been deleted, and is there again", path)
+                listener = trio.SocketListener(trio.socket.from_stdlib_socket(made))
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(partial(trio.serve_listeners, self.handle, [listener], handler_nursery=handlers))
+                    await _deletion(path)
+                    nursery.cancel_scope.cancel()
+
+    async def _cut_off(self, nursery: trio.Nursery) -> None:
+        if self._connections:
+            with trio.move_on_after(STOP_GRACE_S):
+                await self._all_closed.wait()
+        for connection in list(self._connections):
+            connection.abort()
+        nursery.cancel_scope.cancel()
+
+    async def handle(self, stream: trio.SocketStream) -> None:
+        """Serve one connection."""
+        if len(self._connections) >= CONNECTIONS_MAX:
+            idle = next((connection for connection, server in self._connections.items() if not server.answering), None)
+            if idle is None:
+                with trio.move_on_after(1):
+                    await stream.send_all(_FULL)
+                await trio.aclose_forcefully(stream)
+                return
+            del self._connections[idle]
+            idle.abort()
+        connection = Connection(stream)
+        server = self._connections[connection] = Http1Server(self._app, self._config, self._context, connection)
+        try:
+            await server.run()
+        except Exception as group:
+            error = cause(group)
+            if not isinstance(error, trio.ClosedResourceError | trio.BrokenResourceError | OSError):
+                log.error("connection: %s: %s", type(error).__name__, error)
+        finally:
+            self._connections.pop(connection, None)
+            connection.abort()
+            if self.stopping.is_set() and not self._connections:
+                self._all_closed.set()
+
+
+async def _deletion(path: Path) -> None:
+    await next_beat(SOCKET_CHECK_S)
+    while path.exists():  # noqa: ASYNC240 - nobody tells, and a thread would take longer
+        await next_beat(SOCKET_CHECK_S)
+
+
+class _OneLineLogger(Logger):
+    """hypercorn's logger without tracebacks: an error is one line."""
+
+    async def exception(self, message: str, *args: Any, **kwargs: Any) -> None:
+        await self.error(message, *args, **kwargs)
+
+
+class Connection:
+    """What hypercorn's ``TCPServer`` needs of a stream.
+
+    Args:
+        stream: The accepted connection.
+
+    Attributes:
+        socket: The connection's.
+        gone: Set once the client cannot be answered any more: it has closed, does not read, or was cut off.
+    """
+
+    def __init__(self, stream: trio.SocketStream) -> None:
+        self._stream = stream
+        self.socket = stream.socket
+        self.gone = trio.Event()
+
+    async def send_all(self, data: bytes) -> None:
+        """Send ``data``; a client that does not take it in time is cut off."""
+        # A token's line nearly always fits into the socket's buffer. Waiting until it does takes trio a deadline and
+        # another round of its loop, a quarter of what a streamed token costs in all.
+        data = data[self.send_now(data) :]
+        if not data:
+            return
+        try:
+            with trio.fail_after(WRITE_S_MAX):
+                await self._stream.send_all(data)
+        except trio.TooSlowError:
+            self.abort()
+            raise trio.BrokenResourceError("the client does not read") from None
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            self.gone.set()
+            raise
+        except trio.BusyResourceError:
+            # hypercorn's writes exclude one another, so this is its half-close: the client broke the protocol.
+            self.gone.set()
+            raise trio.ClosedResourceError from None
+
+    def send_now(self, data: bytes) -> int:
+        """Send what can be sent without waiting; returns how much that was. Errors are left to who waits."""
+        if self.socket.did_shutdown_SHUT_WR:
+            return 0
+        try:
+            return os.write(self.socket.fileno(), data)
+        except OSError:
+            return 0
+
+    async def receive_some(self, bytes_max: int) -> bytes:
+        """Receive what is there."""
+        try:
+            data = bytes(await self._stream.receive_some(bytes_max))
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            self.gone.set()
+            raise
+        return data
+
+    def hung_up(self) -> bool:
+        """Whether the client has closed both directions; over TCP that shows only after something was sent to it."""
+        if (number := self.socket.fileno()) < 0:
+            return True
+        poller = select.poll()
+        poller.register(number, 0)
+        return bool(poller.poll(0))
+
+    async def send_eof(self) -> None:
+        """Say that nothing more will be sent."""
+        await self._stream.send_eof()
+
+    async def aclose(self) -> None:
+        """Close it."""
+        self.gone.set()
+        await self._stream.aclose()
+
+    def abort(self) -> None:
+        """Close it at once, from any task; whoever reads or writes it gets an error."""
+        self.gone.set()
+        self.socket.close()
+
+
+class Http1Protocol(H11Protocol):
+    """HTTP/1.1 alone.
+
+    hypercorn also speaks HTTP/2 on a plain socket, to clients that begin with it or that offer an upgrade, as Java's
+    does by default. Between programs of one box it has nothing to offer, and would need its own care for slow readers
+    and disconnects. So offers are ignored, which HTTP/1.1 allows; gate.py refuses HTTP/2 without asking.
+    """
+
+    async def _check_protocol(self, event: h11.Request) -> None:
+        pass
+
+    async def _send_error_response(self, status_code: int) -> None:
+        """Answer what is no request; hypercorn says a number only."""
+        what = "the head of the request is too large" if status_code == 431 else "this is no request in HTTP/1.1"
+        answer = error_response(RequestError(what, http_status=status_code), "", {"connection": "close"})
+        await self._send_h11_event(h11.Response(status_code=status_code, headers=answer.raw_headers))
+        await self._send_h11_event(h11.Data(data=bytes(answer.body)))
+        await self._send_h11_event(h11.EndOfMessage())
+
+
+class Http1Server(TCPServer):
+    """Serves one connection until it is closed.
+
+    Args:
+        app: The application, in hypercorn's wrapping.
+        config: hypercorn's.
+        context: What the connections of a server share.
+        connection: The client.
+    """
+
+    def __init__(self, app: ASGIWrapper, config: Config, context: WorkerContext, connection: Connection) -> None:
+        over_tcp = connection.socket.family != trio.socket.AF_UNIX
+        state = {"over_tcp": over_tcp, "connection": connection}  # what requests find in their scope
+        super().__init__(app, config, context, state, connection)  # type: ignore[arg-type]  # typed as TLS needlessly
+        self._connection = connection
+
+    async def run(self) -> None:
+        """Read requests and answer them; like the inherited method, but for the protocol and the end of reading."""
+        socket = self._connection.socket
+        try:
+            async with TaskGroup() as task_group:
+                self._task_group = task_group
+                self.protocol = Http1Protocol(  # type: ignore[assignment]  # has what TCPServer uses of its own choice
+                    self.app,
+                    self.config,
+                    self.context,
+                    task_group,
+                    ConnectionState(self.state),
+                    False,
+                    parse_socket_addr(socket.family, socket.getpeername()),
+                    parse_socket_addr(socket.family, socket.getsockname()),
+                    self.protocol_send,
+                )
+                await self.protocol.initiate()
+                await self.idle_task.restart(task_group, self._idle_timeout)
+                await self._read_while_there()
+        except OSError:
+            pass
+        finally:
+            await self._close()
+
+    async def protocol_send(self, event: Event) -> None:
+        """Write; a client that has gone needs no time to think of another request."""
+        if isinstance(event, RawData) and not self.send_lock.locked():  # taking the lock costs a round of trio's loop
+            if not (rest := event.data[self._connection.send_now(event.data) :]):
+                return
+            event = RawData(rest)
+        if not (isinstance(event, Updated) and self._connection.gone.is_set()):
+            await super().protocol_send(event)
+
+    async def _read_while_there(self) -> None:
+        """Read until the client has gone, however that came out.
+
+        hypercorn stops reading while a client that sent more than one request waits for the first answer, and would
+        wait for ever if that answer could not be written. It also keeps a connection that the client has closed until
+        the time for a next request is over.
+        """
+        async with trio.open_nursery() as nursery:
+
+            async def watch() -> None:
+                await self._connection.gone.wait()
+                # Here, and not in whoever noticed, so that hypercorn finishes telling the application first.
+                with trio.move_on_after(CLOSE_S_MAX, shield=True):
+                    await self.protocol.handle(Closed())
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(watch)
+            await self._read_data()
+        await self.idle_task.stop()
+
+    async def _read_data(self) -> None:
+        """Read until the client sends nothing more; it may still wait for its answer, as ``nc -N`` does."""
+        try:
+            while data := await self._connection.receive_some(MAX_RECV):
+                await self.protocol.handle(RawData(data))
+            await self.protocol.handle(RawData(b""))
+            await self._ask_whether_it_listens()
+            while self.answering and not self._connection.hung_up():  # noqa: ASYNC110  # epoll tells both alike
+                await trio.sleep(HANG_UP_CHECK_S)
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            pass
+        self._connection.gone.set()
+
+    @property
+    def answering(self) -> bool:
+        """Whether a request is under way."""
+        return getattr(getattr(self, "protocol", None), "stream", None) is not None
+
+    async def _ask_whether_it_listens(self) -> None:
+        """Over TCP, closing and sending nothing more look alike, until something arrives at a client that has closed.
+
+        HTTP/1.1 lets a server say 100 (Continue) to anybody. To HTTP/1.0 it must not; such a client counts as gone.
+        """
+        state: h11.Connection = self.protocol.connection  # type: ignore[attr-defined]
+        if self._connection.socket.family != trio.socket.AF_UNIX and state.our_state is h11.SEND_RESPONSE:
+            if state.their_http_version != b"1.1":
+                raise trio.BrokenResourceError
+            await self.protocol_send(RawData(state.send(h11.InformationalResponse(status_code=100, headers=[])) or b""))

@@ -1,0 +1,358 @@
+"""``POST /v1/chat/completions``: a chat is answered.
+
+`ask` is for every dialect that answers chats: it takes the request as a `ChatBody`, into which other dialects translate
+theirs, and returns what the engine is asked for and who takes apart what it writes.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import string
+from collections.abc import Container, Sequence
+from typing import Any
+
+import trio
+from msgspec import UNSET
+from msgspec.structs import replace
+from starlette.requests import Request
+from starlette.types import ASGIApp
+
+from meshmoe.api.errors import unsupported, wrong
+from meshmoe.api.openai.completions import ChoicesDialect, ChoiceShape, token_bytes
+from meshmoe.api.prompt.chat_template import (
+    ChatBody,
+    ChatImages,
+    ChatMessage,
+    CustomTool,
+    NamedToolChoice,
+    Prompt,
+    allowed,
+    last_user_message,
+    offered,
+    render_chat,
+    settled,
+)
+from meshmoe.api.prompt.content import ContentPart, images_in
+from meshmoe.api.prompt.control_tokens import without_escapes
+from meshmoe.api.prompt.grammar import grammar
+from meshmoe.api.prompt.image_files import image_file
+from meshmoe.api.prompt.request_body import PromptEncoder, read_request, sampling_params, schema_of, tokens_max
+from meshmoe.api.response_types import (
+    AssistantMessage,
+    ChatChoice,
+    ChatLogprobs,
+    ChunkChoice,
+    ContentLogprob,
+    Delta,
+    TopLogprob,
+    WrittenCall,
+    WrittenCustom,
+    WrittenFunction,
+)
+from meshmoe.api.streaming import respond
+from meshmoe.api.tools.model_formats import MessageReader, Part, ToolCall, structural_tokens, tool_format_of
+from meshmoe.core.errors import MeshmoeError, RequestError
+from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
+from meshmoe.engine.sampling.detokenizer import special_tokens, token_text
+from meshmoe.model.vision.encoder import BLIND
+from meshmoe.node.instance.vision import VisionService
+from meshmoe.node.node import Node
+
+ANSWER_SHARE = 0.25
+"""Of the context that is left for the answer where old messages are left out."""
+
+IMAGES_MAX = 32
+"""In one message."""
+
+_ID_CHARS = string.ascii_letters + string.digits
+
+
+def call_id() -> str:
+    """An id for a call. Nine letters and digits, because Mistral's templates take no others."""
+    return "".join(secrets.choice(_ID_CHARS) for _ in range(9))
+
+
+def arguments_object(written: str) -> dict[str, Any]:
+    """The arguments of a call, for clients that take objects only; what is none is the argument ``arguments``."""
+    try:
+        found = json.loads(written)
+    except ValueError:
+        found = written
+    return found if isinstance(found, dict) else {"arguments": found}
+
+
+def custom_input(written: str) -> str:
+    """The text for a custom tool in the arguments that a call has here."""
+    found = arguments_object(written).get("input", written)
+    return found if isinstance(found, str) else json.dumps(found, ensure_ascii=False)
+
+
+async def chat_completions(request: Request) -> ASGIApp:
+    """Answer ``POST /v1/chat/completions``."""
+    service: Node = request.app.state.service
+    body = await read_request(request, ChatBody)
+    if body.top_logprobs and not body.logprobs:
+        raise RequestError("top_logprobs needs logprobs: true", param="top_logprobs", code="invalid_value")
+    service.require_ready()
+    generations, readers = await ask(service, request.app.state.encoder, body)
+    logprobs, token_ids = bool(body.logprobs), body.meshmoe is not None and body.meshmoe.token_ids
+    custom = {tool.custom.name for tool in body.tools or () if isinstance(tool, CustomTool)}
+    shapes = [
+        ChatShape(index, service.tokenizer, reader, custom, logprobs=logprobs, token_ids=token_ids)
+        for index, reader in enumerate(readers)
+    ]
+    kind = "chat.completion.chunk" if body.stream else "chat.completion"
+    dialect = ChoicesDialect(service, body, kind, "chatcmpl", shapes, len(generations[0].prompt_ids))
+    return await respond(request, generations, dialect, stream=bool(body.stream))
+
+
+async def ask(
+    service: Node, encoder: PromptEncoder, body: ChatBody, *, truncate: bool = False, context: Sequence[int] = ()
+) -> tuple[list[GenerationRequest], list[MessageReader]]:
+    """What the engine is asked for a chat, and who reads what it writes; one of each a choice.
+
+    Args:
+        service: The node.
+        encoder: Its own.
+        body: The chat.
+        truncate: Whether to leave out the oldest messages if it does not fit into the context.
+        context: Token ids of what was said before it.
+
+    Raises:
+        RequestError: The chat cannot be answered as it was asked for; the field is named.
+    """
+    tokenizer, body = service.tokenizer, settled(body)
+    prompt, ids = await _read(service, encoder, body, truncate, context)
+    form = tool_format_of(tokenizer)
+    own_template = getattr(tokenizer, "response_template", None) is not None
+    tools, callable_tools = offered(body), allowed(body)
+    if callable_tools and not own_template and (form is None or not form.calls_tools):
+        raise unsupported("tools", "this model calls tools in a way that is not known here")
+    named = isinstance(body.tool_choice, NamedToolChoice)
+    one_call = named or body.parallel_tool_calls is False
+    follows = grammar(
+        tokenizer,
+        form,
+        without_escapes(prompt.opening),
+        callable_tools,
+        schema_of(body),
+        required=named or body.tool_choice == "required",
+        one_call=one_call,
+    )
+    opening = without_escapes(prompt.text if own_template else prompt.opening)
+    generations = [
+        GenerationRequest(
+            prompt_ids=ids,
+            sampling=sampling_params(
+                body,
+                service.sampling,
+                copy=copy,
+                max_tokens=tokens_max(body),
+                room_tokens=service.context_tokens - len(ids),
+                logprobs=(body.top_logprobs or 0) if body.logprobs else None,
+                template_stops=prompt.stops,
+                grammar=follows,
+            ),
+            progress=bool(body.return_progress),
+        )
+        for copy in range(body.n or 1)
+    ]
+    if prompt.images and service.vision is not None:
+        generations = [service.vision.place(each, prompt.images) for each in generations]
+    hide = body.skip_special_tokens is not False
+    marks = structural_tokens(tokenizer, form, generations[0].sampling.stop) if hide else ()
+    if marks:
+        generations = [replace(each, sampling=replace(each.sampling, special_tokens=marks)) for each in generations]
+    readers = [
+        MessageReader(
+            tokenizer,
+            form,
+            opening,
+            tools,
+            going_on=bool(body.continue_final_message),
+            one_call=one_call,
+            special_tokens=special_tokens(tokenizer, marks) if marks else None,
+        )
+        for _ in generations
+    ]
+    return generations, readers
+
+
+_SAID = "what was said before"
+"""Stands for the answer at the end of a context, so that the template writes what comes between it and the rest."""
+
+
+async def _file_of(image: ContentPart, vision: VisionService) -> bytes:
+    return await trio.to_thread.run_sync(image_file, image, vision.places, abandon_on_cancel=True)
+
+
+async def _look(vision: VisionService | None, messages: Sequence[ChatMessage], new: int | None) -> ChatImages:
+    """What the model sees of a chat.
+
+    Args:
+        eyes: The node's.
+        messages: The chat.
+        new: Which of them somebody has just written, who is told what is wrong with its pictures.
+
+    Raises:
+        MeshmoeError: One of these cannot be read.
+    """
+    images = [(at, one) for at, message in enumerate(messages) for one in images_in(message.content)]
+    if vision is None or vision.unsupported_reason or not images:
+        return ChatImages(BLIND if vision is None else vision.unsupported_reason)
+    if sum(at == new for at, _ in images) > IMAGES_MAX:
+        raise wrong(f"messages[{new}].content", f"at most {IMAGES_MAX} pictures in a message are read")
+    looks = {}
+    for at, image in images:
+        try:
+            looks[id(image)] = await vision.look(await _file_of(image, vision))
+        except MeshmoeError as error:
+            if at == new and isinstance(error, RequestError):
+                raise wrong(f"messages[{at}].content", str(error)) from None
+            if at == new:
+                raise
+    return ChatImages("", await vision.mark() if looks else "", looks)
+
+
+async def _read(
+    service: Node, encoder: PromptEncoder, body: ChatBody, truncate: bool, context: Sequence[int]
+) -> tuple[Prompt, tuple[int, ...]]:
+    """The chat as text and as token ids; the arguments are those of `ask`."""
+    new = last_user_message(body.messages)
+    told = new is not None and encoder.refusals.were_sent_before(body.messages[new].content)
+    sight = await _look(service.vision, body.messages, None if told else new)
+    if context:
+        before = [ChatMessage("user", "?"), ChatMessage("assistant", _SAID)]
+        prompt = render_chat(service.tokenizer, replace(body, messages=before + body.messages), told=told, sight=sight)
+        text = prompt.text.partition(_SAID)[2] or prompt.text
+        ids = await encoder.encode(text, special_tokens=False, param="prompt")
+        return prompt, encoder.check_ids([*context, *ids])
+
+    async def read(begin: int) -> tuple[Prompt, tuple[int, ...]]:
+        system = [message for message in body.messages[:begin] if message.role in ("system", "developer")]
+        shown = replace(body, messages=system + body.messages[begin:])
+        prompt = render_chat(service.tokenizer, shown, told=told, sight=sight)
+        # A template writes the special tokens out; the transcript for base models is plain text and wants them added.
+        return prompt, await encoder.encode(prompt.text, special_tokens=bool(prompt.stops), param="messages")
+
+    turns = [at for at, message in enumerate(body.messages) if message.role == "user"][1:] if truncate else []
+    try:
+        return await read(0)
+    except RequestError as error:
+        if error.code != "context_length_exceeded" or not turns:
+            raise
+    while len(turns) > 1:
+        middle = (len(turns) - 1) // 2
+        try:
+            _, ids = await read(turns[middle])
+            fits = len(ids) <= service.context_tokens * (1 - ANSWER_SHARE)
+        except RequestError:
+            fits = False
+        turns = turns[: middle + 1] if fits else turns[middle + 1 :]
+    return await read(turns[0])
+
+
+class ChatShape(ChoiceShape):
+    """A choice of this endpoint.
+
+    Args:
+        index, tokenizer, token_ids: See `ChoiceShape`.
+        reader: Takes its text apart.
+        custom: Names of tools that take a text.
+        logprobs: Whether to show log-probabilities.
+    """
+
+    def __init__(
+        self,
+        index: int,
+        tokenizer: Any,
+        reader: MessageReader,
+        custom: Container[str],
+        *,
+        logprobs: bool,
+        token_ids: bool,
+    ) -> None:
+        super().__init__(index, tokenizer, token_ids=token_ids)
+        self._reader = reader
+        self._custom = custom
+        self._logprobs = logprobs
+        self._calls = 0
+
+    @property
+    def reasoning_tokens(self) -> int:
+        """How many there were."""
+        return self._reader.reasoning_tokens
+
+    def opening(self) -> ChunkChoice:
+        """The role comes first, alone."""
+        return ChunkChoice(self._index, Delta(role="assistant", content=""))
+
+    def piece(self, events: list[TokenEvent]) -> list[ChunkChoice]:
+        """Tokens; without text of their own yet they are worth a chunk only to those who asked for more than text."""
+        parts = self._reader.read_tokens([event.text for event in events])
+        choices = [ChunkChoice(self._index, delta) for part in parts for delta in self._deltas(part)]
+        if self._logprobs or self._token_ids:
+            choices = choices or [ChunkChoice(self._index, Delta(content=""))]
+            choices[0].logprobs, choices[0].meshmoe = self._token_logprobs(events), self._extension(events)
+        return choices
+
+    def ending(self, event: FinishEvent) -> list[ChunkChoice]:
+        """The rest of the text and the reason of the end."""
+        parts = self._reader.finish(event.text, event.reason)
+        choices = [ChunkChoice(self._index, delta) for part in parts for delta in self._deltas(part)]
+        return [*choices, ChunkChoice(self._index, Delta(), None, self._reason(event), self._extension([]))]
+
+    def whole(self, tokens: list[TokenEvent], finish: FinishEvent) -> ChatChoice:
+        """The whole message."""
+        parts = self._reader.read_tokens([event.text for event in tokens])
+        parts += self._reader.finish(finish.text, finish.reason)
+        calls = [self._written(part.call) for part in parts if part.call is not None]
+        self._calls = len(calls)
+        message = AssistantMessage(
+            "".join(part.content for part in parts) or (None if calls else ""),
+            reasoning_content="".join(part.reasoning for part in parts) or UNSET,
+            tool_calls=calls or UNSET,
+        )
+        return ChatChoice(
+            self._index, message, self._token_logprobs(tokens), self._reason(finish), self._extension(tokens)
+        )
+
+    def _written(self, call: ToolCall) -> WrittenCall:
+        if call.name in self._custom:
+            return WrittenCall(
+                id=call_id(), type="custom", custom=WrittenCustom(call.name, custom_input(call.arguments))
+            )
+        return WrittenCall(WrittenFunction(call.arguments, call.name), call_id(), "function")
+
+    def _deltas(self, part: Part) -> list[Delta]:
+        if part.call is None:
+            return [Delta(reasoning_content=part.reasoning) if part.reasoning else Delta(content=part.content)]
+        index, self._calls = self._calls, self._calls + 1
+        if part.call.name in self._custom:
+            return [Delta(tool_calls=[replace(self._written(part.call), index=index)])]
+        named = WrittenCall(WrittenFunction("", part.call.name), call_id(), "function", index)
+        return [
+            Delta(tool_calls=[each]) for each in (named, WrittenCall(WrittenFunction(part.call.arguments), index=index))
+        ]
+
+    def _reason(self, finish: FinishEvent) -> str:
+        return "tool_calls" if self._calls and finish.reason == "stop" else finish.reason
+
+    def _token_logprobs(self, tokens: list[TokenEvent]) -> ChatLogprobs | None:
+        return ChatLogprobs(content_logprobs(self._tokenizer, tokens)) if self._logprobs else None
+
+
+def content_logprobs(tokenizer: Any, tokens: Sequence[TokenEvent]) -> list[ContentLogprob]:
+    """Log-probabilities of tokens, and of those that might have stood there."""
+
+    def written(token_id: int, text: str) -> list[int] | None:
+        found = token_bytes(tokenizer, token_id, text)
+        return None if found is None else list(found)
+
+    content = []
+    for event in tokens:
+        text = token_text(tokenizer, event.token_id)
+        top = [TopLogprob(t.text, t.logprob, written(t.token_id, t.text)) for t in event.top_logprobs]
+        content.append(ContentLogprob(text, event.logprob or 0.0, written(event.token_id, text), top))
+    return content

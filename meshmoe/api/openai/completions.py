@@ -1,0 +1,382 @@
+"""``POST /v1/completions``: a text is continued; and the dialect of OpenAI's older endpoints, choices in an envelope.
+
+This endpoint and ``/v1/chat/completions`` differ in how a choice looks, which is a `ChoiceShape`; everything else of
+theirs is `ChoicesDialect`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import time
+from abc import ABC, abstractmethod
+from codecs import getincrementaldecoder
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Annotated, Any, cast
+
+import trio
+from msgspec import UNSET, Meta, UnsetType
+from starlette.requests import Request
+from starlette.types import ASGIApp
+from transformers.convert_slow_tokenizer import bytes_to_unicode
+
+from meshmoe.api.errors import error_answer, wrong
+from meshmoe.api.prompt.request_body import (
+    CHOICES_MAX,
+    TOP_LOGPROBS_MAX,
+    GenerationFields,
+    PromptEncoder,
+    read_request,
+    sampling_params,
+    schema_of,
+    tokens_max,
+)
+from meshmoe.api.response_types import (
+    ChatChoice,
+    ChoiceExtension,
+    ChunkChoice,
+    CompletionChoice,
+    CompletionLogprobs,
+    CompletionTokens,
+    Delta,
+    Envelope,
+    GenerationReport,
+    PromptProgress,
+    PromptTokens,
+    Usage,
+)
+from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, respond
+from meshmoe.core.errors import RequestError
+from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, PromptProgressEvent, TokenEvent
+from meshmoe.engine.sampling.detokenizer import REPLACEMENT, token_text
+from meshmoe.node.node import Node
+
+MAX_TOKENS_DEFAULT = 16
+"""OpenAI's default for this endpoint."""
+
+AnyChoice = CompletionChoice | ChatChoice | ChunkChoice
+
+
+class CompletionBody(GenerationFields, kw_only=True):
+    """Body of ``POST /v1/completions``."""
+
+    prompt: str | list[str | int | list[int]]
+    echo: bool | None = None
+    add_special_tokens: bool | None = None
+    logprobs: Annotated[int, Meta(ge=0, le=TOP_LOGPROBS_MAX)] | None = None
+
+
+async def completions(request: Request) -> ASGIApp:
+    """Answer ``POST /v1/completions``."""
+    service: Node = request.app.state.service
+    encoder: PromptEncoder = request.app.state.encoder
+    body = await read_request(request, CompletionBody)
+    if body.echo and body.logprobs is not None:
+        raise RequestError(
+            "logprobs cannot be had together with echo: log-probabilities of the prompt are not computed",
+            param="logprobs",
+            code="unsupported_parameter",
+        )
+    service.require_ready()
+    prompts, copies, max_tokens = _prompts(body.prompt), body.n or 1, tokens_max(body)
+    if len(prompts) * copies > CHOICES_MAX:
+        raise RequestError(
+            f"{len(prompts)} prompts with {copies} choices each are more than {CHOICES_MAX} texts at once",
+            param="prompt",
+            code="invalid_value",
+        )
+    token_ids, schema = body.meshmoe is not None and body.meshmoe.token_ids, schema_of(body)
+    generations: list[GenerationRequest] = []
+    shapes: list[ChoiceShape] = []
+    prompt_tokens = 0
+    for prompt in prompts:
+        if isinstance(prompt, str):
+            special_tokens = body.add_special_tokens is not False
+            ids, text = await encoder.encode(prompt, special_tokens=special_tokens, param="prompt"), prompt
+        else:
+            ids = encoder.check_ids(prompt)
+            text = str(service.tokenizer.decode(ids)) if body.echo else ""
+            await trio.lowlevel.checkpoint()
+        prompt_tokens += len(ids)
+        for copy in range(copies):
+            params = sampling_params(
+                body,
+                service.sampling,
+                copy=copy,
+                max_tokens=MAX_TOKENS_DEFAULT if max_tokens is None else max_tokens,
+                room_tokens=service.context_tokens - len(ids),
+                logprobs=body.logprobs,
+                grammar=None if schema is None else json.dumps(schema),
+            )
+            generations.append(GenerationRequest(prompt_ids=ids, sampling=params, progress=bool(body.return_progress)))
+            shapes.append(
+                CompletionShape(
+                    len(shapes),
+                    service.tokenizer,
+                    echo=text if body.echo else "",
+                    logprobs=body.logprobs,
+                    token_ids=token_ids,
+                )
+            )
+    dialect = ChoicesDialect(service, body, "text_completion", "cmpl", shapes, prompt_tokens)
+    return await respond(request, generations, dialect, stream=bool(body.stream))
+
+
+def _prompts(prompt: str | list[str | int | list[int]]) -> list[str | list[int]]:
+    """Tell the four kinds of prompt apart: a text, texts, token ids, lists of token ids."""
+    if isinstance(prompt, str):
+        return [prompt]
+    kinds = set(map(type, prompt))
+    if kinds == {int}:
+        return [cast("list[int]", prompt)]
+    if kinds in ({str}, {list}):
+        return cast("list[str | list[int]]", prompt)
+    expected = "a string, a list of strings, a list of token ids, or a list of such lists"
+    raise wrong("prompt", f"expected {expected}", "invalid_type")
+
+
+class ChoiceShape(ABC):
+    """How one choice looks in an endpoint's responses; one object for each choice, since it counts what it has seen.
+
+    Args:
+        index: Its number.
+        tokenizer: The model's.
+        token_ids: Whether to report token ids.
+    """
+
+    def __init__(self, index: int, tokenizer: Any, *, token_ids: bool) -> None:
+        self._index = index
+        self._tokenizer = tokenizer
+        self._token_ids = token_ids
+
+    @property
+    def reasoning_tokens(self) -> int | None:
+        """How many there were; None where nothing is told apart."""
+        return None
+
+    @abstractmethod
+    def opening(self) -> AnyChoice | None:
+        """What a stream says before the first token."""
+
+    @abstractmethod
+    def piece(self, events: list[TokenEvent]) -> Sequence[AnyChoice]:
+        """What a stream says about tokens that came together, in as many chunks."""
+
+    @abstractmethod
+    def ending(self, event: FinishEvent) -> Sequence[AnyChoice]:
+        """What a stream says at the end of the choice; the last chunk has the reason."""
+
+    @abstractmethod
+    def whole(self, tokens: list[TokenEvent], finish: FinishEvent) -> AnyChoice:
+        """The choice in a response that comes all at once."""
+
+    def _extension(self, tokens: list[TokenEvent]) -> ChoiceExtension | UnsetType:
+        return ChoiceExtension([event.token_id for event in tokens]) if self._token_ids else UNSET
+
+
+class CompletionShape(ChoiceShape):
+    """A choice of this endpoint.
+
+    Args:
+        index, tokenizer, token_ids: See `ChoiceShape`.
+        echo: Text that is to stand before the completion.
+        logprobs: How many likeliest tokens to show beside each token; None shows nothing.
+    """
+
+    def __init__(self, index: int, tokenizer: Any, *, echo: str, logprobs: int | None, token_ids: bool) -> None:
+        super().__init__(index, tokenizer, token_ids=token_ids)
+        self._echo = echo
+        self._logprobs = logprobs
+        self._offset_chars = len(echo)
+        self._characters = getincrementaldecoder("utf-8")("replace")
+
+    def opening(self) -> CompletionChoice | None:
+        """The echo, if any."""
+        return self._choice(self._echo, []) if self._echo else None
+
+    def piece(self, events: list[TokenEvent]) -> list[CompletionChoice]:
+        """Tokens; without text of their own yet they are worth a chunk only to those who asked for more than text."""
+        text = "".join([event.text for event in events])
+        if not text and self._logprobs is None and not self._token_ids:
+            return []
+        return [self._choice(text, events)]
+
+    def ending(self, event: FinishEvent) -> list[CompletionChoice]:
+        """The rest of the text and the reason of the end."""
+        return [self._choice(event.text, [], event.reason)]
+
+    def whole(self, tokens: list[TokenEvent], finish: FinishEvent) -> CompletionChoice:
+        """The whole text."""
+        text = "".join(event.text for event in tokens)
+        return self._choice(self._echo + text + finish.text, tokens, finish.reason)
+
+    def _choice(self, text: str, tokens: list[TokenEvent], reason: str | None = None) -> CompletionChoice:
+        logprobs = self._token_logprobs(tokens) if self._logprobs is not None and tokens else None
+        return CompletionChoice(self._index, text, logprobs, reason, self._extension(tokens))
+
+    def _token_logprobs(self, tokens: list[TokenEvent]) -> CompletionLogprobs:
+        shown = CompletionLogprobs([], [], [] if self._logprobs else None, [])
+        for event in tokens:
+            text = token_text(self._tokenizer, event.token_id)
+            written = token_bytes(self._tokenizer, event.token_id, text)
+            text = self._named(event.token_id, text)
+            shown.tokens.append(text)
+            shown.token_logprobs.append(event.logprob)
+            shown.text_offset.append(self._offset_chars)
+            self._offset_chars += len(text if written is None else self._characters.decode(written))
+            if shown.top_logprobs is not None:
+                # Several tokens can have the same text, such as none; the likeliest keeps it.
+                likeliest: dict[str, float] = {}
+                for top in event.top_logprobs:
+                    likeliest.setdefault(self._named(top.token_id, top.text), top.logprob)
+                if event.logprob is not None:
+                    likeliest.setdefault(text, event.logprob)
+                shown.top_logprobs.append(likeliest)
+        return shown
+
+    def _named(self, token_id: int, text: str) -> str:
+        """A token's text; where it is only part of a character, its bytes as OpenAI writes them."""
+        written = token_bytes(self._tokenizer, token_id, text)
+        if written is None or REPLACEMENT not in text:
+            return text
+        return "bytes:" + "".join(f"\\x{byte:02x}" for byte in written)
+
+
+_BYTES = {character: byte for byte, character in bytes_to_unicode().items()}  # type: ignore[no-untyped-call]
+"""What byte-level vocabularies write for each byte."""
+
+
+def token_bytes(tokenizer: Any, token_id: int, text: str) -> bytes | None:
+    """A token's bytes, also where it is only part of a character; None if its vocabulary does not tell them.
+
+    Args:
+        tokenizer: The model's.
+        token_id: The token.
+        text: Its text.
+    """
+    if REPLACEMENT not in text:
+        return text.encode()
+    name = str(tokenizer.convert_ids_to_tokens(token_id))
+    if re.fullmatch("<0x[0-9A-F]{2}>", name):  # as SentencePiece writes it
+        return bytes([int(name[3:5], 16)])
+    return bytes(_BYTES[character] for character in name) if _BYTES.keys() >= set(name) else None
+
+
+class ChoicesDialect(Dialect):
+    """Choices in an envelope, and chunks of them.
+
+    Args:
+        service: The node.
+        body: What was asked.
+        kind: OpenAI's name for the kind of response.
+        id_prefix: Beginning of its id.
+        shapes: How each choice looks.
+        prompt_tokens: Tokens read; a prompt with several choices counts once, as in OpenAI's usage.
+    """
+
+    def __init__(
+        self,
+        service: Node,
+        body: GenerationFields,
+        kind: str,
+        id_prefix: str,
+        shapes: Sequence[ChoiceShape],
+        prompt_tokens: int,
+    ) -> None:
+        self._model, self._fingerprint = service.model_name, service.fingerprint
+        self._kind = kind
+        self._id = f"{id_prefix}-{secrets.token_hex(12)}"
+        self._shapes = shapes
+        self._prompt_tokens = prompt_tokens
+        self._include_usage = body.stream_options is not None and bool(body.stream_options.include_usage)
+        self._created_s = int(time.time())
+        self._begun_s = time.monotonic()
+        self._opened: set[int] = set()
+        self._finished: list[GenerationStats] = []
+
+    def stream(self, ready: list[ChoiceEvent]) -> list[bytes]:
+        """Chunks; among them, at the end, the one that carries usage and the ``meshmoe`` object.
+
+        A pass with drafts writes several tokens at once. They come as one chunk, since each chunk costs this node and
+        its client, who is often on the same box.
+        """
+        lines: list[bytes] = []
+        for index, together in groupby(ready, lambda each: each.choice):
+            events = [event for _, event in together]
+            shape = self._shapes[index]
+            if index not in self._opened:
+                self._opened.add(index)
+                lines += [] if (opening := shape.opening()) is None else [self._chunk(opening)]
+            # Only the furthest of several: a client that reads slowly has missed nothing.
+            if read := [event for event in events if isinstance(event, PromptProgressEvent)]:
+                lines.append(self._progress(index, read[-1]))
+            if tokens := [event for event in events if isinstance(event, TokenEvent)]:
+                lines += map(self._chunk, shape.piece(tokens))
+            event = events[-1]
+            if not isinstance(event, FinishEvent):
+                continue
+            self._finished.append(event.stats)
+            last = len(self._finished) == len(self._shapes)
+            *rest, end = shape.ending(event)
+            lines += map(self._chunk, rest)
+            lines.append(self._chunk(end, report(self._finished) if last and not self._include_usage else UNSET))
+            if last and self._include_usage:
+                lines.append(encode_event(self._envelope([], self._usage(), report(self._finished))))
+        return lines
+
+    def _progress(self, index: int, event: PromptProgressEvent) -> bytes:
+        """A chunk as llama.cpp's server has it: progress beside a choice that adds nothing."""
+        chat = self._kind == "chat.completion.chunk"
+        nothing = ChunkChoice(index, Delta()) if chat else CompletionChoice(index, "", None, None)
+        chunk = self._envelope([nothing], None if self._include_usage else UNSET)
+        time_ms = round(1000 * (time.monotonic() - self._begun_s))
+        chunk.prompt_progress = PromptProgress(event.total, event.shared, event.read, time_ms)
+        return encode_event(chunk)
+
+    def _chunk(self, choice: AnyChoice, extension: GenerationReport | UnsetType = UNSET) -> bytes:
+        # Asked for usage, OpenAI's chunks carry the field in all chunks, null but for the last.
+        return encode_event(self._envelope([choice], None if self._include_usage else UNSET, extension))
+
+    def stream_end(self) -> bytes:
+        """OpenAI's mark."""
+        return b"data: [DONE]\n\n"
+
+    def stream_failure(self, error: BaseException) -> bytes:
+        """A chunk that OpenAI's clients raise."""
+        return encode_event(error_answer(error))
+
+    def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Envelope:
+        """All choices with usage and the ``meshmoe`` object."""
+        self._finished = [finish.stats for finish in finishes]
+        written = zip(self._shapes, tokens, finishes, strict=True)
+        choices = [shape.whole(each, finish) for shape, each, finish in written]
+        return self._envelope(choices, self._usage(), report(self._finished))
+
+    def _usage(self) -> Usage:
+        written = sum(stats.completion_tokens for stats in self._finished)
+        usage = Usage(self._prompt_tokens, written, self._prompt_tokens + written)
+        reasoning = [shape.reasoning_tokens for shape in self._shapes if shape.reasoning_tokens is not None]
+        if reasoning:
+            usage.prompt_tokens_details = PromptTokens(min(stats.shared_tokens for stats in self._finished))
+            usage.completion_tokens_details = CompletionTokens(sum(reasoning))
+        return usage
+
+    def _envelope(
+        self,
+        choices: list[AnyChoice],
+        usage: Usage | UnsetType | None = UNSET,
+        extension: GenerationReport | UnsetType = UNSET,
+    ) -> Envelope:
+        """Put ``choices`` into a response or a chunk."""
+        return Envelope(
+            id=self._id,
+            object=self._kind,
+            created=self._created_s,
+            model=self._model,
+            system_fingerprint=self._fingerprint,
+            choices=choices,  # type: ignore[arg-type]  # one endpoint never mixes them
+            usage=usage,
+            meshmoe=extension,
+        )

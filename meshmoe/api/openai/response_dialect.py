@@ -1,0 +1,232 @@
+"""The answer to ``POST /v1/responses``: a list of items, each of them reasoning, a message or a call.
+
+The stream tells of each item when it begins, grows and is done.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from meshmoe.api.errors import error_answer
+from meshmoe.api.openai.chat import arguments_object, call_id, custom_input
+from meshmoe.api.openai.response_input import Item, OfferedTool, ResponsesBody, functions
+from meshmoe.api.openai.response_store import ResponseStore
+from meshmoe.api.prompt.client_tools import openai_call
+from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report
+from meshmoe.api.tools.model_formats import MessageReader, Part, ToolCall
+from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationStats, TokenEvent
+
+Json = dict[str, Any]
+
+
+_TEXTS: dict[str, tuple[str, Json, Json]] = {
+    "message": ("output_text", {"annotations": [], "logprobs": []}, {"logprobs": []}),
+    "reasoning": ("reasoning_text", {}, {}),
+}
+"""Items that are text: the type of their part, and what else such parts and their events have."""
+
+
+_PREFIXES = {
+    "message": "msg",
+    "reasoning": "rs",
+    "function": "fc",
+    "custom": "ctc",
+    "shell": "sh",
+    "local_shell": "lsh",
+    "apply_patch": "apc",
+    "tool_search": "tsc",
+}
+"""What the ids of items begin with, by the type of text or tool: OpenAI takes no others in a history."""
+
+
+def _item_id(kind: str) -> str:
+    return f"{_PREFIXES[kind]}_{secrets.token_hex(12)}"
+
+
+class ResponsesDialect(Dialect):
+    """One response.
+
+    Args:
+        model: Who answers.
+        body: What was asked.
+        asked: The conversation before the answer.
+        reader: Takes the text apart.
+        store: Keeps the response, if that is wanted.
+    """
+
+    def __init__(
+        self, model: str, body: ResponsesBody, asked: list[Item], reader: MessageReader, store: ResponseStore
+    ) -> None:
+        self._model = model
+        self._body = body
+        self._asked = asked
+        self._reader = reader
+        self._store = store
+        offered = [tool for _, tool, _ in functions(body).values()]
+        self._tools = [tool for tool in body.tools or () if tool.type == "namespace" or tool in offered]
+        self._id = f"resp_{secrets.token_hex(12)}"
+        self._created_s = int(time.time())
+        self._events = 0
+        self._items: list[Json] = []
+        self._open = False
+        """Whether the last item may still grow."""
+
+    def stream(self, ready: list[ChoiceEvent]) -> list[bytes]:
+        """Events for what came."""
+        events = [] if self._events else [self._about("created"), self._about("in_progress")]
+        for _, event in ready:
+            events += self._take(event)
+        return events
+
+    def stream_failure(self, error: BaseException) -> bytes:
+        """An event that OpenAI's clients raise."""
+        what = error_answer(error).error
+        told = {"message": what.message, "code": what.code or what.type, "param": what.param}
+        return self._event("error", **told, error={**told, "type": what.type})
+
+    def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Json:
+        """The response."""
+        for event in tokens[0]:
+            self._take(event)
+        self._take(finishes[0])
+        return self._response(finishes[0])
+
+    def _take(self, event: GenerationEvent) -> list[bytes]:
+        if isinstance(event, TokenEvent):
+            return [line for part in self._reader.read_tokens([event.text]) for line in self._grow(part)]
+        if not isinstance(event, FinishEvent):
+            return []
+        events = [line for part in self._reader.finish(event.text, event.reason) for line in self._grow(part)]
+        complete = event.reason == "stop"
+        events += self._close("completed" if complete else "incomplete")
+        if self._body.store is not False:
+            self._store.keep(self._response(event), self._asked)
+        return [*events, self._about("completed" if complete else "incomplete", event)]
+
+    def _grow(self, part: Part) -> list[bytes]:
+        if part.call is not None:
+            return self._call(part.call)
+        kind = "reasoning" if part.reasoning else "message"
+        text = part.reasoning or part.content
+        events: list[bytes] = []
+        if not self._open or self._items[-1]["type"] != kind:
+            events += self._begin_text(kind)
+        self._items[-1]["content"][0]["text"] += text
+        name, _, more = _TEXTS[kind]
+        return [*events, self._item_event(f"{name}.delta", content_index=0, delta=text, **more)]
+
+    def _begin_text(self, kind: str) -> list[bytes]:
+        name, more, _ = _TEXTS[kind]
+        item: Json = {
+            "id": f"{_PREFIXES[kind]}_{secrets.token_hex(12)}",
+            "type": kind,
+            "status": "in_progress",
+            "content": [],
+        }
+        more_of_item: Json = {"role": "assistant"} if kind == "message" else {"summary": []}
+        item |= more_of_item
+        events = [*self._close(), self._add(item)]
+        self._open = True
+        part = {"type": name, "text": "", **more}
+        events.append(self._item_event("content_part.added", content_index=0, part=part))
+        item["content"].append(part)
+        return events
+
+    def _close(self, status: str = "completed") -> list[bytes]:
+        """End the last item, if it is a text that may still grow."""
+        if not self._open:
+            return []
+        self._open = False
+        item = self._items[-1]
+        item["status"] = status
+        (part,) = item["content"]
+        name, _, more = _TEXTS[item["type"]]
+        return [
+            self._item_event(f"{name}.done", content_index=0, text=part["text"], **more),
+            self._item_event("content_part.done", content_index=0, part=part),
+            self._done(),
+        ]
+
+    def _call(self, call: ToolCall) -> list[bytes]:
+        namespace, tool, _ = functions(self._body).get(call.name, (None, OfferedTool("function", call.name), None))
+        item: Json = {"id": _item_id(tool.type), "status": "in_progress"}
+        item |= {"call_id": call_id()} | ({"namespace": namespace} if namespace else {})
+        if tool.type not in ("function", "custom"):
+            item |= {"type": f"{tool.type}_call", **openai_call(tool.type, arguments_object(call.arguments))}
+            events = [*self._close(), self._add(item)]
+            item["status"] = "completed"
+            return [*events, self._done()]
+        if tool.type == "custom":
+            kind, event, field, written = (
+                "custom_tool_call",
+                "custom_tool_call_input",
+                "input",
+                custom_input(call.arguments),
+            )
+        else:
+            kind, event, field, written = "function_call", "function_call_arguments", "arguments", call.arguments
+        item |= {"type": kind, "name": tool.name, field: ""}
+        events = [*self._close(), self._add(item)]
+        item |= {field: written, "status": "completed"}
+        return [
+            *events,
+            self._item_event(f"{event}.delta", delta=written),
+            self._item_event(f"{event}.done", name=tool.name, **{field: written}),
+            self._done(),
+        ]
+
+    def _add(self, item: Json) -> bytes:
+        self._items.append(item)
+        return self._event("response.output_item.added", output_index=len(self._items) - 1, item=item)
+
+    def _done(self) -> bytes:
+        return self._event("response.output_item.done", output_index=len(self._items) - 1, item=self._items[-1])
+
+    def _item_event(self, kind: str, **fields: Any) -> bytes:
+        where = {"item_id": self._items[-1]["id"], "output_index": len(self._items) - 1}
+        return self._event(f"response.{kind}", **where, **fields)
+
+    def _about(self, status: str, finish: FinishEvent | None = None) -> bytes:
+        return self._event(f"response.{status}", response=self._response(finish))
+
+    def _event(self, kind: str, **fields: Any) -> bytes:
+        number, self._events = self._events, self._events + 1
+        return encode_event({"type": kind, "sequence_number": number, **fields}, kind)
+
+    def _response(self, finish: FinishEvent | None) -> Json:
+        """The response as it stands; ``finish`` if it is complete."""
+        body = self._body
+        status = "in_progress" if finish is None else "completed" if finish.reason == "stop" else "incomplete"
+        told = {
+            "id": self._id,
+            "object": "response",
+            "created_at": self._created_s,
+            "status": status,
+            "model": self._model,
+            "output": self._items,
+            "error": None,
+            "incomplete_details": {"reason": "max_output_tokens"} if status == "incomplete" else None,
+            "usage": None if finish is None else self._usage(finish.stats),
+            "store": body.store is not False,
+            "previous_response_id": body.previous_response_id,
+            "parallel_tool_calls": body.parallel_tool_calls is not False,
+            "tool_choice": body.tool_choice or "auto",
+            "tools": self._tools,
+            "truncation": body.truncation or "disabled",
+            "metadata": body.metadata or {},
+        }
+        same = ("instructions", "max_output_tokens", "reasoning", "temperature", "text", "top_p")
+        told |= {name: getattr(body, name) for name in same}
+        return told if finish is None else {**told, "meshmoe": report([finish.stats])}
+
+    def _usage(self, stats: GenerationStats) -> Json:
+        return {
+            "input_tokens": stats.prompt_tokens,
+            "input_tokens_details": {"cached_tokens": stats.shared_tokens, "cache_write_tokens": 0},
+            "output_tokens": stats.completion_tokens,
+            "output_tokens_details": {"reasoning_tokens": self._reader.reasoning_tokens},
+            "total_tokens": stats.prompt_tokens + stats.completion_tokens,
+        }

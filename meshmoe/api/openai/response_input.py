@@ -1,0 +1,319 @@
+"""The body of ``POST /v1/responses``, and how it becomes the body of a chat."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+
+from meshmoe.api.errors import unsupported, wrong
+from meshmoe.api.openai.response_store import ResponseStore
+from meshmoe.api.prompt.chat_template import (
+    AllowedToolChoice,
+    CalledFunction,
+    CalledTool,
+    ChatBody,
+    ChatMessage,
+    CustomFunction,
+    CustomTool,
+    FunctionName,
+    FunctionTool,
+    NamedToolChoice,
+    SomeTools,
+    Tool,
+    ToolName,
+)
+from meshmoe.api.prompt.client_tools import openai_tool
+from meshmoe.api.prompt.content import Content, ContentPart
+from meshmoe.api.prompt.request_body import (
+    GenerationFields,
+    JsonObjectFormat,
+    JsonSchema,
+    JsonSchemaFormat,
+    TextFormat,
+    TokensMax,
+    tokens_max,
+)
+
+Json = dict[str, Any]
+
+
+class Item(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Something that was said or done before. Which fields there are depends on its type."""
+
+    type: str | None = "message"
+    id: str | None = None
+    role: str = "user"
+    content: Content | None = None
+    summary: list[ContentPart] | None = None
+    call_id: str = ""
+    namespace: str | None = None
+    name: str = ""
+    arguments: str | dict[str, Any] | None = None
+    input: Any = None
+    action: Any = None
+    operation: Any = None
+    output: Any = None
+    outputs: Any = None
+    results: Any = None
+    tools: Any = None
+
+
+class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Something that the model may call. Which fields there are depends on its type.
+
+    What the client runs can be called here: a ``function``, a ``custom`` tool, and those that have only a type, such as
+    ``shell``. Those in a ``namespace`` belong together: the model sees them under one name, with the group's before the
+    tool's. Others, such as ``web_search``, run on OpenAI's servers.
+    """
+
+    type: str
+    name: ToolName | None = None
+    description: str | None = None
+    parameters: dict[str, Any] | None = None
+    strict: bool | None = None
+    format: dict[str, Any] | None = None
+    environment: dict[str, Any] | None = None
+    execution: str | None = None
+    tools: list[OfferedTool] | None = None
+
+    def as_function(self, name: str) -> FunctionTool | None:
+        """The same as a function of this name; None if the client does not run it.
+
+        Raises:
+            RequestError: Its parameters are no schema.
+        """
+        if self.type == "function":
+            return FunctionTool(name, self.description, self.parameters, self.strict)
+        if self.type == "custom":
+            return CustomTool(CustomFunction(name, self.description, self.format)).function
+        if self.type == "tool_search" and self.execution == "client":
+            return FunctionTool(name, self.description, self.parameters)
+        hosted = str((self.environment or {}).get("type")).startswith("container")
+        return None if hosted else openai_tool(self.type)
+
+
+class FlatToolChoice(msgspec.Struct, frozen=True, omit_defaults=True):
+    """``tool_choice``: this one, or one of these."""
+
+    type: str
+    name: str | None = None
+    mode: Literal["auto", "required"] = "auto"
+    tools: list[FlatToolChoice] | None = None
+
+    def named(self) -> NamedToolChoice:
+        """The one; tools without a name are called by their type."""
+        return NamedToolChoice(FunctionName(self.name or self.type))
+
+
+class FlatSchemaFormat(msgspec.Struct, frozen=True, tag_field="type", tag="json_schema"):
+    """``text.format``: a document that a JSON schema allows."""
+
+    schema: dict[str, Any]
+    name: str | None = None
+    strict: bool | None = None
+
+
+class TextOptions(msgspec.Struct, frozen=True):
+    """``text``."""
+
+    format: TextFormat | JsonObjectFormat | FlatSchemaFormat | None = None
+    verbosity: Any = None
+
+
+class ReasoningOptions(msgspec.Struct, frozen=True):
+    """``reasoning``; there are no summaries, as the whole reasoning is told."""
+
+    effort: Annotated[str, Meta(max_length=32)] | None = None
+
+
+class ResponsesBody(GenerationFields, kw_only=True):
+    """Body of ``POST /v1/responses``. The conversation is ``input``, behind what it names of earlier responses.
+
+    There are no log-probabilities in this API here, and no prompts that are kept under a name.
+    """
+
+    input: str | Annotated[list[Item], Meta(min_length=1)]
+    n: Annotated[int, Meta(ge=1, le=1)] | None = None
+    instructions: str | None = None
+    max_output_tokens: TokensMax | None = None
+    metadata: Any = None
+    parallel_tool_calls: bool | None = None
+    previous_response_id: str | None = None
+    store: bool | None = None
+    reasoning: ReasoningOptions | None = None
+    text: TextOptions | None = None
+    tool_choice: Literal["none", "auto", "required"] | FlatToolChoice | None = None
+    tools: list[OfferedTool] | None = None
+    truncation: Literal["auto", "disabled"] | None = None
+    top_logprobs: Annotated[int, Meta(ge=0, le=0)] | None = None
+    prompt: None = None
+    chat_template_kwargs: dict[str, Any] | None = None
+
+
+def conversation(body: ResponsesBody, store: ResponseStore) -> list[Item]:
+    """All items before the answer, with those that a request only names.
+
+    Raises:
+        RequestError: One of them is not here any more.
+    """
+    before = store.conversation(body.previous_response_id) if body.previous_response_id else b"[]"
+    items = [Item(content=body.input)] if isinstance(body.input, str) else body.input
+    return msgspec.json.decode(before, type=list[Item]) + [
+        msgspec.json.decode(store.item(item.id, f"input[{index}].id"), type=Item)
+        if item.id and (item.type in ("item_reference", None) or item == Item(id=item.id))
+        else item
+        for index, item in enumerate(items)
+    ]
+
+
+_WITH_TOOLS = ("additional_tools", "tool_search_output")
+
+
+def found_tools(items: list[Item]) -> list[OfferedTool]:
+    """Tools that came up in the conversation, and can be called from there on."""
+    try:
+        return [
+            tool
+            for item in items
+            if item.type in _WITH_TOOLS
+            for tool in msgspec.convert(item.tools or [], list[OfferedTool])
+        ]
+    except msgspec.ValidationError as error:
+        raise wrong("input", f"tools of an item: {error}") from None
+
+
+def joined(namespace: str | None, name: str) -> str:
+    """The one name that a function has for the model."""
+    return f"{namespace}__{name}" if namespace else name
+
+
+def functions(body: ResponsesBody) -> dict[str, tuple[str | None, OfferedTool, FunctionTool]]:
+    """The tools that can be called here, by the names that they have for the model: namespace, tool, and function.
+
+    Agents offer others beside them, which the model does without.
+
+    Raises:
+        RequestError: A tool has no name; or there are others only, so one of them is what the request is about.
+    """
+    found: dict[str, tuple[str | None, OfferedTool, FunctionTool]] = {}
+    for tool in body.tools or ():
+        group = tool.name if tool.type == "namespace" else None
+        for each in tool.tools or () if tool.type == "namespace" else (tool,):
+            if each.name is None and each.type in ("function", "custom"):
+                raise wrong("tools", f"a {each.type} tool has no name")
+            function = each.as_function(joined(group, each.name or each.type))
+            if function is not None:
+                found[function.name] = group, each, function
+    if body.tools and not found:
+        raise unsupported("tools[0].type", f"{body.tools[0].type!r} is not supported here, functions are")
+    return found
+
+
+def as_chat(body: ResponsesBody, items: list[Item]) -> ChatBody:
+    """The same request as a chat.
+
+    Args:
+        body: The request.
+        items: The conversation.
+
+    Raises:
+        RequestError: An item of the input is of a type that is not known here.
+    """
+    shared = {name: getattr(body, name) for name in GenerationFields.__struct_fields__}
+    return ChatBody(
+        **{
+            **shared,
+            "response_format": _format(body.text) or body.response_format,
+            "max_completion_tokens": tokens_max(body) if body.max_output_tokens is None else body.max_output_tokens,
+        },
+        messages=_messages(body.instructions, items),
+        tools=[Tool(function) for _, _, function in functions(body).values()],
+        tool_choice=_choice(body.tool_choice),
+        parallel_tool_calls=body.parallel_tool_calls,
+        reasoning_effort=body.reasoning.effort if body.reasoning else None,
+        chat_template_kwargs=body.chat_template_kwargs,
+    )
+
+
+def _choice(
+    choice: Literal["none", "auto", "required"] | FlatToolChoice | None,
+) -> Literal["none", "auto", "required"] | NamedToolChoice | AllowedToolChoice | None:
+    if not isinstance(choice, FlatToolChoice):
+        return choice
+    if choice.type != "allowed_tools":
+        return choice.named()
+    return AllowedToolChoice(SomeTools([tool.named() for tool in choice.tools or ()], choice.mode))
+
+
+def _format(text: TextOptions | None) -> TextFormat | JsonObjectFormat | JsonSchemaFormat | None:
+    wanted = text.format if text else None
+    if isinstance(wanted, FlatSchemaFormat):
+        return JsonSchemaFormat(JsonSchema(wanted.name, wanted.schema, wanted.strict))
+    return wanted
+
+
+def _messages(instructions: str | None, items: list[Item]) -> list[ChatMessage]:
+    """What a model says in one turn is several items here, and one message there."""
+    messages = [ChatMessage("system", instructions)] if instructions else []
+    turn: dict[str, Any] = {}
+    found: list[ContentPart] = []
+    """What the tools of a host told a model that was asked before, in this turn."""
+
+    def end_turn() -> None:
+        if found:
+            said = turn.get("content") or []
+            turn["content"] = found + ([{"type": "text", "text": said}] if isinstance(said, str) else said)
+        if turn:
+            messages.append(ChatMessage("assistant", **turn))
+            turn.clear()
+            found.clear()
+
+    for index, item in enumerate(items):
+        kind = item.type or "message"
+        if kind == "reasoning":
+            end_turn()
+            parts = item.content if isinstance(item.content, list) else item.summary or []
+            turn["reasoning_content"] = "\n".join(str(part.get("text") or "") for part in parts)
+        elif kind == "message" and item.role == "assistant":
+            if turn.keys() - {"reasoning_content"}:
+                end_turn()
+            turn["content"] = item.content
+        elif kind == "message":
+            end_turn()
+            messages.append(ChatMessage(item.role, item.content))
+        elif kind.endswith("_output"):
+            end_turn()
+            messages.append(ChatMessage("tool", _output(item), tool_call_id=item.call_id or item.id))
+        elif kind.endswith("_call") and item.call_id:  # else a host has run it
+            turn.setdefault("tool_calls", []).append(CalledTool(_called(item), item.call_id))
+        elif kind in _REQUESTS:
+            raise unsupported(f"input[{index}].type", f"{kind!r} is not known here")
+        elif kind not in _WITH_TOOLS:
+            found.append(msgspec.to_builtins(item))
+    end_turn()
+    return messages
+
+
+_REQUESTS = ("compaction_trigger",)
+"""Items that ask for something else than an answer."""
+
+
+def _output(item: Item) -> Content:
+    """What a tool returned: a text, parts, or, of some kinds of tools, an object."""
+    if item.type in _WITH_TOOLS:
+        return "Found: " + ", ".join(tool.name or tool.type for tool in found_tools([item]))
+    output = item.output if isinstance(item.output, str | list) else [item.output]
+    if isinstance(output, str) or all(isinstance(part, dict) for part in output):
+        return output
+    return [msgspec.to_builtins(item)]
+
+
+def _called(item: Item) -> CalledFunction:
+    """A call as that of a function, whatever kind of tool it was."""
+    name = joined(item.namespace, item.name or str(item.type).removesuffix("_call"))
+    if item.input is not None:
+        return CalledFunction(name, {"input": item.input})
+    arguments = item.arguments or item.action or item.operation
+    return CalledFunction(name, arguments if isinstance(arguments, str | dict) else None)

@@ -1,0 +1,84 @@
+"""The routes under ``/v1/responses``: a chat is answered, in the shape that OpenAI's agents prefer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import ASGIApp
+
+from meshmoe.api.errors import JsonResponse
+from meshmoe.api.openai.chat import ask
+from meshmoe.api.openai.response_dialect import ResponsesDialect
+from meshmoe.api.openai.response_input import Item, ResponsesBody, as_chat, conversation, found_tools
+from meshmoe.api.openai.response_store import ResponseStore
+from meshmoe.api.prompt.request_body import read_request
+from meshmoe.api.streaming import respond
+from meshmoe.api.tools.model_formats import MessageReader
+from meshmoe.engine.generation import GenerationRequest
+from meshmoe.node.node import Node
+
+Json = dict[str, Any]
+
+
+async def responses(request: Request) -> ASGIApp:
+    """Answer ``POST /v1/responses``."""
+    service: Node = request.app.state.service
+    body, items, generations, reader = await _asked(request)
+    dialect = ResponsesDialect(service.model_name, body, items, reader, request.app.state.responses)
+    return await respond(request, generations, dialect, stream=bool(body.stream))
+
+
+async def input_tokens(request: Request) -> JsonResponse:
+    """Answer ``POST /v1/responses/input_tokens``."""
+    _, _, generations, _ = await _asked(request)
+    return JsonResponse({"object": "response.input_tokens", "input_tokens": len(generations[0].prompt_ids)})
+
+
+async def _asked(request: Request) -> tuple[ResponsesBody, list[Item], list[GenerationRequest], MessageReader]:
+    service: Node = request.app.state.service
+    body = await read_request(request, ResponsesBody)
+    service.require_ready()
+    items = conversation(body, request.app.state.responses)
+    body.tools = (body.tools or []) + found_tools(items) or None
+    chat, truncate = as_chat(body, items), body.truncation == "auto"
+    generations, (reader,) = await ask(service, request.app.state.encoder, chat, truncate=truncate)
+    return body, items, generations, reader
+
+
+async def stored_response(request: Request) -> Response:
+    """Answer ``GET`` and ``DELETE`` of ``/v1/responses/{id}``."""
+    store: ResponseStore = request.app.state.responses
+    name = request.path_params["id"]
+    if request.method == "DELETE":
+        store.drop(name)
+        return JsonResponse({"id": name, "object": "response", "deleted": True})
+    return Response(store.response(name), media_type="application/json")
+
+
+async def input_items(request: Request) -> JsonResponse:
+    """Answer ``GET /v1/responses/{id}/input_items``: all of them, the latest first if nothing else is said."""
+    store: ResponseStore = request.app.state.responses
+    name = request.path_params["id"]
+    answered = len(msgspec.json.decode(store.response(name))["output"])
+    asked = msgspec.json.decode(store.conversation(name))
+    items = [
+        _listed(item, f"{name.removeprefix('resp_')}{at}") for at, item in enumerate(asked[: len(asked) - answered])
+    ]
+    if request.query_params.get("order") != "asc":
+        items.reverse()
+    ends = {"first_id": items[0]["id"], "last_id": items[-1]["id"]} if items else {}
+    return JsonResponse({"object": "list", "data": items, "has_more": False, **ends})
+
+
+def _listed(item: Json, name: str) -> Json:
+    """An item with what clients may leave out."""
+    if item.get("type", "message") != "message":
+        return {"id": name, **item}
+    role = item.get("role", "user")
+    content = item.get("content")
+    if isinstance(content, str):
+        content = [{"type": "output_text" if role == "assistant" else "input_text", "text": content}]
+    return {"id": f"msg_{name}", "status": "completed", **item, "type": "message", "role": role, "content": content}

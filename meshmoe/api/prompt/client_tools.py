@@ -1,0 +1,138 @@
+"""Tools that clients run and offer by their type alone: hosted models know by heart what arguments these take.
+
+Here they are functions like others, so their schemas are written down. Tools that return pictures only, such as those
+that use a computer, are not among them.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshmoe.api.prompt.chat_template import FunctionTool
+
+_TEXT = {"type": "string"}
+_NUMBER = {"type": "integer"}
+
+
+def _object(required: str, **properties: Any) -> dict[str, Any]:
+    return {"type": "object", "properties": properties, "required": required.split()}
+
+
+def _one_of(*values: str) -> dict[str, Any]:
+    return {"type": "string", "enum": list(values)}
+
+
+_PATH = {**_TEXT, "description": "A file or directory"}
+_RANGE = {"type": "array", "items": _NUMBER, "description": "For view: the first and last line, from 1; -1 is the end"}
+_FILE_TEXT = {**_TEXT, "description": "For create: the whole file"}
+_OLD = {**_TEXT, "description": "For str_replace: the text to replace, which must be there exactly once"}
+_NEW = {**_TEXT, "description": "For str_replace: the text that replaces it"}
+_LINE = {**_NUMBER, "description": "For insert: the line behind which to insert, 0 for the beginning"}
+_INSERTED = {**_TEXT, "description": "For insert: the text"}
+_EDIT: dict[str, Any] = {
+    "path": _PATH,
+    "view_range": _RANGE,
+    "file_text": _FILE_TEXT,
+    "old_str": _OLD,
+    "new_str": _NEW,
+    "insert_line": _LINE,
+}
+
+_OLD_EDITOR = (
+    "Views and edits files. What is inserted is new_str.",
+    _object("command path", command=_one_of("view", "create", "str_replace", "insert", "undo_edit"), **_EDIT),
+)
+
+_ANTHROPIC: dict[str, tuple[str, dict[str, Any]]] = {
+    "bash_": (
+        "Runs a command in a bash session that stays open.",
+        _object("", command=_TEXT, restart={"type": "boolean", "description": "Begin a new session instead"}),
+    ),
+    "text_editor_2024": _OLD_EDITOR,
+    "text_editor_202501": _OLD_EDITOR,
+    "text_editor_": (
+        "Views and edits files.",
+        _object(
+            "command path",
+            command=_one_of("view", "create", "str_replace", "insert"),
+            **_EDIT,
+            insert_text=_INSERTED,
+        ),
+    ),
+    "memory_": (
+        "Keeps notes in files under /memories, which are there in later conversations too. View that directory first.",
+        _object(
+            "command",
+            command=_one_of("view", "create", "str_replace", "insert", "delete", "rename"),
+            **_EDIT,
+            insert_text=_INSERTED,
+            old_path={**_TEXT, "description": "For rename"},
+            new_path={**_TEXT, "description": "For rename"},
+        ),
+    ),
+    "wait_": (
+        "Waits for the result of a call that is still running.",
+        _object("", timeout_seconds=_NUMBER),
+    ),
+}
+"""By the beginning of the type, which ends with a date."""
+
+_OPENAI: dict[str, tuple[str, dict[str, Any]]] = {
+    "shell": (
+        "Runs commands in the user's shell, one after the other.",
+        _object("commands", commands={"type": "array", "items": _TEXT}, timeout_ms=_NUMBER),
+    ),
+    "local_shell": (
+        "Runs a command on the user's computer.",
+        _object(
+            "command",
+            command={"type": "array", "items": _TEXT, "description": "The program and its arguments"},
+            working_directory=_TEXT,
+            timeout_ms=_NUMBER,
+        ),
+    ),
+    "apply_patch": (
+        "Creates, updates or deletes a file.",
+        _object(
+            "type path",
+            type=_one_of("create_file", "update_file", "delete_file"),
+            path=_TEXT,
+            diff={
+                **_TEXT,
+                "description": "Lines that begin with a space (kept), - (removed) or + (added), in sections that begin "
+                "with @@; for a new file all begin with +",
+            },
+        ),
+    ),
+}
+
+
+def anthropic_tool(kind: str, name: str) -> FunctionTool | None:
+    """A tool of Anthropic's API as a function; None if the client does not run it, or it is not known here."""
+    found = next((tool for begin, tool in _ANTHROPIC.items() if kind.startswith(begin)), None)
+    return found and FunctionTool(name, *found)
+
+
+def openai_tool(kind: str) -> FunctionTool | None:
+    """Likewise one of OpenAI's, whose name is its type."""
+    found = _OPENAI.get(kind)
+    return found and FunctionTool(kind, *found)
+
+
+def openai_call(kind: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    """What the item of a call has of its own, beside ids and status.
+
+    Args:
+        kind: Type of the tool.
+        arguments: As the model wrote them.
+    """
+    if kind == "apply_patch":
+        return {"operation": arguments}
+    if kind == "tool_search":
+        return {"execution": "client", "arguments": arguments}
+    name, *more = ("commands", "max_output_length") if kind == "shell" else ("command", "working_directory", "user")
+    commands = arguments.get(name, [])
+    if isinstance(commands, str):
+        commands = [commands] if kind == "shell" else ["bash", "-c", commands]
+    action = {name: commands, **{each: arguments.get(each) for each in ("timeout_ms", *more)}}
+    return {"action": action if kind == "shell" else {"type": "exec", "env": {}, **action}}

@@ -1,0 +1,262 @@
+"""Answers of a prescribed form: tool calls that are required or have strict schemas, and documents after reasoning.
+
+The engine draws from tokens that a grammar allows. Here it is written, in llguidance's dialect of Lark, in the model's
+own way of calling tools: what it writes is then read like any other answer.
+
+llguidance matches text with ordinary tokens only. Those that were added to a vocabulary, as marks mostly are, have to
+be called by their number.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from meshmoe.api.prompt.chat_template import FunctionTool
+from meshmoe.api.prompt.request_body import closed
+from meshmoe.api.tools.model_formats import ToolCallFormat
+from meshmoe.api.tools.schemas import simple_schemas, text_patterns, values_of, without_annotations
+
+_SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
+_ANY_OBJECT: dict[str, Any] = {"type": "object"}
+_NESTED_MAX = 4
+"""Lists and objects within each other that are written element by element; a schema may refer to itself."""
+_GEMMA_QUOTE = '<|"|>'
+_GEMMA_VALUES = r"""
+value: quoted | number | boolean | null | array | object
+integer: /-?[0-9]+/
+number: /-?[0-9]+(\.[0-9]+)?/
+boolean: "true" | "false"
+null: "null"
+array: "[" (value ("," value)*)? "]"
+object: "{" members "}"
+members: (member ("," member)*)?
+member: (/[\w$-]+/ | quoted) ":" value
+"""
+
+
+def grammar(
+    tokenizer: Any,
+    form: ToolCallFormat | None,
+    opening: str,
+    tools: Sequence[FunctionTool],
+    schema: dict[str, Any] | None,
+    *,
+    required: bool,
+    one_call: bool,
+) -> str | None:
+    """What the text has to follow.
+
+    Args:
+        tokenizer: The model's.
+        form: How it writes.
+        opening: What the chat template wrote of the message already.
+        tools: Those that may be called.
+        schema: What an answer that is no call has to follow.
+        required: Whether there has to be a call.
+        one_call: Whether there may be one only.
+
+    Returns:
+        None if any text will do, or if no call could be told from text while it is written.
+    """
+    if schema is not None and (form is None or (not tools and not form.reasons(tokenizer))):
+        return json.dumps(schema)
+    if form is None or not (schema is not None or required or any(tool.strict for tool in tools)):
+        return None
+    lark = _Lark(tokenizer, form)
+    calls = lark.calls(tools, one_call=one_call) if tools else ""
+    if required:
+        return lark.grammar(f"{lark.thoughts(opening)} {calls}")
+    if schema is not None:
+        answer = f"{lark.text(form.answer)} {_json(schema)}"
+        return lark.grammar(f"{lark.thoughts(opening)} ({answer}{' | ' * bool(calls)}{calls})")
+    if form.answer:
+        return lark.grammar(f"{lark.thoughts(opening)} ({lark.text(form.answer)} <[*]>* | {calls})")
+    mark = lark.first_mark()
+    return None if mark is None else lark.grammar(f"(<[^{mark}]>* {calls}){'?' if one_call else '*'} <[^{mark}]>*")
+
+
+class _Lark:
+    """Writes a grammar for one model."""
+
+    def __init__(self, tokenizer: Any, form: ToolCallFormat) -> None:
+        self._form = form
+        self._marks: dict[str, int] = tokenizer.added_tokens_encoder
+        longest_first = sorted(self._marks, key=len, reverse=True)
+        self._split = re.compile("(" + "|".join(map(re.escape, longest_first)) + ")")
+        self._reasons = form.reasons(tokenizer)
+        self._rules: list[str] = []
+        if _GEMMA_QUOTE in self._marks:
+            self._rules += [f"quoted: {self.text(_GEMMA_QUOTE)} {self.up_to(_GEMMA_QUOTE)}", _GEMMA_VALUES]
+
+    def grammar(self, start: str) -> str:
+        """The whole."""
+        return "\n".join([f"start: {start}", *self._rules])
+
+    def text(self, text: str, **said: str) -> str:
+        """A text of the model's form, in which marks are tokens.
+
+        Args:
+            text: The text.
+            said: What to put in for words in it; marks in that are text.
+        """
+        words = {word: json.dumps(value, ensure_ascii=False) for word, value in said.items()}
+        words["INDEX"] = "/[0-9]+/"
+        pieces = re.split(f"({'|'.join(words)})", text)
+        return " ".join(words.get(piece) or " ".join(map(self._part, self._parts(piece))) for piece in pieces)
+
+    def _part(self, part: str) -> str:
+        """A mark, or a text; white space around it is left to the model, as siblings of a family differ in it."""
+        if part in self._marks:
+            return f"<[{self._marks[part]}]>"
+        text = part.strip(" \n")
+        before, _, behind = part.partition(text) if text else (part, "", "")
+        optional = [[f"{json.dumps(space)}?" for space in spaces] for spaces in (before, behind)]
+        return " ".join([*optional[0], *[json.dumps(text, ensure_ascii=False)] * bool(text), *optional[1]])
+
+    def _parts(self, text: str) -> list[str]:
+        return [part for part in self._split.split(text) if part]
+
+    def up_to(self, end: str, allowed: Sequence[str] = ()) -> str:
+        """Any text, until ``end`` has come.
+
+        Args:
+            end: What ends it.
+            allowed: Regular expressions of which the text has to match each.
+        """
+        parts = self._parts(end)
+        marks = [at for at, part in enumerate(parts) if part in self._marks]
+        if marks and not allowed:
+            mark = self._marks[parts[marks[0]]]
+            return f"<[^{mark}]>* <[{mark}]> {self.text(''.join(parts[marks[0] + 1 :]))}"
+        name = f"until{len(self._rules)}"
+        if marks:
+            self._rules.append(f"{name}: {' & '.join(f'/{each}/' for each in allowed)}")
+            return f"{name} {self.text(end)}"
+        escaped = r"\n?" + re.sub(r"([^\w\s<>])", r"\\\1", end.strip("\n"))
+        self._rules.append(f"{name}[lazy]: {' & '.join(f'/{each}{escaped}/' for each in allowed or ['(?s:.*)'])}")
+        return f"{name} {self.text(end[len(end.rstrip(chr(10))) :])}"
+
+    def thoughts(self, opening: str) -> str:
+        """Reasoning, if the model may still begin with it, or is in the middle of it."""
+        begin, end = self._form.thoughts
+        if begin.strip() not in opening and not self._reasons:
+            return ""
+        rest = f"{self.up_to(end)} {self.text(self._form.after_thoughts)} /\\s+/?"
+        if begin.strip() in opening:
+            return "" if end in opening[opening.rindex(begin.strip()) :] else rest
+        return "" if end in opening else f"({self.text(begin)} {rest})?"
+
+    def first_mark(self) -> int | None:
+        """The token that every call begins with, if there is one."""
+        return self._marks.get(self._parts(self._form.around[0] + self._form.call[0])[0])
+
+    def calls(self, tools: Sequence[FunctionTool], *, one_call: bool) -> str:
+        """Calls of these tools, at least one."""
+        first, between, last = self._form.around
+        begin, rest = self._form.call[0].split("NAME")
+        any_call = self._rule(" | ".join(self._call(tool, rest) for tool in tools))
+        # What comes before a call is one text with its beginning, or else it could not be told from what follows all.
+        more = "" if one_call or self._form.answer else f"({self.text(between + begin)} {any_call})*"
+        return f"({self.text(first + begin)} {any_call} {more} {self.text(last)})"
+
+    def _rule(self, written: str) -> str:
+        name = f"rule{len(self._rules)}"
+        self._rules.append(f"{name}: {written}")
+        return name
+
+    def _call(self, tool: FunctionTool, rest: str) -> str:
+        name = json.dumps(tool.name, ensure_ascii=False)
+        return f"{name} {self.text(rest)} {self._arguments(tool)} {self.text(self._form.call[1])}"
+
+    def _arguments(self, tool: FunctionTool) -> str:
+        schema: dict[str, Any] = tool.parameters or _ANY_OBJECT
+        if self._form.parameter is None:
+            return _json(schema, lenient=not tool.strict)
+        return self._members(next(iter(simple_schemas(schema, schema)), {}), schema)
+
+    def _members(self, simple: dict[str, Any], whole: dict[str, Any], depth: int = 0) -> str:
+        """What is listed of an object, in this order."""
+        required = simple.get("required", [])
+        listed = simple.get("properties", {}).items()
+        written = {name: self._parameter(name, of, whole, depth) for name, of in listed if of is not False}
+        comma = self.text(self._form.comma)
+        if not comma:
+            return " ".join(each if name in required else f"({each})?" for name, each in written.items())
+        needed = [each for name, each in written.items() if name in required]
+        others = [self._rule(each) for name, each in written.items() if name not in required]
+        if needed:
+            return f" {comma} ".join(needed) + "".join(f" ({comma} {each})?" for each in others)
+        begun = [" ".join([each, *(f"({comma} {one})?" for one in others[at + 1 :])]) for at, each in enumerate(others)]
+        return f"({' | '.join(begun)})?" if begun else "members" if _GEMMA_QUOTE in self._marks else ""
+
+    def _parameter(self, name: str, schema: Any, whole: dict[str, Any], depth: int = 0) -> str:
+        """One argument: what is a text stands there as it is, all else as JSON or as the form has it."""
+        assert self._form.parameter is not None
+        begin, end = self._form.parameter
+        if _GEMMA_QUOTE in self._marks:
+            return f"{self.text(begin, KEY=name)} {self._gemma_value(schema, whole, depth)}"
+        if not end:  # it is written in quotes
+            return f"{self.text(begin, KEY=name)} {_json(_with_definitions(schema, whole), lenient=True)}"
+        last, texts, others, free = self.text(end, KEY=name), list[str](), list[str](), list[str]()
+        for simple in simple_schemas(schema, whole):
+            values = values_of(simple)
+            if values is not None:
+                texts += [json.dumps(value, ensure_ascii=False) for value in values if isinstance(value, str)]
+                others += [json.dumps(json.dumps(value)) for value in values if not isinstance(value, str)]
+            elif simple.get("type") in (None, "string"):
+                free.append(self.up_to(end.replace("KEY", name), text_patterns(simple)))
+            else:
+                others.append(
+                    self._nested(simple, whole, depth) or _json(_with_definitions(simple, whole), lenient=True)
+                )
+        as_text = free or [f"({' | '.join(texts)}) {last}"] * bool(texts)
+        # Where any text will do, it is one if the form does not tell.
+        as_json = [f"({' | '.join(others)}) {last}"] * bool(others and ("IS_STRING" in begin or not free))
+        if "IS_STRING" not in begin:
+            return f"{self.text(begin, KEY=name)} ({' | '.join(as_text + as_json)})"
+        kinds = [("true", each) for each in as_text] + [("false", each) for each in as_json]
+        return "(" + " | ".join(f"{self.text(begin, KEY=name, IS_STRING=tells)} {each}" for tells, each in kinds) + ")"
+
+    def _gemma_value(self, schema: Any, whole: dict[str, Any], depth: int) -> str:
+        quote, found = self.text(_GEMMA_QUOTE), list[str]()
+        for simple in simple_schemas(schema, whole):
+            kind, values = simple.get("type"), values_of(simple)
+            if values is not None:
+                found += [
+                    f"{quote} {json.dumps(value, ensure_ascii=False)} {quote}"
+                    if isinstance(value, str)
+                    else json.dumps(json.dumps(value))
+                    for value in values
+                ]
+            elif kind == "array" and "items" in simple and depth < _NESTED_MAX:
+                item = self._gemma_value(simple["items"], whole, depth + 1)
+                found.append(f'"[" ({item} ("," {item})*)? "]"')
+            elif kind == "object" and simple.get("properties") and depth < _NESTED_MAX:
+                found.append(f'"{{" {self._members(simple, whole, depth + 1)} "}}"')
+            else:
+                known = "quoted" if kind == "string" else str(kind)
+                found.append(known if f"\n{known}: " in f"\nquoted: {_GEMMA_VALUES}" else "value")
+        return f"({' | '.join(dict.fromkeys(found))})"
+
+    def _nested(self, simple: dict[str, Any], whole: dict[str, Any], depth: int) -> str:
+        """A list or an object where a form writes what is in it like arguments; nothing where it is written as JSON."""
+        if not self._form.nested or depth > _NESTED_MAX:
+            return ""
+        if simple.get("type") == "array":
+            return f"({self._parameter('item', simple.get('items', {}), whole, depth + 1)})*"
+        return self._members(simple, whole, depth + 1) if simple.get("properties") else ""
+
+
+def _with_definitions(schema: Any, whole: dict[str, Any]) -> dict[str, Any]:
+    schema = schema if isinstance(schema, dict) else {}
+    return {**{name: whole[name] for name in ("$defs", "definitions") if name in whole}, **schema}
+
+
+def _json(schema: dict[str, Any], *, lenient: bool = False) -> str:
+    """A document that a schema allows. What cannot be held to is refused, or, leniently, left to the model."""
+    return "%json " + json.dumps(
+        {**closed(without_annotations(schema)), "x-guidance": {**_SPACING, "lenient": lenient}}
+    )

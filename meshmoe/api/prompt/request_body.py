@@ -1,0 +1,601 @@
+"""A completion request, read and checked: from a body's bytes to what the engine is asked for.
+
+`GenerationFields` are the fields that all endpoints share, whatever dialect their other fields are in. A field that
+nobody knows is ignored, as OpenAI's clients expect of compatible servers. What other servers know, and what would
+change the answer, is refused by name: to ignore it would be to answer another question than was asked.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, TypeVar
+
+import msgspec
+import trio
+from msgspec import Meta
+from starlette.requests import Request
+
+from meshmoe.api.errors import wrong
+from meshmoe.api.prompt.content import Refusals
+from meshmoe.api.prompt.control_tokens import encode_escaped
+from meshmoe.api.tools.schemas import without_annotations
+from meshmoe.core.errors import ConfigError, RequestError
+from meshmoe.engine.generation import LOGIT_BIAS_MAX, STOP_STRINGS_MAX, TEMPERATURE_MIN, SamplingParams
+from meshmoe.engine.speculative import DraftMode, parse_draft_mode
+from meshmoe.node.node import Node
+
+CHOICES_MAX = 128
+TOP_LOGPROBS_MAX = 20
+STOP_CHARS_MAX = 1000
+STOP_TOKENS_MAX = 1024
+
+TokensMax = Annotated[int, Meta(ge=-1, lt=1 << 31)]
+"""-1 stands for as many as fit, as in llama.cpp's server."""
+
+StopString = Annotated[str, Meta(max_length=STOP_CHARS_MAX)]
+
+Penalty = Annotated[float, Meta(ge=-2, le=2)]
+Bias = Annotated[float, Meta(ge=-100, le=100)]
+TokenIdText = Annotated[str, Meta(pattern="^[0-9]{1,9}$")]
+
+
+class StreamOptions(msgspec.Struct, frozen=True):
+    """OpenAI's ``stream_options``."""
+
+    include_usage: bool | None = None
+
+
+class Extensions(msgspec.Struct, frozen=True):
+    """The ``meshmoe`` object of a request.
+
+    Attributes:
+        token_ids: Report the ids of the written tokens beside their text.
+        drafts: As ``meshmoe join --drafts``: ``auto``, ``off``, ``lookup``, a number. Absent, what the node was told.
+    """
+
+    token_ids: bool = False
+    drafts: Annotated[str, Meta(max_length=8)] | Annotated[int, Meta(ge=0, le=999)] | None = None
+
+
+class TextFormat(msgspec.Struct, frozen=True, tag_field="type", tag="text"):
+    """``response_format``: any text."""
+
+
+class JsonObjectFormat(msgspec.Struct, frozen=True, tag_field="type", tag="json_object"):
+    """``response_format``: any JSON object, or, as llama.cpp has it, one that a schema allows."""
+
+    schema: dict[str, Any] | None = None
+
+
+class JsonSchema(msgspec.Struct, frozen=True):
+    """A schema and its name.
+
+    Attributes:
+        name: Told by clients; of no use here.
+        schema: The schema itself, a JSON object; absent, any object will do.
+        strict: Whether the schema is to be held to; here it always is.
+    """
+
+    name: str | None = None
+    schema: dict[str, Any] | None = None
+    strict: bool | None = None
+
+
+class JsonSchemaFormat(msgspec.Struct, frozen=True, tag_field="type", tag="json_schema"):
+    """``response_format``: a document that a JSON schema allows; llama.cpp has it here, OpenAI one level deeper."""
+
+    json_schema: JsonSchema | None = None
+    schema: dict[str, Any] | None = None
+
+
+class GenerationFields(msgspec.Struct, kw_only=True):
+    """What all endpoints understand; None means absent, or null, which is the same to OpenAI."""
+
+    model: str | None = None
+    temperature: Annotated[float, Meta(ge=0, le=100)] | None = None
+    top_p: Annotated[float, Meta(ge=0, le=1)] | None = None
+    frequency_penalty: Penalty | None = None
+    presence_penalty: Penalty | None = None
+    logit_bias: Annotated[dict[TokenIdText, Bias], Meta(max_length=LOGIT_BIAS_MAX)] | None = None
+    n: Annotated[int, Meta(ge=1, le=CHOICES_MAX)] | None = None
+    max_tokens: TokensMax | None = None
+    max_completion_tokens: TokensMax | None = None
+    stop: StopString | Annotated[list[StopString], Meta(max_length=STOP_STRINGS_MAX)] | None = None
+    seed: Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)] | None = None
+    stream: bool | None = None
+    stream_options: StreamOptions | None = None
+
+    # Extensions that other servers of open models know under the same names.
+    top_k: Annotated[int, Meta(ge=-1, lt=1 << 31)] | None = None
+    min_p: Annotated[float, Meta(ge=0, le=1)] | None = None
+    repetition_penalty: Annotated[float, Meta(ge=0.01, le=10)] | None = None
+    repeat_last_n: Annotated[int, Meta(ge=-1, lt=1 << 31)] | None = None
+    ignore_eos: bool | None = None
+    stop_token_ids: Annotated[list[int], Meta(max_length=STOP_TOKENS_MAX)] | None = None
+    skip_special_tokens: bool | None = None
+    return_progress: bool | None = None
+    response_format: TextFormat | JsonObjectFormat | JsonSchemaFormat | None = None
+    meshmoe: Extensions | None = None
+
+
+Body = TypeVar("Body", bound=GenerationFields)
+
+_AT_FIELD = re.compile(r"(?P<what>.*) - at (?:`key` in )?`\$\.?(?P<path>.*)`\Z", re.DOTALL)
+_NO_NUMBER = re.compile(r'"\s*[+-]?(?:nan|inf(?:inity)?)\s*"', re.IGNORECASE)
+_HALF = re.compile("[\ud800-\udfff]")
+_MISSING = re.compile(r"Object missing required field `(?P<field>\w+)`")
+
+
+async def read_request(request: Request, body_type: type[Body]) -> Body:
+    """Read a request's body, and check that it means the model that there is.
+
+    Raises:
+        RequestError: As `decode_body`; or another model is meant.
+    """
+    body = decode_body(await request.body(), body_type)
+    service: Node = request.app.state.service
+    require_model(service, body.model)
+    return body
+
+
+def require_model(service: Node, name: str | None) -> None:
+    """Check that a name means the model that there is; Ollama's clients may add a tag to it.
+
+    Raises:
+        RequestError: It does not.
+    """
+    names = ("default", service.model_name, *service.model_aliases)
+    if name and name not in names and name.removesuffix(":latest") not in names:
+        raise RequestError(
+            f"the model {name!r} does not exist here: this mesh serves {service.model_name!r}",
+            param="model",
+            code="model_not_found",
+            http_status=404,
+        )
+
+
+def decode_body(data: bytes, body_type: type[Body]) -> Body:
+    """Read a request's JSON body.
+
+    Args:
+        data: What the client sent.
+        body_type: The struct to read it into.
+
+    Raises:
+        RequestError: It is not JSON (the message says where), or a field has a wrong type or value (it is named), or
+            asks for something that is not supported.
+    """
+    encoding = json.detect_encoding(data)
+    try:
+        # Only a file that an editor has saved is in anything but plain UTF-8.
+        text = data if encoding == "utf-8" else data.decode(encoding)
+        body = _decode(text, body_type)
+        fields = msgspec.json.decode(text, type=dict[str, msgspec.Raw])  # looks at names that the first has skipped
+    except msgspec.ValidationError as error:
+        raise _wrong_field(str(error)) from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        if (whole := _whole_characters(data)) != data:
+            return decode_body(whole, body_type)
+        raise RequestError(f"the body is not valid JSON: {_position(data, error)}", code="invalid_json") from None
+    except RecursionError:
+        raise RequestError("the body is not usable JSON: it is nested too deeply", code="invalid_json") from None
+    refuse_unsupported(fields, body_type)
+    return body
+
+
+def _decode(text: bytes | str, body_type: type[Body]) -> Body:
+    """Read JSON into a struct.
+
+    Where a whole number is meant, 8.0 is one: some languages have no others. And "0.5" is a number where no text can be
+    meant: forms and templates fill such fields in.
+    """
+    try:
+        return msgspec.json.decode(text, type=body_type)
+    except msgspec.ValidationError:
+        numbers = _NO_NUMBER.sub('""', text if isinstance(text, str) else text.decode())
+        msgspec.json.decode(numbers, type=body_type, strict=False)  # raises where "nan" stands for a number
+        return msgspec.json.decode(text, type=body_type, strict=False)
+
+
+def _whole_characters(data: bytes) -> bytes:
+    """Replace halves of surrogate pairs, as browsers do: a program that cut a text between them sends it for ever."""
+    try:
+        text = json.dumps(json.loads(data), ensure_ascii=False)
+    except (ValueError, RecursionError):
+        return data
+    if not _HALF.search(text):
+        return data
+    return text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace").encode()
+
+
+def _wrong_field(text: str) -> RequestError:
+    """Turn msgspec's message into one that begins with the field's name."""
+    match = _AT_FIELD.match(text)
+    what, path = (match["what"], match["path"]) if match else (text, "")
+    what = what.replace("`", "").replace(" | null", "")
+    missing = _MISSING.match(text)
+    if missing:
+        path = f"{path}.{missing['field']}" if path else missing["field"]
+        return RequestError(f"{path} is missing", param=path, code="missing_required_parameter")
+    if not path:
+        return RequestError(f"the body must be a JSON object: {_lower_first(what)}", code="invalid_type")
+    return wrong(path, _lower_first(what))
+
+
+def _lower_first(text: str) -> str:
+    return text[:1].lower() + text[1:]
+
+
+def _position(data: bytes, error: Exception) -> str:
+    """Say where the JSON breaks; the standard library counts lines and columns, which msgspec does not."""
+    if not data.strip():
+        return "it is empty"
+    try:
+        json.loads(data)
+    except json.JSONDecodeError as located:
+        return f"{_lower_first(located.msg)}, line {located.lineno} column {located.colno}"
+    except UnicodeDecodeError as located:
+        return f"it is not UTF-8, byte {located.start}"
+    except (RecursionError, ValueError):
+        pass
+    # The lenient parser of the standard library takes NaN, which is not JSON text.
+    return _lower_first(str(error).removeprefix("JSON is malformed: "))
+
+
+_REFUSED: dict[str, tuple[Any, ...]] = {
+    # OpenAI
+    "background": ("", False),
+    "conversation": ("send previous_response_id",),
+    "max_tool_calls": ("",),
+    "previous_response_id": ("it is for /v1/responses",),
+    "audio": ("",),
+    "best_of": ("", 1),
+    "function_call": ("send tool_choice", "none", "auto"),
+    "functions": ("send tools", []),
+    "modalities": ("", ["text"]),
+    "moderation": ("",),
+    "suffix": ("", ""),
+    "web_search_options": ("",),
+    # vLLM
+    "allowed_token_ids": ("", []),
+    "bad_words": ("", []),
+    "chat_template": ("the model's own is used",),
+    "documents": ("send them in chat_template_kwargs", []),
+    "include_reasoning": ("", True),
+    "include_stop_str_in_output": ("", False),
+    "length_penalty": ("", 1),
+    "logits_processors": ("", []),
+    "min_tokens": ("", 0),
+    "prompt_logprobs": ("", 0, False),
+    "return_token_ids": ('send {"meshmoe": {"token_ids": true}}', False),
+    "return_tokens_as_token_ids": ("", False),
+    "structured_outputs": ("send response_format", {}),
+    "guided_choice": ("", []),
+    "guided_grammar": ("", ""),
+    "guided_json": ("send response_format",),
+    "guided_regex": ("", ""),
+    "logprob_token_ids": ("",),
+    "previous_input_messages": ("", []),
+    "previous_response": ("",),
+    "prompt_embeds": ("",),
+    "repetition_detection": ("",),
+    "return_prompt_text": ("", False),
+    "thinking_token_budget": ("", -1),
+    "truncate_prompt_tokens": ("", -1),
+    "use_beam_search": ("", False),
+    "vllm_xargs": ("", {}),
+    "watermarking": ("", False),
+    # llama.cpp
+    "adaptive_target": ("", -1),
+    "dry_multiplier": ("", 0),
+    "dynatemp_range": ("", 0),
+    "extra_params": ("send them beside the other fields", {}),
+    "grammar": ("send response_format", ""),
+    "json_schema": ("send response_format",),
+    "lora": ("", []),
+    "min_keep": ("", 0),
+    "mirostat": ("", 0),
+    "n_cmpl": ("send n", 1),
+    "n_indent": ("", 0),
+    "n_predict": ("send max_tokens",),
+    "n_probs": ("send logprobs", 0),
+    "post_sampling_probs": ("", False),
+    "reasoning_budget_tokens": ("", -1),
+    "reasoning_format": ("", "auto", "deepseek"),
+    "repeat_penalty": ("send repetition_penalty", 1),
+    "return_tokens": ('send {"meshmoe": {"token_ids": true}}', False),
+    "samplers": ("", []),
+    "t_max_predict_ms": ("", 0),
+    "thinking_budget_tokens": ("", -1),
+    "top_n_sigma": ("", -1, 0),
+    "typical_p": ("", 1),
+    "xtc_probability": ("", 0),
+    # What only some of the endpoints here have
+    "add_special_tokens": ("", False),
+    "continue_final_message": ("", False),
+    "echo": ("", False),
+    "instructions": ("send a system message", ""),
+    "logprobs": ("", False),
+    "max_output_tokens": ("send max_tokens",),
+    "reasoning": ("send reasoning_effort", {}),
+    "text": ("send response_format", {}),
+    "tools": ("they are for chats", []),
+    "top_logprobs": ("send logprobs", 0),
+}
+"""What would change the answer and is not supported here: by name, what to send instead, and the values that ask for
+nothing beside null, since programs often send such fields switched off."""
+
+
+def refuse_unsupported(fields: dict[str, msgspec.Raw], body_type: type[msgspec.Struct]) -> None:
+    """Check that a request asks for nothing that would be ignored.
+
+    Args:
+        fields: Of its body.
+        body_type: Knows those that are supported.
+
+    Raises:
+        RequestError: It does; the field is named.
+    """
+    for name in fields.keys() & _REFUSED.keys() - set(body_type.__struct_fields__):
+        instead, *off = _REFUSED[name]
+        value = msgspec.json.decode(fields[name])
+        if value is not None and value not in off:
+            what = f"{name} is not supported here{instead and ': '}{instead}"
+            raise RequestError(what, param=name, code="unsupported_parameter")
+
+
+TEXT_INLINE_CHARS_MAX = 4_000
+"""Shorter texts are tokenized in place, which takes a millisecond; longer ones in a thread, since this loop also
+answers the peers of this node."""
+
+
+class PromptEncoder:
+    """Turns prompts into token ids for one service, one long text at a time.
+
+    Attributes:
+        refusals: Of what could not be read in them.
+    """
+
+    def __init__(self, service: Node) -> None:
+        self.refusals = Refusals()
+        self._service = service
+        # transformers' tokenizers change their truncation state while encoding, so two threads must not share one.
+        self._one_at_a_time = trio.CapacityLimiter(1)
+        self._token_chars_max: int | None = None
+
+    async def encode(self, text: str, *, special_tokens: bool, param: str) -> tuple[int, ...]:
+        """Token ids of ``text``.
+
+        Args:
+            text: What to encode.
+            special_tokens: Whether the tokenizer adds its own (a beginning-of-text token, say). Chat templates write
+                them out, plain prompts do not.
+            param: The field of the request that an error is to name.
+
+        Raises:
+            RequestError: The text does not fit into the context.
+        """
+        tokenizer, is_long = self._service.tokenizer, len(text) > TEXT_INLINE_CHARS_MAX
+
+        def encode() -> tuple[int, ...]:
+            if is_long:
+                self._require_plausible(tokenizer, len(text), param)
+            return tuple(encode_escaped(tokenizer, text, special_tokens=special_tokens))
+
+        if is_long:
+            # Abandoned on cancellation, or else a stopping node would wait for it; the limiter does.
+            ids = await trio.to_thread.run_sync(encode, abandon_on_cancel=True, limiter=self._one_at_a_time)
+        else:
+            async with self._one_at_a_time:
+                ids = encode()
+        ids = self._not_empty(ids)
+        self._require_fit(ids, param)
+        return ids
+
+    def _require_plausible(self, tokenizer: Any, length_chars: int, param: str) -> None:
+        """Refuse a text that cannot fit whatever its tokens are, before half a minute is spent on counting them."""
+        if self._token_chars_max is None:
+            self._token_chars_max = max(map(len, tokenizer.get_vocab()))
+        context = self._service.context_tokens
+        if length_chars > context * self._token_chars_max:
+            raise RequestError(
+                f"this model's maximum context length is {context} tokens, each of at most {self._token_chars_max} "
+                f"characters; the {param} has {length_chars} characters",
+                param=param,
+                code="context_length_exceeded",
+            )
+
+    def check_ids(self, token_ids: list[int]) -> tuple[int, ...]:
+        """Token ids that a client sent as ``prompt``, as they are.
+
+        Raises:
+            RequestError: One of them is no token of this model, or they do not fit into the context.
+        """
+        self._require_fit(token_ids, "prompt")
+        vocabulary = self._service.vocabulary_size
+        for token_id in (min(token_ids), max(token_ids)) if token_ids else ():
+            if not 0 <= token_id < vocabulary:
+                raise wrong("prompt", f"token id {token_id} is outside of the vocabulary of {vocabulary} tokens")
+        return self._not_empty(tuple(token_ids))
+
+    def _require_fit(self, token_ids: Sequence[int], param: str) -> None:
+        """Refuse a prompt that leaves no room for one more token.
+
+        Raises:
+            RequestError: It is too long; the message says by how much.
+        """
+        context, length = self._service.context_tokens, len(token_ids)
+        if length >= context:
+            raise RequestError(
+                f"this model's maximum context length is {context} tokens, of which at least 1 is for the answer; "
+                f"the {param} has {length} tokens: shorten it by at least {length - context + 1}",
+                param=param,
+                code="context_length_exceeded",
+            )
+
+    def _not_empty(self, token_ids: tuple[int, ...]) -> tuple[int, ...]:
+        """An empty prompt means "from the beginning", which is what the beginning-of-text token stands for."""
+        if token_ids:
+            return token_ids
+        tokenizer: Any = self._service.tokenizer
+        start = tokenizer.bos_token_id if tokenizer.bos_token_id is not None else tokenizer.eos_token_id
+        if start is None:
+            raise RequestError("the prompt is empty, and this model has no token to begin with", param="prompt")
+        return (int(start),)
+
+
+TEMPERATURE_DEFAULT = 1.0
+"""OpenAI's, as all defaults here."""
+
+TOP_P_MIN = 1e-6
+"""OpenAI allows 0, which can only mean the likeliest token; so does any share that is as small as this."""
+
+_ANY_OBJECT = {"type": "object"}
+
+SEED_MASK = (1 << 63) - 1
+SEED_OF_CHANCE = -1
+"""What programs send that always send a seed."""
+
+
+def sampling_params(
+    body: GenerationFields,
+    own: Mapping[str, float],
+    *,
+    copy: int,
+    max_tokens: int | None,
+    room_tokens: int,
+    logprobs: int | None,
+    template_stops: tuple[str, ...] = (),
+    grammar: str | None = None,
+) -> SamplingParams:
+    """How one choice is to be sampled.
+
+    Args:
+        body: The request.
+        own: How the model wants to be sampled, which counts where the request says nothing. Greedy stays greedy.
+        copy: Which of the ``n`` choices of a prompt; each draws from a seed of its own, the first from the client's.
+        max_tokens: Tokens to write at most; None and -1 mean as many as fit.
+        room_tokens: Tokens that fit into the context behind the prompt. A larger ``max_tokens`` is cut to it, as the
+            text could not be longer anyway.
+        logprobs: As the engine takes it.
+        template_stops: Stop strings of the chat's format, beside the client's.
+        grammar: What the text has to follow, as the engine takes it.
+
+    Raises:
+        RequestError: Too many stop strings, or drafts of no known kind.
+    """
+    if max_tokens == 0:
+        raise RequestError("max_tokens: expected at least 1, or -1 for as many as fit", param="max_tokens")
+    stop = tuple(filter(None, (body.stop,) if isinstance(body.stop, str) else body.stop or ()))
+    # The client's own come first, so that those of the format give way if there are too many.
+    stop = (stop + template_stops)[: max(len(stop), STOP_STRINGS_MAX)]
+    if len(stop) > STOP_STRINGS_MAX:
+        raise wrong("stop", f"at most {STOP_STRINGS_MAX} strings")
+    greedy = body.temperature is not None and body.temperature < TEMPERATURE_MIN
+
+    def said(name: str, default: float) -> Any:
+        value = getattr(body, name)
+        return value if value is not None else default if greedy else own.get(name, default)
+
+    return SamplingParams(
+        max_tokens=room_tokens if max_tokens in (None, -1) else min(max_tokens, room_tokens),
+        temperature=said("temperature", TEMPERATURE_DEFAULT),
+        top_k=max(said("top_k", 0), 0),
+        top_p=max(said("top_p", 1.0), TOP_P_MIN),
+        min_p=said("min_p", 0.0),
+        repetition_penalty=said("repetition_penalty", 1.0),
+        frequency_penalty=body.frequency_penalty or 0.0,
+        presence_penalty=body.presence_penalty or 0.0,
+        penalty_tokens=None if body.repeat_last_n == -1 else body.repeat_last_n,
+        logit_bias=_logit_bias(body.logit_bias or {}),
+        seed=None if body.seed in (None, SEED_OF_CHANCE) else (body.seed + copy) & SEED_MASK,
+        stop=stop,
+        stop_token_ids=tuple(body.stop_token_ids or ()),
+        ignore_eos=bool(body.ignore_eos),
+        special_tokens=body.skip_special_tokens is False,
+        logprobs=logprobs,
+        json_schema=grammar,
+        drafts=_drafts(body),
+    )
+
+
+def _drafts(body: GenerationFields) -> DraftMode | None:
+    if body.meshmoe is None or body.meshmoe.drafts is None:
+        return None
+    try:
+        return parse_draft_mode(str(body.meshmoe.drafts))
+    except ConfigError as error:
+        raise RequestError(f"meshmoe.drafts: {error}", param="meshmoe", code="invalid_value") from None
+
+
+def _logit_bias(named: dict[str, float]) -> tuple[tuple[int, float], ...]:
+    """Biases by token; of two spellings of one id the later counts, as of a name that JSON has twice."""
+    return tuple(sorted({int(token): bias for token, bias in named.items()}.items()))
+
+
+def tokens_max(body: GenerationFields) -> int | None:
+    """Tokens to write at most, under either of the names."""
+    return body.max_tokens if body.max_completion_tokens is None else body.max_completion_tokens
+
+
+def schema_of(body: GenerationFields) -> dict[str, Any] | None:
+    """The schema that the text must follow; the engine says whether it can be held to.
+
+    Raises:
+        RequestError: There is to be one, and there is none.
+    """
+    match body.response_format:
+        case JsonObjectFormat(schema=schema) | JsonSchemaFormat(json_schema=JsonSchema(schema=schema)):
+            pass
+        case JsonSchemaFormat(schema=None):
+            where = "response_format.json_schema"
+            raise RequestError(f"{where} is missing", param=where, code="missing_required_parameter")
+        case JsonSchemaFormat(schema=schema):
+            pass
+        case _:
+            return None
+    return closed(_ANY_OBJECT if schema is None else without_annotations(schema))
+
+
+_OPEN = {"additionalProperties", "unevaluatedProperties", "patternProperties", "anyOf", "oneOf", "if", "$ref"}
+"""What says that an object may have more properties than are listed beside it."""
+
+
+def closed(schema: dict[str, Any]) -> dict[str, Any]:
+    """A schema without invented properties: where some are listed and nothing is said of others, there are no others.
+
+    A schema that joins objects with ``allOf`` stays as it is, since each of them lists a part only.
+    """
+    return schema if _joins_objects(schema) else dict(_closed(schema))
+
+
+def _joins_objects(schema: Any) -> bool:
+    """Whether an ``allOf`` is there that is more than pydantic's way to say something about a reference."""
+    if isinstance(schema, list):
+        return any(map(_joins_objects, schema))
+    if not isinstance(schema, dict):
+        return False
+    if isinstance(parts := schema.get("allOf"), list):
+        beside = {name: value for name, value in schema.items() if name != "allOf"}
+        if sum('"properties"' in part or '"$ref"' in part for part in map(json.dumps, [beside, *parts])) > 1:
+            return True
+    return any(map(_joins_objects, schema.values()))
+
+
+def _closed(schema: Any) -> Any:
+    if not isinstance(schema, dict):
+        return schema
+    found = dict(schema)
+    for name in ("properties", "$defs", "definitions"):
+        if isinstance(found.get(name), dict):
+            found[name] = {key: _closed(value) for key, value in found[name].items()}
+    for name in ("prefixItems",) if "properties" in found else ("prefixItems", "anyOf", "oneOf"):
+        if isinstance(found.get(name), list):
+            found[name] = [_closed(each) for each in found[name]]
+    if "items" in found:
+        found["items"] = _closed(found["items"])
+    if found.get("properties") and not found.keys() & _OPEN:
+        found["additionalProperties"] = False
+    return found

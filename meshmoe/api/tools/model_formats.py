@@ -1,0 +1,433 @@
+"""How models write down that they reason, answer and call tools.
+
+There is no common form: each family was trained on its own marks. A tokenizer may say how to take its model's texts
+apart (transformers' response templates); for those that do not, the common forms are here, as such templates. Which of
+them a model uses is seen from its chat template, where calls of earlier turns are written in the same way.
+
+In a template, regions are called ``reasoning_content``, ``tool_calls`` and ``content``; what stands in others, such as
+marks around several calls, is not shown.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from meshmoe.api.tools.call_syntax import MINIMAX_TAG, ToolCallFormat, gemma_json, minimax_json, without_fence
+from meshmoe.api.tools.parser import MessageReader, Part, ToolCall
+
+__all__ = ["MessageReader", "Part", "ToolCall", "ToolCallFormat", "structural_tokens", "template_of", "tool_format_of"]
+
+_TEXT = {"content": "text", "content_args": {"strip": False}}
+_CALL = {"type": "function", "function": {"name": "{name}", "arguments": "{content}"}}
+
+
+def _template(
+    calls: dict[str, Any], unseen: list[str], thoughts: tuple[str, str] = ("<think>", "</think>"), **fields: Any
+) -> dict[str, Any]:
+    """A response template for text that begins with the assistant's turn."""
+    regions = {
+        "reasoning_content": {"open": thoughts[0], "close": thoughts[1], **_TEXT},
+        "tool_calls": {**_TEXT, "repeats": True, **calls},
+        "unseen": {"open": unseen, "close_pattern": "", **_TEXT},
+        "content": _TEXT,
+        **fields,
+    }
+    return {"start_anchor_pattern": r"\A", "fields": regions}
+
+
+def _parameters(pattern: str) -> dict[str, Any]:
+    return {"content": "xml-inline", "content_args": {"tag_pattern": pattern}, "transform": _CALL}
+
+
+_HARMONY = ToolCallFormat(
+    marks=("<|channel|>",),
+    template=_template(
+        {
+            "open_pattern": r"(?:<\|channel\|>\w+\s*)?to=(?:functions\.)?(?P<name>[\w.-]+)\s*(?:<\|channel\|>\w+)?"
+            r"\s*(?:<\|constrain\|>)?\s*\w*\s*<\|message\|>",
+            "close": ["<|call|>", "<|end|>", "<|return|>"],
+            "transform": _CALL,
+        },
+        ["<|start|>assistant", "<|end|>", "<|return|>", "<|call|>"],
+        reasoning_content={"open_pattern": r"<\|channel\|>analysis\s*<\|message\|>", "close": "<|end|>", **_TEXT},
+        content={
+            "open_pattern": r"<\|channel\|>(?:final|commentary)\s*(?:<\|constrain\|>\s*\w+\s*)?<\|message\|>",
+            "close": ["<|end|>", "<|return|>"],
+            **_TEXT,
+        },
+        text=_TEXT,
+    ),
+    call=("<|channel|>commentary to=functions.NAME <|constrain|>json<|message|>", ""),
+    thoughts=("<|channel|>analysis<|message|>", "<|end|>"),
+    after_thoughts="<|start|>assistant",
+    answer="<|channel|>final<|message|>",
+)
+_GEMMA = ToolCallFormat(
+    marks=("<|tool_call>call:",),
+    template=_template(
+        {"open_pattern": r"<\|tool_call>call:(?P<name>[^{]+)", "close": "<tool_call|>", "transform": _CALL},
+        ["<|turn>model\n", "<turn|>", "<|tool_response>", "<channel|>"],
+        reasoning_content={"open": "<|channel>thought\n", "close": "<channel|>", **_TEXT},
+    ),
+    call=("<|tool_call>call:NAME{", "}<tool_call|>"),
+    around=("", "", ""),
+    parameter=("KEY:", ""),
+    thoughts=("<|channel>thought\n", "<channel|>"),
+    comma=",",
+    more_marks=('<|"|>',),
+    to_json=gemma_json,
+)
+_MINIMAX = ToolCallFormat(
+    marks=("<minimax:tool_call>",),
+    template=_template(
+        {
+            "open_pattern": r'<invoke name="(?P<name>[^"]+)">',
+            "close": "</invoke>",
+            **_parameters(r'<parameter name="(?P<key>[^"]+)">(?P<value>.*?)(?:</parameter>|\Z)'),
+        },
+        ["<minimax:tool_call>", "</minimax:tool_call>", "</think>"],
+    ),
+    call=('<invoke name="NAME">\n', "</invoke>"),
+    around=("<minimax:tool_call>\n", "\n", "\n</minimax:tool_call>"),
+    parameter=('<parameter name="KEY">', "</parameter>\n"),
+)
+_MINIMAX_TAGGED = ToolCallFormat(
+    marks=(MINIMAX_TAG,),
+    template=_template(
+        {
+            "open_pattern": r'\]<\]minimax\[>\[<invoke name="(?P<name>[^"]+)">',
+            "close": f"{MINIMAX_TAG}</invoke>",
+            "transform": _CALL,
+        },
+        [f"{MINIMAX_TAG}<tool_call>", f"{MINIMAX_TAG}</tool_call>", "</mm:think>"],
+        ("<mm:think>", "</mm:think>"),
+    ),
+    call=(f'{MINIMAX_TAG}<invoke name="NAME">', f"{MINIMAX_TAG}</invoke>"),
+    around=(f"{MINIMAX_TAG}<tool_call>\n", "\n", f"\n{MINIMAX_TAG}</tool_call>"),
+    parameter=(f"{MINIMAX_TAG}<KEY>", f"{MINIMAX_TAG}</KEY>"),
+    nested=True,
+    thoughts=("<mm:think>", "</mm:think>"),
+    to_json=minimax_json,
+)
+_DEEPSEEK_MARKUP = ToolCallFormat(
+    marks=("｜DSML｜",),
+    template=_template(
+        {
+            "open_pattern": r'<｜DSML｜invoke name="(?P<name>[^"]+)">',
+            "close": "</｜DSML｜invoke>",
+            **_parameters(r'<｜DSML｜parameter name="(?P<key>[^"]+)"[^>]*>(?P<value>.*?)(?:</｜DSML｜parameter>|\Z)'),
+        },
+        [f"<{end}｜DSML｜{name}>" for end in ("", "/") for name in ("function_calls", "tool_calls")] + ["</think>"],
+    ),
+    call=('<｜DSML｜invoke name="NAME">\n', "</｜DSML｜invoke>"),
+    around=("<｜DSML｜function_calls>\n", "\n", "\n</｜DSML｜function_calls>"),
+    parameter=('<｜DSML｜parameter name="KEY" string="IS_STRING">', "</｜DSML｜parameter>\n"),
+)
+_DEEPSEEK_V4 = replace(
+    _DEEPSEEK_MARKUP,
+    marks=("｜DSML｜", "tool_calls>"),
+    around=("<｜DSML｜tool_calls>\n", "\n", "\n</｜DSML｜tool_calls>"),
+)
+_DEEPSEEK = ToolCallFormat(
+    marks=("<｜tool▁calls▁begin｜>",),
+    template=_template(
+        {
+            "open_pattern": r"<｜tool▁call▁begin｜>(?:function<｜tool▁sep｜>(?P<name>[^\s<]+)\s*```json"
+            r"|(?!function<)(?P<name>[^<]+)<｜tool▁sep｜>)",
+            "close": "<｜tool▁call▁end｜>",
+            "transform": _CALL,
+        },
+        ["<｜tool▁calls▁begin｜>", "<｜tool▁calls▁end｜>", "</think>"],
+    ),
+    call=("<｜tool▁call▁begin｜>NAME<｜tool▁sep｜>", "<｜tool▁call▁end｜>"),
+    around=("<｜tool▁calls▁begin｜>", "", "<｜tool▁calls▁end｜>"),
+    to_json=without_fence,
+)
+_DEEPSEEK_FENCED = ToolCallFormat(
+    marks=("<｜tool▁sep｜>", "```json"),
+    template=_DEEPSEEK.template,
+    call=("<｜tool▁call▁begin｜>function<｜tool▁sep｜>NAME\n```json\n", "\n```<｜tool▁call▁end｜>"),
+    around=("<｜tool▁calls▁begin｜>", "\n", "<｜tool▁calls▁end｜>"),
+    to_json=without_fence,
+)
+_MISTRAL_TEMPLATE = _template(
+    {"open": "[TOOL_CALLS]", "close_pattern": r"(?=\[TOOL_CALLS\])"}, ["[/THINK]"], ("[THINK]", "[/THINK]")
+)
+_MISTRAL = ToolCallFormat(
+    marks=("[ARGS]",),
+    template=_MISTRAL_TEMPLATE,
+    call=("[TOOL_CALLS]NAME[ARGS]", ""),
+    around=("", "", ""),
+    thoughts=("[THINK]", "[/THINK]"),
+    more_marks=("[CALL_ID]", "[ARGS]"),
+)
+_MISTRAL_LIST = ToolCallFormat(
+    marks=("[TOOL_CALLS]",),
+    template=_MISTRAL_TEMPLATE,
+    call=('{"name": "NAME", "arguments": ', "}"),
+    around=("[TOOL_CALLS] [", ", ", "]"),
+    thoughts=("[THINK]", "[/THINK]"),
+    more_marks=("[CALL_ID]", "[ARGS]"),
+)
+_GLM = ToolCallFormat(
+    marks=("<arg_key>",),
+    template=_template(
+        {
+            "open_pattern": r"<tool_call>\s*(?P<name>[^\s<]+)",
+            "close": "</tool_call>",
+            **_parameters(r"<arg_key>\s*(?P<key>.*?)\s*</arg_key>\s*<arg_value>(?P<value>.*?)(?:</arg_value>|\Z)"),
+        },
+        ["</think>"],
+    ),
+    call=("<tool_call>NAME\n", "</tool_call>"),
+    parameter=("<arg_key>KEY</arg_key>\n<arg_value>", "</arg_value>\n"),
+)
+_GLM_DENSE = replace(
+    _GLM,
+    marks=("</arg_key><arg_value>",),
+    call=("<tool_call>NAME", "</tool_call>"),
+    around=("", "", ""),
+    parameter=("<arg_key>KEY</arg_key><arg_value>", "</arg_value>"),
+)
+_QWEN_CODER = ToolCallFormat(
+    marks=("<function=", "<parameter="),
+    template=_template(
+        {
+            # Some of these models now and then leave the first mark away.
+            "open_pattern": r"(?:<tool_call>\s*)?<function=(?P<name>[^>\n]+)>",
+            "close": "</function>",
+            **_parameters(r"<parameter=(?P<key>[^>\n]+)>\n?(?P<value>.*?)(?:\n?</parameter>|\Z)"),
+        },
+        ["</tool_call>", "</think>"],
+    ),
+    call=("<tool_call>\n<function=NAME>\n", "</function>\n</tool_call>"),
+    parameter=("<parameter=KEY>\n", "\n</parameter>\n"),
+)
+_HERMES = ToolCallFormat(
+    marks=("<tool_call>",),
+    template=_template({"open": "<tool_call>", "close": "</tool_call>"}, ["</think>"]),
+    call=('<tool_call>\n{"name": "NAME", "arguments": ', "}\n</tool_call>"),
+)
+_KIMI = ToolCallFormat(
+    marks=("<|tool_call_argument_begin|>",),
+    template=_template(
+        {
+            "open_pattern": r"<\|tool_call_begin\|>\s*(?:functions\.)?(?P<name>[\w.-]+)(?::\d+)?\s*"
+            r"<\|tool_call_argument_begin\|>",
+            "close_pattern": r"<\|tool_call_end\|>|(?=<\|tool_call_begin\|>)",
+            "transform": _CALL,
+        },
+        ["<|tool_calls_section_begin|>", "<|tool_calls_section_end|>", "</think>"],
+        # Now and then these models call in the middle of a thought.
+        reasoning_content={
+            "open": "<think>",
+            "close_pattern": r"</think>|(?=<\|tool_calls_section_begin\|>|<\|tool_call_begin\|>)",
+            **_TEXT,
+        },
+    ),
+    call=("<|tool_call_begin|>functions.NAME:INDEX<|tool_call_argument_begin|>", "<|tool_call_end|>"),
+    around=("<|tool_calls_section_begin|>", "", "<|tool_calls_section_end|>"),
+)
+_LFM = ToolCallFormat(
+    marks=("List of tools: ",),
+    template=_template({"open": "<|tool_call_start|>", "close": "<|tool_call_end|>"}, ["</think>"]),
+    call=("NAME(", ")"),
+    around=("<|tool_call_start|>[", ", ", "]<|tool_call_end|>"),
+    parameter=("KEY=", ""),
+    comma=", ",
+)
+_GRANITE = ToolCallFormat(
+    marks=("<|tool_call|>",),
+    template=_template(
+        {"open": ["<|tool_call|>", "<tool_call>"], "close_pattern": r"(?=<\|tool_call\|>)"},
+        ["</think>", "<response>", "</response>"],
+    ),
+    call=('{"name": "NAME", "arguments": ', "}"),
+    around=("<|tool_call|>[", ", ", "]"),
+    result_role="tool_response",
+)
+_GIGACHAT = ToolCallFormat(
+    marks=("<|function_call|>",),
+    template=_template({"open": "<|function_call|>", "close": "<|message_sep|>"}, ["</think>"]),
+    call=('{"name": "NAME", "arguments": ', "}"),
+    around=("<|function_call|>", "<|function_call|>", ""),
+)
+_GIGACHAT_ROLE = replace(
+    _GIGACHAT,
+    marks=("function call", "<|role_sep|>"),
+    template=_template(
+        {"open_pattern": r"(?:<\|message_sep\|>\s*)?function call<\|role_sep\|>", "close": "<|message_sep|>"},
+        ["</think>"],
+    ),
+    around=("<|message_sep|>\n\nfunction call<|role_sep|>\n",) * 2 + ("",),
+)
+_COHERE = ToolCallFormat(
+    marks=("<|START_ACTION|>",),
+    template=_template(
+        {"open": "<|START_ACTION|>", "close": "<|END_ACTION|>"},
+        ["<|START_TEXT|>", "<|END_TEXT|>", "<|START_RESPONSE|>", "<|END_RESPONSE|>", "<|END_THINKING|>"],
+        ("<|START_THINKING|>", "<|END_THINKING|>"),
+    ),
+    call=('{"tool_call_id": "INDEX", "tool_name": "NAME", "parameters": ', "}"),
+    around=("<|START_ACTION|>[\n    ", ",\n    ", "\n]<|END_ACTION|>"),
+    thoughts=("<|START_THINKING|>", "<|END_THINKING|>"),
+)
+_HUNYUAN = ToolCallFormat(
+    marks=("<tool_calls>[",),
+    template=_template({"open": "<tool_calls>", "close": "</tool_calls>"}, ["</think>", "<answer>", "</answer>"]),
+    call=('{"name": "NAME", "arguments": ', "}"),
+    around=("<tool_calls>[", ", ", "]</tool_calls>"),
+)
+_MINIMAX_TEXT = replace(_HUNYUAN, marks=("<tool_calls>",), around=("<tool_calls>\n", "\n", "\n</tool_calls>"))
+_HUNYUAN_3 = ToolCallFormat(
+    marks=("<tool_sep{}>",),
+    template=_template(
+        {
+            "open_pattern": r"<tool_call:opensource>\s*(?P<name>[^\s<]+)<tool_sep:opensource>",
+            "close": "</tool_call:opensource>",
+            **_parameters(
+                r"<arg_key:opensource>\s*(?P<key>.*?)\s*</arg_key:opensource>\s*"
+                r"<arg_value:opensource>(?P<value>.*?)(?:</arg_value:opensource>|\Z)"
+            ),
+        },
+        ["<tool_calls:opensource>", "</tool_calls:opensource>", "</think:opensource>"],
+        ("<think:opensource>", "</think:opensource>"),
+    ),
+    call=("<tool_call:opensource>NAME<tool_sep:opensource>\n", "</tool_call:opensource>"),
+    around=("<tool_calls:opensource>\n", "\n", "\n</tool_calls:opensource>"),
+    parameter=(
+        "<arg_key:opensource>KEY</arg_key:opensource>\n<arg_value:opensource>",
+        "</arg_value:opensource>\n",
+    ),
+    thoughts=("<think:opensource>", "</think:opensource>"),
+)
+_NEMOTRON_2 = ToolCallFormat(
+    marks=("<TOOLCALL>",),
+    template=_template({"open": "<TOOLCALL>", "close": "</TOOLCALL>"}, ["</think>"]),
+    call=('{"name": "NAME", "arguments": ', "}"),
+    around=("<TOOLCALL>[", ", ", "]</TOOLCALL>"),
+)
+_SEED = replace(
+    _QWEN_CODER,
+    marks=("<seed:tool_call>",),
+    template=_template(
+        {**_QWEN_CODER.template["fields"]["tool_calls"], "open_pattern": r"<function=(?P<name>[^>\n]+)>"},
+        ["<seed:tool_call>", "</seed:tool_call>", "</seed:think>"],
+        ("<seed:think>", "</seed:think>"),
+    ),
+    call=("<function=NAME>\n", "</function>"),
+    around=("<seed:tool_call>\n", "\n", "\n</seed:tool_call>"),
+    thoughts=("<seed:think>", "</seed:think>"),
+)
+_MINICPM = ToolCallFormat(
+    marks=('<function name="', '<param name="'),
+    template=_template(
+        {
+            "open_pattern": r'<function name="(?P<name>[^"]+)">',
+            "close": "</function>",
+            **_parameters(r'<param name="(?P<key>[^"]+)">(?P<value>.*?)(?:</param>|\Z)'),
+        },
+        ["</think>"],
+    ),
+    call=('<function name="NAME">', "</function>"),
+    parameter=('<param name="KEY">', "</param>"),
+)
+_ERNIE = replace(
+    _HERMES,
+    marks=("<tool_call>", "<response>"),
+    template=_template({"open": "<tool_call>", "close": "</tool_call>"}, ["</think>", "<response>", "</response>"]),
+)
+_LLAMA = ToolCallFormat(
+    marks=("ipython", '"parameters": '),
+    template=_template(
+        # No mark begins a call: it is text that reads like one.
+        {"open_pattern": r'(?=\{\s*(?:"type"\s*:\s*"function"\s*,\s*)?"name"\s*:\s*"[^"]+"\s*,\s*"parameters"\s*:)'},
+        ["<|python_tag|>", "<|python_start|>", "<|python_end|>", "<|eom_id|>"],
+    ),
+    call=('{"name": "NAME", "parameters": ', "}"),
+    around=("", "; ", ""),
+    marked=False,
+)
+_LLAMA_PYTHON = replace(
+    _LLAMA,
+    marks=("[func_name1(",),
+    template=_template(
+        {"open_pattern": r"(?=\[[\w.-]+\((?:\w+\s*=|\)\s*[\],]))"},
+        ["<|python_tag|>", "<|python_start|>", "<|python_end|>", "<|eom_id|>"],
+    ),
+    call=("NAME(", ")"),
+    around=("[", ", ", "]"),
+    parameter=("KEY=", ""),
+    comma=", ",
+)
+_THOUGHTS_ONLY = ToolCallFormat(marks=("</think>",), template=_template({"open": "\0"}, ["</think>"]), call=("", ""))
+
+_FORMS = (
+    _HARMONY,
+    _GEMMA,
+    _MINIMAX_TAGGED,
+    _MINIMAX,
+    _DEEPSEEK_V4,
+    _DEEPSEEK_MARKUP,
+    _DEEPSEEK_FENCED,
+    _DEEPSEEK,
+    _MISTRAL,
+    _MISTRAL_LIST,
+    _GLM_DENSE,
+    _GLM,
+    _KIMI,
+    _LFM,
+    _GRANITE,
+    _GIGACHAT,
+    _GIGACHAT_ROLE,
+    _COHERE,
+    _HUNYUAN,
+    _HUNYUAN_3,
+    _MINIMAX_TEXT,
+    _NEMOTRON_2,
+    _SEED,
+    _MINICPM,
+    _QWEN_CODER,
+    _ERNIE,
+    _HERMES,
+    _LLAMA_PYTHON,
+    _LLAMA,
+    _THOUGHTS_ONLY,
+)
+"""Those whose marks others have, too, come first."""
+
+
+def template_of(tokenizer: Any) -> str:
+    """A model's chat template; some have several, which are one text here."""
+    template = tokenizer.chat_template
+    return "".join(template.values()) if isinstance(template, dict) else str(template or "")
+
+
+def tool_format_of(tokenizer: Any) -> ToolCallFormat | None:
+    """The form that a model writes in; None if its chat template shows none."""
+    template = template_of(tokenizer)
+    found = next((form for form in _FORMS if all(mark in template for mark in form.marks)), None)
+    if found is None and "</think>" in tokenizer.added_tokens_encoder:
+        return _THOUGHTS_ONLY
+    return found
+
+
+def structural_tokens(tokenizer: Any, form: ToolCallFormat | None, stops: Sequence[str] = ()) -> tuple[int, ...]:
+    """The special tokens that take a text apart, or end it. Others are not shown; and who writes their letters is.
+
+    Args:
+        tokenizer: The model's.
+        form: What it writes in, if its tokenizer does not say that itself.
+        stops: Strings that end the text.
+    """
+    own = getattr(tokenizer, "response_template", None)
+    template = own or (form.template if form else {})
+    marks = json.dumps(template, ensure_ascii=False).replace("\\", "")
+    texts = (marks, *(form.more_marks if form else ()))
+    special = {each: token.content for each, token in tokenizer.added_tokens_decoder.items() if token.special}
+    found = tuple(each for each, content in special.items() if any(content in text for text in texts))
+    ends = tuple(each for each, content in special.items() if any(content in text for text in stops))
+    return tuple(dict.fromkeys(found + ends)) if found else ()

@@ -1,0 +1,188 @@
+"""Takes a model's text apart while it is written: reasoning, answer and tool calls."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Sequence
+from copy import deepcopy
+from typing import Any, NamedTuple
+
+from transformers.utils.chat_parsing import ResponseParser
+
+from meshmoe.api.tools.call_syntax import ToolCallFormat, calls_in
+from meshmoe.api.tools.schemas import typed
+
+_log = logging.getLogger(__name__)
+
+REASONING = ("reasoning_content", "thinking", "reasoning")
+"""Names that templates give to the region."""
+
+
+class ToolCall(NamedTuple):
+    """A tool's name, and its arguments as JSON; they are what the model wrote, and may be wrong."""
+
+    name: str
+    arguments: str
+
+
+class Part(NamedTuple):
+    """A piece of one of the three; the others are empty."""
+
+    content: str = ""
+    reasoning: str = ""
+    call: ToolCall | None = None
+
+
+class MessageReader:
+    """Takes one message apart as it comes: reasoning, answer, tool calls.
+
+    transformers' parser finds the regions. This decides what of them a client sees: no space around the parts, calls
+    when they are complete, and what cannot be read as the text that it is.
+
+    Args:
+        tokenizer: The model's.
+        form: What the model writes in, if its tokenizer does not say that itself.
+        opening: What the chat template wrote of the message already.
+        tools: As the template got them; arguments that are written as text get their types from there.
+        going_on: Whether the message continues one that has text already.
+        one_call: Whether to leave out all calls but the first.
+        special_tokens: What to leave out of what is shown.
+    """
+
+    def __init__(
+        self,
+        tokenizer: Any,
+        form: ToolCallFormat | None,
+        opening: str,
+        tools: Sequence[dict[str, Any]] = (),
+        *,
+        going_on: bool = False,
+        one_call: bool = False,
+        special_tokens: re.Pattern[str] | None = None,
+    ) -> None:
+        own = getattr(tokenizer, "response_template", None)
+        form = None if form is None or not (form.marked or tools) else form
+        self._form = None if own else form
+        template: dict[str, Any] | None = _lenient(own) if own else form.template if form else None
+        calls = template["fields"].get("tool_calls", {}) if template else {}
+        self._structured = calls.get("content", "text") != "text" or (self._form is not None and self._form.nested)
+        self._parser = ResponseParser(template, opening, tools=typed(tools)) if template else None
+        self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") or {} for tool in tools}
+        self._special = special_tokens
+        self._calls_max = 1 if one_call else None
+        self._calls = 0
+        """How many there were."""
+        self._unread = ""
+        """Of a region that is told when it is complete: its text so far."""
+        self._spaces = {"content": "", "reasoning": ""}
+        """White space at the end of each, which is shown if more comes."""
+        self._begun = {"content": going_on, "reasoning": going_on}
+        self._reasoning = False
+        """Whether the text is in the middle of it."""
+        self.reasoning_tokens = 0
+
+    def read_tokens(self, texts: Sequence[str]) -> list[Part]:
+        """Take what came with each of some tokens, and count those of the reasoning."""
+        parts: list[Part] = []
+        for text in texts:
+            for part in self.read(text):
+                last = parts[-1] if parts else Part()
+                if part.call or last.call or bool(part.reasoning) != bool(last.reasoning):
+                    parts.append(part)
+                else:
+                    parts[-1:] = [Part(last.content + part.content, last.reasoning + part.reasoning)]
+            self.reasoning_tokens += self._reasoning
+        return parts
+
+    def read(self, text: str) -> list[Part]:
+        """Take more text; returns what became certain."""
+        if self._parser is None:
+            return [Part(text)] if text else []
+        try:
+            return self._parts(self._parser.feed(text))
+        except Exception as error:  # templates are programs of the model's authors
+            return self._give_up(error, text)
+
+    def finish(self, text: str, reason: str) -> list[Part]:
+        """Take the rest.
+
+        Args:
+            text: What was held back until now.
+            reason: Why the text ends, as `FinishEvent` has it.
+        """
+        parts = self.read(text)
+        if self._parser is None:
+            return parts
+        try:
+            _, events = self._parser.finalize()
+            parts += self._parts(events, at_end=reason)
+        except Exception as error:
+            parts += self._give_up(error, "")
+        if self._spaces["content"] and not self._calls:
+            parts.append(Part(self._spaces["content"]))
+        return parts
+
+    def _parts(self, events: list[dict[str, Any]], at_end: str = "") -> list[Part]:
+        parts: list[Part] = []
+        for event in events:
+            field, kind = event["field"], event["type"]
+            self._reasoning = field in REASONING and kind != "region_close"
+            if field == "tool_calls":
+                if kind == "region_chunk":
+                    self._unread += event["text"]
+                elif kind == "region_close":
+                    parts += self._called(event["value"], at_end)
+            elif kind == "region_chunk" and field in REASONING:
+                parts += self._said("reasoning", event["text"])
+            elif kind == "region_chunk" and field in ("content", "text"):
+                parts += self._said("content", event["text"])
+        return parts
+
+    def _called(self, value: Any, at_end: str) -> list[Part]:
+        raw, self._unread = self._unread, ""
+        found = calls_in(value, self._form, self._schemas)
+        calls = [ToolCall(name, self._complete(arguments, at_end)) for name, arguments in found]
+        if not calls:
+            return self._said("content", raw)
+        allowed = calls if self._calls_max is None else calls[: max(0, self._calls_max - self._calls)]
+        self._calls += len(calls)
+        return [Part(call=call) for call in allowed]
+
+    def _complete(self, arguments: str, at_end: str) -> str:
+        """Arguments, such that they are no JSON if their end is missing: no tool must be called with a half.
+
+        Args:
+            arguments: As they were read.
+            at_end: Why the text ended if the call ended only with it. Marks of the forms here always end theirs, but
+                for those that are JSON as the model wrote it.
+        """
+        if self._structured and at_end and (self._form is not None or at_end == "length"):
+            return arguments[:-1]
+        return arguments or ("" if at_end == "length" else "{}")
+
+    def _said(self, which: str, text: str) -> list[Part]:
+        text = self._spaces[which] + (text if self._special is None else self._special.sub("", text))
+        if not self._begun[which]:
+            text = text.lstrip()
+        shown = text.rstrip()
+        self._spaces[which] = text[len(shown) :]
+        self._begun[which] |= bool(shown)
+        return [Part(shown) if which == "content" else Part(reasoning=shown)] if shown else []
+
+    def _give_up(self, error: Exception, text: str) -> list[Part]:
+        """The rest is shown as the model writes it."""
+        _log.warning("the tokenizer's response template cannot read what the model writes: %s", error)
+        self._parser = None
+        unread, self._unread = self._unread, ""
+        return [Part(unread + text)] if unread + text else []
+
+
+def _lenient(template: dict[str, Any]) -> dict[str, Any]:
+    """A tokenizer's template that takes a text as it is, also one that was cut off."""
+    template = deepcopy(template)
+    for field in template["fields"].values():
+        field["optional"] = True
+        if field.get("content") == "json":
+            field.setdefault("content_args", {})["allow_non_json"] = True
+    return template

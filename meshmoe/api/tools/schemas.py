@@ -1,0 +1,164 @@
+"""JSON schemas of tools, as far as they say what an argument may be.
+
+Models that write arguments apart, and not as one JSON document, write texts without quotes. Whether ``12`` is a number
+or a text is told by the schema only, and schemas say the same thing in many ways: pydantic writes an ``Enum`` as a
+reference, and an optional one as a choice.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Any
+
+from llguidance import LLMatcher
+
+_JSON_TYPES = {str: "string", bool: "boolean", int: "integer", float: "number", type(None): "null"}
+_CHOICES = ("anyOf", "oneOf")
+_DEPTH_MAX = 8
+"""Of references and choices that are followed."""
+
+
+def simple_schemas(schema: Any, whole: dict[str, Any], depth: int = 0) -> list[dict[str, Any]]:
+    """A schema as simple ones of which one holds: without references and choices, of one type if it says any.
+
+    Args:
+        schema: The schema.
+        whole: What its references refer to.
+        depth: Of those that were followed.
+    """
+    if schema is False:
+        return []
+    if not isinstance(schema, dict) or depth > _DEPTH_MAX:
+        return [{}]
+    if isinstance(reference := schema.get("$ref"), str):
+        found: Any = whole
+        for step in reference.removeprefix("#").split("/")[1:]:
+            found = found.get(step.replace("~1", "/").replace("~0", "~")) if isinstance(found, dict) else None
+        return simple_schemas(found, whole, depth + 1)
+    for name in _CHOICES:
+        if choices := schema.get(name):
+            rest = {key: value for key, value in schema.items() if key != name}
+            both = [{**rest, **each} if isinstance(each, dict) else each for each in choices]
+            return [simple for each in both for simple in simple_schemas(each, whole, depth + 1)]
+    if parts := [part for part in schema.get("allOf") or () if isinstance(part, dict)]:
+        merged = {key: value for key, value in schema.items() if key != "allOf"}
+        if len(parts) == 1:  # how something is said about a reference
+            return simple_schemas({**merged, **parts[0]}, whole, depth + 1)
+        for part in parts:
+            (simple, *_) = simple_schemas(part, whole, depth + 1) or [{}]
+            properties = {**merged.get("properties", {}), **simple.get("properties", {})}
+            merged = {**merged, **simple, **({"properties": properties} if properties else {})}
+        return [merged]
+    types = schema.get("type")
+    if schema.get("nullable") is True and types and "null" not in types:
+        types = [*([types] if isinstance(types, str) else types), "null"]
+    return [{**schema, "type": each} for each in types] if isinstance(types, list) else [schema]
+
+
+def values_of(simple: dict[str, Any]) -> list[Any] | None:
+    """The values that one of `simple_schemas` allows, if it lists them."""
+    values = simple.get("enum", [simple["const"]] if "const" in simple else None)
+    if values is None:
+        return None
+    declared = simple.get("type")
+    kinds = {declared, "integer"} if declared == "number" else {declared}
+    return [value for value in values if declared is None or json_type(value) in kinds]
+
+
+def json_type(value: Any) -> str:
+    """The name that JSON schemas have for the type of a value."""
+    return _JSON_TYPES.get(type(value), "array" if isinstance(value, list) else "object")
+
+
+def types_of(schema: Any, whole: dict[str, Any]) -> set[str]:
+    """JSON types that a schema allows; none if it does not say."""
+    types: set[str] = set()
+    for simple in simple_schemas(schema, whole):
+        declared = simple.get("type")
+        types |= {declared} if declared else {json_type(value) for value in values_of(simple) or ()}
+    return types
+
+
+def typed(tools: Sequence[dict[str, Any]]) -> list[Any]:
+    """The tools with the JSON types of every parameter in place, however the schemas say them."""
+    return [_typed(tool["function"]) for tool in tools]
+
+
+def _typed(function: dict[str, Any]) -> dict[str, Any]:
+    schema = function.get("parameters") or {}
+    properties = {name: {"type": sorted(types_of(of, schema))} for name, of in schema.get("properties", {}).items()}
+    return {"type": "function", "function": {"name": function["name"], "parameters": {"properties": properties}}}
+
+
+def read_value(text: str, types: set[str]) -> Any:
+    """A value that a model wrote without quotes.
+
+    Args:
+        text: As it stands.
+        types: That it may have; none if nothing is known.
+    """
+    if types and types != {"string"}:
+        try:
+            value = json.loads(text)
+        except ValueError:
+            value = {"True": True, "False": False, "None": None}.get(text.strip(), text)
+        if json_type(value) in types or ("number" in types and json_type(value) == "integer"):
+            return value
+    return text
+
+
+_VALUES = ("enum", "const", "default", "examples")
+
+
+def without_annotations(schema: Any) -> Any:
+    """A schema without what is a note only: formats of somebody's own, and patterns that no grammar can hold to.
+
+    pydantic writes ``path`` and ``password``, OpenAPI ``binary``; zod puts a pattern that looks ahead beside ``email``.
+    OpenAPI's ``nullable`` is said as JSON schemas say it.
+    """
+    if isinstance(schema, list):
+        return [without_annotations(each) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    found = {
+        name: value if name in _VALUES else without_annotations(value)
+        for name, value in schema.items()
+        if name not in ("format", "pattern") or not isinstance(value, str) or _is_known(name, value)
+    }
+    if found.get("nullable") is True and not found.keys() & {"$defs", "definitions"}:
+        return {"anyOf": [{**found, "nullable": False}, {"type": "null"}]}
+    return found
+
+
+@lru_cache(maxsize=256)
+def _is_known(keyword: str, value: str) -> bool:
+    """Whether it can be held to; what is wrong with a pattern is said where it is compiled."""
+    try:
+        wrong = LLMatcher.validate_grammar(LLMatcher.grammar_from_json_schema({"type": "string", keyword: value}))
+    except ValueError as error:
+        wrong = str(error)
+    return "Unknown format" not in wrong and "not supported" not in wrong
+
+
+def text_patterns(simple: dict[str, Any]) -> list[str]:
+    """What a text has to match as a whole, as regular expressions without anchors.
+
+    Args:
+        simple: One of `simple_schemas`; a pattern in it that no grammar can hold to is left out.
+    """
+    found = []
+    if "minLength" in simple or "maxLength" in simple:
+        found.append(f"(?s:.{{{simple.get('minLength', 0)},{simple.get('maxLength', '')}}})")
+    if isinstance(pattern := simple.get("pattern"), str):
+        begin, end = pattern.startswith("^"), pattern.endswith("$") and not pattern.endswith("\\$")
+        inner = re.sub(r"(?<!\\)((?:\\\\)*)/", r"\1\/", pattern[begin : len(pattern) - end])
+        found.append(f"{'' if begin else '(?s:.*)'}(?:{inner}){'' if end else '(?s:.*)'}")
+    return [each for each in found if _is_regex(each)]
+
+
+@lru_cache(maxsize=256)
+def _is_regex(pattern: str) -> bool:
+    return not LLMatcher.validate_grammar(LLMatcher.grammar_from_lark(f"start: /{pattern}/"))

@@ -1,0 +1,161 @@
+"""An import hook that applies the forwarding table in `meshmoe.compat.renamed`.
+
+A released module name imports the very module that replaced it, so there are no stub files and no second copies of
+classes. Only the standard library may be imported here, because the build hook imports this before dependencies exist.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
+from typing import Any
+
+from meshmoe.compat.renamed import MEMBERS, MODULES, NAMES
+
+_COROUTINE_FLAG = 0x80  # inspect.CO_COROUTINE; importing inspect would slow down every command
+
+
+def install() -> None:
+    """Forward released names in all meshmoe modules that are imported from now on."""
+    if _Finder not in sys.meta_path:
+        sys.meta_path.insert(0, _Finder)
+
+
+class _Finder:
+    """Finds meshmoe's modules under their current and released names."""
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, target: ModuleType | None = None, /) -> ModuleSpec | None:
+        if not name.startswith("meshmoe."):
+            return None
+        spec = PathFinder.find_spec(name, path, target)
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _SourceLoader(name, spec.loader.path)
+            return spec
+        if name in MODULES:
+            return ModuleSpec(name, _MovedLoader(name, MODULES[name]))
+        return spec
+
+
+class _MovedLoader(SourceFileLoader):
+    """Loads a released module name. Its ``path`` is the name of the current module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[self.name] = import_module(self.path)
+
+    def get_code(self, fullname: str) -> CodeType:
+        """Return the code that ``python -m RELEASED_NAME`` runs."""
+        source = f"import runpy; runpy.run_module({self.path!r}, run_name='__main__', alter_sys=True)"
+        return compile(source, fullname, "exec")
+
+
+class _SourceLoader(SourceFileLoader):
+    """Loads a current module, then adds the released names."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        module.__class__ = _ForwardingModule
+        for place, names in MEMBERS.get(self.name, {}).items():
+            current_of = {NAMES[name]: name for name in names.split()}
+            *owners, last = place.removesuffix("()").split(".")
+            owner = functools.reduce(getattr, owners, module)
+            if place.endswith("()"):
+                setattr(owner, last, _accepting(current_of, vars(owner)[last]))
+            else:
+                _alias_attributes(current_of, getattr(owner, last))
+
+
+class _ForwardingModule(ModuleType):
+    """A module whose released names can be read and assigned."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            return _exported(self)
+        if (found := _locate(self, name)) is not None:
+            # Stored, so that a test's patch finds an original to put back.
+            return vars(self).setdefault(name, getattr(*found))
+        if f"{self.__name__}.{name}" in MODULES:
+            return import_module(f"{self.__name__}.{name}")
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}", name=name, obj=self)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        is_submodule = sys.modules.get(f"{self.__name__}.{name}", self) is value
+        if not is_submodule and (found := _locate(self, name)) is not None:
+            ModuleType.__setattr__(*found, value)
+        super().__setattr__(name, value)
+
+
+def _successor(module: ModuleType) -> ModuleType:
+    """Return the module with the contents of this one: itself, unless a package has taken over a released name."""
+    return import_module(MODULES[module.__name__]) if module.__name__ in MODULES else module
+
+
+def _locate(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
+    """Return the module and the name under which a released name is stored now, or None."""
+    if name.startswith("__"):
+        return None
+    if module.__name__ in MODULES and PathFinder.find_spec(name, module.__path__) is not None:
+        return None  # a submodule that is about to be imported
+    home = _successor(module)
+    candidates = [*(current for current, released in NAMES.items() if released == name), name]
+    return next(((home, candidate) for candidate in candidates if candidate in vars(home)), None)
+
+
+def _exported(module: ModuleType) -> list[str]:
+    """Return the names that ``from module import *`` binds."""
+    names = [name for name in vars(_successor(module)) if not name.startswith("_")]
+    return names + [NAMES[name] for name in names if name in NAMES]
+
+
+def _accepting(current_of: Mapping[str, str], function: Any) -> Any:
+    """Wrap a function so that it also takes keyword arguments under their released names."""
+    if isinstance(function, staticmethod | classmethod):
+        return type(function)(_accepting(current_of, function.__func__))
+
+    def renamed(keywords: dict[str, Any]) -> dict[str, Any]:
+        # The released name wins, because dataclasses.replace passes the unchanged field beside it.
+        for released, current in current_of.items():
+            if released in keywords:
+                keywords[current] = keywords.pop(released)
+        return keywords
+
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        return function(*arguments, **renamed(keywords))
+
+    async def call_async(*arguments: Any, **keywords: Any) -> Any:
+        return await function(*arguments, **renamed(keywords))
+
+    wrapper: Any = call_async if function.__code__.co_flags & _COROUTINE_FLAG else call
+    wrapper.released_keywords = current_of
+    return functools.wraps(function)(wrapper)
+
+
+class _Alias:
+    """A descriptor that reads and writes another attribute of the same object."""
+
+    def __init__(self, current: str) -> None:
+        self.current = current
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return getattr(owner if instance is None else instance, self.current)
+
+    def __set__(self, instance: object, value: Any) -> None:
+        setattr(instance, self.current, value)
+
+
+def _alias_attributes(current_of: Mapping[str, str], cls: Any) -> None:
+    """Give a class its released attribute names, also for subclasses that override them."""
+    for released, current in current_of.items():
+        setattr(cls, released, _Alias(current))
+
+    def init_subclass(subclass: Any, /, **keywords: Any) -> None:
+        super(cls, subclass).__init_subclass__(**keywords)
+        for released, current in current_of.items():
+            if released in vars(subclass) and current not in vars(subclass):
+                setattr(subclass, current, vars(subclass)[released])
+
+    cls.__init_subclass__ = classmethod(init_subclass)

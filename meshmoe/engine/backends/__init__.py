@@ -1,0 +1,1 @@
+"""Backends run forward passes. `base` defines their interface; `native` and `transformers` implement it."""

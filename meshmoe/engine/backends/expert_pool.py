@@ -1,0 +1,242 @@
+"""The resident experts of a node, under a byte budget.
+
+Two threads use a pool. The trio thread changes it; room for what is being loaded is kept by custody. The compute thread
+only reads: it takes a reference to an expert's weights when a layer is grouped, and computes with that reference, so an
+eviction at the same moment costs nothing but the memory until that layer is done.
+
+Weights of a real model are mapped from files (`meshmoe.native.packed_files`), so a pool's capacity may exceed the box's
+memory: the system keeps what is used, and reads the rest when it is called.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+from ctypes import addressof
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from meshmoe.core.errors import CapacityError, PeerError
+from meshmoe.core.ids import ExpertId
+from meshmoe.core.units import format_size
+from meshmoe.model.architecture import expert_form, experts_kind
+from meshmoe.model.formats.tensors import aligned_buffer
+from meshmoe.model.slices import activation_of_block
+from meshmoe.native.library import ExpertTable, Kind
+from meshmoe.native.matrix import ExpertMatrices, Matrix, StoredMatrix, pack, packed_bytes, packed_kind
+
+
+class NotResidentError(PeerError):
+    """A peer asked for experts that are not resident here.
+
+    Attributes:
+        experts: All experts of the call that are lacking, ascending.
+    """
+
+    def __init__(self, experts: Iterable[ExpertId]) -> None:
+        self.experts = tuple(experts)
+        super().__init__(f"not resident here: experts {', '.join(map(str, self.experts))}")
+
+
+class PoolChange(NamedTuple):
+    """An expert came or went.
+
+    Attributes:
+        expert: Which.
+        resident: Whether it is resident now.
+    """
+
+    expert: ExpertId
+    resident: bool
+
+
+Listener = Callable[[PoolChange], None]
+
+
+class ExpertPool:
+    """Resident experts by id.
+
+    Attributes:
+        capacity_bytes: The budget.
+        changes: How often an expert has come or gone.
+    """
+
+    def __init__(self, capacity_bytes: int) -> None:
+        self.capacity_bytes, self.changes = capacity_bytes, 0
+        self._lock = threading.Lock()
+        self._resident: dict[ExpertId, Expert] = {}
+        self._used_bytes = 0
+        self._listeners: list[Listener] = []
+
+    @property
+    def used_bytes(self) -> int:
+        """Bytes of all resident experts."""
+        return self._used_bytes
+
+    @property
+    def free_bytes(self) -> int:
+        """Room for more."""
+        return max(0, self.capacity_bytes - self._used_bytes)
+
+    def get(self, expert: ExpertId) -> Expert | None:
+        """The expert's weights, or None when it is not resident. Safe on any thread, without a lock."""
+        return self._resident.get(expert)
+
+    def __contains__(self, expert: object) -> bool:
+        return expert in self._resident
+
+    def experts(self) -> dict[ExpertId, int]:
+        """A snapshot of the resident experts with their sizes in bytes, ascending."""
+        return {expert: weights.size_bytes for expert, weights in sorted(self.weights().items())}
+
+    def weights(self) -> dict[ExpertId, Expert]:
+        """References to the weights of all resident experts at this moment."""
+        return self._resident.copy()
+
+    def take(self, experts: Iterable[ExpertId]) -> list[Expert]:
+        """References to the weights of several experts, all or none.
+
+        Raises:
+            NotResidentError: It names every one that is lacking.
+        """
+        asked = list(experts)
+        found = [self._resident.get(expert) for expert in asked]
+        weights = [w for w in found if w is not None]
+        if len(weights) != len(asked):
+            raise NotResidentError(sorted(e for e, w in zip(asked, found, strict=True) if w is None))
+        return weights
+
+    def add(self, expert: ExpertId, weights: Expert) -> None:
+        """Make an expert resident.
+
+        Raises:
+            CapacityError: There is no room, or it is resident already.
+        """
+        with self._lock:
+            if expert in self._resident:
+                raise CapacityError(f"expert {expert} is already resident")
+            if weights.size_bytes > self.free_bytes:
+                raise CapacityError(
+                    f"no room for expert {expert} of {format_size(weights.size_bytes)}: {format_size(self.free_bytes)} "
+                    f"of {format_size(self.capacity_bytes)} are free; evict others first or give the node more memory"
+                )
+            self._used_bytes += weights.size_bytes
+            self._resident[expert] = weights
+            self.changes += 1
+        self._notify(PoolChange(expert, True))
+
+    def evict(self, expert: ExpertId) -> bool:
+        """Drop an expert; layers that are being computed with it at this moment still finish.
+
+        Returns:
+            Whether it was resident.
+        """
+        with self._lock:
+            weights = self._resident.pop(expert, None)
+            if weights is None:
+                return False
+            self._used_bytes -= weights.size_bytes
+            self.changes += 1
+        self._notify(PoolChange(expert, False))
+        return True
+
+    def subscribe(self, listener: Listener) -> None:
+        """Call ``listener`` after every change, on the thread that made it, outside the pool's lock."""
+        self._listeners.append(listener)
+
+    def _notify(self, change: PoolChange) -> None:
+        for listener in self._listeners:
+            listener(change)
+
+
+class Expert:
+    """One routed expert: packed matrices, computed by the C library for every family.
+
+    Attributes:
+        gate: None for experts without one.
+        up: Beside it.
+        down: Back to the hidden size.
+        table: The same for the C library.
+        size_bytes: Memory of all.
+    """
+
+    __slots__ = ("down", "gate", "size_bytes", "table", "up")
+
+    def __init__(self, gate: Matrix | None, up: Matrix, down: Matrix) -> None:
+        self.gate, self.up, self.down = gate, up, down
+        self.table = ExpertTable(up=up.table, down=down.table)
+        if gate is not None:
+            self.table.gate = gate.table
+        self.size_bytes = up.size_bytes + down.size_bytes + (0 if gate is None else gate.size_bytes)
+
+    @property
+    def address(self) -> int:
+        """Address of the table."""
+        return addressof(self.table)
+
+    @property
+    def matrices(self) -> dict[str, Matrix]:
+        """The matrices that the expert has, by the constructor's names."""
+        found = {"gate": self.gate, "up": self.up, "down": self.down}
+        return {name: matrix for name, matrix in found.items() if matrix is not None}
+
+    @classmethod
+    def of(cls, matrices: ExpertMatrices, rounded: Kind | None = None) -> Expert:
+        """Pack an expert; plain weights are ``rounded`` if somebody asked for that."""
+        # In one mapping: large pages are read faster, and the system gets all of it back.
+        rest = aligned_buffer(expert_bytes(matrices, rounded))
+
+        def packed(matrix: StoredMatrix, bias: Tensor | None) -> Matrix:
+            nonlocal rest
+            size_bytes = _bytes(matrix, rounded)
+            room, rest = rest[:size_bytes], rest[size_bytes:]
+            return pack(matrix, bias, rounded, room)
+
+        gate = None if matrices.gate is None else packed(matrices.gate, matrices.gate_bias)
+        return cls(gate, packed(matrices.up, matrices.up_bias), packed(matrices.down, matrices.down_bias))
+
+    def compute(self, module: nn.Module, x: Tensor, threads: int | None = None) -> Tensor:
+        """Compute rows as the layer's own module would, before the router's weight is applied.
+
+        Args:
+            module: The layer's experts module; says what stands between the projections.
+            x: ``[n, H]``, in any dtype.
+            threads: See `ThreadPool.address`.
+
+        Returns:
+            ``[n, H]``, in the same dtype.
+        """
+        m: Any = module
+        rows, kind = x.float(), experts_kind(module)
+        up = self.up(rows, threads)
+        if kind == "slices":
+            act = activation_of_block(m)
+            inner = act(up) if self.gate is None else act(self.gate(rows, threads)) * up
+        elif self.gate is None:
+            inner = m.act_fn(up)
+        else:
+            gate = self.gate(rows, threads)
+            if kind == "dbrx":
+                inner = m.mlp.activation_fn(gate) * up
+            elif kind == "llama4" or not hasattr(m, "_apply_gate"):
+                inner = m.act_fn(gate) * up
+            elif expert_form(m).interleaved:
+                inner = m._apply_gate(torch.stack([gate, up], -1).flatten(-2))
+            else:
+                inner = m._apply_gate(torch.cat([gate, up], -1))
+        out = self.down(inner, threads).to(x.dtype)
+        if getattr(m, "has_post_expert_norm", False):
+            out = m.post_expert_norm(out)
+        return out
+
+
+def expert_bytes(matrices: ExpertMatrices, rounded: Kind | None = None) -> int:
+    """Memory of an expert once it is packed."""
+    return sum(_bytes(matrix, rounded) for matrix in (matrices.gate, matrices.up, matrices.down) if matrix is not None)
+
+
+def _bytes(matrix: StoredMatrix, rounded: Kind | None) -> int:
+    kind = packed_kind(matrix.scheme, rounded)
+    return packed_bytes(kind, matrix.outputs, matrix.inputs, matrix.group or matrix.inputs)

@@ -1,0 +1,173 @@
+"""Parts of DeepSeek-V4 and GLM-5.3-Flash as the C library takes them: compressed attention, hyper-connections.
+
+See ``source/attention/compressed.h`` and ``source/blocks/hyper_connections.h``. The structures are field by
+field those of ``source/model.h``.
+"""
+
+from __future__ import annotations
+
+from ctypes import Structure, c_float, c_int32, c_void_p
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from meshmoe.engine.backends.native.weights import ROTATED, TrunkWeights, require
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
+from meshmoe.native.library import LayerTable, MatrixTable, Mixer
+from meshmoe.native.matrix import PANEL, plain_matrix
+
+STREAMS_MAX = 8
+
+
+class ConnectionTable(Structure):
+    """See ``HyperConnection``."""
+
+    _fields_ = (*((name, MatrixTable) for name in ("mix", "up", "share")), ("base", c_void_p), ("scale", c_void_p))
+
+
+class StreamsTable(Structure):
+    """See ``Streams``."""
+
+    _fields_ = (
+        *((name, ConnectionTable) for name in ("mixer_in", "experts_in", "end")),
+        *((name, c_int32) for name in ("count", "rounds")),
+        ("floor", c_float),
+        ("room", c_int32),
+        ("ngrams", c_void_p),
+    )
+
+
+class CompressorTable(Structure):
+    """See ``Compressor``."""
+
+    _fields_ = (("kv", MatrixTable), ("gate", MatrixTable), ("bias", c_void_p), ("norm", c_void_p))
+
+
+class CompressedTable(Structure):
+    """See ``Compressed``."""
+
+    _fields_ = (
+        *((name, CompressorTable) for name in ("own", "index")),
+        ("fixed", c_void_p),
+        *((name, c_int32) for name in ("rate", "span", "picks", "groups")),
+    )
+
+
+def halves(rows: Tensor, rotated: int, before: int = 0) -> Tensor:
+    """Rows of heads, ``[heads, size]``, with neighbours that are rotated against each other in two halves."""
+    own = rows[:, before : before + rotated]
+    return torch.cat([rows[:, :before], own[:, ::2], own[:, 1::2], rows[:, before + rotated :]], 1)
+
+
+def block_numbers(layer: LayerTable) -> int:
+    """Numbers that a block of tokens has for a layer: of each token, and the entries that end there."""
+    own = CompressedTable.from_address(layer.compressed)
+    entry = layer.head_dim if own.own.kv.outputs else 0
+    index = layer.gate.outputs // layer.beta.outputs if layer.beta.outputs else 0
+    entries = max(1, BLOCK_TOKENS // own.rate) if own.rate else 0
+    return int(BLOCK_TOKENS * layer.head_dim + entries * (entry + index))
+
+
+def stream_count(layer: LayerTable) -> int:
+    """How many hidden states a token has behind a layer."""
+    return int(StreamsTable.from_address(layer.streams).count) if layer.streams else 1
+
+
+def by_token(layer: LayerTable) -> bool:
+    """Whether a layer has to know the tokens themselves."""
+    chosen = layer.compressed and CompressedTable.from_address(layer.compressed).fixed
+    return bool(chosen or (layer.streams and StreamsTable.from_address(layer.streams).ngrams))
+
+
+def read_streams(weights: TrunkWeights, config: Any, block: Any, end: Any) -> int:
+    """Describe a layer's hyper-connections; ``end`` makes one hidden state of a token's behind the last layer."""
+    require(config.hc_mult <= STREAMS_MAX, f"{config.hc_mult} streams")
+    return weights.hold(
+        StreamsTable(
+            *(_connection(weights, part.fn, part.base, part.scale) for part in (block.attn_hc, block.ffn_hc)),
+            _connection(weights, end.hc_fn, end.hc_base, end.hc_scale) if hasattr(end, "hc_fn") else ConnectionTable(),
+            *(config.hc_mult, config.hc_sinkhorn_iters, config.hc_eps),
+        )
+    )
+
+
+def read_pools(row: LayerTable, weights: TrunkWeights, module: Any) -> None:
+    """Describe how an indexer makes one key of several tokens' (GLM-5.3-Flash); ``row`` has its matrices."""
+    rate = module.index_kpool
+    require(not module.head_dim % PANEL and ROTATED % rate == 0, f"an indexer's key for every {rate} tokens")
+    require(module.index_kpool_always_select_tail, "tokens that do not see the last ones")
+    gate = weights.pack(plain_matrix(module.index_kpool_compress_gate.data))
+    index = CompressorTable(row.decay, gate, weights.keep(module.index_kpool_compress_ape.data))
+    row.compressed = weights.hold(CompressedTable(index=index, rate=rate, span=rate, picks=row.window // rate))
+
+
+def read_compressed(row: LayerTable, weights: TrunkWeights, config: Any, block: Any) -> None:
+    """Describe DeepSeek-V4's attention.
+
+    Args:
+        row: Of the layer; knows how its heads are rotated.
+        weights: Packs them.
+        config: The model's.
+        block: The decoder layer.
+
+    Raises:
+        UnsupportedModelError: It uses something that the library lacks.
+    """
+    module, own = block.self_attn, CompressedTable()
+    heads, d, groups, rotated = module.num_heads, module.head_dim, config.o_groups, row.rotary_dim
+    require(config.scoring_func == "sqrtsoftplus", f"a router that scores by {config.scoring_func}")
+    require(not any(size % PANEL for size in (config.hidden_size, d, config.o_lora_rank)), "heads of odd sizes")
+    require(d <= 512, f"heads of {d} numbers")
+    row.mixer, row.heads, row.kv_heads, row.head_dim, row.value_dim = Mixer.COMPRESSED, heads, 1, d, d
+    row.window, row.sinks = module.sliding_window, weights.numbers(module, "sinks")
+    row.q_in, row.q_in_norm = weights.matrix(module.q_a_proj), weights.norm(module.q_a_norm)
+    row.q, row.k = (weights.matrix(part, _order(part, d, rotated)) for part in (module.q_b_proj, module.kv_proj))
+    row.k_norm, row.o = _turned(weights, module.kv_norm.weight, d, rotated), weights.matrix(module.o_b_proj)
+    grouped = weights.stored(module.o_a_proj)
+    row.w_uv = weights.heads([grouped.rows(part) for part in torch.arange(grouped.outputs).chunk(groups)])
+    own.groups = groups
+    if module.compressor is not None:
+        _compress(row, own, weights, config, module.compressor)
+    if (fixed := getattr(block.mlp.gate, "tid2eid", None)) is not None:
+        own.fixed = weights.hold(fixed.to(torch.int32, copy=True).contiguous())
+    row.compressed = weights.hold(own)
+
+
+def _compress(row: LayerTable, own: CompressedTable, weights: TrunkWeights, config: Any, module: Any) -> None:
+    own.rate, rotated = module.compress_rate, row.rotary_dim
+    require(ROTATED % own.rate == 0, f"an entry for every {own.rate} tokens")
+    own.span = own.rate * (module.kv_proj.out_features // module.head_dim)
+    own.own = _compressor(weights, module, rotated)
+    indexer = getattr(module, "indexer", None)
+    if indexer is not None:
+        heads, size = indexer.num_heads, indexer.head_dim
+        require(size <= 512 and not size % PANEL and config.index_topk > 0, f"an indexer with keys of {size} numbers")
+        own.picks, own.index = config.index_topk, _compressor(weights, indexer, rotated)
+        row.gate = weights.matrix(indexer.q_b_proj, _order(indexer.q_b_proj, size, rotated))
+        row.beta = weights.matrix(indexer.scorer.weights_proj, times=(heads * size) ** -0.5)
+
+
+def _compressor(weights: TrunkWeights, module: Any, rotated: int) -> CompressorTable:
+    d = module.head_dim
+    order = _order(module.kv_proj, d, rotated)
+    return CompressorTable(
+        weights.matrix(module.kv_proj, order),
+        weights.matrix(module.gate_proj, order),
+        weights.keep(module.position_bias.data[:, order]),
+        _turned(weights, module.kv_norm.weight, d, rotated),
+    )
+
+
+def _order(module: Any, d: int, rotated: int) -> Tensor:
+    """A matrix's outputs, heads of ``d``, as the library rotates the last numbers of each."""
+    return halves(torch.arange(module.out_features).view(-1, d), rotated, d - rotated).reshape(-1)
+
+
+def _turned(weights: TrunkWeights, norm: Tensor, d: int, rotated: int) -> int:
+    return weights.keep(norm.data[halves(torch.arange(d)[None], rotated, d - rotated)[0]])
+
+
+def _connection(weights: TrunkWeights, mix: Tensor, base: Tensor, scale: Tensor) -> ConnectionTable:
+    table = weights.pack(plain_matrix(mix.data), exact=True)
+    return ConnectionTable(mix=table, base=weights.keep(base.data), scale=weights.keep(scale.data))

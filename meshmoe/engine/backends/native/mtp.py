@@ -1,0 +1,250 @@
+"""Tokens guessed by the layer that a model has for it (multi-token prediction), and read by nothing else.
+
+The layer reads, for each token, its last hidden state and the embedding of the token that followed, and has keys and
+values of its own. It knows a sequence from any place on: from the last chunk of a prompt that this node has read to the
+end, from the first written token where peers compute the last layers. Of one whose guesses nobody asked for it reads
+what it has missed when somebody does. Beyond one token it reads its own guesses and outputs.
+
+What it says decides how fast a text is written, never which: so it is rounded more than the model, and may be absent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from ctypes import POINTER, addressof, byref, c_float, c_int32, cast
+from typing import Any
+from weakref import finalize
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from meshmoe.core.ids import ExpertId
+from meshmoe.core.resources import memory
+from meshmoe.core.units import format_size
+from meshmoe.engine.backends.expert_pool import Expert, expert_bytes
+from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.weights import norm_offset, require
+from meshmoe.engine.kvcache.blocks import ROWS_MAX, BlockPool, KvSequence, NoBlocksError
+from meshmoe.model.architecture import find_experts_modules
+from meshmoe.model.experts import expert_shapes, load_expert_matrices
+from meshmoe.model.formats.tensors import aligned_buffer
+from meshmoe.model.mtp import MtpLayer
+from meshmoe.model.trunk import load_trunk
+from meshmoe.native.library import (
+    ROW,
+    Kind,
+    LayerTable,
+    MatrixTable,
+    Mixer,
+    ModelTable,
+    ThreadPool,
+    WorkspaceTable,
+    library,
+)
+from meshmoe.native.matrix import PANEL, Matrix, pack, packed_bytes, plain_matrix
+from meshmoe.native.packed_files import PackedFiles
+
+Floats = NDArray[np.float32]
+
+
+MEMORY_SHARE_MAX = 1 / 8
+"""The part of a box's free memory that the layer may take; more of it serves better for the model's experts."""
+
+
+_ROWS = 256 * PANEL
+"""Rows of a head that are rounded at once."""
+
+
+class MtpModel:
+    """The layer, ready to compute. Read-only, so several engines may share it.
+
+    Attributes:
+        table: For the library: a model of two layers, because before its first one it reads embeddings.
+        native: The layer as a model of its own.
+        size_bytes: Of what it has beside the model's embedding and head.
+    """
+
+    def __init__(
+        self, layer: MtpLayer, main: NativeModel, files: PackedFiles | None = None, *, rounded: bool = True
+    ) -> None:
+        """Pack it.
+
+        Args:
+            layer: Its tensors.
+            main: The model, whose embedding, head and last norm it uses.
+            files: Where packed weights are kept; None to pack them in memory.
+            rounded: Whether plain weights are rounded, those of experts to four bits and others to eight.
+
+        Raises:
+            CheckpointError: Tensors are missing or damaged.
+            UnsupportedModelError: It uses something that the library lacks, or too much memory.
+        """
+        kinds = (Kind.Q8_0, Kind.Q4_0) if rounded else (None, None)
+        count = layer.checkpoint.layers[0].n_experts
+        each_bytes = expert_bytes(expert_shapes(layer.checkpoint, 0, main.dtype), kinds[1])
+        needed_bytes = count * each_bytes
+        require(needed_bytes <= MEMORY_SHARE_MAX * memory().available_bytes, f"{format_size(needed_bytes)} of memory")
+        trunk = load_trunk(layer.checkpoint, main.dtype)
+        module: Any = trunk.module
+        offset = norm_offset(module.model.norm.__class__)
+        self.native = NativeModel(module, find_experts_modules(module), main.dtype, trunk.matrices, kinds[0])
+        self._joining = pack(layer.joining, None, kinds[0])
+        self._embedding_norm, self._hidden_norm = (
+            (norm.float() + offset).numpy() for norm in (layer.embedding_norm, layer.hidden_norm)
+        )
+        kept = _in_memory if files is None else files.load
+
+        def expert(index: int) -> Expert:
+            def packed() -> Mapping[str, Matrix]:
+                stored = load_expert_matrices(layer.checkpoint, ExpertId(0, index), main.dtype)
+                return Expert.of(stored, kinds[1]).matrices
+
+            found = kept(f"mtp-{index:03}", each_bytes, packed)
+            return Expert(found.get("gate"), found["up"], found["down"])
+
+        self._experts = [expert(index) for index in range(count)]
+        self._addresses = np.array([expert.address for expert in self._experts], np.uint64)
+        self._layers = (LayerTable * 2)(LayerTable(moe=-1, mixer=Mixer.NONE, scale=1.0), self.native.layers[0])
+        self._layers[1].experts = self._addresses.ctypes.data
+        self.table = ModelTable.from_buffer_copy(self.native.table)
+        self.table.layers, self.table.layer_count = addressof(self._layers), 2
+        self._head = Matrix(main.table.head)
+        size_bytes = packed_bytes(Kind.Q4_0, self._head.outputs, self._head.inputs)
+        if rounded and self._head.size_bytes > 1.2 * size_bytes:  # others have some four bits
+            self._head = kept("mtp-head", size_bytes, lambda: {"head": quantize_head(self._head)})["head"]
+        self.table.embedding, self.table.head, self._main = main.table.embedding, self._head.table, main
+        self.size_bytes = self.native.token_trunk_bytes + sum(expert.size_bytes for expert in self._experts)
+
+    def join(self, tokens: Sequence[int], hidden: Floats, threads: int) -> Tensor:
+        """The layer's input, ``[n, H]``: tokens, and the last states of those before them, both normalised."""
+        embeddings = np.empty_like(hidden)
+        for row, token in zip(embeddings, tokens, strict=True):
+            library().meshmoe_unpack(byref(self.table.embedding), token, token + 1, row.ctypes.data)
+        parts = [self._normed(embeddings, self._embedding_norm), self._normed(hidden, self._hidden_norm)]
+        return self._joining(torch.from_numpy(np.concatenate(parts, 1)), threads)
+
+    def ended(self, hidden: Floats, table: ModelTable) -> Floats:
+        """Hidden states behind the last norm of a model: this one's or the main one."""
+        weight = np.ctypeslib.as_array(cast(table.norm, POINTER(c_float)), (self._main.hidden,))
+        return self._normed(hidden, weight)
+
+    def told(self, hidden: Floats) -> Floats:
+        """Turn the output of the main model's last layer into this layer's input."""
+        return self.ended(hidden, self._main.table)
+
+    def _normed(self, x: Floats, weight: Floats) -> Floats:
+        found: Floats = x / np.sqrt(np.square(x).mean(1, keepdims=True) + self.table.norm_eps) * weight
+        return found
+
+
+def quantize_head(head: Matrix) -> Matrix:
+    """A coarser head, which is read in half of the time or less: it is a large part of what a guess takes."""
+    panels = aligned_buffer(packed_bytes(Kind.Q4_0, head.outputs, head.inputs))
+    each_bytes = len(panels) // -(-head.outputs // PANEL)
+    for begin in range(0, head.outputs, _ROWS):
+        end = min(begin + _ROWS, head.outputs)
+        room = panels[begin // PANEL * each_bytes : -(-end // PANEL) * each_bytes]
+        part = pack(plain_matrix(torch.from_numpy(head.unpack(begin, end))), None, Kind.Q4_0, room)
+    table = MatrixTable.from_buffer_copy(part.table)
+    table.panels, table.outputs = panels.data_ptr(), head.outputs
+    return Matrix(table, panels)
+
+
+def _in_memory(_name: str, _size_bytes: int, make: Callable[[], Mapping[str, Matrix]]) -> Mapping[str, Matrix]:
+    return make()
+
+
+class MtpSequence:
+    """The layer's own keys and values of a sequence, and the hidden states that it has not read yet."""
+
+    def __init__(self, drafts: MtpDrafts) -> None:
+        self._drafts = drafts
+        self._sequence = KvSequence(drafts.blocks)
+        self._begin = self._end = 0
+        """The positions whose hidden states are here and were not read by the layer."""
+        self._hidden: list[Tensor] = []
+
+    def note(self, begin: int, hidden: Tensor) -> None:
+        """Keep hidden states, ``[n, H]``, of the tokens from position ``begin`` on."""
+        if begin != self._end or begin + len(hidden) - self._begin > ROWS_MAX:  # others lie between, or too many wait
+            self.close()
+            self._begin = begin
+        self._hidden.append(hidden)
+        self._end = begin + len(hidden)
+
+    def guess(self, ids: Sequence[int], choose: Callable[[Tensor, Sequence[int]], int], count: int) -> list[int]:
+        """Guess ``count`` tokens behind ``ids``, of which all but the last one have been read; or none."""
+        if not self._hidden or self._end != len(ids) - 1:
+            return []
+        hidden = self._drafts.model.told(torch.cat(self._hidden).float().numpy())
+        tokens, found = list(ids[self._begin + 1 : self._end + 1]), list[int]()
+        try:
+            while True:
+                logits, hidden = self._drafts.read(self._sequence, tokens, hidden)
+                if not found:
+                    self._hidden, self._begin, length = [], self._end, self._sequence.length
+                found.append(choose(logits, found))
+                if len(found) == count:
+                    break
+                tokens = found[-1:]
+        except (NoBlocksError, MemoryError):  # it goes on without guesses, too
+            self.close()
+            return found
+        self._sequence.truncate(length)
+        return found
+
+    def close(self) -> None:
+        """Forget the sequence."""
+        self._sequence.close()
+        self._hidden, self._begin = [], self._end
+
+
+class MtpDrafts:
+    """The layer within an engine; belongs to the compute thread.
+
+    Attributes:
+        model: The layer.
+        blocks: Room for its keys and values.
+    """
+
+    def __init__(self, model: MtpModel, kv_bytes: int, threads: ThreadPool) -> None:
+        self.model, self.blocks = model, BlockPool(model.native.block_bytes, kv_bytes)
+        self._threads, self._workspace = threads, WorkspaceTable()
+        finalize(self, library().meshmoe_clear, byref(self._workspace))
+
+    def sequence(self) -> MtpSequence:
+        """Begin drafting for one request."""
+        return MtpSequence(self)
+
+    def read(self, sequence: KvSequence, tokens: Sequence[int], hidden: Floats) -> tuple[Tensor, Floats]:
+        """Read tokens, each beside the last state of the one before it.
+
+        Returns:
+            Logits behind the last of them, ``[vocabulary]``, and what is the last state then, ``[1, H]``.
+
+        Raises:
+            NoBlocksError: There is no room for keys and values.
+            MemoryError: The same of memory.
+        """
+        model, native, workspace, begin = self.model, self.model.native, self._workspace, sequence.length
+        sequence.reserve(len(tokens))
+        workspace.threads = self._threads.address
+        if not library().meshmoe_fit(byref(workspace), byref(model.table), len(tokens), 1):
+            raise MemoryError
+        size = np.dtype(ROW).itemsize // 4
+        table = np.ctypeslib.as_array(cast(workspace.rows, POINTER(c_int32)), (len(tokens) * size,)).view(ROW)
+        table[:] = [
+            (sequence.table_at, 0, 0, *native.positions.rotations(at, long=False), at, token, wanted, 1.0, 0, 0)
+            for at, (token, wanted) in enumerate(zip(tokens, [0] * (len(tokens) - 1) + [1], strict=True), begin)
+        ]
+        wide = -(-native.hidden // PANEL) * PANEL
+        x = np.ctypeslib.as_array(cast(workspace.x, POINTER(c_float)), (len(tokens), wide))[:, : native.hidden]
+        x[:] = model.join(tokens, hidden, self._threads.address).numpy()
+        if library().meshmoe_run(byref(model.table), byref(workspace), 1, 2) != 2:
+            raise MemoryError
+        sequence.length = sequence.reading = begin + len(tokens)
+        count = int(model.table.head.outputs)
+        logits = np.ctypeslib.as_array(cast(workspace.logits, POINTER(c_float)), (count,))
+        return torch.from_numpy(logits.copy()), model.ended(x[-1:], model.table)

@@ -1,0 +1,342 @@
+"""Weights of transformers' modules, packed for the C library, and the tables of RoPE that their modules compute."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Mapping, Sequence
+from ctypes import addressof
+from dataclasses import replace
+from functools import cache, cached_property
+from math import log
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from meshmoe.engine.backends.transformers.model import switch_tokens
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
+from meshmoe.model.gguf.names import parts_of
+from meshmoe.native.library import Kind, LayerTable, MatrixTable, Mixer
+from meshmoe.native.matrix import BLOCK, StoredMatrix, dequantize, pack, plain_matrix
+
+
+class UnsupportedModelError(Exception):
+    """The library cannot run a model; the message says what is in the way."""
+
+
+def require(condition: bool, otherwise: str) -> None:
+    """Raise `UnsupportedModelError` unless a condition holds."""
+    if not condition:
+        raise UnsupportedModelError(otherwise)
+
+
+def cache_bytes(layer: LayerTable, kv_dtype: Kind) -> int:
+    """Bytes that a block of keys and values has for a layer. Raises `ValueError` where they cannot be of that kind."""
+    latent, d = layer.mixer == Mixer.LATENT, layer.head_dim
+    if not latent and layer.mixer != Mixer.ATTENTION:
+        return 0
+    numbers = int(BLOCK_TOKENS * (d + layer.decay.outputs if latent else layer.kv_heads * (d + layer.value_dim)))
+    if kv_dtype != Kind.Q8_0:
+        return numbers * (4 if kv_dtype == Kind.F32 else 2)
+    if odd := next((n for n in (d, layer.decay.outputs if latent else layer.value_dim) if n % BLOCK), 0):
+        raise ValueError(f"heads of {odd} numbers are not kept in q8_0: leave --kv-cache-type away")
+    return numbers * (BLOCK + 2) // BLOCK  # two bytes of scale for each 32
+
+
+class TrunkWeights:
+    """Packs a trunk, and owns what comes of it.
+
+    Attributes:
+        size_bytes: Of all packed matrices so far.
+    """
+
+    def __init__(self, trunk: nn.Module, quantized: Mapping[str, StoredMatrix], rounded: Kind | None) -> None:
+        """Of a stripped model.
+
+        Args:
+            trunk: The model.
+            quantized: Matrices by parameter name that the modules do not have.
+            rounded: What plain matrices are rounded to.
+        """
+        self._names = {id(module): name for name, module in trunk.named_modules()}
+        self._quantized, self._rounded = quantized, rounded
+        self._kept: list[object] = []
+        self._used: dict[int, Any] = {}
+        self.size_bytes = 0
+
+    def stored(self, module: Any) -> StoredMatrix:
+        """A module's matrix as published."""
+        weight = module.weight
+        found = self._quantized.get(f"{self._names[id(module)]}.weight")
+        if found is None and (parts := self.parts(module)):  # which stand one after the other
+            found = stacked([parts[name] for name in parts_of(f"{self._names[id(module)]}.weight")])
+        if found is None:
+            require(weight.device.type == "cpu", "weights that are not in this box's memory")
+            found = plain_matrix(weight.data)
+        self._used[id(module)] = module
+        return found
+
+    def parts(self, module: Any) -> dict[str, StoredMatrix]:
+        """The parts of a module's matrix by their names, where it is stored in two (GGUF); else none."""
+        name = f"{self._names[id(module)]}.weight/"
+        return {whole.removeprefix(name): self._quantized[whole] for whole in self._quantized if whole.startswith(name)}
+
+    def matrix(
+        self, module: Any, rows: Tensor | None = None, *, exact: bool = False, times: float = 1.0
+    ) -> MatrixTable:
+        """Pack a module's weight and bias.
+
+        Args:
+            module: A linear layer, an embedding or a router; None for a matrix without outputs.
+            rows: Which outputs, and in which order; None for all.
+            exact: Whether its weights are never rounded.
+            times: What its outputs are multiplied with.
+        """
+        if module is None:
+            return MatrixTable()
+        stored, bias = self.stored(module), getattr(module, "bias", None)
+        bias = None if bias is None else bias.data
+        if rows is not None:
+            stored, bias = stored.rows(rows), None if bias is None else bias[rows]
+        table = self.pack(stored, None if bias is None else bias * times, exact=exact)
+        table.factor *= times
+        return table
+
+    def pack(self, stored: StoredMatrix, bias: Tensor | None = None, *, exact: bool = False) -> MatrixTable:
+        """Pack a matrix."""
+        packed = pack(stored, bias, None if exact else self._rounded)
+        self._kept.append(packed)
+        self.size_bytes += packed.size_bytes
+        return packed.table
+
+    def heads(self, matrices: Iterable[StoredMatrix]) -> int:
+        """Pack a matrix for each head; returns the address of their tables."""
+        tables = [self.pack(matrix) for matrix in matrices]
+        return self.hold((MatrixTable * len(tables))(*tables))
+
+    def hold(self, thing: Any) -> int:
+        """Address of a structure or a tensor, which lives as long as this."""
+        self._kept.append(thing)
+        return int(thing.data_ptr()) if isinstance(thing, Tensor) else addressof(thing)
+
+    def numbers(self, owner: Any, name: str = "weight") -> int | None:
+        """Address of a vector in float32; None where the module has none."""
+        tensor = getattr(owner, name, None)
+        return None if tensor is None else self.keep(tensor.data)
+
+    def norm(self, module: Any) -> int | None:
+        """Address of what a norm multiplies with; None where there is no norm, or it multiplies with nothing."""
+        weight = getattr(module, "weight", None)
+        return None if weight is None else self.keep(weight.data.float() + norm_offset(module.__class__))
+
+    def keep(self, numbers: Tensor) -> int:
+        """Address of a copy in float32."""
+        # A copy also of what is float32 already: the trunk may go.
+        copy = numbers.to(torch.float32, copy=True).contiguous()
+        self._kept.append(copy)
+        return int(copy.data_ptr())
+
+    def release(self) -> None:
+        """Give back the memory of the modules that have been packed."""
+        for module in self._used.values():
+            module.weight = nn.Parameter(torch.empty(0), requires_grad=False)
+        self._used.clear()
+
+
+class TrunkShapes(TrunkWeights):
+    """The same without any weights: nothing is read, packed or taken."""
+
+    def __init__(self, trunk: nn.Module) -> None:
+        """Of a stripped model."""
+        super().__init__(trunk, {}, None)
+
+    def stored(self, module: Any) -> StoredMatrix:
+        """A matrix of the module's shape."""
+        return plain_matrix(torch.empty(module.weight.shape, dtype=torch.float32, device="meta"))
+
+    def pack(self, stored: StoredMatrix, bias: Tensor | None = None, *, exact: bool = False) -> MatrixTable:
+        """The table without panels."""
+        return MatrixTable(outputs=stored.outputs, inputs=stored.inputs)
+
+    def keep(self, numbers: Tensor) -> int:
+        """No address."""
+        return 0
+
+
+def stacked(parts: Sequence[StoredMatrix]) -> StoredMatrix:
+    """The outputs of all; where they are not stored alike they become floats, which changes none of them."""
+    if len({part.scheme for part in parts}) > 1:
+        return plain_matrix(torch.cat([torch.from_numpy(dequantize(part)) for part in parts]))
+    return replace(parts[0], outputs=sum(part.outputs for part in parts), codes=torch.cat([one.codes for one in parts]))
+
+
+def transposed(matrix: StoredMatrix) -> StoredMatrix:
+    """``W'``; scales would no longer fit, so few-bit weights become floats, which changes none of them."""
+    plain = matrix.scheme in ("F32", "F16", "BF16")
+    return plain_matrix((matrix.codes if plain else torch.from_numpy(dequantize(matrix))).T)
+
+
+@cache
+def norm_offset(kind: Any) -> float:
+    """The number that a kind of norm adds to its weights: 1 where these are stored as differences from 1."""
+    probe = kind(1)
+    with torch.no_grad():
+        probe.weight.zero_()
+        return float(probe(torch.ones(1, dtype=torch.float32)).round()) if not isinstance(probe, nn.LayerNorm) else 0.0
+
+
+ROTATED = 256
+"""RoPE's tables are made for this many positions at a time, always the same ones, so that their bits are the same."""
+
+_KNOWN = ("default", "linear", "llama3", "yarn", "longrope", "proportional")
+
+_HALVES = (
+    "GptOssRotaryEmbedding",
+    "DeepseekV2RotaryEmbedding",
+    "DeepseekV4RotaryEmbedding",
+    "Llama4TextRotaryEmbedding",
+)
+"""These modules tell one half, which holds for both."""
+
+
+class RopeTables:
+    """RoPE: the cosines and sines by which queries and keys are rotated, from a model's own module.
+
+    For one kind of layers, or for two where they differ; without any for models that need none.
+
+    Attributes:
+        switch_tokens: See `CacheTraits`.
+    """
+
+    def __init__(self, config: Any, module: Any, dtype: torch.dtype) -> None:
+        """Of a model.
+
+        Args:
+            config: Its configuration.
+            module: What makes its rotations; None for none.
+            dtype: What it computes in.
+
+        Raises:
+            UnsupportedModelError: They depend on more than a token's place.
+        """
+        rope = getattr(config, "rope_parameters", None) or {}
+        for one in [rope, *(value for value in rope.values() if isinstance(value, dict))]:
+            kind = one.get("rope_type", "default")
+            # Hunyuan calls a base that is stretched once "dynamic".
+            require(
+                kind in _KNOWN or bool(one.get("alpha")),
+                f"position frequencies of kind {kind}, which change with every token of a text",
+            )
+        self.switch_tokens = switch_tokens(config)
+        self._module, self._dtype = module, dtype
+        self._sharpened = float(rope.get("llama_4_scaling_beta") or getattr(config, "attn_scale", 0) or 0)
+        self._sharpened_each: int = rope.get("original_max_position_embeddings") or 1
+        self._counts_itself = hasattr(config, "floor_scale")
+        if self._counts_itself:
+            self._sharpened_each = config.floor_scale
+        by_layer = module is not None and "layer_type" in inspect.signature(module.forward).parameters
+        self._types: list[str] = config.layer_types if by_layer else []
+        if "compress" in rope:  # DeepSeek-V4 names its kinds otherwise
+            self._types = ["main" if one == "sliding_attention" else "compress" for one in self._types]
+        self._kinds: list[str | None] = [*sorted(set(self._types))] or [None]
+        require(len(self._kinds) <= 2, "more than two kinds of positions")
+        self._made: dict[tuple[str | None, bool], list[tuple[Tensor, Tensor]]] = {}
+        self._tables: dict[tuple[int, bool], list[tuple[int, int]]] = {}
+        """Addresses of a block's tables, and the bytes of a position in each."""
+
+    def of(self, attention: Any) -> tuple[int, int]:
+        """Which kind a layer has, and how many numbers of its heads are rotated."""
+        if self._module is None:
+            return 0, 0
+        kind = self._kinds.index(self._types[attention.layer_idx]) if len(self._kinds) > 1 else 0
+        return kind, self._block(self._kinds[kind], 0, long=False)[0].shape[1]
+
+    def rotations(self, position: int, *, long: bool) -> tuple[int, int, int, int]:
+        """Addresses of a position's RoPE tables, cosines and sines, each ``[rotary dim]`` float32, for both kinds.
+
+        Args:
+            position: Of the token.
+            long: Whether with the frequencies of a text that is longer than the model's switch (LongRoPE).
+        """
+        if self._module is None:
+            return 0, 0, 0, 0
+        block, row = divmod(position, ROTATED)
+        tables = self._tables.get((block, long))
+        if tables is None:
+            made = [numbers for kind in self._kinds for numbers in self._block(kind, block, long=long)]
+            tables = [(numbers.data_ptr(), numbers.shape[1] * numbers.element_size()) for numbers in made]
+            tables = self._tables[block, long] = [*tables, (0, 0), (0, 0)][:4]
+        (cos, size), (sin, _), (other_cos, other_size), (other_sin, _) = tables
+        return cos + row * size, sin + row * size, other_cos + row * other_size, other_sin + row * other_size
+
+    def rotated(self, begin: int, end: int, *, long: bool) -> NDArray[np.int64]:
+        """The `rotations` of positions that follow each other: ``[4, end - begin]``."""
+        found = np.zeros((4, end - begin), np.int64)
+        for block in range(begin // ROTATED, -(-end // ROTATED) if self._module is not None else 0):
+            first, last = max(begin, block * ROTATED), min(end, (block + 1) * ROTATED)
+            for at, kind in enumerate(self._kinds):
+                for side, numbers in enumerate(self._block(kind, block, long=long)):
+                    size = numbers.shape[1] * numbers.element_size()
+                    places = np.arange(first - block * ROTATED, last - block * ROTATED)
+                    found[2 * at + side, first - begin : last - begin] = numbers.data_ptr() + places * size
+        return found
+
+    def turned(self, positions: NDArray[np.int32]) -> tuple[NDArray[np.int64], object]:
+        """As `rotated`, of rows whose positions have three parts each: ``[3, n]``; and what has to live as long.
+
+        The numbers are those of tokens, so that a row has the same whatever is beside it.
+        """
+        whole = [self._block(None, number, long=False) for number in range(int(positions.max()) // ROTATED + 1)]
+        (first, second), made = self._parts, []
+        for side in range(2):
+            table = torch.cat([block[side] for block in whole])
+            rows = [table[torch.from_numpy(one).long()] for one in positions]
+            made.append(torch.where(first, rows[0], torch.where(second, rows[1], rows[2])).contiguous())
+        found = np.zeros((4, positions.shape[1]), np.int64)
+        for side, numbers in enumerate(made):
+            found[side] = numbers.data_ptr() + np.arange(len(numbers)) * numbers.shape[1] * numbers.element_size()
+        return found, made
+
+    @cached_property
+    def _parts(self) -> list[Tensor]:
+        """Which frequencies follow the first part of a position, and which the second."""
+        turns = []
+        for part in range(2):
+            position = torch.zeros(3, 1, 1, dtype=torch.int64)
+            position[part] = 1
+            _, sin = self._module(torch.zeros(1, 1, dtype=torch.float32), position_ids=position)
+            turns.append(sin[0, 0] != 0)
+        return turns
+
+    def query_scales(self, begin: int, end: int) -> float | list[float]:
+        """The `query_scale` of positions that follow each other."""
+        return [self.query_scale(at) for at in range(begin, end)] if self._sharpened else 1.0
+
+    def query_scale(self, position: int) -> float:
+        """A factor of a token's queries: some models sharpen them in long texts."""
+        if not self._sharpened:
+            return 1.0
+        return 1.0 + self._sharpened * log(1 + (position + self._counts_itself) // self._sharpened_each)
+
+    def _block(self, kind: str | None, number: int, *, long: bool) -> tuple[Tensor, Tensor]:
+        blocks = self._made.setdefault((kind, long), [])
+        while len(blocks) <= number:
+            blocks.append(self._rotate(kind, len(blocks) * ROTATED, long=long))
+        return blocks[number]
+
+    def _rotate(self, kind: str | None, begin: int, *, long: bool) -> tuple[Tensor, Tensor]:
+        positions = torch.arange(begin, begin + ROTATED)
+        if self.switch_tokens is not None:
+            # The module looks at the highest position to tell how long the text is.
+            last = torch.tensor([self.switch_tokens])
+            positions = torch.cat([positions, last]) if long else positions.clamp(max=self.switch_tokens - 1)
+        options = {} if kind is None else {"layer_type": kind}
+        found = self._module(torch.zeros(1, 1, dtype=self._dtype), position_ids=positions.unsqueeze(0), **options)
+        if isinstance(found, Tensor):  # complex numbers, for neighbours
+            found = found.real, found.imag
+        cos, sin = (part[0, :ROTATED].float() for part in found)
+        if type(self._module).__name__ in _HALVES:
+            cos, sin = torch.cat([cos, cos], -1), torch.cat([sin, sin], -1)
+        return cos.contiguous(), sin.contiguous()

@@ -1,0 +1,256 @@
+"""The engine for families that the C library does not know: transformers' modules compute their trunk.
+
+A text's rows go through the model's own forward, in a greenlet that stops between layers: where the next ones are
+computed by a peer, it goes on behind them with what comes back. Whatever may park the job, its own greenlet does.
+
+torch's products have other bits for other numbers of rows. So a text is always cut at the same places, its rows are
+computed apart from other texts', and no tokens are guessed ahead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from time import perf_counter
+from typing import Any
+
+import greenlet
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from meshmoe.engine.backends.base import Backend, Batch, Run
+from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
+from meshmoe.engine.backends.transformers.experts import Answers, aligned, compute_layer, current_runner
+from meshmoe.engine.backends.transformers.model import TransformersModel, new_cache
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, BlockPool, KvSequence, Row, State
+from meshmoe.engine.remote_interface import PipelineError, RemoteExperts
+from meshmoe.engine.runtime.job import Job
+from meshmoe.engine.speculative import OFF
+from meshmoe.model.architecture import ExpertsModule
+from meshmoe.native.library import ThreadPool
+
+_BLOCK_BYTES_MIN = 1024
+"""For models whose caches do not grow."""
+
+
+class TransformersBackend(Backend):
+    """See the module."""
+
+    steady = False
+
+    def __init__(
+        self,
+        model: TransformersModel,
+        config: Any,
+        layers: Sequence[ExpertsModule],
+        pool: ExpertPool,
+        remote: RemoteExperts | None,
+        kv_bytes: int,
+        threads: ThreadPool,
+    ) -> None:
+        blocks = _Caches(max(_BLOCK_BYTES_MIN, BLOCK_TOKENS * model.cache.token_bytes), kv_bytes)
+        super().__init__(model, blocks, remote, threads, OFF)
+        self.model, self.config, self.layers, self.pool = model, config, layers, pool
+
+    def batch(self, job: Job) -> Batch:
+        """See `Backend.batch`."""
+        return TransformersBatch(self, job)
+
+    def chunk(self, begin: int, prompt: int, length: int) -> int | None:
+        """See `Backend.chunk`."""
+        return self.model.cache.piece(begin, prompt, length)
+
+    def serve(self, layer: int, experts: Sequence[Expert], rows: Sequence[Sequence[int]], hidden: Tensor) -> Tensor:
+        """See `Backend.serve`."""
+        module, threads = self.layers[layer].module, self.threads.address
+        held = zip(experts, rows, strict=True)
+        return torch.cat([expert.compute(module, hidden[list(own)], threads) for expert, own in held])
+
+
+class _Caches(BlockPool):
+    """Counts the room that transformers' caches take: a text's own is its state, and the blocks hold nothing."""
+
+    def new_state(self) -> State:
+        """See `BlockPool`."""
+        return _Cache(self)
+
+
+class _Cache(State):
+    """A text's cache; it cannot go back, nor be shared.
+
+    Attributes:
+        cache: Of transformers; None before the first pass.
+        length: Tokens that all layers computed here have read.
+        reading: The same with those under way; -1 after a pass that has not ended.
+    """
+
+    possible = True
+    count = 0
+
+    def __init__(self, pool: BlockPool) -> None:
+        super().__init__(pool)
+        self.cache: Any = None
+        self.length = self.reading = 0
+
+    def reserve(self) -> None:
+        """It has room."""
+
+    def begin(self, digests: Sequence[bytes]) -> int:
+        """Nothing is shared."""
+        return 0
+
+    def go_back(self, length: int) -> int:
+        """Forget all tokens, unless all are wanted."""
+        if length and length == self.length == self.reading:
+            return length
+        self.cache, self.length, self.reading = None, 0, 0
+        return 0
+
+    def publish(self, digests: Sequence[bytes], first: int, length: int) -> None:
+        """Nothing is shared."""
+
+
+class TransformersBatch(Batch):
+    """See `Batch`."""
+
+    def __init__(self, engine: TransformersBackend, job: Job) -> None:
+        super().__init__(engine, job)
+        self.engine = engine
+        self.hidden = torch.empty(0)
+        """``[R, H]``: the rows between two layers."""
+        self._readings: list[SequencePass] = []
+        self._routed: NDArray[np.int32] = np.zeros((0, 0, 0), np.int32)
+        self._held: NDArray[np.bool_] = np.zeros((0, 0, 0), np.bool_)
+
+    def _open(self, rows: Sequence[Row], lengths: dict[KvSequence, int], runs: Sequence[Run]) -> None:
+        model = self.engine.model
+        self._routed = np.full((len(self.engine.layers), len(rows), model.top_k), -1, np.int32)
+        self._held = np.zeros(self._routed.shape, np.bool_)
+        self.hidden = torch.zeros(len(rows), model.hidden, dtype=model.dtype)
+        self._readings = []
+        for _, begin, end, position in runs:
+            self._readings.append(SequencePass(self, slice(begin, end), rows[begin:end], position))
+
+    def _release(self) -> None:
+        for reading in self._readings:
+            reading.close()
+        self._readings = []
+
+    def _compute(self, begin: int, end: int) -> None:
+        began, waited_s = perf_counter(), self.peers.waited_s
+        for reading in self._readings:
+            reading.compute(begin, end)
+        self.computed_s += perf_counter() - began - (self.peers.waited_s - waited_s)
+
+    def _put(self, hidden: Tensor, rows: slice | list[int]) -> None:
+        self.hidden[rows] = hidden
+
+    def _hidden(self) -> Tensor:
+        return self.hidden
+
+    def _logits(self) -> Sequence[Tensor]:
+        return [row for reading in self._readings if reading.logits is not None for row in reading.logits.float()]
+
+    def _chosen(self) -> NDArray[np.int32]:
+        return self._routed
+
+    def _here(self, chosen: NDArray[np.int32]) -> NDArray[np.bool_]:
+        return self._held
+
+    def compute_experts(
+        self, reading: SequencePass, experts: ExpertsModule, hidden: Tensor, index: Tensor, weights: Tensor
+    ) -> Tensor:
+        """Compute a layer's experts for one text; see `LayerRunner.run`."""
+        reading.in_job(self._look)
+        layer, place, away = experts.layer, reading.place, list[int]()
+
+        def ask(wanted: dict[int, list[int]]) -> Answers:
+            away.extend(wanted)
+            call = self.peers.ask(layer, aligned(hidden), wanted)
+            return Answers(partial(reading.in_job, partial(self.peers.outputs, call)), call.abandon)
+
+        found = compute_layer(experts, hidden, index, weights, self.engine.pool, reading.threads, ask)
+        chosen = index.reshape(place.stop - place.start, -1).numpy()
+        chosen = np.where(chosen < experts.n_experts, chosen, -1)
+        self._routed[layer, place, : chosen.shape[1]] = chosen
+        self._held[layer, place, : chosen.shape[1]] = (chosen >= 0) & ~np.isin(chosen, away)
+        return found
+
+
+class SequencePass:
+    """One text's rows on their way through the model's forward; a `LayerRunner`.
+
+    Attributes:
+        place: Of these rows in the batch.
+        logits: Of those that want them, once they are behind the last layer.
+    """
+
+    def __init__(self, batch: TransformersBatch, place: slice, rows: Sequence[Row], position: int) -> None:
+        state = rows[0].sequence.state
+        assert isinstance(state, _Cache)
+        if state.reading != position:
+            raise PipelineError("what comes before is not remembered", forgotten=True)
+        self.place, self.position, self.threads = place, position, batch.engine.threads.address
+        self.logits: Tensor | None = None
+        self._batch, self._model, self._rows, self._state = batch, batch.engine.model, rows, state
+        self._wanted = [at for at, row in enumerate(rows) if row.logits]
+        self._begin = self._end = 0
+        self._forward = greenlet.greenlet(self._read)
+        state.reading = position + len(rows)
+
+    def compute(self, begin: int, end: int) -> None:
+        """Compute layers; behind the last of all the logits, too. On the job's greenlet."""
+        self._begin, self._end = begin, end
+        asked = self._forward.switch()
+        while asked is not None:
+            try:
+                found = asked()
+            except BaseException as error:
+                asked = self._forward.throw(error)
+            else:
+                asked = self._forward.switch(found)
+
+    def close(self) -> None:
+        """End the forward; if not all of the text has been read by now, it has to be read again."""
+        begun, until = bool(self._forward) or self._forward.dead, self.position + len(self._rows)
+        if self._forward:
+            self._forward.throw()
+        if self._rows[0].sequence.length >= until:
+            self._state.length = until
+        elif begun:
+            self._state.reading = -1
+        elif self._state.reading == until:
+            self._state.reading = self.position
+
+    def in_job(self, function: Callable[[], Any]) -> Any:
+        """Have the job's greenlet call a function, which may park it."""
+        return self._forward.parent.switch(function)
+
+    def run(self, experts: ExpertsModule, hidden: Tensor, index: Tensor, weights: Tensor) -> Tensor:
+        """See `LayerRunner.run`."""
+        return self._batch.compute_experts(self, experts, hidden, index, weights)
+
+    def enter(self, layer: int, hidden: Tensor, compute: Callable[[Tensor], Any]) -> Any:
+        """Compute the layer, or leave it out; stop before it where others have to be computed first."""
+        between = self._batch.hidden
+        if layer == self._end:
+            between[self.place] = hidden[0]
+            self._forward.parent.switch(None)
+        if layer < self._begin:
+            return between[self.place].unsqueeze(0).clone() if layer == self._begin - 1 else hidden
+        out = compute(hidden)
+        if layer == len(self._model.moe) - 1 and not self._wanted:
+            between[self.place] = out[0]
+            self._forward.parent.switch(None)  # for good: nobody wants what is behind
+        return out
+
+    def _read(self) -> None:
+        current_runner.set(self)
+        state = self._state
+        if state.cache is None:
+            state.cache = new_cache(self._batch.engine.config, self._model.cache)
+        tokens = [row.token for row in self._rows]
+        logits, state.cache = self._model.read(tokens, self.position, state.cache, self._wanted)
+        self.logits = logits if self._wanted else None

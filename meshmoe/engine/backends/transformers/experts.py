@@ -1,0 +1,269 @@
+"""One layer's experts, wherever they are, where transformers' modules compute the rest.
+
+The order within a layer call: group the router's choice, take references to the resident experts' weights, send out one
+call for all missing experts, compute the resident ones, then wait for the rest, and sum.
+
+Exactness. An expert computes exactly its own rows, gathered into fresh memory, here as at a peer: kernels choose their
+path by shape and alignment, so that is what makes the bits equal. The sum is stock eager's: each output times its
+router weight, rounded to the hidden dtype, added into zeros in ascending order of experts. The router's weights stay
+here.
+"""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, NamedTuple, Protocol
+
+import torch
+import torch.nn.functional as functional
+from torch import Tensor, nn
+from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
+
+from meshmoe.core.ids import ExpertId
+from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
+from meshmoe.model.architecture import ExpertsModule, experts_kind, find_experts_modules
+from meshmoe.model.formats.tensors import ALIGNMENT_BYTES
+
+CALL_ROWS_MAX = 8192
+"""Tokens in one step at most; peers accept no more in a call."""
+
+
+class LayerRunner(Protocol):
+    """Computes the experts of a layer when a forward pass of transformers' modules comes to them.
+
+    Attributes:
+        position: Tokens of the text before those that it reads.
+        threads: See `meshmoe.native.library.ThreadPool`.
+    """
+
+    position: int
+    threads: int
+
+    def run(self, experts: ExpertsModule, hidden: Tensor, index: Tensor, weights: Tensor) -> Tensor:
+        """Compute a layer's routed experts.
+
+        Args:
+            experts: The layer.
+            hidden: ``[T, H]``, its input.
+            index: ``[T, k]`` integer, the router's choice; from ``experts.n_experts`` on these are identity experts.
+            weights: ``[T, k]``, the router's weights.
+
+        Returns:
+            ``[T, H]`` in the dtype of ``hidden``.
+        """
+        ...
+
+    def enter(self, layer: int, hidden: Tensor, compute: Callable[[Tensor], Any]) -> Any:
+        """Come to a layer with its input ``[1, T, H]``; returns its output, by ``compute`` or otherwise."""
+        ...
+
+
+current_runner: ContextVar[LayerRunner] = ContextVar("current_runner")
+"""The runner of the forward pass under way. Each greenlet has a context of its own, so requests do not mix."""
+
+
+class Answers(NamedTuple):
+    """A call to peers that is on its way.
+
+    Attributes:
+        wait: Returns the outputs of each expert, once they are there.
+        abandon: Nobody wants them any more.
+    """
+
+    wait: Callable[[], dict[int, Tensor]]
+    abandon: Callable[[], None]
+
+
+def compute_layer(
+    experts: ExpertsModule,
+    hidden: Tensor,
+    index: Tensor,
+    weights: Tensor,
+    pool: ExpertPool,
+    threads: int | None,
+    ask: Callable[[dict[int, list[int]]], Answers],
+) -> Tensor:
+    """See `LayerRunner.run`; ``ask`` has peers compute experts, told the rows of each that is not in the pool."""
+    grouping = group_by_expert(index, weights)
+    held, missing = list[tuple[Group, Expert | None]](), dict[int, list[int]]()
+    for group in grouping.groups:
+        expert = pool.get(ExpertId(experts.layer, group.expert))
+        if expert is None and group.expert < experts.n_experts:
+            missing[group.expert] = group.rows.tolist()
+        else:
+            held.append((group, expert))
+    answers = ask(missing) if missing else None
+    outputs: dict[int, Tensor] = {}
+    try:
+        for group, expert in held:
+            x = gather_rows(hidden, group.rows)
+            outputs[group.expert] = x if expert is None else expert.compute(experts.module, x, threads)
+    except BaseException:
+        if answers is not None:
+            answers.abandon()
+        raise
+    if answers is not None:
+        outputs |= answers.wait()
+    return combine(hidden, grouping, outputs, _sum_dtype(experts.module, hidden, weights))
+
+
+def _sum_dtype(module: nn.Module, hidden: Tensor, weights: Tensor) -> torch.dtype:
+    """The dtype that stock eager sums in: the hidden states', but nemotron_h's in the router weights'.
+
+    Slices are parts of one sum, which it rounds once.
+    """
+    if experts_kind(module) == "slices":
+        return torch.float32
+    return weights.dtype if type(module).__name__ == "NemotronHExperts" else hidden.dtype
+
+
+IMPLEMENTATION = "meshmoe"
+
+
+def bind_experts(trunk: nn.Module) -> tuple[ExpertsModule, ...]:
+    """Make every MoE layer of ``trunk`` call `current_runner`: one function for every family.
+
+    Decorated families take it from transformers' own registry, under the name ``meshmoe``. Families without the
+    decorator get the same function bound on the instance. Llama 4 scales an expert's input by the router's weight
+    instead of its output, and gets its block's forward replaced. So does a dense block, whose slices are all called.
+
+    Args:
+        trunk: A stripped transformers model.
+
+    Returns:
+        The MoE layers, in the model's order.
+    """
+    layers = find_experts_modules(trunk)
+    for experts in layers:
+        module: Any = experts.module
+        module.meshmoe = experts
+        if experts.kind == "decorated":
+            module.config._experts_implementation = IMPLEMENTATION
+        elif experts.kind == "slices":
+            module.forward = types.MethodType(_all_slices, module)
+        elif experts.kind == "llama4":
+            experts.parent.forward = types.MethodType(_llama4_block, experts.parent)
+        else:
+            module.forward = types.MethodType(_routed_experts, module)
+    return layers
+
+
+def _routed_experts(module: Any, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
+    hidden = hidden_states.reshape(-1, hidden_states.shape[-1])
+    out = current_runner.get().run(module.meshmoe, hidden, top_k_index, top_k_weights)
+    return out.view(hidden_states.shape)
+
+
+def _all_slices(module: Any, hidden_states: Tensor) -> Tensor:
+    """A dense block's forward: every token calls each of its slices."""
+    tokens, count = hidden_states.shape[:-1].numel(), module.meshmoe.n_experts
+    ones = torch.ones(tokens, count, dtype=hidden_states.dtype)
+    return _routed_experts(module, hidden_states, torch.arange(count).expand(tokens, count), ones)
+
+
+def _llama4_block(block: Any, hidden_states: Tensor) -> tuple[Tensor, Tensor]:
+    """Llama4TextMoe.forward without the experts that it would compute on zeros."""
+    hidden = hidden_states.reshape(-1, block.hidden_dim)
+    logits = functional.linear(hidden, block.router.weight)
+    values, chosen = torch.topk(logits, block.top_k, dim=1)
+    scores = torch.sigmoid(values.float()).to(hidden.dtype)
+    scaled = (hidden.unsqueeze(1) * scores.unsqueeze(-1)).reshape(-1, block.hidden_dim)
+    ones = torch.ones(chosen.numel(), 1, dtype=hidden.dtype)
+    routed = current_runner.get().run(block.experts.meshmoe, scaled, chosen.reshape(-1, 1), ones)
+    out: Tensor = block.shared_expert(hidden)
+    out.add_(routed.view(hidden.shape[0], block.top_k, -1).sum(dim=1))
+    return out, logits
+
+
+ALL_EXPERTS_FUNCTIONS.register(IMPLEMENTATION, _routed_experts)
+
+
+_ROW_0 = torch.zeros(1, dtype=torch.int64)
+
+
+class Group(NamedTuple):
+    """The rows of one expert in a layer call.
+
+    Attributes:
+        expert: Its index in the layer.
+        rows: ``[n]`` int64, the tokens routed to it, in canonical order.
+    """
+
+    expert: int
+    rows: Tensor
+
+
+class Grouping(NamedTuple):
+    """A router's choice, in canonical order.
+
+    Attributes:
+        groups: One an expert, ascending.
+        weights: ``[P, 1]``, the router's weights of the (token, slot) pairs, group after group, in the router's dtype.
+    """
+
+    groups: list[Group]
+    weights: Tensor
+
+
+def group_by_expert(index: Tensor, weights: Tensor) -> Grouping:
+    """Group the (token, slot) pairs of a router's choice by expert.
+
+    The one canonical order: experts ascend, and within an expert the pairs go by slot, then by token. It is the order
+    of transformers' eager forward, which matters to the last bit: some kernels round a row of a matrix product
+    differently in another place among its neighbours (seen with MKL on an AVX-512 machine, not on an older one).
+
+    Args:
+        index: ``[T, k]`` integer, the experts chosen for each token.
+        weights: ``[T, k]``, the router's weights.
+    """
+    tokens, k = index.shape
+    if tokens == 1:  # a decode step: half of all calls, and Python is faster than six tensor operations
+        chosen = index[0].tolist()
+        order = sorted(range(k), key=chosen.__getitem__)
+        return Grouping([Group(chosen[slot], _ROW_0) for slot in order], weights[0, order].unsqueeze(1))
+    # Slot after slot, so that a stable sort keeps the pairs of an expert in canonical order.
+    experts_of_pairs, pairs = torch.sort(index.t().reshape(-1), stable=True)
+    experts, counts = torch.unique_consecutive(experts_of_pairs, return_counts=True)
+    groups = map(Group, experts.tolist(), torch.split(pairs % tokens, counts.tolist()))
+    return Grouping(list(groups), weights.t().reshape(-1)[pairs].unsqueeze(1))
+
+
+def gather_rows(hidden: Tensor, rows: Tensor) -> Tensor:
+    """The rows of ``hidden`` (``[T, H]``) that an expert computes: contiguous and aligned, here as at a peer."""
+    return aligned(hidden) if hidden.shape[0] == rows.shape[0] == 1 else hidden.index_select(0, rows)
+
+
+def aligned(hidden: Tensor) -> Tensor:
+    """``hidden`` itself where it is contiguous and aligned, else a copy that is."""
+    # Kernels choose their path by alignment, so inputs start on this boundary on every node (torch allocates so).
+    if hidden.is_contiguous() and hidden.data_ptr() % ALIGNMENT_BYTES == 0:
+        return hidden
+    return hidden.clone(memory_format=torch.contiguous_format)
+
+
+def combine(hidden: Tensor, grouping: Grouping, outputs: dict[int, Tensor], dtype: torch.dtype) -> Tensor:
+    """Sum the experts' outputs as stock eager does: weighted, rounded to ``dtype``, added in ascending order.
+
+    Args:
+        hidden: ``[T, H]``, for shape and dtype of the result.
+        grouping: The layer's groups.
+        outputs: For each expert, ``[n, H]``: the outputs for its group's rows.
+        dtype: What the sums are kept in.
+
+    Returns:
+        ``[T, H]`` in the dtype of ``hidden``.
+    """
+    pairs = torch.cat([outputs[group.expert] for group in grouping.groups])
+    weighted = (pairs * grouping.weights).to(dtype)
+    total = torch.zeros_like(hidden, dtype=dtype)
+    # Expert by expert: one index_add_ of all pairs would round bfloat16 once a token, stock rounds once an expert.
+    if hidden.shape[0] == 1:
+        for row in weighted.unbind():
+            total += row
+    else:
+        parts = torch.split(weighted, [group.rows.shape[0] for group in grouping.groups])
+        for group, part in zip(grouping.groups, parts, strict=True):
+            total.index_add_(0, group.rows, part)
+    return total.to(hidden.dtype)

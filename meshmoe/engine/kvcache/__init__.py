@@ -1,0 +1,1 @@
+"""The paged KV cache with prefix caching, in memory and on disk."""

@@ -1,0 +1,334 @@
+"""A model ready to serve: the trunk with its MoE layers bound, the tokenizer, and what the engine must know of them."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import torch
+from torch import nn
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.core.ids import ExpertId
+from meshmoe.engine.backends.expert_pool import Expert, expert_bytes
+from meshmoe.engine.backends.native.families import FAMILIES
+from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.mtp import MtpModel
+from meshmoe.engine.backends.native.weights import UnsupportedModelError
+from meshmoe.engine.backends.transformers.experts import bind_experts
+from meshmoe.engine.backends.transformers.model import CacheTraits, TransformersModel
+from meshmoe.model.architecture import ExpertsModule
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.config_file import brief
+from meshmoe.model.experts import expert_shapes, load_expert_matrices
+from meshmoe.model.layout import MoeLayer
+from meshmoe.model.mtp import open_mtp
+from meshmoe.model.store.source import WeightSource
+from meshmoe.model.tokenizer import load_tokenizer
+from meshmoe.model.trunk import Trunk, load_trunk
+from meshmoe.native.cuda import open_gpus
+from meshmoe.native.gpu import Device, GpuError
+from meshmoe.native.library import Kind
+from meshmoe.native.packed_files import SIZE_BYTES_MIN, PackedFiles
+
+_log = logging.getLogger(__name__)
+
+SAMPLING_FIELDS = ("temperature", "top_k", "top_p", "min_p", "repetition_penalty")
+"""Fields of generation_config.json that have the same meaning here."""
+
+Decode = Literal["auto", "lean", "generic"]
+
+KvCacheType = Literal["auto", "q8_0"]
+
+Rounding = Literal["published", "8bit", "4bit"]
+"""The precision that plain weights are rounded to when loaded: ``4bit`` means 4 bits for experts and 8 for the rest."""
+
+_TRUNK_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_0, "4bit": Kind.Q8_0}
+_EXPERT_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_0, "4bit": Kind.Q4_0}
+
+
+ARITHMETIC = 1
+"""Grows with every change after which the same weights and tokens give other bits: nodes that differ in it do not
+compute for each other."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedModel:
+    """The part of a model that every node holds. Read-only after loading, so several engines may share it.
+
+    Attributes:
+        trunk: The stock causal language model without routed experts.
+        tokenizer: Its transformers tokenizer.
+        config: Its transformers configuration (of the text model).
+        layers: The MoE layers, by ordinal.
+        experts: All routed experts, layer by layer.
+        dtype: What trunk and experts compute in.
+        context_length: Tokens of prompt and answer together, at most.
+        vocabulary_size: Number of token ids that the model can read.
+        eos_ids: Tokens that end a text.
+        cache: How its key-value cache behaves.
+        expert_bytes: Size of an expert in memory, by layer ordinal.
+        native: What the C library computes forwards with; None where somebody else does.
+        modules: What transformers' modules compute them with; None likewise.
+        cards: Where engines compute it beside the processor; none for the processor alone.
+        gpu_wanted: Whether an engine that cannot use the cards is to fail rather than to go on without.
+        rounded: What an expert's plain weights are rounded to, if anything.
+        files: Where packed experts are kept and mapped from; None where they stay in memory, and then a pool's capacity
+            must not exceed the box's.
+        mtp: The layer that guesses tokens ahead, where the checkpoint has one that can be computed.
+        sizes: See `meshmoe.engine.backends.base.ModelSizes`.
+        sampling: How its authors want it to be sampled: fields of `SamplingParams`, as far as they name any.
+        never: Tokens that they never want to be written, and those that must not come first.
+    """
+
+    trunk: nn.Module
+    tokenizer: Any
+    config: Any
+    layers: tuple[ExpertsModule, ...]
+    experts: tuple[ExpertId, ...]
+    dtype: torch.dtype
+    context_length: int
+    vocabulary_size: int
+    eos_ids: frozenset[int]
+    cache: CacheTraits
+    expert_bytes: tuple[int, ...]
+    native: NativeModel | None
+    modules: TransformersModel | None
+    gpus: tuple[Device, ...]
+    gpu_wanted: bool
+    rounded: Kind | None
+    files: PackedFiles | None
+    mtp: MtpModel | None
+    sizes: TransformersModel | NativeModel
+    sampling: dict[str, float]
+    never: tuple[tuple[int, ...], tuple[int, ...]]
+
+    def load_expert(self, source: WeightSource, expert: ExpertId) -> Expert:
+        """Load an expert, ready to compute; on any thread.
+
+        Args:
+            source: Of this model.
+            expert: Which.
+
+        Raises:
+            CheckpointError: It is not here, damaged, or cannot be read.
+        """
+        dtype = _kept_in(source, [source.layout.layer_of(expert)], self.dtype)
+
+        def packed() -> Expert:
+            return Expert.of(load_expert_matrices(source, expert, dtype), self.rounded)
+
+        if self.files is None:
+            loaded = packed()
+        else:
+            name, size_bytes = f"{expert.layer:03}-{expert.index:03}", self.expert_bytes[expert.layer]
+            found = self.files.load(name, size_bytes, lambda: packed().matrices)
+            loaded = Expert(found.get("gate"), found["up"], found["down"])
+        loaded.table.up.limit = getattr(self.layers[expert.layer].module, "limit", 0.0)
+        return loaded
+
+    @property
+    def numbers(self) -> str:
+        """The precision that it computes in, in words."""
+        kept = self.native is not None and self.native.table.kv_dtype == Kind.Q8_0
+        return str(self.dtype).removeprefix("torch.") + (", keys and values in q8_0" if kept else "")
+
+    @property
+    def divisible(self) -> bool:
+        """Whether runs of its layers can be computed apart from each other, so that nodes do that for one another."""
+        return self.modules is None or self.modules.divisible
+
+
+def load_model(
+    source: WeightSource,
+    dtype: torch.dtype | None = None,
+    decode: Decode = "auto",
+    device: Device | list[Device] | torch.device | str | None = None,
+    weights: Rounding = "published",
+    files: Callable[[str], PackedFiles] | None = None,
+    mtp: bool = False,
+    kv_cache_type: KvCacheType = "auto",
+) -> LoadedModel:
+    """Load the trunk and the tokenizer, and bind the MoE layers.
+
+    Args:
+        source: A checkpoint, or a node's store with the trunk in it.
+        dtype: To compute in; None for the checkpoint's own.
+        decode: ``lean`` for the C library, ``generic`` for transformers' modules, ``auto`` for the library where it
+            knows the family.
+        device: Cards to compute on, or ``cuda`` for the box's; ``auto`` if there are any; None for the processor.
+        weights: What plain weights are rounded to.
+        files: Finds the place for packed weights, told how they are rounded; None to pack them in memory.
+        mtp: Whether to load the layer that guesses tokens, if there is one.
+        kv_cache_type: ``q8_0`` to keep keys and values in eight bits, ``auto`` for the dtype.
+
+    Raises:
+        CheckpointError: Something is missing, damaged, or of no use; or ``lean`` was asked for and cannot be had.
+        GpuError: A card was asked for that cannot be used.
+    """
+    dtype = dtype or source.dtype
+    tokenizer = load_tokenizer(source.directory)
+    trunk = load_trunk(source, dtype)
+    module = trunk.module
+    layers = bind_experts(module)
+    try:
+        native = (
+            None if decode == "generic" else _native_model(source, trunk, layers, dtype, weights, decode, kv_cache_type)
+        )
+        if native is None and kv_cache_type != "auto":
+            raise CheckpointError(f"{source.origin}: only the C library has --kv-cache-type: leave it away")
+        modules = None if native else TransformersModel(trunk, layers, module.config, dtype)
+        own = native or modules
+        assert own is not None
+    except RuntimeError as error:  # torch's, of shapes that do not fit: the model has just computed for the first time
+        raise CheckpointError(
+            f"{source.origin}: this {source.family} model cannot compute: {brief(error)}; "
+            "compare its config.json with the published one"
+        ) from error
+    rounded = _EXPERT_KINDS[weights]
+    sizes = _expert_bytes(source, dtype, rounded)
+    gpus, gpu_wanted = _gpus(device, native)
+    wishes = {name: getattr(module.generation_config, name, None) for name in SAMPLING_FIELDS}
+    place: PackedFiles | None = None
+    if files is not None and max(sizes) >= SIZE_BYTES_MIN:
+        with contextlib.suppress(OSError):
+            stored = str(_kept_in(source, source.layers, dtype)).removeprefix("torch.")
+            place = files(stored if weights == "published" else weights)
+    return LoadedModel(
+        trunk=module,
+        tokenizer=tokenizer,
+        config=source.config,
+        layers=layers,
+        experts=tuple(ExpertId(layer.layer, index) for layer in layers for index in range(layer.n_experts)),
+        dtype=dtype,
+        context_length=source.context_length,
+        vocabulary_size=int(module.get_input_embeddings().num_embeddings),  # type: ignore[operator]
+        eos_ids=_eos_ids(module, tokenizer),
+        cache=own.cache,
+        expert_bytes=sizes,
+        native=native,
+        modules=modules,
+        gpus=gpus,
+        gpu_wanted=gpu_wanted,
+        rounded=rounded,
+        files=place,
+        mtp=_mtp_model(source, native, place)
+        if mtp and native is not None and isinstance(source, Checkpoint)
+        else None,
+        sizes=own,
+        sampling={name: wish for name, wish in wishes.items() if isinstance(wish, int | float) and wish >= 0},
+        never=(_tokens(module, "suppress_tokens"), _tokens(module, "begin_suppress_tokens")),
+    )
+
+
+def _tokens(module: Any, name: str) -> tuple[int, ...]:
+    """A list of tokens in generation_config.json."""
+    vocabulary = module.get_input_embeddings().num_embeddings
+    found = getattr(module.generation_config, name, None) or ()
+    return tuple(token for token in found if isinstance(token, int) and 0 <= token < vocabulary)
+
+
+def _native_model(
+    source: WeightSource,
+    trunk: Trunk,
+    layers: tuple[ExpertsModule, ...],
+    dtype: torch.dtype,
+    weights: Rounding,
+    decode: Decode,
+    kv_cache_type: KvCacheType,
+) -> NativeModel | None:
+    try:
+        kept = Kind.Q8_0 if kv_cache_type == "q8_0" else None
+        return NativeModel(trunk.module, layers, dtype, trunk.matrices, _TRUNK_KINDS[weights], kept)
+    except ValueError as error:
+        raise CheckpointError(f"{source.origin}: {error}") from error
+    except UnsupportedModelError as error:
+        if decode == "lean":
+            known = ", ".join(sorted(FAMILIES))
+            raise CheckpointError(
+                f"{source.directory}: the C library cannot compute it: {error}; use generic or auto (families: {known})"
+            ) from error
+        _log.info("transformers' modules compute this model: %s", error)
+        return None
+
+
+def _mtp_model(source: Checkpoint, native: NativeModel, files: PackedFiles | None) -> MtpModel | None:
+    """The layer that guesses tokens; without it a model writes the same."""
+    try:
+        layer = open_mtp(source)
+        return None if layer is None else MtpModel(layer, native, files)
+    except (CheckpointError, UnsupportedModelError, ValueError) as error:
+        _log.info("the model's own layer for it guesses no tokens: %s", error)
+        return None
+
+
+def _gpus(
+    device: Device | list[Device] | torch.device | str | None, native: NativeModel | None
+) -> tuple[tuple[Device, ...], bool]:
+    """The cards to compute on, and whether somebody insists."""
+    if device is None or str(device) == "cpu":
+        return (), False
+    insists = device != "auto"
+    try:
+        if isinstance(device, str | torch.device):
+            found = open_gpus(None if device == "auto" else torch.device(device).index)
+            gpus = found if insists else [gpu for gpu in found if not gpu.integrated]
+            if not gpus:
+                raise GpuError(f"{found[0].name} shares the box's memory; --device cuda uses it all the same")
+        else:
+            gpus = device if isinstance(device, list) else [device]
+        if native is None:
+            raise GpuError("cards compute only the families that the C library knows")
+        if native.gpu_unsupported:
+            raise GpuError(f"cards do not compute {native.gpu_unsupported}")
+        return tuple(gpus), insists
+    except GpuError as error:
+        if insists:
+            raise GpuError(f"no card can be used: {error}; leave --device away, or say cpu") from error
+        if not error.no_gpu:
+            _log.warning("%s: this node computes with its processor", error)
+        return (), False
+
+
+def _expert_bytes(source: WeightSource, dtype: torch.dtype, rounded: Kind | None) -> tuple[int, ...]:
+    """Memory of each layer's experts once they are packed."""
+    known: dict[tuple[object, ...], int] = {}
+
+    def size_of(layer: MoeLayer) -> int:
+        kind = tuple((piece.spec, piece.part, piece.parameter) for piece in layer.pieces)
+        if kind not in known:
+            shapes = expert_shapes(source, layer.ordinal, _kept_in(source, [layer], dtype))
+            try:
+                known[kind] = expert_bytes(shapes, rounded)
+            except ValueError as error:
+                raise CheckpointError(f"{source.origin}: {error}") from error
+        return known[kind]
+
+    return tuple(map(size_of, source.layout.layers))
+
+
+def _kept_in(source: WeightSource, layers: Iterable[MoeLayer], wanted: torch.dtype) -> torch.dtype:
+    """The dtype in which plain experts of some layers are kept: as stored, unless less memory is wanted."""
+    # A configuration may name a narrower dtype than its weights have.
+    pieces = (piece.spec.torch_dtype for layer in layers if layer.plain for piece in layer.pieces)
+    stored = max((source.dtype, *pieces), key=lambda dtype: dtype.itemsize)
+    return wanted if wanted.itemsize < stored.itemsize else stored
+
+
+def _eos_ids(trunk: Any, tokenizer: Any) -> frozenset[int]:
+    """Every token that the tokenizer, the configuration or the generation configuration names as an end.
+
+    They often differ after a fine-tune. A configuration that names none has its family's default, which can be an
+    ordinary token of this vocabulary: ends are tokens that were added to it.
+    """
+    named: set[int] = set()
+    for ids in (
+        tokenizer.eos_token_id,
+        trunk.generation_config.eos_token_id,
+        getattr(trunk.config, "eos_token_id", None),
+    ):
+        named.update([] if ids is None else ids if isinstance(ids, (list, tuple)) else [ids])
+    return frozenset(named & tokenizer.added_tokens_decoder.keys() or named)

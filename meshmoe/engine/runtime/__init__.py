@@ -1,0 +1,1 @@
+"""The compute thread, and the prioritized jobs that run on it."""

@@ -1,0 +1,345 @@
+"""The next token from a row of logits.
+
+All arithmetic is on float32 logits (float64 for the final draw). The same logits, the same seed and the same place in
+the text give the same token, whatever else the node is doing and whatever was drawn before.
+
+The order is the usual one: the tokens that the prescribed form allows, bias, the tokens that the model's authors
+suppress, repetition penalty, frequency and presence penalty, temperature, top-k, top-p, min-p; each sees what the
+former left.
+Log-probabilities are of the model's own distribution, before all that.
+
+The draw is a race. Every token of the vocabulary gets an exponential delay, made of nothing but seed and place. Divided
+by its probability, the shortest wins, and wins with exactly that probability (the Gumbel-max trick, Gumbel 1954, in its
+exponential form). Two distributions that run the same race, a draft's and the model's, agree as often as they are
+alike: at least with probability (1 - d) / (1 + d) at total variation distance d. That is how drafts are checked here
+(Daliri, Musco and Suresh 2024, "Coupling without Communication and Drafter-Invariant Speculative Decoding"): the
+model's own winner is the token, always, and a draft only decides how many of them one pass can tell.
+docs/concepts.md says why not the rejection rule.
+
+The C library finds the winner without sorting (``native/source/sampling.h``). Where that winner is at the edge of a
+filter, it leaves the decision to the definition, which is `distribution`.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from array import array
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping, Sequence
+from ctypes import addressof
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from meshmoe.core.errors import MeshmoeError, RequestError
+from meshmoe.engine.generation import LOGIT_BIAS_MAX, STOP_STRINGS_MAX, TEMPERATURE_MIN, SamplingParams
+from meshmoe.engine.sampling.grammar import Constraint
+from meshmoe.native.library import SamplingTable, ThreadPool, locked_library
+
+LOGPROBS_MAX = 20
+"""Most tokens reported beside a chosen one, as in OpenAI's interface."""
+
+_UNIFORM_MIN = 2.0**-54
+"""In place of the 0 that a uniform number can be: a token without probability must not win by 0 / 0."""
+
+_NUCLEUS_GUESS = 256
+"""Tokens looked at first for top-p; sorting a whole vocabulary of 150,000 takes 10 ms, and is hardly ever needed."""
+
+
+class Choice(NamedTuple):
+    """A chosen token.
+
+    Attributes:
+        token_id: Its id.
+        logprob: Natural logarithm of its probability; None unless asked for.
+        top: The likeliest tokens with theirs, likeliest first; empty unless asked for.
+    """
+
+    token_id: int
+    logprob: float | None
+    top: tuple[tuple[int, float], ...]
+
+
+class Sampler:
+    """Chooses one request's tokens.
+
+    Args:
+        params: How.
+        prompt_ids: For penalties.
+        constraint: Says which tokens may come next; None for all.
+        never: Tokens that the model's authors never want to be written.
+        never_first: Those that must not begin an answer.
+        threads: Share a race of the whole vocabulary, or the races of several texts; None for none.
+    """
+
+    def __init__(
+        self,
+        params: SamplingParams,
+        prompt_ids: Iterable[int],
+        constraint: Constraint | None = None,
+        never: Sequence[int] = (),
+        never_first: Sequence[int] = (),
+        threads: ThreadPool | None = None,
+    ) -> None:
+        self._params = params
+        self._constraint = constraint
+        seed = params.seed if params.seed is not None else secrets.randbits(63)
+        self._key = seed & (1 << 64) - 1
+        self._seen: dict[int, None] = dict.fromkeys(prompt_ids) if params.repetition_penalty != 1.0 else {}
+        self._counted = params.frequency_penalty != 0.0 or params.presence_penalty != 0.0
+        self._counts: Counter[int] = Counter()
+        """How often each token was chosen, where penalties ask for it."""
+        self._last = None if params.penalty_tokens is None else deque(prompt_ids, params.penalty_tokens)
+        """The only tokens that penalties see, where they do not see all."""
+        self._bias = _indexed(params.logit_bias)
+        self._never, self._never_first = (np.array(ids, np.int64) for ids in (never, [*never, *never_first]))
+        self._adjusts = bool(
+            params.logit_bias or never or never_first or self._counted or params.repetition_penalty != 1
+        )
+        temperature = params.temperature if params.temperature >= TEMPERATURE_MIN else 0.0
+        self._table = SamplingTable(self._key, params.top_p, params.min_p, temperature, min(params.top_k, 1 << 30))
+        self._threads = threads or ThreadPool(1)
+        self._scratch: Tensor | None = None
+        """Adjusted logits: the pages of a new copy would take longer than the draw."""
+        self._place = 0
+        """Tokens chosen so far."""
+
+    @property
+    def complete(self) -> bool:
+        """Whether the prescribed form allows nothing more."""
+        return self._constraint is not None and self._constraint.complete
+
+    @staticmethod
+    def sample_batch(samplers: Sequence[Sampler], logits: Sequence[Tensor]) -> list[int]:
+        """Run the next races of several texts on all threads, for `choose`; -1 where one is left to that.
+
+        Args:
+            samplers: Of the texts; they have the same threads.
+            logits: ``[V]`` float32 for each; not changed.
+        """
+        if len(samplers) == 1:
+            return [-1]
+        pairs = zip(samplers, logits, strict=True)
+        entered = {addressof(one._table): one._enter(row, ()) for one, row in pairs if one._constraint is None}
+        tables = array("Q", entered)
+        locked_library().meshmoe_sample_rows(samplers[0]._threads.address, *tables.buffer_info())
+        return [one._table.token if one._constraint is None else -1 for one in samplers]
+
+    def choose(self, logits: Tensor, drawn: int = -1) -> Choice:
+        """Choose the next token.
+
+        Args:
+            logits: ``[V]``, any floating dtype; not changed.
+            drawn: What `sample_batch` has found for them.
+
+        Raises:
+            MeshmoeError: The logits are not numbers, which a damaged checkpoint can cause.
+        """
+        params = self._params
+        logits = logits if logits.dtype is torch.float32 else logits.float()
+        token_id = drawn
+        if token_id < 0:
+            token_id = self._winner(logits if self._constraint is None else self._constraint.allow(logits), ())
+        self._place += 1
+        if self._constraint is not None:
+            self._constraint.accept(token_id)
+        if params.repetition_penalty != 1.0:
+            self._seen[token_id] = None
+        if self._counted:
+            self._counts[token_id] += 1
+        if self._last is not None:
+            self._last.append(token_id)
+        if params.logprobs is None:
+            return Choice(token_id, None, ())
+        logprobs = torch.log_softmax(logits, dim=0)
+        top = torch.topk(logprobs, min(params.logprobs, len(logprobs)))
+        pairs = zip(top.indices.tolist(), top.values.tolist(), strict=True)
+        return Choice(token_id, float(logprobs[token_id]), tuple(sorted(pairs, key=lambda pair: (-pair[1], pair[0]))))
+
+    def guess(self, logits: Tensor, ahead: Sequence[int]) -> int:
+        """The token that `choose` would take for these logits once the tokens ``ahead`` were written. Changes nothing.
+
+        It knows of no prescribed form: a guess that the form does not allow is just a wrong guess.
+
+        Args:
+            logits: ``[V]``, of a draft; not changed.
+            ahead: Tokens drafted since the last chosen one.
+        """
+        return self._winner(logits.to(torch.float32), ahead)
+
+    def _winner(self, logits: Tensor, ahead: Sequence[int]) -> int:
+        scores = self._enter(logits, ahead)
+        found: int = locked_library().meshmoe_sample(self._threads.address, addressof(self._table))
+        return found if found >= 0 else self._winner_by_definition(scores, self._table.place)
+
+    def _enter(self, logits: Tensor, ahead: Sequence[int]) -> Tensor:
+        """Tell the library's table of a race; returns the scores, which have to live until it is run."""
+        scores, table = self._adjusted(logits, ahead) if self._adjusts else logits.contiguous(), self._table
+        table.logits, table.count, table.place = scores.data_ptr(), scores.numel(), self._place + len(ahead)
+        return scores
+
+    def _adjusted(self, logits: Tensor, ahead: Sequence[int]) -> Tensor:
+        """The logits with bias and penalties, and without suppressed tokens."""
+        if self._scratch is None or self._scratch.shape != logits.shape:
+            self._scratch = torch.empty(logits.shape, dtype=torch.float32)
+        params, scores = self._params, self._scratch.numpy()  # torch would wake its threads
+        scores[:] = logits.numpy()
+        if self._bias is not None:
+            scores[self._bias[0]] += self._bias[1]
+        never = self._never if self._place or ahead else self._never_first
+        if len(never):
+            before, scores[never] = scores[never], -math.inf
+            if self._constraint is not None and not np.isfinite(scores).any():
+                scores[never] = before
+        if self._last is not None:
+            counts = Counter(deque([*self._last, *ahead], params.penalty_tokens))
+            seen = list(counts)
+        else:
+            counts = self._counts + Counter(ahead) if ahead else self._counts
+            seen = list(self._seen | dict.fromkeys(ahead) if ahead else self._seen)
+        apply_repetition_penalty(self._scratch, seen, params.repetition_penalty, in_place=True)
+        return apply_frequency_penalties(self._scratch, counts if self._counted else {}, params, in_place=True)
+
+    def _winner_by_definition(self, scores: Tensor, place: int) -> int:
+        params, values = self._params, scores.numpy()
+        best = int(values.argmax())
+        if not math.isfinite(values[best]):
+            raise MeshmoeError("the model's logits are not numbers; verify the checkpoint, it may be damaged")
+        if params.temperature < TEMPERATURE_MIN:
+            return best
+        ids, probs = distribution(scores, params)
+        delays = self._delays(place, len(scores))[ids.numpy()]
+        return int(ids[int((probs.numpy() / delays).argmax())])
+
+    def _delays(self, place: int, vocabulary: int) -> NDArray[np.float64]:
+        """Exponential delays of the race at a place, ``[V]``, above 0; the same in every race there."""
+        uniform = np.random.Generator(np.random.Philox(key=self._key, counter=place << 64)).random(vocabulary)
+        return -np.log1p(-np.maximum(uniform, _UNIFORM_MIN))
+
+
+def apply_repetition_penalty(logits: Tensor, seen: list[int], penalty: float, *, in_place: bool = False) -> Tensor:
+    """Divide the positive and multiply the negative logits of ``seen`` tokens by ``penalty``.
+
+    Args:
+        logits: ``[V]``.
+        seen: Distinct token ids.
+        penalty: 1 changes nothing.
+        in_place: Whether to change the logits, and not a copy.
+    """
+    if penalty == 1.0 or not seen:
+        return logits
+    ids, factor = np.fromiter(seen, np.int64, len(seen)), np.float32(penalty)
+    logits = logits if in_place else logits.clone()
+    values = logits.numpy()[ids]
+    with np.errstate(over="ignore"):  # what is forbidden by the least number stays so
+        logits.numpy()[ids] = np.where(values < 0, values * factor, values / factor)
+    return logits
+
+
+def apply_frequency_penalties(
+    scores: Tensor, counts: Mapping[int, int], params: SamplingParams, *, in_place: bool = False
+) -> Tensor:
+    """Subtract what frequency and presence penalty ask for, as OpenAI's interface defines them.
+
+    Args:
+        scores: ``[V]`` float32.
+        counts: How often each token that has been written was written.
+        params: With the penalties.
+        in_place: Whether to change the scores, and not a copy.
+    """
+    if not counts:
+        return scores
+    ids, times = (np.fromiter(part, np.int64, len(counts)) for part in (counts, counts.values()))
+    costs = (times * params.frequency_penalty + params.presence_penalty).astype(np.float32)
+    scores = scores if in_place else scores.clone()
+    scores.numpy()[ids] -= costs
+    return scores
+
+
+def _indexed(amounts: Sequence[tuple[int, float]]) -> tuple[NDArray[np.int64], NDArray[np.float32]] | None:
+    """Token ids, and float32 amounts to be added to their logits; None if there are none."""
+    if not amounts:
+        return None
+    ids, values = zip(*amounts, strict=True)
+    return np.array(ids, np.int64), np.array(values, np.float32)
+
+
+def distribution(scores: Tensor, params: SamplingParams) -> tuple[Tensor, Tensor]:
+    """The distribution to draw from, after temperature and filters.
+
+    Args:
+        scores: ``[V]`` float32, after the penalty.
+        params: With a temperature that is not greedy.
+
+    Returns:
+        Ids of the tokens left, ``[n]`` int64, and their probabilities, ``[n]`` float64, which sum to 1.
+    """
+    # Relative to the best, so that a tiny temperature cannot overflow.
+    scores = (scores - scores.max()) / params.temperature
+    ids = torch.arange(len(scores))
+    if 0 < params.top_k < len(scores):
+        threshold = torch.topk(scores, params.top_k).values[-1]
+        ids = torch.nonzero(scores >= threshold).squeeze(1)
+    if params.top_p < 1.0:
+        ids = ids[_nucleus(torch.softmax(scores[ids], dim=0), params.top_p)]
+    if params.min_p > 0.0:
+        probs = torch.softmax(scores[ids], dim=0)
+        ids = ids[probs >= params.min_p * probs.max()]
+    return ids, torch.softmax(scores[ids].to(torch.float64), dim=0)
+
+
+def _nucleus(probs: Tensor, top_p: float) -> Tensor:
+    """Positions of the fewest likeliest tokens that together have ``top_p``, likeliest first."""
+    for n in (min(_NUCLEUS_GUESS, len(probs)), len(probs)):
+        best = torch.topk(probs, n)
+        reached = best.values.to(torch.float64).cumsum(0)
+        if float(reached[-1]) >= top_p:
+            break
+    keep = int(torch.searchsorted(reached, top_p)) + 1
+    return best.indices[:keep]
+
+
+def check_params(params: SamplingParams, vocabulary: int) -> None:
+    """Check that sampling parameters make sense.
+
+    Args:
+        params: What was asked for.
+        vocabulary: Tokens that the model knows.
+
+    Raises:
+        RequestError: It names the parameter and its bounds.
+    """
+    checks = {
+        "max_tokens": (params.max_tokens is None or params.max_tokens >= 1, "at least 1"),
+        "temperature": (0 <= params.temperature <= 100, "between 0 and 100"),
+        "top_k": (params.top_k >= 0, "at least 0"),
+        "top_p": (0 < params.top_p <= 1, "above 0 and at most 1"),
+        "min_p": (0 <= params.min_p <= 1, "between 0 and 1"),
+        "repetition_penalty": (0.01 <= params.repetition_penalty <= 100, "between 0.01 and 100"),
+        "frequency_penalty": (-2 <= params.frequency_penalty <= 2, "between -2 and 2"),
+        "presence_penalty": (-2 <= params.presence_penalty <= 2, "between -2 and 2"),
+        "logit_bias": (
+            len(dict(params.logit_bias)) == len(params.logit_bias) <= LOGIT_BIAS_MAX
+            and all(0 <= token < vocabulary and -100 <= bias <= 100 for token, bias in params.logit_bias),
+            f"at most {LOGIT_BIAS_MAX} token ids below {vocabulary}, each with a bias between -100 and 100",
+        ),
+        "stop": (
+            len(params.stop) <= STOP_STRINGS_MAX and all(params.stop),
+            f"at most {STOP_STRINGS_MAX} strings, none of them empty",
+        ),
+        "stop_token_ids": (
+            all(0 <= token < vocabulary for token in params.stop_token_ids),
+            f"token ids below {vocabulary}",
+        ),
+        "logprobs": (
+            params.logprobs is None or 0 <= params.logprobs <= LOGPROBS_MAX,
+            f"between 0 and {LOGPROBS_MAX}",
+        ),
+    }
+    for name, (good, bounds) in checks.items():
+        if not good:
+            raise RequestError(f"{name} is {getattr(params, name)!r:.100}; it must be {bounds}", param=name)

@@ -1,0 +1,478 @@
+"""A card on trial: the processor's bits for all families and for real models, then speed. Figures are told at once."""
+
+from __future__ import annotations
+
+import gc
+import os
+import random
+import sys
+import tempfile
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+from time import perf_counter
+
+import msgspec
+import torch
+import trio
+from torch import Tensor
+
+from meshmoe.core.errors import CapacityError
+from meshmoe.core.files import gguf_files
+from meshmoe.core.resources import memory
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.families import FAMILIES
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts, GpuShare, names_of, reserve_bytes
+from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.engine import Engine, EngineLimits, open_engine
+from meshmoe.engine.generation import GenerationRequest, GenerationStats, SamplingParams, TokenEvent
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
+from meshmoe.engine.loaded_model import LoadedModel, Rounding, load_model
+from meshmoe.engine.runtime.job import Job
+from meshmoe.engine.speculative import OFF
+from meshmoe.lab.bench.gpu_api import Write, open_api
+from meshmoe.lab.bench.gpu_llama import LlamaBench, RowName
+from meshmoe.lab.bench.openai_stream import ServerError
+from meshmoe.lab.bench.turns import Progress
+from meshmoe.lab.models.random_gguf import GgufShape, make_random_gguf
+from meshmoe.lab.models.tiny import TINY_FAMILIES, TINY_VARIANTS, make_tiny_checkpoint
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native.gpu import Device, GpuMemory
+from meshmoe.native.library import ThreadPool
+from meshmoe.node.instance.warm_up import warm_up
+from meshmoe.node.node import SWITCH_S
+
+DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+_NOT_ON_GPUS = {"deepseek_v4", "glm5_next_text", "qwen4_exp_text"}
+GPU_FAMILIES = (*sorted(FAMILIES.keys() & set(TINY_FAMILIES) - _NOT_ON_GPUS), *TINY_VARIANTS)
+"""Those that cards compute."""
+
+_FAR_SEEING = {"deepseek_v32", "glm_moe_dsa", "llama4_text", "minimax_m3_vl_text"}
+"""Those that compute long texts in another way."""
+
+WRITTEN = 64
+STREAMS = ((1, 64), (1, 1000), (1, 4096), (2, 64), (4, 64), (16, 64))
+"""Texts at once, and the tokens that each is begun with."""
+
+API_STREAMS = ((1, 64), (16, 64))
+"""Those of them that are asked for over the API, too."""
+
+PROMPTS = (512, 2048, 4096, 8000)
+PART_STREAMS, PART_PROMPTS = ((1, 64), (4, 64)), (2048,)
+"""The same of a card that has room for half of the experts."""
+
+BITS_PASSES = (1, 2, 4, 16, 700)
+"""Rows of passes whose bits are compared, each followed by a single token."""
+
+BITS_FAR = 4096
+"""Where in a text single tokens are compared besides."""
+
+_KV_BYTES = 16 << 20
+
+_MEMORY_SHARE = 0.7
+"""Of the box's free memory, for a random model."""
+
+
+@dataclass(frozen=True)
+class GpuTrial:
+    """What is tried on a card.
+
+    Attributes:
+        families: Whose bits are compared with tiny models.
+        models: Files to compare bits and to measure with.
+        shape: Of random ones; None for none.
+        layers: That random ones have; 0 for as many as this box has room for.
+        threads: Of the processor beside the card.
+        turns: Medians of this many.
+        llama: The directory of llama.cpp's programs, which measure the same rows; None for none.
+        skip: Parts that are left out: ``bits``, ``whole`` (all experts on the card), ``api``, ``half``.
+    """
+
+    families: Sequence[str] = ()
+    models: Sequence[Path] = ()
+    shape: GgufShape | None = None
+    layers: int = 0
+    threads: int = 1
+    turns: int = 3
+    llama: Path | None = None
+    skip: Collection[str] = ()
+
+
+@dataclass
+class GpuReport:
+    """What came out.
+
+    Attributes:
+        differences: Where bits differed, by model or family; empty where they were equal.
+        figures: In the order of the table.
+    """
+
+    differences: dict[str, list[str]] = field(default_factory=dict)
+    figures: list[GpuFigure] = field(default_factory=list)
+
+    @property
+    def equal(self) -> bool:
+        """Whether all bits were."""
+        return not any(self.differences.values())
+
+
+class GpuFigure(msgspec.Struct, frozen=True):
+    """A row of the table.
+
+    Attributes:
+        model: Its file.
+        what: ``write`` or ``read``; ``api`` is ``write`` as a client of the API sees it.
+        texts: At once.
+        tokens: Of each prompt.
+        rate: Tokens a second, of all texts together; the median of the turns.
+        there: Share of the experts that lay on the card.
+        first_s: Until all texts had their first token.
+        theirs: llama.cpp's rate; None where it was not measured.
+        engine: For ``api``, the rate without the API.
+    """
+
+    model: str
+    what: str
+    texts: int
+    tokens: int
+    rate: float
+    there: float
+    first_s: float = 0.0
+    theirs: float | None = None
+    engine: float | None = None
+
+    def __str__(self) -> str:
+        texts = "one text" if self.texts == 1 else f"{self.texts} texts"
+        what = f"a prompt of {self.tokens:,}" if self.what == "read" else f"{texts} behind {self.tokens:,}"
+        parts = [f"{self.rate:,.1f} tokens/s"]
+        if self.there != 1:
+            parts.append(f"{self.there:.0%} of the experts on the card")
+        if self.engine is not None:
+            parts += [f"{self.rate / self.engine:.1%} of the engine's", f"first token after {self.first_s:.3f} s"]
+        if self.theirs is not None:
+            parts += [f"llama.cpp {self.theirs:,.1f}", f"ratio {self.rate / self.theirs:.2f}"]
+        return f"{self.model}: {what} tokens{' over the API' if self.what == 'api' else ''}: {', '.join(parts)}"
+
+
+# -- bits ------------------------------------------------------------------------------------------------------------
+
+
+class _Alone:
+    """The job of a batch that has its thread for itself."""
+
+    stop = None
+
+    def checkpoint(self) -> None:
+        pass
+
+
+def outputs(residents: ResidentExperts, ids: Sequence[int], chunks: int = 0) -> Iterator[Tensor]:
+    """Logits and hidden states of a prompt, of single tokens, and after tokens that were taken back.
+
+    Args:
+        residents: The model, on a card or not.
+        ids: 40 tokens at least.
+        chunks: So many times 256 tokens are read besides.
+    """
+    with ThreadPool(1) as threads:
+        engine = NativeBackend(residents, None, _KV_BYTES, threads)
+        job: Job = _Alone()  # type: ignore[assignment]
+        batch, text = engine.batch(job), engine.sequence()
+
+        def read(some: Sequence[int]) -> Tensor:
+            return batch.forward([Row(text, token, GenerationStats()) for token in some])
+
+        try:
+            for begin, end in ((0, 19), (19, 20), (20, 21)):
+                yield read(ids[begin:end])
+                yield batch.outcome()
+            text.truncate(20)
+            yield read(ids[30:34])
+            for _ in range(2 * chunks):
+                yield read([ids[at % len(ids)] for at in range(text.length, text.length + 128)])[-1]
+            yield read(ids[:1])
+        finally:
+            batch.close()
+
+
+def equal_shares(model: NativeModel, room_bytes: int, *devices: Device) -> list[GpuShare]:
+    """As many layers for each card, and as much room for experts."""
+    count, cuts = len(model.layers), range(len(devices) + 1)
+    cuts_at = [at * count // len(devices) for at in cuts]
+    return [
+        GpuShare(device, range(*pair), room_bytes // len(devices))
+        for device, pair in zip(devices, pairwise(cuts_at), strict=True)
+    ]
+
+
+def differences(family: str, *devices: Device, chunks: int = 0) -> list[str]:
+    """Where cards differ from the processor, in words, for a tiny model of a family; empty if nowhere."""
+    number, found, chunks = GPU_FAMILIES.index(family), list[str](), chunks or int(family in _FAR_SEEING)
+    rng = random.Random(9)
+    ids = [rng.randrange(3, 288) for _ in range(400)]
+    with tempfile.TemporaryDirectory() as directory:
+        checkpoint = Checkpoint.open(make_tiny_checkpoint(family, Path(directory), seed=5))
+        weights: Rounding = "published" if number % 2 else "4bit"
+        model = load_model(checkpoint, DTYPES[number % 3], "lean", weights=weights)
+        assert model.native is not None
+        pool = resident_pool(model, checkpoint)
+        expected = list(outputs(ResidentExperts(model.native, pool), ids, chunks))
+        for where, room_bytes in (("", 2 * pool.used_bytes), (" with half of the experts", pool.used_bytes // 2)):
+            residents = GpuResidentExperts(model.native, pool, equal_shares(model.native, room_bytes, *devices))
+            pairs = zip(outputs(residents, ids, chunks), expected, strict=True)
+            found += [f"output {at}{where}" for at, (ours, theirs) in enumerate(pairs) if not torch.equal(ours, theirs)]
+            if not residents.placed or (len(residents.placed) < len(model.experts)) != bool(where):
+                found.append(f"{len(residents.placed)} of {len(model.experts)} experts on the card{where}")
+    return found
+
+
+def _kv_bytes(model: LoadedModel, tokens: int) -> int:
+    """Room for so many tokens, and for the states of 20 texts and their snapshots, which get half of it."""
+    assert model.native is not None
+    return 2 * (model.cache.bytes_for(tokens) + 40 * model.native.state_bytes)
+
+
+def passes(residents: ResidentExperts, model: LoadedModel, threads: int) -> Iterator[tuple[str, Tensor, Tensor]]:
+    """What passes of all sizes give: their names, logits and hidden states."""
+    rng = random.Random(2)
+    room_bytes = _kv_bytes(model, BITS_FAR + 2 * sum(BITS_PASSES) + 20 * BLOCK_TOKENS)
+    with ThreadPool(threads) as pool:
+        engine = NativeBackend(residents, None, room_bytes, pool)
+        job: Job = _Alone()  # type: ignore[assignment]
+        batch, long = engine.batch(job), engine.sequence()
+        texts = [engine.sequence() for _ in range(16)]
+
+        def read(name: str, *counts: int) -> tuple[str, Tensor, Tensor]:
+            rows = [
+                Row(text, rng.randrange(3, model.vocabulary_size), GenerationStats(), logits=count - at <= 16)
+                for text, count in zip(texts if len(counts) > 1 else [long], counts, strict=False)
+                for at in range(count)
+            ]
+            most = engine.rows_max
+            some = (rows[at : at + most] for at in range(0, len(rows), most))
+            logits, hidden = zip(*((batch.forward(one), batch.outcome()) for one in some), strict=True)
+            return name, torch.cat(logits), torch.cat(hidden)
+
+        try:
+            for rows in BITS_PASSES:
+                yield read(f"a prompt of {rows}", rows)
+                yield read(f"a token behind {long.length}", 1)
+            for rows in (2, 4, 16):
+                yield read(f"{rows} texts", *[1] * rows)
+                yield read(f"{rows} texts", *[1] * rows)
+            yield read(f"a prompt up to {BITS_FAR}", BITS_FAR - long.length)
+            yield read(f"a token behind {long.length}", 1)
+        finally:
+            batch.close()
+
+
+def model_differences(model: LoadedModel, pool: ExpertPool, threads: int) -> list[str]:
+    """As `differences`, for a model as people use it."""
+    assert model.native is not None
+    room_bytes = sum(device.free_bytes() - reserve_bytes(device) for device in model.gpus)
+    residents = GpuResidentExperts(model.native, pool, equal_shares(model.native, room_bytes, *model.gpus))
+    try:
+        while fill(residents):
+            pass
+        ours = list(passes(residents, model, threads))
+    finally:
+        residents.close()
+    theirs = passes(ResidentExperts(model.native, pool), model, threads)
+    return [
+        name
+        for (name, *found), (_, *expected) in zip(ours, theirs, strict=True)
+        if not all(torch.equal(*pair) for pair in zip(found, expected, strict=True))
+    ]
+
+
+def fill(residents: ResidentExperts) -> bool:
+    """Bring experts to the card; whether more may come."""
+    before = len(residents.placed)
+    residents.refresh()
+    return len(residents.placed) > before
+
+
+# -- speed -----------------------------------------------------------------------------------------------------------
+
+
+def resident_pool(model: LoadedModel, checkpoint: Checkpoint) -> ExpertPool:
+    """All experts of a model, loaded by as many threads as there are processors."""
+    pool = ExpertPool(1 << 50)
+    with ThreadPoolExecutor(os.cpu_count()) as workers:
+        loaded = workers.map(lambda expert: model.load_expert(checkpoint, expert), model.experts)
+        for expert, weights in zip(model.experts, loaded, strict=True):
+            pool.add(expert, weights)
+    return pool
+
+
+class _Trial:
+    """One engine on a card, and what is measured with it."""
+
+    def __init__(self, engine: Engine, name: str, turns: int, theirs: Mapping[RowName, float]) -> None:
+        self._engine, self._name, self._turns, self._theirs = engine, name, turns, theirs
+        self._rng = random.Random(1)
+        self._ours = dict[RowName, float]()
+
+    async def row(self, what: str, texts: int, tokens: int, write: Write | None = None) -> GpuFigure:
+        """Measure with prompts that nobody has read; the engine continues them, or ``write``."""
+        model, rates, firsts_s = self._engine.model, list[float](), list[float]()
+        vocabulary = range(3, min(model.vocabulary_size, model.tokenizer.vocab_size))
+        for turn in range(self._turns + 1):
+            prompts = [self._rng.choices(vocabulary, k=tokens) for _ in range(texts)]
+            times = await (write or self._write)(prompts, 1 if what == "read" else WRITTEN)
+            if turn:  # a pass of a new size prepares something
+                firsts_s.append(max(own[0] for own in times))
+                rates.append(tokens / firsts_s[-1] if what == "read" else _rate(times))
+        gpu, like = self._engine.backend.gpu, ("write" if what == "api" else what, texts, tokens)
+        there = 0 if gpu is None else gpu.experts / len(model.experts)
+        beside = self._theirs.get(like), self._ours.get(like)
+        rate = self._ours[what, texts, tokens] = median(rates)
+        return GpuFigure(self._name, what, texts, tokens, rate, there, median(firsts_s), *beside)
+
+    async def _write(self, prompts: list[list[int]], written: int) -> list[list[float]]:
+        """See `Write`."""
+        sampling = SamplingParams(max_tokens=written, ignore_eos=True)
+        times, began_s = [list[float]() for _ in prompts], perf_counter()
+
+        async def write(prompt: list[int], own: list[float]) -> None:
+            async with self._engine.generate(GenerationRequest(prompt_ids=tuple(prompt), sampling=sampling)) as events:
+                own += [perf_counter() - began_s async for event in events if isinstance(event, TokenEvent)]
+
+        async with trio.open_nursery() as nursery:
+            for pair in zip(prompts, times, strict=True):
+                nursery.start_soon(write, *pair)
+        return times
+
+
+def _rate(times: Sequence[Sequence[float]]) -> float:
+    """Tokens a second from when all texts had begun until all had ended, of when each token of each came."""
+    begin, end = max(own[0] for own in times), max(own[-1] for own in times)
+    begin = begin if begin < end else 0.0
+    return sum(at > begin for own in times for at in own) / (end - begin)
+
+
+def try_gpus(open_gpus: Callable[[], list[Device]], trial: GpuTrial, tell: Progress) -> GpuReport:
+    """Compare bits, then measure.
+
+    Args:
+        open_gpus: Opens all of the box.
+        trial: What to try.
+        tell: Gets each line.
+
+    Raises:
+        GpuError: They cannot be used.
+        CheckpointError: A model is of no use.
+        CapacityError: There is no room for a random one.
+    """
+    devices, report = open_gpus(), GpuReport()
+    tell(f"{names_of(devices)}, {sum(device.free_bytes() for device in devices) / 2**30:.1f} GiB free")
+
+    def compared(name: str, found: list[str]) -> None:
+        report.differences[name] = found
+        tell(f"{name}: {'DIFFERENT: ' + ', '.join(found) if found else 'the same bits'}")
+
+    for family in () if "bits" in trial.skip else trial.families:
+        compared(family, differences(family, *devices))
+
+    def measure(path: Path) -> None:
+        checkpoint = Checkpoint.open(path)
+        model = load_model(checkpoint, device=devices)
+        pool = resident_pool(model, checkpoint)
+        if "bits" not in trial.skip:
+            compared(path.stem, model_differences(model, pool, trial.threads))
+        for part in ("whole", "half"):
+            if part not in trial.skip:
+                report.figures += _measure(path, model, pool, trial, tell, half=part == "half")
+        del model, pool
+        gc.collect()  # the next model needs the box's memory
+
+    for path in trial.models:
+        measure(path)
+    if (shape := trial.shape) is not None:
+        for weights in shape.kinds:
+            layers = trial.layers or _layers_with_room(shape, weights)
+            with tempfile.TemporaryDirectory() as directory:
+                tell(f"writing {layers} of {shape.layers} layers in {weights}")
+                measure(make_random_gguf(Path(directory) / f"{weights}.gguf", shape, weights, layers))
+    return report
+
+
+def _layers_with_room(shape: GgufShape, weights: str) -> int:
+    """How many of a model's layers this box has memory for, beside its embedding and head."""
+    outside, whole = (shape.size_bytes(weights, layers) for layers in (0, shape.layers))
+    room = (memory().available_bytes * _MEMORY_SHARE - outside) / (whole - outside)
+    if room * shape.layers < 1:
+        raise CapacityError("this box has no memory for a layer of a real model: free some, or give --model")
+    return min(shape.layers, int(room * shape.layers))
+
+
+def _measure(
+    path: Path, model: LoadedModel, pool: ExpertPool, trial: GpuTrial, tell: Progress, *, half: bool
+) -> list[GpuFigure]:
+    """Tell the rows of a card that has all experts, or ``half`` of them."""
+    assert model.native is not None
+    most = max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for texts, tokens in STREAMS)
+    kv_bytes = _kv_bytes(model, max(most, *PROMPTS))
+    limits = EngineLimits(threads=trial.threads, drafts=OFF, kv_cache_bytes=kv_bytes)
+    streams = [pair for pair in (PART_STREAMS if half else STREAMS) if pair[1] + WRITTEN <= model.context_length]
+    prompts = [tokens for tokens in (PART_PROMPTS if half else PROMPTS) if tokens < model.context_length]
+    theirs, figures = dict[RowName, float](), list[GpuFigure]()
+
+    def keep(figure: GpuFigure) -> None:
+        figures.append(figure)
+        tell(str(figure))
+
+    async def run(stack: ExitStack) -> None:
+        began_s = perf_counter()
+        async with open_engine(model, pool, limits=limits) as engine:
+            if isinstance(engine.backend, NativeBackend) and isinstance(engine.backend.residents, GpuResidentExperts):
+                stack.callback(engine.backend.residents.close)  # whoever comes next needs the card's memory
+            await warm_up(engine)
+            tell(f"{path.stem}: ready after {perf_counter() - began_s:.1f} s")
+            measured = _Trial(engine, path.stem, trial.turns, theirs)
+            for texts, tokens in streams:
+                keep(await measured.row("write", texts, tokens))
+            for tokens in prompts:
+                keep(await measured.row("read", 1, tokens))
+            if not half and "api" not in trial.skip:
+                async with open_api(engine) as write:
+                    try:
+                        for texts, tokens in API_STREAMS:
+                            keep(await measured.row("api", texts, tokens, write))
+                    except ServerError as error:
+                        tell(f"{path.stem}: {error}")
+
+    needed_bytes = model.native.token_trunk_bytes + kv_bytes + pool.used_bytes // 2
+    rooms = [device.free_bytes() - reserve_bytes(device) for device in model.gpus]
+    if half and sum(rooms) <= needed_bytes and "whole" not in trial.skip:
+        return []  # those rows were of no more than half
+    if trial.llama is not None:  # first, while the card is free
+        offloaded = len(model.native.layers) // 2 if half else 0
+        file = path if path.is_file() else next(iter(gguf_files(path)), path)
+        llama = LlamaBench(trial.llama, file, trial.threads, offloaded, trial.turns, tell)
+        theirs = llama.rates(streams, prompts, WRITTEN)
+    with _as_in_a_node(), ExitStack() as stack:
+        for device, free_bytes in zip(model.gpus, rooms, strict=True):
+            if half and free_bytes > needed_bytes:  # as if other programs had the rest
+                stack.enter_context(closing(GpuMemory(device, free_bytes - needed_bytes)))
+            needed_bytes -= min(needed_bytes, free_bytes)
+        trio.run(run, stack)
+    return figures
+
+
+@contextmanager
+def _as_in_a_node() -> Iterator[None]:
+    """Have the interpreter switch threads and collect garbage as it does in a node."""
+    before_s = sys.getswitchinterval()
+    sys.setswitchinterval(SWITCH_S)
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+        sys.setswitchinterval(before_s)

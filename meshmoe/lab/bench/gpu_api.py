@@ -1,0 +1,82 @@
+"""The API before an engine that is measured, and a client of it.
+
+The client is a process of its own, as people's are: in the server's it would take the interpreter's lock from the steps
+that it times.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+import msgspec
+import trio
+
+import meshmoe
+from meshmoe.lab.bench.openai_stream import ServerError, StreamedAnswer, ask, node_server
+
+if TYPE_CHECKING:
+    from meshmoe.engine.engine import Engine
+    from meshmoe.node.node import Node
+
+Write = Callable[[list[list[int]], int], Awaitable[list[list[float]]]]
+"""Continues prompts at once, by so many tokens each; returns after how many seconds each token of each came."""
+
+
+class _EngineAlone:
+    """What completions need of a node; a real one would load the model again."""
+
+    model_name, model_aliases, fingerprint = "default", (), "bench"
+
+    def __init__(self, engine: Engine) -> None:
+        self.tokenizer, self.sampling = engine.model.tokenizer, engine.model.sampling
+        self.context_tokens, self.generate = engine.model.context_length, engine.generate
+        self.vocabulary_size = engine.model.vocabulary_size
+
+    def require_ready(self) -> None:
+        """It always is."""
+
+
+@asynccontextmanager
+async def open_api(engine: Engine) -> AsyncIterator[Write]:
+    """Serve an engine on a socket of its own; yields what asks it there, which raises `ServerError`."""
+    from meshmoe.api.http.server import serve_api  # the client does without torch
+
+    with tempfile.TemporaryDirectory(prefix="mm-") as directory:
+        path = Path(directory) / "api.sock"
+        command = [sys.executable, "-m", __name__, str(path)]
+
+        async def write(prompts: list[list[int]], written: int) -> list[list[float]]:
+            asked, home = msgspec.json.encode((prompts, written)), Path(meshmoe.__file__).parents[1]
+            try:
+                done = await trio.run_process(command, stdin=asked, capture_stdout=True, capture_stderr=True, cwd=home)
+            except subprocess.CalledProcessError as error:
+                said = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+                raise ServerError(f"the API's client has failed: {said}") from None
+            return msgspec.json.decode(done.stdout, type=list[list[float]])
+
+        async with trio.open_nursery() as nursery:
+            await nursery.start(serve_api, cast("Node", _EngineAlone(engine)), path)
+            yield write
+            nursery.cancel_scope.cancel()
+
+
+async def _ask_all(path: Path, prompts: list[list[int]], written: int) -> list[list[float]]:
+    server, answers = node_server("the API", path), [StreamedAnswer(0.0) for _ in prompts]
+    began_s = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        for prompt, answer in zip(prompts, answers, strict=True):
+            nursery.start_soon(ask, server, prompt, written, answer)
+    if failed := [answer.error for answer in answers if answer.error]:
+        sys.exit(failed[0])
+    return [[at_s - began_s for at_s in answer.arrivals_s] for answer in answers]
+
+
+if __name__ == "__main__":
+    _times = trio.run(_ask_all, Path(sys.argv[1]), *msgspec.json.decode(sys.stdin.buffer.read()))
+    sys.stdout.buffer.write(msgspec.json.encode(_times))

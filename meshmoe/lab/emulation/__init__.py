@@ -1,0 +1,1 @@
+"""Emulated hardware for tests: a GPU and network links."""

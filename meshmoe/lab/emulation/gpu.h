@@ -1,0 +1,339 @@
+/* A card on a processor, for tests without one: kernels (native/card) compiled as C++, each thread of a block with a stack of its
+ * own, one after the other from barrier to barrier. It is slow, and computes what a card does. */
+#pragma once
+#define GPU
+#include <smmintrin.h>
+#include <malloc.h>
+#include <math.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <functional>
+#include <mutex>
+
+#define __global__
+#define __device__
+#define __host__
+#define __constant__
+#define __forceinline__ inline __attribute__((always_inline))
+#define __shared__ static
+#define __restrict__ __restrict
+#define __launch_bounds__(...)
+#define __align__(n) __attribute__((aligned(n)))
+#define __grid_constant__
+
+struct dim3 {
+    unsigned x, y, z;
+    dim3(unsigned x = 1, unsigned y = 1, unsigned z = 1) : x(x), y(y), z(z) {}
+};
+struct float2 {
+    float x, y;
+};
+struct alignas(16) float4 {
+    float x, y, z, w;
+};
+struct alignas(16) uint4 {
+    uint32_t x, y, z, w;
+};
+struct alignas(8) uint2 {
+    uint32_t x, y;
+};
+static inline float2 make_float2(float x, float y) { return {x, y}; }
+static dim3 threadIdx, blockIdx, blockDim, gridDim;
+
+static inline float __fadd_rn(float a, float b) { return a + b; }
+static inline float __fsub_rn(float a, float b) { return a - b; }
+static inline float __fmul_rn(float a, float b) { return a * b; }
+static inline float __fmaf_rn(float a, float b, float c) { return __builtin_fmaf(a, b, c); }
+static inline int __dp4a(int a, int b, int c) {
+    for (int i = 0; i < 4; i++) {
+        c += (int8_t)(a >> 8 * i) * (int8_t)(b >> 8 * i);
+    }
+    return c;
+}
+static inline uint32_t __byte_perm(uint32_t a, uint32_t b, uint32_t s) {
+    uint64_t both = (uint64_t)b << 32 | a;
+    uint32_t r = 0;
+    for (int i = 0; i < 4; i++) {
+        r |= (uint32_t)(both >> 8 * (s >> 4 * i & 7) & 255) << 8 * i;
+    }
+    return r;
+}
+
+/* -- threads ----------------------------------------------------------------------------------------------------------- */
+
+enum { FIBER_STACK = (1 << 16) + 576, FIBERS = 1024 }; /* stacks lie in different sets of the caches */
+enum { READY, AT_BLOCK, AT_WARP, ENDED };
+struct Fiber {
+    void *sp;
+    int state;
+    unsigned from;
+    uint32_t given[6];
+};
+static Fiber fibers[FIBERS];
+static void *fiber_home;
+static int fiber_now;
+static const std::function<void()> *fiber_work;
+
+extern "C" void fiber_switch(void **from, void *to);
+__asm__(".text\n.globl fiber_switch\nfiber_switch:\n"
+        "push %rbp\npush %rbx\npush %r12\npush %r13\npush %r14\npush %r15\n"
+        "mov %rsp, (%rdi)\nmov %rsi, %rsp\n"
+        "pop %r15\npop %r14\npop %r13\npop %r12\npop %rbx\npop %rbp\nret\n");
+
+static void fiber_rest(int state) {
+    Fiber *f = fibers + fiber_now;
+    f->state = state;
+    fiber_switch(&f->sp, fiber_home);
+}
+static void fiber_begin() {
+    (*fiber_work)();
+    fiber_rest(ENDED);
+    abort();
+}
+static inline void __syncthreads() { fiber_rest(AT_BLOCK); }
+static inline void __threadfence() {}
+static inline void __syncwarp(unsigned = 0xffffffffu) { fiber_rest(AT_WARP); }
+static inline uint32_t shuffled(uint32_t v, int from) { /* all 32 of a warp take part */
+    fibers[fiber_now].given[0] = v;
+    __syncwarp();
+    uint32_t r = fibers[fiber_now / 32 * 32 + (from & 31)].given[0];
+    __syncwarp();
+    return r;
+}
+template <class T> static inline T __shfl_xor_sync(unsigned, T v, int with) {
+    uint32_t u;
+    memcpy(&u, &v, 4);
+    u = shuffled(u, (fiber_now & 31) ^ with);
+    memcpy(&v, &u, 4);
+    return v;
+}
+template <class T, class Join> static T reduced(T v, Join join) {
+    fibers[fiber_now].given[0] = v;
+    __syncwarp();
+    for (int away = 1; away < 32; away++) {
+        v = join(v, (T)fibers[fiber_now ^ away].given[0]);
+    }
+    __syncwarp();
+    return v;
+}
+static uint32_t __reduce_max_sync(unsigned, uint32_t v) {
+    return reduced(v, [](uint32_t a, uint32_t b) { return a > b ? a : b; });
+}
+static int __reduce_add_sync(unsigned, int v) { return reduced(v, std::plus<int>()); }
+
+static uint32_t __ballot_sync(unsigned, bool yes) {
+    return reduced((uint32_t)yes << fiber_now % 32, std::bit_or<uint32_t>());
+}
+
+/* With SHIM_ORDER=1, the last warp and its last thread run first. Where a barrier is missing, results differ. */
+static int whose_turn(int turn, int count) {
+    static const int backwards = getenv("SHIM_ORDER") && atoi(getenv("SHIM_ORDER"));
+    return backwards ? count - 1 - turn : turn;
+}
+/* Run a warp as far ahead of the others as a card may: to the block's next barrier. Returns how many threads wait there. */
+static int run_warp(int first, int threads) {
+    for (;;) {
+        int counts[ENDED + 1] = {0};
+        for (int turn = 0; turn < threads; turn++) {
+            fiber_now = first + whose_turn(turn, threads);
+            if (fibers[fiber_now].state != ENDED) {
+                threadIdx = dim3(fiber_now, 0, 0);
+                fiber_switch(&fiber_home, fibers[fiber_now].sp);
+            }
+            counts[fibers[fiber_now].state]++;
+        }
+        if (!counts[AT_WARP]) {
+            return counts[AT_BLOCK];
+        }
+        if (counts[AT_BLOCK]) {
+            fprintf(stderr, "shim: threads wait for each other\n");
+            abort();
+        }
+    }
+}
+static void run_block(int threads) {
+    static char *stacks = (char *)mmap(0, (size_t)FIBERS * FIBER_STACK, PROT_READ | PROT_WRITE,
+                                       MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    for (int i = 0; i < threads; i++) {
+        void **sp = (void **)(stacks + (size_t)(i + 1) * FIBER_STACK - 64);
+        *--sp = 0, *--sp = (void *)fiber_begin;
+        sp -= 6;
+        memset(sp, 0, 48);
+        fibers[i].sp = sp, fibers[i].state = READY;
+    }
+    const int warps = (threads + 31) / 32;
+    for (int left = threads; left;) {
+        left = 0;
+        for (int turn = 0; turn < warps; turn++) {
+            const int first = 32 * whose_turn(turn, warps);
+            left += run_warp(first, threads - first < 32 ? threads - first : 32);
+        }
+    }
+}
+static inline int atomicAdd(int32_t *to, int32_t n) {
+    int32_t was = *to;
+    *to += n;
+    return was;
+}
+/* Shared memory begins with NaNs, and ends where the launch says: a kernel that touches more is stopped by the system. */
+enum { SMEM_BYTES_MAX = 228 << 10 };
+static uint8_t *dynamic_smem;
+static void run_grid(dim3 grid, dim3 block, unsigned smem_bytes, const std::function<void()> &work) {
+    static uint8_t *const smem_end = [] {
+        uint8_t *all = (uint8_t *)mmap(0, 2 * SMEM_BYTES_MAX, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+        mprotect(all, SMEM_BYTES_MAX, PROT_READ | PROT_WRITE);
+        return all + SMEM_BYTES_MAX;
+    }();
+    dynamic_smem = smem_end - (smem_bytes + 15) / 16 * 16;
+    gridDim = grid, blockDim = block, fiber_work = &work;
+    for (unsigned z = 0; z < grid.z; z++) {
+        for (unsigned y = 0; y < grid.y; y++) {
+            for (unsigned x = 0; x < grid.x; x++) {
+                memset(dynamic_smem, 0xff, smem_bytes);
+                blockIdx = dim3(x, y, z); /* in order: decode attention waits for earlier blocks */
+                run_block(block.x * block.y * block.z);
+            }
+        }
+    }
+}
+
+static inline float half_to_float(uint16_t h) { return __builtin_ia32_vcvtph2ps((__v8hi){(short)h})[0]; }
+static inline uint32_t spread_signs(uint32_t a) { return (a >> 7 & 0x01010101u) * 255u; }
+static inline uint32_t choose_bytes(uint32_t low, uint32_t high, uint32_t at) {
+    return __byte_perm(low, high, __byte_perm(at | at >> 4, 0, 0x4420));
+}
+static inline uint32_t choose_or_zero(uint32_t low, uint32_t high, uint32_t at) {
+    return __byte_perm(low, high, at) & __byte_perm(255, 0, at >> 3 & 0x1111);
+}
+static inline void cp_async(void *to, const void *from) {
+    if (((uintptr_t)to | (uintptr_t)from) % 16) {
+        fprintf(stderr, "shim: %p and %p are not aligned\n", to, from), abort();
+    }
+    memcpy(to, from, 16);
+}
+typedef uint8_t *SmemPointer;
+static inline SmemPointer smem_pointer(void *p) { return (SmemPointer)p; }
+static inline void cp_async_to(SmemPointer to, const void *from) { cp_async(to, from); }
+static inline void cp_async_word_to(SmemPointer to, const void *from) {
+    if (((uintptr_t)to | (uintptr_t)from) % 4) {
+        fprintf(stderr, "shim: %p and %p are not aligned\n", (void *)to, from);
+        abort();
+    }
+    memcpy(to, from, 4);
+}
+static inline void cp_async_commit(void) {}
+template <int LEFT> static inline void cp_async_wait(void) {}
+static inline void launch_dependents(void) {}
+static inline void grid_dependency_wait(void) {}
+template <bool PLAIN> static __attribute__((noinline)) void mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) {
+    Fiber *warp = fibers + fiber_now / 32 * 32;
+    const int g = fiber_now % 32 / 4, t = fiber_now % 4;
+    for (int i = 0; i < 4; i++) {
+        fibers[fiber_now].given[i] = a[i];
+    }
+    for (int i = 0; i < 2; i++) {
+        fibers[fiber_now].given[4 + i] = b[i];
+    }
+    __syncwarp();
+    for (int i = 0; i < 4; i++) {
+        __m128i sum = _mm_setzero_si128();
+        for (int k = 0; k < 4; k++) {
+            const uint32_t *weights = warp[4 * g + k].given + i / 2;
+            const __m128i w = _mm_setr_epi32(weights[0], weights[2], 0, 0);
+            const __m128i x = _mm_loadl_epi64((const __m128i *)(warp[4 * (2 * t + i % 2) + k].given + 4));
+            sum = _mm_add_epi32(
+                sum, _mm_madd_epi16(PLAIN ? _mm_cvtepu8_epi16(w) : _mm_cvtepi8_epi16(w), _mm_cvtepi8_epi16(x)));
+        }
+        sum = _mm_hadd_epi32(sum, sum);
+        c[i] += _mm_cvtsi128_si32(_mm_hadd_epi32(sum, sum));
+    }
+    __syncwarp();
+}
+template <bool PLAIN> static inline void mma_s8_from(int32_t from, int32_t *c, const uint32_t *a, const uint32_t *b) {
+    for (int i = 0; i < 4; i++) {
+        c[i] = from;
+    }
+    mma_s8<PLAIN>(c, a, b);
+}
+#define DYNAMIC_SMEM(name) uint8_t *const name = dynamic_smem
+
+/* -- the few functions of a driver that meshmoe uses, by CUDA's names --------------------------------------------------------- */
+
+static std::mutex one_at_a_time;
+extern "C" {
+int64_t emulated_bytes_max = INT64_MAX, emulated_bytes; /* memory of the card, and what of it is taken */
+int emulated_failure;                                   /* what every call says from now on, 0 for success */
+int64_t emulated_launches;                              /* of kernels */
+int64_t emulated_sent; /* transfers to the card with what `emulated_watched` begins with */
+const void *emulated_watched;
+enum { WATCHED_BYTES = 64 };
+int cuLaunchKernel(void *kernel, unsigned x, unsigned y, unsigned z, unsigned bx, unsigned by, unsigned bz,
+                   unsigned room, void *, void **told, void **) {
+    std::lock_guard<std::mutex> guard(one_at_a_time);
+    if (emulated_failure) {
+        return emulated_failure;
+    }
+    if (room > SMEM_BYTES_MAX || bx * by * bz > 1024 || y > 65535 || z > 65535) {
+        return 701;
+    }
+    emulated_launches++;
+    ((void (*)(dim3, dim3, unsigned, const void *))kernel)(dim3(x, y, z), dim3(bx, by, bz), room, told[0]);
+    return 0;
+}
+int cuLaunchKernelEx(const uint32_t *sizes, void *kernel, void **told, void **) {
+    return cuLaunchKernel(kernel, sizes[0], sizes[1], sizes[2], sizes[3], sizes[4], sizes[5], sizes[6], 0, told, 0);
+}
+int cuMemcpyHtoDAsync_v2(uint64_t to, const void *from, size_t size, void *) {
+    if (!to) {
+        return 1;
+    }
+    memcpy((void *)to, from, size);
+    emulated_sent += emulated_watched && memmem(from, size, emulated_watched, WATCHED_BYTES);
+    return 0;
+}
+int cuMemcpyDtoHAsync_v2(void *to, uint64_t from, size_t size, void *) {
+    if (from) {
+        memcpy(to, (const void *)from, size);
+    }
+    return !from;
+}
+int cuMemcpyDtoDAsync_v2(uint64_t to, uint64_t from, size_t size, void *) {
+    memcpy((void *)to, (const void *)from, size);
+    return 0;
+}
+int cuMemsetD8Async(uint64_t to, unsigned char value, size_t size, void *) {
+    memset((void *)to, value, size);
+    return 0;
+}
+int cuStreamSynchronize(void *) { return emulated_failure; }
+int cuMemAlloc_v2(uint64_t *at, size_t size) {
+    void *p;
+    if (emulated_failure) {
+        return emulated_failure;
+    }
+    if (emulated_bytes + (int64_t)size > emulated_bytes_max || posix_memalign(&p, 256, size)) {
+        return 2;
+    }
+    emulated_bytes += malloc_usable_size(p);
+    /* What nobody has written must show: a huge number does in a maximum, NaN in a product with 0. */
+    memset(p, getenv("SHIM_NAN") ? 0xff : 0x7f, size);
+    *at = (uint64_t)p;
+    return 0;
+}
+int cuMemFree_v2(uint64_t at) {
+    emulated_bytes -= malloc_usable_size((void *)at), free((void *)at);
+    return 0;
+}
+int cuEventRecord(void *, void *) { return 0; }
+int cuEventSynchronize(void *) { return 0; }
+int cuCtxSetCurrent(void *) { return 0; }
+int cuMemHostAlloc(void **at, size_t size, unsigned) { return posix_memalign(at, 256, size) ? 2 : 0; }
+int cuMemFreeHost(void *at) {
+    free(at);
+    return 0;
+}
+}

@@ -1,0 +1,121 @@
+"""A card on a processor, for tests without one: the real kernels, compiled as C++ (`gpu.h`)."""
+
+from __future__ import annotations
+
+import ctypes
+import hashlib
+import os
+import shutil
+import subprocess
+from collections.abc import Iterable
+from ctypes import CDLL, byref, c_int, c_int64, c_size_t, c_uint64, c_void_p, cast
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from uuid import uuid4
+
+from meshmoe.core.files import cache_dir
+from meshmoe.native.build import SOURCES, source_files
+from meshmoe.native.gpu import FUNCTIONS, KERNELS, DriverTable, GpuError
+
+_FLAGS = (
+    "-x c++ -std=c++17 -O1 -fno-strict-aliasing -fno-gnu-unique -ffp-contract=off -mavx2 -mfma -mf16c -fPIC -shared -w"
+)
+
+
+class EmulatedGpu:
+    """See `meshmoe.native.gpu.Device`. Needs g++ and a processor with AVX2.
+
+    Attributes:
+        others_bytes: What other programs take of its memory.
+    """
+
+    name = "an emulated card"
+
+    integrated = False
+
+    def __init__(self, memory_bytes: int = 8 << 30, number: int = 0) -> None:
+        """Have a card with so much memory; what is not used costs nothing.
+
+        Cards that compute at the same time need a ``number`` each: kernels keep their threads in variables.
+        """
+        self.memory_bytes, self.others_bytes, self._number = memory_bytes, 0, number
+        self.driver = DriverTable(shared_bytes=99 << 10, multiprocessors=4)
+        compiled = self._compile("")  # the driver alone
+        with NamedTemporaryFile(dir=compiled.parent) as own:  # a copy has its own count of memory, and its own failure
+            self._library = CDLL(shutil.copyfile(compiled, own.name))
+        for field, function in (FUNCTIONS | {"launch_early": "cuLaunchKernelEx"}).items():
+            setattr(self.driver, field, cast(getattr(self._library, function), c_void_p).value)
+        self.take(0)
+
+    def kernels(self, names: Iterable[str], source: str) -> list[int]:
+        """See `Device`."""
+        found = CDLL(str(self._compile(source)))
+        return [int(cast(getattr(found, name), c_void_p).value or 0) for name in names]
+
+    def free_bytes(self) -> int:
+        """See `Device`."""
+        self._check()
+        return self.memory_bytes - self.others_bytes - self.count("bytes")
+
+    def allocate(self, size_bytes: int) -> int:
+        """See `Device`."""
+        address = c_uint64()
+        if error := self._library.cuMemAlloc_v2(byref(address), c_size_t(size_bytes)):
+            raise GpuError(f"{self.name} has no memory left", error)
+        return address.value
+
+    def release(self, address: int) -> None:
+        """See `Device`."""
+        self._library.cuMemFree_v2(c_uint64(address))
+
+    def copy(self, to: int, source: int, size_bytes: int) -> None:
+        """See `Device`."""
+        self._check()
+        ctypes.memmove(to, source, size_bytes)
+
+    def count(self, what: str) -> int:
+        """``launches`` of kernels so far, or how often something with the bytes that `watch` was told was ``sent``."""
+        return c_int64.in_dll(self._library, f"emulated_{what}").value
+
+    def watch(self, address: int) -> None:
+        """See `count`."""
+        c_void_p.in_dll(self._library, "emulated_watched").value = address
+
+    def take(self, size_bytes: int) -> None:
+        """Have another program take so much of its memory, in all."""
+        self.others_bytes = size_bytes
+        c_int64.in_dll(self._library, "emulated_bytes_max").value = self.memory_bytes - size_bytes
+
+    def fail(self, error: int = 719) -> None:
+        """Have every call say this from now on; 0 mends it."""
+        c_int.in_dll(self._library, "emulated_failure").value = error
+
+    def _check(self) -> None:
+        """Raise `GpuError` if the card is lost; a full one still answers calls that need no memory."""
+        code = c_int.in_dll(self._library, "emulated_failure").value
+        error = GpuError(f"{self.name} has failed (error {code})", code)
+        if code and not error.out_of_memory:
+            raise error
+
+    def _compile(self, source: str) -> Path:
+        emulator = Path(__file__).with_name("gpu.h")
+        flags = f"{_FLAGS} {os.environ.get('SHIM_FLAGS', '')}"  # for `make sanitize`
+        digest = hashlib.blake2b(source.encode() + flags.encode(), digest_size=8)
+        for path in (emulator, *sorted(KERNELS.iterdir()), *source_files()):
+            digest.update(path.read_bytes())
+        path = cache_dir() / "emulated" / f"{digest.hexdigest()}.so"
+        if not path.exists():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            part = path.with_suffix(f".{uuid4()}")
+            command = ["g++", *flags.split(), "-include", emulator, "-I", KERNELS, "-I", SOURCES, "-o", part, "-"]
+            done = subprocess.run(list(map(str, command)), input=source, text=True, capture_output=True)
+            if done.returncode:
+                raise GpuError(f"kernels do not compile: {done.stderr[:1000]}")
+            part.replace(path)
+        if self._number:  # the same code with variables of its own
+            own = path.with_suffix(f".{self._number}.so")
+            if not own.exists():
+                shutil.copyfile(path, part := own.with_suffix(f".{uuid4()}"))
+                part.replace(own)
+            path = own
+        return path

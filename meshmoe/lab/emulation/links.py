@@ -1,0 +1,627 @@
+"""A transport over an emulated network: each outgoing link gets delay, rate, jitter, loss and partitions.
+
+No root, no other machine: a decorator around any transport. A parcel waits here until the link model says that it has
+arrived, and is then posted to the inner transport, whose own 0.1 ms or so comes on top. Each node impairs what it
+sends, so a link is impaired both ways if both ends are, and a one-way partition is one end's `block`.
+
+A *partition* looks as it does with TCP underneath: what is sent waits, and goes on its way if the partition ends within
+`BREAK_AFTER_S`; after that the connection is taken for broken, what waits is dropped, and posts are refused as
+unreachable until `unblock`.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import secrets
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import NamedTuple
+
+import msgspec
+import trio
+import zmq
+
+from meshmoe.core.config import LinkShape
+from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Endpoints, Lane
+from meshmoe.lab.emulation.precise_timer import PreciseTimer, open_precise_timer
+from meshmoe.transport.base import (
+    LANE_LIMITS,
+    LinkStats,
+    LossListener,
+    Parcel,
+    ParcelQueue,
+    QueuedParcel,
+    QueueFullError,
+    RelayConnection,
+    Transport,
+    UnreachableError,
+    checked_parcel,
+    open_service_nursery,
+)
+from meshmoe.transport.codec import Frame
+from meshmoe.transport.keyring import Keyring
+from meshmoe.transport.zmq_socket import ZmqSocket
+from meshmoe.transport.zmq_transport import RelaySocket, ZmqTransport
+
+BREAK_AFTER_S = 2.0
+"""Heartbeat interval + timeout of the real transport (`meshmoe.transport.zmq_options`)."""
+
+
+@asynccontextmanager
+async def open_impaired_transport(
+    inner: Transport, links: Mapping[NodeId, LinkShape], seed: int
+) -> AsyncIterator[ImpairedTransport]:
+    """Put emulated links before ``inner``, which must outlive the context.
+
+    Args:
+        inner: Carries the parcels in the end.
+        links: Shape of the link to each peer; peers not named are not impaired.
+        seed: Of jitter and loss; each link draws its own sequence from it.
+    """
+    timer = open_precise_timer()
+    try:
+        async with open_service_nursery() as nursery:
+            kind = ImpairedZmqTransport if isinstance(inner, ZmqTransport) else ImpairedTransport
+            transport = kind(inner, links, seed, nursery, timer)
+            nursery.start_soon(transport._run)
+            try:
+                yield transport
+            finally:
+                transport.close()
+    finally:
+        timer.close()
+
+
+class _EmulatedLink:
+    """What this node has under way to one peer."""
+
+    def __init__(self, peer: NodeId, shape: LinkShape, chance: random.Random) -> None:
+        self.peer = peer
+        self.queues = {lane: ParcelQueue(LANE_LIMITS[lane]) for lane in Lane}
+        self.model = LinkModel(shape, self.queues, chance, trio.current_time())
+        # Arrived, but the inner transport's queue was full: a task per lane waits for room.
+        self.stalled: dict[Lane, deque[QueuedParcel]] = {lane: deque() for lane in Lane}
+        self.breaks_s = math.inf
+        self.broken = False
+        self.due_s = math.inf
+        self.dropped_parcels = 0
+
+    def forget_lane(self, lane: Lane) -> None:
+        """Drop everything on one lane, and wake those who wait for room there."""
+        self.dropped_parcels += self.queues[lane].clear() + self.model.forget_lane(lane) + len(self.stalled[lane])
+        self.stalled[lane].clear()
+
+    def next_event_s(self) -> float:
+        return min(self.model.next_event_s(), self.breaks_s)
+
+
+class ImpairedTransport:
+    """Implements `meshmoe.transport.base.Transport`; made by `open_impaired_transport`."""
+
+    def __init__(
+        self,
+        inner: Transport,
+        links: Mapping[NodeId, LinkShape],
+        seed: int,
+        nursery: trio.Nursery,
+        timer: PreciseTimer,
+    ) -> None:
+        self._inner = inner
+        self._seed = seed
+        self._nursery = nursery
+        self._timer = timer
+        self._timer_s = math.inf
+        self._closed = False
+        self._links = {peer: self._new_link(peer, shape) for peer, shape in links.items()}
+        # Which lanes of which peers were connected, and where to.
+        self._connected: dict[NodeId, Endpoints] = {}
+
+    @property
+    def endpoints(self) -> Endpoints:
+        """See `Transport.endpoints`."""
+        return self._inner.endpoints
+
+    def connect(self, peer: NodeId, endpoints: Endpoints) -> None:
+        """See `Transport.connect`."""
+        self._inner.connect(peer, endpoints)
+        before = self._connected.get(peer)
+        self._connected[peer] = endpoints
+        link = self._links.get(peer)
+        if link is not None and before is not None:
+            for lane in Lane:
+                if before.address(lane) != endpoints.address(lane):
+                    link.forget_lane(lane)
+
+    def disconnect(self, peer: NodeId) -> None:
+        """See `Transport.disconnect`."""
+        self._connected.pop(peer, None)
+        link = self._links.get(peer)
+        if link is not None:
+            for lane in Lane:
+                link.forget_lane(lane)
+        self._inner.disconnect(peer)
+
+    def post(self, peer: NodeId, lane: Lane, frames: Sequence[Frame]) -> None:
+        """See `Transport.post`."""
+        link = self._links.get(peer)
+        if link is None:
+            self._inner.post(peer, lane, frames)
+            return
+        parcel = checked_parcel(frames, LANE_LIMITS[lane])
+        self._check_reachable(link, lane)
+        self._advance(link)
+        if not link.queues[lane].offer(parcel):
+            raise QueueFullError(f"{peer} ({lane.name.lower()} lane) {link.queues[lane].refusal()}")
+        self._plan(link)
+
+    async def send(self, peer: NodeId, lane: Lane, frames: Sequence[Frame]) -> None:
+        """See `Transport.send`."""
+        link = self._links.get(peer)
+        if link is None:
+            await self._inner.send(peer, lane, frames)
+            return
+        size_bytes = checked_parcel(frames, LANE_LIMITS[lane]).size_bytes
+        self._check_reachable(link, lane)
+        await link.queues[lane].wait_for_room(size_bytes)
+        self.post(peer, lane, frames)
+
+    def reachable(self, peer: NodeId, lane: Lane) -> bool:
+        """See `Transport.reachable`."""
+        link = self._links.get(peer)
+        return self._inner.reachable(peer, lane) and not (link is not None and link.broken)
+
+    def connected(self, peer: NodeId, lane: Lane) -> bool:
+        """See `Transport.connected`; of the real connection under the emulated link."""
+        return self._inner.connected(peer, lane)
+
+    def address_of(self, peer: NodeId) -> str | None:
+        """See `Transport.address_of`."""
+        return self._inner.address_of(peer)
+
+    def on_lost(self, listener: LossListener) -> None:
+        """See `Transport.on_lost`; connections that the emulated link breaks are not told of."""
+        self._inner.on_lost(listener)
+
+    async def receive(self, lane: Lane) -> Parcel:
+        """See `Transport.receive`."""
+        return await self._inner.receive(lane)
+
+    def stats(self, peer: NodeId) -> LinkStats:
+        """See `Transport.stats`; what is still on the emulated link does not count as sent."""
+        stats = self._inner.stats(peer)
+        link = self._links.get(peer)
+        dropped = link.dropped_parcels if link is not None else 0
+        return msgspec.structs.replace(stats, dropped_parcels=stats.dropped_parcels + dropped)
+
+    def reshape(self, peer: NodeId, shape: LinkShape) -> None:
+        """Change the link to ``peer``, or begin to impair it; what is in flight keeps its old delay."""
+        link = self._links.get(peer)
+        if link is None:
+            self._links[peer] = self._new_link(peer, shape)
+            return
+        self._advance(link)
+        link.model.shape = shape
+        self._plan(link)
+
+    def block(self, peer: NodeId) -> None:
+        """Let nothing through to ``peer`` any more; a two-way partition takes both ends.
+
+        Raises:
+            KeyError: The link to ``peer`` is not an impaired one.
+        """
+        link = self._links[peer]
+        self._advance(link)
+        if not link.model.blocked:
+            link.model.blocked = True
+            link.breaks_s = trio.current_time() + BREAK_AFTER_S
+        self._plan(link)
+
+    def unblock(self, peer: NodeId) -> None:
+        """End the partition; the emulated connection is back at once, where a real one may take two seconds more."""
+        link = self._links[peer]
+        self._advance(link)
+        link.model.blocked = False
+        link.broken = False
+        link.breaks_s = math.inf
+        self._plan(link)
+
+    def close(self) -> None:
+        """Drop what is under way; called by `open_impaired_transport`."""
+        self._closed = True
+        for link in self._links.values():
+            link.model.blocked = True
+            for queue in link.queues.values():
+                queue.close()
+
+    def _new_link(self, peer: NodeId, shape: LinkShape) -> _EmulatedLink:
+        return _EmulatedLink(peer, shape, random.Random(f"{self._seed}/{peer}"))
+
+    def _check_reachable(self, link: _EmulatedLink, lane: Lane) -> None:
+        if self._closed:
+            raise trio.ClosedResourceError("this transport is closed")
+        endpoints = self._connected.get(link.peer)
+        if endpoints is None:
+            raise UnreachableError(f"{link.peer} is not connected")
+        if not endpoints.port(lane):
+            raise UnreachableError(f"{link.peer} has told no address of its {lane.name.lower()} lane")
+        if link.broken:
+            raise UnreachableError(f"{link.peer} is cut off (emulated partition)")
+        if not self._inner.reachable(link.peer, lane):
+            raise UnreachableError(f"{link.peer} ({lane.name.lower()} lane) has lost its connection")
+
+    def _plan(self, link: _EmulatedLink) -> None:
+        """Work out when this link needs attention next, and see to it that the timer rings by then."""
+        link.due_s = link.next_event_s()
+        if link.due_s < self._timer_s:
+            self._timer_s = link.due_s
+            self._timer.set(link.due_s)
+
+    async def _run(self) -> None:
+        while True:
+            now_s = trio.current_time()
+            for link in self._links.values():
+                if link.due_s <= now_s:
+                    self._advance(link)
+                    link.due_s = link.next_event_s()
+            self._timer_s = min((link.due_s for link in self._links.values()), default=math.inf)
+            self._timer.set(self._timer_s)
+            await self._timer.wait()
+
+    def _advance(self, link: _EmulatedLink) -> None:
+        """Let time pass on a link."""
+        now_s = trio.current_time()
+        for arrival in link.model.advance(now_s):
+            self._deliver(link, arrival)
+        if link.breaks_s <= now_s:
+            link.breaks_s = math.inf
+            link.broken = True
+            for lane in Lane:
+                link.forget_lane(lane)
+
+    def _deliver(self, link: _EmulatedLink, arrival: Arrival) -> None:
+        lane, parcel = arrival
+        stalled = link.stalled[lane]
+        if stalled:
+            stalled.append(parcel)
+            return
+        try:
+            self._inner.post(link.peer, lane, parcel.frames)
+        except UnreachableError:
+            link.dropped_parcels += 1
+            link.forget_lane(lane)
+        except QueueFullError:
+            stalled.append(parcel)
+            link.model.hold(lane, True)
+            self._nursery.start_soon(self._deliver_stalled, link, lane)
+
+    async def _deliver_stalled(self, link: _EmulatedLink, lane: Lane) -> None:
+        """The peer reads slowly: deliver as it does, and let nothing more onto the lane until it has caught up."""
+        stalled = link.stalled[lane]
+        while stalled:
+            parcel = stalled[0]
+            try:
+                await self._inner.send(link.peer, lane, parcel.frames)
+            except UnreachableError:
+                link.forget_lane(lane)
+            # The lane may have been forgotten, and stalled anew, while this waited.
+            if stalled and stalled[0] is parcel:
+                stalled.popleft()
+        self._advance(link)
+        link.model.hold(lane, len(stalled) > 0)  # what has arrived just now may have stalled anew
+        self._plan(link)
+
+
+class ImpairedZmqTransport(ImpairedTransport):
+    """Implements `meshmoe.transport.base.ThreadedTransport`: what relays send passes the emulated links, too."""
+
+    _inner: ZmqTransport
+
+    @property
+    def keyring(self) -> Keyring | None:
+        """See `ThreadedTransport.keyring`."""
+        return self._inner.keyring
+
+    def hand_data(self, take: Callable[[Parcel], None]) -> None:
+        """See `ThreadedTransport.hand_data`."""
+        self._inner.hand_data(take)
+
+    def receive_by(self, receive: Callable[[int], bytes]) -> None:
+        """See `ThreadedTransport.receive_by`."""
+        self._inner.receive_by(receive)
+
+    def post_data(self, peer: NodeId, frames: Sequence[Frame]) -> bool:
+        """See `ThreadedTransport.post_data`; emulated links belong to the trio thread."""
+        return peer not in self._links and self._inner.post_data(peer, frames)
+
+    def open_relay(self, peer: NodeId) -> RelayConnection | None:
+        """See `ThreadedTransport.open_relay`."""
+        real = self._inner.open_relay(peer)
+        if real is None:
+            return None
+        detour = _Detour(real)
+        self._nursery.start_soon(self._carry, peer, detour)
+        return detour
+
+    async def _carry(self, peer: NodeId, detour: _Detour) -> None:
+        with suppress(trio.ClosedResourceError):
+            while True:
+                message = _Relayed(detour.real, (await detour.outlet.recv())[0].bytes)
+                link = self._links.get(peer)
+                if link is None:
+                    message.deliver()
+                elif not link.broken:
+                    self._advance(link)
+                    link.dropped_parcels += not link.queues[Lane.DATA].offer(QueuedParcel(message, len(message[0])))
+                    self._plan(link)
+
+    def _deliver(self, link: _EmulatedLink, arrival: Arrival) -> None:
+        if isinstance(arrival.parcel.frames, _Relayed):
+            arrival.parcel.frames.deliver()
+        else:
+            super()._deliver(link, arrival)
+
+
+class _Detour:
+    """A `RelayConnection` that ends in this process, at ``outlet``; the ``real`` one begins behind the link."""
+
+    def __init__(self, real: RelaySocket) -> None:
+        self._inlet, outlet = (real.raw.context.socket(zmq.PAIR) for _ in range(2))
+        channel = f"inproc://relay-{secrets.token_hex(8)}"
+        outlet.bind(channel)
+        self._inlet.connect(channel)
+        self.real, self.outlet, self.socket = real, ZmqSocket(outlet), self._inlet.underlying
+
+    @property
+    def current(self) -> bool:
+        return self.real.current
+
+    def close(self) -> None:
+        self._inlet.close(0)
+        self.outlet.close()
+        self.real.close()
+
+
+class _Relayed(list[Frame]):
+    """A relay's message as the one frame of a parcel."""
+
+    def __init__(self, real: RelaySocket, content: bytes) -> None:
+        super().__init__([content])
+        self._real = real
+
+    def deliver(self) -> None:
+        with suppress(zmq.ZMQError):  # lost with its connection: home asks again
+            self._real.raw.send(self[0], zmq.NOBLOCK)
+
+
+# Bytes closer to zero than this are rounding.
+_DUST_BYTES = 1e-6
+
+
+class Arrival(NamedTuple):
+    """A parcel that has come out at the other end."""
+
+    lane: Lane
+    parcel: QueuedParcel
+
+
+class _LaneState:
+    def __init__(self, queue: ParcelQueue) -> None:
+        self.queue = queue
+        self.held = False
+        # Of the queue's head; None while it has not begun to leave.
+        self.unsent_bytes: float | None = None
+        self.in_flight: deque[tuple[float, QueuedParcel]] = deque()
+        self.last_arrival_s = -math.inf
+
+
+class LinkModel:
+    """One direction of an emulated link, as arithmetic: no clock, no tasks; times are given and returned.
+
+    - *Rate.* The three lanes are three TCP connections that share the link. It serves those which have something to
+      send equally and infinitely finely (processor sharing), which is what fair queueing approximates packet by packet
+      (RFC 8290's FQ-CoDel, the default of many systems; three TCP connections with equal round trips come close without
+      it). So a probe of 300 bytes beside a bulk transfer takes twice its own time on the wire, and never waits for a
+      chunk to end. Only parcels' bytes are counted; headers would take another 6 % on Ethernet.
+    - *Delay.* Half of the round trip, plus jitter drawn evenly from zero to ``jitter_s`` for every parcel.
+    - *Loss* costs time: see `retransmission_delay_s`.
+    - *Order.* A parcel never arrives before its predecessor on the lane; jitter and loss hold up what is behind them.
+    - *Back-pressure.* A lane that is held sends nothing. A blocked link sends nothing on any lane.
+
+    Departures are worked out late, when the first arrival that could follow from them is due: that halves the wake-ups.
+    Call `advance` before changing anything, so that the past is settled under the old rules.
+
+    Attributes:
+        shape: How the link is.
+        blocked: Whether nothing gets through.
+        settled_s: The time that the link has come to.
+    """
+
+    def __init__(
+        self, shape: LinkShape, queues: Mapping[Lane, ParcelQueue], chance: random.Random, now_s: float
+    ) -> None:
+        """Make an idle link.
+
+        Args:
+            shape: How it is.
+            queues: What each lane has to send; the model pops what has left. Whoever appends calls `advance` before.
+            chance: Where jitter and loss come from.
+            now_s: The time.
+        """
+        self.shape = shape
+        self.blocked = False
+        self.settled_s = now_s
+        self._lanes = {lane: _LaneState(queue) for lane, queue in queues.items()}
+        self._chance = chance
+
+    def hold(self, lane: Lane, held: bool) -> None:
+        """Stop or resume sending on one lane, as a receiver that does not read would."""
+        self._lanes[lane].held = held
+
+    def forget_lane(self, lane: Lane) -> int:
+        """Drop what is under way on ``lane``, and start its queue's head anew; returns how many were dropped."""
+        state = self._lanes[lane]
+        dropped = len(state.in_flight)
+        state.in_flight.clear()
+        state.unsent_bytes = None
+        return dropped
+
+    def advance(self, now_s: float) -> list[Arrival]:
+        """Let time pass until ``now_s``; returns what has arrived, in order."""
+        self._settle(now_s)
+        arrived: list[tuple[float, Arrival]] = []
+        for lane, state in self._lanes.items():
+            while state.in_flight and state.in_flight[0][0] <= now_s:
+                arrival_s, parcel = state.in_flight.popleft()
+                arrived.append((arrival_s, Arrival(lane, parcel)))
+        arrived.sort(key=lambda item: item[0])
+        return [arrival for _, arrival in arrived]
+
+    def next_event_s(self) -> float:
+        """When to call `advance` again, at the latest, if nothing else happens; infinity if nothing will."""
+        next_s = min((state.in_flight[0][0] for state in self._lanes.values() if state.in_flight), default=math.inf)
+        active = self._active()
+        if active:
+            first_departure_s = self.settled_s + min(self._unsent(state) for state in active) / self._share(active)
+            next_s = min(next_s, first_departure_s + self.shape.rtt_s / 2)
+        return next_s
+
+    def _active(self) -> list[_LaneState]:
+        if self.blocked:
+            return []
+        return [state for state in self._lanes.values() if len(state.queue) and not state.held]
+
+    def _share(self, active: list[_LaneState]) -> float:
+        return self.shape.rate_bytes_per_s / len(active)
+
+    def _unsent(self, state: _LaneState) -> float:
+        if state.unsent_bytes is None:
+            state.unsent_bytes = float(state.queue.head().size_bytes)
+        return state.unsent_bytes
+
+    def _settle(self, now_s: float) -> None:
+        """Send until ``now_s``: from one departure to the next all active lanes get equal shares."""
+        if now_s < self.settled_s:
+            return
+        while active := self._active():
+            share = self._share(active)
+            step_s = min(self._unsent(state) for state in active) / share
+            if self.settled_s + step_s > now_s:
+                sent_bytes = (now_s - self.settled_s) * share
+                self.settled_s = now_s
+                self._send(active, sent_bytes)
+                return
+            self.settled_s += step_s
+            # A link of infinite rate sends in no time at all; zero times infinity would be no number.
+            self._send(active, step_s * share if step_s else 0.0)
+        self.settled_s = now_s
+
+    def _send(self, active: list[_LaneState], sent_bytes: float) -> None:
+        for state in active:
+            left_bytes = self._unsent(state) - sent_bytes
+            state.unsent_bytes = left_bytes
+            if left_bytes <= _DUST_BYTES or math.isinf(self.shape.rate_bytes_per_s):
+                self._depart(state)
+
+    def _depart(self, state: _LaneState) -> None:
+        parcel = state.queue.pop()
+        state.unsent_bytes = None
+        state.in_flight.append((self._arrival_s(state, parcel.size_bytes), parcel))
+
+    def _arrival_s(self, state: _LaneState, size_bytes: int) -> float:
+        """When a parcel arrives that has just left."""
+        shape = self.shape
+        arrival_s = self.settled_s + shape.rtt_s / 2 + self._chance.random() * shape.jitter_s
+        if shape.loss:
+            arrival_s += retransmission_delay_s(
+                size_bytes,
+                followed=len(state.queue) > 0,
+                rtt_s=shape.rtt_s,
+                segment_s=SEGMENT_BYTES / shape.rate_bytes_per_s,
+                loss=shape.loss,
+                chance=self._chance,
+            )
+        arrival_s = max(state.last_arrival_s, arrival_s)
+        state.last_arrival_s = arrival_s
+        return arrival_s
+
+
+SEGMENT_BYTES = 1448
+RACK_RTTS = 1.25
+TLP_RTTS = 2.0
+TLP_SLACK_S = 0.002
+RTO_MIN_S = 0.2
+RETRIES_MAX = 8
+
+
+def retransmission_delay_s(
+    size_bytes: int, *, followed: bool, rtt_s: float, segment_s: float, loss: float, chance: random.Random
+) -> float:
+    """What lost packets cost whoever reads a TCP stream: extra time until a parcel can be read whole.
+
+    The model, from RFC 8985 (RACK-TLP), RFC 6298 (RTO), and Linux, which has both:
+
+    - A parcel is cut into segments of 1448 bytes (1500 less 40 of headers and 12 of timestamps), each lost with the
+      link's probability, independently.
+    - A lost segment that others follow is noticed by RACK one round trip later plus a reordering window of a quarter of
+      it, and is sent again at once: 1.25 RTT. What follows it has arrived by then, but cannot be read before it.
+    - A lost last segment that nothing follows is probed for after 2 RTT (TLP; Linux adds 2 ms).
+    - A segment all alone in flight is only sent again by the retransmission timer: RTT + 200 ms, Linux's minimum. (TLP
+      would wait for 2 RTT + 200 ms, to allow for a delayed ACK.)
+    - What is sent again can be lost again; from the second time on the retransmission timer does it, and doubles.
+
+    The congestion window is not modelled: at loss ``p`` a long transfer of a real link is also bounded to about
+    ``1448 / RTT x 1.22 / sqrt(p)`` bytes a second (Mathis et al. 1997), which below 0.1 % at these presets is no bound.
+
+    Args:
+        size_bytes: Of the parcel.
+        followed: Whether more data of the same connection follows right behind it.
+        rtt_s: Round trip of the link.
+        segment_s: Time that one segment takes to leave.
+        loss: Probability that a segment is lost.
+        chance: Where the dice come from.
+
+    Returns:
+        Seconds, usually zero.
+    """
+    segments = max(1, math.ceil(size_bytes / SEGMENT_BYTES))
+    worst_s = 0.0
+    # Counted from the last segment backwards; what was lost earlier than a repair takes is repaired in time.
+    behind = _segments_until_loss(loss, chance)
+    while behind < segments:
+        repair_s = _repair_s(behind, segments, followed=followed, rtt_s=rtt_s)
+        repair_s += _further_losses_s(rtt_s, loss, chance)
+        worst_s = max(worst_s, repair_s - behind * segment_s)
+        if behind * segment_s > RACK_RTTS * rtt_s + RTO_MIN_S:
+            break
+        behind += 1 + _segments_until_loss(loss, chance)
+    return worst_s
+
+
+def _repair_s(behind: int, segments: int, *, followed: bool, rtt_s: float) -> float:
+    if behind or followed:
+        return RACK_RTTS * rtt_s
+    if segments > 1:
+        return TLP_RTTS * rtt_s + TLP_SLACK_S
+    return rtt_s + RTO_MIN_S
+
+
+def _further_losses_s(rtt_s: float, loss: float, chance: random.Random) -> float:
+    total_s, timeout_s = 0.0, rtt_s + RTO_MIN_S
+    for _ in range(RETRIES_MAX):
+        if chance.random() >= loss:
+            break
+        total_s += timeout_s
+        timeout_s *= 2
+    return total_s
+
+
+def _segments_until_loss(loss: float, chance: random.Random) -> int:
+    """How many segments pass before one is lost: geometric, drawn in one go."""
+    if loss <= 0:
+        return 1 << 62
+    if loss >= 1:
+        return 0
+    return int(math.log(1.0 - chance.random()) / math.log1p(-loss))

@@ -1,0 +1,239 @@
+"""Published models, tried: `python -m meshmoe.lab.models.published [NAME...]`.
+
+`published.json` has the configurations of repositories as they are published, with their sizes shrunk; that of
+GLM-5.3-Flash is what transformers takes for it. Each becomes a random checkpoint in the repository's format, experts
+one by one where a quantiser wrote it. A node's engine has to write the token that transformers writes in float32 with
+the weights that the files mean, and as surely.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from math import exp, prod
+from pathlib import Path
+from statistics import median
+from typing import Any, NamedTuple
+
+import torch
+import trio
+from safetensors.torch import load_file, save_file
+from torch import Tensor, nn
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.engine import Engine, open_engine
+from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.models import packers
+from meshmoe.lab.models.tiny import byte_tokenizer, randomize
+from meshmoe.model.architecture import BUILD_LOCK, find_experts_modules, quiet_transformers
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.experts import dequantized_weights, plain_matrices
+from meshmoe.native.matrix import dequantize, plain_matrix
+
+_PROMPTS = ((5, 6, 7, 8, 40, 41, 42), (9, 10, 11, 12), (100, 100, 100), (7,), (30, 31, 32, 33, 34, 35))
+_NEAR = 0.1
+"""Logarithms of probabilities may differ by this at most prompts: products of few-bit weights round their inputs to
+eight bits, and where a router hesitates between two experts, that decides."""
+
+_NUMBERS_MAX = 10_000_000
+"""Of a checkpoint that is made."""
+
+Pack = Callable[[Tensor], packers.Packed]
+
+
+class Outcome(NamedTuple):
+    """What came of a repository.
+
+    Attributes:
+        name: Of the repository.
+        model_type: In its configuration.
+        stored: What its experts are stored in.
+        result: ``fast``, ``general``, or why it does not serve.
+    """
+
+    name: str
+    model_type: str
+    stored: str
+    result: str
+
+    @property
+    def serves(self) -> bool:
+        """Whether it does."""
+        return self.result in ("fast", "general")
+
+
+def published() -> dict[str, dict[str, Any]]:
+    """Configurations by the repository's name."""
+    found: dict[str, dict[str, Any]] = json.loads(Path(__file__).with_suffix(".json").read_text())
+    return found
+
+
+def try_published(name: str) -> Outcome:
+    """Make a small checkpoint like a repository's, and have an engine write with it."""
+    config = published()[name]
+    described = config.get("quantization_config") or config.get("text_config", {}).get("quantization_config") or {}
+    stored, pack = _packer({**described, "experts": config.get("expert_dtype")}, config.pop("hf_quant", None))
+    with tempfile.TemporaryDirectory(prefix="meshmoe-published-") as made:
+        directory = Path(made)
+        try:
+            reference = _make(directory, config, pack)
+            result = _compare(directory, reference)
+        except CheckpointError as error:
+            result = str(error).replace(f"{directory}/", "").replace(str(directory), "it")
+    return Outcome(name, str(config["model_type"]), stored, result)
+
+
+def _packer(described: dict[str, Any], named: str | None) -> tuple[str, Pack | None]:
+    """What a configuration calls its format, and who writes it; None for plain weights."""
+    words = f"{named} {json.dumps(described)}".lower()
+    if "nvfp4" in words or "mixed_precision" in words:
+        return "NVFP4", packers.nvfp4()
+    if "mxfp4" in words or described["experts"] == "fp4":
+        return "MXFP4", packers.mxfp4
+    if "pack-quantized" in words:
+        return "INT4", packers.compressed(4, group=32)
+    if "weight_block_size" in words:
+        return "FP8", packers.fp8(lambda _: (128, 128), "weight_scale_inv")
+    return ("FP8", packers.fp8(lambda weight: (len(weight), weight.shape[1]))) if named == "FP8" else ("BF16", None)
+
+
+def _make(directory: Path, config: dict[str, Any], pack: Pack | None) -> nn.Module:
+    """Write a checkpoint; returns the model with the weights that it means."""
+    from meshmoe.model.architecture import Architecture
+    from meshmoe.model.config_file import load_config
+
+    (directory / "config.json").write_text(json.dumps(config))
+    byte_tokenizer().save_pretrained(directory)
+    architecture = Architecture(load_config(directory), str(directory))
+    if sum(map(prod, architecture.parameters.values())) > _NUMBERS_MAX:
+        raise CheckpointError("its entry in published.json is not shrunk")
+    with BUILD_LOCK, quiet_transformers(), torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        model: Any = architecture.model_class(architecture.config).float().eval()
+        randomize(model, 1)
+        for parameter in model.parameters():  # as files in BF16 have them
+            parameter.data = parameter.data.bfloat16().float()
+        model.save_pretrained(directory)
+    (directory / "config.json").write_text(json.dumps(config))
+    if pack is not None:
+        path = directory / "model.safetensors"
+        save_file(_packed(architecture, model, load_file(path), pack), path, metadata={"format": "pt"})
+    made: nn.Module = model
+    return made
+
+
+@torch.no_grad()
+def _packed(architecture: Any, model: Any, plain: dict[str, Tensor], pack: Pack) -> dict[str, Tensor]:
+    """Few-bit tensors of experts and linear layers by their keys; the model gets what they mean."""
+    stored: dict[str, Tensor] = {}
+    experts = {f"{one.name}.": one for one in find_experts_modules(model)}
+    stacked = architecture.family == "gpt_oss"
+    for key, tensor in plain.items():
+        parameter, pattern = architecture.resolve(key)
+        owner = None if parameter is None else model.get_submodule(parameter.rpartition(".")[0])
+        if parameter is not None and any(parameter.startswith(name) for name in experts):
+            continue
+        if (
+            not stacked
+            and type(owner) is nn.Linear
+            and pattern is None
+            and tensor.dim() == 2
+            and key.endswith("_proj.weight")
+        ):
+            parts, means = pack(tensor.float())
+            stored |= {key.removesuffix("weight") + part: one.contiguous() for part, one in parts.items()}
+            owner.weight.copy_(means)
+        else:
+            stored[key] = tensor
+    for shape, module in zip(architecture.experts, experts.values(), strict=True):
+        parameters = {name: module.module.get_parameter(name) for name in shape.parameters}
+        if stacked:
+            stored |= _stacked(shape.name, parameters, pack)
+            continue
+        for index in range(module.n_experts):
+            matrices = plain_matrices(shape.form, {name: whole[index] for name, whole in parameters.items()})
+            meant: dict[str, Any] = {}
+            for name in ("gate", "up", "down"):
+                if (matrix := getattr(matrices, name)) is not None:
+                    parts, means = pack(torch.from_numpy(dequantize(matrix)))
+                    meant[name] = plain_matrix(means)
+                    at = f"{shape.name}.{index}.{name}_proj"
+                    stored |= {f"{at}.{part}": one.contiguous() for part, one in parts.items()}
+                if (bias := getattr(matrices, f"{name}_bias")) is not None:
+                    stored[f"{shape.name}.{index}.{name}_proj.bias"] = bias
+            for name, numbers in dequantized_weights(shape.form, matrices._replace(**meant)).items():
+                parameters[name][index].copy_(numbers)
+    return stored
+
+
+def _stacked(module: str, parameters: dict[str, nn.Parameter], pack: Pack) -> dict[str, Tensor]:
+    """All experts of a layer as gpt-oss has them."""
+    stored: dict[str, Tensor] = {}
+    for name, whole in parameters.items():
+        if name.endswith("_bias"):
+            stored[f"{module}.{name}"] = whole.data
+            continue
+        found = [pack(one.T.contiguous()) for one in whole]
+        blocks = torch.stack([parts["weight"].view(torch.uint8) for parts, _ in found])
+        stored[f"{module}.{name}_blocks"] = blocks.view(*blocks.shape[:-1], -1, 16)
+        stored[f"{module}.{name}_scales"] = torch.stack([parts["scale"].view(torch.uint8) for parts, _ in found])
+        whole.copy_(torch.stack([means.T for _, means in found]))
+    return stored
+
+
+def _compare(directory: Path, reference: Any) -> str:
+    checkpoint = Checkpoint.open(directory)
+    model = load_model(checkpoint, torch.float32)
+    pool = ExpertPool(1 << 32)
+    for expert in model.experts:
+        pool.add(expert, model.load_expert(checkpoint, expert))
+
+    async def write() -> list[tuple[int, float]]:
+        async with open_engine(model, pool) as engine:
+            return [await _first_token(engine, prompt) for prompt in _PROMPTS]
+
+    apart = []
+    for prompt, (token, logprob) in zip(_PROMPTS, trio.run(write), strict=True):
+        with torch.no_grad():
+            expected = reference(input_ids=torch.tensor([prompt])).logits[0, -1].float().log_softmax(-1)
+        apart.append(max(abs(float(expected[token]) - logprob), float(expected.max() - expected[token])))
+    if median(apart) > _NEAR:
+        return (
+            f"writes other tokens than transformers: their probabilities differ by a factor of {exp(median(apart)):.2f}"
+        )
+    return "fast" if model.native is not None else "general"
+
+
+async def _first_token(engine: Engine, prompt: tuple[int, ...]) -> tuple[int, float]:
+    sampling = SamplingParams(max_tokens=1, ignore_eos=True, logprobs=0)
+    async with engine.generate(GenerationRequest(prompt_ids=prompt, sampling=sampling)) as events:
+        async for event in events:
+            if isinstance(event, TokenEvent):
+                return event.token_id, float(event.logprob or 0.0)
+    raise AssertionError("no token")
+
+
+def outcomes(names: list[str]) -> Iterator[Outcome]:
+    """Try repositories whose names contain one of these; all if there are none."""
+    for name in published():
+        if not names or any(part.lower() in name.lower() for part in names):
+            yield try_published(name)
+
+
+def main() -> None:
+    """Write a table; exits 1 if a model writes something else than it should."""
+    wrong = False
+    sys.stdout.write("| repository | `model_type` | stored in | serves |\n|---|---|---|---|\n")
+    for found in outcomes(sys.argv[1:]):
+        wrong = wrong or found.result.startswith("writes other")
+        sys.stdout.write(f"| {found.name} | `{found.model_type}` | {found.stored} | {found.result} |\n")
+        sys.stdout.flush()
+    sys.exit(wrong)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,276 @@
+"""Large random checkpoints for measuring kernels and memory, written shard by shard.
+
+The weights mean nothing, but hidden states keep their scale and routing is spread over the experts, so time and memory
+are those of a real model of the shape.
+
+Drawing takes longer than writing, so several shards are drawn at once: as many as there are processors, and as a
+quarter of the free memory has room for. Each has a seed of its own, so how many they are changes no byte.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save_file
+from torch import Tensor
+from transformers import AutoConfig, AutoModelForCausalLM, Qwen3MoeConfig
+from transformers.core_model_loading import revert_weight_conversion
+
+from meshmoe.core.errors import CapacityError
+from meshmoe.core.resources import cores, memory
+from meshmoe.core.units import format_size
+from meshmoe.lab.models.tiny import byte_tokenizer
+from meshmoe.model.architecture import BUILD_LOCK, quiet_transformers
+from meshmoe.model.formats.tensors import INDEX_FILE, SINGLE_FILE
+from meshmoe.model.store.source import Progress
+from meshmoe.model.store.unit_names import MODEL_FILES
+
+_WEIGHT_GAIN = 0.6
+_ROUTER_GAIN = 3.0
+
+_SHARDS_MAX = 1 << 16
+"""So that no two seeds have a shard in common."""
+
+
+class Shape(ABC):
+    """A model to be: its configuration says all.
+
+    Attributes:
+        experts: In each layer that has them.
+        dtype: Of the weights.
+    """
+
+    experts: int
+    dtype: torch.dtype
+
+    @abstractmethod
+    def config(self) -> Any:
+        """The same as a transformers configuration."""
+
+    def build(self) -> Any:
+        """The model as transformers has it, without memory for weights."""
+        with BUILD_LOCK, quiet_transformers(), torch.device("meta"):
+            auto: Any = AutoModelForCausalLM
+            return auto.from_config(self.config(), dtype=self.dtype)
+
+    @property
+    def model_bytes(self) -> int:
+        """Of all weights; tokenizer and the files' headers come to a thousandth of that."""
+        return sum(_size_bytes(shard) for shard in _shards(self.build()))
+
+
+@dataclass(frozen=True)
+class FamilyShape(Shape):
+    """The sizes that transformers gives a family, which are those of the model that it was made for.
+
+    Attributes:
+        family: The model type.
+        experts: In each layer; fewer than the model has make it smaller, and a token reads as many bytes.
+        dtype: Of the weights.
+    """
+
+    family: str
+    experts: int
+    dtype: torch.dtype = torch.bfloat16
+
+    def config(self) -> Any:
+        """See `Shape`."""
+        config = AutoConfig.for_model(self.family, pad_token_id=0, bos_token_id=1, eos_token_id=2)
+        name = "n_routed_experts" if hasattr(config, "n_routed_experts") else "num_experts"
+        setattr(config, name, self.experts)
+        if kinds := getattr(config, "mlp_layer_types", None):
+            config.first_k_dense_replace = kinds.count("dense")  # as published; llama.cpp's converter goes by it
+        return config
+
+
+@dataclass(frozen=True)
+class BenchShape(Shape):
+    """A model of the family ``qwen3_moe``; the defaults are bench-1.7b: 1.67 G parameters, 3.1 GiB in bfloat16.
+
+    Attributes:
+        hidden: Width of the hidden state.
+        layers: All with experts.
+        heads: Of queries.
+        kv_heads: Of keys and values.
+        head_dim: Width of a head.
+        experts: In each layer.
+        top_k: Experts a token is routed to.
+        expert_width: Width between up and down projection.
+        vocab: Tokens; at least 288 unless a tokenizer is given.
+        context: Longest sequence.
+        tied: Whether the head is the embedding.
+        dtype: Of the weights.
+    """
+
+    hidden: int = 1024
+    layers: int = 16
+    heads: int = 16
+    kv_heads: int = 8
+    head_dim: int = 64
+    experts: int = 64
+    top_k: int = 8
+    expert_width: int = 512
+    vocab: int = 4096
+    context: int = 4096
+    tied: bool = True
+    dtype: torch.dtype = torch.bfloat16
+
+    def config(self) -> Any:
+        """See `Shape`."""
+        config_class: Any = Qwen3MoeConfig
+        return config_class(
+            vocab_size=self.vocab,
+            hidden_size=self.hidden,
+            intermediate_size=2 * self.hidden,
+            num_hidden_layers=self.layers,
+            num_attention_heads=self.heads,
+            num_key_value_heads=self.kv_heads,
+            head_dim=self.head_dim,
+            num_experts=self.experts,
+            num_experts_per_tok=self.top_k,
+            moe_intermediate_size=self.expert_width,
+            norm_topk_prob=True,
+            tie_word_embeddings=self.tied,
+            max_position_embeddings=self.context,
+            pad_token_id=0,
+            bos_token_id=1,
+            eos_token_id=2,
+            dtype=self.dtype,
+        )
+
+
+BENCH_1_7B = BenchShape()
+
+QWEN3_30B_A3B = BenchShape(
+    hidden=2048, layers=48, heads=32, kv_heads=4, head_dim=128, experts=128, top_k=8, expert_width=768,
+    vocab=151_936, context=40_960, tied=False,
+)  # fmt: skip
+"""The shape of Qwen3-30B-A3B, from its published configuration; 57 GiB in bfloat16."""
+
+BENCH_SHAPES: dict[str, BenchShape | FamilyShape] = {
+    "bench-1.7b": BENCH_1_7B,
+    "qwen3-30b": QWEN3_30B_A3B,
+    "qwen3.6-35b": FamilyShape("qwen3_5_moe_text", 256),
+    "glm-4.7-flash": FamilyShape("glm4_moe_lite", 64),
+}
+"""By the names that `meshmoe bench make-model` takes."""
+
+
+def make_bench_checkpoint(
+    directory: Path,
+    shape: Shape = BENCH_1_7B,
+    *,
+    seed: int = 0,
+    tokenizer_from: Path | None = None,
+    progress: Progress | None = None,
+) -> Path:
+    """Write a random model, one shard a layer, with no more layers in memory than a quarter of it has room for.
+
+    Args:
+        directory: Created if need be.
+        shape: Sizes of the model.
+        seed: Of the weights: the same seed gives the same files.
+        tokenizer_from: A checkpoint whose tokenizer files are copied; None for one token a byte.
+        progress: Told the bytes written so far.
+
+    Returns:
+        ``directory``.
+
+    Raises:
+        CapacityError: The disk has no room for it; nothing is written then.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    model = shape.build()
+    shards = _shards(model)
+    _check_room(directory, sum(map(_size_bytes, shards)))
+    model.config.architectures, model.config.dtype = [type(model).__name__], shape.dtype
+    model.config.save_pretrained(directory)
+    if tokenizer_from is None:
+        byte_tokenizer().save_pretrained(directory)
+    else:
+        for name in sorted(MODEL_FILES - {"config.json"}):
+            if (tokenizer_from / name).is_file():
+                shutil.copyfile(tokenizer_from / name, directory / name)
+    weight_map: dict[str, str] = {}
+    total_bytes = 0
+    stem = SINGLE_FILE.removesuffix(".safetensors")
+
+    def write(number: int) -> tuple[str, list[str], int]:
+        generator = torch.Generator().manual_seed(seed * _SHARDS_MAX + number)
+        drawn = {name: _draw(name, empty, generator) for name, empty in shards[number].items()}
+        tensors = revert_weight_conversion(model, drawn)  # as the family's checkpoints have them
+        name = f"{stem}-{number + 1:05d}-of-{len(shards):05d}.safetensors"
+        save_file(tensors, directory / name, metadata={"format": "pt"})
+        return name, list(tensors), sum(tensor.nbytes for tensor in tensors.values())
+
+    with _one_thread_each(), ThreadPoolExecutor(_shards_at_once(max(map(_size_bytes, shards)))) as pool:
+        for done in as_completed([pool.submit(write, number) for number in range(len(shards))]):
+            name, keys, size_bytes = done.result()
+            weight_map.update(dict.fromkeys(keys, name))
+            total_bytes += size_bytes
+            if progress is not None:
+                progress(total_bytes)
+    index = {"metadata": {"total_size": total_bytes}, "weight_map": weight_map}
+    (directory / INDEX_FILE).write_text(json.dumps(index, indent=1, sort_keys=True))
+    return directory
+
+
+def _check_room(directory: Path, size_bytes: int) -> None:
+    free_bytes, needed_bytes = shutil.disk_usage(directory).free, size_bytes + size_bytes // 1000
+    if needed_bytes > free_bytes:
+        raise CapacityError(
+            f"{directory} has {format_size(free_bytes)} free, and the model takes {format_size(needed_bytes)}: make "
+            f"{format_size(needed_bytes - free_bytes)} free, or give another directory"
+        )
+
+
+def _shards_at_once(shard_bytes: int) -> int:
+    return int(max(1, min(cores(), memory().available_bytes // 4 // shard_bytes)))
+
+
+@contextmanager
+def _one_thread_each() -> Iterator[None]:
+    """Have torch start no threads of its own below those that draw."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
+def _shards(model: Any) -> list[dict[str, Tensor]]:
+    """The tensors of each layer, and behind the last layer those of embedding, norm and head; without content."""
+    layers = model.config.num_hidden_layers
+    shards: list[dict[str, Tensor]] = [{} for _ in range(layers + 1)]
+    for name, empty in model.state_dict().items():
+        _, _, rest = name.partition(".layers.")
+        shards[int(rest.partition(".")[0]) if rest else layers][name] = empty
+    if model.config.tie_word_embeddings:
+        del shards[-1]["lm_head.weight"]
+    return shards
+
+
+def _size_bytes(tensors: dict[str, Tensor]) -> int:
+    return sum(tensor.nbytes for tensor in tensors.values())
+
+
+def _draw(name: str, empty: Tensor, generator: torch.Generator) -> Tensor:
+    """Fill a tensor: matrices with noise, biases with 0, norms and the like with 1."""
+    if empty.dim() < 2:
+        return torch.full(empty.shape, float("bias" not in name), dtype=empty.dtype)
+    drawn, gain = torch.empty(empty.shape, dtype=empty.dtype), _WEIGHT_GAIN / empty.shape[-1] ** 0.5
+    if name.endswith("mlp.gate.weight"):
+        gain *= _ROUTER_GAIN
+    for matrix in drawn.view(-1, *empty.shape[-2:]):
+        matrix.copy_(torch.randn(matrix.shape, generator=generator).mul_(gain))
+    return drawn

@@ -1,0 +1,297 @@
+"""Large random GGUF files with the shapes and the kinds of weights of published ones, for measuring.
+
+They say nothing, but hidden states keep their scale and routing is spread over the experts, so time and memory are
+those of the real file. llama.cpp reads them, too.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from math import log2, prod
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from meshmoe.core.errors import CapacityError
+from meshmoe.core.resources import cores
+from meshmoe.core.units import format_size
+from meshmoe.model.formats.tensors import BLOCKS
+
+_GAIN, _ROUTER_GAIN = 0.6, 3.0
+"""As `meshmoe.lab.models.random_checkpoint` has them."""
+
+_ALIGNMENT = 32
+
+_BLOCK_SCALES: dict[str, tuple[int, float, float]] = {
+    "Q4_0": (0, 4.6, 0.0),
+    "Q8_0": (0, 74.0, 0.0),
+    "Q4_K": (0, 258.0, 7.5),
+    "Q5_K": (0, 527.0, 15.5),
+    "Q6_K": (208, 1367.0, 0.0),
+}
+"""Of blocks whose other bytes are random: where the scale stands, the deviation of their weights for a scale of 1, and
+what the second scale behind it is times the first, so that their mean is 0."""
+
+Tensors = dict[str, tuple[int, ...]]
+
+
+@dataclass(frozen=True)
+class GgufShape:
+    """A published model's.
+
+    Attributes:
+        architecture: llama.cpp's name.
+        layers: How many there are.
+        vocabulary: Tokens.
+        hidden: Width of the hidden states.
+        settings: Metadata of the architecture.
+        attention: Tensors of a layer with attention.
+        recurrent: The same of the layers between those; none where all have attention.
+        experts: Tensors that all layers have.
+        kinds: Of the file that most people take, where that is not theirs to choose.
+    """
+
+    architecture: str
+    layers: int
+    vocabulary: int
+    hidden: int
+    settings: Mapping[str, Any]
+    attention: Tensors
+    recurrent: Tensors
+    experts: Tensors
+    kinds: tuple[str, ...] = ("Q4_0", "Q4_K_M")
+
+    def tensors(self, layers: int) -> Tensors:
+        """All of a model with so many layers, by name: the slowest axis first."""
+        found = {
+            "token_embd.weight": (self.vocabulary, self.hidden),
+            "output_norm.weight": (self.hidden,),
+            "output.weight": (self.vocabulary, self.hidden),
+        }
+        for at in range(layers):
+            own = self.recurrent if self.recurrent and at % 4 != 3 else self.attention
+            found |= {f"blk.{at}.{name}": shape for name, shape in (own | self.experts).items()}
+        return found
+
+    def size_bytes(self, weights: str, layers: int) -> int:
+        """Of all tensors of a file."""
+        tensors = self.tensors(layers)
+        return sum(_size_bytes(_kind_of(name, size, layers, weights), size) for name, size in tensors.items())
+
+
+def _norms(**sizes: int) -> Tensors:
+    return {f"{name}.weight": (size,) for name, size in sizes.items()}
+
+
+def _experts(count: int, width: int, hidden: int) -> Tensors:
+    return {
+        "ffn_gate_inp.weight": (count, hidden),
+        "ffn_gate_exps.weight": (count, width, hidden),
+        "ffn_up_exps.weight": (count, width, hidden),
+        "ffn_down_exps.weight": (count, hidden, width),
+    }
+
+
+def _attention(hidden: int, queries: int, keys: int, values: int) -> Tensors:
+    return {
+        "attn_q.weight": (queries, hidden),
+        "attn_k.weight": (keys, hidden),
+        "attn_v.weight": (keys, hidden),
+        "attn_output.weight": (hidden, values),
+    }
+
+
+GGUF_SHAPES: dict[str, GgufShape] = {
+    "qwen3-30b": GgufShape(
+        "qwen3moe", 48, 151_936, 2048,
+        {
+            "context_length": 40_960, "attention.head_count": 32, "attention.head_count_kv": 4,
+            "attention.key_length": 128, "attention.value_length": 128, "rope.freq_base": 1e6,
+            "attention.layer_norm_rms_epsilon": 1e-6, "feed_forward_length": 6144,
+            "expert_count": 128, "expert_used_count": 8, "expert_feed_forward_length": 768,
+        },
+        _attention(2048, 4096, 512, 4096) | _norms(attn_q_norm=128, attn_k_norm=128),
+        {},
+        _experts(128, 768, 2048) | _norms(attn_norm=2048, ffn_norm=2048),
+    ),
+    "qwen3.6-35b": GgufShape(
+        "qwen35moe", 40, 248_320, 2048,
+        {
+            "context_length": 262_144, "attention.head_count": 16, "attention.head_count_kv": 2,
+            "attention.key_length": 256, "attention.value_length": 256, "rope.freq_base": 1e7,
+            "rope.dimension_count": 64, "rope.dimension_sections": [11, 11, 10, 0],
+            "attention.layer_norm_rms_epsilon": 1e-6, "full_attention_interval": 4,
+            "expert_count": 256, "expert_used_count": 8, "expert_feed_forward_length": 512,
+            "expert_shared_feed_forward_length": 512, "ssm.conv_kernel": 4, "ssm.state_size": 128,
+            "ssm.group_count": 16, "ssm.time_step_rank": 32, "ssm.inner_size": 4096,
+        },
+        _attention(2048, 8192, 512, 4096) | _norms(attn_q_norm=256, attn_k_norm=256),
+        {
+            "attn_qkv.weight": (8192, 2048), "attn_gate.weight": (4096, 2048), "ssm_out.weight": (2048, 4096),
+            "ssm_alpha.weight": (32, 2048), "ssm_beta.weight": (32, 2048), "ssm_conv1d.weight": (8192, 4),
+            "ssm_a": (32,), "ssm_dt.bias": (32,), "ssm_norm.weight": (128,),
+        },
+        _experts(256, 512, 2048) | _norms(attn_norm=2048, post_attention_norm=2048, ffn_gate_inp_shexp=2048)
+        | {"ffn_gate_shexp.weight": (512, 2048), "ffn_up_shexp.weight": (512, 2048),
+           "ffn_down_shexp.weight": (2048, 512)},
+    ),
+    "gpt-oss-20b": GgufShape(
+        "gpt-oss", 24, 201_088, 2880,
+        {
+            "context_length": 131_072, "attention.head_count": 64, "attention.head_count_kv": 8,
+            "attention.key_length": 64, "attention.value_length": 64, "rope.freq_base": 150_000.0,
+            "rope.scaling.type": "yarn", "rope.scaling.factor": 32.0,
+            "rope.scaling.original_context_length": 4096, "rope.scaling.yarn_beta_fast": 32.0,
+            "rope.scaling.yarn_beta_slow": 1.0, "attention.layer_norm_rms_epsilon": 1e-5,
+            "attention.sliding_window": 128, "feed_forward_length": 2880,
+            "expert_count": 32, "expert_used_count": 4, "expert_feed_forward_length": 2880,
+        },
+        _attention(2880, 4096, 512, 4096)
+        | {"attn_q.bias": (4096,), "attn_k.bias": (512,), "attn_v.bias": (512,), "attn_output.bias": (2880,),
+           "attn_sinks.weight": (64,)},
+        {},
+        _experts(32, 2880, 2880) | _norms(attn_norm=2880, post_attention_norm=2880)
+        | {"ffn_gate_inp.bias": (32,), "ffn_gate_exps.bias": (32, 2880), "ffn_up_exps.bias": (32, 2880),
+           "ffn_down_exps.bias": (32, 2880)},
+        ("MXFP4",),
+    ),
+}  # fmt: skip
+"""From their published configurations, by the names that `meshmoe bench make-model` takes."""
+
+
+def _kind_of(name: str, shape: tuple[int, ...], layers: int, weights: str) -> str:
+    """How llama.cpp's quantiser stores a tensor in a file of some kind."""
+    if len(shape) == 1 or name.endswith(("bias", "ffn_gate_inp.weight", "ssm_conv1d.weight")):
+        return "F32"
+    if weights == "MXFP4":
+        return "GGUF_MXFP4" if "_exps" in name else "Q8_0"
+    if name == "output.weight":
+        return "Q6_K"
+    if weights == "Q4_0":
+        return "Q4_0"
+    if "attn_qkv" in name:
+        return "Q5_K"
+    if "attn_v" in name or "ffn_down" in name:
+        at, eighth = int(name.split(".")[1]), layers // 8
+        return "Q6_K" if at < eighth or at >= 7 * layers // 8 or (at - eighth) % 3 == 2 else "Q4_K"
+    return "Q4_K"
+
+
+def _size_bytes(kind: str, shape: tuple[int, ...]) -> int:
+    weights, size_bytes = BLOCKS[kind]
+    return prod(shape) // weights * size_bytes
+
+
+def _draw(name: str, kind: str, shape: tuple[int, ...], rng: np.random.Generator) -> NDArray[Any]:
+    gain = _GAIN / shape[-1] ** 0.5 * (_ROUTER_GAIN if "ffn_gate_inp" in name else 1)
+    if kind == "F32" and (len(shape) == 1 or name.endswith("bias")):
+        value = -1.0 if name.endswith("ssm_a") else float("bias" not in name and "sinks" not in name)
+        return np.full(shape, value, np.float32)
+    if kind == "F32":
+        return np.float32(gain) * rng.standard_normal(shape, np.float32)
+    count = _size_bytes(kind, shape)
+    blocks = rng.integers(0, 1 << 64, -(-count // 8), np.uint64).view(np.uint8)[:count].reshape(-1, BLOCKS[kind][1])
+    if kind == "GGUF_MXFP4":
+        blocks[:, 0] = 127 + round(log2(gain / 2.9))
+        return blocks
+    at, deviation, second = _BLOCK_SCALES[kind]
+    scales = np.array([gain / deviation, second * gain / deviation][: 2 if second else 1], np.float16)
+    blocks[:, at : at + scales.nbytes] = scales.view(np.uint8)
+    if not second:  # the mean of codes is not 0: with scales of one sign, all tokens would choose the same experts
+        blocks[:, at + 1] |= rng.integers(0, 2, len(blocks), np.uint8) << 7
+    return blocks
+
+
+def make_random_gguf(path: Path, shape: GgufShape, weights: str, layers: int = 0, seed: int = 0) -> Path:
+    """Write a file.
+
+    Args:
+        path: Of the file.
+        shape: Of the model.
+        weights: As such files are called: ``Q4_0`` or ``Q4_K_M``; see `GgufShape.kinds`.
+        layers: Fewer than the model has make it smaller; 0 for all.
+        seed: The same one gives the same file.
+
+    Returns:
+        ``path``.
+
+    Raises:
+        CapacityError: The disk has no room for it; nothing is written then.
+    """
+    import gguf
+
+    layers = layers or shape.layers
+    tensors = shape.tensors(layers)
+    kinds = {name: _kind_of(name, size, layers, weights) for name, size in tensors.items()}
+    writer = gguf.GGUFWriter(path, shape.architecture)
+    writer.add_block_count(layers)
+    writer.add_embedding_length(shape.hidden)
+    for key, value in shape.settings.items():
+        add: dict[type, Any] = {
+            int: writer.add_uint32,
+            float: writer.add_float32,
+            str: writer.add_string,
+            list: writer.add_array,
+        }
+        add[type(value)](f"{shape.architecture}.{key}", value)
+    _add_tokenizer(writer, shape.vocabulary)
+    places, end = dict[str, int](), 0
+    for name, size in tensors.items():
+        row, size_bytes = _size_bytes(kinds[name], size[-1:]), _size_bytes(kinds[name], size)
+        if kinds[name] == "F32":
+            writer.add_tensor_info(name, size, np.dtype(np.float32), size_bytes)
+        else:
+            kind = gguf.GGMLQuantizationType[kinds[name].removeprefix("GGUF_")]
+            writer.add_tensor_info(name, (*size[:-1], row), np.dtype(np.uint8), size_bytes, kind)
+        places[name], end = end, end + -(-size_bytes // _ALIGNMENT) * _ALIGNMENT
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if end > (free_bytes := shutil.disk_usage(path.parent).free):
+        raise CapacityError(
+            f"{path.parent} has {format_size(free_bytes)} free, and the model takes {format_size(end)}: make room, or "
+            "give another directory"
+        )
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_ti_data_to_file()
+    writer.close()
+    begin = -(-path.stat().st_size // _ALIGNMENT) * _ALIGNMENT
+    descriptor = os.open(path, os.O_WRONLY)
+
+    def write(number: int, name: str) -> None:
+        rng = np.random.Generator(np.random.SFC64([seed, number]))
+        data, at = _draw(name, kinds[name], tensors[name], rng).reshape(-1).view(np.uint8).data, begin + places[name]
+        while data:
+            written = os.pwrite(descriptor, data, at)
+            data, at = data[written:], at + written
+
+    try:
+        os.ftruncate(descriptor, begin + end)
+        with ThreadPoolExecutor(cores()) as pool:
+            for _ in pool.map(write, range(len(tensors)), tensors):
+                pass
+    finally:
+        os.close(descriptor)
+    return path
+
+
+def _add_tokenizer(writer: Any, vocabulary: int) -> None:
+    """One token a byte, and words that nobody writes."""
+    from tokenizers.pre_tokenizers import ByteLevel
+
+    tokens = ["<pad>", "<s>", "</s>", *sorted(ByteLevel.alphabet())]
+    merges = [" ".join("th"), "th e"]
+    tokens += ["th", "the"]
+    tokens += [f"<{number}>" for number in range(vocabulary - len(tokens))]
+    writer.add_tokenizer_model("gpt2")
+    writer.add_tokenizer_pre("qwen2")
+    writer.add_token_list(tokens)
+    writer.add_token_types([3] * 3 + [1] * (vocabulary - 3))
+    writer.add_token_merges(merges)
+    writer.add_bos_token_id(1)
+    writer.add_eos_token_id(2)

@@ -1,0 +1,1 @@
+"""GGUF files: their metadata, tensor names and tokenizers, mapped to those of transformers."""

@@ -1,0 +1,71 @@
+"""The config.json of a GGUF model, which its metadata tells."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.model.gguf import dense
+from meshmoe.model.gguf.families import (
+    COMMON,
+    EMBEDDING,
+    ENTRIES,
+    FAMILIES,
+    NAMES,
+    Metadata,
+    head_dim,
+    only,
+    rope_scaling,
+)
+
+_TOKENS = {"bos_token_id": "bos", "eos_token_id": "eos", "pad_token_id": "padding"}
+
+
+def config_of(data: Metadata, origin: str) -> dict[str, Any]:
+    """Write a model's metadata as its config.json.
+
+    Raises:
+        CheckpointError: The family is not known.
+    """
+    is_dense = not data.get("expert_count")
+    families, names = (dense.FAMILIES, dense.NAMES) if is_dense else (FAMILIES, NAMES)
+    family = families.get(data.architecture)
+    if family is None:
+        kind = "without experts " if is_dense else ""
+        raise CheckpointError(
+            f"{origin}: GGUF files {kind}of the family {data.architecture!r} are not read, only of "
+            f"{', '.join(families)}; take the model as safetensors"
+        )
+    heads = data.get("attention.head_count")
+    ids = {name: data.entries.get(f"tokenizer.ggml.{key}_token_id") for name, key in _TOKENS.items()}
+    offered = {name: data.get(key, default) for key, default, names in ENTRIES for name in names.split()}
+    offered["moe_intermediate_size"] = data.rows("ffn_up_exps")
+    offered["shared_expert_intermediate_size"] = data.rows("ffn_up_shexp")
+    config = {
+        **{name: offered[name] for name in COMMON + names.get(data.architecture, "").split()},
+        "architectures": [family.model_class],
+        "model_type": family.model_types[0],
+        "vocab_size": data.tensors[EMBEDDING].shape[0],
+        "num_hidden_layers": data.layers,
+        "num_attention_heads": heads,
+        "num_key_value_heads": only(data.get("attention.head_count_kv", heads)),
+        "head_dim": head_dim(data),
+        "intermediate_size": data.get("feed_forward_length"),
+        "rope_theta": data.get("rope.freq_base", 10000.0),
+        "rope_scaling": rope_scaling(data),
+        "tie_word_embeddings": "output.weight" not in data.tensors,
+        "torch_dtype": _dtype(data),
+        **ids,
+        **family.config(data),
+    }
+    if "rope_parameters" in config:  # which say the same
+        del config["rope_scaling"], config["rope_theta"]
+    return config
+
+
+def _dtype(data: Metadata) -> str:
+    """The dtype to compute in: the float type of a file that has only floats, as llama.cpp's converter names it."""
+    matrices = {spec.dtype for name, spec in data.tensors.items() if len(spec.shape) > 1 and "ffn_gate_inp" not in name}
+    return (
+        {"F16": "float16", "F32": "float32"}.get(next(iter(matrices)), "bfloat16") if len(matrices) == 1 else "bfloat16"
+    )

@@ -1,0 +1,552 @@
+"""The families of GGUF files: what a file's metadata says becomes an ordinary config.json.
+
+What it leaves out is the same for all models of a family.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from meshmoe.model.formats.tensors import TensorSpec
+
+
+EMBEDDING = "token_embd.weight"
+"""The tensor that every GGUF model has, and no other checkpoint."""
+
+EXPERT_PARTS = {
+    "ffn_gate_exps": "gate_up_proj",
+    "ffn_up_exps": "gate_up_proj",
+    "ffn_gate_up_exps": "gate_up_proj",
+    "ffn_down_exps": "down_proj",
+}
+"""GGUF's names of the tensors with all experts of a layer, and the parameter that each is part of."""
+
+
+class Metadata:
+    """A GGUF file's metadata as the families below ask for it."""
+
+    def __init__(self, entries: Mapping[str, Any], tensors: Mapping[str, TensorSpec]) -> None:
+        """Use the metadata and tensors of `meshmoe.model.gguf.files.GgufFiles`."""
+        self.entries, self.tensors = entries, tensors
+        self.architecture = str(entries.get("general.architecture"))
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """An entry of the architecture. Fractions were rounded to float32: the shortest that rounds to it is meant."""
+        value = self.entries.get(f"{self.architecture}.{name}", default)
+        return [_meant(one) for one in value] if isinstance(value, list) else _meant(value)
+
+    @cached_property
+    def layers(self) -> int:
+        """The model's, without those that only predict ahead; some files say that they have such, and have none."""
+        count, ahead = int(self.get("block_count")), int(self.get("nextn_predict_layers", 0))
+        own = {name.split(".")[1] for name in self.tensors if name.startswith("blk.")}
+        own -= {name.split(".")[1] for name in self.tensors if ".nextn." in name}
+        while ahead > 0 and str(count - 1) not in own:
+            count, ahead = count - 1, ahead - 1
+        return count
+
+    def rows(self, part: str) -> int:
+        """How many outputs a matrix has, in the last layer that has it; 0 if none has."""
+        found = [spec.shape[-2] for name, spec in self.tensors.items() if name.endswith(f".{part}.weight")]
+        return found[-1] if found else self.rows("ffn_gate_up_exps") // 2 if part == "ffn_up_exps" else 0
+
+    def has(self, part: str) -> bool:
+        """Whether some layer has a tensor."""
+        return any(name.endswith(f".{part}") for name in self.tensors)
+
+
+def _meant(value: Any) -> Any:
+    return float(str(np.float32(value))) if isinstance(value, float) else value
+
+
+ENTRIES: tuple[tuple[str, Any, str], ...] = (
+    ("attention.clamp_kqv", None, "clip_qkv"),
+    ("attention.compress_ratios", None, "compress_ratios"),
+    ("attention.compress_rope_freq_base", None, "compress_rope_theta"),
+    ("attention.indexer.block_size", None, "index_block_size"),
+    ("attention.indexer.head_count", None, "index_n_heads indexer_n_heads"),
+    ("attention.indexer.key_length", None, "index_head_dim indexer_head_dim"),
+    ("attention.indexer.local_blocks", None, "index_local_blocks"),
+    ("attention.indexer.top_k", None, "index_topk index_topk_blocks indexer_budget"),
+    ("attention.indexer.kpool", None, "index_kpool"),
+    ("attention.indexer.kpool_select_tail", None, "index_kpool_always_select_tail"),
+    ("attention.kv_lora_rank", None, "kv_lora_rank"),
+    ("attention.layer_norm_rms_epsilon", None, "rms_norm_eps norm_eps layer_norm_epsilon"),
+    ("attention.output_group_count", None, "o_groups"),
+    ("attention.output_lora_rank", None, "o_lora_rank"),
+    ("attention.q_lora_rank", None, "q_lora_rank"),
+    ("attention.sliding_window", None, "sliding_window"),
+    ("attention.value_scale", 0.707, "attention_value_scale"),
+    ("context_length", None, "max_position_embeddings"),
+    ("embedding_length", None, "hidden_size"),
+    ("embedding_scale", 1.0, "embedding_multiplier"),
+    ("expert_count", None, "num_experts num_local_experts n_routed_experts moe_num_experts"),
+    ("expert_group_count", 1, "n_group"),
+    ("expert_group_used_count", 1, "topk_group"),
+    ("expert_shared_count", None, "n_shared_experts num_shared_experts"),
+    ("expert_used_count", None, "num_experts_per_tok top_k_experts moe_topk"),
+    ("expert_weights_scale", 1.0, "routed_scaling_factor moe_router_scaling_factor"),
+    ("final_logit_softcapping", None, "final_logit_softcapping"),
+    ("hash_layer_count", None, "num_hash_layers"),
+    ("hyper_connection.count", None, "hc_mult hc_count"),
+    ("hyper_connection.epsilon", None, "hc_eps"),
+    ("hyper_connection.low_rank", None, "hc_lowrank"),
+    ("hyper_connection.sinkhorn_iterations", None, "hc_sinkhorn_iters"),
+    ("interleave_moe_layer_step", 1, "interleave_moe_layer_step moe_layer_interval"),
+    ("kda.gate_lower_bound", None, "linear_lower_bound"),
+    ("kda.head_dim", None, "linear_head_dim"),
+    ("leading_dense_block_count", 0, "first_k_dense_replace num_dense_layers moe_layer_start_index"),
+    ("logit_scale", 1.0, "logits_scaling"),
+    ("moe_latent_size", None, "moe_latent_size"),
+    ("ple.conv_kernel", None, "ple_conv_kernel_size"),
+    ("ple.heads_per_ngram", None, "heads_per_ngram"),
+    ("ple.ngram_size", None, "ngram_size"),
+    ("residual_scale", 1.0, "residual_multiplier"),
+    ("rope.dimension_count", None, "rotary_dim qk_rope_head_dim"),
+    ("shortconv.l_cache", None, "conv_L_cache"),
+    ("ssm.conv_kernel", None, "linear_conv_kernel_dim conv_kernel mamba_d_conv"),
+    ("ssm.group_count", None, "linear_num_key_heads n_groups mamba_n_groups"),
+    ("ssm.state_size", None, "linear_key_head_dim ssm_state_size mamba_d_state"),
+    ("ssm.time_step_rank", None, "linear_num_value_heads mamba_num_heads mamba_n_heads"),
+)
+"""Entries of GGUF's metadata: the key, the value where it is missing, and the entry's names in config.json."""
+
+COMMON = ["hidden_size", "num_experts_per_tok", "max_position_embeddings", "rms_norm_eps"]
+_ROUTED = (
+    "n_routed_experts n_group topk_group routed_scaling_factor moe_intermediate_size n_shared_experts "
+    "first_k_dense_replace "
+)
+_LATENT = f"{_ROUTED} kv_lora_rank q_lora_rank qk_rope_head_dim"
+_INDEXED = f"{_LATENT} index_n_heads index_head_dim index_topk"
+_DELTA = (
+    "num_experts moe_intermediate_size shared_expert_intermediate_size linear_conv_kernel_dim linear_num_key_heads "
+    "linear_key_head_dim linear_num_value_heads"
+)
+_GRANITE = "num_local_experts embedding_multiplier residual_multiplier logits_scaling"
+NAMES = {
+    "qwen3moe": "num_experts moe_intermediate_size",
+    "qwen3vlmoe": "num_experts moe_intermediate_size",
+    "qwen2moe": "num_experts moe_intermediate_size shared_expert_intermediate_size",
+    "qwen35moe": _DELTA,
+    "qwen3next": _DELTA,
+    "qwen4exp": f"{_DELTA} indexer_n_heads indexer_head_dim indexer_budget hc_count hc_lowrank ple_conv_kernel_size "
+    "heads_per_ngram ngram_size",
+    "llama": "num_local_experts sliding_window",
+    "phimoe": "num_local_experts sliding_window",
+    "gpt-oss": "num_local_experts sliding_window",
+    "olmoe": "num_experts clip_qkv",
+    "glm4moe": _ROUTED,
+    "dots1": f"{_ROUTED} sliding_window",
+    "exaone-moe": f"{_ROUTED} num_experts num_shared_experts sliding_window",
+    "mimo2": f"{_ROUTED} sliding_window attention_value_scale",
+    "step35": "moe_num_experts moe_router_scaling_factor moe_intermediate_size sliding_window",
+    "nemotron_h_moe": f"{_ROUTED} layer_norm_epsilon conv_kernel n_groups ssm_state_size mamba_num_heads "
+    "moe_latent_size",
+    "deepseek2": _LATENT,
+    "mistral4": _LATENT,
+    "deepseek32": _INDEXED,
+    "glm-dsa": _INDEXED,
+    "deepseek4": f"{_INDEXED} compress_ratios compress_rope_theta o_groups o_lora_rank sliding_window num_hash_layers "
+    "hc_mult hc_eps hc_sinkhorn_iters",
+    "kimi-linear": f"{_LATENT} num_experts num_shared_experts linear_head_dim linear_conv_kernel_dim",
+    "glm5-next": f"{_INDEXED} index_kpool index_kpool_always_select_tail hc_mult hc_eps hc_sinkhorn_iters "
+    "linear_lower_bound linear_head_dim linear_conv_kernel_dim",
+    "minimax-m2": "num_local_experts rotary_dim",
+    "minimax-m3": "num_local_experts n_shared_experts routed_scaling_factor rotary_dim index_block_size index_n_heads "
+    "index_head_dim index_local_blocks index_topk_blocks",
+    "ernie4_5-moe": "moe_num_experts moe_intermediate_size moe_layer_interval moe_layer_start_index",
+    "lfm2moe": "num_experts moe_intermediate_size norm_eps routed_scaling_factor num_dense_layers conv_L_cache",
+    "granitemoe": _GRANITE,
+    "granitehybrid": f"{_GRANITE} mamba_d_conv mamba_n_groups mamba_d_state mamba_n_heads",
+    "hunyuan-moe": "num_experts moe_topk",
+    "llama4": "num_local_experts interleave_moe_layer_step",
+    "gemma4": "num_experts top_k_experts moe_intermediate_size sliding_window final_logit_softcapping",
+}
+"""The entries that each family has in config.json. With others it would be another model to peers."""
+
+
+def _qwen(data: Metadata) -> dict[str, Any]:
+    return {"norm_topk_prob": data.architecture != "qwen2moe", "use_sliding_window": False}
+
+
+def _wide(data: Metadata) -> dict[str, Any]:
+    """Entries of families whose feed-forward blocks are all experts."""
+    return {"intermediate_size": data.rows("ffn_up_exps")}
+
+
+def _olmoe(data: Metadata) -> dict[str, Any]:
+    return {**_wide(data), "norm_topk_prob": False}
+
+
+def _gpt_oss(data: Metadata) -> dict[str, Any]:
+    return {**_wide(data), "attention_bias": True, "swiglu_limit": 7.0}
+
+
+def _glm4(data: Metadata) -> dict[str, Any]:
+    return {
+        "n_shared_experts": data.get("expert_shared_count", 1),
+        "norm_topk_prob": data.get("expert_weights_norm", True),
+        "attention_bias": data.has("attn_q.bias"),
+        "use_qk_norm": data.has("attn_q_norm.weight"),
+        "partial_rotary_factor": rotary_share(data),
+    }
+
+
+def _phimoe(data: Metadata) -> dict[str, Any]:
+    found = {**_wide(data), "attention_bias": data.has("attn_q.bias"), "lm_head_bias": "output.bias" in data.tensors}
+    if "rope_factors_long.weight" in data.tensors:
+        found["rope_scaling"] = {
+            "rope_type": "longrope",
+            "original_max_position_embeddings": data.get("rope.scaling.original_context_length"),
+            **dict.fromkeys(("long_mscale", "short_mscale"), 1.243163121016122),  # of Phi-3.5; files have another
+        }
+    return found
+
+
+def _deepseek2(data: Metadata) -> dict[str, Any]:
+    """DeepSeek-V2 and V3 and their kin; files with two parts for keys and values say their sizes apart."""
+    shared = data.get("rope.dimension_count")
+    whole, values = (
+        data.get(f"attention.{name}_length_mla") or data.get(f"attention.{name}_length") for name in ("key", "value")
+    )
+    found = {
+        "model_type": "deepseek_v3" if data.has("exp_probs_b.bias") else "deepseek_v2",
+        "num_key_value_heads": data.get("attention.head_count"),
+        "n_shared_experts": data.get("expert_shared_count", 1),
+        "norm_topk_prob": data.get("expert_weights_norm", False),
+        "qk_nope_head_dim": whole - shared,
+        "v_head_dim": values,
+        "head_dim": shared,
+        "topk_method": "group_limited_greedy" if data.get("expert_group_count", 1) > 1 else "greedy",
+        "attention_bias": False,
+        "use_qk_norm": data.has("attn_q_norm.weight"),
+    }
+    # Mistral's queries grow in long texts; most files of Mistral Small 4 do not say how much.
+    beta = data.get("attention.temperature_scale", 0.1 if data.architecture == "mistral4" else None)
+    if beta is None:
+        return found
+    rope = {"rope_theta": data.get("rope.freq_base"), "llama_4_scaling_beta": beta, **(rope_scaling(data) or {})}
+    return {**found, "model_type": "mistral4", "head_dim": whole, "rope_parameters": rope}
+
+
+def delta_net(data: Metadata) -> dict[str, Any]:
+    """Entries of families most of whose layers have linear attention (Gated DeltaNet)."""
+    every = data.get("full_attention_interval", 4)
+    layers = range(data.layers)
+    recurrent = data.get("attention.recurrent_layers") or [bool((layer + 1) % every) for layer in layers]
+    return {
+        **_qwen(data),
+        "linear_value_head_dim": data.get("ssm.inner_size") // data.get("ssm.time_step_rank"),
+        "layer_types": ["linear_attention" if recurrent[layer] else "full_attention" for layer in layers],
+        "partial_rotary_factor": rotary_share(data),
+    }
+
+
+def _qwen4(data: Metadata) -> dict[str, Any]:
+    heads = data.get("ple.heads_per_ngram", 0) * (data.get("ple.ngram_size", 1) - 1)
+    sizes = data.get("ple.head_vocab_sizes")
+    return {
+        **delta_net(data),
+        "output_gate_type": "sigmoid",
+        "indexer_kv_heads": 1,
+        "indexer_compress_ratio": max(data.get("attention.compress_ratios")),
+        "eos_token_id": data.get("ple.eos_token_id"),
+        "ple_layer_ids": [layer + 1 for layer in data.get("ple.layers", [])],
+        "ple_embed_dim": data.get("embedding_length_per_layer_input", 0) * heads,
+        "ngram_vocab_size_base": sizes[0] if sizes else None,
+        "tables": {
+            "layer_multipliers": data.get("ple.layer_multipliers"),
+            "ngram_heads_vocab_sizes": sizes,
+            "ngram_heads_offsets": data.get("ple.head_offsets"),
+        },
+    }
+
+
+def _nemotron(data: Metadata) -> dict[str, Any]:
+    def kind(layer: int) -> str:
+        names = {"ssm_in.weight": "mamba", "attn_q.weight": "attention", "ffn_gate_inp.weight": "moe"}
+        return next((kind for name, kind in names.items() if f"blk.{layer}.{name}" in data.tensors), "mlp")
+
+    return {
+        **_glm4(data),
+        "layers_block_type": [kind(layer) for layer in range(data.layers)],
+        "moe_shared_expert_intermediate_size": data.rows("ffn_up_shexp"),
+        "intermediate_size": only(data.get("feed_forward_length")),
+        "mamba_head_dim": data.get("ssm.inner_size") // data.get("ssm.time_step_rank"),
+    }
+
+
+def gemma4(data: Metadata) -> dict[str, Any]:
+    """Entries of Gemma 4, with and without experts."""
+    types = sliding(data)
+    heads = data.get("attention.head_count_kv")
+    heads = heads if isinstance(heads, list) else [heads] * len(types)
+    whole = types.index("full_attention")
+    theta = data.get("rope.freq_base")
+    return {
+        "enable_moe_block": True,
+        "layer_types": types,
+        "head_dim": data.get("attention.key_length_swa"),
+        "global_head_dim": data.get("attention.key_length"),
+        "num_key_value_heads": heads[types.index("sliding_attention")],
+        "num_global_key_value_heads": heads[whole],
+        "num_kv_shared_layers": data.get("attention.shared_kv_layers", 0),
+        "hidden_size_per_layer_input": data.get("embedding_length_per_layer_input", 0),
+        # A layer without values has them from its keys.
+        "attention_k_eq_v": f"blk.{whole}.attn_v.weight" not in data.tensors,
+        "rope_scaling": {
+            "full_attention": {"rope_type": "proportional", "rope_theta": theta, "partial_rotary_factor": 0.25},
+            "sliding_attention": {"rope_type": "default", "rope_theta": data.get("rope.freq_base_swa", 10000.0)},
+        },
+        "rope_theta": None,
+    }
+
+
+def _ernie(data: Metadata) -> dict[str, Any]:
+    return {"moe_num_shared_experts": data.get("expert_shared_count", 0), "use_bias": data.has("attn_q.bias")}
+
+
+def lfm2(data: Metadata) -> dict[str, Any]:
+    """Entries of LFM2, with and without experts."""
+    return {
+        "layer_types": ["full_attention" if count else "conv" for count in data.get("attention.head_count_kv")],
+        "use_expert_bias": data.has("exp_probs_b.bias"),
+        "norm_topk_prob": data.get("expert_weights_norm", True),
+    }
+
+
+def _granite(data: Metadata) -> dict[str, Any]:
+    shared = data.rows("ffn_up_shexp")
+    return {
+        **_wide(data),
+        "model_type": "granitemoeshared" if shared else "granitemoe",
+        "shared_intermediate_size": shared or None,
+        "attention_multiplier": data.get("attention.scale", head_dim(data) ** -0.5),
+    }
+
+
+def _granite_hybrid(data: Metadata) -> dict[str, Any]:
+    return {
+        **_granite(data),
+        "model_type": "granitemoehybrid",
+        "layer_types": ["attention" if one else "mamba" for one in data.get("attention.head_count_kv")],
+        "position_embedding_type": "rope" if data.get("rope.scaling.finetuned", True) else None,
+        "mamba_d_head": data.get("ssm.inner_size") // data.get("ssm.time_step_rank"),
+        "mamba_expand": data.get("ssm.inner_size") // data.get("embedding_length"),
+        "mamba_conv_bias": data.has("ssm_conv1d.bias"),
+    }
+
+
+def _deepseek32(data: Metadata) -> dict[str, Any]:
+    return {**_deepseek2(data), "model_type": "deepseek_v32"}
+
+
+def _deepseek4(data: Metadata) -> dict[str, Any]:
+    return {"norm_topk_prob": data.get("expert_weights_norm"), "swiglu_limit": data.get("swiglu_clamp_exp")[0]}
+
+
+def _glm_dsa(data: Metadata) -> dict[str, Any]:
+    # Which layers choose positions themselves: files before GLM-5.2 and some later ones do not say.
+    late = data.get("context_length") >= 1 << 20
+    full = data.get("attention.indexer.types") or [
+        not late or layer < 2 or layer % 4 == 2 for layer in range(data.layers)
+    ]
+    return {
+        **_deepseek2(data),
+        "model_type": "glm_moe_dsa",
+        "indexer_types": ["full" if one else "shared" for one in full[: data.layers]],
+    }
+
+
+def _kimi_linear(data: Metadata) -> dict[str, Any]:
+    kinds = ("full_attention" if count else "linear_attention" for count in data.get("attention.head_count_kv"))
+    return {
+        **_deepseek2(data),
+        "model_type": "kimi_linear",
+        "norm_topk_prob": True,
+        "layer_types": list(kinds)[: data.layers],
+        "mlp_layer_types": _sparse(data),
+        "linear_num_heads": data.get("attention.head_count"),
+    }
+
+
+def _glm5_next(data: Metadata) -> dict[str, Any]:
+    full = data.get("attention.indexer.types", [True] * data.layers)
+    return {
+        **_kimi_linear(data),
+        "model_type": "glm5_next_text",
+        "indexer_types": ["full" if one else "shared" for one in full[: data.layers]],
+        "swiglu_limit": data.get("swiglu_clamp_exp")[0],
+    }
+
+
+def _minimax_m3(data: Metadata) -> dict[str, Any]:
+    pickers = (f"blk.{layer}.indexer.q_proj.weight" in data.tensors for layer in range(data.layers))
+    return {
+        **_wide(data),
+        "dense_intermediate_size": data.get("feed_forward_length"),
+        "shared_intermediate_size": data.rows("ffn_up_shexp"),
+        "layer_types": ["minimax_m3_sparse" if one else "full_attention" for one in pickers],
+        "mlp_layer_types": _sparse(data),
+        "partial_rotary_factor": rotary_share(data),
+    }
+
+
+def _exaone(data: Metadata) -> dict[str, Any]:
+    return {**_glm4(data), "layer_types": sliding(data)}
+
+
+def _mimo2(data: Metadata) -> dict[str, Any]:
+    types = sliding(data)
+    # Half a number more, as the model rounds it down.
+    share = (data.get("rope.dimension_count") + 0.5) / head_dim(data)
+    return {
+        "num_key_value_heads": data.get("attention.head_count_kv")[types.index("full_attention")],
+        "v_head_dim": data.get("attention.value_length"),
+        "layer_types": types,
+        "mlp_layer_types": _sparse(data),
+        "sliding_window": data.get("attention.sliding_window") + 1,  # a token itself is not counted there
+        **_two_ropes(data, share, share),
+    }
+
+
+def _step(data: Metadata) -> dict[str, Any]:
+    types, heads = sliding(data), data.get("attention.head_count")
+    return {
+        "share_expert_dim": data.rows("ffn_up_shexp"),
+        "num_attention_heads": heads[types.index("full_attention")],
+        "num_sliding_attention_heads": heads[types.index("sliding_attention")],
+        "layer_types": types,
+        "mlp_layer_types": _sparse(data),
+        "swiglu_limits": data.get("swiglu_clamp_exp", [])[: data.layers] or None,
+        "swiglu_limits_shared": data.get("swiglu_clamp_shexp", [])[: data.layers] or None,
+        **_two_ropes(data, 0.5, 1.0),
+        "allow_global_per_layer_attribute_access": True,  # transformers asks so for scaled frequencies
+    }
+
+
+def _llama4(data: Metadata) -> dict[str, Any]:
+    return {
+        **_wide(data),
+        "intermediate_size_mlp": data.get("feed_forward_length"),
+        "use_qk_norm": data.get("expert_count") != 128,  # Maverick has none; files do not say
+    }
+
+
+@dataclass(frozen=True)
+class GgufFamily:
+    """A family of models as GGUF has it.
+
+    Attributes:
+        model_types: In transformers; which of several it is the configuration says.
+        model_class: Likewise.
+        config: Entries of config.json that only this family has.
+        splits: How its vocabulary splits text, for old files that do not say.
+    """
+
+    model_types: tuple[str, ...]
+    model_class: str
+    config: Callable[[Metadata], dict[str, Any]]
+    splits: str
+
+
+FAMILIES = {
+    "qwen3moe": GgufFamily(("qwen3_moe",), "Qwen3MoeForCausalLM", _qwen, "qwen2"),
+    "qwen2moe": GgufFamily(("qwen2_moe",), "Qwen2MoeForCausalLM", _qwen, "qwen2"),
+    "llama": GgufFamily(("mixtral",), "MixtralForCausalLM", _wide, "gpt-2"),
+    "olmoe": GgufFamily(("olmoe",), "OlmoeForCausalLM", _olmoe, "olmo"),
+    "phimoe": GgufFamily(("phimoe",), "PhimoeForCausalLM", _phimoe, "gpt-2"),
+    "gpt-oss": GgufFamily(("gpt_oss",), "GptOssForCausalLM", _gpt_oss, "gpt-4o"),
+    "glm4moe": GgufFamily(("glm4_moe",), "Glm4MoeForCausalLM", _glm4, "glm4"),
+    "minimax-m2": GgufFamily(("minimax_m2",), "MiniMaxM2ForCausalLM", _wide, "minimax-m2"),
+    "minimax-m3": GgufFamily(
+        ("minimax_m3_vl_text",), "MiniMaxM3SparseForConditionalGeneration", _minimax_m3, "minimax-m2"
+    ),
+    "deepseek2": GgufFamily(("deepseek_v3", "deepseek_v2"), "DeepseekV3ForCausalLM", _deepseek2, "llama-bpe"),
+    "mistral4": GgufFamily(("mistral4",), "Mistral4ForCausalLM", _deepseek2, "tekken"),
+    "qwen35moe": GgufFamily(("qwen3_5_moe_text",), "Qwen3_5MoeForCausalLM", delta_net, "qwen2"),
+    "qwen3next": GgufFamily(("qwen3_next",), "Qwen3NextForCausalLM", delta_net, "qwen2"),
+    "qwen4exp": GgufFamily(("qwen4_exp_text",), "Qwen4ExpForConditionalGeneration", _qwen4, "qwen2"),
+    "nemotron_h_moe": GgufFamily(("nemotron_h",), "NemotronHForCausalLM", _nemotron, "llama-bpe"),
+    "ernie4_5-moe": GgufFamily(("ernie4_5_moe",), "Ernie4_5_MoeForCausalLM", _ernie, "gpt-2"),
+    "qwen3vlmoe": GgufFamily(("qwen3_vl_moe_text",), "Qwen3VLMoeForConditionalGeneration", _qwen, "qwen2"),
+    "lfm2moe": GgufFamily(("lfm2_moe",), "Lfm2MoeForCausalLM", lfm2, "lfm2"),
+    "granitemoe": GgufFamily(("granitemoe", "granitemoeshared"), "GraniteMoeForCausalLM", _granite, "refact"),
+    "granitehybrid": GgufFamily(("granitemoehybrid",), "GraniteMoeHybridForCausalLM", _granite_hybrid, "gpt-4o"),
+    "dots1": GgufFamily(("dots1",), "Dots1ForCausalLM", _glm4, "qwen2"),
+    "exaone-moe": GgufFamily(("exaone_moe",), "ExaoneMoeForCausalLM", _exaone, "exaone-moe"),
+    "kimi-linear": GgufFamily(("kimi_linear",), "KimiLinearForCausalLM", _kimi_linear, "kimi-k2"),
+    "step35": GgufFamily(("step3p5",), "Step3p7ForCausalLM", _step, "deepseek-v3"),
+    "deepseek32": GgufFamily(("deepseek_v32",), "DeepseekV32ForCausalLM", _deepseek32, "deepseek-v3"),
+    "deepseek4": GgufFamily(("deepseek_v4",), "DeepseekV4ForCausalLM", _deepseek4, "deepseek-v3"),
+    "glm5-next": GgufFamily(("glm5_next_text",), "Glm5NextForConditionalGeneration", _glm5_next, "glm4"),
+    "glm-dsa": GgufFamily(("glm_moe_dsa",), "GlmMoeDsaForCausalLM", _glm_dsa, "glm4"),
+    "hunyuan-moe": GgufFamily(("hunyuan_v1_moe",), "HunYuanMoEV1ForCausalLM", _wide, "hunyuan"),
+    "mimo2": GgufFamily(("mimo_v2_flash",), "MiMoV2FlashForCausalLM", _mimo2, "qwen2"),
+    "llama4": GgufFamily(("llama4_text",), "Llama4ForCausalLM", _llama4, "llama4"),
+    "gemma4": GgufFamily(("gemma4_text",), "Gemma4ForCausalLM", gemma4, "gpt-2"),
+}
+"""By ``general.architecture``."""
+
+
+def only(value: Any) -> Any:
+    """The one value other than 0 of an entry that is given for each layer."""
+    return max(value) if isinstance(value, list) else value
+
+
+def sliding(data: Metadata) -> list[str]:
+    """The kind of attention of each layer, as config.json names it."""
+    sliding = data.get("attention.sliding_window_pattern")[: data.layers]
+    return ["sliding_attention" if one else "full_attention" for one in sliding]
+
+
+def _sparse(data: Metadata) -> list[str]:
+    """The kind of each layer's feed-forward block: "sparse" with routed experts, else "dense"."""
+    routers = (f"blk.{layer}.ffn_gate_inp.weight" for layer in range(data.layers))
+    return ["sparse" if router in data.tensors else "dense" for router in routers]
+
+
+def _two_ropes(data: Metadata, full_share: float, sliding_share: float) -> dict[str, Any]:
+    """Rotary positions of layers that see everything and of those that do not; shares of a head are rotated."""
+    full, sliding = data.get("rope.freq_base"), data.get("rope.freq_base_swa", 10000.0)
+    scaling = {"full_attention": (full, full_share), "sliding_attention": (sliding, sliding_share)}
+    return {
+        "rope_parameters": {
+            kind: {"rope_type": "default", "rope_theta": base, "partial_rotary_factor": share}
+            for kind, (base, share) in scaling.items()
+        },
+    }
+
+
+def head_dim(data: Metadata) -> int:
+    """Numbers of a head."""
+    stated: int | None = data.get("attention.key_length")
+    return stated or int(data.get("embedding_length") // data.get("attention.head_count"))
+
+
+def rotary_share(data: Metadata) -> float:
+    """How much of a head is rotated."""
+    return float(data.get("rope.dimension_count", head_dim(data)) / head_dim(data))
+
+
+def rope_scaling(data: Metadata) -> dict[str, Any] | None:
+    """How frequencies are stretched for long texts; None where they are not."""
+    kind = data.get("rope.scaling.type", "none")
+    if kind not in ("linear", "yarn"):
+        return None
+    scaling = {"rope_type": kind, "factor": data.get("rope.scaling.factor")}
+    if kind == "yarn":
+        scaling["original_max_position_embeddings"] = data.get("rope.scaling.original_context_length")
+        for name in ("beta_fast", "beta_slow"):
+            scaling[name] = data.get(f"rope.scaling.yarn_{name}", {"beta_fast": 32.0, "beta_slow": 1.0}[name])
+        if data.architecture == "gpt-oss":
+            scaling["truncate"] = False
+        if (times := data.get("rope.scaling.yarn_log_multiplier")) is not None:  # a tenth of it, for both
+            scaling["mscale"] = scaling["mscale_all_dim"] = round(10 * times, 6)
+    return scaling

@@ -1,0 +1,380 @@
+"""GGUF files: which belong to a model, their metadata, and their tensors, as `TensorFiles` has those of safetensors.
+
+A GGUF model's configuration and tokenizer are written once as the ordinary files that other checkpoints have
+(`small_files_of`). The rest of the program finds them there, and peers get them from there.
+
+The header is read here and not by the library gguf, which takes seconds for a vocabulary of 150,000 tokens.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import struct
+import tempfile
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import transformers
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.core.files import gguf_files, is_gguf
+from meshmoe.core.units import format_size
+from meshmoe.model.config_file import brief
+from meshmoe.model.formats.tensors import (
+    BLOCKS,
+    TensorFiles,
+    TensorPlace,
+    TensorSpec,
+    aligned_buffer,
+    bytes_of,
+    refuse_pointer,
+    view_as,
+)
+from meshmoe.model.gguf.config import config_of
+from meshmoe.model.gguf.families import Metadata
+from meshmoe.model.gguf.tokenizer import end_tokens, tokenizer_of
+from meshmoe.model.store.manifest import fingerprint
+from meshmoe.model.store.unit_names import digest_of
+from meshmoe.native.matrix import GGUF_BLOCKS
+
+_SPLIT = re.compile(r"(.+)-(\d{5})-of-(\d{5})(\.gguf)\Z", re.IGNORECASE)
+
+NO_MODEL = re.compile(r"mmproj|imatrix|(?:^|[/._-])(?:draft|lora|mtp-only)(?:[/._-]|\Z)|(?:^|/)mtp-", re.IGNORECASE)
+"""Files that lie beside models and are none: image projectors, importance matrices, adapters, and draft models."""
+
+_SCALARS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
+_STRING, _ARRAY = 8, 9
+_DTYPES = {
+    0: "F32",
+    1: "F16",
+    2: "Q4_0",
+    3: "Q4_1",
+    6: "Q5_0",
+    7: "Q5_1",
+    8: "Q8_0",
+    10: "Q2_K",
+    11: "Q3_K",
+    12: "Q4_K",
+    13: "Q5_K",
+    14: "Q6_K",
+    16: "IQ2_XXS",
+    17: "IQ2_XS",
+    18: "IQ3_XXS",
+    19: "IQ1_S",
+    20: "IQ4_NL",
+    21: "IQ3_S",
+    22: "IQ2_S",
+    23: "IQ4_XS",
+    26: "GGUF_I32",
+    29: "IQ1_M",
+    30: "BF16",
+    34: "TQ1_0",
+    35: "TQ2_0",
+    39: "GGUF_MXFP4",
+}
+"""By ggml's numbers."""
+
+_BLOB = re.compile(r"sha256-[0-9a-f]+\Z")
+
+_FORMAT = 3
+"""The version of the small files that are written here; files of an older one are written anew."""
+
+_FREQUENCIES = "rope_freqs.weight"
+
+_NOTHING = ("rope_scaling", "q_lora_rank")
+"""Entries that mean something when they are null."""
+
+
+def find_gguf(path: Path) -> tuple[Path, ...]:
+    """The GGUF files that a path names: one, all parts of a split model, or those of a directory.
+
+    Returns:
+        In the order of the parts; nothing if the path is something else.
+
+    Raises:
+        CheckpointError: Parts are missing, or a directory has several models.
+    """
+    if path.is_dir():
+        found = gguf_files(path)
+        found = [file for file in found if not NO_MODEL.search(file.name)] or found
+        models = {_model_of(file): file for file in reversed(found)}
+        if len(models) > 1:
+            models = {name: file for name, file in models.items() if _is_model(file)} or models
+        if len(models) > 1:
+            names = " and ".join(sorted(file.name for file in models.values())[:2])
+            raise CheckpointError(f"{path} has {len(models)} GGUF models ({names}...): name the file that you want")
+        if not models:
+            return ()
+        path = next(iter(models.values()))
+    elif not path.is_file() or (path.suffix.lower() != ".gguf" and not is_gguf(path)):
+        return ()
+    match = _SPLIT.match(path.name)
+    if match is None:
+        return (path,)
+    count = int(match[3])
+    parts = tuple(path.with_name(f"{match[1]}-{number:05d}-of-{count:05d}{match[4]}") for number in range(1, count + 1))
+    missing = [part.name for part in parts if not part.is_file()]
+    if missing:
+        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
+        raise CheckpointError(f"{path.parent} lacks {missing[0]}{more}: all parts of a split model are needed")
+    return parts
+
+
+def gguf_name(path: Path) -> str:
+    """A model's name: that of its file, without ending and part number; in Ollama's store the name in the metadata."""
+    if _BLOB.match(path.name):
+        with suppress(OSError, struct.error, ValueError, KeyError), path.open("rb") as file:
+            named = _Header(file, path.stat().st_size).metadata().get("general.name")
+            if isinstance(named, str) and named.strip():
+                return re.sub(r"[^\w.:+-]+", "-", named.strip())[:100]
+    return re.sub(r"\.gguf\Z", "", _model_of(path), flags=re.IGNORECASE)
+
+
+def _model_of(path: Path) -> str:
+    match = _SPLIT.match(path.name)
+    return match[1] if match else path.name
+
+
+def _is_model(path: Path) -> bool:
+    """Whether a file has a model's first layer, or is the first part of one; true of a damaged one, which is told."""
+    try:
+        with path.open("rb") as file:
+            header = _Header(file, path.stat().st_size)
+            kind = header.metadata().get("general.type", "model")
+            names = [header.tensor()[0] for _ in range(header.tensor_count)]
+    except (OSError, struct.error, ValueError, KeyError):
+        return True
+    return kind == "model" and (_SPLIT.match(path.name) is not None or any(name.startswith("blk.0.") for name in names))
+
+
+class GgufFiles(TensorFiles):
+    """All tensors of a GGUF model.
+
+    Attributes:
+        paths: Its files.
+        tensors: Dtype and shape of every tensor, by its name in the files.
+        metadata: Of the first file, by key: numbers, strings, and lists of them.
+    """
+
+    def __init__(self, paths: tuple[Path, ...]) -> None:
+        """Open all files and read their headers.
+
+        Raises:
+            CheckpointError: One is truncated, damaged, or holds blocks that cannot be computed.
+        """
+        self.paths = paths
+        self.metadata: dict[str, Any] = {}
+        self._open(paths, self._scan_gguf)
+
+    def _scan_gguf(self, path: Path, descriptor: int) -> Iterator[tuple[str, TensorPlace]]:
+        size_bytes = os.fstat(descriptor).st_size
+        try:
+            with path.open("rb") as file:
+                header = _Header(file, size_bytes)
+                metadata = header.metadata()
+                tensors = [header.tensor() for _ in range(header.tensor_count)]
+                alignment = metadata.get("general.alignment", 32)
+                begin = -(-file.tell() // alignment) * alignment
+        except OSError as error:
+            raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
+        except (struct.error, ValueError, KeyError, TypeError, ZeroDivisionError, OverflowError) as error:
+            raise CheckpointError(_damage(path, error)) from error
+        self.metadata = self.metadata or metadata
+        for name, kind, shape, offset_bytes in tensors:
+            dtype = _DTYPES.get(kind)
+            if dtype is None:
+                raise CheckpointError(
+                    f"{path}: tensor {name} is stored as {_kind_name(kind)}, which cannot be computed; take a file in "
+                    f"{', '.join(scheme.removeprefix('GGUF_') for scheme in GGUF_BLOCKS)}, BF16, F16 or F32"
+                )
+            spec = TensorSpec(dtype, shape)
+            if shape and shape[-1] % BLOCKS[dtype][0]:
+                raise CheckpointError(f"{path}: a row of tensor {name} ends within a block; download it again")
+            end_bytes = begin + offset_bytes + spec.size_bytes
+            if end_bytes > size_bytes:
+                raise CheckpointError(
+                    f"{path} is truncated: it has {format_size(size_bytes)}, but tensor {name} ends at "
+                    f"{format_size(end_bytes)}; download it again"
+                )
+            yield name, TensorPlace(path, descriptor, begin + offset_bytes, spec)
+
+
+class _Header:
+    """Reads a header from its beginning on. ValueError and struct.error mean that there is none."""
+
+    def __init__(self, file: BinaryIO, size_bytes: int) -> None:
+        self._file, self._size_bytes = file, size_bytes
+        if file.read(4) != b"GGUF":
+            raise ValueError("it does not begin with GGUF")
+        (version,) = self._take("I")
+        if version not in (2, 3):
+            raise ValueError(f"version {version if version < 1 << 16 else 'for big-endian machines'} is not known")
+        self.tensor_count, self._entry_count = self._take("QQ")
+
+    def metadata(self) -> dict[str, Any]:
+        return {self._text(): self._value(self._take("I")[0]) for _ in range(self._entry_count)}
+
+    def tensor(self) -> tuple[str, int, tuple[int, ...], int]:
+        """Name, ggml's number of the dtype, shape (slowest axis first), and offset in bytes."""
+        name = self._text()
+        (axes,) = self._take("I")
+        shape = self._take(f"{axes}Q") if axes <= 8 else ()
+        kind, offset_bytes = self._take("IQ")
+        return name, kind, tuple(reversed(shape)), offset_bytes
+
+    def _take(self, layout: str) -> tuple[Any, ...]:
+        layout = "<" + layout
+        return struct.unpack(layout, self._file.read(struct.calcsize(layout)))
+
+    def _text(self) -> str:
+        (size_bytes,) = self._take("Q")
+        if size_bytes > self._size_bytes:
+            raise ValueError("a text is longer than the file")
+        return self._file.read(size_bytes).decode("utf-8", "replace")
+
+    def _value(self, kind: int) -> Any:
+        if kind == _STRING:
+            return self._text()
+        if kind != _ARRAY:
+            return self._take(_SCALARS[kind])[0]
+        kind, count = self._take("IQ")
+        if count > self._size_bytes:
+            raise ValueError("a list is longer than the file")
+        if kind in _SCALARS:
+            return list(self._take(f"{count}{_SCALARS[kind]}"))
+        return [self._value(kind) for _ in range(count)]
+
+
+def _kind_name(kind: int) -> str:
+    import gguf
+
+    names: dict[int, str] = defaultdict(lambda: f"type {kind}", {int(k): k.name for k in gguf.GGMLQuantizationType})
+    return names[kind]
+
+
+def _damage(path: Path, error: Exception) -> str:
+    refuse_pointer(path)
+    reason = str(error) if isinstance(error, ValueError) else "its header ends early"
+    return f"{path} ({format_size(path.stat().st_size)}) is not a whole GGUF file ({reason}); download it again"
+
+
+def small_files_of(files: GgufFiles, cache_dir: Path) -> Path:
+    """The directory with config.json and the tokenizer's files, written unless it is there.
+
+    Args:
+        files: The model.
+        cache_dir: Where such directories lie.
+
+    Raises:
+        CheckpointError: The family is not known, or its tokenizer cannot be used.
+    """
+    first = files.paths[0]
+    prints = repr((_FORMAT, transformers.__version__, str(first.resolve()), fingerprint(list(files.paths))))
+    directory = cache_dir / "gguf" / digest_of(prints.encode()).hex()
+    if not directory.is_dir():
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        partial = Path(tempfile.mkdtemp(dir=directory.parent))
+        try:
+            _write(files, partial)
+            partial.chmod(0o755)
+            if not directory.is_dir():  # else another process was faster
+                partial.replace(directory)
+        finally:
+            shutil.rmtree(partial, ignore_errors=True)
+    return directory
+
+
+def _write(files: GgufFiles, directory: Path) -> None:
+    first = files.paths[0]
+    data = Metadata(files.metadata, files.tensors)
+    try:
+        config = config_of(data, str(first))
+        _scale_frequencies(files, config)
+    except (KeyError, TypeError, ZeroDivisionError, IndexError) as error:
+        raise CheckpointError(f"{first}: its metadata is incomplete ({error}); download it again") from error
+    _put(directory / "config.json", config)
+    _put(directory / "generation_config.json", _generation(data, config))
+    try:
+        tokenizer_of(data, first).save_pretrained(directory)
+    except CheckpointError:
+        raise
+    except Exception as error:  # whatever the libraries make of a damaged vocabulary
+        raise CheckpointError(f"{first}: its tokenizer cannot be used: {brief(error)}") from error
+
+
+def _factors(files: GgufFiles, name: str) -> list[float]:
+    spec = files.tensors.get(name)
+    if spec is None:
+        return []
+    factors = aligned_buffer(spec.size_bytes)
+    files.read_into(name, 0, bytes_of(factors))
+    numbers = [float(f"{number:.9g}") for number in view_as(factors, spec).tolist()]
+    if not all(numbers):  # a hole, where only the file's head was fetched
+        raise CheckpointError(f"{files.paths[0]}: {name} is not here yet; download the whole file")
+    return numbers
+
+
+def _scale_frequencies(files: GgufFiles, config: dict[str, Any]) -> None:
+    """Write what llama.cpp divides rotary frequencies by, which are tensors, as config.json has it."""
+    scaling = config.get("rope_scaling")
+    if "full_attention" in (scaling or {}):  # Gemma's, which say again what share of a head is rotated
+        return
+    of_layers = config.get("rope_parameters", {}).get("full_attention", {})
+    for length in ("short", "long"):
+        if numbers := _factors(files, f"rope_factors_{length}.weight"):
+            config["rope_scaling"][f"{length}_factor"] = numbers
+    numbers = _factors(files, _FREQUENCIES)
+    if any(number != 1 for number in numbers):
+        if scaling:
+            raise CheckpointError(
+                f"{files.paths[0]}: its frequencies are scaled twice, by {scaling['rope_type']} and by {_FREQUENCIES}; "
+                "take the model as safetensors"
+            )
+        numbers = numbers[: int(len(numbers) * of_layers.get("partial_rotary_factor", 1))]
+        scaling = {
+            "rope_type": "longrope",
+            "short_factor": numbers,
+            "long_factor": numbers,
+            "factor": 1.0,
+            "attention_factor": 1.0,
+            "original_max_position_embeddings": config["max_position_embeddings"],
+        }
+        if of_layers:
+            of_layers |= scaling
+        else:
+            config["rope_scaling"] = scaling
+
+
+def _put(path: Path, content: dict[str, Any]) -> None:
+    present = {name: value for name, value in content.items() if value is not None or name in _NOTHING}
+    path.write_text(json.dumps(present, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+
+
+def _generation(data: Metadata, config: dict[str, Any]) -> dict[str, Any]:
+    """How to generate: what ends a text, and what the model's authors recommend, if the file tells."""
+    ends = end_tokens(data)
+    sampling = {
+        theirs: float(f"{data.entries[key]:.6g}") if isinstance(data.entries[key], float) else data.entries[key]
+        for theirs, key in (
+            ("temperature", "general.sampling.temp"),
+            ("top_k", "general.sampling.top_k"),
+            ("top_p", "general.sampling.top_p"),
+            ("min_p", "general.sampling.min_p"),
+            ("repetition_penalty", "general.sampling.penalty_repeat"),
+        )
+        if key in data.entries
+    }
+    return {
+        "bos_token_id": config["bos_token_id"],
+        "pad_token_id": config["pad_token_id"],
+        "eos_token_id": ends[0] if len(ends) == 1 else ends or None,
+        "suppress_tokens": data.entries.get("tokenizer.ggml.suppress_tokens") or None,
+        **({"do_sample": True} if sampling else {}),
+        **sampling,
+    }

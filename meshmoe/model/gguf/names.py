@@ -1,0 +1,295 @@
+"""Which parameter a tensor of a GGUF model becomes, and how: what llama.cpp's converter did to it, undone."""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.model.gguf import dense
+from meshmoe.model.gguf.families import EXPERT_PARTS, FAMILIES
+from meshmoe.native.matrix import StoredMatrix
+
+if TYPE_CHECKING:
+    from meshmoe.model.architecture import Architecture
+
+_BLOCK = re.compile(r"blk\.(\d+)\.")
+
+_HYPER = ("fn", "base", "scale")
+
+_OTHER_NAMES = {
+    "e_score_correction_bias": "exp_probs_b.bias",
+    "feed_forward.expert_bias": "exp_probs_b.bias",
+    "block_sparse_moe.router.weight": "ffn_gate_inp.weight",
+    "dt_bias": "ssm_dt.bias",
+    "router.scale": "ffn_gate_inp.scale",
+    "router.per_expert_scale": "ffn_down_exps.scale",
+    "tid2eid": "ffn_gate_tid2eid.weight",
+    "self_attn.sinks": "attn_sinks.weight",
+    "q_a_norm.weight": "attn_q_a_norm.weight",
+    "self_attn.kv_proj.weight": "attn_kv.weight",
+    "self_attn.kv_norm.weight": "attn_kv_a_norm.weight",
+    "o_a_proj.weight": "attn_output_a.weight",
+    "o_b_proj.weight": "attn_output_b.weight",
+    "indexer.q_b_proj.weight": "indexer.attn_q_b.weight",
+    "scorer.weights_proj.weight": "indexer.proj.weight",
+    **{f"indexer.{name}.weight": f"indexer.{name}.weight" for name in ("q_proj", "k_proj", "q_norm", "k_norm")},
+    "index_kpool_compress_ape": "indexer_compressor_ape.weight",
+    "index_kpool_compress_gate": "indexer_compressor_gate.weight",
+    **{
+        f"compressor.{module}{ours}": f"{theirs}_compressor_{name}.weight"
+        for module, theirs in (("indexer.", "indexer"), ("", "attn"))
+        for ours, name in (
+            ("position_bias", "ape"),
+            ("kv_proj.weight", "kv"),
+            ("gate_proj.weight", "gate"),
+            ("kv_norm.weight", "norm"),
+        )
+    },
+    **{f"{part}_hc.{name}": f"hc_{part}_{name}.weight" for part in ("attn", "ffn") for name in _HYPER},
+    **{f"hc_head.hc_{name}": f"output_hc_{name}.weight" for name in _HYPER},
+    **{
+        f"{module}.{ours}.weight": f"{theirs}_{name}.weight"
+        for module, theirs in (
+            ("attn_hyper_connection", "hc_attn"),
+            ("mlp_hyper_connection", "hc_ffn"),
+            ("hyper_connection_mixer", "output_hc"),
+        )
+        for ours, name in (
+            ("hc_norm", "norm"),
+            ("input_mix_weight_down", "down"),
+            ("input_mix_weight_up", "up"),
+            ("block_inject_weight", "inject"),
+        )
+    },
+    **{f"ple.{name}.weight": f"ple_{name}.weight" for name in ("norm_key", "norm_query", "norm_conv", "conv1d")},
+    **{f"ple.{name}_proj.weight": f"ple_{name}.weight" for name in ("key", "value")},
+    **{f"indexer.{name}_layernorm.weight": f"indexer.{name}_norm.weight" for name in "qk"},
+}
+"""Parameters that the library gguf does not know by these names, and tensors of a block."""
+
+_PARTED = {
+    "self_attn.conv1d.weight": tuple(f"ssm_conv1d_{part}.weight" for part in "qkv"),
+    "kv_b_proj.weight": ("attn_k_b.weight", "attn_v_b.weight"),
+    "in_proj_qkvz.weight": ("attn_qkv.weight", "attn_gate.weight"),
+    "shared_mlp.input_linear.weight": ("ffn_gate_shexp.weight", "ffn_up_shexp.weight"),
+    "shared_experts.gate_up_proj.weight": ("ffn_gate_shexp.weight", "ffn_up_shexp.weight"),
+    "mlp.gate_up_proj.weight": ("ffn_gate.weight", "ffn_up.weight"),
+    "index_qk_proj.weight": ("indexer.q_proj.weight", "indexer.k_proj.weight"),
+}
+"""Parameters that may be stored in parts."""
+
+
+def _turned(config: Any, name: str) -> Tensor:
+    """Queries' and keys' rows, where the halves of each head take turns."""
+    heads = config.num_attention_heads if "q_proj" in name else config.num_key_value_heads
+    width = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
+    return torch.arange(heads * width).view(heads, width // 2, 2).transpose(1, 2).reshape(-1)
+
+
+def _values(config: Any, width: int) -> Tensor:
+    """Rows for heads of values: the first of each group comes first there, and here one group after the other."""
+    groups, heads = config.linear_num_key_heads, config.linear_num_value_heads
+    return torch.arange(heads * width).view(heads // groups, groups, width).transpose(0, 1).reshape(-1)
+
+
+def _heads(config: Any, _name: str) -> Tensor:
+    return _values(config, 1)
+
+
+def _wide_heads(config: Any, _name: str) -> Tensor:
+    return _values(config, config.linear_value_head_dim)
+
+
+def _behind_keys(config: Any, _name: str) -> Tensor:
+    keys = 2 * config.linear_num_key_heads * config.linear_key_head_dim
+    return torch.cat([torch.arange(keys), keys + _wide_heads(config, "")])
+
+
+@dataclass(frozen=True)
+class _Change:
+    """How the converter has changed a parameter, so that it can be undone.
+
+    Attributes:
+        rows: Tells which rows of the stored tensor are the model's first, second, ...
+        columns: The same for columns.
+        values: Undoes what was done to its numbers.
+    """
+
+    rows: Callable[[Any, str], Tensor] | None = None
+    columns: Callable[[Any, str], Tensor] | None = None
+    values: Callable[[Tensor], Tensor] | None = None
+
+
+def _rates(stored: Tensor) -> Tensor:
+    return torch.log(-stored)
+
+
+def _less_1(stored: Tensor) -> Tensor:
+    return stored - 1
+
+
+_QWEN35 = {
+    r"A_log$": _Change(rows=_heads, values=_rates),
+    r"(dt_bias|in_proj_[ab]\.weight)$": _Change(rows=_heads),
+    r"(conv1d|in_proj_qkv)\.weight$": _Change(rows=_behind_keys),
+    r"in_proj_z\.weight$": _Change(rows=_wide_heads),
+    r"out_proj\.weight$": _Change(columns=_wide_heads),
+    r"(?<!linear_attn\.)norm\.weight$": _Change(values=_less_1),
+}
+
+_CHANGES: dict[str, dict[str, _Change]] = {
+    **{
+        key: {r"[qk]_proj\.": _Change(rows=_turned)}
+        for key in ("mixtral", "llama", "ministral3", "smollm3", "granite", "olmo")
+    },
+    "qwen3_next": {
+        r"A_log$": _Change(values=_rates),
+        r"(?<!linear_attn\.)norm\.weight$": _Change(values=_less_1),
+    },
+    "qwen3_5_moe_text": _QWEN35,
+    "qwen3_5_text": _QWEN35,
+    "qwen4_exp_text": {
+        r"ple\.conv1d\.weight$": _Change(),
+        r"(ple\.norm_\w+|[qk]_layernorm)\.weight$": _Change(values=_less_1),
+        **_QWEN35,
+    },
+    **{key: {r"A_log$": _Change(values=_rates)} for key in ("nemotron_h", "kimi_linear", "glm5_next_text")},
+    **{
+        key: {r"norm\.weight$": _Change(values=_less_1)}
+        for key in ("step3p5", "minimax_m3_vl_text", "gemma", "gemma2", "gemma3_text")
+    },
+    **{key: {r"[qk]_proj\.": _Change(rows=_turned)} for key in ("granitemoe", "granitemoeshared")},
+    "granitemoehybrid": {r"[qk]_proj\.": _Change(rows=_turned), r"A_log$": _Change(values=_rates)},
+}
+"""By ``model_type`` and the end of a parameter's name."""
+
+
+class GgufNames:
+    """Finds the parameter that each tensor of a GGUF model belongs to, and undoes what the converter has changed."""
+
+    def __init__(self, architecture: Architecture) -> None:
+        """Look up the names of all parameters.
+
+        Args:
+            architecture: The model's skeleton.
+        """
+        import gguf
+
+        self._family = architecture.family
+        families = dense.FAMILIES if architecture.dense else FAMILIES
+        name = next(name for name, family in families.items() if self._family in family.model_types)
+        kinds = [kind for kind, known in gguf.MODEL_ARCH_NAMES.items() if known == name]
+        if not kinds:  # newer than the library: its parts are others'
+            kinds = [gguf.MODEL_ARCH.GLM_DSA, gguf.MODEL_ARCH.KIMI_LINEAR, gguf.MODEL_ARCH.QWEN35MOE]
+        self._config, self._shapes = architecture.config, architecture.parameters
+        self._layers = int(self._config.num_hidden_layers)
+        self._changes = _CHANGES.get(self._family, {})
+        names = [gguf.get_tensor_name_map(kind, self._layers) for kind in kinds]
+        self._parameters: dict[str, str] = {}
+
+        def known(stem: str) -> str | None:
+            stem = stem.replace("forget_gate.", "")
+            stems = stem, stem.replace("model.", "backbone.", 1)
+            return next((found for one in names for stem in stems if (found := one.get_name(stem))), None)
+
+        for parameter in architecture.parameters:
+            stem, _, leaf = parameter.rpartition(".")
+            other = next((own for end, own in _OTHER_NAMES.items() if parameter.endswith(end)), None)
+            if other is not None:
+                block = f"blk.{_layer_of(parameter)}." if ".layers." in parameter else ""
+                self._parameters[f"{block}{other}"] = parameter
+            elif leaf in ("weight", "bias"):
+                self._parameters[f"{known(stem)}.{leaf}"] = parameter
+            else:
+                self._parameters |= {f"{known(parameter)}.weight": parameter, f"{known(parameter)}": parameter}
+            if parameter.endswith(".ngram_embedding.weight"):
+                self._parameters["per_layer_token_embd.weight"] = parameter
+            # Dense models have rows of gate and up in one tensor, or none that have both.
+            for part in () if architecture.dense and parameter.endswith("gate_up_proj.weight") else parts_of(parameter):
+                self._parameters[f"blk.{_layer_of(parameter)}.{part}"] = f"{parameter}/{part}"
+        for experts in () if architecture.dense else architecture.experts:
+            for part, parameter in EXPERT_PARTS.items():
+                own = parameter if parameter in experts.parameters else "up_proj"
+                at = f"blk.{_layer_of(experts.name)}.{part}"
+                self._parameters[f"{at}.weight"] = f"{experts.name}.{own}"
+                self._parameters[f"{at}.bias"] = f"{experts.name}.{own}_bias"
+
+    def resolve(self, name: str) -> str | None:
+        """The model's parameter that a tensor becomes, with ``/`` and its own name if it is one of two parts.
+
+        None for one of a layer that only predicts ahead or of images, and for what the configuration says already.
+        """
+        parameter = self._parameters.get(name)
+        block = _BLOCK.match(name)
+        told = name.startswith("rope_f") or name.endswith("exp_probs_b_vl.bias")  # the latter is for images
+        if parameter is None and not told and (block is None or int(block[1]) < self._layers):
+            raise CheckpointError(
+                f"the GGUF file has a tensor {name}, for which {self._family} models have no use; take another file of "
+                "the model"
+            )
+        return parameter
+
+    def joint(self, name: str) -> list[str]:
+        """The parameters whose rows a tensor has one after the other: queries, keys and values; none of any other."""
+        block, _, leaf = name.partition(".attn_qkv.")
+        if not leaf or name in self._parameters:
+            return []
+        found = [self._parameters.get(f"{block}.attn_{part}.{leaf}") for part in "qkv"]
+        return [one for one in found if one is not None]
+
+    def restore(self, parameter: str, stored: Tensor) -> Tensor:
+        """A tensor of plain numbers as the model has it."""
+        change = self._change(parameter)
+        if change.values is not None:
+            stored = change.values(stored.float())
+        stored = stored.reshape(self._shapes[parameter])
+        if change.rows is not None:
+            stored = stored[change.rows(self._config, parameter)]
+        return stored if change.columns is None else stored[:, change.columns(self._config, parameter)]
+
+    def restore_matrix(self, parameter: str, stored: StoredMatrix) -> StoredMatrix:
+        """A few-bit matrix as the model has it."""
+        change = self._change(parameter)
+        if change.rows is not None:
+            stored = stored.rows(change.rows(self._config, parameter))
+        if change.columns is None:
+            return stored
+        return replace(stored, perm=torch.argsort(change.columns(self._config, parameter)).int())
+
+    def _change(self, parameter: str) -> _Change:
+        return next((one for end, one in self._changes.items() if re.search(end, parameter)), _Change())
+
+
+def parts_of(parameter: str) -> tuple[str, ...]:
+    """The parts in which a parameter may be stored, in its own order; none of most."""
+    return next((parts for end, parts in _PARTED.items() if parameter.endswith(end)), ())
+
+
+def joined(parameter: str, parts: Mapping[str, Tensor], config: Any) -> Tensor:
+    """A parameter that is stored in parts, as matrices, from all of them."""
+    if parameter.endswith("ngram_embedding.weight"):
+        return torch.cat(list(parts.values()))
+    first, second, *more = (parts[name] for name in parts_of(parameter))
+    if parameter.endswith(("input_linear.weight", "gate_up_proj.weight", "index_qk_proj.weight")):
+        return torch.cat([first, second])
+    if more:
+        return torch.cat([first, second, *more])[:, None]
+    if parameter.endswith("kv_b_proj.weight"):
+        heads = config.num_attention_heads
+        keys, values = first.view(heads, -1, first.shape[1]).transpose(1, 2), second.view(heads, -1, second.shape[1])
+        return torch.cat([keys, values], 1).flatten(0, 1)
+    groups, wide = config.linear_num_key_heads, config.linear_num_key_heads * config.linear_key_head_dim
+    cut = torch.split(first, [wide, wide, len(first) - 2 * wide])
+    return torch.cat([part.reshape(groups, -1, first.shape[1]) for part in (*cut, second)], 1).flatten(0, 1)
+
+
+@functools.cache
+def _layer_of(name: str) -> int:
+    return int(next(part for part in name.split(".") if part.isdecimal()))

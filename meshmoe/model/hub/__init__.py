@@ -1,0 +1,1 @@
+"""Downloads whole or partial models from a Hugging Face hub."""

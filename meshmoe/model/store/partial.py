@@ -1,0 +1,530 @@
+"""The store of a node without the model's files: the manifest, small files, the trunk, and some experts, on disk.
+
+    <directory>/manifest.msgpack
+    <directory>/config.json, tokenizer.json, ...
+    <directory>/trunk.bin
+    <directory>/experts/LLL-EEE.bin        (layer, index)
+
+Each is a unit, received by `begin`, `append` and `finish` from whoever has it. It has its name only once its digest was
+right; until then it is a ``.part`` file, which outlives the process and is continued where it ends. The directory
+belongs to one process at a time. A store never computes with weights whose digest is wrong: what turns out to be
+damaged is deleted, and can be received again.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from shutil import disk_usage
+
+import torch
+
+from meshmoe.core.errors import CapacityError, CheckpointError, WireError
+from meshmoe.core.files import raise_write_error, sync_directory, write_whole
+from meshmoe.core.ids import ExpertId
+from meshmoe.core.units import format_size
+from meshmoe.model.architecture import Architecture
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.config_file import load_config
+from meshmoe.model.formats.tensors import (
+    INDEX_FILE,
+    SINGLE_FILE,
+    TensorSpec,
+    mapped_tensor,
+    read_range,
+    tensor_of,
+    view_as,
+)
+from meshmoe.model.layout import Layout, plan_layout
+from meshmoe.model.store.manifest import Manifest, check_layout, decode_manifest
+from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.unit_names import MANIFEST_NAME, UnitName, digest_of, new_digest
+from meshmoe.native.packed_files import free_disk_space
+
+_DIGEST_NAME = re.compile(r"[0-9a-f]{40}\Z")
+_TRUNK = UnitName("trunk")
+_MANIFEST = UnitName("manifest")
+_CHUNK_BYTES = 4 << 20
+
+SPARE_BYTES = 4 << 20
+"""Left free: a node whose weights take the last byte cannot keep what it has promised, nor who belongs to its mesh."""
+
+
+def is_store(directory: Path) -> bool:
+    """Whether a directory is a store rather than a checkpoint."""
+    whole = any((directory / name).exists() for name in (SINGLE_FILE, INDEX_FILE))
+    return not whole and (directory / MANIFEST_NAME).is_file()
+
+
+def open_model(directory: Path, cache_dir: Path | None = None) -> Checkpoint | PartialStore:
+    """Open whatever has a model: a checkpoint of any kind, or a store.
+
+    Args:
+        directory: See `Checkpoint.open`.
+        cache_dir: Likewise.
+
+    Raises:
+        CheckpointError: It is neither, or cannot be used; the message says why.
+    """
+    return PartialStore.open(directory) if is_store(directory) else Checkpoint.open(directory, cache_dir=cache_dir)
+
+
+class PartialStore(WeightSource):
+    """A directory with some units of one model.
+
+    Attributes:
+        directory: Where it lies.
+        manifest: The model's.
+        model_digest: The model's name, 40 hex digits.
+    """
+
+    def __init__(self, directory: Path, manifest: Manifest) -> None:
+        """Open the store of a model, or make an empty one.
+
+        Args:
+            directory: Created if need be. If its name looks like a model digest, it must be this model's.
+            manifest: Of the model.
+
+        Raises:
+            CheckpointError: The directory is another model's, or cannot be used.
+            CapacityError: The disk is full.
+        """
+        self.directory = directory
+        self.manifest = manifest
+        self.model_digest = manifest.model_digest
+        self._lock = threading.Lock()  # of the two collections below; held for moments only
+        self._incoming: dict[UnitName, IncomingUnit] = {}
+        self._whole: set[UnitName] = set()
+        self._begin_lock = threading.Lock()
+        self._plan_lock = threading.Lock()
+        self._trunk_lock = threading.Lock()
+        self._skeleton: tuple[Architecture, Layout] | None = None
+        self._trunk_verified = False
+        self._trunk_places: dict[str, tuple[int, TensorSpec]] = {}
+        offset_bytes = 0
+        for tensor in manifest.trunk.tensors:
+            self._trunk_places[tensor.key] = (offset_bytes, tensor.spec)
+            offset_bytes += tensor.spec.size_bytes
+        _check_name(directory, self.model_digest)
+        path = directory / MANIFEST_NAME
+        if path.exists():
+            if digest_of(_read_manifest(path)).hex() != self.model_digest:
+                raise CheckpointError(
+                    f"{directory} holds parts of another model than {self.model_digest}; give another directory"
+                )
+            self._look_around()
+        else:
+            write_whole(path, manifest.encode())
+
+    @classmethod
+    def open(cls, directory: Path, expected_digest: str | None = None) -> PartialStore:
+        """Open an existing store.
+
+        Args:
+            directory: Of the store.
+            expected_digest: The model digest that it must have; None to accept any.
+
+        Raises:
+            CheckpointError: There is no store, its manifest is damaged, or it is another model's.
+        """
+        path = directory / MANIFEST_NAME
+        data = _read_manifest(path)
+        try:
+            manifest = decode_manifest(data)
+        except WireError as error:
+            raise CheckpointError(f"{path} is damaged ({error}); delete {directory} to fetch it anew") from error
+        if expected_digest is not None and manifest.model_digest != expected_digest:
+            raise CheckpointError(
+                f"{directory} holds the model {manifest.model_digest}, not {expected_digest}; give another directory"
+            )
+        return cls(directory, manifest)
+
+    @property
+    def architecture(self) -> Architecture:
+        """See `WeightSource`."""
+        return self._plan()[0]
+
+    @property
+    def layout(self) -> Layout:
+        """See `WeightSource`."""
+        return self._plan()[1]
+
+    # --- receiving -----------------------------------------------------------------------------------------------
+
+    def begin(self, unit: UnitName) -> int:
+        """Make ready to receive a unit, or go on with one.
+
+        Returns:
+            The offset in bytes of the first byte that is missing; the unit's size if it only needs to be finished.
+
+        Raises:
+            WireError: The model has no such unit.
+            CapacityError: The disk has no room for it.
+            CheckpointError: The unit is here already, or the directory cannot be written.
+        """
+        entry = self.manifest.unit_entry(unit)
+        if entry is None:
+            raise WireError(f"model {self.model_digest} has no unit {unit}")
+        with self._begin_lock:
+            if self.has_unit(unit):
+                raise CheckpointError(f"{unit} is already in {self.directory}")
+            with self._lock:
+                incoming = self._incoming.get(unit)
+                others = sum(other.missing_bytes for other in self._incoming.values())
+            if incoming is None:
+                incoming = IncomingUnit(self.directory, unit, *entry, others + SPARE_BYTES)
+                with self._lock:
+                    self._incoming[unit] = incoming
+            return incoming.received_bytes
+
+    def append(self, unit: UnitName, offset_bytes: int, chunk: bytes | bytearray | memoryview) -> None:
+        """Write the next bytes of a unit.
+
+        Raises:
+            WireError: ``begin`` was not called, or the bytes do not belong here.
+            CapacityError: The disk is full.
+            CheckpointError: The file cannot be written.
+        """
+        self._incoming_unit(unit).append(offset_bytes, chunk)
+
+    def finish(self, unit: UnitName) -> None:
+        """Check a unit's digest and keep it.
+
+        Raises:
+            WireError: Bytes are missing; or the digest is wrong, and what was received is deleted.
+            CapacityError: The disk is full.
+            CheckpointError: The file cannot be written.
+        """
+        incoming = self._incoming_unit(unit)
+        try:
+            incoming.finish()
+        except WireError:
+            if incoming.closed:
+                with self._lock:
+                    self._incoming.pop(unit, None)
+            raise
+        with self._lock:
+            self._incoming.pop(unit, None)
+            self._whole.add(unit)
+            if unit == _TRUNK:
+                self._trunk_verified = True
+
+    def delete(self, unit: UnitName) -> None:
+        """Forget a unit, whole or partly received; nothing happens if there is nothing of it."""
+        with self._lock:
+            incoming = self._incoming.pop(unit, None)
+            self._whole.discard(unit)
+        if incoming is not None:
+            incoming.discard()
+        path = self.directory / unit.path
+        path.unlink(missing_ok=True)
+        path.with_name(path.name + ".part").unlink(missing_ok=True)
+
+    def close(self) -> None:
+        """Close the files of units that are being received; what arrived of them stays for the next time."""
+        with self._lock:
+            incoming = list(self._incoming.values())
+            self._incoming.clear()
+        for unit in incoming:
+            unit.close()
+
+    # --- what is here --------------------------------------------------------------------------------------------
+
+    def missing(self) -> list[UnitName]:
+        """The units that a node needs to start and lacks: small files first, then the trunk; no experts."""
+        return [unit for unit in self.manifest.units() if unit.kind != "expert" and not self.has_unit(unit)]
+
+    def stored_experts(self) -> frozenset[ExpertId]:
+        """The experts whose units are here."""
+        with self._lock:
+            return frozenset(unit.expert_id for unit in self._whole if unit.kind == "expert")
+
+    # --- reading -------------------------------------------------------------------------------------------------
+
+    def has_unit(self, unit: UnitName) -> bool:
+        """See `WeightSource`."""
+        with self._lock:
+            return unit == _MANIFEST or unit in self._whole
+
+    def has_expert(self, expert: ExpertId) -> bool:
+        """See `WeightSource`."""
+        return self.has_unit(UnitName.of_expert(expert))
+
+    def unit_bytes(self, unit: UnitName) -> int:
+        """See `WeightSource`."""
+        if unit == _MANIFEST:
+            return len(self.manifest.encode())
+        entry = self.manifest.unit_entry(unit)
+        if entry is None:
+            raise CheckpointError(f"model {self.model_digest} has no unit {unit}")
+        return entry[0]
+
+    def read_unit(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview:
+        """See `WeightSource`."""
+        self._require(unit)
+        return read_range(self.directory / unit.path, offset_bytes, length_bytes)
+
+    def read_expert_into(self, expert: ExpertId, pieces: Sequence[memoryview]) -> None:
+        """See `WeightSource`."""
+        unit = UnitName.of_expert(expert)
+        self._require(unit)
+        whole = _read_scattered(self.directory / unit.path, pieces)
+        state = new_digest()
+        for piece in pieces:
+            state.update(piece)
+        if not whole or state.digest() != self.manifest.expert_digest(expert):
+            self.delete(unit)
+            raise CheckpointError(f"{unit} in {self.directory} was damaged and is deleted; fetch it again")
+
+    def trunk_spec(self, key: str) -> TensorSpec:
+        """See `WeightSource`."""
+        return self._trunk_places[key][1]
+
+    def read_trunk_tensor(self, key: str, *, mapped: bool = False) -> torch.Tensor:
+        """See `WeightSource`."""
+        self.verify_trunk()
+        offset_bytes, spec = self._trunk_places[key]
+        if mapped:
+            return mapped_tensor(self.directory / _TRUNK.path, offset_bytes, spec)
+        content = self.read_trunk(offset_bytes, spec.size_bytes)
+        if len(content) != spec.size_bytes:
+            raise CheckpointError(f"{self.directory / _TRUNK.path} has shrunk; delete it to fetch it again")
+        return view_as(tensor_of(content), spec)
+
+    def verify_trunk(self) -> None:
+        """Check the trunk's digest, once in the store's life; at once true of a trunk that was just received.
+
+        Raises:
+            CheckpointError: It is not here, cannot be read, or is damaged, and then it is deleted.
+        """
+        with self._trunk_lock:
+            if self._trunk_verified:
+                return
+            self._require(_TRUNK)
+            trunk = self.manifest.trunk
+            if not _has_digest(self.directory / _TRUNK.path, trunk.size_bytes, trunk.digest):
+                self.delete(_TRUNK)
+                raise CheckpointError(f"the trunk in {self.directory} was damaged and is deleted; fetch it again")
+            self._trunk_verified = True
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    def _incoming_unit(self, unit: UnitName) -> IncomingUnit:
+        with self._lock:
+            incoming = self._incoming.get(unit)
+        if incoming is None:
+            raise WireError(f"{unit} is not being received")
+        return incoming
+
+    def _require(self, unit: UnitName) -> None:
+        if not self.has_unit(unit):
+            raise CheckpointError(f"{unit} is not in {self.directory}")
+
+    def _look_around(self) -> None:
+        """Take stock of an existing store: small files by digest, large units by size; those are verified when read."""
+        for unit in self.manifest.units():
+            path = self.directory / unit.path
+            entry = self.manifest.unit_entry(unit)
+            if entry is None or not path.is_file():
+                continue
+            size_bytes, digest = entry
+            whole = path.stat().st_size == size_bytes
+            if whole and unit.kind == "file":
+                whole = _has_digest(path, size_bytes, digest)
+            if whole:
+                self._whole.add(unit)
+            else:
+                path.unlink()
+
+    def _plan(self) -> tuple[Architecture, Layout]:
+        with self._plan_lock:
+            if self._skeleton is None:
+                self._require(UnitName("file", "config.json"))
+                architecture = Architecture(load_config(self.directory), str(self.directory))
+                if architecture.family != self.manifest.family:
+                    raise CheckpointError(
+                        f"{self.directory}: config.json describes a {architecture.family} model, "
+                        f"but the manifest a {self.manifest.family} model; join another mesh"
+                    )
+                layout = plan_layout(architecture, self.manifest.tensors(), str(self.directory))
+                check_layout(self.manifest, layout, str(self.directory))
+                self._skeleton = (architecture, layout)
+            return self._skeleton
+
+
+def _read_manifest(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise CheckpointError(f"{path.parent} is not a store: {path.name} cannot be read: {error.strerror}") from error
+
+
+def _check_name(directory: Path, model_digest: str) -> None:
+    if _DIGEST_NAME.match(directory.name) and directory.name != model_digest:
+        raise CheckpointError(f"{directory} is named after another model than {model_digest}; give another directory")
+
+
+class IncomingUnit:
+    """A unit that is being received. Its methods exclude each other, so they may come from different threads.
+
+    Attributes:
+        unit: Which one.
+        received_bytes: How much of it the ``.part`` file holds.
+    """
+
+    def __init__(self, root: Path, unit: UnitName, size_bytes: int, digest: bytes, spare_bytes: int) -> None:
+        """Open the ``.part`` file, and take up what an earlier attempt left in it; ``spare_bytes`` are to stay free.
+
+        Raises:
+            CapacityError: The disk has no room for the rest.
+            CheckpointError: The file cannot be opened or read.
+        """
+        self.unit = unit
+        self._size_bytes, self._digest = size_bytes, digest
+        self._final = root / unit.path
+        self._part = self._final.with_name(self._final.name + ".part")
+        self._lock = threading.Lock()
+        self._state = new_digest()
+        self.received_bytes = 0
+        try:
+            self._part.parent.mkdir(parents=True, exist_ok=True)
+            self._file = os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        except OSError as error:
+            raise_write_error(self._part, error, size_bytes)
+        try:
+            self._resume()
+            wanted_bytes = self.missing_bytes + spare_bytes
+            free_bytes = disk_usage(root).free
+            if free_bytes < wanted_bytes and (free_bytes := free_disk_space(root, wanted_bytes)) < wanted_bytes:
+                raise CapacityError(
+                    f"{unit} needs {format_size(self.missing_bytes)} more in {root}, where "
+                    f"{format_size(max(0, free_bytes - spare_bytes))} are free; make room or give another directory"
+                )
+        except BaseException:
+            self._close()
+            raise
+
+    def append(self, offset_bytes: int, chunk: bytes | bytearray | memoryview) -> None:
+        """Write the next bytes.
+
+        Args:
+            offset_bytes: Where they belong; must be ``received_bytes``.
+            chunk: The bytes.
+
+        Raises:
+            WireError: They belong elsewhere, or are more than the unit has.
+            CapacityError: The disk is full.
+            CheckpointError: The file cannot be written.
+        """
+        data = memoryview(chunk).cast("B")
+        with self._lock:
+            if self.closed:
+                raise WireError(f"{self.unit} is no longer being received")
+            if offset_bytes != self.received_bytes:
+                raise WireError(f"{self.unit}: got bytes from {offset_bytes} on, expected {self.received_bytes}")
+            if offset_bytes + len(data) > self._size_bytes:
+                raise WireError(f"{self.unit}: got more than its {self._size_bytes} bytes")
+            done = 0
+            try:
+                while done < len(data):
+                    done += os.pwrite(self._file, data[done:], offset_bytes + done)
+            except OSError as error:
+                raise_write_error(self._part, error, self._size_bytes - offset_bytes)
+            self._state.update(data)
+            self.received_bytes += len(data)
+
+    def finish(self) -> None:
+        """Check the digest, make the file durable, and give it its name.
+
+        Raises:
+            WireError: Bytes are missing (they can still be sent), or the digest is wrong (the file is deleted).
+            CapacityError: The disk is full.
+            CheckpointError: The file cannot be written.
+        """
+        with self._lock:
+            if self.closed or self.received_bytes != self._size_bytes:
+                raise WireError(f"{self.unit}: got {self.received_bytes} of its {self._size_bytes} bytes")
+            if self._state.digest() != self._digest:
+                self._discard()
+                raise WireError(f"{self.unit}: what was received does not have the right digest, and was thrown away")
+            try:
+                os.fsync(self._file)
+                self._part.replace(self._final)
+                sync_directory(self._final.parent)
+            except OSError as error:
+                raise_write_error(self._part, error, 0)
+            self._close()
+
+    def discard(self) -> None:
+        """Delete what was received."""
+        with self._lock:
+            self._discard()
+
+    def close(self) -> None:
+        """Close the ``.part`` file and keep it, to go on later."""
+        with self._lock:
+            self._close()
+
+    @property
+    def missing_bytes(self) -> int:
+        """Bytes that are still to come."""
+        return self._size_bytes - self.received_bytes
+
+    @property
+    def closed(self) -> bool:
+        """Whether nothing more can be written: it is finished, discarded, or was closed."""
+        return self._file < 0
+
+    def _close(self) -> None:
+        if self._file >= 0:
+            os.close(self._file)
+            self._file = -1
+
+    def _discard(self) -> None:
+        self._close()
+        self._part.unlink(missing_ok=True)
+
+    def _resume(self) -> None:
+        """Feed an earlier attempt's bytes to the digest; start anew if there are more than the unit has."""
+        if os.fstat(self._file).st_size > self._size_bytes:
+            os.ftruncate(self._file, 0)
+        while chunk := os.pread(self._file, _CHUNK_BYTES, self.received_bytes):
+            self._state.update(chunk)
+            self.received_bytes += len(chunk)
+
+
+def _read_scattered(path: Path, outs: Sequence[memoryview]) -> bool:
+    """Fill several buffers with a file's bytes, one after the other; False if the file is not exactly as long as they.
+
+    Raises:
+        CheckpointError: It cannot be read.
+    """
+    try:
+        with path.open("rb", buffering=0) as file:
+            for out in outs:
+                done = 0
+                while done < len(out):
+                    got = file.readinto(out[done:])
+                    if not got:
+                        return False
+                    done += got
+            return not file.read(1)
+    except OSError as error:
+        raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
+
+
+def _has_digest(path: Path, size_bytes: int, digest: bytes) -> bool:
+    """Read a whole file and tell whether it is the unit that it should be.
+
+    Raises:
+        CheckpointError: It cannot be read.
+    """
+    state = new_digest()
+    done_bytes = 0
+    while chunk := read_range(path, done_bytes, _CHUNK_BYTES):
+        state.update(chunk)
+        done_bytes += len(chunk)
+    return done_bytes == size_bytes and state.digest() == digest

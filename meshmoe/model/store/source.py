@@ -1,0 +1,212 @@
+"""Where weights come from: one reading interface for a checkpoint directory and for a node's partial store."""
+
+from __future__ import annotations
+
+import math
+import re
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from meshmoe.core.ids import ExpertId
+from meshmoe.model.architecture import Architecture, is_bias
+from meshmoe.model.formats.quantization import CODES, count_weights
+from meshmoe.model.formats.tensors import TensorSpec, aligned_buffer, bytes_of
+from meshmoe.model.layout import Layout, MoeLayer, is_table
+from meshmoe.model.store.unit_names import UnitName
+
+_OF_LAYER = re.compile(r"\.\d+\.")
+"""In the keys of tensors that belong to a layer."""
+
+Progress = Callable[[int], None]
+"""Called with the number of bytes done so far, now and then, on a thread that does the work."""
+
+
+class WeightSource(ABC):
+    """A place from which the trunk and (some) experts can be read. All methods may be called from any thread.
+
+    Attributes:
+        directory: Where ``config.json`` and the tokenizer's files lie.
+    """
+
+    directory: Path
+
+    @property
+    @abstractmethod
+    def architecture(self) -> Architecture:
+        """The model's skeleton.
+
+        Raises:
+            CheckpointError: In a store, ``config.json`` was not received yet, or does not fit the manifest.
+        """
+
+    @property
+    @abstractmethod
+    def layout(self) -> Layout:
+        """Which tensors are experts and which are trunk; raises as ``architecture``."""
+
+    @abstractmethod
+    def has_expert(self, expert: ExpertId) -> bool:
+        """Whether the expert's unit can be read here."""
+
+    @abstractmethod
+    def read_expert_into(self, expert: ExpertId, pieces: Sequence[memoryview]) -> None:
+        """Read an expert's unit, each of its pieces to a place of its own.
+
+        Args:
+            expert: Which one.
+            pieces: One writable view for each of ``layout.layer_of(expert).pieces``, of its size.
+
+        Raises:
+            CheckpointError: It is not here, cannot be read, or (in a store) is damaged.
+        """
+
+    def read_expert_unit(self, expert: ExpertId) -> memoryview:
+        """Read an expert's whole unit into fresh, 64-byte aligned memory.
+
+        Raises:
+            CheckpointError: It is not here, cannot be read, or (in a store) is damaged.
+        """
+        layer = self.layout.layer_of(expert)
+        unit = bytes_of(aligned_buffer(layer.expert_bytes))
+        self.read_expert_into(expert, [unit[p.offset_bytes : p.offset_bytes + p.spec.size_bytes] for p in layer.pieces])
+        return unit
+
+    @abstractmethod
+    def trunk_spec(self, key: str) -> TensorSpec:
+        """Dtype and shape of one tensor of the trunk."""
+
+    @abstractmethod
+    def read_trunk_tensor(self, key: str, *, mapped: bool = False) -> torch.Tensor:
+        """Read one tensor of the trunk into fresh, 64-byte aligned memory, as stored; or have it ``mapped`` instead.
+
+        Raises:
+            CheckpointError: It is not here, cannot be read, or (in a store) the trunk is damaged.
+        """
+
+    @abstractmethod
+    def has_unit(self, unit: UnitName) -> bool:
+        """Whether ``read_unit`` can serve the whole unit."""
+
+    @abstractmethod
+    def unit_bytes(self, unit: UnitName) -> int:
+        """Size of a unit of the model, whether it is here or not.
+
+        Raises:
+            CheckpointError: The model has no such unit.
+        """
+
+    @abstractmethod
+    def read_unit(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview:
+        """Read part of any unit, to serve it to a peer; shorter than asked for at its end. Nothing is verified.
+
+        Raises:
+            CheckpointError: It is not here or cannot be read.
+        """
+
+    def read_trunk(self, offset_bytes: int, length_bytes: int) -> memoryview:
+        """Read part of the trunk's bytes, as `read_unit` does."""
+        return self.read_unit(UnitName("trunk"), offset_bytes, length_bytes)
+
+    @property
+    def origin(self) -> str:
+        """The source's name in messages to people."""
+        return str(self.directory)
+
+    @property
+    def config(self) -> Any:
+        """The transformers configuration."""
+        return self.architecture.config
+
+    @property
+    def family(self) -> str:
+        """transformers model type, such as ``qwen3_moe``."""
+        return self.architecture.family
+
+    @property
+    def layers(self) -> tuple[MoeLayer, ...]:
+        """The MoE layers in the model's order."""
+        return self.layout.layers
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """The dtype in which ``from_pretrained(dtype="auto")`` would load the model."""
+        return self.architecture.dtype(self.trunk_spec(key) for key in self.layout.trunk)
+
+    @property
+    def context_length(self) -> int:
+        """Longest sequence of tokens that the model was made for."""
+        return self.architecture.context_length
+
+    @property
+    def formats(self) -> list[str]:
+        """How the weights are stored (``Q4_K``, ``BF16``), what most bytes are in first, without norms and tables."""
+        sizes: dict[str, int] = defaultdict(int)
+
+        def add(parts: Mapping[str, TensorSpec], bits: int, times: int = 1) -> None:
+            codes_bytes = sum(spec.size_bytes for part, spec in parts.items() if part in CODES)
+            sizes[self.architecture.quantization.name_of(parts, bits)] += times * codes_bytes
+
+        for layer in self.layers:
+            for weight in layer.weights():
+                pieces = [piece for piece in layer.pieces if piece.weight == weight]
+                if not is_bias(parameter := pieces[0].parameter):
+                    add({piece.part: piece.spec for piece in pieces}, layer.bits[parameter], layer.n_experts)
+        for one in self.layout.trunk_weights:
+            shape = self.architecture.parameters[one.parameter]
+            if len(shape) > 1:
+                parts = {part: self.trunk_spec(key) for part, key in one.parts.items()}
+                add(parts, count_weights(parts.items(), math.prod(shape))[1])
+        return sorted(sizes.keys() - {"I32", "I64"}, key=lambda name: (-sizes[name], name))
+
+    @property
+    def weight_bits(self) -> float:
+        """Bits a weight on average, scales and all."""
+        experts = sum(
+            math.prod(shape) * layer.n_experts for layer in self.layers for shape in layer.parameters.values()
+        )
+        trunk = {
+            weight.parameter: self.architecture.parameters[weight.parameter] for weight in self.layout.trunk_weights
+        }
+        size_bytes = self.trunk_bytes + sum(layer.expert_bytes * layer.n_experts for layer in self.layers)
+        return 8 * size_bytes / (experts + sum(map(math.prod, trunk.values())))
+
+    @property
+    def trunk_bytes(self) -> int:
+        """Size of the trunk as stored."""
+        return self.layout.trunk_bytes
+
+    @property
+    def table_bytes(self) -> int:
+        """Bytes of the trunk that need no memory: see `is_table`."""
+        return sum(self.trunk_spec(key).size_bytes for key in self.layout.trunk if is_table(key))
+
+    @property
+    def layer_trunk_bytes(self) -> int:
+        """Bytes of the trunk that a layer has, on average."""
+        return sum(self._trunk_sizes(of_layers=True)) // int(self.config.num_hidden_layers)
+
+    @property
+    def head_bytes(self) -> int:
+        """Bytes of the trunk that are read once a token: the head, which is as large as the embedding, or the same."""
+        return max(self._trunk_sizes(of_layers=False), default=0)
+
+    def _trunk_sizes(self, *, of_layers: bool) -> list[int]:
+        keys = [key for key in self.layout.trunk if not is_table(key) and bool(_OF_LAYER.search(key)) == of_layers]
+        return [self.trunk_spec(key).size_bytes for key in keys]
+
+    def experts(self) -> Iterator[ExpertId]:
+        """All routed experts of the model, layer by layer, whether they are here or not."""
+        return iter(self.layout.experts())
+
+    def expert_bytes(self, expert: ExpertId) -> int:
+        """Size of an expert's unit as stored.
+
+        Raises:
+            CheckpointError: The model has no such expert.
+        """
+        return self.layout.layer_of(expert).expert_bytes

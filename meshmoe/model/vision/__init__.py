@@ -1,0 +1,1 @@
+"""Vision models: image decoding, and loading and transferring the vision encoder."""

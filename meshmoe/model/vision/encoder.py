@@ -1,0 +1,208 @@
+"""The tower: what makes rows for the text model of a picture, and the projector behind it.
+
+transformers' own modules and processor do all of it. The model is built without its text part, which the engine has,
+and loaded with the tensors that the text part has no use for. What stands for a picture in a prompt is text, too: marks
+that the processor writes, of which one token, again and again, has no embedding but a row of the picture.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.model.architecture import BUILD_LOCK, quiet_transformers
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.config_file import brief, load_config
+from meshmoe.model.formats.tensors import TensorFiles, mapped_tensor
+from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.unit_names import PROCESSOR_FILES
+from meshmoe.model.tokenizer import load_tokenizer
+from meshmoe.model.vision.encoder_unit import ENCODER_KEY, processor_files
+from meshmoe.model.vision.images import open_image
+
+BY_PATCHES = frozenset({"qwen3_vl_moe", "qwen3_5", "qwen3_5_moe", "glm4v_moe", "glm46v", "mistral3", "gemma4"})
+"""A picture has a token for each square of its patches, and little else."""
+
+FAMILIES = BY_PATCHES | {"idefics3"}
+"""Those whose pictures are read as transformers reads them."""
+
+BLIND = "this model reads text"
+
+
+def unsupported_reason(source: WeightSource) -> str:
+    """Why a model sees no pictures here; empty if it does."""
+    config = load_config(source.directory)
+    if getattr(config, "vision_config", None) is None:
+        return BLIND
+    unsupported = "this model's eyes are not supported"
+    if config.model_type not in FAMILIES:
+        return f"{unsupported}: {config.model_type}"
+    if isinstance(source, Checkpoint) and not processor_files(source.directory):
+        return f"{unsupported}: its files lack {PROCESSOR_FILES[0]}, which `meshmoe model fetch` brings"
+    return ""
+
+
+class PreparedImage:
+    """A picture, ready for the tower.
+
+    Attributes:
+        digest: SHA-256 of its file.
+        text: What stands for it in a prompt.
+        row_count: How many rows the text model reads of it.
+        grid: int64 ``[1, 3]``: frames, and patches down and across, for families that tell positions by these.
+        rows: What the tower makes of it, one for each of its tokens: ``[n, H]``, and beside that as many more as are
+            added behind the first layers; None as long as nobody has asked.
+    """
+
+    def __init__(self, digest: bytes, text: str, row_count: int, inputs: Mapping[str, Tensor]) -> None:
+        self.digest, self.text, self.row_count = digest, text, row_count
+        self.inputs, self.grid = inputs, inputs.get("image_grid_thw")
+        self.rows: Tensor | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        """What it takes of memory."""
+        return sum(one.nbytes for one in self.inputs.values()) + (0 if self.rows is None else self.rows.nbytes)
+
+
+class VisionEncoder:
+    """See the module.
+
+    Attributes:
+        mark: What chat templates write for a picture.
+        token: The token whose rows are a picture's.
+        whole: See `meshmoe.engine.generation.PromptImage`.
+    """
+
+    def __init__(self, directory: Path, files: TensorFiles, device: str) -> None:
+        """Load it, in float32.
+
+        Args:
+            directory: Has the model's small files, and those of its processor.
+            files: Have its tensors, perhaps among others.
+            device: Of torch, to compute on.
+
+        Raises:
+            CheckpointError: Its files are damaged or incomplete.
+        """
+        self._device = device
+        try:
+            self._config = config = load_config(directory)
+            self._module = _load(files, config, str(directory)).to(device)
+            self._tokenizer = load_tokenizer(directory)
+            self._processor = _processor(config.model_type, directory)
+        except CheckpointError:
+            raise
+        except Exception as error:  # whatever the library makes of damaged files
+            raise CheckpointError(f"{directory}: what sees pictures cannot be loaded: {brief(error)}") from error
+        self.whole = getattr(config.get_text_config(), "use_bidirectional_attention", None) == "vision"
+        self._by_patches = config.model_type in BY_PATCHES
+        self._squares = {}
+        if config.model_type == "mistral3":  # as its whole processor says: of patches that are read together
+            side = config.vision_config.patch_size * config.spatial_merge_size
+            self._squares = {"patch_size": {"height": side, "width": side}}
+        self.token = int(config.image_token_id)
+        self.mark = str(self._tokenizer.convert_ids_to_tokens(self.token))
+
+    def look(self, data: bytes) -> PreparedImage:
+        """Decode a picture and cut it as the model wants it.
+
+        Raises:
+            RequestError: It is none, or too large.
+        """
+        image, digest = open_image(data), sha256(data).digest()
+        if self._by_patches:
+            inputs = dict(self._processor([image], return_tensors="pt", **self._squares))
+            text = self._text_of(inputs)
+            return PreparedImage(digest, text, text.count(self.mark), inputs)
+        found = self._processor(
+            images=[image], text=[self.mark], return_tensors="pt", return_text_replacement_offsets=True
+        )
+        ((place,),) = found.pop("text_replacement_offsets")
+        inputs = {name: value for name, value in found.items() if name not in ("input_ids", "attention_mask")}
+        return PreparedImage(digest, place["replacement"], int((found["input_ids"] == self.token).sum()), inputs)
+
+    def _text_of(self, inputs: dict[str, Tensor]) -> str:
+        """What stands for a picture where the processor that would write it wants torchvision."""
+        if (count := inputs.pop("num_soft_tokens_per_image", None)) is not None:
+            ends = [self._config.boi_token_id, self._config.eoi_token_id]
+            return (self.mark * int(count[0])).join(self._tokenizer.convert_ids_to_tokens(ends))
+        if "image_grid_thw" in inputs:
+            return self.mark * (int(inputs["image_grid_thw"].prod()) // int(self._processor.merge_size) ** 2)
+        each = self._config.vision_config.patch_size * self._config.spatial_merge_size
+        down, across = (int(size) // int(each) for size in inputs["image_sizes"][0])
+        return "[IMG_BREAK]".join([self.mark * across] * down) + "[IMG_END]"
+
+    @torch.inference_mode()
+    def read(self, look: PreparedImage) -> Tensor:
+        """What the text model reads of a picture; see `PreparedImage.rows`."""
+        if look.rows is None:
+            inputs = {name: value.to(self._device) for name, value in look.inputs.items()}
+            found = self._module.get_image_features(**inputs, return_dict=True)
+            parts = [found.pooler_output, *(getattr(found, "deepstack_features", None) or ())]
+            look.rows, look.inputs = torch.cat([torch.cat(list(part)) for part in parts], 1).cpu(), {}
+        return look.rows
+
+    def positions(
+        self, prompt_ids: Sequence[int], places: Sequence[int], looks: Sequence[PreparedImage]
+    ) -> Tensor | None:
+        """What the rows of a prompt are rotated by, ``[3, n]``; None where that is their places.
+
+        Args:
+            prompt_ids: Its tokens.
+            places: Of the rows of pictures.
+            looks: These pictures.
+        """
+        grids = [look.grid for look in looks if look.grid is not None]
+        if not grids:
+            return None
+        kinds = torch.zeros(1, len(prompt_ids), dtype=torch.int64)
+        kinds[0, list(places)] = 1
+        found: Tensor = self._module.model.get_rope_index(
+            torch.tensor([prompt_ids]), mm_token_type_ids=kinds, image_grid_thw=torch.cat(grids)
+        )[0]
+        return found[:, 0]
+
+
+def _processor(family: str, directory: Path) -> Any:
+    """What cuts pictures, and of most families writes their marks, too."""
+    from transformers import AutoImageProcessor, AutoProcessor  # which import much
+
+    processor: Any = AutoImageProcessor if family in BY_PATCHES else AutoProcessor
+    with quiet_transformers():
+        return processor.from_pretrained(directory, local_files_only=True, trust_remote_code=False)
+
+
+def _load(files: TensorFiles, config: Any, origin: str) -> Any:
+    """The whole model without its text part."""
+    stock: Any = MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING[type(config)]
+
+    def init(self: Any, config: Any, *args: Any, **kwargs: Any) -> None:
+        stock.__init__(self, config, *args, **kwargs)
+        self.set_decoder(nn.Module())
+        self.set_output_embeddings(None)
+
+    # The name and module stay, because transformers looks up the conversion mapping by them.
+    members = {"__init__": init, "__module__": stock.__module__, "_tied_weights_keys": None}
+    tensors = {
+        key: mapped_tensor(place.path, place.begin, place.spec)
+        for key, place in files.places.items()
+        if ENCODER_KEY.search(key)
+    }
+    if not all(tensor.is_floating_point() for tensor in tensors.values()):
+        raise CheckpointError(f"{origin}: what sees pictures is stored in few bits, which is not read")
+    blind: Any = type(stock.__name__, (stock,), members)
+    with BUILD_LOCK, quiet_transformers():
+        module, info = blind.from_pretrained(
+            None, config=config, state_dict=tensors, dtype=torch.float32, output_loading_info=True
+        )
+    if info["missing_keys"]:
+        raise CheckpointError(f"{origin}: tensors for {min(info['missing_keys'])} are missing")
+    return module.eval()

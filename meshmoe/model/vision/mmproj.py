@@ -1,0 +1,443 @@
+"""The towers of GGUF models: an ``mmproj`` file beside the model's, written once as the files that transformers reads.
+
+llama.cpp's converter renames tensors, and puts the numbers of few into another order, so tables lead back. What the
+file does not say is the same for all models of a family, and mostly transformers' default.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import tempfile
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save_file
+from torch import Tensor
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.core.files import gguf_files
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.formats.tensors import SINGLE_FILE, aligned_buffer, bytes_of, view_as
+from meshmoe.model.gguf.files import GgufFiles
+from meshmoe.model.store.manifest import fingerprint
+from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES, digest_of
+
+_FLOATS = ("F32", "F16", "BF16")
+
+
+class Mmproj:
+    """A file's metadata and tensors.
+
+    Attributes:
+        files: The file.
+        kind: Its type of projector.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Read its header. Raises `CheckpointError`."""
+        self.files = GgufFiles((path,))
+        self.kind = str(self.get("projector_type") or self.files.metadata.get("clip.projector_type"))
+
+    @property
+    def path(self) -> Path:
+        """Where it is."""
+        return self.files.paths[0]
+
+    def get(self, name: str) -> Any:
+        """What it says of seeing."""
+        return self.files.metadata.get(f"clip.vision.{name}")
+
+    def numbers(self, names: str) -> dict[str, int]:
+        """Sizes, by their names in config.json."""
+        told = {
+            "hidden_size": "embedding_length",
+            "intermediate_size": "feed_forward_length",
+            "out_hidden_size": "projection_dim",
+            "num_heads": "attention.head_count",
+            "num_attention_heads": "attention.head_count",
+            "depth": "block_count",
+            "num_hidden_layers": "block_count",
+        }
+        return {name: int(self.get(told.get(name, name))) for name in names.split()}
+
+    def shape(self, name: str) -> tuple[int, ...]:
+        """Of a tensor."""
+        return self.files.tensors[name].shape
+
+    def tensor(self, name: str) -> Tensor:
+        """A copy of a tensor. Raises `CheckpointError`."""
+        spec = self.files.tensors[name]
+        if spec.dtype not in _FLOATS:
+            raise CheckpointError(f"{self.path}: what sees pictures is stored in {spec.dtype}: take the file in F16")
+        memory = aligned_buffer(spec.size_bytes)
+        self.files.read_into(name, 0, bytes_of(memory))
+        return view_as(memory, spec)
+
+
+@dataclass(frozen=True, slots=True)
+class _Kind:
+    """What a type of projector stands for.
+
+    Attributes:
+        families: Model types that see, by those of their text parts.
+        marks: Tokens that config.json names, by entry.
+        keys: transformers' names of tensors without ``weight`` or ``bias``, by the file's; * is a layer's number.
+        config: What config.json says beside text and tokens.
+        processor: What the processor's file says beside the colours' mean and deviation.
+        ordered: Gives a tensor the order that it has in safetensors.
+    """
+
+    families: Mapping[str, str]
+    marks: Mapping[str, str]
+    keys: Mapping[str, str]
+    config: Callable[[Mmproj], dict[str, Any]]
+    processor: Callable[[Mmproj], dict[str, Any]]
+    ordered: Callable[[Mmproj, str, Tensor], Tensor] = lambda _file, _name, tensor: tensor
+
+
+def _keys(prefix: str, layers: str, whole: Mapping[str, str], of_layer: Mapping[str, str]) -> dict[str, str]:
+    found = {name: f"model.{prefix}{key}" for name, key in whole.items()}
+    return found | {f"v.blk.*.{name}": f"model.{prefix}{layers}.*.{key}" for name, key in of_layer.items()}
+
+
+# -- Qwen3-VL, Qwen3.5 and 3.6 -----------------------------------------------------------------------------------------
+
+
+def _qwen_config(file: Mmproj) -> dict[str, Any]:
+    sizes = file.numbers("hidden_size intermediate_size out_hidden_size depth num_heads patch_size spatial_merge_size")
+    deep = [at for at, yes in enumerate(file.get("is_deepstack_layers") or ()) if yes]
+    more = {"deepstack_visual_indexes": deep} if deep else {}
+    return {"vision_config": {**sizes, **more, "num_position_embeddings": file.shape("v.position_embd.weight")[0]}}
+
+
+def _qwen_processor(file: Mmproj) -> dict[str, Any]:
+    return {
+        "image_processor_type": "Qwen2VLImageProcessor",
+        "patch_size": int(file.get("patch_size")),
+        "merge_size": int(file.get("spatial_merge_size")),
+        "temporal_patch_size": 2,
+        "size": {"shortest_edge": 256 * 256, "longest_edge": 4096 * 4096},
+    }
+
+
+def _both_frames(file: Mmproj, name: str, tensor: Tensor) -> Tensor:
+    """The convolution over two frames is two convolutions there."""
+    return torch.stack([tensor, file.tensor(f"{name}.1")], 2) if name == "v.patch_embd.weight" else tensor
+
+
+_QWEN = _Kind(
+    {"qwen3_vl_moe_text": "qwen3_vl_moe", "qwen3_5_text": "qwen3_5", "qwen3_5_moe_text": "qwen3_5_moe"},
+    {
+        "image_token_id": "<|image_pad|>",
+        "video_token_id": "<|video_pad|>",
+        "vision_start_token_id": "<|vision_start|>",
+        "vision_end_token_id": "<|vision_end|>",
+    },
+    _keys(
+        "visual.",
+        "blocks",
+        {
+            "v.patch_embd": "patch_embed.proj",
+            "v.position_embd": "pos_embed",
+            "v.post_ln": "merger.norm",
+            "mm.0": "merger.linear_fc1",
+            "mm.2": "merger.linear_fc2",
+            "v.deepstack.*.norm": "deepstack_merger_list.*.norm",
+            "v.deepstack.*.fc1": "deepstack_merger_list.*.linear_fc1",
+            "v.deepstack.*.fc2": "deepstack_merger_list.*.linear_fc2",
+        },
+        {
+            "ln1": "norm1",
+            "ln2": "norm2",
+            "attn_qkv": "attn.qkv",
+            "attn_out": "attn.proj",
+            "ffn_up": "mlp.linear_fc1",
+            "ffn_down": "mlp.linear_fc2",
+        },
+    ),
+    _qwen_config,
+    _qwen_processor,
+    _both_frames,
+)
+
+# -- Gemma 4 -----------------------------------------------------------------------------------------------------------
+
+
+def _gemma_config(file: Mmproj) -> dict[str, Any]:
+    names = file.files.tensors
+    head_dim = file.shape("v.blk.0.attn_q_norm.weight")[0]
+    return {
+        "vision_config": {
+            **file.numbers("hidden_size intermediate_size num_hidden_layers num_attention_heads patch_size"),
+            "head_dim": head_dim,
+            "num_key_value_heads": file.shape("v.blk.0.attn_k.weight")[0] // head_dim,
+            "position_embedding_size": file.shape("v.position_embd.weight")[1],
+            "use_clipped_linears": "v.blk.0.attn_q.input_max" in names,
+            "standardize": "v.std_bias" in names,
+        }
+    }
+
+
+def _gemma_processor(file: Mmproj) -> dict[str, Any]:
+    return {
+        "image_processor_type": "Gemma4ImageProcessor",
+        "patch_size": int(file.get("patch_size")),
+        "do_normalize": False,
+    }
+
+
+def _by_pixels(_file: Mmproj, name: str, tensor: Tensor) -> Tensor:
+    """What turns patches into rows is a convolution there, and limits are lists of one."""
+    if name == "v.patch_embd.weight":
+        return tensor.permute(0, 2, 3, 1).flatten(1)
+    return tensor.reshape(()) if name.endswith(("_min", "_max")) else tensor
+
+
+_GEMMA = _Kind(
+    {"gemma4_text": "gemma4"},
+    {"boi_token_id": "<|image>", "image_token_id": "<|image|>", "eoi_token_id": "<image|>"},
+    _keys(
+        "",
+        "vision_tower.encoder.layers",
+        {
+            "mm.input_projection": "embed_vision.embedding_projection",
+            "v.patch_embd": "vision_tower.patch_embedder.input_proj",
+            "v.position_embd.weight": "vision_tower.patch_embedder.position_embedding_table",
+            "v.std_bias": "vision_tower.std_bias",
+            "v.std_scale": "vision_tower.std_scale",
+        },
+        {
+            "ln1": "input_layernorm",
+            "ln2": "pre_feedforward_layernorm",
+            "attn_post_norm": "post_attention_layernorm",
+            "ffn_post_norm": "post_feedforward_layernorm",
+            "attn_q": "self_attn.q_proj.linear",
+            "attn_k": "self_attn.k_proj.linear",
+            "attn_v": "self_attn.v_proj.linear",
+            "attn_out": "self_attn.o_proj.linear",
+            "attn_q_norm": "self_attn.q_norm",
+            "attn_k_norm": "self_attn.k_norm",
+            "ffn_gate": "mlp.gate_proj.linear",
+            "ffn_up": "mlp.up_proj.linear",
+            "ffn_down": "mlp.down_proj.linear",
+        },
+    ),
+    _gemma_config,
+    _gemma_processor,
+    _by_pixels,
+)
+
+# -- Mistral Small -----------------------------------------------------------------------------------------------------
+
+
+def _pixtral_config(file: Mmproj) -> dict[str, Any]:
+    names = "hidden_size intermediate_size num_hidden_layers num_attention_heads patch_size image_size"
+    sizes = file.numbers(names)
+    sight = {
+        "model_type": "pixtral",
+        "head_dim": file.shape("v.blk.0.attn_q.weight")[0] // sizes["num_attention_heads"],
+        "hidden_act": "silu" if file.files.metadata.get("clip.use_silu") else "gelu",
+    }
+    return {
+        "vision_config": {**sizes, **sight},
+        "spatial_merge_size": int(file.get("spatial_merge_size") or 1),
+        "multimodal_projector_bias": "mm.1.bias" in file.files.tensors,
+    }
+
+
+def _pixtral_processor(file: Mmproj) -> dict[str, Any]:
+    side = int(file.get("patch_size"))
+    return {
+        "image_processor_type": "PixtralImageProcessor",
+        "patch_size": {"height": side, "width": side},
+        "size": {"longest_edge": int(file.get("image_size"))},
+    }
+
+
+def _by_halves(file: Mmproj, name: str, tensor: Tensor) -> Tensor:
+    """The two numbers that RoPE turns together lie side by side there, and half a head apart here."""
+    if not re.search(r"attn_[qk]\.", name):
+        return tensor
+    heads = int(file.get("attention.head_count"))
+    return tensor.view(heads, -1, 2, *tensor.shape[1:]).transpose(1, 2).reshape(tensor.shape)
+
+
+_PIXTRAL = _Kind(
+    dict.fromkeys(("llama", "mistral", "ministral3"), "mistral3"),
+    {"image_token_index": "[IMG]"},
+    _keys(
+        "",
+        "vision_tower.transformer.layers",
+        {
+            "mm.1": "multi_modal_projector.linear_1",
+            "mm.2": "multi_modal_projector.linear_2",
+            "mm.input_norm": "multi_modal_projector.norm",
+            "mm.patch_merger": "multi_modal_projector.patch_merger.merging_layer",
+            "v.pre_ln": "vision_tower.ln_pre",
+            "v.patch_embd": "vision_tower.patch_conv",
+        },
+        {
+            "ln1": "attention_norm",
+            "ln2": "ffn_norm",
+            "attn_q": "attention.q_proj",
+            "attn_k": "attention.k_proj",
+            "attn_v": "attention.v_proj",
+            "attn_out": "attention.o_proj",
+            "ffn_gate": "feed_forward.gate_proj",
+            "ffn_up": "feed_forward.up_proj",
+            "ffn_down": "feed_forward.down_proj",
+        },
+    ),
+    _pixtral_config,
+    _pixtral_processor,
+    _by_halves,
+)
+
+# -- SmolVLM -----------------------------------------------------------------------------------------------------------
+
+
+def _idefics_config(file: Mmproj) -> dict[str, Any]:
+    names = "hidden_size intermediate_size num_hidden_layers num_attention_heads patch_size image_size"
+    return {"vision_config": file.numbers(names), "scale_factor": int(file.get("projector.scale_factor"))}
+
+
+def _idefics_processor(file: Mmproj) -> dict[str, Any]:
+    across = int(file.get("image_size")) // int(file.get("patch_size")) // int(file.get("projector.scale_factor"))
+    return {
+        "image_processor_type": "Idefics3ImageProcessor",
+        "size": {"longest_edge": int(file.get("preproc_image_size"))},
+        "max_image_size": {"longest_edge": int(file.get("image_size"))},
+        "image_seq_len": across**2,
+    }
+
+
+_IDEFICS = _Kind(
+    {"llama": "idefics3"},
+    {"image_token_id": "<image>"},
+    _keys(
+        "",
+        "vision_model.encoder.layers",
+        {
+            "mm.model.fc": "connector.modality_projection.proj",
+            "v.patch_embd": "vision_model.embeddings.patch_embedding",
+            "v.position_embd": "vision_model.embeddings.position_embedding",
+            "v.post_ln": "vision_model.post_layernorm",
+        },
+        {
+            "ln1": "layer_norm1",
+            "ln2": "layer_norm2",
+            "attn_q": "self_attn.q_proj",
+            "attn_k": "self_attn.k_proj",
+            "attn_v": "self_attn.v_proj",
+            "attn_out": "self_attn.out_proj",
+            "ffn_up": "mlp.fc1",
+            "ffn_down": "mlp.fc2",
+        },
+    ),
+    _idefics_config,
+    _idefics_processor,
+)
+
+_KINDS = {"qwen3vl_merger": _QWEN, "gemma4v": _GEMMA, "pixtral": _PIXTRAL, "idefics3": _IDEFICS}
+"""By the name that a file gives its projector."""
+
+
+def find_mmproj(source: Checkpoint) -> Mmproj | None:
+    """The file beside a GGUF model with which it sees; None if it has none.
+
+    Raises:
+        CheckpointError: It has one that is damaged, or of a kind that is not read.
+    """
+    if not isinstance(source.files, GgufFiles):
+        return None
+    text = _read(source.directory / "config.json")
+    for path in gguf_files(source.files.paths[0].parent):
+        if "mmproj" in path.name.lower():
+            found = Mmproj(path)
+            kind = _KINDS.get(found.kind)
+            if found.get("projection_dim") != text["hidden_size"]:
+                continue  # another model's
+            if kind is None or text["model_type"] not in kind.families:
+                raise CheckpointError(f"this model's eyes are not supported: {path.name} is of the kind {found.kind}")
+            return found
+    return None
+
+
+def encoder_directory(file: Mmproj, source: Checkpoint) -> Path:
+    """The directory in which the tower of a GGUF model lies as that of others, written beside its small files at first.
+
+    Raises:
+        CheckpointError: The file is damaged, or there is no place for the directory.
+    """
+    directory = source.directory / f"tower-{digest_of(repr(fingerprint([file.path])).encode()).hex()}"
+    if directory.is_dir():
+        return directory
+    try:
+        partial = Path(tempfile.mkdtemp(dir=source.directory))
+        try:
+            _write(file, source.directory, partial)
+            if not directory.is_dir():  # else another process was faster
+                partial.replace(directory)
+        finally:
+            shutil.rmtree(partial, ignore_errors=True)
+    except OSError as error:
+        raise CheckpointError(f"{source.directory} cannot be written: {error.strerror}") from error
+    return directory
+
+
+def _write(file: Mmproj, small: Path, directory: Path) -> None:
+    kind = _KINDS[file.kind]
+    for name in MODEL_FILES:
+        if (small / name).is_file():
+            shutil.copyfile(small / name, directory / name)
+    text = _read(small / "config.json")
+    if text["model_type"] == "gemma4_text" and not text.get("hidden_size_per_layer_input"):
+        text["use_bidirectional_attention"] = "vision"  # but for the small ones, E2B and E4B
+    ids = {token["content"]: token["id"] for token in _read(small / "tokenizer.json")["added_tokens"]}
+    try:
+        config = {
+            "model_type": kind.families[text["model_type"]],
+            "text_config": text,
+            **{entry: ids[mark] for entry, mark in kind.marks.items()},
+            **kind.config(file),
+        }
+        colours = {"image_mean": file.get("image_mean"), "image_std": file.get("image_std")}
+        processor = kind.processor(file) | colours
+        tensors = {
+            _key_of(name, kind.keys, config): kind.ordered(file, name, file.tensor(name)).contiguous()
+            for name in file.files.tensors
+            if not name.startswith(("a.", "mm.a.")) and not name.endswith(".weight.1")  # of hearing; of a second frame
+        }
+    except (KeyError, TypeError, ValueError) as error:
+        raise CheckpointError(f"{file.path}: {error} is missing or unknown; download it again") from error
+    (directory / "config.json").write_text(json.dumps(config), encoding="utf-8")
+    (directory / PROCESSOR_FILES[0]).write_text(json.dumps(processor), encoding="utf-8")
+    if (count := processor.pop("image_seq_len", None)) is not None:
+        whole = {"processor_class": "Idefics3Processor", "image_processor": processor, "image_seq_len": count}
+        (directory / PROCESSOR_FILES[1]).write_text(json.dumps(whole), encoding="utf-8")
+    save_file(tensors, directory / SINGLE_FILE, {"format": "pt"})
+
+
+def _key_of(name: str, keys: Mapping[str, str], config: dict[str, Any]) -> str:
+    """transformers' name of a tensor. Raises `KeyError` for one that nobody knows."""
+    if name in keys:
+        return keys[name]
+    part, _, what = name.rpartition(".")
+    number = ""
+    if match := re.search(r"(?<=\.blk\.)\d+|(?<=\.deepstack\.)\d+", part):
+        number, part = match[0], f"{part[: match.start()]}*{part[match.end() :]}"
+    if "deepstack" in part:  # counted among those alone
+        number = str(config["vision_config"]["deepstack_visual_indexes"].index(int(number)))
+    key = keys[part].replace("*", number)
+    # Limits of a matrix's inputs and outputs stand beside it.
+    return f"{key if what in ('weight', 'bias') else key.removesuffix('.linear')}.{what}"
+
+
+def _read(path: Path) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
+    return found

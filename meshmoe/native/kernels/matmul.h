@@ -1,0 +1,452 @@
+/* Quantised weights with few rows: decode steps, drafts and short prompts.
+ *
+ * A decode step is a chain of short kernels, so each asks for its weights before it waits for the one before it. */
+#pragma once
+#include "products.h"
+
+template <int K> struct KindTag {
+    enum { KIND = K };
+};
+/* work(KindTag<kind>), for one of the kinds that have a bit in KINDS. */
+template <uint32_t KINDS, int K = 0, class Work> INLINE_FN void with_kind(int kind, Work work) {
+    if constexpr (KINDS >> K == 1) {
+        work(KindTag<K>());
+    } else {
+        if constexpr (KINDS >> K & 1) {
+            if (kind == K) {
+                return work(KindTag<K>());
+            }
+        }
+        with_kind<KINDS, K + 1>(kind, work);
+    }
+}
+
+/* -- one row ----------------------------------------------------------------------------------------------------------------
+ *
+ * For matrices with too few panels to keep a card busy with a warp each. A block of threads has whole panels in shared memory. All
+ * threads compute the terms of the sums, which overwrite the weights. Then one thread an output adds them in order. */
+
+/* What a block of 32 inputs adds to an output: x y, and for most kinds z w behind it. */
+template <int KIND> INLINE_FN float4 terms_of(const uint8_t *head, const uint8_t *block, const Q8Block &x) {
+    constexpr int halves = scales_per_block(KIND);
+    Bytes codes[8];
+    float terms[4] = {0, 0, 0, 0};
+    codes_of(form_of(KIND), block + scale_bytes(KIND) + 4 * lane_of(), 0, codes);
+    UNROLL
+    for (int h = 0; h < halves; h++) {
+        const float scale = scale_of(KIND, head, block, h, lane_of());
+        terms[2 * h] = f_ints(dot(most_of(form_of(KIND)), zero_point(KIND), codes + 4 * h, 8 / halves, x.q + 16 * h,
+                                  x.sum + (halves == 2 ? h : 2)));
+        terms[2 * h + 1] = f_mul(scale, x.scale);
+        if (has_min(KIND)) {
+            terms[2] = block_min(KIND, head, block, h, scale, lane_of());
+            terms[3] = f_mul(x.scale, (float)x.sum[2]);
+        }
+    }
+    return float4{terms[0], terms[1], terms[2], terms[3]};
+}
+
+template <int KIND> INLINE_FN void matvec_panels(const GpuProduct &of, int first, int panels) {
+    typedef Run<KIND, RUN_BLOCKS> Weights;
+    constexpr bool two_terms = terms_per_block(KIND) == 2;
+    DYNAMIC_SMEM(smem);
+    const int thread = (int)threadIdx.x;
+    const int blocks = (of.m.inputs + BLOCK - 1) / BLOCK;
+    const int runs = (blocks + RUN_BLOCKS - 1) / RUN_BLOCKS;
+    const int output = (first + warp_index()) * PANEL + lane_of();
+    uint8_t *inputs = smem + panels * runs * Weights::BYTES;
+    NO_UNROLL
+    for (int r = uniform(warp_index()); r < panels * runs; r += (int)blockDim.x / 32) {
+        Weights::template copy<true>(of.m, of.m.panels + (first + r / runs) * of.m.panel_bytes, r % runs * RUN_BLOCKS,
+                                     smem + r * Weights::BYTES);
+    }
+    const float bias = bias_of(of.m, output);
+    launch_dependents(); /* this kernel is too short for the next one's weights to come in its time */
+    grid_dependency_wait();
+    NO_UNROLL
+    for (int i = thread; i < 4 * blocks; i += (int)blockDim.x) {
+        cp_async(inputs + 16 * i, (const uint8_t *)(of.q8 + blockIdx.y * of.stride) + 16 * i);
+    }
+    cp_async_commit();
+    cp_async_wait<0>();
+    __syncthreads();
+
+    /* The halves of a warp have blocks that are two apart, which lie in different banks. */
+    NO_UNROLL
+    for (int b = thread / 64 * 4 + thread / 32 % 2 + thread / 16 % 2 * 2; b < runs * RUN_BLOCKS;
+         b += (int)blockDim.x / PANEL) {
+        union {
+            uint4 words[4];
+            Q8Block block;
+        } x;
+        UNROLL
+        for (int i = 0; i < 3; i++) {
+            x.words[i] = ((const uint4 *)(const void *)inputs)[4 * min_int(b, blocks - 1) + i];
+        }
+        uint8_t *run = smem + b / RUN_BLOCKS * Weights::BYTES;
+        NO_UNROLL
+        for (int p = 0; p < panels; p++, run += runs * Weights::BYTES) {
+            uint8_t *block = run + Weights::block_at(b % RUN_BLOCKS);
+            const float4 terms = has_super_blocks(KIND) || b < blocks
+                                     ? terms_of<KIND>(run + Weights::head_at(b % RUN_BLOCKS), block, x.block)
+                                     : float4{0, 0, 0, 0};
+            __syncwarp();
+            if (two_terms) {
+                ((float4 *)(void *)block)[lane_of()] = terms;
+            } else {
+                ((float2 *)(void *)block)[lane_of()] = make_float2(terms.x, terms.y);
+            }
+        }
+    }
+    __syncthreads();
+    if (warp_index() >= panels || warp_lane() >= PANEL) {
+        return;
+    }
+
+    const uint8_t *run = smem + warp_index() * runs * Weights::BYTES + lane_of() * (two_terms ? 16 : 8);
+    auto load = [&](int b) {
+        const void *at = run + Weights::block_at(b);
+        const float2 one = *(const float2 *)at;
+        return two_terms ? *(const float4 *)at : float4{one.x, one.y, 0, 0};
+    };
+    float4 terms[RUN_BLOCKS];
+    float sum = 0;
+    UNROLL
+    for (int b = 0; b < RUN_BLOCKS; b++) {
+        terms[b] = load(b);
+    }
+#pragma unroll 4
+    for (int r = 1; r <= runs; r++) {
+        run += r < runs ? Weights::BYTES : 0;
+        UNROLL
+        for (int b = 0; b < RUN_BLOCKS; b++) {
+            sum = f_fma(terms[b].x, terms[b].y, sum);
+            sum = two_terms ? f_fma(terms[b].z, terms[b].w, sum) : sum;
+            terms[b] = load(b);
+        }
+    }
+    of.y[blockIdx.y * of.y_stride + output] = with_bias(of.m, bias, sum);
+}
+/* Blocks of threads take a row (y) and `p.panels` panels (x), of one matrix after the other. */
+template <uint32_t KINDS> INLINE_FN void matvec(const GpuProducts &p) {
+    int first = (int)blockIdx.x * p.panels;
+    int which = 0;
+    int panels;
+    while (panels = (p.of[which].m.outputs + PANEL - 1) / PANEL, first >= panels) {
+        first -= (panels + p.panels - 1) / p.panels * p.panels;
+        which++;
+    }
+    with_kind<KINDS>(p.of[which].m.kind, [&](auto tag) {
+        if constexpr (has_matvec_kernel(decltype(tag)::KIND)) {
+            matvec_panels<decltype(tag)::KIND>(p.of[which], first, min_int(p.panels, panels - first));
+        }
+    });
+}
+
+/* -- tiles of up to 16 rows -------------------------------------------------------------------------------------------------
+ *
+ * A warp has a panel and goes through its blocks in order, while the next runs of them come. Tensor cores multiply the whole
+ * numbers. Thread 4 g + t has outputs 2 g and 2 g + 1 of ROWS / 4 rows. */
+
+/* A block of threads has four panels (x) of a matrix (z). With `p.inner` it has two panels of UP and the same of GATE. */
+INLINE_FN int matrix_of_warp(const GpuProducts &p) { return p.inner ? uniform(warp_index() / 2) : matrix_of_block(p); }
+INLINE_FN int first_panel(const GpuProducts &p) { return (int)blockIdx.x * (p.inner ? 2 : MATMUL_WARPS); }
+INLINE_FN int panel_of_warp(const GpuProducts &p) {
+    return first_panel(p) + warp_index() % (p.inner ? 2 : MATMUL_WARPS);
+}
+INLINE_FN int own_output(const GpuProducts &p) { return panel_of_warp(p) * PANEL + warp_lane() / 4 * 2; }
+/* Which row of a tile a thread's i-th is. Four rows stand in every second column of a product, so a thread has one of them. */
+template <int ROWS> INLINE_FN int own_row(int i) {
+    const int t = (int)threadIdx.x % 4;
+    return ROWS == 4 ? t : i / 2 * 8 + 2 * t + i % 2;
+}
+
+/* The scales and minima of a run as floats, [block][half][output][1 or 2], by a warp. */
+template <int KIND> INLINE_FN void unpack_scales(const uint8_t *run, float *to) {
+    typedef Run<KIND, RUN_BLOCKS> Weights;
+    constexpr int halves = scales_per_block(KIND);
+    constexpr int each = RUN_BLOCKS * halves / 2;
+    const int side = warp_lane() / PANEL;
+    const int half = halves == 2 ? side : 0;
+    float2 found[each];
+    UNROLL
+    for (int i = 0; i < each; i++) {
+        const int b = halves == 2 ? i : 2 * i + side;
+        const uint8_t *head = run + Weights::head_at(b);
+        const uint8_t *block = run + Weights::block_at(b);
+        const float scale = scale_of(KIND, head, block, half, lane_of());
+        const float least = has_min(KIND) ? block_min(KIND, head, block, half, scale, lane_of()) : 0.f;
+        found[i] = make_float2(scale, least);
+    }
+    UNROLL
+    for (int i = 0; i < each; i++) {
+        if (has_min(KIND)) {
+            ((float2 *)(void *)to)[32 * i + warp_lane()] = found[i];
+        } else {
+            to[32 * i + warp_lane()] = found[i].x;
+        }
+    }
+    __syncwarp();
+}
+
+template <int KIND, int ROWS>
+INLINE_FN void add_block(const uint8_t *run, int b, const float *scales, const uint8_t *inputs, float (*sum)[2]) {
+    constexpr int halves = scales_per_block(KIND);
+    constexpr int whole = 0x4b400000; /* as a float 12582912, and one more is one more */
+    const int g = warp_lane() / 4;
+    const int t = warp_lane() % 4;
+    const uint8_t *block = run + Run<KIND, RUN_BLOCKS>::block_at(b);
+    Bytes codes[4];
+    load_fragment<KIND>(block, codes);
+    inputs += b * Q8_BYTES;
+    UNROLL
+    for (int i = 0; i < (ROWS + 7) / 8 * halves; i++) {
+        const int eight = i / halves;
+        const int h = i % halves;
+        const int at = (b * halves + h) * 8 + g;
+        float both[4]; /* scale and minimum of each output */
+        if (has_min(KIND)) {
+            load_four(scales + 4 * at, both);
+        } else {
+            const float2 two = matmul_scales_bytes(KIND) ? ((const float2 *)(const void *)scales)[at]
+                                                         : make_float2(scale_of(KIND, run, block, h, 2 * g),
+                                                                       scale_of(KIND, run, block, h, 2 * g + 1));
+            both[0] = two.x;
+            both[2] = two.y;
+        }
+        const uint2 x =
+            ((const uint2 *)(const void *)(inputs + (ROWS == 4 ? g / 2 : 8 * eight + g) * RUN_ROW_BYTES))[t];
+        const bool counts = halves == 1 || t / 2 == h;
+        const uint32_t in[2] = {counts ? x.x : 0, counts ? x.y : 0};
+        int32_t dots[4];
+        mma_s8_from<true>(whole, dots, codes, in);
+        UNROLL
+        for (int c = 0; c < (ROWS == 4 ? 1 : 2); c++) {
+            const int r = 2 * eight + c;
+            const uint4 numbers = *(const uint4 *)(const void *)(inputs + own_row<ROWS>(r) * RUN_ROW_BYTES + BLOCK);
+            const float x_scale = float_of(numbers.x);
+            const uint32_t x_sum = halves == 1 ? numbers.w : h ? numbers.z : numbers.y;
+            const float zero = float_of(whole + zero_point(KIND) * x_sum);
+            UNROLL
+            for (int o = 0; o < 2; o++) {
+                sum[r][o] = f_fma(float_of((uint32_t)dots[2 * o + c]) - zero, f_mul(both[2 * o], x_scale), sum[r][o]);
+                if (has_min(KIND)) {
+                    sum[r][o] = f_fma(both[2 * o + 1], f_mul(x_scale, (float)(int)x_sum), sum[r][o]);
+                }
+            }
+        }
+    }
+}
+/* The same for a run, of which `count` blocks at most are there. */
+template <int KIND, int ROWS>
+INLINE_FN void add_run(const uint8_t *run, int count, float *scales, const uint8_t *inputs, float (*sum)[2]) {
+    if (matmul_scales_bytes(KIND)) {
+        unpack_scales<KIND>(run, scales);
+    }
+    if (has_super_blocks(KIND) || count >= RUN_BLOCKS) {
+        UNROLL
+        for (int b = 0; b < RUN_BLOCKS; b++) {
+            add_block<KIND, ROWS>(run, b, scales, inputs, sum);
+        }
+        return;
+    }
+    NO_UNROLL
+    for (int b = 0; b < count; b++) {
+        add_block<KIND, ROWS>(run, b, scales, inputs, sum);
+    }
+}
+
+/* Wait for the oldest of `stages` - 1 groups of copies. */
+INLINE_FN void wait_for_stage(int stages) {
+    if (stages >= 4) {
+        cp_async_wait<2>();
+    } else if (stages == 3) {
+        cp_async_wait<1>();
+    } else {
+        cp_async_wait<0>();
+    }
+}
+
+/* A warp's panel on its way to shared memory, run after run. A stage there has a run for each warp, then the inputs. */
+template <int KIND> struct PanelStream {
+    typedef Run<KIND, RUN_BLOCKS> Weights;
+    const uint8_t *panel;
+    const uint8_t *from; /* this thread's first bytes of the next run */
+    uint8_t *run;        /* in the first stage */
+    SmemPointer to;
+    int next; /* run */
+
+    HERE_IN void begin(const Matrix &m, int index, uint8_t *stages) {
+        panel = m.panels + min_int(index, (m.outputs - 1) / PANEL) * m.panel_bytes;
+        from = panel + 16 * warp_lane();
+        run = stages + warp_index() * Weights::BYTES;
+        to = smem_pointer(run + 16 * warp_lane());
+        next = 0;
+    }
+    HERE_IN void copy(const Matrix &m, int stage_at) {
+        if (has_super_blocks(KIND) || (!is_int(KIND) && (next + 1) * RUN_BLOCKS * BLOCK <= m.inputs)) {
+            UNROLL
+            for (int i = 0; i < Weights::BYTES; i += 16 * 32) {
+                if (i + 16 * 32 <= Weights::BYTES || i + 16 * warp_lane() < Weights::BYTES) {
+                    cp_async_streaming(to + stage_at, i, from + i);
+                }
+            }
+        } else {
+            Weights::template copy<true>(m, panel, next * RUN_BLOCKS, run + stage_at);
+        }
+        from += Weights::BYTES;
+        next++;
+    }
+};
+
+/* Compute a thread's outputs `y`. `from` are the rows of the inputs that its warp copies. */
+template <int KIND, int ROWS>
+INLINE_FN void multiply_tile(const GpuProducts &p, const Job &job, PanelStream<KIND> &weights, const int *from,
+                             float2 *y) {
+    enum { INPUTS_AT = matmul_scales_bytes(KIND) + MATMUL_WARPS * run_bytes(KIND, RUN_BLOCKS) };
+    DYNAMIC_SMEM(smem);
+    const int warp = warp_index();
+    const int lane = warp_lane();
+    const int blocks = uniform((job.m.inputs + BLOCK - 1) / BLOCK);
+    const int runs = (blocks + RUN_BLOCKS - 1) / RUN_BLOCKS;
+    const int output = own_output(p);
+    const int stage_bytes = matmul_stage_bytes(KIND, p.tiles.rows);
+    float *scales = (float *)(void *)(smem + warp * (matmul_scales_bytes(KIND) / MATMUL_WARPS));
+    const SmemPointer inputs_to =
+        smem_pointer(smem + INPUTS_AT + warp * RUN_ROW_BYTES + lane / 4 * Q8_BYTES + lane % 4 * 16);
+    const int copied_rows = lane % 4 < Q8_BYTES / 16 ? job.rows - warp : 0;
+    const uint8_t *inputs[ROWS / 4];
+    UNROLL
+    for (int i = 0; i < ROWS / 4; i++) {
+        inputs[i] = (const uint8_t *)(job.q8 + from[i] * job.stride) + 16 * lane;
+    }
+    auto copy_inputs = [&](int stage_at) { /* whole runs: buffers have room behind their last row */
+                                           UNROLL
+                                           for (int i = 0; i < ROWS / 4; i++) {
+                                               if (4 * i < copied_rows) {
+                                                   cp_async_to(inputs_to + stage_at + 4 * i * RUN_ROW_BYTES, inputs[i]);
+                                               }
+                                               inputs[i] += RUN_BLOCKS * sizeof(Q8Block);
+                                           }
+    };
+    NO_UNROLL
+    for (int r = 0; r < p.stages - 1; r++) {
+        copy_inputs(r * stage_bytes);
+        if (r == weights.next) {
+            weights.copy(job.m, r * stage_bytes);
+        }
+        cp_async_commit();
+    }
+    const float bias[2] = {bias_of(job.m, output), bias_of(job.m, output + 1)};
+    float sum[ROWS / 4][2] = {};
+    const int last_at = (p.stages - 1) * stage_bytes;
+    NO_UNROLL
+    for (int r = 0, full_at = 0, empty_at = last_at; r < runs; r++) {
+        wait_for_stage(p.stages);
+        __syncthreads();
+        if (r + p.stages <= runs) {
+            copy_inputs(empty_at);
+            weights.copy(job.m, empty_at);
+        }
+        cp_async_commit();
+        add_run<KIND, ROWS>(weights.run + full_at, blocks - r * RUN_BLOCKS, scales, smem + INPUTS_AT + full_at, sum);
+        empty_at = full_at;
+        full_at = full_at == last_at ? 0 : full_at + stage_bytes;
+    }
+    UNROLL
+    for (int i = 0; i < ROWS / 4; i++) {
+        y[i] = make_float2(with_bias(job.m, bias[0], sum[i][0]), with_bias(job.m, bias[1], sum[i][1]));
+    }
+}
+/* Outputs go to their rows `to`; those of UP and GATE take the place of the weights, for activate_tile(). */
+template <int ROWS> INLINE_FN void store_tile(const GpuProducts &p, const Job &job, const int *to, const float2 *y) {
+    DYNAMIC_SMEM(smem);
+    if (p.inner) {
+        __syncthreads();
+    }
+    UNROLL
+    for (int i = 0; i < ROWS / 4; i++) {
+        if (p.inner) {
+            ((float2 *)(void *)smem)[own_row<ROWS>(i) * BLOCK + (int)threadIdx.x / 4] = y[i];
+        } else if (panel_of_warp(p) * PANEL < job.m.outputs && own_row<ROWS>(i) < job.rows) {
+            *(float2 *)(void *)(job.y + to[i] * job.y_stride + own_output(p)) = y[i];
+        }
+    }
+}
+template <int KIND, int ROWS>
+INLINE_FN void matmul_tile(const GpuProducts &p, const Job &job, PanelStream<KIND> &weights, const int *from) {
+    int to[ROWS / 4];
+    float2 y[ROWS / 4];
+    UNROLL
+    for (int i = 0; i < ROWS / 4; i++) {
+        to[i] = job.to ? job.to[own_row<ROWS>(i)] : own_row<ROWS>(i);
+    }
+    multiply_tile<KIND, ROWS>(p, job, weights, from, y);
+    store_tile<ROWS>(p, job, to, y);
+}
+
+/* The outputs of UP and GATE, which are in shared memory, become a block of the input of DOWN. */
+INLINE_FN void activate_tile(const GpuProducts &p, const Job &job) {
+    DYNAMIC_SMEM(smem);
+    __syncthreads();
+    NO_UNROLL
+    for (int r = uniform(warp_index()); r < job.rows; r += MATMUL_WARPS) {
+        const float *up = (const float *)(const void *)smem + r * 2 * BLOCK + warp_lane();
+        const float y = apply_activation(p.activation, up[BLOCK], up[0], p.limit, p.alpha);
+        quantize_block((int)blockIdx.x * BLOCK + warp_lane() < job.m.outputs ? y : 0.f,
+                       (Q8Block *)(void *)p.inner + (int64_t)(job.begin + r) * gridDim.x + blockIdx.x);
+    }
+}
+/* Fill the stages with weights, and ask the others into the L2 cache. */
+template <int KIND> INLINE_FN void ask_early(const GpuProducts &p, const Job &job, PanelStream<KIND> &weights) {
+    NO_UNROLL
+    for (int r = 0; r < p.stages - 1; r++) {
+        weights.copy(job.m, r * matmul_stage_bytes(KIND, p.tiles.rows));
+    }
+    const int asked_bytes = weights.next * run_bytes(KIND, RUN_BLOCKS);
+    prefetch_l2(weights.panel + asked_bytes, min_int(p.prefetch_bytes, (int)job.m.panel_bytes) - asked_bytes);
+}
+
+/* A tile (y) of MOST rows at most. */
+template <uint32_t KINDS, int MOST> INLINE_FN void matmul(const GpuProducts &p) {
+    DYNAMIC_SMEM(smem);
+    /* The kernel before DOWN has waited for the tiles before it let this one begin. */
+    const bool waits_for_tiles = p.tiles.tiles && p.first != DOWN;
+    if (waits_for_tiles) {
+        grid_dependency_wait();
+        launch_dependents();
+    }
+    Job job = take_job(p, matrix_of_warp(p));
+    int from[MOST / 4];
+    UNROLL
+    for (int i = 0; i < MOST / 4; i++) {
+        from[i] = job.from && 4 * i < p.tiles.rows ? job.from[warp_index() + 4 * i] : warp_index() + 4 * i;
+    }
+    job.rows = uniform(job.rows);
+    if (!job.rows || first_panel(p) * PANEL >= job.m.outputs) {
+        if (blockIdx.x + blockIdx.y == 0) {
+            grid_dependency_wait(); /* no kernel may end before the one before it */
+        }
+        return;
+    }
+    with_kind<KINDS>(job.m.kind, [&](auto tag) {
+        constexpr int KIND = decltype(tag)::KIND;
+        PanelStream<KIND> weights;
+        weights.begin(job.m, panel_of_warp(p), smem + matmul_scales_bytes(KIND));
+        if (!waits_for_tiles) {
+            ask_early(p, job, weights);
+            grid_dependency_wait();
+            launch_dependents();
+        }
+        if constexpr (MOST == 4) {
+            matmul_tile<KIND, 4>(p, job, weights, from);
+        } else if (job.rows <= 8) {
+            matmul_tile<KIND, 8>(p, job, weights, from);
+        } else {
+            matmul_tile<KIND, 16>(p, job, weights, from);
+        }
+    });
+    if (p.inner) {
+        activate_tile(p, job);
+    }
+}

@@ -1,0 +1,319 @@
+/* Instructions that makers of cards have in different forms: asynchronous copies, products of matrices, barriers. */
+#pragma once
+#define HERE_IN __device__ __forceinline__ /* of a structure */
+#if defined(__CUDACC__)
+#include <stdint.h>
+#include <string.h>
+static __device__ __forceinline__ float half_to_float(uint16_t h) {
+    float x;
+    asm("cvt.f32.f16 %0, %1;" : "=f"(x) : "h"(h));
+    return x;
+}
+static __device__ __forceinline__ uint32_t spread_signs(uint32_t a) {
+    uint32_t r;
+    asm("prmt.b32 %0, %1, 0, 0xba98;" : "=r"(r) : "r"(a));
+    return r;
+}
+/* Each byte of `at`, which is below 8, chooses one of eight. */
+static __device__ __forceinline__ uint32_t choose_bytes(uint32_t low, uint32_t high, uint32_t at) {
+    return __byte_perm(low, high, __byte_perm(at | at >> 4, 0, 0x4420));
+}
+/* 16 bytes from the card's memory to a block's own, without waiting; then wait for all but the latest few groups of them. */
+static __device__ __forceinline__ void cp_async(void *to, const void *from) {
+#if __CUDA_ARCH__ >= 800
+    asm volatile("cp.async.cg.shared.global.L2::128B [%0], [%1], 16;" ::"r"((uint32_t)__cvta_generic_to_shared(to)),
+                 "l"(__cvta_generic_to_global(from))
+                 : "memory");
+#else
+    *(uint4 *)to = *(const uint4 *)from;
+#endif
+}
+/* Ask some bytes, a multiple of 16, into the L2 cache, by a warp. */
+static __device__ __forceinline__ void prefetch_l2(const uint8_t *p, int bytes) {
+#if __CUDA_ARCH__ >= 900
+    if (threadIdx.x % 32 == 0 && bytes > 0) {
+        asm volatile("cp.async.bulk.prefetch.L2.global [%0], %1;" ::"l"(__cvta_generic_to_global(p)), "r"(bytes));
+    }
+#endif
+}
+/* Each of the lower four nibbles of `at` chooses one of eight bytes that are below 128; a nibble of 8 or more gives 0. */
+static __device__ __forceinline__ uint32_t choose_or_zero(uint32_t low, uint32_t high, uint32_t at) {
+    uint32_t r;
+    asm("prmt.b32 %0, %1, %2, %3;" : "=r"(r) : "r"(low), "r"(high), "r"(at));
+    return r;
+}
+/* 16 bytes as they are now, past the multiprocessor's own cache. */
+static __device__ __forceinline__ uint4 load_volatile(const void *p) {
+    uint4 v;
+    asm volatile("ld.relaxed.gpu.global.v4.u32 {%0,%1,%2,%3}, [%4];"
+                 : "=r"(v.x), "=r"(v.y), "=r"(v.z), "=r"(v.w)
+                 : "l"(__cvta_generic_to_global(p))
+                 : "memory");
+    return v;
+}
+/* cp_async() where a thread knows places in the block's memory as numbers; and 4 bytes. */
+typedef uint32_t SmemPointer;
+static __device__ __forceinline__ SmemPointer smem_pointer(void *p) {
+    uint32_t at = (uint32_t)__cvta_generic_to_shared(p);
+    uint32_t same;
+    asm volatile("mov.u32 %0, %1;" : "=r"(same) : "r"(at)); /* else it is computed again and again */
+    return same;
+}
+static __device__ __forceinline__ void cp_async_to(SmemPointer to, const void *from) {
+#if __CUDA_ARCH__ >= 800
+    asm volatile("cp.async.cg.shared.global.L2::128B [%0], [%1], 16;" ::"r"(to), "l"(__cvta_generic_to_global(from))
+                 : "memory");
+#else
+    *(uint4 *)__cvta_shared_to_generic(to) = *(const uint4 *)from;
+#endif
+}
+/* The same for weights that are read once: they are the first to leave the L2 cache, so code and small tables stay there. */
+static __device__ __forceinline__ void cp_async_streaming(SmemPointer to, int offset, const void *from) {
+    /* CUDA 13.0 makes an illegal instruction of this where `to` is a sum with a uniform register. threadIdx.y is 0, and hides the sum;
+     * `offset` must be a constant. */
+    to = (to ^ threadIdx.y) + offset;
+#if __CUDA_ARCH__ >= 800
+    uint64_t policy;
+    asm("createpolicy.fractional.L2::evict_first.b64 %0, 1.0;" : "=l"(policy));
+    asm volatile("cp.async.cg.shared.global.L2::cache_hint.L2::128B [%0], [%1], 16, %2;" ::"r"(to),
+                 "l"(__cvta_generic_to_global(from)), "l"(policy)
+                 : "memory");
+#else
+    cp_async_to(to, from);
+#endif
+}
+static __device__ __forceinline__ void cp_async_word_to(SmemPointer to, const void *from) {
+#if __CUDA_ARCH__ >= 800
+    asm volatile("cp.async.ca.shared.global [%0], [%1], 4;" ::"r"(to), "l"(__cvta_generic_to_global(from)) : "memory");
+#else
+    *(uint32_t *)__cvta_shared_to_generic(to) = *(const uint32_t *)from;
+#endif
+}
+static __device__ __forceinline__ void cp_async_commit(void) {
+#if __CUDA_ARCH__ >= 800
+    asm volatile("cp.async.commit_group;" ::: "memory");
+#endif
+}
+template <int LEFT> static __device__ __forceinline__ void cp_async_wait(void) {
+#if __CUDA_ARCH__ >= 800
+    asm volatile("cp.async.wait_group %0;" ::"n"(LEFT) : "memory");
+#endif
+}
+/* Programmatic dependent launch: the next kernel may start, and fetch weights, while this one runs. It reads what earlier kernels
+ * have computed only after grid_dependency_wait(). A kernel that waits before it launches its dependents tells them that all kernels
+ * before it have ended; the few that read something earlier say so. In each kernel at least one thread waits. */
+static __device__ __forceinline__ void launch_dependents(void) {
+#if __CUDA_ARCH__ >= 900
+    asm volatile("griddepcontrol.launch_dependents;" ::: "memory");
+#endif
+}
+static __device__ __forceinline__ void grid_dependency_wait(void) {
+#if __CUDA_ARCH__ >= 900
+    asm volatile("griddepcontrol.wait;" ::: "memory");
+#endif
+}
+/* Whole-number products of 16 x 32 weights (`plain` ones have no sign) with 32 x 8 inputs, by a warp. Thread 4 g + t has inputs
+ * 4 t on, and 16 + 4 t on, of weight rows g and g + 8 and of column g; it gets rows g, g + 8 of columns 2 t, 2 t + 1. */
+template <bool PLAIN> static __device__ __forceinline__ void mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) {
+#if __CUDA_ARCH__ >= 800
+    if (PLAIN) {
+        asm("mma.sync.aligned.m16n8k32.row.col.s32.u8.s8.s32 {%0,%1,%2,%3}, {%4,%5,%6,%7}, {%8,%9}, {%0,%1,%2,%3};"
+            : "+r"(c[0]), "+r"(c[1]), "+r"(c[2]), "+r"(c[3])
+            : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "r"(b[0]), "r"(b[1]));
+    } else {
+        asm("mma.sync.aligned.m16n8k32.row.col.s32.s8.s8.s32 {%0,%1,%2,%3}, {%4,%5,%6,%7}, {%8,%9}, {%0,%1,%2,%3};"
+            : "+r"(c[0]), "+r"(c[1]), "+r"(c[2]), "+r"(c[3])
+            : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "r"(b[0]), "r"(b[1]));
+    }
+#else
+    for (int h = 0; h < 2; h++) {
+        for (int k = 0; k < 2; k++) {
+            if (PLAIN) {
+                asm("mma.sync.aligned.m8n8k16.row.col.s32.u8.s8.s32 {%0,%1}, {%2}, {%3}, {%0,%1};"
+                    : "+r"(c[2 * h]), "+r"(c[2 * h + 1])
+                    : "r"(a[2 * k + h]), "r"(b[k]));
+            } else {
+                asm("mma.sync.aligned.m8n8k16.row.col.s32.s8.s8.s32 {%0,%1}, {%2}, {%3}, {%0,%1};"
+                    : "+r"(c[2 * h]), "+r"(c[2 * h + 1])
+                    : "r"(a[2 * k + h]), "r"(b[k]));
+            }
+        }
+    }
+#endif
+}
+/* The same, upon `from` in each place. */
+template <bool PLAIN>
+static __device__ __forceinline__ void mma_s8_from(int32_t from, int32_t *c, const uint32_t *a, const uint32_t *b) {
+#if __CUDA_ARCH__ >= 800
+    if (PLAIN) {
+        asm("mma.sync.aligned.m16n8k32.row.col.s32.u8.s8.s32 {%0,%1,%2,%3}, {%4,%5,%6,%7}, {%8,%9}, {%10,%10,%10,%10};"
+            : "=r"(c[0]), "=r"(c[1]), "=r"(c[2]), "=r"(c[3])
+            : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "r"(b[0]), "r"(b[1]), "r"(from));
+    } else {
+        asm("mma.sync.aligned.m16n8k32.row.col.s32.s8.s8.s32 {%0,%1,%2,%3}, {%4,%5,%6,%7}, {%8,%9}, {%10,%10,%10,%10};"
+            : "=r"(c[0]), "=r"(c[1]), "=r"(c[2]), "=r"(c[3])
+            : "r"(a[0]), "r"(a[1]), "r"(a[2]), "r"(a[3]), "r"(b[0]), "r"(b[1]), "r"(from));
+    }
+#else
+    for (int i = 0; i < 4; i++) {
+        c[i] = from;
+    }
+    mma_s8<PLAIN>(c, a, b);
+#endif
+}
+#define DYNAMIC_SMEM(name) extern __shared__ __align__(128) uint8_t name[]
+#elif defined(__HIP__)
+/* AMD: compiled by hiprtc or clang, of which nothing but its own words is used. */
+#include <stdint.h>
+#include <string.h>
+#define __global__ __attribute__((global))
+#define __device__ __attribute__((device))
+#define __host__ __attribute__((host))
+#define __shared__ __attribute__((shared))
+#define __constant__ __attribute__((constant))
+#define __forceinline__ inline __attribute__((always_inline))
+#define __align__(n) __attribute__((aligned(n)))
+#define __launch_bounds__(n, ...) __attribute__((amdgpu_flat_work_group_size(1, n)))
+#define __grid_constant__
+#define memcpy __builtin_memcpy
+#define WORK(what) static __device__ __forceinline__ what
+struct Triple {
+    unsigned x, y, z;
+};
+struct float2 {
+    float x;
+    float y;
+};
+struct uint2 {
+    uint32_t x;
+    uint32_t y;
+};
+struct __align__(16) float4 {
+    float x;
+    float y;
+    float z;
+    float w;
+};
+struct __align__(16) uint4 {
+    uint32_t x;
+    uint32_t y;
+    uint32_t z;
+    uint32_t w;
+};
+WORK(float2) make_float2(float x, float y) { return {x, y}; }
+#define threadIdx                                                                                                      \
+    (Triple{__builtin_amdgcn_workitem_id_x(), __builtin_amdgcn_workitem_id_y(), __builtin_amdgcn_workitem_id_z()})
+#define blockIdx                                                                                                       \
+    (Triple{__builtin_amdgcn_workgroup_id_x(), __builtin_amdgcn_workgroup_id_y(), __builtin_amdgcn_workgroup_id_z()})
+#define blockDim                                                                                                       \
+    (Triple{__builtin_amdgcn_workgroup_size_x(), __builtin_amdgcn_workgroup_size_y(),                                  \
+            __builtin_amdgcn_workgroup_size_z()})
+#define gridDim                                                                                                        \
+    (*(const __attribute__((address_space(4))) Triple *)__builtin_amdgcn_implicitarg_ptr()) /* since code object 5 */
+WORK(void) __syncthreads() {
+    __builtin_amdgcn_fence(__ATOMIC_RELEASE, "workgroup");
+    __builtin_amdgcn_s_barrier();
+    __builtin_amdgcn_fence(__ATOMIC_ACQUIRE, "workgroup");
+}
+WORK(void) __threadfence() { __builtin_amdgcn_fence(__ATOMIC_SEQ_CST, "agent"); }
+WORK(void) __syncwarp() {
+    __builtin_amdgcn_fence(__ATOMIC_RELEASE, "wavefront");
+    __builtin_amdgcn_wave_barrier();
+    __builtin_amdgcn_fence(__ATOMIC_ACQUIRE, "wavefront");
+}
+/* Warps of 32: those of RDNA. */
+WORK(uint32_t) shuffled(uint32_t v, int from) { return (uint32_t)__builtin_amdgcn_ds_bpermute(4 * from, (int)v); }
+template <class T> WORK(T) __shfl_xor_sync(unsigned, T v, int with) {
+    return __builtin_bit_cast(
+        T, shuffled(__builtin_bit_cast(uint32_t, v), (int)(__builtin_amdgcn_mbcnt_lo(~0u, 0) ^ with)));
+}
+WORK(uint32_t) __ballot_sync(unsigned, bool yes) { return __builtin_amdgcn_ballot_w32(yes); }
+WORK(int) atomicAdd(int32_t *to, int32_t n) { return __atomic_fetch_add(to, n, __ATOMIC_RELAXED); }
+WORK(float) __fadd_rn(float a, float b) { return a + b; }
+WORK(float) __fsub_rn(float a, float b) { return a - b; }
+WORK(float) __fmul_rn(float a, float b) { return a * b; }
+WORK(float) __fmaf_rn(float a, float b, float c) { return __builtin_fmaf(a, b, c); }
+WORK(float) fabsf(float a) { return __builtin_fabsf(a); }
+WORK(float) fmaxf(float a, float b) { return __builtin_fmaxf(a, b); }
+WORK(float) fminf(float a, float b) { return __builtin_fminf(a, b); }
+WORK(float) sqrtf(float a) { return __builtin_sqrtf(a); }
+WORK(int) __dp4a(int a, int b, int c) {
+#if defined(__gfx1100__) || defined(__gfx1101__) || defined(__gfx1102__) || defined(__gfx1151__) ||                    \
+    defined(__gfx1200__) || defined(__gfx1201__)
+    return __builtin_amdgcn_sudot4(true, a, true, b, c, false);
+#else
+    return __builtin_amdgcn_sdot4(a, b, c, false);
+#endif
+}
+WORK(float) half_to_float(uint16_t h) { return (float)__builtin_bit_cast(_Float16, h); }
+WORK(uint32_t) choose_bytes(uint32_t low, uint32_t high, uint32_t at) { return __builtin_amdgcn_perm(high, low, at); }
+WORK(uint32_t) spread_signs(uint32_t a) { return (a >> 7 & 0x01010101u) * 255u; }
+WORK(void) cp_async(void *to, const void *from) { *(uint4 *)to = *(const uint4 *)from; }
+typedef uint8_t *SmemPointer;
+WORK(SmemPointer) smem_pointer(void *p) { return (SmemPointer)p; }
+WORK(void) cp_async_to(SmemPointer to, const void *from) { *(uint4 *)to = *(const uint4 *)from; }
+WORK(void) cp_async_word_to(SmemPointer to, const void *from) { *(uint32_t *)to = *(const uint32_t *)from; }
+WORK(void) cp_async_commit(void) {}
+template <int LEFT> WORK(void) cp_async_wait(void) {}
+WORK(void) launch_dependents(void) {}
+WORK(void) grid_dependency_wait(void) {}
+template <bool PLAIN>
+WORK(void)
+mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) { /* without the units for matrices */
+    const int lane = (int)__builtin_amdgcn_mbcnt_lo(~0u, 0);
+    const int g = lane / 4 * 4;
+    const int t = lane % 4;
+    for (int k = 0; k < 8; k++) {
+        for (int i = 0; i < 4; i++) {
+            const uint32_t w = shuffled(a[2 * (k / 4) + i / 2], g + k % 4);
+            const uint32_t x = shuffled(b[k / 4], 4 * (2 * t + i % 2) + k % 4);
+            c[i] = __dp4a((int)(PLAIN ? w ^ 0x80808080u : w), (int)x, c[i]);
+            if (PLAIN) {
+                c[i] += 128 * __dp4a(0x01010101, (int)x, 0);
+            }
+        }
+    }
+}
+template <bool PLAIN> WORK(void) mma_s8_from(int32_t from, int32_t *c, const uint32_t *a, const uint32_t *b) {
+    for (int i = 0; i < 4; i++) {
+        c[i] = from;
+    }
+    mma_s8<PLAIN>(c, a, b);
+}
+#define DYNAMIC_SMEM(name) extern __shared__ __align__(128) uint8_t name[]
+#endif /* else emulated: meshmoe/lab/emulation/gpu.h has all of this */
+
+#if !defined(__CUDACC__)
+static HERE_IN void cp_async_streaming(SmemPointer to, int offset, const void *from) { cp_async_to(to + offset, from); }
+static HERE_IN void prefetch_l2(const uint8_t *, int) {}
+static HERE_IN uint4 load_volatile(const void *p) {
+    const volatile uint32_t *words = (const volatile uint32_t *)p;
+    return uint4{words[0], words[1], words[2], words[3]};
+}
+#endif
+
+/* A number that all threads of a warp have. The compiler knows then that they take the same branches, and makes shorter code. */
+#if defined(__CUDACC__)
+static HERE_IN int uniform(int x) { return __shfl_sync(0xffffffffu, x, 0); }
+#else
+static HERE_IN int uniform(int x) { return x; }
+#endif
+
+#if __CUDA_ARCH__ >= 800 || defined(GPU)
+static HERE_IN uint32_t warp_max(uint32_t x) { return __reduce_max_sync(0xffffffffu, x); }
+static HERE_IN int warp_sum(int x) { return __reduce_add_sync(0xffffffffu, x); }
+#else
+static HERE_IN uint32_t warp_max(uint32_t x) {
+    for (int away = 16; away; away /= 2) {
+        const uint32_t other = __shfl_xor_sync(0xffffffffu, x, away);
+        x = other > x ? other : x;
+    }
+    return x;
+}
+static HERE_IN int warp_sum(int x) {
+    for (int away = 16; away; away /= 2) {
+        x += __shfl_xor_sync(0xffffffffu, x, away);
+    }
+    return x;
+}
+#endif

@@ -1,0 +1,386 @@
+/* Matrix products of many rows: the sums of products.h, in tiles so large that weights are unpacked once for 64 rows. */
+#pragma once
+#include "products.h"
+
+/* -- products ---------------------------------------------------------------------------------------------------------------
+ *
+ * A warp has P panels and 8 T rows. Of a block of 32 inputs an output takes three float instructions: the whole number becomes a
+ * float, two scales are multiplied, and their product with it is added. */
+
+/* The layout of quantised inputs: for 64 rows (a tile) and 32 inputs codes, then scales, then for some kinds sums, in the order in which
+ * threads take them: thread 4 g + t has inputs 8 t to 8 t + 7 of rows 8 i + g, and scales of rows 8 i + 2 t and the next, two i at once. */
+INLINE_FN int packed_q(int row, int octet) { return ((row / 16 * 8 + row % 8) * 4 + octet) * 16 + row / 8 % 2 * 8; }
+INLINE_FN int packed_scale(int row) {
+    return PREFILL_ROWS * 32 + ((row / 16 * 4 + row % 8 / 2) * 4 + row / 8 % 2 * 2 + row % 2) * 4;
+}
+
+/* Rows to that order: a block of 256 threads has a tile (y) and 32 inputs (x). */
+INLINE_FN void pack_rows(const GpuPacking &p) {
+    grid_dependency_wait();
+    launch_dependents();
+    int row = (int)blockIdx.y * PREFILL_ROWS;
+    int rows = p.rows;
+    const int32_t *from = 0;
+    if (p.tiles.tiles) {
+        from = p.tiles.from + row;
+        rows = p.tiles.tiles[blockIdx.y].rows;
+        row = 0;
+    }
+    if (!rows) {
+        return;
+    }
+    uint8_t *to = p.to + ((int64_t)blockIdx.y * p.blocks + blockIdx.x) * p.bytes;
+    const int thread = (int)threadIdx.x;
+    const int own = thread / 32 / 2 * 16 + thread % 2 * 8 + thread / 32 % 2 * 4 + thread % 32 / 8;
+    const int at = min_int(row + own, rows - 1);
+    const Q8Block *x = p.from + (int64_t)(from ? from[at] : at) * p.blocks + blockIdx.x;
+    const int octet = thread / 2 % 4;
+    *(uint2 *)(void *)(to + packed_q(own, octet)) = *(const uint2 *)(const void *)(x->q + 8 * octet);
+    if (octet == 0) {
+        *(float *)(void *)(to + packed_scale(own)) = x->scale;
+    }
+    if (octet == 1 && p.bytes > PREFILL_ROWS * 36) {
+        *(float *)(void *)(to + PREFILL_ROWS * 4 + packed_scale(own)) = x->scaled_sum;
+    }
+}
+
+INLINE_FN Bytes less(int zero, Bytes a) { /* codes less `zero`, with a sign */
+    return zero ? (a + (uint32_t)(128 - zero) * 0x01010101u) ^ 0x80808080u : a;
+}
+
+/* Sums of a tile are in the block's memory, [row][260]: whole rows leave together. */
+enum { OUTPUT_STRIDE = PREFILL_PANELS * PANEL + 4, INNER_STRIDE = PREFILL_PANELS / 2 * PANEL + 4 };
+INLINE_FN void store_rows(const Job &job, const float *out) {
+    const int side = (int)threadIdx.x % 32;
+    const int first = (int)blockIdx.x * PREFILL_PANELS * PANEL + side * 4;
+    const int all = (job.m.outputs + PANEL - 1) / PANEL * PANEL;
+    const bool more = job.m.factor != 1.f || job.m.bias;
+#pragma unroll 4
+    for (int r = (int)threadIdx.x / 32; r < job.rows; r += (int)blockDim.x / 32) {
+        float *to = job.y + (job.to ? job.to[r] : r) * job.y_stride + first;
+        UNROLL
+        for (int i = 0; i < PREFILL_PANELS * PANEL; i += 128) {
+            if (first + i >= all) {
+                continue;
+            }
+            float4 four = load_four(out + r * OUTPUT_STRIDE + side * 4 + i);
+            if (more) {
+                four = float4{
+                    scale_and_add_bias(job, first + i, four.x), scale_and_add_bias(job, first + i + 1, four.y),
+                    scale_and_add_bias(job, first + i + 2, four.z), scale_and_add_bias(job, first + i + 3, four.w)};
+            }
+            *(float4 *)(void *)(to + i) = four;
+        }
+    }
+}
+/* Up and gate together, [row][132] each, are the input of the projection down: 128 numbers of each row, packed for it. */
+INLINE_FN void store_activated(const GpuProducts &of, const Job &job, float *out) {
+    const int thread = (int)threadIdx.x;
+    const int r = thread % PREFILL_ROWS;
+    const int b = thread / PREFILL_ROWS;
+    const int first = (int)blockIdx.x * PREFILL_PANELS / 2 * PANEL + b * BLOCK;
+    if (b >= PREFILL_PANELS / 2 * PANEL / BLOCK || r >= job.rows || first >= job.m.outputs) {
+        return;
+    }
+    const Job gate = take_job(of, GATE);
+    out += r * INNER_STRIDE + b * BLOCK;
+    float *gates = out + PREFILL_ROWS * INNER_STRIDE;
+    float max_abs = 0;
+#pragma unroll 1
+    for (int i = 0; i < BLOCK; i += 4) {
+        const float4 up4 = load_four(out + i);
+        const float4 gate4 = load_four(gates + i);
+        const float up_sums[4] = {up4.x, up4.y, up4.z, up4.w};
+        const float gate_sums[4] = {gate4.x, gate4.y, gate4.z, gate4.w};
+        float y[4];
+        UNROLL
+        for (int k = 0; k < 4; k++) {
+            const int at = first + i + k;
+            y[k] = at < job.m.outputs ? apply_activation(of.activation, scale_and_add_bias(gate, at, gate_sums[k]),
+                                                         scale_and_add_bias(job, at, up_sums[k]), of.limit, of.alpha)
+                                      : 0.f;
+            max_abs = fmaxf(fabsf(y[k]), max_abs);
+        }
+        store_four(out + i, y);
+    }
+    const float back = back_of(max_abs);
+    uint8_t *to =
+        of.inner + ((int64_t)blockIdx.y * ((job.m.outputs + BLOCK - 1) / BLOCK) + first / BLOCK) * of.inner_bytes;
+    Q8Block block;
+    int sums[2] = {0, 0};
+#pragma unroll 1
+    for (int e = 0; e < 4; e++) {
+        uint32_t w[2] = {0, 0};
+        int all = 0;
+        UNROLL
+        for (int i = 0; i < 8; i++) {
+            const int q = q8_of(out[8 * e + i], back);
+            w[i / 4] |= (uint32_t)(q & 255) << i % 4 * 8;
+            all += q;
+        }
+        sums[0] += e < 2 ? all : 0;
+        sums[1] += e < 2 ? 0 : all;
+        *(uint2 *)(void *)(to + packed_q(r, e)) = uint2{w[0], w[1]};
+    }
+    sum_q8(&block, max_abs, sums[0], sums[1]);
+    *(float *)(void *)(to + packed_scale(r)) = block.scale;
+    if (of.inner_bytes > PREFILL_ROWS * 36) {
+        *(float *)(void *)(to + PREFILL_ROWS * 4 + packed_scale(r)) = block.scaled_sum;
+    }
+}
+
+/* One block of 32 inputs: P panels with 8 T rows. */
+template <int KIND, int P, int T>
+INLINE_FN void add_prefill_block(const uint8_t *runs, int b, const uint8_t *inputs, float (*sum)[T][4]) {
+    typedef Run<KIND, PREFILL_BLOCKS> Weights;
+    constexpr int halves = scales_per_block(KIND);
+    const int output = warp_lane() / 4 * 2;
+    const int t = warp_lane() % 4;
+    const float *numbers = (const float *)(const void *)(inputs + PREFILL_ROWS * BLOCK) + 4 * t;
+    UNROLL
+    for (int h = 0; h < halves; h++) {
+        Bytes codes[P][4];
+        float scale[P][2];
+        float least[P][2];
+        UNROLL
+        for (int p = 0; p < P; p++) {
+            const uint8_t *head = runs + p * Weights::BYTES + Weights::head_at(b);
+            const uint8_t *block = runs + p * Weights::BYTES + Weights::block_at(b);
+            load_fragment<KIND>(block, codes[p]);
+            UNROLL
+            for (int i = 0; i < 4; i++) {
+                codes[p][i] = halves == 1 || t / 2 == h ? less(zero_point(KIND), codes[p][i]) : 0;
+            }
+            UNROLL
+            for (int o = 0; o < 2; o++) {
+                scale[p][o] = scale_of(KIND, head, block, h, output + o);
+                least[p][o] = has_min(KIND) ? block_min(KIND, head, block, h, scale[p][o], output + o) : 0.f;
+            }
+        }
+        UNROLL
+        for (int i = 0; i < T; i += 2) {
+            const uint4 in = ((const uint4 *)(const void *)inputs)[16 * i + warp_lane()];
+            const uint32_t both[2][2] = {{in.x, in.y}, {in.z, in.w}};
+            float scales[4];
+            float sums[4];
+            load_four(numbers + 8 * i, scales);
+            load_four(numbers + 8 * i + (has_min(KIND) ? PREFILL_ROWS : 0), sums);
+            UNROLL
+            for (int k = 0; k < 2; k++) {
+                UNROLL
+                for (int p = 0; p < P; p++) {
+                    int32_t dots[4];
+                    mma_s8_from<zero_point(KIND) == 0>(0, dots, codes[p], both[k]);
+                    UNROLL
+                    for (int j = 0; j < 4; j++) {
+                        float *to = &sum[p][i + k][j];
+                        *to = f_fma((float)dots[j], f_mul(scale[p][j / 2], scales[2 * k + j % 2]), *to);
+                        if (has_min(KIND)) {
+                            *to = f_fma(least[p][j / 2], sums[2 * k + j % 2], *to);
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProducts &of, int which) {
+    typedef Run<KIND, PREFILL_BLOCKS> Weights;
+    enum {
+        P = PREFILL_PANELS / 8,
+        STAGES = prefill_stages(KIND),
+        STAGE = prefill_stage_bytes(KIND),
+        UNIT = packed_bytes(KIND),
+        INPUTS_AT = PREFILL_PANELS * Weights::BYTES
+    };
+    DYNAMIC_SMEM(smem);
+    const int thread = (int)threadIdx.x;
+    const int warp = warp_index();
+    const Matrix &m = of.of[which].m;
+    const int blocks = (m.inputs + BLOCK - 1) / BLOCK;
+    const uint8_t *inputs = of.of[which].packed + (int64_t)blockIdx.y * blocks * UNIT + thread * 16;
+    const uint8_t *panels[P];
+    UNROLL
+    for (int p = 0; p < P; p++) {
+        const int own = of.inner ? (int)blockIdx.x * 8 + warp : ((int)blockIdx.x * 8 + warp) * P + p;
+        panels[p] = take_job(of, of.inner ? p : which).m.panels + min_int(own, (m.outputs - 1) / PANEL) * m.panel_bytes;
+    }
+    float sum[P][T][4] = {};
+    NO_UNROLL
+    for (int next = 0, stage = 0; next < blocks + (STAGES - 1) * PREFILL_BLOCKS; next += PREFILL_BLOCKS) {
+        const int begin = next - (STAGES - 1) * PREFILL_BLOCKS;
+        if (begin >= 0) {
+            cp_async_wait<STAGES - 2>();
+            __syncthreads();
+        }
+        uint8_t *empty = smem + stage * STAGE;
+        if (next < blocks) {
+            UNROLL
+            for (int p = 0; p < P; p++) {
+                Weights::template copy<false>(m, panels[p], next, empty + (warp * P + p) * Weights::BYTES);
+            }
+            UNROLL
+            for (int i = 0; i < PREFILL_BLOCKS * UNIT; i += 256 * 16) {
+                if (i + thread * 16 < min_int(blocks - next, PREFILL_BLOCKS) * UNIT) {
+                    cp_async(empty + INPUTS_AT + i + thread * 16, inputs + next * UNIT + i);
+                }
+            }
+        }
+        cp_async_commit();
+        stage = stage + 1 == STAGES ? 0 : stage + 1;
+        const uint8_t *full = smem + stage * STAGE;
+        auto add = [&](int b) {
+            add_prefill_block<KIND, P, T>(full + warp * P * Weights::BYTES, b, full + INPUTS_AT + b * UNIT, sum);
+        };
+        if (begin >= 0 && begin + PREFILL_BLOCKS <= blocks && scales_per_block(KIND) == 1) {
+            UNROLL
+            for (int b = 0; b < PREFILL_BLOCKS; b++) {
+                add(b);
+            }
+        } else if (begin >= 0) {
+            NO_UNROLL
+            for (int b = 0; b < min_int(blocks - begin, PREFILL_BLOCKS); b++) {
+                add(b);
+            }
+        }
+    }
+    __syncthreads();
+    float *out = (float *)(void *)smem + warp_lane() / 4 * 2;
+    UNROLL
+    for (int p = 0; p < P; p++) {
+        UNROLL
+        for (int i = 0; i < 2 * T; i++) {
+            const int r = i / 2 * 8 + thread % 4 * 2 + i % 2;
+            const int at = of.inner ? (p * PREFILL_ROWS + r) * INNER_STRIDE + warp * PANEL
+                                    : r * OUTPUT_STRIDE + (warp * P + p) * PANEL;
+            *(float2 *)(void *)(out + at) = make_float2(sum[p][i / 2][i % 2], sum[p][i / 2][2 + i % 2]);
+        }
+    }
+    __syncthreads();
+}
+/* A block of threads has a tile of rows (y) with 16 panels (x) of a matrix (z), or with 8 panels of UP and the same of GATE. */
+template <int KIND> INLINE_FN void multiply_prefill(const GpuProducts &p) {
+    if constexpr (has_prefill_kernel(KIND)) {
+        DYNAMIC_SMEM(smem);
+        grid_dependency_wait();
+        launch_dependents();
+        const int which = matrix_of_block(p);
+        const int rows = take_job(p, which).rows;
+        if (!rows || (int)blockIdx.x * PREFILL_PANELS * PANEL / (p.inner ? 2 : 1) >= p.of[which].m.outputs) {
+            return;
+        }
+        if (rows > 32) {
+            multiply_prefill_tile<KIND, 8>(p, which);
+        } else if (rows > 16) {
+            multiply_prefill_tile<KIND, 4>(p, which);
+        } else {
+            multiply_prefill_tile<KIND, 2>(p, which);
+        }
+        const Job job = take_job(p, which); /* again: registers had no room for it */
+        if (p.inner) {
+            store_activated(p, job, (float *)(void *)smem);
+        } else {
+            store_rows(job, (const float *)(const void *)smem);
+        }
+    }
+}
+
+/* -- plain weights: a block of threads has 32 rows and 64 outputs, a thread 2 by 4 of them -------------------------------------------- */
+
+enum { PLAIN_SLICE = 32, PLAIN_STAGES = 3, PLAIN_ROWS = 32 };
+template <int KIND> struct PlainStage {
+    float x[PLAIN_ROWS][PLAIN_SLICE + 4];
+    uint8_t w[4][(PLAIN_SLICE + 1) * PANEL * float_bytes(KIND)];
+};
+template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) {
+    if constexpr (KIND != FP8) {
+        typedef PlainStage<KIND> Stage;
+        DYNAMIC_SMEM(smem);
+        grid_dependency_wait();
+        launch_dependents();
+        const Job of = take_job(p, matrix_of_block(p));
+        const int thread = (int)threadIdx.x;
+        const int side = thread % 32;
+        const int warp = thread / 32;
+        const int n = of.m.inputs;
+        const int first = (int)blockIdx.x * 4;
+        const int panels = (of.m.outputs + PANEL - 1) / PANEL;
+        const int own = warp % 4 * 4 + side / 16 * 2 + side % 2;
+        const int place = warp / 4 * 8 + side % 16 / 2;
+        if (first >= panels || !of.rows) {
+            return;
+        }
+        const float *inputs = input_row(of, min_int(thread / 8, of.rows - 1)) + thread % 8 * 4;
+        Stage *stages = (Stage *)(void *)smem;
+        auto prefetch = [&](int begin, int turn) {
+            const int count = min_int(n - begin, PLAIN_SLICE);
+            if (count > 0) {
+                if (thread % 8 * 4 < count) {
+                    cp_async(stages[turn].x[thread / 8] + thread % 8 * 4, inputs + begin);
+                }
+                constexpr int each = PLAIN_SLICE * PANEL * float_bytes(KIND) / 16;
+                for (int i = thread; i < 4 * each; i += 256) {
+                    if (i % each * 16 < count * PANEL * float_bytes(KIND)) {
+                        cp_async(stages[turn].w[i / each] + i % each * 16,
+                                 of.m.panels + min_int(first + i / each, panels - 1) * of.m.panel_bytes +
+                                     (int64_t)begin * PANEL * float_bytes(KIND) + i % each * 16);
+                    }
+                }
+            }
+            cp_async_commit();
+        };
+        UNROLL
+        for (int i = 0; i < PLAIN_STAGES - 1; i++) {
+            prefetch(i * PLAIN_SLICE, i);
+        }
+        float sum[2][4];
+        UNROLL
+        for (int i = 0; i < 8; i++) {
+            sum[i / 4][i % 4] = 0;
+        }
+        for (int begin = 0, turn = 0; begin < n; begin += PLAIN_SLICE, turn = (turn + 1) % PLAIN_STAGES) {
+            cp_async_wait<PLAIN_STAGES - 2>();
+            __syncthreads();
+            prefetch(begin + (PLAIN_STAGES - 1) * PLAIN_SLICE, (turn + PLAIN_STAGES - 1) % PLAIN_STAGES);
+            const float *x = stages[turn].x[own];
+            const uint8_t *w = stages[turn].w[place / 4] + place % 4 * 4 * float_bytes(KIND);
+            const int count = min_int(n - begin, PLAIN_SLICE);
+#pragma unroll 4
+            for (int t = 0; t < count; t += 4) { /* inputs are so many */
+                float4 y[2];
+                UNROLL
+                for (int i = 0; i < 2; i++) {
+                    y[i] = load_four(x + 16 * i * (PLAIN_SLICE + 4) + t);
+                }
+                UNROLL
+                for (int k = 0; k < 4; k++) {
+                    float v[4];
+                    UNROLL
+                    for (int c = 0; c < 4; c++) {
+                        v[c] = KIND == F32 ? ((const float *)(const void *)(w + (t + k) * PANEL * 4))[c]
+                                           : load_half(KIND, w + (t + k) * PANEL * 2, c);
+                    }
+                    UNROLL
+                    for (int i = 0; i < 2; i++) {
+                        const float in = k == 0 ? y[i].x : k == 1 ? y[i].y : k == 2 ? y[i].z : y[i].w;
+                        UNROLL
+                        for (int c = 0; c < 4; c++) {
+                            sum[i][c] = fma_one(in, v[c], sum[i][c]);
+                        }
+                    }
+                }
+            }
+        }
+        cp_async_wait<0>();
+        UNROLL
+        for (int i = 0; i < 2; i++) {
+            UNROLL
+            for (int c = 0; c < 4; c++) {
+                if (own + 16 * i < of.rows && first + place / 4 < panels) {
+                    finish(of, own + 16 * i, first * PANEL + place * 4 + c, sum[i][c]);
+                }
+            }
+        }
+    }
+}

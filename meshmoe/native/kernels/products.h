@@ -1,0 +1,212 @@
+/* What matrix products on a card share, and those of float weights with few rows. The sums are the library's, in the same order:
+ * the whole numbers of a block of 32 inputs in any order, then block after block. */
+#pragma once
+#include "warp.h"
+
+/* BLOCKS blocks of a panel in shared memory, behind the head that they share. Where groups may have any size (INT4 and the like),
+ * each block has a copy of its head. */
+template <int KIND, int BLOCKS> struct Run {
+    enum { HEAD = head_bytes(KIND), SIZE = block_bytes(KIND), BYTES = run_bytes(KIND, BLOCKS) };
+    static HERE_IN int head_at(int b) { return is_int(KIND) ? b * (HEAD + SIZE) : 0; }
+    static HERE_IN int block_at(int b) { return HEAD + b * (is_int(KIND) ? HEAD + SIZE : SIZE); }
+
+    /* Begin to copy those from block `begin` on, as far as there are any, by a warp. ONCE: nobody reads them again soon. */
+    template <bool ONCE> static HERE_IN void copy(const Matrix &m, const uint8_t *panel, int begin, uint8_t *to) {
+        const unsigned each = (unsigned)group_blocks(KIND, m.group);
+        const int count = has_super_blocks(KIND) ? BLOCKS : min_int(BLOCKS, (m.inputs + BLOCK - 1) / BLOCK - begin);
+        const int own = 16 * warp_lane();
+        NO_UNROLL
+        for (int b = 0; b < (is_int(KIND) ? count : 1); b++) {
+            const uint8_t *head = panel + (unsigned)(begin + b) / each * (HEAD + each * SIZE) + own;
+            const uint8_t *blocks = head + (unsigned)(begin + b) % each * SIZE;
+            UNROLL
+            for (int i = 0; i < (is_int(KIND) ? HEAD + SIZE : BYTES); i += 16 * 32) {
+                if (i + own >= HEAD + (is_int(KIND) ? 1 : count) * SIZE) {
+                    continue;
+                }
+                const uint8_t *from = (i + own < HEAD ? head : blocks) + i;
+                if (ONCE) {
+                    cp_async_streaming(smem_pointer(to + head_at(b) + own), i, from);
+                } else {
+                    cp_async(to + head_at(b) + own + i, from);
+                }
+            }
+        }
+    }
+};
+/* The codes of a block as mma_s8() takes them: thread 4 g + t has inputs 8 t to 8 t + 7 of outputs 2 g and 2 g + 1. */
+template <int KIND> INLINE_FN void load_fragment(const uint8_t *block, Bytes *fragment) {
+    const uint8_t *codes = block + scale_bytes(KIND) + warp_lane() / 4 * 8;
+    UNROLL
+    for (int o = 0; o < 2; o++) {
+        Bytes both[2];
+        codes_at(form_of(KIND), codes + 4 * o, warp_lane() % 4, both);
+        fragment[o] = both[0];
+        fragment[2 + o] = both[1];
+    }
+}
+INLINE_FN float load_half(int kind, const uint8_t *p, int at) { /* of 16 bits */
+    const uint16_t u = ((const uint16_t *)(const void *)p)[at];
+    return kind == BF16 ? float_of((uint32_t)u << 16) : half_to_float(u);
+}
+
+/* One matrix with a tile of rows, as the library's Product. */
+struct Job {
+    Matrix m;
+    const Q8Block *q8;
+    const float *x;
+    /* which rows, and where they go; none for the first ones */
+    const int32_t *from;
+    const int32_t *to;
+    float *y;
+    int64_t stride;
+    int64_t y_stride;
+    int32_t begin;
+    int32_t rows; /* 0 if there is nothing to do */
+};
+/* A block of threads has some panels (x), a tile of rows (y), and a matrix or a head (z). */
+INLINE_FN int matrix_of_block(const GpuProducts &p) { return p.heads ? 0 : p.first + (int)blockIdx.z; }
+INLINE_FN Job take_job(const GpuProducts &p, int which) {
+    const GpuProduct &of = p.of[which];
+    const int row = (int)blockIdx.y * p.tiles.rows;
+    Job job = {of.m, of.q8, of.x, 0, 0, of.y, of.stride, of.y_stride, row, min_int(p.tiles.rows, p.rows - row)};
+    if (p.tiles.tiles) {
+        const volatile GpuTile &tile = p.tiles.tiles[blockIdx.y]; /* some read it before grid_dependency_wait() */
+        job.m.panels = tile.expert.panels[which];
+        job.m.bias = tile.expert.bias[which];
+        job.m.factor = tile.expert.factor[which];
+        job.begin = tile.begin;
+        job.rows = tile.rows;
+        job.from = which == DOWN ? 0 : p.tiles.from + row;
+        job.to = which == DOWN ? p.tiles.to + row : 0;
+    }
+    const int64_t input = blockIdx.z * p.x_stride + (job.from ? 0 : job.begin * of.stride);
+    job.m.panels += blockIdx.z * p.panels_stride;
+    job.q8 += input;
+    job.x += input;
+    job.y += blockIdx.z * p.y_next + (job.to ? 0 : job.begin * of.y_stride);
+    return job;
+}
+INLINE_FN const float *input_row(const Job &job, int row) {
+    return job.x + (job.from ? job.from[row] : row) * job.stride;
+}
+INLINE_FN float bias_of(const Matrix &m, int output) { return m.bias && output < m.outputs ? m.bias[output] : 0.f; }
+INLINE_FN float with_bias(const Matrix &m, float bias, float sum) { return fma_one(sum, m.factor, bias); }
+INLINE_FN float scale_and_add_bias(const Job &job, int output, float sum) {
+    return with_bias(job.m, bias_of(job.m, output), sum);
+}
+INLINE_FN void finish(const Job &job, int row, int output, float sum) {
+    job.y[(job.to ? job.to[row] : row) * job.y_stride + output] = scale_and_add_bias(job, output, sum);
+}
+
+/* Multiply weights that are numbers by themselves: a sum's inputs are added one after the other, by one thread. All 256 threads
+ * copy weights to shared memory, some stages ahead. Of one row all inputs are there from the beginning; of several rows those
+ * that come next. */
+template <int KIND, int R> struct Plain {
+    enum { INPUTS_AT_ONCE = R == 1 ? 256 : 128, TURNS = 4, BYTES = INPUTS_AT_ONCE * PANEL * float_bytes(KIND) };
+};
+template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
+    typedef Plain<KIND, R> Some;
+    enum { INPUTS_AT_ONCE = Some::INPUTS_AT_ONCE, TURNS = Some::TURNS, BYTES = Some::BYTES };
+    DYNAMIC_SMEM(room);
+    if (p.tiles.tiles) {
+        grid_dependency_wait();
+    }
+    const Job job = take_job(p, matrix_of_block(p));
+    if (!job.rows || (int)blockIdx.x * PANEL >= job.m.outputs) {
+        return;
+    }
+    const int thread = (int)threadIdx.x;
+    const int lane = lane_of();
+    const int r = thread / PANEL;
+    const int n = job.m.inputs;
+    const int group = KIND == FP8 ? job.m.group : n;
+    const uint8_t *panel = job.m.panels + (int64_t)blockIdx.x * job.m.panel_bytes;
+    const float *scales = (const float *)(const void *)panel + lane;
+    if (KIND == FP8) {
+        panel += (int64_t)(n + group - 1) / group * PANEL * 4;
+    }
+    float *x = (float *)(void *)(room + TURNS * BYTES);
+    auto prefetch = [&](int begin, int turn) {
+        const int size = begin < n ? min_int(n - begin, INPUTS_AT_ONCE) * PANEL * float_bytes(KIND) : 0;
+        for (int i = thread * 16; i < size; i += 256 * 16) {
+            cp_async(room + turn * BYTES + i, panel + (int64_t)begin * PANEL * float_bytes(KIND) + i);
+        }
+        cp_async_commit();
+    };
+    for (int t = 0; t < TURNS - 1; t++) {
+        prefetch(t * INPUTS_AT_ONCE, t);
+    }
+    grid_dependency_wait();
+    launch_dependents();
+    const int rows = job.rows;
+    if (R == 1) {
+        for (int i = thread; i < n; i += 256) {
+            x[i] = input_row(job, 0)[i];
+        }
+    }
+    float sum = 0;
+    float in = 0;
+    for (int begin = 0, turn = 0; begin < n; begin += INPUTS_AT_ONCE, turn = (turn + 1) % TURNS) {
+        const int count = min_int(n - begin, INPUTS_AT_ONCE);
+        if (R > 1) {
+            if (begin) {
+                __syncthreads(); /* the last ones have been read */
+            }
+            for (int i = thread; i < rows * INPUTS_AT_ONCE; i += 256) {
+                if (i % INPUTS_AT_ONCE < count) {
+                    x[i] = input_row(job, i / INPUTS_AT_ONCE)[begin + i % INPUTS_AT_ONCE];
+                }
+            }
+        }
+        cp_async_wait<TURNS - 2>();
+        __syncthreads();
+        prefetch(begin + (TURNS - 1) * INPUTS_AT_ONCE, (turn + TURNS - 1) % TURNS);
+        if (r >= rows) {
+            continue;
+        }
+        const uint8_t *w = room + turn * BYTES + lane * float_bytes(KIND);
+        const float *a = R == 1 ? x + begin : x + r * INPUTS_AT_ONCE;
+        if (KIND == FP8) {
+            for (int i = 0; i < count; i++) {
+                in = f_fma(a[i], floats_of(KIND, w + i * PANEL), in);
+                if ((begin + i + 1) % group == 0 || begin + i + 1 == n) {
+                    sum = f_fma(in, f_mul(f_load(scales + (begin + i) / group * PANEL), f_set(256)), sum);
+                    in = 0;
+                }
+            }
+        } else {
+            int i = 0;
+#pragma unroll 8
+            for (; i + 4 <= count; i += 4) {
+                const float4 four = *(const float4 *)(const void *)(a + i);
+                const uint8_t *at = w + i * PANEL * float_bytes(KIND);
+                sum = f_fma(four.x, floats_of(KIND, at), sum);
+                sum = f_fma(four.y, floats_of(KIND, at + PANEL * float_bytes(KIND)), sum);
+                sum = f_fma(four.z, floats_of(KIND, at + 2 * PANEL * float_bytes(KIND)), sum);
+                sum = f_fma(four.w, floats_of(KIND, at + 3 * PANEL * float_bytes(KIND)), sum);
+            }
+            for (; i < count; i++) {
+                sum = f_fma(a[i], floats_of(KIND, w + i * PANEL * float_bytes(KIND)), sum);
+            }
+        }
+    }
+    cp_async_wait<0>();
+    if (r < rows) {
+        finish(job, r, (int)blockIdx.x * PANEL + lane, sum);
+    }
+}
+
+/* Rows in 8 bits: a warp for each block of 32. */
+INLINE_FN void round_all(const GpuRounding &r) {
+    grid_dependency_wait();
+    launch_dependents();
+    const int blocks = (r.n + BLOCK - 1) / BLOCK;
+    const int b = (int)(blockIdx.y * blockDim.x + threadIdx.x) / 32;
+    const int at = b * BLOCK + (int)threadIdx.x % 32;
+    const int row = (int)blockIdx.x; /* with all heads there are more than y can count */
+    if (b >= blocks) {
+        return;
+    }
+    quantize_block(at < r.n ? r.x[row * r.stride + (r.perm ? r.perm[at] : at)] : 0.f, r.to + (int64_t)row * blocks + b);
+}

@@ -1,0 +1,253 @@
+/* The router on a card: scores, the choice of experts, and the tiles of rows that each expert gets. */
+#pragma once
+#include "layer.h"
+
+/* Tests define this so that guesses are wrong. */
+#if !defined(GUESS)
+#define GUESS(score) (score)
+#endif
+
+/* Choose a row's experts and their weights, by a warp, in route_floats() of `room`. Returns where it has the chosen ones. */
+INLINE_FN const int32_t *route_row(const Routing &by, const float *scores, float *room, float *weights,
+                                   int32_t *chosen) {
+    float *own_weights = room + 3 * by.experts + PANEL;
+    int32_t *own_chosen = (int32_t *)(void *)(own_weights + by.most);
+    FOR_EACH_LANE (i, 0, (by.experts + 3) / 4) {
+        ((uint4 *)(void *)room)[i] = load_volatile(scores + 4 * i);
+    }
+    __syncwarp();
+    choose(&by, room, own_weights, own_chosen);
+    FOR_EACH_LANE (i, 0, by.most) {
+        weights[i] = own_weights[i];
+        chosen[i] = own_chosen[i];
+    }
+    return own_chosen;
+}
+
+/* The weights of four outputs as four rows of floats. */
+INLINE_FN void transpose_weights(const Matrix &m, int first, int n, float *to, int stride) {
+    const uint8_t *panel = m.panels + first / PANEL * m.panel_bytes + first % PANEL * float_bytes(m.kind);
+    FOR_EACH_FOUR (i, n) {
+        float w[4][4];
+        if (m.kind == F32) {
+            UNROLL
+            for (int j = 0; j < 4; j++) {
+                load_four((const float *)(const void *)panel + (i + j) * PANEL, w[j]);
+            }
+        } else {
+            uint2 halves[4];
+            UNROLL
+            for (int j = 0; j < 4; j++) {
+                halves[j] = *(const uint2 *)(const void *)(panel + (i + j) * PANEL * 2);
+            }
+            UNROLL
+            for (int j = 0; j < 16; j++) {
+                const uint16_t half = (uint16_t)((j % 4 < 2 ? halves[j / 4].x : halves[j / 4].y) >> j % 2 * 16);
+                w[j / 4][j % 4] = m.kind == BF16 ? float_of((uint32_t)half << 16) : half_to_float(half);
+            }
+        }
+        UNROLL
+        for (int o = 0; o < 4; o++) {
+            *(float4 *)(void *)(to + o * stride + i) = float4{w[0][o], w[1][o], w[2][o], w[3][o]};
+        }
+    }
+}
+/* The sum of x[i] weights[i] in order, for four times `fours` of them. */
+INLINE_FN float dot_in_order(const float *x, const float *weights, int fours) {
+    struct Terms {
+        float4 x;
+        float4 weight;
+    };
+    float sum = 0;
+    pipelined_loop<4, 64>(
+        fours, [&](int i) { return Terms{load_four(x + 4 * i), load_four(weights + 4 * i)}; },
+        [&](const Terms &t) {
+            sum = fma_one(t.x.x, t.weight.x, sum);
+            sum = fma_one(t.x.y, t.weight.y, sum);
+            sum = fma_one(t.x.z, t.weight.z, sum);
+            sum = fma_one(t.x.w, t.weight.w, sum);
+        });
+    return sum;
+}
+
+/* Whether a warp is the last of so many to come here, and so sees what all have written. `counter` is 0 before and after. */
+INLINE_FN bool is_last(int32_t *counter, int warps) {
+    __threadfence();
+    __syncwarp();
+    const bool last = warp_lane() == 0 && atomicAdd(counter, 1) == warps - 1;
+    if (last) {
+        *counter = 0;
+    }
+    return __ballot_sync(ALL_LANES, last);
+}
+
+/* The norm before the experts, and the router's scores, for few rows and float weights. A score is one long sum in order, so a
+ * block of threads has only four experts (x) and up to eight rows (y). It normalises a single row for itself, and one more block
+ * stores that row. With `s.top_k`, the last block to end chooses the experts. */
+INLINE_FN void norm_and_score(const GpuScoring &s) {
+    DYNAMIC_SMEM(smem);
+    GpuNorm norm = s.norm;
+    KNOWN_NORM(norm);
+    const int n = norm.n;
+    const int warp = uniform(warp_index());
+    const int row = (int)blockIdx.y * s.rows_per_block;
+    const int rows = min_int(s.rows_per_block, s.rows - row);
+    const int stride = (int)norm.stride + 4; /* rows lie in different banks */
+    const bool routed = 4 * (int)blockIdx.x < s.of[0].m.outputs;
+    const bool stores = s.rows_per_block == 1 && blockIdx.x + 1 == gridDim.x;
+    const GpuProduct &of = s.of[!routed];
+    const int own = (warp ? warp : warp_lane()) % 4;
+    const int first = routed ? 4 * (int)blockIdx.x : 0;
+    const bool ranks = routed && s.top_k.experts && first + own < of.m.outputs;
+    float *weights = (float *)(void *)smem;
+    float *x = weights + 4 * stride;
+    const float *norm_weight = stage_floats(s.rows_per_block == 1 ? norm.weight : 0, n, x + stride);
+    const float bias = bias_of(of.m, first + own);
+    const float correction = ranks && s.by.correction ? s.by.correction[first + own] : 0.f;
+    auto ranked = [&](float score) { return s.by.router == SIGMOID ? sigmoid_of(score) + correction : score; };
+    if (!stores) {
+        transpose_weights(of.m, first, n, weights, stride);
+    } else if (warp == 0) {
+        prefetch_l2((const uint8_t *)s.top_k.experts, s.top_k.expert_count * (int)sizeof(GpuExpert));
+    }
+    grid_dependency_wait();
+    if (s.rows_per_block == 1) {
+        load_row(norm, row, x, stores);
+        normalise(norm, norm_weight, x);
+    } else {
+        NO_UNROLL
+        for (int r = 0; r < rows; r++) {
+            stage_floats(norm.normed + (row + r) * norm.stride, n, x + r * stride);
+        }
+        cp_async_wait<0>();
+    }
+    __syncthreads();
+    if (ranks && warp >= 1 && warp <= 4) { /* see top_k.h */
+        float sum = 0;
+        FOR_EACH_LANE (i, 0, n / 4) {
+            sum += dot_in_order(x + 4 * i, weights + own * stride + 4 * i, 1);
+        }
+        sum = sum_lanes(sum + __shfl_xor_sync(ALL_LANES, sum, 16));
+        s.top_k.guesses[first + own] = GUESS(ranked(with_bias(of.m, bias, sum)));
+    }
+    if (stores) { /* matmul_top_k() reads the row as soon as it may begin */
+        store_normed(norm, row, x);
+        __threadfence();
+        __syncthreads();
+    }
+    launch_dependents();
+    if (!stores && warp == 0 && warp_lane() / 4 < rows) {
+        const float sum = dot_in_order(x + warp_lane() / 4 * stride, weights + own * stride, n / 4);
+        const float score = with_bias(of.m, bias, sum);
+        of.y[(row + warp_lane() / 4) * of.y_stride + first + own] = score;
+        if (ranks) {
+            s.top_k.scores[first + own] = ranked(score);
+        }
+    }
+    if (s.top_k.experts && routed && warp == 0 && is_last(s.finished, (s.of[0].m.outputs + 3) / 4)) {
+        Routing by = s.by;
+        KNOWN_ROUTING(by);
+        route_row(by, s.of[0].y, x + stride, s.weights, s.chosen);
+    }
+}
+
+/* Sorts pairs of a row and an expert into tiles, by one block of threads. The order of rows in a tile changes no bit. */
+struct Tiling {
+    enum { ELSEWHERE = -(1 << 30) };
+    int32_t next
+        [EXPERTS_MAX]; /* counts an expert's pairs; then where its next one goes. Negative if it is not on this card. */
+    int32_t tiles;
+    int32_t pairs;
+
+    HERE_IN void begin(const GpuTiling &g) {
+        for (int e = (int)threadIdx.x; e < g.expert_count; e += (int)blockDim.x) {
+            next[e] = g.experts[e].panels[UP] ? 0 : (int)ELSEWHERE;
+        }
+        if (threadIdx.x == 0) {
+            tiles = 0;
+            pairs = 0;
+        }
+        __syncthreads();
+    }
+    HERE_IN void count(int expert) {
+        if (expert >= 0) {
+            atomicAdd(next + expert, 1);
+        }
+    }
+    HERE_IN void make_tiles(const GpuTiling &g) {
+        const int size = g.to.rows;
+        __syncthreads();
+        NO_UNROLL
+        for (int e = (int)threadIdx.x; e < g.expert_count; e += (int)blockDim.x) {
+            const int rows = next[e];
+            if (rows <= 0) {
+                continue;
+            }
+            const GpuExpert expert = g.experts[e];
+            const int first = atomicAdd(&pairs, rows);
+            int tile = atomicAdd(&tiles, (rows + size - 1) / size);
+            next[e] = tile * size;
+            NO_UNROLL
+            for (int r = 0; r < rows; r += size) {
+                g.to.tiles[tile++] = {expert, first + r, min_int(size, rows - r)};
+            }
+        }
+        __syncthreads();
+        NO_UNROLL
+        for (int tile = tiles + (int)threadIdx.x; tile < g.to.count; tile += (int)blockDim.x) {
+            g.to.tiles[tile].rows = 0;
+        }
+    }
+    HERE_IN void place(const GpuTiling &g, int expert, int row, int pair) {
+        const int at = expert < 0 ? -1 : atomicAdd(next + expert, 1);
+        if (at >= 0) {
+            g.to.from[at] = row;
+            g.to.to[at] = pair;
+        }
+    }
+};
+
+INLINE_FN void tile_pairs(const GpuTiling &g) {
+    __shared__ Tiling tiling;
+    grid_dependency_wait();
+    launch_dependents();
+    tiling.begin(g);
+#pragma unroll 8
+    for (int i = (int)threadIdx.x; i < g.pairs; i += 1024) {
+        tiling.count(g.chosen[i]);
+    }
+    tiling.make_tiles(g);
+#pragma unroll 8
+    for (int i = (int)threadIdx.x; i < g.pairs; i += 1024) {
+        tiling.place(g, g.chosen[i], g.rows ? g.rows[i] : i / g.top_k, i);
+    }
+}
+
+/* Choose experts and their weights, with a warp for each row. A block of threads that has all rows makes the tiles, too. */
+INLINE_FN void route(GpuRouting r) {
+    KNOWN_ROUTING(r.by);
+    DYNAMIC_SMEM(smem);
+    __shared__ Tiling tiling;
+    const bool alone = gridDim.x == 1;
+    const int row = (int)(blockIdx.x * blockDim.x / 32) + uniform(warp_index());
+    const int most = r.by.most;
+    float *room = (float *)(void *)smem + warp_index() * route_floats(r.by.experts, most);
+    if (alone) {
+        tiling.begin(r.tiling);
+    }
+    grid_dependency_wait();
+    launch_dependents();
+    const int32_t *chosen = row < r.rows ? route_row(r.by, r.scores + row * r.stride, room, r.weights + row * most,
+                                                     r.tiling.chosen + row * most)
+                                         : 0;
+    if (!alone) {
+        return;
+    }
+    FOR_EACH_LANE (i, 0, most) {
+        tiling.count(row < r.rows ? chosen[i] : -1);
+    }
+    tiling.make_tiles(r.tiling);
+    FOR_EACH_LANE (i, 0, most) {
+        tiling.place(r.tiling, row < r.rows ? chosen[i] : -1, row, row * most + i);
+    }
+}

@@ -1,0 +1,469 @@
+/* A model on a card: the host's side. It walks through the layers as meshmoe_run does, and has kernels (../card) compute them.
+ *
+ * The host's memory has the whole truth between two calls, so batches may take turns, and whatever the card cannot do the
+ * processor does with the same bits: experts that have no room there are computed here, at the same time. */
+#pragma once
+#include "gpu_host/offload.h"
+
+/* Room for a pass of so many rows, as meshmoe_fit() has it. */
+static void reserve_gpu(Gpu *c, int rows) {
+    const Model *m = c->model;
+    int64_t r = rows;
+    int64_t hidden = padded(m->hidden);
+    int64_t picks = m->top_k ? m->top_k : 1;
+    int64_t q = 0;
+    int64_t k = 0;
+    int64_t v = 0;
+    int64_t attn_out = 0;
+    int64_t low = 0;
+    int64_t gates = 0;
+    int64_t decay = 0;
+    int64_t beta = 0;
+    int64_t wide = 0;
+    int64_t experts = 0;
+    int64_t width = 0;
+    int64_t moe = 1;
+    int64_t blocks = blocks_of(m->hidden);
+    int64_t own = 0;
+    for (int i = 0; i < m->layer_count; i++) {
+        const Layer *l = m->layers + i;
+        for (int e = 0; l->moe >= 0 && e < l->expert_count && !c->forms[i].up.outputs; e++) {
+            if (l->experts[e]) {
+                c->forms[i] = *l->experts[e];
+            }
+        }
+        update_max(&experts, l->expert_count);
+        update_max(&width, padded(l->dense.up.outputs));
+        update_max(&width, picks * padded(c->forms[i].up.outputs));
+        own |= reads_own(m, l);
+        update_max(&moe, l->moe + 1);
+        update_max(&q, padded(l->q.outputs));
+        update_max(&k, padded(l->k.outputs));
+        update_max(&v, padded(l->v.outputs));
+        update_max(&attn_out, (int64_t)l->heads * l->value_dim);
+        update_max(&gates, padded(l->gate.outputs));
+        update_max(&low, padded(l->q_in.outputs));
+        update_max(&low, padded(l->gate_in.outputs) + padded(l->decay_in.outputs));
+        update_max(&decay, padded(l->decay.outputs));
+        update_max(&beta, padded(l->beta.outputs));
+        update_max(&blocks, blocks_of(l->o.inputs));
+        if (l->mixer == RECURRENT) {
+            update_max(&beta, padded(l->heads));
+            update_max(&wide, 2 * l->kv_heads * l->head_dim + l->heads * l->value_dim);
+        }
+        if (l->blocks) {
+            update_max(&decay, padded(l->blocks->q.outputs));
+            update_max(&low, padded(l->blocks->k.outputs));
+        }
+        if (l->mixer != LATENT) {
+            continue;
+        }
+        update_max(&wide, (int64_t)l->heads * l->head_dim);
+        update_max(&v, padded(l->o.inputs));
+        update_max(&blocks, l->heads * blocks_of(l->w_uk->inputs));
+        update_max(&blocks, l->heads * blocks_of(l->value_dim));
+    }
+    const int64_t q8 = sizeof(Q8Block), sizes[][2] = {{IN_X, 4 * r * hidden},
+                                                      {SUM, 4 * r * hidden},
+                                                      {NORMED, 4 * r * hidden},
+                                                      {Q, 4 * r * q},
+                                                      {K, 4 * r * k},
+                                                      {V, 4 * r * v},
+                                                      {WIDE, 4 * r * wide},
+                                                      {ATTENDED, 4 * r * attn_out},
+                                                      {GATES_OF, 4 * r * gates},
+                                                      {LOW, 4 * r * low},
+                                                      {DECAY, 4 * r * decay},
+                                                      {BETA, 4 * r * beta},
+                                                      {SCORES, 4 * r * padded(experts)},
+                                                      {WEIGHTS, 4 * r * picks},
+                                                      {CHOSEN, 4 * moe * r * picks},
+                                                      {OUTPUTS, 4 * r * picks * hidden},
+                                                      {RESIDUAL, 4 * r * hidden},
+                                                      {UPS, 4 * r * width},
+                                                      {GATED, 4 * r * width},
+                                                      {DENSE, 4 * r * hidden},
+                                                      {SHARE, 4 * r * PANEL},
+                                                      {Q8, q8 * r * blocks_of(m->hidden)},
+                                                      {Q8_ON, q8 * r * blocks},
+                                                      {Q8_INNER, q8 * r * (width / BLOCK + picks)},
+                                                      {GIVEN, own * 4 * r * hidden},
+                                                      {Q8_GIVEN, own * q8 * r * blocks_of(m->hidden)},
+                                                      {NARROW, own * 4 * r * hidden},
+                                                      {ADDED, own * 4 * r * hidden}};
+    for (size_t i = 0; i < sizeof sizes / sizeof *sizes; i++) {
+        room_for_use(c, (int)sizes[i][0], sizes[i][1]);
+    }
+}
+/* The rows of a batch, with all that they point to, in one piece, and their inputs. Returns which want logits. */
+static const int32_t *send_rows(Gpu *c, const Workspace *b) {
+    const int rows = b->count;
+    int dims[2] = {0, 0}; /* of the model's two RoPE tables */
+    int64_t bytes = (int64_t)sizeof(GpuRow) * rows;
+    for (int i = 0; i < c->model->layer_count; i++) {
+        at_least_int(dims + c->model->layers[i].rotary, c->model->layers[i].rotary_dim);
+    }
+    const int64_t rotary = greater_of(dims[0], dims[1]);
+    const int64_t wanted_at = bytes + 16 * rotary * rows;
+    bytes = (wanted_at + 4 * rows + 7) / 8 * 8;
+    int64_t at = bytes;
+    for (int r = 0; r < rows;) {
+        r += run_at(b, r);
+        at += 8 * (b->rows[r - 1].position / PAGE + 1);
+    }
+    const int64_t x_bytes = 4 * rows * padded(c->model->hidden);
+    const int64_t x_at = (at + 255) / 256 * 256;
+    uint8_t *staged = pinned(c, STAGED_ROWS, x_at + x_bytes);
+    if (!staged) {
+        return 0;
+    }
+    room_for_use(c, IN_ROWS, at);
+    const uint64_t there = c->buffers[IN_ROWS];
+    GpuRow *to = (GpuRow *)(void *)staged;
+    int64_t next = bytes;
+    for (int r = 0, run; r < rows; r += run) {
+        const Row *first = b->rows + r;
+        run = run_at(b, r);
+        const int count = first[run - 1].position / PAGE + 1;
+        int64_t *pages = (int64_t *)(void *)(staged + next);
+        for (int i = 0; i < count; i++) {
+            pages[i] = (int64_t)block_gpu(&c->pages, (uint64_t)first->pages[i]);
+        }
+        for (int i = r; i < r + run; i++) {
+            const Row *row = b->rows + i;
+            to[i] = (GpuRow){(const int64_t *)(uintptr_t)(there + (uint64_t)next),
+                             (uint8_t *)(uintptr_t)block_gpu(&c->states, (uint64_t)(uintptr_t)row->state),
+                             (uint8_t *)(uintptr_t)block_gpu(&c->states, (uint64_t)(uintptr_t)row->snapshot),
+                             {0},
+                             0,
+                             row->position,
+                             r,
+                             run,
+                             row->scale};
+            for (int j = 0; j < 4 && row->rotations[j]; j++) {
+                const int64_t place = (int64_t)sizeof(GpuRow) * rows + 4 * rotary * (4 * (int64_t)i + j);
+                memcpy(staged + place, row->rotations[j], 4 * (size_t)dims[j / 2]);
+                to[i].rotations[j] = (const float *)(uintptr_t)(there + (uint64_t)place);
+            }
+        }
+        next += 8 * (int64_t)count;
+    }
+    int32_t *wanted = (int32_t *)(void *)(staged + wanted_at);
+    for (int r = 0; r < rows; r++) {
+        if (b->rows[r].wants_logits) {
+            *wanted++ = r;
+        }
+    }
+    parallel_copy(b->threads, staged + x_at, b->x, x_bytes);
+    transfer(c, 1, (GpuCopies){{{AT(void, IN_ROWS), staged, next}, {AT(void, IN_X), staged + x_at, x_bytes}}});
+    return (const int32_t *)(uintptr_t)(there + (uint64_t)wanted_at);
+}
+/* The logits of the rows that want them. */
+static void compute_logits_gpu(Gpu *c, const int32_t *wanted, int count) {
+    const Model *m = c->model;
+    room_for_use(c, LOGITS, 4 * count * padded(m->head.outputs));
+    GpuNorm norm = norm_of(c, (const float *)(uintptr_t)c->norm, (const float *)(uintptr_t)c->norm_bias, F32);
+    norm.from = wanted;
+    launch_norm(c, &norm, count);
+    GpuProduct head = of_normed(c, &c->head, AT(float, LOGITS));
+    multiply_gpu(c, &head, 1, count);
+    const GpuCap cap = {AT(float, LOGITS), count * padded(m->head.outputs), m->logit_cap, 0};
+    if (m->logit_cap > 0) {
+        launch_kernel(c, CAP, (int)((cap.count + 255) / 256), 1, 1, 256, 0, &cap);
+    }
+}
+
+/* Choose experts. The card computes those that it has, and the processor the others meanwhile. Returns whether some are neither
+ * here nor there; `layer_back` is where the processor finds the rows. */
+static int experts_gpu(Gpu *c, Workspace *b, int at, uint8_t *layer_back) {
+    const Model *m = c->model;
+    const Layer *l = m->layers + at;
+    const int rows = b->count;
+    const int64_t picks = (int64_t)rows * m->top_k;
+    const int whole = c->there[at] == l->expert_count;
+    const GpuTiles tiles = choose_experts_gpu(c, at, rows);
+    if (!whole) {
+        transfer(c, 0,
+                 (GpuCopies){{{layer_back, AT(int32_t, CHOSEN) + l->moe * picks, 4 * picks},
+                              {layer_back + 4 * picks, AT(void, given_to(m, at).x), 4 * rows * padded(m->hidden)}}});
+        TRY(c->driver.record(c->driver.event, c->driver.stream));
+    }
+    if (c->there[at]) {
+        feed_gpu(c, at, tiles, rows * m->top_k);
+    }
+    if (!l->dense_norm) { /* that would overwrite the experts' input */
+        feed_dense_gpu(c, c->layers + at, rows);
+    }
+    return !whole && compute_cpu_experts(c, b, at, layer_back);
+}
+
+/* Layers for rows that are there; what meshmoe_run returns. */
+static int forward_layers(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
+                          uint8_t *layer_back, int recorded) {
+    const Model *m = c->model;
+    const int rows = b->count;
+    int at = begin;
+    int normed = 0;
+    for (; at < end && !c->error; at++) {
+        const Layer *t = c->layers + at;
+        if (at > begin && !recorded && b->stop && *b->stop) {
+            break;
+        }
+        if (t->mixer != NO_MIXER) {
+            mixer_gpu(c, t, b, normed);
+        }
+        router_gpu(c, at, rows);
+        if (t->moe >= 0 && experts_gpu(c, b, at, layer_back)) {
+            return -1 - at;
+        }
+        if (t->moe < 0 || t->dense_norm) {
+            feed_dense_gpu(c, t, rows);
+        }
+        normed = at + 1 < end;
+        join_gpu(c, at, normed ? at + 1 : m->layer_count, rows);
+    }
+    if (at == m->layer_count && count) {
+        compute_logits_gpu(c, wanted, count);
+    }
+    return at;
+}
+static int same(const Shape *a, const Shape *b) { return !memcmp(a, b, sizeof *a); }
+/* The same, as one launch where a pass of this shape has been made before. */
+static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
+                              uint8_t *layer_back) {
+    int whole = c->driver.capture && b->count <= FEW_ROWS && !c->error;
+    for (int i = begin; i < end; i++) {
+        whole &= c->model->layers[i].moe < 0 || c->there[i] == c->model->layers[i].expert_count;
+    }
+    if (!whole) {
+        return forward_layers(c, b, begin, end, wanted, count, layer_back, 0);
+    }
+    Shape shape = {b->count, begin, end, count, last_of(b), has_runs(b), begin && b->picks_known, c->memory};
+    Graph *place = c->graphs;
+    while (place < c->graphs + GRAPHS && !same(&place->of, &shape)) {
+        place++;
+    }
+    if (place == c->graphs + GRAPHS) { /* the first pass of a shape takes memory, which a recording must not */
+        const int found = forward_layers(c, b, begin, end, wanted, count, layer_back, 1);
+        place = c->graphs + c->graph_at++ % GRAPHS;
+        if (place->graph) {
+            c->driver.drop_graph(place->graph);
+        }
+        shape.memory = c->error ? -1 : c->memory;
+        *place = (Graph){shape, 0};
+        return found;
+    }
+    if (place->graph) {
+        TRY(c->driver.repeat(place->graph, c->driver.stream));
+        return end;
+    }
+    void *recording = 0;
+    void *graph = 0;
+    TRY(c->driver.capture(c->driver.stream, 2));
+    forward_layers(c, b, begin, end, wanted, count, layer_back, 1);
+    TRY(c->driver.captured(c->driver.stream, &recording));
+    if (!c->error) {
+        TRY(c->driver.make_graph(&graph, recording, 0));
+    }
+    if (recording) {
+        c->driver.drop_recording(recording);
+    }
+    if (c->error || !graph) { /* this driver cannot */
+        c->error = 0;
+        c->driver.capture = 0;
+        return forward_layers(c, b, begin, end, wanted, count, layer_back, 0);
+    }
+    place->graph = graph;
+    TRY(c->driver.repeat(graph, c->driver.stream));
+    return end;
+}
+
+/* Where layer `at` sees what the one before has picked, and a call ends between the two, the host keeps that. Returns its bytes. */
+static int64_t picks_between(const Model *m, Workspace *b, int at) {
+    if (!at || at == m->layer_count) {
+        return 0;
+    }
+    const Layer *l = m->layers + at;
+    const int64_t bytes = 4 * (int64_t)b->count * (l->window + 1);
+    return l->mixer == LATENT && l->window && !l->decay.outputs && last_of(b) >= l->window &&
+                   RESERVE(b, topk_indices, bytes)
+               ? bytes
+               : 0;
+}
+
+typedef struct {
+    const Model *m;
+    Workspace *b;
+} Embedding;
+static void embed_some(void *what, int begin, int end) {
+    const Embedding *e = what;
+    const Model *m = e->m;
+    for (int r = begin; r < end; r++) {
+        float *x = e->b->x + r * padded(m->hidden);
+        if (e->b->rows[r].token < 0) {
+            continue;
+        }
+        unpack_row(&m->embedding, e->b->rows[r].token, x);
+        for (int i = 0; i < m->hidden; i++) {
+            x[i] = rounded(m->dtype, x[i] * m->embedding_scale);
+        }
+    }
+}
+
+/* As meshmoe_run, on the card. */
+int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
+    enum { NO_MEMORY = -1000000 };
+    const Model *m = c->model;
+    const int rows = b->count;
+    const int64_t stride = padded(m->hidden);
+    const int64_t picks = (int64_t)rows * m->top_k;
+    const int64_t x_bytes = 4 * rows * stride;
+    const int64_t moe_bytes = 4 * picks * b->moe_layers;
+    int count = 0;
+    for (int r = 0; r < rows && end == m->layer_count; r++) {
+        count += b->rows[r].wants_logits != 0;
+    }
+    const int64_t logit_bytes = 4 * count * padded(m->head.outputs);
+    TRY(c->driver.enter(c->driver.context));
+    if (begin == 0) {
+        parallel_for(b->threads, embed_some, &(Embedding){m, b}, rows);
+    }
+    reserve_gpu(c, rows);
+    const int32_t *wanted = send_rows(c, b);
+    uint8_t *back = pinned(c, STAGED_BACK, 2 * x_bytes + moe_bytes + logit_bytes + 8 * picks);
+    uint8_t *x_back = back;
+    uint8_t *chosen_back = x_back + x_bytes;
+    uint8_t *logits_back = chosen_back + moe_bytes;
+    uint8_t *layer_back = logits_back + logit_bytes;
+    int64_t picks_bytes = b->picks_known ? picks_between(m, b, begin) : 0;
+    room_for_use(c, PICKED, picks_bytes);
+    if (picks_bytes) {
+        SEND(PICKED, b->topk_indices, picks_bytes);
+    }
+    c->picks_gpu = 0;
+    int found = forward_with_graph(c, b, begin, end, wanted, count, layer_back);
+    const int args = found == m->layer_count && count;
+    const int at = found < 0 ? -1 - found : found;
+    transfer(c, 0,
+             (GpuCopies){{{x_back, AT(void, found < 0 ? RESIDUAL : IN_X), x_bytes},
+                          {chosen_back, AT(void, CHOSEN), moe_bytes},
+                          {logits_back, AT(void, LOGITS), args ? logit_bytes : 0}}});
+    if (found < 0) {
+        FETCH(layer_back, WEIGHTS, 0, 4 * picks);
+    }
+    if (found < 0 && reads_own(m, m->layers + at)) {
+        FETCH(b->spare, NORMED, 0, x_bytes);
+    }
+    picks_bytes = picks_between(m, b, found < 0 ? at + 1 : at);
+    b->picks_known = picks_bytes != 0;
+    if (picks_bytes) {
+        FETCH(b->topk_indices, PICKED, 0, picks_bytes);
+    }
+    TRY(c->driver.wait(c->driver.stream));
+    if (c->error) {
+        return NO_MEMORY;
+    }
+    parallel_copy(b->threads, b->x, x_back, x_bytes);
+    for (int i = begin; i < end && i <= at; i++) { /* others' layers keep what they have */
+        if (m->layers[i].moe >= 0 && (i < at || found < 0)) {
+            memcpy(b->chosen + m->layers[i].moe * picks, chosen_back + 4 * m->layers[i].moe * picks, 4 * (size_t)picks);
+        }
+    }
+    if (args) {
+        parallel_copy(count > 1 ? b->threads : 0, b->logits, logits_back, logit_bytes);
+    }
+    if (found < 0) {
+        memcpy(b->weights, layer_back, 4 * (size_t)picks);
+    }
+    return found;
+}
+
+/* As meshmoe_serve, for layer `at`: experts that are on the card are computed there, the others here at the same time. */
+int meshmoe_gpu_serve(Gpu *c, Workspace *b, int at, const Expert *const *experts, const int32_t *starts, int count,
+                      const int32_t *from, const float *x, float *y) {
+    enum { PAIRS_MAX = 1024 }; /* of more, working memory would take the experts' */
+    const Model *m = c->model;
+    const Layer *l = m->layers + at;
+    const Given in = given_to(m, at);
+    const int64_t stride = padded(in.n);
+    const int pairs = starts[count];
+    const int rows = b->count;
+    const int blocks = blocks_of(in.n);
+    const Expert **left = malloc((sizeof *left + 8) * (size_t)count + 4 * (size_t)(1 + 2 * pairs));
+    if (!left) {
+        return 0;
+    }
+    int32_t *which = (int32_t *)(void *)(left + count);
+    int32_t *left_starts = which + count;
+    int32_t *row = left_starts + count + 1;
+    int there = 0;
+    int some = 0;
+    int others = 0;
+    int done = 1;
+    for (int i = 0; i < count; i++) {
+        which[i] = -1;
+        for (int e = 0; e < l->expert_count && pairs <= PAIRS_MAX; e++) {
+            if (l->experts[e] == experts[i] && c->experts[at][e].panels[UP]) {
+                which[i] = e;
+                there += starts[i + 1] - starts[i];
+            }
+        }
+    }
+    int32_t *chosen = row + there;
+    int32_t *own_row = chosen + there;
+    int32_t *own_place = own_row + pairs - there;
+    left_starts[0] = 0;
+    for (int i = 0, n = 0, own = 0; i < count; i++) {
+        for (int p = starts[i]; p < starts[i + 1]; p++) {
+            if (which[i] >= 0) {
+                row[n] = from[p];
+                chosen[n] = which[i];
+                n++;
+            } else {
+                own_row[own] = from[p];
+                own_place[own++] = p;
+            }
+        }
+        if (which[i] >= 0) {
+            some++;
+        } else {
+            left[others++] = experts[i];
+            left_starts[others] = own;
+        }
+    }
+    uint8_t *back = 0;
+    if (some) {
+        TRY(c->driver.enter(c->driver.context));
+        reserve_gpu(c, rows > (pairs + m->top_k - 1) / m->top_k ? rows : (pairs + m->top_k - 1) / m->top_k);
+        back = pinned(c, STAGED_BACK, 4 * there * stride);
+        SEND(in.x, x, 4 * rows * stride);
+        const GpuRounding rounding = {AT(float, in.x), 0, AT(Q8Block, in.q8), stride, in.n, 0};
+        launch_kernel(c, ROUND, rows, divide_up(blocks, 8), 1, 256, 0, &rounding);
+        room_for_use(c, ASKED, 8 * there);
+        SEND(ASKED, row, 8 * there);
+        GpuTiling tiling = tiling_of(c, at, rows, there, some);
+        tiling.rows = AT(int32_t, ASKED);
+        tiling.chosen = AT(int32_t, ASKED) + there;
+        tiling.pairs = there;
+        launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &tiling);
+        feed_gpu(c, at, tiling.to, there);
+        FETCH(back, OUTPUTS, 0, 4 * there * stride);
+    }
+    if (others) {
+        done = RESERVE(b, q8, (int64_t)sizeof(Q8Block) * rows * blocks);
+        if (done) {
+            parallel_for(b->threads, round_some, &(Rounding){x, stride, in.n, 0, b->q8}, rows);
+        }
+        done = done && feed_forward(b, m, (Pairs){left, left_starts, others, own_row, own_place}, x, b->q8, y);
+    }
+    if (some) {
+        TRY(c->driver.wait(c->driver.stream));
+    }
+    for (int i = 0, n = 0; i < count && some && !c->error; i++) {
+        for (int p = starts[i]; p < starts[i + 1] && which[i] >= 0; p++, n++) {
+            memcpy(y + p * stride, back + 4 * n * stride, 4 * (size_t)stride);
+        }
+    }
+    free(left);
+    return done;
+}

@@ -1,0 +1,276 @@
+/* The feed-forward part of a layer on a card: which kernels compute router, experts and their sum, and what these are told. */
+#pragma once
+#include "gpu_host/mixers.h"
+
+/* The input of a layer's experts: the buffers that have it, and its size in numbers. */
+typedef struct {
+    int x;
+    int q8;
+    int n;
+} Given;
+static Given given_to(const Model *m, int at) {
+    const Layer *l = m->layers + at;
+    return reads_own(m, l) ? (Given){GIVEN, Q8_GIVEN, expert_hidden(m, l)} : (Given){NORMED, Q8, m->hidden};
+}
+static void give_gpu(Gpu *c, int at, int rows) {
+    const Layer *t = c->layers + at;
+    const int narrow = t->experts_in.outputs;
+    const int n = given_to(c->model, at).n;
+    GpuProduct in = of_normed(c, &t->experts_in, AT(float, GIVEN));
+    if (narrow) {
+        multiply_gpu(c, &in, 1, rows);
+    }
+    const GpuGiving giving = {AT(float, narrow ? GIVEN : NORMED),
+                              AT(float, GIVEN),
+                              AT(Q8Block, Q8_GIVEN),
+                              narrow ? 0 : AT(float, WEIGHTS),
+                              padded(n),
+                              n,
+                              c->model->dtype};
+    launch_kernel(c, GIVE, rows, 1, 1, 1024, 0, &giving);
+}
+
+/* -- the router --------------------------------------------------------------------------------------------------------------- */
+
+/* The gate of a shared expert is computed with the router's scores where it reads the same. */
+static int gate_with_router(const Layer *t) { return !t->router_norm && !t->dense_norm; }
+static int has_plain_floats(const Matrix *m) { return m->kind < FP8 && m->inputs % 4 == 0; }
+/* Whether one launch can compute UP and GATE, the activation, and the quantised input of DOWN. */
+static int activates_at_once(const Expert *e) {
+    return e->gate.outputs && e->gate.kind == e->up.kind && takes_q8(&e->up) && takes_q8(&e->gate) &&
+           takes_q8(&e->down);
+}
+/* Shared memory of norm_and_score() for so many rows a block; 0 where it cannot compute a layer. */
+static int64_t scoring_smem(const Gpu *c, const Layer *t, int rows) {
+    const int64_t smem = 4 * ((4 + greater_of(2, rows)) * (padded(c->model->hidden) + 4) +
+                              route_floats(t->expert_count, c->model->top_k));
+    return (t->router_norm || t->post_norm) && has_plain_floats(&t->router) && has_plain_floats(&t->dense_mix) &&
+                   smem < c->driver.shared_bytes - 1024
+               ? smem
+               : 0;
+}
+/* Where a single row's experts are found by the kernels that compute them; else without `experts`. */
+static GpuTopK top_k_of(Gpu *c, int at, int rows) {
+    const Model *m = c->model;
+    const Layer *t = c->layers + at;
+    const int plain = m->groups <= 1 && (m->router == SIGMOID || (m->router <= SOFTMAX_OF_CHOSEN && !t->correction));
+    if (rows > 1 || t->moe < 0 || !plain || !c->driver.launch_early || c->there[at] < t->expert_count ||
+        t->expert_count > TOP_K_EXPERTS || t->top_k > 32 || t->router_norm || reads_own(m, t) ||
+        !activates_at_once(c->forms + at) || !scoring_smem(c, t, 1)) {
+        return (GpuTopK){0};
+    }
+    room_for_use(c, RANKED, 3 * 4 * TOP_K_EXPERTS);
+    return (GpuTopK){(const GpuExpert *)(uintptr_t)c->tables[at], AT(float, RANKED), AT(float, RANKED) + TOP_K_EXPERTS,
+                     AT(int32_t, RANKED) + 2 * TOP_K_EXPERTS,     t->expert_count,   t->top_k};
+}
+/* Another norm of the hidden states behind the mixer. */
+static void norm_residual_gpu(Gpu *c, const float *weight, const float *bias, int dtype, int rows) {
+    GpuNorm norm = norm_of(c, weight, bias, dtype);
+    norm.x = AT(float, RESIDUAL);
+    launch_norm(c, &norm, rows);
+}
+/* Add the mixer's outputs to the hidden states, into RESIDUAL, and normalise them for the experts; the router's scores go to SCORES. */
+static void router_gpu(Gpu *c, int at, int rows) {
+    const Layer *t = c->layers + at;
+    const Model *m = c->model;
+    GpuScoring s = {t->router_norm ? norm_of(c, t->router_norm, 0, F32)
+                                   : norm_of(c, t->post_norm, t->post_norm_bias, m->dtype)};
+    s.norm.kept = AT(float, RESIDUAL);
+    if (t->mixer != NO_MIXER) {
+        s.norm.sum = AT(float, SUM);
+        s.norm.sum_norm = t->mixer_out_norm;
+    }
+    if (!s.norm.weight) {
+        s.norm.normed = 0;
+    }
+    if (t->moe >= 0) {
+        s.of[0] = of_normed(c, &t->router, AT(float, SCORES));
+    }
+    if (gate_with_router(t)) {
+        s.of[1] = of_normed(c, &t->dense_mix, AT(float, SHARE));
+    }
+    const int blocks = divide_up(s.of[0].m.outputs, 4) + s.of[1].m.outputs;
+    s.top_k = top_k_of(c, at, rows);
+    s.by = routing_of(m, t);
+    s.weights = AT(float, WEIGHTS);
+    s.chosen = AT(int32_t, CHOSEN) + t->moe * m->top_k;
+    room_of_zeros(c, FINISHED, 4);
+    s.finished = AT(int32_t, FINISHED);
+    s.rows = rows;
+    s.rows_per_block =
+        blocks * rows <= 2 * c->driver.multiprocessors ? 1 : least_of_two(rows, scoring_smem(c, t, 8) ? 8 : 4);
+    const int64_t smem = rows <= FEW_ROWS ? scoring_smem(c, t, s.rows_per_block) : 0;
+    if (!smem || s.rows_per_block > 1) {
+        launch_norm(c, &s.norm, rows);
+    }
+    if (smem) {
+        launch_kernel(c, NORM_AND_SCORE, blocks + (s.rows_per_block == 1), divide_up(rows, s.rows_per_block), 1,
+                      m->hidden > 640 ? 512 : 160, smem, &s);
+    } else {
+        multiply_gpu(c, s.of, 2, rows);
+    }
+    if (t->router_norm) {
+        norm_residual_gpu(c, t->post_norm, t->post_norm_bias, m->dtype, rows);
+    }
+}
+
+/* How the choices of so many rows become tiles, where `pairs` of them at most are with `experts` at most. */
+static GpuTiling tiling_of(Gpu *c, int at, int rows, int pairs, int experts) {
+    const Layer *l = c->model->layers + at;
+    const Expert *e = c->forms + at;
+    const int top_k = c->model->top_k;
+    const int each = least_of_two(rows, divide_up(2 * pairs, experts)); /* rows that few experts exceed */
+    const int64_t panels = (int64_t)experts * panels_of(e->down.outputs);
+    const int up = tile_rows(c, &e->up, each, panels);
+    const int down = tile_rows(c, &e->down, each, panels);
+    const int alike = up == down && (!e->gate.outputs || up == tile_rows(c, &e->gate, each, panels));
+    const int size = alike && (up < PREFILL_ROWS || (activates_at_once(e) && each > 24)) ? up : 16;
+    const int count = least_of_two(pairs, experts + greater_of(0, pairs - experts) / size);
+    room_for_use(c, TILES, count * ((int64_t)sizeof(GpuTile) + 8 * size));
+    int32_t *from = (int32_t *)(void *)(AT(GpuTile, TILES) + count);
+    return (GpuTiling){.experts = (const GpuExpert *)(uintptr_t)c->tables[at],
+                       .chosen = AT(int32_t, CHOSEN) + (int64_t)l->moe * rows * top_k,
+                       .to = {AT(GpuTile, TILES), from, from + count * size, count, size},
+                       .expert_count = l->expert_count,
+                       .pairs = rows * top_k,
+                       .top_k = top_k};
+}
+/* Choose each row's experts by the router's scores, and sort the rows into tiles for the experts on the card. */
+static GpuTiles choose_experts_gpu(Gpu *c, int at, int rows) {
+    const Model *m = c->model;
+    const Layer *l = m->layers + at;
+    if (top_k_of(c, at, rows).experts) {
+        return (GpuTiles){.count = l->top_k, .rows = 4};
+    }
+    GpuRouting routing = {AT(float, SCORES),
+                          AT(float, WEIGHTS),
+                          padded(l->expert_count),
+                          routing_of(m, c->layers + at),
+                          tiling_of(c, at, rows, rows * m->top_k, l->expert_count),
+                          rows};
+    const int64_t row_bytes = 4 * route_floats(l->expert_count, m->top_k);
+    const int alone = rows <= FEW_ROWS && rows * row_bytes + 8 * EXPERTS_MAX <= c->driver.shared_bytes;
+    const int warps = alone ? greater_of(rows, least_of_two(8, divide_up(l->expert_count, 32))) : 4;
+    launch_kernel(c, ROUTE, divide_up(rows, warps), 1, 1, 32 * warps, least_of_two(rows, warps) * row_bytes, &routing);
+    if (!alone) {
+        launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &routing.tiling);
+    }
+    if (reads_own(m, l)) {
+        give_gpu(c, at, rows);
+    }
+    return routing.tiling.to;
+}
+
+/* -- experts ------------------------------------------------------------------------------------------------------------------ */
+
+/* The products of a feed-forward network, from `in` to the buffer `out`. */
+static GpuProducts products_of(Gpu *c, const Expert *e, Given in, int out) {
+    const Model *m = c->model;
+    return (GpuProducts){
+        .of = {product_gpu(&e->up, AT(float, in.x), padded(in.n), AT(Q8Block, in.q8), AT(float, UPS)),
+               product_gpu(&e->gate, AT(float, in.x), padded(in.n), AT(Q8Block, in.q8), AT(float, GATED)),
+               product_gpu(&e->down, AT(float, UPS), padded(e->up.outputs), AT(Q8Block, Q8_INNER), AT(float, out))},
+        .activation = m->activation,
+        .limit = m->activation == LIMITED_SILU ? e->up.limit : m->gate_limit,
+        .alpha = m->gate_alpha};
+}
+static void activate_gpu(Gpu *c, const GpuProducts *p, int rows) {
+    const int width = p->of[UP].m.outputs;
+    const GpuActivation a = {p->of[UP].y,
+                             p->of[GATE].m.outputs ? p->of[GATE].y : 0,
+                             takes_q8(&p->of[DOWN].m) ? AT(Q8Block, Q8_INNER) : 0,
+                             padded(width),
+                             width,
+                             p->activation,
+                             p->limit,
+                             p->alpha};
+    launch_kernel(c, ACTIVATE, rows, divide_up(width, 256), 1, 256, 0, &a);
+}
+/* Compute the experts of some tiles, into OUTPUTS: so many pairs at most. */
+static void feed_gpu(Gpu *c, int at, GpuTiles tiles, int pairs) {
+    const Expert *e = c->forms + at;
+    GpuProducts all = products_of(c, e, given_to(c->model, at), OUTPUTS);
+    all.tiles = tiles;
+    if (!tiles.tiles) {
+        all.top_k = top_k_of(c, at, 1);
+    }
+    for (int i = 0; i < PARTS_OF_EXPERT; i++) {
+        all.of[i] = with_inputs(c, all.of[i], i, pairs);
+    }
+    if (tiles.rows == PREFILL_ROWS) {
+        all.inner_bytes = packed_bytes(e->down.kind);
+        room_for_use(c, PACKED_INNER, tiles.count * all.inner_bytes * blocks_of(e->down.inputs));
+        all.of[DOWN].packed = all.inner = AT(uint8_t, PACKED_INNER);
+    } else if (activates_at_once(e)) {
+        all.inner = AT(uint8_t, Q8_INNER);
+    }
+    const int together = e->gate.outputs && e->gate.kind == e->up.kind;
+    launch_products(c, &all, 1 + together);
+    if (e->gate.outputs && !together) {
+        all.first = GATE;
+        launch_products(c, &all, 1);
+    }
+    if (!all.inner) {
+        activate_gpu(c, &all, pairs);
+    }
+    all.first = DOWN;
+    all.inner = 0;
+    launch_products(c, &all, 1);
+}
+/* Compute the dense feed-forward network, or the shared expert, into DENSE. */
+static void feed_dense_gpu(Gpu *c, const Layer *t, int rows) {
+    if (!t->dense.up.outputs) {
+        return;
+    }
+    if (t->dense_norm) {
+        norm_residual_gpu(c, t->dense_norm, 0, F32, rows);
+    }
+    if (!gate_with_router(t)) {
+        const GpuProduct gate = of_normed(c, &t->dense_mix, AT(float, SHARE));
+        multiply_gpu(c, &gate, 1, rows);
+    }
+    GpuProducts all = products_of(c, &t->dense, (Given){NORMED, Q8, c->model->hidden}, DENSE);
+    if (rows <= FEW_ROWS && activates_at_once(&t->dense)) {
+        all.rows = rows;
+        all.inner = AT(uint8_t, Q8_INNER);
+        all.of[UP].stride = all.of[GATE].stride = blocks_of(c->model->hidden);
+        launch_products(c, &all, 2);
+    } else {
+        multiply_gpu(c, all.of, 2, rows);
+        activate_gpu(c, &all, rows);
+    }
+    multiply_gpu(c, all.of + DOWN, 1, rows);
+}
+/* End a layer; the next one's first norm comes with it. */
+static void join_gpu(Gpu *c, int at, int next, int rows) {
+    const Model *m = c->model;
+    const Layer *t = c->layers + at;
+    const Layer *n = next < m->layer_count ? c->layers + next : 0;
+    GpuJoin join = {.to = norm_of(c, n ? n->in_norm : 0, n ? n->in_norm_bias : 0, F32),
+                    .outputs = AT(float, OUTPUTS),
+                    .residual = AT(float, RESIDUAL),
+                    .weights = AT(float, WEIGHTS),
+                    .chosen = t->moe < 0 ? 0 : AT(int32_t, CHOSEN) + (int64_t)t->moe * rows * m->top_k,
+                    .dense = t->dense.up.outputs ? AT(float, DENSE) : 0,
+                    .share = t->dense_mix.outputs ? AT(float, SHARE) : 0,
+                    .dense_norm = t->dense_out_norm,
+                    .experts_norm = t->experts_out_norm,
+                    .out_norm = t->out_norm,
+                    .most = m->top_k,
+                    .dtype = m->dtype,
+                    .scale = t->scale,
+                    .stride = padded(expert_hidden(m, t))};
+    if (t->experts_out.outputs) {
+        join.added = AT(float, NARROW);
+        launch_kernel(c, ADD_NARROW, rows, 1, 1, row_threads((int)join.stride, rows), 0, &join);
+        GpuProduct out = product_gpu(&t->experts_out, join.added, join.stride, 0, AT(float, ADDED));
+        multiply_gpu(c, &out, 1, rows);
+        join.added = out.y;
+        join.chosen = 0;
+    }
+    if (!n || n->mixer == NO_MIXER) {
+        join.to.normed = 0;
+    }
+    launch_kernel(c, JOIN, rows, 1, 1, row_threads(m->hidden, rows), 4 * (join.experts_norm ? 3 : 2) * join.to.stride,
+                  &join);
+}

@@ -1,0 +1,571 @@
+/* The memory of a card: a model's trunk, and buffers to work in. */
+#pragma once
+#include "gpu_host/args.h"
+#include "attention/mixers.h"
+#include <time.h>
+
+/* The maker's functions, which CUDA and HIP have alike; 0 is success. */
+typedef struct {
+    int (*launch)(void *, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, void *, void **,
+                  void **);
+    int (*send)(uint64_t, const void *, size_t, void *);
+    int (*fetch)(void *, uint64_t, size_t, void *);
+    int (*wait)(void *);
+    int (*allocate)(uint64_t *, size_t);
+    int (*release)(uint64_t);
+    int (*record)(void *, void *);
+    int (*await)(void *);
+    int (*enter)(void *);
+    int (*pin)(void **, size_t, unsigned);
+    int (*unpin)(void *);
+    int (*copy)(uint64_t, uint64_t, size_t, void *);
+    int (*fill)(uint64_t, unsigned char, size_t, void *);
+    int (*launch_early)(const void *, void *, void **,
+                        void **); /* of cards where a kernel may begin while the one before ends; or none */
+    /* Launches that are recorded once and then repeated as one; or none */
+    int (*capture)(void *, int);
+    int (*captured)(void *, void **);
+    int (*make_graph)(void **, void *, unsigned long long);
+    int (*repeat)(void *, void *);
+    int (*drop_graph)(void *);
+    int (*drop_recording)(void *);
+    void *context;
+    void *stream;
+    void *event;
+    int64_t shared_bytes; /* that a block of threads may have */
+    int64_t multiprocessors;
+} Driver;
+
+/* Kernels by name, in the order of meshmoe.native.gpu; those of a kind of weights follow. */
+enum {
+    ROUND,
+    NORM,
+    PACK,
+    ACTIVATE,
+    COPY,
+    TILE_PAIRS,
+    SCATTER,
+    GIVE,
+    ADD_NARROW,
+    CAP,
+    NORM_AND_SCORE,
+    ROUTE,
+    JOIN,
+    PLACE,
+    ATTEND_DECODE_2,
+    ATTEND_DECODE_4,
+    ATTEND_DECODE_8,
+    PLACE_LATENT,
+    ATTEND_1,
+    ATTEND_16,
+    UNPACK_KV,
+    TRANSPOSE_QUERIES,
+    ATTEND_PREFILL,
+    SCORE,
+    MIX,
+    END_CHUNKS,
+    PLACE_INDEX,
+    WEIGH_KEYS,
+    PICK_KEYS,
+    PLACE_GROUP_KEY,
+    WEIGH_BLOCK,
+    PICK_BLOCKS,
+    CONVOLVE,
+    WEIGH,
+    RECUR,
+    END_RECURRENCE,
+    GENERAL
+};
+enum { MATVEC, MATMUL_4, MATMUL_16, MATMUL_TOP_K, TILES_PREFILL, PLAIN_1, PLAIN_16, PLAIN_PREFILL, OF_KIND };
+enum { MIXED_KINDS = 32 }; /* behind all kinds: kernels that know every quantised kind of the model's layers */
+
+/* Memory on the card by use. */
+enum {
+    IN_ROWS,
+    IN_X,
+    SUM,
+    NORMED,
+    Q,
+    K,
+    V,
+    WIDE,
+    ATTENDED,
+    GATES_OF,
+    LOW,
+    DECAY,
+    BETA,
+    SCORES,
+    WEIGHTS,
+    CHOSEN,
+    OUTPUTS,
+    RESIDUAL,
+    UPS,
+    GATED,
+    DENSE,
+    SHARE,
+    LOGITS,
+    Q8,
+    Q8_ON,
+    Q8_INNER,
+    Q8_ORDERED,
+    PARTS_OF = Q8_ORDERED + PRODUCTS,
+    TILES,
+    RANKED,
+    FINISHED,
+    ASKED,
+    GUESTS,
+    WORTH,
+    PICKED,
+    SEEN,
+    PICKED_PAGES,
+    GIVEN,
+    Q8_GIVEN,
+    NARROW,
+    ADDED,
+    EXCHANGE,
+    PACKED_INNER,
+    QUERIES,
+    PACKED,
+    USES = PACKED + PRODUCTS
+};
+
+/* Pinned memory of the host by use. */
+enum { STAGED_ROWS, STAGED_BACK, STAGED_GUESTS, STAGED_OUTPUTS, STAGED_USES };
+
+/* A pass that was recorded: which rows, layers and memory it was for. */
+typedef struct {
+    int32_t rows;
+    int32_t begin;
+    int32_t end;
+    int32_t logits;
+    int32_t last;
+    int32_t has_runs;
+    int32_t picks_known;
+    int32_t memory;
+} Shape;
+typedef struct {
+    Shape of;
+    void *graph; /* none until the second pass of this shape */
+} Graph;
+enum { GRAPHS = 128 };
+
+/* Blocks of keys and values, or states, as the host counts them, and where this card has its layers' part of each. */
+typedef struct {
+    uint64_t from;
+    uint64_t from_bytes; /* of a block; 0 where they lie as the host says */
+    uint64_t to;
+    uint64_t to_bytes;
+} GpuBlocks;
+
+/* Experts of one size lie in slabs of several slots, since the driver rounds each allocation up to 2 MiB. The first `used` slots
+ * are taken, so all memory but a part of the last slab can go back to other programs. */
+typedef struct {
+    uint64_t address;
+    int32_t layer;
+    int32_t expert;
+} Slot;
+typedef struct Slabs {
+    struct Slabs *next;
+    int64_t slot_bytes;
+    int32_t slots_per_slab;
+    int32_t used;
+    Slot slots[];
+} Slabs;
+
+typedef struct {
+    Driver driver;
+    Graph graphs[GRAPHS];
+    /* which comes next; how often memory was taken */
+    int32_t graph_at;
+    int32_t memory;
+    void *const *kernels; /* GENERAL, then OF_KIND for each kind; 0 for kinds that the model has not */
+    const Model *model;   /* the host's */
+    Model rest;           /* the same, with only those experts that are not on the card */
+    /* of the card's addresses; of `rest` */
+    Layer *layers;
+    Layer *rest_layers;
+    GpuExpert **experts; /* [layers][experts]: the host's copy */
+    uint64_t *tables;    /* [layers]: the card's */
+    Expert *forms;       /* [layers]: what experts there have in common */
+    GpuBlocks pages;
+    GpuBlocks states;
+    float norms_eps;
+    uint64_t norm;
+    uint64_t norm_bias;
+    Matrix head;
+    uint64_t buffers[USES];
+    int64_t sizes[USES];
+    uint64_t *kept; /* all that lasts as long as this */
+    int64_t kept_count;
+    int64_t used_bytes;
+    uint8_t *staged[STAGED_USES];
+    int64_t staged_sizes[STAGED_USES];
+    Slabs *slabs;   /* a list: for each size of experts */
+    int32_t *there; /* [layers]: how many experts are on the card */
+    int picks_gpu;  /* whether a layer of this pass has told what the next one sees */
+    /* least seconds so far for a byte of an expert: to send it there, to compute with it here for one row; 0 before */
+    double send_s;
+    double read_s;
+    int32_t streamed; /* layers whose guests have been timed, up to STREAM_TRIALS */
+    uint32_t kinds;   /* of the layers' matrices in the trunk, a bit for each */
+    int error;        /* the driver's, of the first call that failed */
+} Gpu;
+
+#define TRY(call)                                                                                                      \
+    do {                                                                                                               \
+        int found_ = (call);                                                                                           \
+        if (found_ && !c->error)                                                                                       \
+            c->error = found_;                                                                                         \
+    } while (0)
+#define AT(TYPE, use) ((TYPE *)(uintptr_t)c->buffers[use])
+#define SEND(use, from, bytes) TRY(c->driver.send(c->buffers[use], from, (size_t)(bytes), c->driver.stream))
+#define FETCH(to, use, from, bytes)                                                                                    \
+    TRY(c->driver.fetch(to, c->buffers[use] + (uint64_t)(from), (size_t)(bytes), c->driver.stream))
+
+static uint64_t upload(Gpu *c, const void *what, int64_t bytes) { /* for good */
+    uint64_t at = 0;
+    if (!what || bytes <= 0 || c->error) {
+        return 0;
+    }
+    TRY(c->driver.allocate(&at, (size_t)bytes + 256));
+    if (c->error) {
+        return 0;
+    }
+    TRY(c->driver.send(at, what, (size_t)bytes, c->driver.stream));
+    TRY(c->driver.wait(c->driver.stream));
+    if (c->kept_count % 256 == 0) {
+        c->kept = realloc(c->kept, sizeof(uint64_t) * (size_t)(c->kept_count + 256));
+    }
+    c->kept[c->kept_count++] = at;
+    c->used_bytes += bytes + 256;
+    return at;
+}
+static const float *keep_floats(Gpu *c, const float *x, int64_t n) {
+    return (const float *)(uintptr_t)upload(c, x, 4 * n);
+}
+static int64_t matrix_bytes(const Matrix *m) { return m->panel_bytes * ((m->outputs + PANEL - 1) / PANEL); }
+static Matrix keep_matrix(Gpu *c, const Matrix *m) {
+    Matrix there = *m;
+    if (!m->outputs) {
+        return there;
+    }
+    c->kinds |= 1u << m->kind;
+    there.panels = (const uint8_t *)(uintptr_t)upload(c, m->panels, matrix_bytes(m));
+    there.bias = keep_floats(c, m->bias, m->outputs);
+    there.perm = (const int32_t *)(uintptr_t)upload(c, m->perm, 4 * (int64_t)m->inputs);
+    return there;
+}
+/* Matrices of all heads behind each other; they are alike, as one matrix of the model was cut into them. */
+static const Matrix *keep_heads(Gpu *c, const Matrix *m, int heads) {
+    if (!m) {
+        return 0;
+    }
+    const int64_t size = matrix_bytes(m);
+    uint8_t *all = malloc((size_t)(size * heads));
+    Matrix *there = malloc(sizeof(Matrix));
+    if (!all || !there) {
+        free(all);
+        free(there);
+        c->error = -1;
+        return 0;
+    }
+    for (int h = 0; h < heads; h++) {
+        if (m[h].kind != m->kind || m[h].factor != m->factor || m[h].panel_bytes != m->panel_bytes || m[h].perm ||
+            m[h].bias) {
+            c->error = -2;
+        } else {
+            memcpy(all + h * size, m[h].panels, (size_t)size);
+        }
+    }
+    c->kinds |= 1u << m->kind;
+    *there = *m, there->panels = (const uint8_t *)(uintptr_t)upload(c, all, size * heads);
+    free(all);
+    return there;
+}
+
+static const Blocks *keep_blocks(Gpu *c, const Layer *l) {
+    const Blocks *b = l->blocks;
+    Blocks *there = b ? malloc(sizeof *there) : 0;
+    if (!there) {
+        c->error = b ? -1 : c->error;
+        return 0;
+    }
+    *there = *b, there->q = keep_matrix(c, &b->q), there->k = keep_matrix(c, &b->k);
+    there->q_norm = keep_floats(c, b->q_norm, b->k.outputs);
+    there->k_norm = keep_floats(c, b->k_norm, b->k.outputs);
+    if (!b->near || l->kv_heads % (b->q.outputs / b->k.outputs)) {
+        c->error = -2;
+    }
+    return there;
+}
+
+void meshmoe_gpu_free(Gpu *c) {
+    if (!c) {
+        return;
+    }
+    if (c->driver.enter) {
+        c->driver.enter(c->driver.context);
+    }
+    for (int i = 0; i < GRAPHS; i++) {
+        if (c->graphs[i].graph) {
+            c->driver.drop_graph(c->graphs[i].graph);
+        }
+    }
+    for (int64_t i = 0; i < c->kept_count; i++) {
+        c->driver.release(c->kept[i]);
+    }
+    for (int i = 0; i < USES; i++) {
+        if (c->buffers[i]) {
+            c->driver.release(c->buffers[i]);
+        }
+    }
+    for (int i = 0; c->layers && i < c->model->layer_count; i++) {
+        free((void *)c->layers[i].w_uk);
+        free((void *)c->layers[i].w_uv);
+        free((void *)c->layers[i].blocks);
+        free(c->experts[i]);
+        free((void *)c->rest_layers[i].experts);
+    }
+    while (c->slabs) {
+        Slabs *slabs = c->slabs;
+        for (int i = 0; i < slabs->used; i += slabs->slots_per_slab) {
+            c->driver.release(slabs->slots[i].address);
+        }
+        c->slabs = slabs->next;
+        free(slabs);
+    }
+    free(c->layers);
+    free(c->rest_layers);
+    free(c->experts);
+    free(c->tables);
+    free(c->forms);
+    free(c->kept);
+    free(c->there);
+    for (int i = 0; i < STAGED_USES; i++) {
+        if (c->staged[i]) {
+            c->driver.unpin(c->staged[i]);
+        }
+    }
+    free(c);
+}
+/* Take some layers of a model's trunk to a card, with the head if the last is among them; `kernels` and `m` must last as long.
+ * Returns 0 if there is no memory; `error` gets what the driver said. */
+Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m, int begin, int end, int *error) {
+    Gpu *c = calloc(1, sizeof *c);
+    const size_t layers = (size_t)m->layer_count;
+    if (!c) {
+        return 0;
+    }
+    c->driver = *driver;
+    c->model = m;
+    c->kernels = kernels;
+    c->layers = calloc(layers, sizeof(Layer));
+    c->rest_layers = calloc(layers, sizeof(Layer));
+    c->experts = calloc(layers, sizeof(void *));
+    c->tables = calloc(layers, 8);
+    c->forms = calloc(layers, sizeof(Expert));
+    c->there = calloc(layers, 4);
+    TRY(c->driver.enter(c->driver.context));
+    c->rest = *m;
+    c->rest.layers = c->rest_layers;
+    c->norm = (uint64_t)(uintptr_t)keep_floats(c, m->norm, m->hidden);
+    c->norm_bias = (uint64_t)(uintptr_t)keep_floats(c, m->norm_bias, m->hidden);
+    if (end == m->layer_count) {
+        c->head = keep_matrix(c, &m->head);
+        c->kinds = 0;
+    }
+    for (int i = 0; i < m->layer_count && !c->error; i++) {
+        const Layer *l = m->layers + i;
+        Layer *t = c->layers + i;
+        const int wide = l->heads * l->head_dim;
+        const int channels = 2 * l->kv_heads * l->head_dim + l->heads * l->value_dim;
+        const int all = m->qk_norm == ALL_HEADS;
+        *t = c->rest_layers[i] = *l;
+        if (i < begin || i >= end) {
+            c->rest_layers[i].experts = 0;
+            t->w_uk = t->w_uv = 0;
+            t->blocks = 0;
+            continue;
+        }
+        if (l->mixer <= LATENT && (l->head_dim % 4 || l->value_dim % 4)) {
+            c->error = -2;
+        }
+#define VECTOR(name, n) t->name = keep_floats(c, l->name, n);
+        VECTOR(in_norm, m->hidden);
+        VECTOR(in_norm_bias, m->hidden);
+        VECTOR(post_norm, m->hidden);
+        VECTOR(post_norm_bias, m->hidden);
+        VECTOR(q_norm, all ? wide : l->head_dim);
+        VECTOR(k_norm, l->mixer == LATENT ? l->value_dim : all ? l->kv_heads * l->head_dim : l->head_dim);
+        VECTOR(sinks, l->heads);
+        VECTOR(correction, l->expert_count);
+        VECTOR(q_in_norm, l->q_in.outputs);
+        VECTOR(conv_weight, (int64_t)l->tap_count * channels);
+        VECTOR(taps_bias, channels);
+        VECTOR(decay_rate, l->heads);
+        VECTOR(dt_bias, l->decay.outputs);
+        VECTOR(skip, l->heads);
+        VECTOR(mixed_norm, l->mixer == LATENT ? 2 * l->decay.outputs : l->heads * l->value_dim);
+        VECTOR(router_norm, m->hidden);
+        VECTOR(dense_norm, m->hidden);
+        VECTOR(mixer_out_norm, m->hidden);
+        VECTOR(dense_out_norm, m->hidden);
+        VECTOR(experts_out_norm, m->hidden);
+        VECTOR(out_norm, m->hidden);
+        VECTOR(expert_scale, l->expert_count);
+#define MATRIX(name) t->name = keep_matrix(c, &l->name)
+        MATRIX(q);
+        MATRIX(k);
+        MATRIX(v);
+        MATRIX(o);
+        MATRIX(router);
+        MATRIX(dense.gate);
+        MATRIX(dense.up);
+        MATRIX(dense.down);
+        MATRIX(dense_mix);
+        MATRIX(experts_in);
+        MATRIX(experts_out);
+        MATRIX(gate);
+        MATRIX(q_in);
+        MATRIX(gate_in);
+        MATRIX(decay);
+        MATRIX(decay_in);
+        MATRIX(beta);
+        t->w_uk = l->mixer == LATENT ? keep_heads(c, l->w_uk, l->heads) : 0;
+        t->w_uv = l->mixer == LATENT ? keep_heads(c, l->w_uv, l->heads) : 0;
+        t->blocks = keep_blocks(c, l);
+        if (l->moe < 0) {
+            continue;
+        }
+        c->experts[i] = calloc((size_t)l->expert_count, sizeof(GpuExpert));
+        c->rest_layers[i].experts = calloc((size_t)l->expert_count, sizeof(Expert *));
+        if (!c->experts[i] || !c->rest_layers[i].experts) {
+            c->error = -1;
+            break;
+        }
+        c->tables[i] = upload(c, c->experts[i], (int64_t)sizeof(GpuExpert) * l->expert_count);
+    }
+    *error = c->error;
+    if (!c->error) {
+        return c;
+    }
+    meshmoe_gpu_free(c);
+    return 0;
+}
+/* Tell where the card has its part of blocks, or of `states`: see GpuBlocks. */
+void meshmoe_gpu_keep_blocks(Gpu *c, int states, const GpuBlocks *there) {
+    *(states ? &c->states : &c->pages) = *there;
+}
+static uint64_t block_gpu(const GpuBlocks *b, uint64_t at) {
+    return at && b->from_bytes ? b->to + (at - b->from) / b->from_bytes * b->to_bytes : at;
+}
+/* Bytes of the buffers that steps have needed so far. */
+int64_t meshmoe_gpu_working_bytes(const Gpu *c) {
+    int64_t found = 0;
+    for (int i = 0; i < USES; i++) {
+        found += c->sizes[i];
+    }
+    return found;
+}
+uint32_t meshmoe_gpu_kinds(const Gpu *c) { return c->kinds; }
+int meshmoe_gpu_error(Gpu *c) {
+    int error = c->error;
+    c->error = 0;
+    return error;
+}
+
+/* -- a pass ----------------------------------------------------------------------------------------------------------------- */
+
+static void launch_kernel(Gpu *c, int kernel, int x, int y, int z, int threads, int64_t room, const void *args) {
+    void *arguments[] = {(void *)args};
+    if (c->error || x < 1 || y < 1 || z < 1) {
+        return;
+    }
+    if (!c->kernels[kernel]) {
+        c->error = -3;
+        return;
+    }
+    if (!c->driver.launch_early) {
+        TRY(c->driver.launch(c->kernels[kernel], (unsigned)x, (unsigned)y, (unsigned)z, (unsigned)threads, 1, 1,
+                             (unsigned)room, c->driver.stream, arguments, 0));
+        return;
+    }
+    /* CUlaunchConfig, with the attribute that says so */
+    struct {
+        int32_t id;
+        int32_t room;
+        int32_t value[16];
+    } early = {6, 0, {1}};
+    const struct {
+        uint32_t grid[3];
+        uint32_t block[3];
+        uint32_t shared;
+        void *stream;
+        void *attributes;
+        uint32_t count;
+    } config = {{(uint32_t)x, (uint32_t)y, (uint32_t)z},
+                {(uint32_t)threads, 1, 1},
+                (uint32_t)room,
+                c->driver.stream,
+                &early,
+                1};
+    TRY(c->driver.launch_early(&config, c->kernels[kernel], arguments, 0));
+}
+static void room_for_use(Gpu *c, int use, int64_t bytes) {
+    if (bytes <= c->sizes[use] || c->error) {
+        return;
+    }
+    if (c->buffers[use]) {
+        TRY(c->driver.wait(c->driver.stream));
+        TRY(c->driver.release(c->buffers[use]));
+    }
+    c->buffers[use] = 0;
+    c->sizes[use] = 0;
+    TRY(c->driver.allocate(&c->buffers[use], (size_t)(bytes + bytes / 4 + 4096)));
+    c->memory++;
+    if (!c->error) {
+        c->sizes[use] = bytes + bytes / 4;
+    }
+}
+/* The same for memory that kernels find full of zeros, and leave so. */
+static void room_of_zeros(Gpu *c, int use, int64_t bytes) {
+    if (bytes > c->sizes[use]) {
+        room_for_use(c, use, 2 * bytes); /* texts grow, and new memory makes recordings useless */
+        TRY(c->driver.fill(c->buffers[use], 0, (size_t)c->sizes[use], c->driver.stream));
+    }
+}
+static uint8_t *pinned(Gpu *c, int use, int64_t bytes) {
+    if (bytes <= c->staged_sizes[use]) {
+        return c->staged[use];
+    }
+    if (c->staged[use]) {
+        TRY(c->driver.wait(c->driver.stream));
+        c->driver.unpin(c->staged[use]);
+    }
+    c->staged[use] = 0;
+    TRY(c->driver.pin((void **)&c->staged[use], (size_t)(2 * bytes), 0));
+    c->staged_sizes[use] = c->error ? 0 : 2 * bytes;
+    return c->staged[use];
+}
+static int divide_up(int a, int b) { return (a + b - 1) / b; }
+/* Copies from or to pinned memory. */
+static void transfer(Gpu *c, int to_gpu, GpuCopies copies) {
+    enum { KERNEL_BYTES_MAX = 1 << 20 };
+    int64_t most = 0;
+    for (int i = 0; i < COPIES && !c->error; i++) {
+        const size_t bytes = (size_t)copies.of[i].bytes;
+        if (bytes > KERNEL_BYTES_MAX) {
+            TRY(to_gpu
+                    ? c->driver.send((uint64_t)(uintptr_t)copies.of[i].to, copies.of[i].from, bytes, c->driver.stream)
+                    : c->driver.fetch(copies.of[i].to, (uint64_t)(uintptr_t)copies.of[i].from, bytes,
+                                      c->driver.stream));
+            copies.of[i].bytes = 0;
+        }
+        update_max(&most, copies.of[i].bytes);
+    }
+    launch_kernel(c, COPY, divide_up((int)most, 4 * 256), COPIES, 1, 256, 0, &copies);
+}
+static int least_of_two(int a, int b) { return a < b ? a : b; }
+static int greater_of(int a, int b) { return a > b ? a : b; }
+static void at_least_int(int *most, int n) { *most = n > *most ? n : *most; }
+static int panels_of(int outputs) { return (outputs + PANEL - 1) / PANEL; }

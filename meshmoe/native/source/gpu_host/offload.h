@@ -1,0 +1,184 @@
+/* Experts that only the box's memory has: the processor computes them while the card computes its own, or they travel to the card
+ * for one layer of a prompt. */
+#pragma once
+#include "gpu_host/experts.h"
+#include "gpu_host/layer.h"
+
+/* What the host does for many rows takes long enough to be shared. */
+typedef struct {
+    uint8_t *to;
+    const uint8_t *from;
+    int64_t bytes;
+} CopyTask;
+enum { PIECE = 1 << 18 };
+static void copy_some(void *what, int begin, int end) {
+    const CopyTask *c = what;
+    const int64_t till = (int64_t)end * PIECE < c->bytes ? (int64_t)end * PIECE : c->bytes;
+    memcpy(c->to + (int64_t)begin * PIECE, c->from + (int64_t)begin * PIECE, (size_t)(till - (int64_t)begin * PIECE));
+}
+static void parallel_copy(ThreadPool *threads, void *to, const void *from, int64_t bytes) {
+    parallel_for(threads, copy_some, &(CopyTask){to, from, bytes}, (int)((bytes + PIECE - 1) / PIECE));
+}
+
+enum { STREAM_SLOTS = 16, MANY_ROWS = 16 };
+/* Guests travel several times as fast as single experts that are placed. So the first layers of a long pass send all, and time that. */
+enum { STREAM_TRIALS = 8, TRIAL_ROWS = 256 };
+/* What an expert takes for some rows, of what it takes for one: eight at once are computed about as fast as weights are read. */
+static double work_for(int rows) { return (7 + rows) / 8.; }
+typedef struct {
+    CopyTask of[STREAM_SLOTS * 2 * PARTS_OF_EXPERT];
+    int count;
+} ExpertCopies;
+static void copy_experts_some(void *what, int begin, int end) {
+    const ExpertCopies *m = what;
+    for (int i = begin; i < end; i++) {
+        memcpy(m->of[i].to, m->of[i].from, (size_t)m->of[i].bytes);
+    }
+}
+/* An expert's weights to the host's own memory, where they lie as they will on the card. */
+static void add_expert_copies(ExpertCopies *m, const Expert *e, uint8_t *to) {
+    const Matrix *of[] = {&e->up, &e->gate, &e->down};
+    int64_t size;
+    const GpuExpert there = expert_at(e, (uint64_t)(uintptr_t)to, &size);
+    for (int i = 0; i < PARTS_OF_EXPERT; i++) {
+        if (there.panels[i]) {
+            m->of[m->count++] = (CopyTask){(uint8_t *)(uintptr_t)there.panels[i], of[i]->panels, matrix_bytes(of[i])};
+        }
+        if (there.bias[i]) {
+            m->of[m->count++] = (CopyTask){(uint8_t *)(uintptr_t)there.bias[i], (const uint8_t *)of[i]->bias,
+                                           4 * (int64_t)of[i]->outputs};
+        }
+    }
+}
+/* Send up to STREAM_SLOTS experts to the card and compute them. They come from `staged`, which the card reads by itself while the
+ * next ones are copied: a table of all experts, in which only these have weights, then the weights. */
+static void feed_guests(Gpu *c, const Workspace *b, int at, const int32_t *guests, int count, const int32_t *called,
+                        uint8_t *staged) {
+    const Layer *l = c->model->layers + at;
+    GpuExpert *table = (GpuExpert *)(void *)staged;
+    int64_t bytes = in_lines((int64_t)sizeof *table * l->expert_count);
+    ExpertCopies copies = {.count = 0};
+    int pairs = 0;
+    memset(table, 0, (size_t)bytes);
+    for (int i = 0; i < count; i++) {
+        int64_t size;
+        table[guests[i]] = expert_at(l->experts[guests[i]], c->buffers[GUESTS] + (uint64_t)bytes, &size);
+        add_expert_copies(&copies, l->experts[guests[i]], staged + bytes);
+        bytes += size;
+        pairs += called[guests[i]];
+    }
+    parallel_for(b->threads, copy_experts_some, &copies, copies.count);
+    SEND(GUESTS, staged, bytes);
+    TRY(c->driver.await(c->driver.event)); /* the guests before have left the memory that the next ones will lie in */
+    TRY(c->driver.record(c->driver.event, c->driver.stream));
+    GpuTiling tiling = tiling_of(c, at, b->count, pairs, count);
+    tiling.experts = AT(const GpuExpert, GUESTS);
+    launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &tiling);
+    feed_gpu(c, at, tiling.to, pairs);
+}
+/* For a prompt, some experts are guests on the card for one layer: those that so many rows have chosen that to send them takes less
+ * than to compute them here. `called` are rows by expert; `left` loses the guests. Returns their pairs. */
+static int stream_experts(Gpu *c, const Workspace *b, int at, const int32_t *called, const Expert **left) {
+    const Layer *l = c->model->layers + at;
+    if (b->count < MANY_ROWS || !c->forms[at].up.outputs || c->send_s == 0 || c->read_s == 0) {
+        return 0;
+    }
+    const int trial = c->streamed < STREAM_TRIALS && b->count >= TRIAL_ROWS;
+    int32_t guests[EXPERTS_MAX];
+    int count = 0;
+    int pairs = 0;
+    int64_t most = 0;
+    for (int e = 0; e < l->expert_count; e++) {
+        if (called[e] && (trial || c->send_s < c->read_s * work_for(called[e])) &&
+            like_others(c->forms + at, l->experts[e]) && has_kernels(c, l->experts[e])) {
+            update_max(&most, expert_bytes(l->experts[e]));
+            guests[count++] = e;
+            pairs += called[e];
+            left[e] = 0;
+        }
+    }
+    const int64_t bytes = count ? in_lines((int64_t)sizeof(GpuExpert) * l->expert_count) + STREAM_SLOTS * most : 0;
+    room_for_use(c, GUESTS, bytes);
+    uint8_t *staged = pinned(c, STAGED_GUESTS, 2 * bytes);
+    const double began_s = now_s();
+    for (int i = 0; i < count && !c->error; i += STREAM_SLOTS) {
+        feed_guests(c, b, at, guests + i, least_of_two(STREAM_SLOTS, count - i), called,
+                    staged + i / STREAM_SLOTS % 2 * bytes);
+    }
+    if (trial && count && !c->error) {
+        TRY(c->driver.await(c->driver.event));
+        least_time(&c->send_s, began_s, (double)(count * most));
+        c->streamed++;
+    }
+    return pairs;
+}
+
+/* Bring the outputs of `count` pairs, whose experts are `left` to the processor, to those of the card. */
+static void send_outputs(Gpu *c, const Workspace *b, const int32_t *chosen, const Expert *const *left, int count,
+                         int64_t stride) {
+    float *outputs = (float *)(void *)pinned(c, STAGED_OUTPUTS, 4 * count * (stride + 1));
+    int32_t *places = (int32_t *)(void *)(outputs + count * stride);
+    for (int i = 0, n = 0; n < count && !c->error; i++) {
+        if (chosen[i] >= 0 && left[chosen[i]]) {
+            memcpy(outputs + n * stride, b->outputs + i * stride, 4 * (size_t)stride);
+            places[n++] = i;
+        }
+    }
+    launch_kernel(c, SCATTER, count, 1, 1, 512, 0, &(GpuScatter){outputs, places, AT(float, OUTPUTS), stride});
+}
+/* Experts of a layer that the processor has to compute, while the card computes its own. `back` gets what they are
+ * and read. Returns whether some are neither here nor there. */
+static int compute_cpu_experts(Gpu *c, Workspace *b, int at, const uint8_t *back) {
+    const Model *m = c->model;
+    const Layer *l = m->layers + at;
+    const int64_t rows = b->count;
+    const int64_t pairs = rows * m->top_k;
+    const int64_t n = given_to(m, at).n;
+    const int64_t stride = padded(n);
+    int32_t *chosen = b->chosen + l->moe * pairs;
+    int32_t called[EXPERTS_MAX] = {0};
+    int rest = 0;
+    int away = 0;
+    TRY(c->driver.await(c->driver.event));
+    if (c->error) {
+        return 0;
+    }
+    memcpy(chosen, back, 4 * (size_t)pairs);
+    const Expert **left = (const Expert **)(void *)c->rest_layers[at].experts;
+    for (int64_t i = 0; i < pairs; i++) {
+        if (chosen[i] < 0) {
+            continue;
+        }
+        left[chosen[i]] = c->experts[at][chosen[i]].panels[UP] ? 0 : l->experts[chosen[i]];
+        if (!c->experts[at][chosen[i]].panels[UP]) {
+            l->experts[chosen[i]] ? rest++, called[chosen[i]]++ : away++;
+        }
+    }
+    if (!away) {
+        rest -= stream_experts(c, b, at, called, left);
+    }
+    if (!rest && !away) {
+        return 0;
+    }
+    parallel_copy(b->threads, b->normed, back + 4 * pairs, 4 * rows * stride);
+    parallel_for(b->threads, round_some, &(Rounding){b->normed, stride, n, 0, b->q8}, (int)rows);
+    if (away) {
+        return 1;
+    }
+    const double began_s = now_s();
+    if (meshmoe_experts(&c->rest, b, at) < 0) {
+        c->error = -1;
+        return 0;
+    }
+    double bytes = 0;
+    for (int e = 0; e < l->expert_count; e++) {
+        if (called[e] && left[e]) {
+            bytes += (double)expert_bytes(left[e]) * work_for(called[e]);
+        }
+    }
+    if (rows >= MANY_ROWS) {
+        least_time(&c->read_s, began_s, bytes);
+    }
+    send_outputs(c, b, chosen, left, rest, stride);
+    return 0;
+}

@@ -1,0 +1,241 @@
+/* Matrix products and norms on a card: which kernel computes them, and how its work is divided. */
+#pragma once
+#include "gpu_host/memory.h"
+
+enum { FEW_ROWS = 32 }; /* up to here a pass is a chain of short kernels, and each launch counts */
+
+/* Shared memory for each of so many blocks of threads, if the card is to have all at once, `most` a multiprocessor. */
+static int64_t smem_share(const Gpu *c, int64_t blocks, int most) {
+    const int64_t each = (blocks + c->driver.multiprocessors - 1) / c->driver.multiprocessors;
+    return (c->driver.shared_bytes + 1024) / (each < most ? each : most) - 1024;
+}
+static int64_t prefill_smem(int kind) {
+    const int outputs_bytes = 4 * PREFILL_ROWS * (PREFILL_PANELS * PANEL + 8);
+    return greater_of(prefill_stages(kind) * prefill_stage_bytes(kind), outputs_bytes);
+}
+
+/* The rows of a tile, which also tell the kernel: for matrices like `m` with so many rows each, and `panels` in all. */
+static int tile_rows(const Gpu *c, const Matrix *m, int rows, int64_t panels) {
+    const int multiprocessors = (int)c->driver.multiprocessors;
+    if (is_float(m->kind)) {
+        return rows == 1 ? 1 : rows > FEW_ROWS && m->kind != FP8 && m->inputs % 4 == 0 ? 32 : 16;
+    }
+    if (rows > 16 && has_prefill_kernel(m->kind) && prefill_smem(m->kind) <= c->driver.shared_bytes &&
+        2 * panels * divide_up(rows, PREFILL_ROWS) >= PREFILL_PANELS * multiprocessors) {
+        return PREFILL_ROWS;
+    }
+    /* Smaller tiles are done sooner, as long as multiprocessors are idle. */
+    int size = 4;
+    while (size < 16 && size < rows && panels * divide_up(rows, size) > 8 * multiprocessors) {
+        size *= 2;
+    }
+    return size;
+}
+
+/* Rows in the order in which multiply_prefill() takes them. */
+static const uint8_t *pack_gpu(Gpu *c, int use, const GpuProducts *all, const GpuProduct *of) {
+    const int blocks = blocks_of(of->m.inputs);
+    const int64_t bytes = packed_bytes(of->m.kind);
+    room_for_use(c, use, all->tiles.count * bytes * blocks);
+    const GpuPacking packing = {of->q8, AT(uint8_t, use), all->tiles, bytes, blocks, all->rows};
+    launch_kernel(c, PACK, blocks, all->tiles.count, 1, 256, 0, &packing);
+    return packing.to;
+}
+static int kernel_for(const GpuProduct *of, int count, int kernel) {
+    int kind = of->m.kind;
+    for (int i = 1; i < count; i++) {
+        kind = of[i].m.kind == kind ? kind : MIXED_KINDS;
+    }
+    return GENERAL + kind * OF_KIND + kernel;
+}
+/* Returns whether the matrices are small enough for matvec(). */
+static int launch_matvec(Gpu *c, GpuProducts *all, int count, int panels) {
+    enum { PANELS_MAX = 6 }; /* for a multiprocessor, times rows */
+    int blocks = 0;
+    int64_t smem = 0;
+    all->panels = divide_up(panels, (int)c->driver.multiprocessors);
+    for (const GpuProduct *of = all->of; of < all->of + count; of++) {
+        const int64_t runs = divide_up(of->m.inputs, RUN_BLOCKS * BLOCK);
+        if (!has_matvec_kernel(of->m.kind)) {
+            return 0;
+        }
+        blocks += divide_up(panels_of(of->m.outputs), all->panels);
+        update_max(&smem, runs * (all->panels * run_bytes(of->m.kind, RUN_BLOCKS) + RUN_BLOCKS * (int)sizeof(Q8Block)));
+    }
+    if (all->panels * all->rows > PANELS_MAX || smem * all->rows > c->driver.shared_bytes) {
+        return 0;
+    }
+    if (all->panels == 1) { /* so much that no multiprocessor takes more blocks than its share */
+        update_max(&smem, c->driver.shared_bytes / (all->rows + 1));
+    }
+    launch_kernel(c, kernel_for(all->of, count, MATVEC), blocks, all->rows, 1, MATVEC_THREADS / (all->rows > 2 ? 2 : 1),
+                  smem, all);
+    return 1;
+}
+static void launch_matmul(Gpu *c, GpuProducts *all, int count, int widest, int panels) {
+    enum { PREFETCH_BYTES = 128 << 10 }; /* of the L2 cache, for each multiprocessor */
+    const GpuProduct *of = all->of + all->first;
+    const int64_t blocks = (int64_t)divide_up(panels, MATMUL_WARPS) * all->tiles.count;
+    int stage_bytes = 0;
+    int scales_bytes = 0;
+    int runs = 0;
+    for (int i = 0; i < count; i++) {
+        at_least_int(&stage_bytes, matmul_stage_bytes(of[i].m.kind, all->tiles.rows));
+        at_least_int(&scales_bytes, matmul_scales_bytes(of[i].m.kind));
+        at_least_int(&runs, divide_up(of[i].m.inputs, RUN_BLOCKS * BLOCK));
+    }
+    /* One stage is being filled at any time, unless all runs have room. 512 bytes are the kernels' own. */
+    const int fit = (int)((smem_share(c, blocks, all->tiles.rows == 4 ? 5 : 4) - 512 - scales_bytes) / stage_bytes);
+    all->stages = fit >= runs ? runs + 1 : greater_of(2, least_of_two(fit, all->tiles.tiles ? 4 : 8));
+    if (all->top_k.experts) { /* UP and DOWN are on the card together */
+        all->stages = least_of_two(all->stages, greater_of(4, runs - 4));
+    }
+    all->prefetch_bytes =
+        all->tiles.tiles ? 0 : (int)(PREFETCH_BYTES * c->driver.multiprocessors / (blocks * MATMUL_WARPS) / 16 * 16);
+    const int kernel = all->top_k.experts ? MATMUL_TOP_K : all->tiles.rows == 4 ? MATMUL_4 : MATMUL_16;
+    const int matrices = all->heads ? all->heads : all->inner ? 1 : count;
+    launch_kernel(c, kernel_for(of, count, kernel), divide_up(widest, all->inner ? 2 : MATMUL_WARPS), all->tiles.count,
+                  matrices, 32 * MATMUL_WARPS, scales_bytes + least_of_two(all->stages, runs) * stage_bytes, all);
+}
+static void launch_prefill(Gpu *c, GpuProducts *all, int count, int widest) {
+    GpuProduct *of = all->of + all->first;
+    for (int i = 0; i < count; i++) {
+        if (!of[i].packed) {
+            of[i].packed = i && of[i].q8 == of[i - 1].q8 ? of[i - 1].packed : pack_gpu(c, PACKED + i, all, of + i);
+        }
+    }
+    launch_kernel(c, kernel_for(of, count, TILES_PREFILL), divide_up(widest, PREFILL_PANELS / (all->inner ? 2 : 1)),
+                  all->tiles.count, all->inner ? 1 : count, 256, prefill_smem(of->m.kind), all);
+}
+static void launch_plain(Gpu *c, const GpuProducts *all, int count, int widest) {
+    const GpuProduct *of = all->of + all->first;
+    const int64_t input_bytes = PANEL * float_bytes(of->m.kind);
+    const int tiles = all->tiles.count;
+    const int matrices = all->heads ? all->heads : count;
+    if (all->tiles.rows == 32) {
+        launch_kernel(c, kernel_for(of, 1, PLAIN_PREFILL), divide_up(widest, 4), tiles, matrices, 256,
+                      3 * (32 * 36 * 4 + 4 * 33 * input_bytes), all);
+    } else if (all->tiles.rows == 1) {
+        launch_kernel(c, kernel_for(of, 1, PLAIN_1), widest, tiles, matrices, 256,
+                      4 * 256 * input_bytes + 4 * padded(of->m.inputs), all);
+    } else {
+        launch_kernel(c, kernel_for(of, 1, PLAIN_16), widest, tiles, matrices, 256, 4 * 128 * input_bytes + 16 * 512,
+                      all);
+    }
+}
+/* One launch for `count` products with as many inputs, from all->first on. Experts bring their tiles. */
+static void launch_products(Gpu *c, GpuProducts *all, int count) {
+    const GpuProduct *of = all->of + all->first;
+    int widest = 0;
+    int panels = 0;
+    for (int i = 0; i < count; i++) {
+        at_least_int(&widest, panels_of(of[i].m.outputs));
+        panels += panels_of(of[i].m.outputs) * greater_of(1, all->heads);
+    }
+    if (!all->tiles.count) {
+        const int small = all->heads || all->inner || all->rows <= FEW_ROWS;
+        all->tiles.rows = least_of_two(tile_rows(c, &of->m, all->rows, panels), small ? 16 : PREFILL_ROWS);
+        all->tiles.count = divide_up(all->rows, all->tiles.rows);
+    }
+    if (is_float(of->m.kind)) {
+        launch_plain(c, all, count, widest);
+    } else if (all->tiles.rows == PREFILL_ROWS) {
+        launch_prefill(c, all, count, widest);
+    } else if (all->tiles.tiles || all->top_k.experts || all->heads || all->inner ||
+               !launch_matvec(c, all, count, panels)) {
+        launch_matmul(c, all, count, widest, panels);
+    }
+}
+
+static GpuProduct product_gpu(const Matrix *m, const float *x, int64_t stride, const Q8Block *q8, float *y) {
+    return (GpuProduct){*m, q8, x, y, stride, padded(m->outputs)};
+}
+/* The same with the normalised hidden states. */
+static GpuProduct of_normed(Gpu *c, const Matrix *m, float *y) {
+    return product_gpu(m, AT(float, NORMED), padded(c->model->hidden), AT(Q8Block, Q8), y);
+}
+static int takes_q8(const Matrix *m) { return !is_float(m->kind) && !m->perm; }
+/* Give the i-th product of a launch its rows in the form that it takes: `q8` are those that somebody has quantised already. */
+static GpuProduct with_inputs(Gpu *c, GpuProduct of, int i, int rows) {
+    const int blocks = blocks_of(of.m.inputs);
+    if (is_float(of.m.kind)) {
+        return of;
+    }
+    if (of.m.perm || !of.q8) {
+        room_for_use(c, Q8_ORDERED + i, (int64_t)sizeof(Q8Block) * rows * blocks);
+        const GpuRounding rounding = {of.x, of.m.perm, AT(Q8Block, Q8_ORDERED + i), of.stride, of.m.inputs, 0};
+        launch_kernel(c, ROUND, rows, divide_up(blocks, 8), 1, 256, 0, &rounding);
+        of.q8 = rounding.to;
+    }
+    of.stride = blocks;
+    return of;
+}
+/* The same rows with some matrices: a launch for each kind, and for few rows one for all quantised kinds. */
+static void multiply_gpu(Gpu *c, const GpuProduct *of, int count, int rows) {
+    for (int kind = 0; kind <= MIXED_KINDS; kind++) {
+        GpuProducts all;
+        int n = 0;
+        for (int i = 0; i < count; i++) {
+            if (!of[i].m.outputs ||
+                kind != (rows <= FEW_ROWS && !is_float(of[i].m.kind) ? MIXED_KINDS : of[i].m.kind)) {
+                continue;
+            }
+            if (!n) {
+                all = (GpuProducts){.rows = rows};
+            }
+            all.of[n++] = with_inputs(c, of[i], i, rows);
+        }
+        if (n) {
+            launch_products(c, &all, n);
+        }
+    }
+}
+/* Rows of `heads` parts, each part with a matrix of its own. */
+static void multiply_heads_gpu(Gpu *c, const Matrix *m, int heads, const float *x, int64_t stride, int rows, float *y,
+                               int64_t y_stride) {
+    const int64_t blocks = blocks_of(m->inputs);
+    GpuProducts all = {.rows = rows,
+                       .heads = heads,
+                       .panels_stride = matrix_bytes(m),
+                       .x_stride = is_float(m->kind) ? stride : blocks,
+                       .y_next = y_stride};
+    all.of[0] = (GpuProduct){*m, AT(Q8Block, Q8_ON), x, y, heads * all.x_stride, heads * y_stride};
+    if (!is_float(m->kind)) {
+        const GpuRounding rounding = {x, 0, AT(Q8Block, Q8_ON), stride, m->inputs, 0};
+        launch_kernel(c, ROUND, rows * heads, divide_up((int)blocks, 8), 1, 256, 0, &rounding);
+    }
+    launch_products(c, &all, 1);
+}
+
+/* -- norms -------------------------------------------------------------------------------------------------------------------- */
+
+/* A thread has four numbers of a row. Of many rows, several have room on a multiprocessor. */
+static int row_threads(int n, int rows) { return least_of_two(divide_up(n, 128) * 32, rows > FEW_ROWS ? 256 : 768); }
+static void launch_norm(Gpu *c, const GpuNorm *norm, int rows) {
+    launch_kernel(c, NORM, rows, 1, 1, row_threads(norm->n, rows), 8 * norm->stride, norm);
+}
+static GpuNorm norm_of(Gpu *c, const float *weight, const float *bias, int dtype) {
+    const Model *m = c->model;
+    return (GpuNorm){.x = AT(float, IN_X),
+                     .normed = AT(float, NORMED),
+                     .q8 = AT(Q8Block, Q8),
+                     .weight = weight,
+                     .bias = bias,
+                     .stride = padded(m->hidden),
+                     .n = m->hidden,
+                     .kind = m->norm_kind,
+                     .dtype = dtype,
+                     .eps = m->norm_eps};
+}
+/* Rows of another width, normalised in place. */
+static void norm_gpu(Gpu *c, float *x, int64_t stride, int n, const float *weight, int rows) {
+    const GpuNorm norm = {.x = x,
+                          .normed = x,
+                          .weight = weight,
+                          .stride = stride,
+                          .n = n,
+                          .kind = RMS,
+                          .dtype = F32,
+                          .eps = c->model->qk_norm_eps};
+    launch_norm(c, &norm, rows);
+}

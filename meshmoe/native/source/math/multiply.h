@@ -1,0 +1,303 @@
+/* Matrix products on a processor: some rows with some panels of a matrix at a time. */
+#pragma once
+#include "quant/weights.h"
+
+/* Multiply R rows with one panel of quantised weights. Codes are unpacked in registers; inputs are in 8 bits. */
+INLINE_FN void matmul_quantized(const int kind, const int R, const Matrix *m, const uint8_t *w, const Q8Block *const *x,
+                                float *const *y) {
+    const int form = form_of(kind);
+    const int most = most_of(form);
+    const int zero = zero_point(kind);
+    const int halves = scales_per_block(kind);
+    const int each = group_blocks(kind, m->group);
+    const int blocks = (m->inputs + BLOCK - 1) / BLOCK;
+    Floats sum[ROWS][PARTS];
+    UNROLL
+    for (int r = 0; r < R; r++) {
+        UNROLL
+        for (int p = 0; p < PARTS; p++) {
+            sum[r][p] = f_set(0);
+        }
+    }
+    for (int b = 0; b < blocks;) {
+        const uint8_t *head = w;
+        w += head_bytes(kind);
+        for (int end = b + each < blocks ? b + each : blocks; b < end; b++, w += block_bytes(kind)) {
+            if (R <= 2) { /* few rows wait for memory: prefetch what comes next, also across pages */
+                UNROLL
+                for (int i = 0; i < block_bytes(kind); i += 64) {
+                    __builtin_prefetch(w + AHEAD + i);
+                }
+            }
+            UNROLL
+            for (int p = 0; p < PARTS; p++) {
+                Bytes code[8];
+                codes_of(form, w + scale_bytes(kind), p, code);
+                /* Else the compiler keeps inputs in registers from part to part, and there are too few. */
+                __asm__ volatile("" ::: "memory");
+                UNROLL
+                for (int h = 0; h < halves; h++) {
+                    Floats scale = scale_of(kind, head, w, h, LANES * p);
+                    Floats least = scale;
+                    if (has_min(kind)) {
+                        least = block_min(kind, head, w, h, scale, LANES * p);
+                    }
+                    UNROLL
+                    for (int r = 0; r < R; r++) {
+                        const Q8Block *a = x[r] + b;
+                        Ints in =
+                            dot(most, zero, code + 4 * h, 8 / halves, a->q + 16 * h, a->sum + (halves == 2 ? h : 2));
+                        sum[r][p] = f_fma(f_ints(in), f_mul(scale, f_set(a->scale)), sum[r][p]);
+                        float all = halves == 2 ? a->scale * (float)a->sum[h] : a->scaled_sum;
+                        if (has_min(kind)) {
+                            sum[r][p] = f_fma(least, f_set(all), sum[r][p]);
+                        }
+                    }
+                }
+            }
+        }
+    }
+    UNROLL
+    for (int r = 0; r < R; r++) {
+        UNROLL
+        for (int p = 0; p < PARTS; p++) {
+            f_store(y[r] + LANES * p, sum[r][p]);
+        }
+    }
+}
+
+enum { ACROSS = 4 * PARTS }; /* vectors of outputs that are summed at once, at most */
+
+/* Panels of 16 outputs: where the first begins, and the strides from panel to panel and from input to input, in
+ * bytes. */
+typedef struct {
+    const uint8_t *at;
+    ptrdiff_t panel;
+    ptrdiff_t input;
+} Panels;
+
+/* sum[r][v] += x[r][i] * w[i][v] for R rows and T panels, with i ascending. */
+INLINE_FN void add_products(const int kind, const int R, const int T, Panels w, int n, const float *const *x,
+                            Floats sum[ROWS][ACROSS]) {
+    for (int i = 0; i < n; i++, w.at += w.input) {
+        Floats v[ACROSS];
+        UNROLL
+        for (int t = 0; t < T; t++) {
+            UNROLL
+            for (int p = 0; p < PARTS; p++) {
+                v[t * PARTS + p] = floats_of(kind, w.at + t * w.panel + p * LANES * float_bytes(kind));
+            }
+        }
+        UNROLL
+        for (int r = 0; r < R; r++) {
+            Floats a = f_set(x[r][i]);
+            UNROLL
+            for (int j = 0; j < T * PARTS; j++) {
+                sum[r][j] = f_fma(a, v[j], sum[r][j]);
+            }
+        }
+    }
+}
+INLINE_FN void set_0(const int R, const int V, Floats sum[ROWS][ACROSS]) {
+    UNROLL
+    for (int r = 0; r < R; r++) {
+        UNROLL
+        for (int j = 0; j < V; j++) {
+            sum[r][j] = f_set(0);
+        }
+    }
+}
+
+/* Multiply R rows with T panels of float weights. With one row the sums of one panel would wait for each other,
+ * hence several. */
+INLINE_FN void matmul_float(const int kind, const int R, const int T, const Matrix *m, const uint8_t *w,
+                            const float *const *x, float *const *y) {
+    const int group = m->group;
+    const int size = PANEL * float_bytes(kind);
+    Floats sum[ROWS][ACROSS];
+    set_0(R, T * PARTS, sum);
+    if (kind != FP8) {
+        add_products(kind, R, T, (Panels){w, m->panel_bytes, size}, m->inputs, x, sum);
+    } else {
+        const int groups = (m->inputs + group - 1) / group;
+        const float *scales = (const float *)(const void *)w;
+        for (int g = 0; g < groups; g++, scales += PANEL) {
+            Floats in[ROWS][ACROSS];
+            const float *from[ROWS];
+            set_0(R, T * PARTS, in);
+            UNROLL
+            for (int r = 0; r < R; r++) {
+                from[r] = x[r] + g * group;
+            }
+            add_products(kind, R, T, (Panels){w + (ptrdiff_t)(groups * 4 + g * group) * PANEL, m->panel_bytes, size},
+                         m->inputs - g * group < group ? m->inputs - g * group : group, from, in);
+            UNROLL
+            for (int t = 0; t < T; t++) {
+                UNROLL
+                for (int p = 0; p < PARTS; p++) {
+                    Floats scale = f_mul(f_load(scales + t * m->panel_bytes / 4 + p * LANES), f_set(256));
+                    UNROLL
+                    for (int r = 0; r < R; r++) {
+                        sum[r][t * PARTS + p] = f_fma(in[r][t * PARTS + p], scale, sum[r][t * PARTS + p]);
+                    }
+                }
+            }
+        }
+    }
+    UNROLL
+    for (int r = 0; r < R; r++) {
+        UNROLL
+        for (int j = 0; j < T * PARTS; j++) {
+            f_store(y[r] + j * LANES, sum[r][j]);
+        }
+    }
+}
+
+/* Quantise a row of n floats to 8 bits, as ggml's quantize_row_q8_0: each block of 32 has the scale max(abs(x)) /
+ * 127. `perm` permutes the inputs first. */
+static void quantize_row(const float *x, int n, const int32_t *perm, Q8Block *to) {
+    for (int b = 0; b * BLOCK < n; b++, to++) {
+        float v[BLOCK];
+        float largest[LANES];
+        int q[BLOCK];
+        int count = n - b * BLOCK < BLOCK ? n - b * BLOCK : BLOCK;
+        if (count < BLOCK) {
+            memset(v, 0, sizeof v);
+        }
+        if (perm) {
+            for (int i = 0; i < count; i++) {
+                v[i] = x[perm[b * BLOCK + i]];
+            }
+        } else {
+            memcpy(v, x + b * BLOCK, 4 * (size_t)count);
+        }
+        Floats m = f_abs(f_load(v));
+        for (int i = LANES; i < BLOCK; i += LANES) {
+            m = f_max(m, f_abs(f_load(v + i)));
+        }
+        f_store(largest, m);
+        float most = 0;
+        for (int i = 0; i < LANES; i++) {
+            most = largest[i] > most ? largest[i] : most;
+        }
+        float back = back_of(most);
+        for (int i = 0; i < BLOCK; i++) {
+            q[i] = q8_of(v[i], back);
+        }
+        int low = 0;
+        int high = 0;
+        for (int i = 0; i < 16; i++) {
+            low += q[i];
+            high += q[i + 16];
+        }
+        for (int i = 0; i < BLOCK; i++) {
+            to->q[i] = (int8_t)q[i];
+        }
+        sum_q8(to, most, low, high);
+    }
+}
+
+/* A matrix product y = W x for some rows. */
+typedef struct {
+    const Matrix *m;
+    const Q8Block *q8; /* the rows, for quantised weights */
+    const float *floats;
+    const int32_t *from; /* which rows of x; 0 for the first ones */
+    const int32_t *to;   /* which rows of y they go to; 0 for the first ones */
+    float *y;
+    /* from row to row, in floats or blocks */
+    int64_t stride;
+    int64_t y_stride;
+    int32_t rows;
+    int32_t panels;
+} Product;
+
+#define ROWS_OF(R)                                                                                                     \
+    for (; r + R <= p->rows; r += R) {                                                                                 \
+        float *y[R];                                                                                                   \
+        for (int i = 0; i < R; i++)                                                                                    \
+            y[i] = p->y + (p->to ? p->to[r + i] : r + i) * p->y_stride + at * PANEL;
+
+#define SOME(KIND, R)                                                                                                  \
+    ROWS_OF(R)                                                                                                         \
+    const Q8Block *x[R];                                                                                               \
+    for (int i = 0; i < R; i++)                                                                                        \
+        x[i] = p->q8 + (p->from ? p->from[r + i] : r + i) * p->stride;                                                 \
+    matmul_quantized(KIND, R, m, w, x, y);                                                                             \
+    }
+#define SOME_FLOATS(KIND, R, T)                                                                                        \
+    ROWS_OF(R)                                                                                                         \
+    const float *x[R];                                                                                                 \
+    for (int i = 0; i < R; i++)                                                                                        \
+        x[i] = p->floats + (p->from ? p->from[r + i] : r + i) * p->stride;                                             \
+    matmul_float(KIND, R, T, m, w, x, y);                                                                              \
+    }
+#define QUANTIZED(KIND)                                                                                                \
+    case KIND: {                                                                                                       \
+        SOME(KIND, ROWS) SOME(KIND, 2) SOME(KIND, 1)                                                                   \
+    }                                                                                                                  \
+        return 1;
+#define FLOATS(KIND)                                                                                                   \
+    case KIND:                                                                                                         \
+        if (panels >= 4 && p->rows < ROWS) {                                                                           \
+            SOME_FLOATS(KIND, 1, 4) return 4;                                                                          \
+        }                                                                                                              \
+        {                                                                                                              \
+            SOME_FLOATS(KIND, ROWS, 1) SOME_FLOATS(KIND, 1, 1)                                                         \
+        }                                                                                                              \
+        return 1;
+
+/* Multiply all rows with up to `panels` panels from panel `at` on; returns how many were computed. */
+static int multiply(const Product *p, int at, int panels) {
+    const Matrix *m = p->m;
+    const uint8_t *w = m->panels + at * m->panel_bytes;
+    int r = 0;
+    switch (m->kind) {
+        QUANTIZED(Q4_0);
+        QUANTIZED(Q4_1);
+        QUANTIZED(Q5_0);
+        QUANTIZED(Q5_1);
+        QUANTIZED(Q8_0);
+        QUANTIZED(Q4_K);
+        QUANTIZED(Q5_K);
+        QUANTIZED(Q6_K);
+        QUANTIZED(MXFP4);
+        QUANTIZED(NVFP4);
+        QUANTIZED(INT4);
+        QUANTIZED(INT8);
+        QUANTIZED(Q2_K);
+        QUANTIZED(Q3_K);
+        QUANTIZED(IQ4_NL);
+        QUANTIZED(IQ4_XS);
+        QUANTIZED(IQ3_XXS);
+        QUANTIZED(IQ3_S);
+        QUANTIZED(IQ2_XXS);
+    case IQ2_S: /* packed as the next one */
+        QUANTIZED(IQ2_XS);
+        QUANTIZED(IQ1_S);
+        QUANTIZED(IQ1_M);
+    case TQ1_0: /* packed as the next one */
+        QUANTIZED(TQ2_0);
+        QUANTIZED(AFFINE4);
+        QUANTIZED(AFFINE6);
+        QUANTIZED(AFFINE8);
+        FLOATS(F32);
+        FLOATS(F16);
+        FLOATS(BF16);
+        FLOATS(FP8);
+    }
+    return panels;
+}
+/* y = factor y + bias, for the panels that multiply() has computed. */
+static void finish(const Product *p, int at, int panels) {
+    const Matrix *m = p->m;
+    if (m->factor == 1.f && !m->bias) {
+        return;
+    }
+    for (int r = 0; r < p->rows; r++) {
+        float *y = p->y + (p->to ? p->to[r] : r) * p->y_stride;
+        for (int i = at * PANEL; i < (at + panels) * PANEL && i < m->outputs; i++) {
+            y[i] = fma_one(y[i], m->factor, m->bias ? m->bias[i] : 0.f);
+        }
+    }
+}

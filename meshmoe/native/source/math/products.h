@@ -1,0 +1,163 @@
+/* Matrix products of a batch's rows on all threads, and norms. */
+#pragma once
+#include "workspace.h"
+#include "math/multiply.h"
+
+typedef struct {
+    const Product *products;
+    int count;
+} Products;
+
+static void multiply_panels(void *what, int begin, int end) {
+    const Products *all = what;
+    for (const Product *p = all->products; begin < end; begin -= p->panels, end -= p->panels, p++) {
+        for (int till = end < p->panels ? end : p->panels; begin < till;) {
+            int done = multiply(p, begin, till - begin);
+            finish(p, begin, done);
+            begin += done;
+        }
+    }
+}
+static void multiply_all(ThreadPool *threads, const Product *products, int count) {
+    int panels = 0;
+    for (int i = 0; i < count; i++) {
+        panels += products[i].panels;
+    }
+    parallel_for(threads, multiply_panels, &(Products){products, count}, panels);
+}
+
+typedef struct {
+    const float *x;
+    int64_t stride;
+    int n;
+    const int32_t *perm;
+    Q8Block *to;
+} Rounding;
+/* Quantise rows to 8 bits. */
+static void round_some(void *what, int begin, int end) {
+    const Rounding *r = what;
+    for (int i = begin; i < end; i++) {
+        quantize_row(r->x + i * r->stride, r->n, r->perm, r->to + (int64_t)i * ((r->n + BLOCK - 1) / BLOCK));
+    }
+}
+
+/* Describe the product of some rows with a matrix, y = W x. `q8` are the same rows in 8 bits, which few-bit weights
+ * need. */
+static Product product_of(const Matrix *m, const float *x, int64_t stride, const Q8Block *q8, int rows, float *y,
+                          int64_t y_stride) {
+    Product p = {m, q8, x, 0, 0, y, stride, y_stride, rows, (m->outputs + PANEL - 1) / PANEL};
+    if (!is_float(m->kind)) {
+        p.stride = (m->inputs + BLOCK - 1) / BLOCK;
+    }
+    return p;
+}
+
+/* A matrix with a permutation (GPTQ's act-order) needs its inputs permuted before they are quantised. `made` keeps
+ * these copies until free_scratch(). */
+typedef struct {
+    void *made[8192];
+    int count;
+} ScratchList;
+static Product permute_inputs(ThreadPool *threads, ScratchList *kept, Product p) {
+    if (!p.m->perm) {
+        return p;
+    }
+    const int n = p.m->inputs;
+    const int blocks = (n + BLOCK - 1) / BLOCK;
+    int last = p.rows - 1;
+    for (int r = 0; p.from && r < p.rows; r++) {
+        last = p.from[r] > last ? p.from[r] : last;
+    }
+    Q8Block *q8 = kept->count < 8192 ? malloc(sizeof(Q8Block) * (size_t)(last + 1) * (size_t)blocks) : 0;
+    if (!q8) {
+        abort();
+    }
+    kept->made[kept->count++] = q8;
+    parallel_for(threads, round_some, &(Rounding){p.floats, padded(n), n, p.m->perm, q8}, last + 1);
+    p.q8 = q8;
+    return p;
+}
+static void free_scratch(ScratchList *kept) {
+    while (kept->count) {
+        free(kept->made[--kept->count]);
+    }
+}
+
+/* A linear layer: quantise rows if the weights need that, and multiply. `q8` is overwritten. */
+static void linear(Workspace *b, const Matrix *m, const float *x, int64_t stride, int rows, float *y,
+                   int64_t y_stride) {
+    if (!is_float(m->kind)) {
+        parallel_for(b->threads, round_some, &(Rounding){x, stride, m->inputs, m->perm, b->q8}, rows);
+    }
+    Product p = product_of(m, x, stride, b->q8, rows, y, y_stride);
+    multiply_all(b->threads, &p, 1);
+}
+
+/* y[row][head] = m[head] x[row][head]: each head has a matrix of its own. */
+static void multiply_heads(Workspace *b, const Matrix *m, int heads, const float *x, int64_t stride, int rows, float *y,
+                           int64_t y_stride) {
+    const int64_t blocks = blocks_of(m->inputs);
+    Product products[heads];
+    if (!is_float(m->kind)) {
+        parallel_for(b->threads, round_some, &(Rounding){x, stride, m->inputs, m->perm, b->q8}, rows * heads);
+    }
+    for (int h = 0; h < heads; h++) {
+        products[h] = product_of(m + h, x + h * stride, heads * stride, b->q8 + h * blocks, rows, y + h * y_stride,
+                                 heads * y_stride);
+        if (!is_float(m->kind)) {
+            products[h].stride = heads * blocks;
+        }
+    }
+    multiply_all(b->threads, products, heads);
+}
+
+/* -- norms --------------------------------------------------------------------------------------------------------- */
+
+/* sum((x - mean)^2), in 16 lanes side by side. */
+static float sum_of_squares(const float *x, float mean, int n) {
+    float lanes[PANEL] = {0};
+    int i = 0;
+    for (; i + PANEL <= n; i += PANEL) {
+        for (int l = 0; l < PANEL; l++) {
+            lanes[l] = fma_one(x[i + l] - mean, x[i + l] - mean, lanes[l]);
+        }
+    }
+    for (int l = 0; i + l < n; l++) {
+        lanes[l] = fma_one(x[i + l] - mean, x[i + l] - mean, lanes[l]);
+    }
+    return sum_of(lanes);
+}
+/* RMSNorm or LayerNorm of n numbers, rounded to a dtype. Without weights it only normalises. */
+static void norm(int kind, int dtype, const float *weight, const float *bias, float eps, const float *x, float *y,
+                 int n) {
+    float mean = 0;
+    if (kind == NO_NORM) {
+        for (int i = 0; i < n; i++) {
+            y[i] = rounded(dtype, x[i]);
+        }
+        return;
+    }
+    if (kind == LAYER_NORM) {
+        float lanes[PANEL] = {0};
+        for (int i = 0; i < n; i += PANEL) {
+            for (int l = 0; l < PANEL && i + l < n; l++) {
+                lanes[l] += x[i + l];
+            }
+        }
+        mean = sum_of(lanes) / (float)n;
+    }
+    const float factor = 1.f / sqrtf(sum_of_squares(x, mean, n) / (float)n + eps);
+    if (!weight) {
+        for (int i = 0; i < n; i++) {
+            y[i] = rounded(dtype, (x[i] - mean) * factor);
+        }
+    } else if (bias) {
+        for (int i = 0; i < n; i++) {
+            y[i] = rounded(dtype, fma_one((x[i] - mean) * factor, weight[i], bias[i]));
+        }
+    } else {
+        for (int i = 0; i < n; i++) {
+            y[i] = rounded(dtype, (x[i] - mean) * factor * weight[i]);
+        }
+    }
+}

@@ -1,0 +1,173 @@
+/* Ask other nodes: see relay/relay.h. Questions are made of a batch's workspace, and answers are checked and put there, so that no row
+ * passes through the interpreter. Python says whom to ask, and waits. All on the compute thread. */
+#pragma once
+#include "relay/compute.h"
+
+/* Whether none of n numbers, as they travel, is infinite or not a number. */
+static int all_finite(int dtype, const uint8_t *from, int64_t n) {
+    const uint16_t *halves = (const uint16_t *)(const void *)from;
+    const uint16_t exponent = dtype == F16 ? 0x7c00 : 0x7f80;
+    int wrong = 0;
+    if (dtype == F32) {
+        return meshmoe_finite((const float *)(const void *)from, n);
+    }
+    for (int64_t i = 0; i < n; i++) {
+        wrong |= (halves[i] & exponent) == exponent;
+    }
+    return !wrong;
+}
+
+/* -- layers of a decode step ----------------------------------------------------------------------------------------- */
+
+/* Send a batch's rows to the first of some nodes. Returns the bytes that its connection has taken: all, or 0. */
+int64_t meshmoe_relay_ask_layers(Relay *r, const Workspace *b, const RelayHop *hops, int hop_count,
+                                 const RelayText *texts, int text_count, uint64_t call) {
+    const Model *m = r->model;
+    const int width = width_of(m);
+    const size_t row_bytes = hops->begin ? (size_t)width * float_bytes(m->dtype) : 4;
+    const size_t hops_bytes = sizeof *hops * (size_t)hop_count;
+    const size_t texts_bytes = sizeof *texts * (size_t)text_count;
+    RelayHead *h = malloc(sizeof *h + hops_bytes + texts_bytes + row_bytes * (size_t)b->count);
+    if (!h) {
+        return 0;
+    }
+    *h = (RelayHead){RELAY_MAGIC, RELAY_STEP, r->version, call, b->count, text_count, hop_count, 0, {0}};
+    memcpy(h->home, r->node, NAME_BYTES);
+    uint8_t *next = (uint8_t *)(h + 1);
+    memcpy(next, hops, hops_bytes);
+    memcpy(next + hops_bytes, texts, texts_bytes);
+    next += hops_bytes + texts_bytes;
+    for (int i = 0; i < b->count; i++, next += row_bytes) {
+        if (hops->begin) {
+            put_numbers(m->dtype, next, between_layers(m, b, i), width);
+        } else {
+            memcpy(next, &b->rows[i].token, 4);
+        }
+    }
+    const int64_t sent = relay_send(r, hops->node, h, next - (uint8_t *)h);
+    free(h);
+    return sent;
+}
+
+/* Take the hidden states and the chosen experts of what stands behind the answer's head; `pairs` gets for each node how many pairs
+ * of a row and an expert it has computed. Returns whether it answers the question; if not, the hidden states are as they were. */
+int meshmoe_relay_take_layers(const Relay *r, Workspace *b, const RelayHop *hops, int hop_count, const uint8_t *answer,
+                              int64_t size, int32_t *pairs) {
+    const Model *m = r->model;
+    const int width = width_of(m);
+    const int64_t picks = (int64_t)b->count * m->top_k;
+    const int64_t row_bytes = (int64_t)width * (int64_t)float_bytes(m->dtype);
+    if (size != b->count * row_bytes + 2 * picks * moe_between(m, hops->begin, hops[hop_count - 1].end) ||
+        !all_finite(m->dtype, answer, (int64_t)b->count * width)) {
+        return 0;
+    }
+    const int16_t *expert = (const int16_t *)(const void *)(answer + b->count * row_bytes);
+    for (int hop = 0; hop < hop_count; hop++) {
+        pairs[hop] = 0;
+        for (const Layer *l = m->layers + hops[hop].begin; l < m->layers + hops[hop].end; l++) {
+            for (int i = 0; i < picks && l->moe >= 0; i++, expert++) {
+                if (*expert < -1 || *expert >= l->expert_count) {
+                    return 0;
+                }
+                b->chosen[l->moe * picks + i] = *expert;
+                pairs[hop] += *expert >= 0;
+            }
+        }
+    }
+    for (int i = 0; i < b->count; i++) {
+        take_row(m->dtype, answer + i * row_bytes, width, between_layers(m, b, i));
+    }
+    return 1;
+}
+
+/* -- single experts -------------------------------------------------------------------------------------------------- */
+
+/* Write the expert of each pair of a row and an expert that is not on this node. Returns how many there are. */
+int meshmoe_relay_lacking(const Relay *r, const Workspace *b, int moe, int32_t *to) {
+    const Layer *l = r->model->layers + layer_with_experts(r->model, moe);
+    const int picks = b->count * r->model->top_k;
+    const int32_t *chosen = b->chosen + (int64_t)moe * picks;
+    int count = 0;
+    for (int i = 0; i < picks; i++) {
+        if (chosen[i] >= 0 && !l->experts[chosen[i]]) {
+            to[count++] = chosen[i];
+        }
+    }
+    return count;
+}
+
+/* The pairs of a row and one of some experts, in the order of a question and of its answer. */
+typedef struct {
+    int count;
+    int32_t starts[RELAY_ROWS * CHOSEN_MAX + 1]; /* where those of each expert begin */
+    int32_t places[RELAY_ROWS * CHOSEN_MAX];     /* in [rows][top k] */
+} AskedPairs;
+
+static void find_pairs(const Model *m, const Workspace *b, int moe, const int32_t *experts, int count, AskedPairs *p) {
+    const int picks = b->count * m->top_k;
+    const int32_t *chosen = b->chosen + (int64_t)moe * picks;
+    p->count = p->starts[0] = 0;
+    for (int e = 0; e < count; e++) {
+        for (int i = 0; i < picks; i++) {
+            if (chosen[i] == experts[e]) {
+                p->places[p->count++] = i;
+            }
+        }
+        p->starts[e + 1] = p->count;
+    }
+}
+
+/* Ask a node for some of the experts that a batch of RELAY_ROWS at most has chosen. Returns as meshmoe_relay_ask_layers. */
+int64_t meshmoe_relay_ask_experts(Relay *r, const Workspace *b, int moe, const int32_t *experts, int count,
+                                  const char *node, uint64_t call) {
+    const Model *m = r->model;
+    const int n = expert_hidden(m, m->layers + layer_with_experts(m, moe));
+    const size_t row_bytes = (size_t)n * float_bytes(m->dtype);
+    AskedPairs p;
+    find_pairs(m, b, moe, experts, count, &p);
+    ExpertsHead *h = malloc(sizeof *h + 4 * (size_t)(2 * count + 1 + p.count) + row_bytes * (size_t)b->count);
+    if (!h) {
+        return 0;
+    }
+    *h = (ExpertsHead){RELAY_MAGIC, RELAY_EXPERTS, r->version, call, moe, 0, count, p.count, {0}};
+    memcpy(h->home, r->node, NAME_BYTES);
+    int32_t *numbers = (int32_t *)(void *)(h + 1);
+    int32_t *from = numbers + 2 * count + 1;
+    uint8_t *next = (uint8_t *)(from + p.count);
+    memcpy(numbers, experts, 4 * (size_t)count);
+    memcpy(numbers + count, p.starts, 4 * (size_t)(count + 1));
+    int32_t sent_as[RELAY_ROWS]; /* each row travels once */
+    memset(sent_as, -1, sizeof sent_as);
+    for (int i = 0; i < p.count; i++) {
+        const int row = p.places[i] / m->top_k;
+        if (sent_as[row] < 0) {
+            sent_as[row] = h->rows++;
+            put_numbers(m->dtype, next, b->normed + row * padded(n), n);
+            next += row_bytes;
+        }
+        from[i] = sent_as[row];
+    }
+    const int64_t sent = relay_send(r, node, h, next - (uint8_t *)h);
+    free(h);
+    return sent;
+}
+
+/* Put the outputs of these experts in their places. Returns the nanoseconds for which the peer has computed; a negative number if
+ * this does not answer the question. */
+int64_t meshmoe_relay_take_experts(const Relay *r, Workspace *b, int moe, const int32_t *experts, int count,
+                                   const uint8_t *answer, int64_t size) {
+    const Model *m = r->model;
+    const int n = expert_hidden(m, m->layers + layer_with_experts(m, moe));
+    const int64_t row_bytes = (int64_t)n * (int64_t)float_bytes(m->dtype);
+    AskedPairs p;
+    find_pairs(m, b, moe, experts, count, &p);
+    if (size != 8 + p.count * row_bytes || !all_finite(m->dtype, answer + 8, (int64_t)p.count * n)) {
+        return -1;
+    }
+    for (int i = 0; i < p.count; i++) {
+        take_row(m->dtype, answer + 8 + i * row_bytes, n, b->outputs + p.places[i] * padded(n));
+    }
+    int64_t took;
+    memcpy(&took, answer, 8);
+    return took;
+}

@@ -1,0 +1,424 @@
+/* Compute what other nodes ask for: see relay/relay.h.
+ *
+ * Python prepares each text once for a page of 32 positions: where its keys and values lie, and the rotations. Until that page is
+ * full, a step of the text is computed and sent on to the next node here. */
+#pragma once
+#include "relay/relay.h"
+
+static int serve_on_processor(const void *of, Workspace *b, int at, const Expert *const *experts, const int32_t *starts,
+                              int count, const int32_t *from, const float *x, float *y) {
+    (void)at;
+    return meshmoe_serve(of, b, experts, starts, count, from, x, y);
+}
+/* What computes from now on: `run` with `of` as its first argument; without `run` everything is refused. */
+void meshmoe_relay_compute(Relay *r, const Model *model, void *run, const void *of, ThreadPool *threads) {
+    r->model = model;
+    r->run = (RunLayers)run;
+    r->serve = !run ? 0 : run == (void *)meshmoe_run ? serve_on_processor : (ServeExperts)(void *)meshmoe_gpu_serve;
+    r->run_of = of;
+    r->b.threads = threads;
+}
+
+/* -- layers of a decode step ----------------------------------------------------------------------------------------- */
+
+/* The parts of a step. */
+typedef struct {
+    RelayMessage *message;
+    RelayHead head;
+    const RelayHop *hops;
+    const RelayText *texts;
+    const uint8_t *rows;
+    const uint8_t *chosen;
+    PreparedText *known[RELAY_ROWS];
+} RelayStep;
+
+static int width_of(const Model *m) { /* of what is between two layers */
+    return m->hidden * (m->layer_count && m->layers->streams ? m->layers->streams->count : 1);
+}
+static float *between_layers(const Model *m, const Workspace *b, int row) {
+    return (m->layers->streams ? b->streams : b->x) + row * padded(width_of(m));
+}
+static int moe_between(const Model *m, int begin, int end) {
+    int count = 0;
+    for (int i = begin; i < end; i++) {
+        count += m->layers[i].moe >= 0;
+    }
+    return count;
+}
+/* Returns whether a message is a step at all. */
+static int read_step(const Relay *r, RelayMessage *message, RelayStep *s) {
+    const int64_t size = message->size;
+    const uint8_t *next = message->data;
+    if (size < (int64_t)sizeof s->head) {
+        return 0;
+    }
+    memcpy(&s->head, next, sizeof s->head);
+    const RelayHead *h = &s->head;
+    if (h->magic != RELAY_MAGIC || h->kind != RELAY_STEP || h->home[NAME_BYTES - 1] || h->rows < 1 ||
+        h->rows > RELAY_ROWS || h->texts < 1 || h->texts > h->rows || h->hops < 1 || h->hops > RELAY_NODES ||
+        h->moe_layers < 0 || h->moe_layers > 4096) {
+        return 0;
+    }
+    s->message = message;
+    s->hops = (const RelayHop *)(const void *)(next + sizeof *h);
+    s->texts = (const RelayText *)(const void *)(s->hops + h->hops);
+    s->rows = (const uint8_t *)(s->texts + h->texts);
+    const int64_t before = s->rows - next;
+    if (before > size) {
+        return 0;
+    }
+    int rows = 0;
+    for (int i = 0; i < h->texts; i++) {
+        if (s->texts[i].rows < 1 || s->texts[i].rows > h->rows) {
+            return 0;
+        }
+        rows += s->texts[i].rows;
+    }
+    const int64_t row_bytes = s->hops->begin ? (int64_t)width_of(r->model) * (int64_t)float_bytes(r->model->dtype) : 4;
+    s->chosen = s->rows + h->rows * row_bytes;
+    return rows == h->rows && size == before + h->rows * (row_bytes + 2LL * h->moe_layers * r->model->top_k) &&
+           !s->hops->node[NAME_BYTES - 1];
+}
+/* Returns whether Python has prepared all texts of a step, for these very positions. */
+static int find_texts(Relay *r, RelayStep *s) {
+    for (int i = 0; i < s->head.texts; i++) {
+        const RelayText *t = s->texts + i;
+        s->known[i] = 0;
+        for (PreparedText *p = r->texts; p < r->texts + RELAY_TEXTS && !s->known[i]; p++) {
+            if (p->known && p->name == t->name && p->begin == s->hops->begin && p->end == s->hops->end &&
+                !strcmp(p->home, s->head.home)) {
+                s->known[i] = p;
+            }
+        }
+        const PreparedText *p = s->known[i];
+        if (!p || s->head.call <= p->call || t->length > p->length || t->length < p->first || t->length < p->least ||
+            t->length + t->rows > p->first + PAGE || (p->least >= 0 && t->rows > TAKEN_BACK)) {
+            return 0;
+        }
+        for (int j = 0; j < i; j++) {
+            if (s->known[j] == p) {
+                return 0;
+            }
+        }
+    }
+    return 1;
+}
+
+static void take_row(int dtype, const uint8_t *from, int n, float *to) {
+    const uint16_t *half = (const uint16_t *)(const void *)from;
+    if (dtype == F32) {
+        memcpy(to, from, 4 * (size_t)n);
+        return;
+    }
+    for (int i = 0; i < n; i++) {
+        if (dtype == BF16) {
+            to[i] = float_of((uint32_t)half[i] << 16);
+        } else {
+            const uint32_t exponent = half[i] >> 10 & 31;
+            const uint32_t sign = (uint32_t)(half[i] >> 15) << 31;
+            const uint32_t rest = half[i] & 1023;
+            to[i] = float_of(sign |
+                             (exponent ? exponent == 31 ? 0x7f800000u | rest << 13 : (exponent + 112) << 23 | rest << 13
+                                       : bits_of((float)rest * 0x1p-24f)));
+        }
+    }
+}
+
+/* Send the results of one step on: its rows are those from `first` on among all that were computed. */
+static void send_on(Relay *r, const RelayStep *s, int first) {
+    const Model *m = r->model;
+    const Workspace *b = &r->b;
+    const int width = width_of(m);
+    const int begin = s->hops->begin;
+    const int own = moe_between(m, begin, s->hops->end);
+    const int rows = s->head.rows;
+    const int last = s->head.hops == 1;
+    const int64_t row_bytes = (int64_t)width * (int64_t)float_bytes(m->dtype);
+    const int64_t picks_before = 2LL * s->head.moe_layers * rows * m->top_k;
+    const int64_t most = (int64_t)sizeof(RelayHead) + s->head.hops * (int64_t)sizeof(RelayHop) +
+                         s->head.texts * (int64_t)sizeof(RelayText) + rows * row_bytes + picks_before +
+                         2LL * own * rows * m->top_k;
+    uint8_t *made = malloc((size_t)most);
+    uint8_t *next = made;
+    if (!made) {
+        refuse(r, &s->head);
+        return;
+    }
+    RelayHead head = s->head;
+    head.kind = last ? RELAY_DONE : RELAY_STEP;
+    head.hops--;
+    head.texts = last ? 0 : head.texts;
+    head.moe_layers += own;
+    memcpy(next, &head, sizeof head);
+    next += sizeof head;
+    if (!last) {
+        memcpy(next, s->hops + 1, sizeof(RelayHop) * (size_t)head.hops);
+        next += sizeof(RelayHop) * (size_t)head.hops;
+        memcpy(next, s->texts, sizeof(RelayText) * (size_t)head.texts);
+        next += sizeof(RelayText) * (size_t)head.texts;
+    }
+    for (int i = first; i < first + rows; i++, next += row_bytes) {
+        put_numbers(m->dtype, next, between_layers(m, b, i), width);
+    }
+    memcpy(next, s->chosen, (size_t)picks_before);
+    next += picks_before;
+    for (int l = begin; l < s->hops->end; l++) {
+        const int32_t *chosen = b->chosen + ((int64_t)m->layers[l].moe * b->count + first) * m->top_k;
+        for (int i = 0; i < rows * m->top_k && m->layers[l].moe >= 0; i++, next += 2) {
+            const int16_t expert = (int16_t)chosen[i];
+            memcpy(next, &expert, 2);
+        }
+    }
+    if (!relay_send(r, last ? head.home : s->hops[1].node, made, next - made)) {
+        refuse(r, &s->head);
+    }
+    free(made);
+}
+
+/* Compute some steps of the same layers together. Returns whether it could. */
+static int compute_steps(Relay *r, RelayStep *steps, int count, int rows) {
+    const Model *m = r->model;
+    Workspace *b = &r->b;
+    const int begin = steps->hops->begin;
+    const int end = steps->hops->end;
+    const int width = width_of(m);
+    if (!meshmoe_fit(b, m, rows, 1)) {
+        return 0;
+    }
+    int at = 0;
+    for (RelayStep *s = steps; s < steps + count; s++) {
+        const uint8_t *given = s->rows;
+        for (int t = 0; t < s->head.texts; t++) {
+            const PreparedText *p = s->known[t];
+            for (int i = 0; i < s->texts[t].rows; i++, at++) {
+                b->rows[at] = p->rows[s->texts[t].length + i - p->first];
+                if (begin) {
+                    take_row(m->dtype, given, width, between_layers(m, b, at));
+                    given += (int64_t)width * (int64_t)float_bytes(m->dtype);
+                } else {
+                    memcpy(&b->rows[at].token, given, 4);
+                    given += 4;
+                    if (b->rows[at].token < 0 || b->rows[at].token >= m->embedding.outputs) {
+                        return 0;
+                    }
+                }
+            }
+        }
+    }
+    return r->run && r->run(r->run_of, b, begin, end) == end;
+}
+
+static int same_layers(const RelayHop *a, const RelayHop *b) { return a->begin == b->begin && a->end == b->end; }
+
+/* Take steps that have arrived and want the same layers, and refuse those that are not plain. Returns how many there are. */
+static int gather_steps(Relay *r, RelayStep *steps, int *rows) {
+    int count = 0;
+    *rows = 0;
+    while (count < RELAY_STEPS) {
+        RelayStep *s = steps + count;
+        pthread_mutex_lock(&r->lock);
+        RelayMessage *m = r->arrived.first;
+        const int is_one = m && read_step(r, m, s);
+        if (m && asks_for(m) == RELAY_EXPERTS) {
+            m = 0; /* its turn comes when these have been computed */
+        }
+        if (is_one && count && (*rows + s->head.rows > RELAY_ROWS || !same_layers(s->hops, steps->hops))) {
+            m = 0; /* the next time */
+        }
+        if (m) {
+            take_first(&r->arrived);
+            r->steps_waiting = r->arrived.count;
+        }
+        if (m && !is_one) { /* for Python, which tells whose fault it is */
+            append(&r->answers, m);
+            r->answers_waiting = r->answers.count;
+        }
+        pthread_mutex_unlock(&r->lock);
+        if (!m) {
+            break;
+        }
+        if (!is_one) {
+            continue;
+        }
+        if (s->head.version != r->version || strcmp(s->hops->node, r->node) || s->hops->begin < 0 ||
+            s->hops->end <= s->hops->begin || s->hops->end > r->model->layer_count || !find_texts(r, s)) {
+            refuse(r, &s->head);
+            free(m);
+            continue;
+        }
+        for (int i = 0; i < s->head.texts; i++) {
+            s->known[i]->call = s->head.call;
+        }
+        *rows += s->head.rows;
+        count++;
+    }
+    return count;
+}
+
+/* Keep what the rows of these layers have chosen: a card holds the experts that are called most. */
+static void note_chosen(Relay *r, const RelayHop *layers) {
+    const int64_t k = r->model->top_k;
+    for (int row = 0; row < r->b.count; row++, r->chosen_rows++) {
+        for (int l = layers->begin; l < layers->end; l++) {
+            const int moe = r->model->layers[l].moe;
+            if (moe >= 0) {
+                memcpy(r->chosen + (moe * RELAY_ROWS + r->chosen_rows % RELAY_ROWS) * k,
+                       r->b.chosen + (moe * r->b.count + row) * k, 4 * (size_t)k);
+            }
+        }
+    }
+}
+
+/* Compute steps that have arrived, and send them on. Returns whether there were any. */
+static int run_steps(Relay *r) {
+    RelayStep steps[RELAY_STEPS];
+    int rows;
+    const int count = gather_steps(r, steps, &rows);
+    const int64_t began = relay_now_ns();
+    const int done = count && compute_steps(r, steps, count, rows);
+    r->computed_ns += relay_now_ns() - began;
+    if (done) {
+        note_chosen(r, steps->hops);
+    }
+    for (int i = 0, first = 0; i < count; first += steps[i++].head.rows) {
+        RelayStep *s = steps + i;
+        for (int t = 0; t < s->head.texts; t++) {
+            PreparedText *p = s->known[t];
+            p->length = s->texts[t].length + (done ? s->texts[t].rows : 0);
+            p->least = p->least < 0 ? p->least : s->texts[t].length;
+        }
+        if (done) {
+            send_on(r, s, first);
+        } else {
+            refuse(r, &s->head);
+        }
+        r->steps += done;
+        free(s->message);
+    }
+    return count > 0;
+}
+
+/* -- single experts -------------------------------------------------------------------------------------------------- */
+
+static int layer_with_experts(const Model *m, int moe) {
+    int at = 0;
+    while (at < m->layer_count && m->layers[at].moe != moe) {
+        at++;
+    }
+    return at < m->layer_count && moe >= 0 ? at : -1;
+}
+
+/* Compute the experts that a message asks for, and send their outputs. Returns whether it asks for any at all. */
+static int serve_experts(Relay *r, const RelayMessage *message) {
+    const Model *m = r->model;
+    const ExpertsHead *h = (const ExpertsHead *)(const void *)message->data;
+    const int at = layer_with_experts(m, h->layer);
+    const int32_t *numbers = (const int32_t *)(const void *)(h + 1);
+    if (h->version != r->version || strcmp(message->sender, h->home)) {
+        refuse(r, (const RelayHead *)(const void *)h);
+        return 1;
+    }
+    if (at < 0 || h->rows < 1 || h->rows > RELAY_ROWS || h->experts < 1 || h->experts > h->pairs ||
+        h->pairs > h->rows * m->top_k) {
+        return 0;
+    }
+    const int32_t *starts = numbers + h->experts;
+    const int32_t *from = starts + h->experts + 1;
+    const uint8_t *rows = (const uint8_t *)(from + h->pairs);
+    const Layer *l = m->layers + at;
+    const int n = expert_hidden(m, l);
+    const int64_t row_bytes = (int64_t)n * (int64_t)float_bytes(m->dtype);
+    if (message->size != rows - message->data + h->rows * row_bytes || starts[0] || starts[h->experts] != h->pairs) {
+        return 0;
+    }
+    const Expert *experts[RELAY_ROWS * CHOSEN_MAX];
+    int here = r->serve && meshmoe_fit(&r->b, m, h->rows, 0);
+    for (int i = 0; i < h->experts; i++) {
+        if (numbers[i] < 0 || numbers[i] >= l->expert_count || starts[i + 1] <= starts[i] || starts[i + 1] > h->pairs) {
+            return 0;
+        }
+        experts[i] = l->experts[numbers[i]];
+        here = here && experts[i];
+    }
+    for (int i = 0; i < h->pairs; i++) {
+        if (from[i] < 0 || from[i] >= h->rows) {
+            return 0;
+        }
+    }
+    const int64_t began = relay_now_ns();
+    for (int i = 0; i < h->rows && here; i++) {
+        float *x = r->b.normed + i * padded(n);
+        take_row(m->dtype, rows + i * row_bytes, n, x);
+        memset(x + n, 0, 4 * (size_t)(padded(n) - n));
+    }
+    const int64_t size = (int64_t)sizeof(RelayHead) + 8 + h->pairs * row_bytes;
+    uint8_t *made = here ? malloc((size_t)size) : 0;
+    if (!made || !r->serve(r->run_of, &r->b, at, experts, starts, h->experts, from, r->b.normed, r->b.outputs)) {
+        free(made);
+        refuse(r, (const RelayHead *)(const void *)h);
+        return 1;
+    }
+    RelayHead head = {RELAY_MAGIC, RELAY_DONE, r->version, h->call, h->pairs, 0, 0, 0, {0}};
+    uint8_t *next = made + sizeof head + 8;
+    for (int i = 0; i < h->pairs; i++, next += row_bytes) {
+        put_numbers(m->dtype, next, r->b.outputs + i * padded(n), n);
+    }
+    const int64_t took = relay_now_ns() - began;
+    memcpy(made, &head, sizeof head);
+    memcpy(made + sizeof head, &took, 8);
+    r->computed_ns += took;
+    r->pairs += h->pairs;
+    relay_send(r, message->sender, made, size); /* if it does not get there, home asks again */
+    free(made);
+    return 1;
+}
+/* The same for the message whose turn it is. Returns whether it was one of these. */
+static int run_experts(Relay *r) {
+    pthread_mutex_lock(&r->lock);
+    RelayMessage *m = r->arrived.first;
+    m = m && asks_for(m) == RELAY_EXPERTS ? take_first(&r->arrived) : 0;
+    r->steps_waiting = r->arrived.count;
+    pthread_mutex_unlock(&r->lock);
+    if (m && !serve_experts(r, m)) { /* for Python, which tells whose fault it is */
+        pthread_mutex_lock(&r->lock);
+        append(&r->answers, m);
+        r->answers_waiting = r->answers.count;
+        pthread_mutex_unlock(&r->lock);
+        return 1;
+    }
+    free(m);
+    return m != 0;
+}
+
+/* -- turns ----------------------------------------------------------------------------------------------------------- */
+
+/* Compute all that has arrived. On the compute thread, while Python is at none of these texts. */
+void meshmoe_relay_run(Relay *r) {
+    while (r->model && (run_experts(r) || run_steps(r))) {
+    }
+}
+
+/* Compute what arrives, until an answer has come or somebody rouses this. On the compute thread, when it has nothing else to do. */
+void meshmoe_relay_wait(Relay *r) {
+    for (int over = 0; !over;) {
+        pthread_mutex_lock(&r->lock);
+        while (!r->roused && !r->answers.first && !(r->model && r->arrived.first)) {
+            pthread_cond_wait(&r->there, &r->lock);
+        }
+        over = r->roused || r->answers.first;
+        r->roused = 0;
+        pthread_mutex_unlock(&r->lock);
+        if (!over) {
+            meshmoe_relay_run(r);
+        }
+    }
+}
+/* The next message that is Python's, or 0; free it with meshmoe_relay_forget. */
+RelayMessage *meshmoe_relay_take(Relay *r) {
+    pthread_mutex_lock(&r->lock);
+    RelayMessage *m = take_first(&r->answers);
+    r->answers_waiting = r->answers.count;
+    pthread_mutex_unlock(&r->lock);
+    return m;
+}
+void meshmoe_relay_forget(RelayMessage *m) { free(m); }

@@ -1,0 +1,318 @@
+"""Finding a mesh on the local network without being told an address: multicast DNS, by the library zeroconf.
+
+Every node announces one service, first as a *candidate* that looks for a mesh itself, then as a member of one. A
+newcomer looks for `LOOK_S`. If it sees a member it joins that member's mesh. If it sees candidates only, boxes were
+switched on together: the one that began to look first starts the mesh (ties by name), and the others wait for it. If it
+sees nobody, it starts one. Who has decided to start says so, and goes first whatever the clocks of others say.
+
+What is heard is a hint from anybody on the network, never trusted: it names addresses to try, and admission decides
+there. A node goes on listening while it serves, and is announced wherever its box is by then: so members find each
+other again that have all moved. Where multicast does not work (another subnet, many container networks), ``--peer``
+does.
+
+zeroconf lives on an event loop and threads of its own; here it is only called from worker threads, with deadlines.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import re
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+import trio
+from zeroconf import Error as ZeroconfError
+from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, ServiceListener, Zeroconf
+
+from meshmoe import __version__
+from meshmoe.core.errors import ConfigError, JoinError
+from meshmoe.core.ids import NodeId, node_id
+from meshmoe.core.messages import OTHERS_MAX, Endpoints, is_address
+from meshmoe.core.token import Contact
+from meshmoe.node.cluster.addresses import LOOPBACK, WILDCARDS, InterfaceKind, endpoints_now, local_addresses
+
+logger = logging.getLogger(__name__)
+
+SERVICE = "_meshmoe._tcp.local."
+LOOK_S = 2.5
+"""A responder may hold an answer back for a second after it has multicast it for somebody else (RFC 6762, 6); the first
+question leaves within 0.12 s, the second a second later."""
+
+CANDIDATE_WAIT_S = 90.0
+"""For the candidate that began first to serve: a slow box imports torch and reads its model in that time."""
+
+FOLLOW_S = 1.0
+"""How often this box's addresses are looked at."""
+
+INTERFACES_MAX = 16
+CALL_S_MAX = 5.0
+SIGHTINGS_MAX = 64
+TEXT_CHARS_MAX = 120
+
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True)
+class DiscoveredNode:
+    """A node that was heard.
+
+    Attributes:
+        node: Its name, as it says.
+        hosts, port: Of its control lane; port 0 for a candidate.
+        model: What its mesh serves; empty for a candidate.
+        mesh: Tells meshes apart; empty for a candidate.
+        software: Its version.
+        needs_token: Whether it admits nobody without one.
+        began_ms: Wall clock when it began to look.
+        begins: Whether it is about to start a mesh.
+    """
+
+    node: NodeId
+    hosts: tuple[str, ...]
+    port: int
+    model: str
+    mesh: str
+    software: str
+    needs_token: bool
+    began_ms: int
+    begins: bool = False
+
+    @property
+    def host(self) -> str:
+        """The first of several."""
+        return self.hosts[0]
+
+    @property
+    def address(self) -> str:
+        """As a person writes it."""
+        return f"{self.host}:{self.port}" if ":" not in self.host else f"[{self.host}]:{self.port}"
+
+    @property
+    def contact(self) -> Contact:
+        """To join through it, or to meet it again."""
+        return Contact(tuple((host, self.port) for host in self.hosts), node=self.node)
+
+
+class Announcement(NamedTuple):
+    """Where a node is announced.
+
+    Attributes:
+        interfaces: IPv4 addresses of this box on whose networks that is done.
+        told: Addresses under which the node can be reached.
+    """
+
+    interfaces: list[str]
+    told: list[str]
+
+
+class Beacon(ServiceListener):
+    """This node's voice and ear; made by `open_beacon`."""
+
+    def __init__(self, node: NodeId, places_now: Callable[[], Announcement]) -> None:
+        self._node = node
+        self._began_ms = began_ms = time.time_ns() // 1_000_000
+        self._listens_since_s = 0.0
+        self._places_now = places_now
+        self._places = places_now()
+        self._moving = trio.Lock()
+        self._port = 0
+        self._said: dict[str, str] = {}
+        # One label of a domain name: at most 63 bytes, and no dots. The node's own name is among the properties.
+        label = re.sub(r"[^a-z0-9-]", "-", node)[:40]
+        self._instance = f"{label}-{began_ms:x}-{secrets.token_hex(3)}.{SERVICE}"
+        self._heard: dict[str, DiscoveredNode] = {}
+        """By instance; written by zeroconf's thread, one assignment at a time."""
+        self._zeroconf: Zeroconf | None = None
+
+    def _start(self) -> None:
+        self._zeroconf = Zeroconf(interfaces=[*self._places.interfaces], ip_version=IPVersion.V4Only)
+        ServiceBrowser(self._zeroconf, SERVICE, self)
+        # The name is one of a kind, so nobody has to be asked whether it is free.
+        self._zeroconf.register_service(self._info(), cooperating_responders=True)
+
+    async def follow(self) -> None:
+        """Be heard, and hear, wherever this box is; until cancelled."""
+        while True:
+            await trio.sleep(FOLLOW_S)
+            await self._move()
+
+    async def _move(self) -> None:
+        """Begin anew if this box has other addresses now."""
+        async with self._moving:
+            places = self._places_now()
+            if places == self._places:
+                return
+            self._places = places
+            await self.close()
+            self._heard.clear()
+            await self.open()
+
+    async def open(self) -> None:
+        """Begin to listen, and to announce this node as a candidate, if multicast can be used on this box."""
+        self._listens_since_s = time.monotonic()
+        try:
+            await _bounded(self._start)
+        except (OSError, ZeroconfError, trio.TooSlowError) as error:
+            logger.warning("no discovery on this network (%s): use --peer", error or type(error).__name__)
+
+    async def announce(self, port: int, model: str, mesh: str, *, needs_token: bool) -> None:
+        """Tell that this node can be joined through."""
+        name = model.encode("utf-8", "replace")[:TEXT_CHARS_MAX].decode("utf-8", "ignore")
+        self._port, self._said = port, {"model": name, "mesh": mesh, "token": str(int(needs_token))}
+        await self._update()
+
+    async def _update(self) -> None:
+        if self._zeroconf is None:
+            return
+        try:
+            await _bounded(partial(self._zeroconf.update_service, self._info()))
+        except (OSError, ZeroconfError, trio.TooSlowError) as error:
+            logger.warning("cannot announce this node on the network: %s", error)
+
+    async def close(self) -> None:
+        """Say goodbye."""
+        zeroconf, self._zeroconf = self._zeroconf, None
+        if zeroconf is not None:
+            with trio.CancelScope(shield=True):
+                await _bounded(zeroconf.close)
+
+    async def find_mesh(self) -> DiscoveredNode | None:
+        """Look for a mesh; None if this node is the one to start it.
+
+        Raises:
+            JoinError: There are several, or the one that was to start it did not.
+        """
+        await self._move()
+        self._said = {}
+        # Counted from the beginning: time in which modules were imported was time to listen.
+        await trio.sleep(max(0.0, LOOK_S - (time.monotonic() - self._listens_since_s)))
+        deadline = trio.current_time() + CANDIDATE_WAIT_S
+        told = False
+        while True:
+            members = [one for one in self._heard.values() if one.port]
+            if members:
+                return _only_mesh(members)
+            first = min(self._heard.values(), key=_seniority, default=None)
+            if first is None or (True, self._began_ms, self._node) < _seniority(first):
+                self._said = {"begins": "1"}
+                await self._update()
+                return None
+            if not told:
+                told = True
+                logger.info("%s at %s looks for a mesh, too, and was first: waiting for it", first.node, first.host)
+            if trio.current_time() > deadline:
+                raise JoinError(
+                    f"{first.node} at {first.host} was to start a mesh but does not: look there, or start one here "
+                    "with --no-discovery"
+                )
+            await trio.sleep(0.1)
+
+    def members(self) -> list[Contact]:
+        """Nodes that can be joined through now, of whatever mesh."""
+        return [one.contact for one in list(self._heard.values()) if one.port]
+
+    def namesake(self) -> DiscoveredNode | None:
+        """A member that has this node's name."""
+        return next((one for one in list(self._heard.values()) if one.port and one.node == self._node), None)
+
+    # zeroconf's listener interface, called on its thread.
+
+    def add_service(self, zc: Zeroconf, type_: str, name: str) -> None:
+        """A service was heard."""
+        if name == self._instance or (len(self._heard) >= SIGHTINGS_MAX and name not in self._heard):
+            return
+        info = ServiceInfo(type_, name)
+        if info.load_from_cache(zc) or info.request(zc, 1000):
+            sighting = read_sighting(info)
+            if sighting is not None:
+                self._heard[name] = sighting
+
+    def update_service(self, zc: Zeroconf, type_: str, name: str) -> None:
+        """A service has changed."""
+        self.add_service(zc, type_, name)
+
+    def remove_service(self, zc: Zeroconf, type_: str, name: str) -> None:
+        """A service says goodbye."""
+        self._heard.pop(name, None)
+
+    def _info(self) -> ServiceInfo:
+        properties = {"node": self._node, "v": __version__, "began": str(self._began_ms), **self._said}
+        addresses = [ipaddress.ip_address(host).packed for host in self._places.told]
+        server = f"{self._instance.removesuffix('.' + SERVICE)}.local."
+        return ServiceInfo(
+            SERVICE, self._instance, addresses=addresses, port=self._port, properties=properties, server=server
+        )
+
+
+def read_sighting(info: ServiceInfo) -> DiscoveredNode | None:
+    """What an announcement says, if it makes sense: it may come from anybody."""
+    try:
+        said = {key.decode(): (value or b"").decode()[:TEXT_CHARS_MAX] for key, value in info.properties.items()}
+        # In the order in which they were told, but loopback's last: they are of use to nodes of the same box.
+        hosts = sorted(info.parsed_addresses(), key=lambda host: ipaddress.ip_address(host).is_loopback)
+        if not hosts or not all(map(str.isprintable, said.values())):
+            return None
+        return DiscoveredNode(
+            node=node_id(said["node"]),
+            hosts=tuple(hosts[: 1 + OTHERS_MAX]),
+            port=info.port or 0,
+            model=said.get("model", ""),
+            mesh=said.get("mesh", ""),
+            software=said.get("v", ""),
+            needs_token=said.get("token") == "1",
+            began_ms=int(said["began"]),
+            begins=said.get("begins") == "1",
+        )
+    except (KeyError, IndexError, ValueError, UnicodeDecodeError, ConfigError):
+        return None
+
+
+def _seniority(sighting: DiscoveredNode) -> tuple[bool, int, str]:
+    return not sighting.begins, sighting.began_ms, sighting.node
+
+
+def _only_mesh(members: list[DiscoveredNode]) -> DiscoveredNode:
+    """The eldest member, if all are of one mesh."""
+    by_mesh = {one.mesh: one for one in sorted(members, key=_seniority, reverse=True)}
+    if len(by_mesh) > 1:
+        found = "; ".join(f"{one.model} (--peer {one.address})" for one in by_mesh.values())
+        raise JoinError(f"there are {len(by_mesh)} meshes on this network: {found}: choose one with --peer")
+    return next(iter(by_mesh.values()))
+
+
+async def _bounded(call: Callable[[], Result]) -> Result:
+    """Run a blocking call of the library in a thread, for a limited time."""
+    with trio.fail_after(CALL_S_MAX):
+        return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
+
+
+def places_now(listen_host: str, advertise: str | None) -> Announcement:
+    """Where a node that listens there is announced at this moment.
+
+    Networks with neighbours only: nobody is found through a tunnel, and on a bridge to containers nobody else's box is.
+    """
+    found = [one for one in local_addresses() if one.is_v4 and one.way is not InterfaceKind.TUNNEL]
+    outside = (
+        [one.host for one in found if one.way is not InterfaceKind.INSIDE] or [one.host for one in found] or [LOOPBACK]
+    )
+    if listen_host not in WILDCARDS:
+        outside = [listen_host] if is_address(listen_host) and ":" not in listen_host else outside
+    told = endpoints_now(Endpoints(listen_host, 0), advertise).hosts
+    return Announcement(outside[:INTERFACES_MAX], [host for host in told if is_address(host)] or outside)
+
+
+@asynccontextmanager
+async def open_beacon(node: NodeId, places_now: Callable[[], Announcement]) -> AsyncIterator[Beacon]:
+    """Announce this node for as long as the block lasts, wherever that can be done."""
+    beacon = Beacon(node, places_now)
+    await beacon.open()
+    try:
+        yield beacon
+    finally:
+        await beacon.close()

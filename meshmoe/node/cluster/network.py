@@ -1,0 +1,227 @@
+"""The parts of a node that join it to its mesh, before it has a model: messages, membership, gossip."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from random import Random
+
+import trio
+
+from meshmoe.core.errors import JoinError, MeshmoeError
+from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Lane
+from meshmoe.custody.messages import CUSTODY_MESSAGES
+from meshmoe.membership.config import PRESETS
+from meshmoe.membership.events import Doubted, MemberChange, MemberDead, MemberLeft, Moved, NameConflict
+from meshmoe.node.cluster.addresses import LOOPBACK, endpoints_now
+from meshmoe.node.cluster.admission_driver import AdmissionDriver
+from meshmoe.node.cluster.compatibility import ModelFingerprint
+from meshmoe.node.cluster.membership_driver import MembershipDriver
+from meshmoe.node.cluster.peers import GossipDriver, Peers
+from meshmoe.node.cluster.security import Security
+from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
+from meshmoe.node.weights.transfer import UnitClient
+from meshmoe.placement.messages import PLAN_MESSAGES
+from meshmoe.remote.calls import CallTable
+from meshmoe.transport.base import EmulatedTransport, Parcel, Transport, next_beat
+from meshmoe.transport.codec import Decoded
+from meshmoe.transport.keyring import Keyring
+from meshmoe.transport.messages import (
+    CallCancel,
+    CallFailed,
+    ExpertCall,
+    ExpertMoved,
+    ExpertReply,
+    PipelineCall,
+    PipelineFailed,
+    PipelineReply,
+    UnitLacking,
+    UnitRequest,
+)
+from meshmoe.transport.messenger import Messenger
+from meshmoe.transport.zmq_transport import open_zmq_transport
+
+logger = logging.getLogger(__name__)
+
+LATER_MESSAGES = (
+    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, UnitRequest),
+    *(ExpertCall, ExpertReply, ExpertMoved, CallFailed, CallCancel, PipelineCall, PipelineReply, PipelineFailed),
+)
+"""Messages that a node can answer only once it has a model."""
+
+ADDRESSES_EVERY_S = 2.0
+"""How often a node looks under which addresses it can be reached."""
+
+
+@asynccontextmanager
+async def open_listening(
+    settings: NodeSettings, generation: int, keyring: Keyring | None, seed: int
+) -> AsyncIterator[tuple[Transport, EmulatedTransport | None]]:
+    """Listen for as long as the block lasts: on the port that was given, else on the usual one, else on free ones.
+
+    Args:
+        settings: Of the node.
+        generation: Of this life.
+        keyring: Of an encrypted mesh.
+        seed: Of emulated links.
+
+    Yields:
+        The transport, and the same where links are emulated.
+
+    Raises:
+        MeshmoeError: The port that was asked for is taken, or no address is to be had.
+    """
+    host, port = settings.listen
+    async with AsyncExitStack() as stack:
+        try:
+            opened = open_zmq_transport(
+                settings.node, generation, host, DEFAULT_PORT if port is None else port, keyring=keyring
+            )
+            transport: Transport = await stack.enter_async_context(opened)
+        except MeshmoeError:
+            if port is not None:
+                raise
+            logger.info("port %d is taken: listening on free ones", DEFAULT_PORT)
+            opened = open_zmq_transport(settings.node, generation, host, 0, keyring=keyring)
+            transport = await stack.enter_async_context(opened)
+        if settings.emulate is None:
+            yield transport, None
+            return
+        emulated = await stack.enter_async_context(settings.emulate(transport, settings.links, seed))
+        yield emulated, emulated
+
+
+class Network:
+    """See the module's text.
+
+    Attributes:
+        endpoints: Where peers reach this node now.
+        messenger: Typed messages in and out.
+        calls: Questions to peers under way.
+        membership: Who is here.
+        admission: Who belongs to the mesh; None in an insecure one.
+        gossip: Who knows what.
+        peers: Both, put into questions.
+        unit_client: Fetches weights.
+        basis: What this node computes with; None until that is known.
+        on_other_model: Told when a member has come back with another model.
+        stop: Ends the node's life, with the reason.
+    """
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        generation: int,
+        transport: Transport,
+        security: Security | None,
+        rng: Random,
+        stop: Callable[[MeshmoeError], None],
+    ) -> None:
+        """Make one.
+
+        Args:
+            settings: Of the node.
+            generation: Of this life.
+            transport: Open.
+            security: The node's keys; None for an insecure mesh.
+            rng: The node's chance.
+            stop: Ends the node's life, when it may not stay.
+        """
+        node, self._advertise, self.stop = settings.node, settings.advertise, stop
+        self.endpoints = endpoints_now(transport.endpoints, settings.advertise)
+        self.messenger, self.calls = Messenger(transport), CallTable()
+        self.membership = MembershipDriver(
+            self.messenger,
+            PRESETS[settings.membership],
+            node,
+            generation,
+            self.endpoints,
+            rng,
+            on_change=self._member_changed,
+            on_conflict=self._name_conflict,
+        )
+        self.basis: ModelFingerprint | None = None
+        self.on_other_model: Callable[[NodeId], object] = lambda _: None
+        self.admission: AdmissionDriver | None = None
+        if security is not None:
+            self.admission = AdmissionDriver(
+                security, self.messenger, self.membership, generation, rng, lambda: self.addresses, stop
+            )
+        self.gossip = GossipDriver(self.messenger, node, generation, rng)
+        self.peers = Peers(node, self.gossip.view, self.gossip.changes, self.membership.machine)
+        self.unit_client = UnitClient(self.messenger, self.calls, self.peers.observe_transfer)
+        transport.on_lost(self._connection_lost)
+        for message_type in LATER_MESSAGES:
+            self.messenger.on(message_type, self._not_yet)
+
+    @property
+    def addresses(self) -> list[tuple[str, int]]:
+        """Where other boxes may reach this node, best first."""
+        return [(host, self.endpoints.control_port) for host in self.endpoints.hosts]
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        async with trio.open_nursery() as nursery:
+            for part in (self.messenger, self.membership, self.gossip, self.admission):
+                if part is not None:
+                    nursery.start_soon(part.run, name=type(part).__name__)
+            nursery.start_soon(self._part_from_others)
+            while True:
+                await next_beat(ADDRESSES_EVERY_S)
+                self.follow_addresses()
+
+    def follow_addresses(self) -> None:
+        """Tell the others if this box has other addresses now."""
+        now = endpoints_now(self.messenger.transport.endpoints, self._advertise)
+        # Without a network nobody could be told; and the old addresses may be back in a moment.
+        if now != self.endpoints and now.host != LOOPBACK:
+            logger.info("this box is at %s now", ", ".join(now.hosts))
+            self.endpoints = now
+            self.membership.feed(Moved(now))
+
+    async def _part_from_others(self) -> None:
+        """Go on without members that have come back with another model, or compute otherwise."""
+        while True:
+            for node, view in list(self.gossip.view.nodes.items()):
+                if node == self.peers.node or view.info is None or self.basis is None:
+                    continue
+                difference = self.basis.difference(view.info)
+                if difference is not None:
+                    logger.warning("%s %s: the two go on apart", node, difference)
+                    self.messenger.parted[node] = view.generation
+                    self.membership.part(node, view.generation)
+                    if view.info.model_digest != self.basis.model_digest:
+                        self.on_other_model(node)
+            await self.gossip.changes.wait()
+
+    def _connection_lost(self, peer: NodeId, lane: Lane) -> None:
+        """What was asked over a broken connection may not have arrived: ask elsewhere now, not at the deadline."""
+        if lane is Lane.DATA:
+            self.calls.fail_peer(peer, "has lost its connection")
+            self.membership.feed(Doubted(peer))
+
+    def _member_changed(self, change: MemberChange) -> None:
+        if isinstance(change, MemberDead | MemberLeft):
+            how = "died" if isinstance(change, MemberDead) else "left"
+            self.calls.fail_peer(change.member.node, how)
+        self.gossip.feed(change)
+
+    def _name_conflict(self, conflict: NameConflict) -> None:
+        if conflict.yields:
+            address = conflict.other.endpoints.address()
+            self.stop(JoinError(f"another node named {conflict.node} lives at {address}: this one stops"))
+        else:
+            logger.warning("two nodes are named %s: give one another name", conflict.node)
+
+    def _not_yet(self, parcel: Parcel, decoded: Decoded) -> None:
+        """Until a node has its model, whoever asks for more hears so at once; its `Worker` answers from then on."""
+        match decoded.message:
+            case ExpertCall(id=call):
+                failed = CallFailed(id=call, reason="stopping", text="not serving yet")
+                self.messenger.try_post(parcel.sender, Lane.DATA, failed)
+            case PipelineCall(id=call, home=home):
+                self.messenger.try_post(NodeId(home), Lane.DATA, PipelineFailed(id=call, reason="busy"))
+            case UnitRequest(id=call, unit=unit):
+                self.messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=call, unit=unit))

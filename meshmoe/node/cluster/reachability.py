@@ -1,0 +1,89 @@
+"""Whether anything listens where a peer should be: plain TCP tells at once what ZeroMQ would retry for ever."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Sequence
+
+import trio
+
+from meshmoe.core.errors import JoinError
+from meshmoe.core.ids import NodeId
+from meshmoe.core.resources import with_zone
+from meshmoe.core.token import Contact
+
+CONNECT_TIMEOUT_S = 5.0
+
+
+async def check_peers(node: NodeId, peers: Sequence[Contact], own: set[tuple[str, int]], *, member: bool) -> None:
+    """Find out early what would keep a node from joining; the mesh decides later.
+
+    Args:
+        node: Its name.
+        peers: To join through.
+        own: Addresses of this node itself, where nothing listens yet.
+        member: Whether it has been in a mesh, and may take its place again.
+
+    Raises:
+        JoinError: Nothing listens at any of them, or the first that does is known to have this node's name.
+    """
+    problems: list[str] = []
+    for peer in peers:
+        if not own.isdisjoint(peer.addresses):
+            return
+        there, closed = await first_open(peer.addresses)
+        if there is None:
+            problems += closed
+            continue
+        if peer.node == node and not member:
+            raise JoinError(f"{there[0]}:{there[1]} refused: {name_taken(node)}")
+        return
+    raise JoinError("cannot join: " + "; ".join(problems))
+
+
+def name_taken(node: str) -> str:
+    """What a newcomer is told whose name a member has."""
+    return f"a node named {node} is in the mesh already: choose another with --name"
+
+
+async def first_open(addresses: Sequence[tuple[str, int]]) -> tuple[tuple[str, int] | None, list[str]]:
+    """The first of several addresses, tried side by side, where something listens; else what is wrong with each."""
+    addresses = [(one, port) for host, port in addresses for one in with_zone(host)]
+    found: list[tuple[str, int]] = []
+    problems: dict[tuple[str, int], str] = {}
+
+    async def knock(address: tuple[str, int]) -> None:
+        problem = await _knock(*address)
+        if problem is None:
+            found.append(address)
+            nursery.cancel_scope.cancel()
+        else:
+            problems[address] = problem
+
+    async with trio.open_nursery() as nursery:
+        for address in addresses:
+            nursery.start_soon(knock, address)
+    return found[0] if found else None, [problems[address] for address in addresses if address in problems]
+
+
+async def _knock(host: str, port: int) -> str | None:
+    """What is wrong with an address; None where something listens."""
+    try:
+        with trio.fail_after(CONNECT_TIMEOUT_S):
+            stream = await trio.open_tcp_stream(host, port)
+            await stream.aclose()
+    except trio.TooSlowError:
+        return f"no answer from {host}:{port} within {CONNECT_TIMEOUT_S:.0f} s: check the address and the firewall"
+    except socket.gaierror as error:
+        if error.errno == socket.EAI_AGAIN:
+            return f"{host}:{port}: the name {host} cannot be looked up now: check the network, or give an IP address"
+        return f"{host}:{port}: there is no host named {host}: check the name, or give an IP address"
+    except UnicodeError:
+        return f"{host}:{port}: {host!r} cannot be a host name: check it, or give an IP address"
+    except OSError as error:
+        # A name with several addresses gives no number: trio has tried them all.
+        if error.errno in (errno.ECONNREFUSED, None):
+            return f"nothing listens on {host}:{port}: is `meshmoe join` running there?"
+        return f"no way to {host}:{port} ({error.strerror}): check the address and this box's network"
+    return None

@@ -1,0 +1,181 @@
+"""A node's key pair and what it keeps of its mesh: two files in the state directory, readable by its user alone.
+
+``node.key`` is made at the first start and stays: it is who this node is. ``mesh.msgpack`` has the mesh's secret and
+the member list; with it, a node comes back into its mesh without a token.
+"""
+
+from __future__ import annotations
+
+import logging
+import stat
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from meshmoe.admission.member_list import AdmissionRecord, MemberList, MemberListState, MeshSecret, new_secret
+from meshmoe.core.errors import ConfigError, MeshmoeError, should_log
+from meshmoe.core.files import decode_text, write_whole
+from meshmoe.core.ids import NodeId
+from meshmoe.node.paths import MESH_FILE
+from meshmoe.transport.keyring import KEY_BYTES, KeyPair, Keyring, new_key_pair
+
+logger = logging.getLogger(__name__)
+
+KEY_FILE = "node.key"
+
+_PRIVATE = 0o600
+
+
+class Security:
+    """Who this node is, and who belongs to its mesh.
+
+    Attributes:
+        keyring: What the transport reads.
+        member_list: None as long as the node belongs to no mesh.
+    """
+
+    def __init__(self, node: NodeId, directory: Path, heard_now: Callable[[NodeId], bool] = lambda _: False) -> None:
+        """Read the files, and make the key pair if there is none.
+
+        Args:
+            node: This one.
+            directory: Its state directory.
+            heard_now: See `meshmoe.admission.member_list.MemberList`.
+
+        Raises:
+            ConfigError: The key pair cannot be read or kept.
+        """
+        self._node = node
+        self._path = directory / MESH_FILE
+        self.write_failures = 0
+        self.keyring = Keyring(own_key_pair(directory))
+        self.member_list: MemberList | None = None
+        self._heard_now = heard_now
+        state = self._read()
+        if state is not None:
+            self.member_list = self._make_member_list(state)
+            self.update_keyring()
+
+    @property
+    def key(self) -> bytes:
+        """This node's public key."""
+        return self.keyring.own.public
+
+    @property
+    def members(self) -> list[NodeId]:
+        """Of the mesh, this node among them."""
+        return list(self.member_list.records) if self.member_list is not None else []
+
+    def begin(self) -> MemberList:
+        """Belong to a mesh: the one that was kept, or a new one that this node founds."""
+        if self.member_list is None:
+            self.member_list = self._make_member_list(MemberListState(new_secret()))
+        record = self.member_list.records.get(self._node)
+        if record is None or record.key != self.key:
+            self.member_list.admit_without_token(self._node, self.key, time.time_ns() // 1_000_000)
+        self.update_keyring()
+        return self.member_list
+
+    def _make_member_list(self, state: MemberListState) -> MemberList:
+        return MemberList(state, lambda node: node == self._node or self._heard_now(node))
+
+    def forget_mesh(self) -> None:
+        """Belong to no mesh any more, at the next start; blocks."""
+        self.member_list = None
+        with suppress(OSError):
+            self._path.unlink(missing_ok=True)
+
+    def adopt(self, secret: MeshSecret, member: AdmissionRecord) -> None:
+        """Take up what a member has told with its welcome: go over to its mesh, or catch up with a rotation."""
+        known = self.member_list.records.get(NodeId(member.node)) if self.member_list is not None else None
+        if self.member_list is None or (
+            (known is None or known.key != member.key) and secret != self.member_list.secret
+        ):
+            self.member_list = self._make_member_list(MemberListState(secret))
+        elif secret.rank > self.member_list.secret.rank:
+            self.member_list.adopt(secret)
+        self.member_list.admit(member)
+        self.update_keyring()
+
+    def update_keyring(self) -> None:
+        """Make the keyring what the member list says."""
+        assert self.member_list is not None
+        self.keyring.assign({node: record.key for node, record in self.member_list.records.items()})
+
+    def key_at(self, host: str, port: int) -> bytes | None:
+        """The key of the member that was last known to listen there."""
+        for node, endpoints in self.member_list.contacts.items() if self.member_list is not None else ():
+            if endpoints.control_port == port and host in endpoints.hosts:
+                return self.keyring.key_of(node)
+        return None
+
+    def write(self) -> None:
+        """Keep the list on disk; blocks. A failure is logged and counted: the node then needs a token to come back."""
+        if self.member_list is None:
+            return
+        try:
+            write_whole(self._path, msgspec.msgpack.encode(self.member_list.state), _PRIVATE)
+        except MeshmoeError as error:
+            self.write_failures += 1
+            if should_log(self.write_failures):
+                logger.error(
+                    "the member list of the mesh cannot be kept (%d times so far): %s", self.write_failures, error
+                )
+
+    def _read(self) -> MemberListState | None:
+        try:
+            return msgspec.msgpack.decode(self._path.read_bytes(), type=MemberListState)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            logger.warning("%s cannot be read (%s): joining anew needs a token", self._path, error.strerror)
+        except (msgspec.MsgspecError, ValueError):
+            logger.warning("%s is damaged and set aside: joining anew needs a token", self._path)
+        return None
+
+
+def name_in_mesh(directory: Path) -> NodeId | None:
+    """The name under which the owner of a state directory belongs to its mesh; None if that cannot be told."""
+    try:
+        state = msgspec.msgpack.decode((directory / MESH_FILE).read_bytes(), type=MemberListState)
+        own = bytes.fromhex(decode_text((directory / KEY_FILE).read_bytes()))[:KEY_BYTES]
+    except (OSError, msgspec.MsgspecError, ValueError):
+        return None
+    return next((NodeId(record.node) for record in state.records if record.key == own), None)
+
+
+def own_key_pair(directory: Path) -> KeyPair:
+    """Read the key pair in a state directory, and make one if there is none.
+
+    Raises:
+        ConfigError: It cannot be read or kept.
+    """
+    path = directory / KEY_FILE
+    try:
+        mode = path.stat().st_mode
+        if mode & 0o077:
+            logger.warning("%s could be read by others (mode %o): closed now", path, stat.S_IMODE(mode))
+            path.chmod(_PRIVATE)
+        content = bytes.fromhex(decode_text(path.read_bytes()))
+        if len(content) != 2 * KEY_BYTES:
+            raise ValueError("wrong length")
+        return KeyPair(content[:KEY_BYTES], content[KEY_BYTES:])
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        raise ConfigError(f"the key of this node cannot be read: {path}: {error.strerror}") from error
+    except ValueError:
+        raise ConfigError(
+            f"{path} is no key of a node: put it back from a backup, or delete it and join anew with a token"
+        ) from None
+    pair = new_key_pair()
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_whole(path, (pair.public + pair.secret).hex().encode(), _PRIVATE)
+    except (MeshmoeError, OSError) as error:
+        reason = f"{path.parent}: {error.strerror}" if isinstance(error, OSError) else error
+        raise ConfigError(f"the key of this node cannot be kept: {reason}; --state names its directory") from error
+    return pair

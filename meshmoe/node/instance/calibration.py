@@ -1,0 +1,188 @@
+"""How fast this box computes, measured on what it holds, and what asking a peer takes besides: for plans, and peers.
+
+Single experts; and experts of one layer after the other, and whole layers, as they are read when it serves: an expert
+that is called again and again comes from the processor's caches, twice as fast as from memory.
+
+The shortest of many calls counts, from several moments: a box that starts or takes in weights is busy, and whatever
+else it does makes a call longer, never shorter.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+import time
+from collections import Counter, defaultdict, deque
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import suppress
+from itertools import pairwise
+from statistics import median
+from typing import NamedTuple
+
+import torch
+import trio
+
+from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.ids import ExpertId
+from meshmoe.engine.engine import Engine
+from meshmoe.engine.generation import GenerationStats
+from meshmoe.engine.kvcache.blocks import NoBlocksError, Row
+from meshmoe.engine.remote_interface import PipelineError
+from meshmoe.engine.runtime.job import Job, Priority
+from meshmoe.node.cluster.peers import Peers
+from meshmoe.remote.client import Client
+
+logger = logging.getLogger(__name__)
+
+TRIES = 7
+MOMENTS = 3
+PAUSE_S = 0.3
+"""Between the moments."""
+
+FILLING_S = 10.0
+"""How long the first measurement waits at most for a whole layer."""
+
+AGAIN_S = (0.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0)
+"""Pauses before each whole measurement: a large model keeps boxes busy for minutes before each holds its part."""
+
+TOKENS = 5
+"""For which layers are computed at each moment."""
+
+ROWS = 16
+"""Rows of a prompt that each expert is timed with."""
+
+LAYERS_MAX = 8
+"""Layers that are timed at once: more than caches hold, and a moment's wait for whoever asks meanwhile."""
+
+PEERS_MAX = 4
+CALL_S_MAX = 1.0
+"""Whom a node asks to find out what calls take, and how long it waits."""
+
+
+class ExpertTimes(NamedTuple):
+    """From the shortest calls.
+
+    Attributes:
+        call_s: A whole call of one expert for one row, with its way into the compute thread and back.
+        byte_s: Each byte of experts that are read from memory, for one row.
+        layer_s: A whole layer for one row; infinite where none is whole here.
+        gpu_byte_s: Each byte of experts on a card, for one row; infinite where there are none.
+        row_byte_s: The same for each of many rows, wherever it is faster.
+    """
+
+    call_s: float
+    byte_s: float
+    layer_s: float = math.inf
+    gpu_byte_s: float = math.inf
+    row_byte_s: float = math.inf
+
+    def least(self, other: ExpertTimes) -> ExpertTimes:
+        """The shorter of each: of two measurements, that at which the box did less besides."""
+        return ExpertTimes(*map(min, self, other))
+
+
+async def measurements(engine: Engine, peers: Peers, client: Client) -> AsyncIterator[ExpertTimes]:
+    """The times as they become known better, the last ones after some minutes; asks peers for experts meanwhile."""
+    while not engine.pool.used_bytes:
+        await peers.wait_changed()
+    with trio.move_on_after(FILLING_S):
+        while not whole_run(engine):
+            await peers.wait_changed()
+    best, gpu, pauses_s = None, engine.backend.gpu is not None, deque(AGAIN_S)
+    while (due := bool(pauses_s)) or gpu:
+        await trio.sleep(pauses_s.popleft() if due else AGAIN_S[-1])
+        if gpu and engine.backend.gpu is None:  # another box, so to speak
+            best, gpu, due, pauses_s = None, False, True, deque(AGAIN_S[1:])
+        if not due or not engine.pool.used_bytes:
+            continue
+        try:
+            times = await measure_experts(engine)
+        except (MeshmoeError, NoBlocksError, MemoryError, PipelineError) as error:
+            # An expert was dropped meanwhile, the box is busy, or its card has failed.
+            logger.info("the time of an expert was not measured: %s", error)
+            continue
+        best = times if best is None else times.least(best)
+        logger.debug("here a layer takes %.3g ms, an expert %.3g ms", 1e3 * best.layer_s, 1e3 * best.call_s)
+        yield best
+        await time_calls(engine, peers, client)
+
+
+async def time_calls(engine: Engine, peers: Peers, client: Client) -> None:
+    """Ask near peers for an expert each, some times: plans know what calls take before a text needs them."""
+    held = {peer: expert for expert, names in peers.view.holder_map().items() for peer in names if peer != peers.node}
+    hidden = torch.zeros(1, int(engine.model.config.hidden_size), dtype=engine.model.dtype)
+    for peer in peers.nearest_first(held)[:PEERS_MAX] * TRIES:
+        with trio.move_on_after(CALL_S_MAX), suppress(MeshmoeError):
+            await client.recompute(peer, held[peer], hidden)
+
+
+async def measure_experts(engine: Engine) -> ExpertTimes:
+    """Measure on the layer of which most experts are resident; there must be one at least. Takes about a second."""
+    resident = engine.pool.experts()
+    ((layer, _),) = Counter(expert.layer for expert in resident).most_common(1)
+    index = next(expert.index for expert in resident if expert.layer == layer)
+    hidden = torch.zeros(1, int(engine.model.config.hidden_size), dtype=engine.model.dtype)
+    best = ExpertTimes(math.inf, math.inf)
+    run = whole_run(engine)[:LAYERS_MAX]
+    for moment in range(MOMENTS):
+        if moment:
+            await trio.sleep(PAUSE_S)
+        for _ in range(TRIES):
+            began_s = time.perf_counter()
+            await engine.compute_experts(layer, [(index, [0])], hidden, decode=False, deadline=math.inf)
+            best = best._replace(call_s=min(best.call_s, time.perf_counter() - began_s))
+        best = best.least(await engine.compute.run(Priority.PREFILL, _read_experts, engine))
+        if run:
+            layer_s = await engine.compute.run(Priority.PREFILL, _compute_run, engine, run)
+            best = best._replace(layer_s=min(best.layer_s, layer_s))
+    return best
+
+
+def whole_run(engine: Engine) -> range:
+    """The longest run of layers all of whose experts are here."""
+    counts = Counter(expert.layer for expert in engine.pool.weights())
+    lacks = [moe >= 0 and counts[moe] < engine.model.layers[moe].n_experts for moe in engine.backend.sizes.moe]
+    ends = [-1, *(at for at, lack in enumerate(lacks) if lack), len(lacks)] if engine.model.divisible else [-1, 0]
+    return max((range(before + 1, end) for before, end in pairwise(ends)), key=len)
+
+
+def _read_experts(_: Job, engine: Engine) -> ExpertTimes:
+    """Those of bytes; on the compute thread."""
+    sizes, placed = engine.pool.experts(), engine.backend.placed
+    there, here = ([expert for expert in sizes if (expert in placed) == on_gpu] for on_gpu in (True, False))
+    (byte_s, row_s), (gpu_byte_s, gpu_row_s) = (_byte_times(engine, some, sizes) for some in (here, there))
+    return ExpertTimes(math.inf, byte_s, math.inf, gpu_byte_s, min(row_s, gpu_row_s))
+
+
+def _byte_times(engine: Engine, some: Collection[ExpertId], sizes: Mapping[ExpertId, int]) -> tuple[float, float]:
+    """Seconds a byte for as many experts as a token calls, the median of some layers: for one row, for each of many."""
+    by_layer, took_s = defaultdict[int, list[ExpertId]](list), [(math.inf, math.inf)] * (not some)
+    for expert in some:
+        by_layer[expert.layer].append(expert)
+    hidden = torch.zeros(ROWS, int(engine.model.config.hidden_size), dtype=engine.model.dtype)
+    for layer, experts in random.sample(sorted(by_layer.items()), min(LAYERS_MAX, len(by_layer))):
+        called, each_s = random.sample(experts, min(len(experts), engine.backend.sizes.top_k)), list[float]()
+        for count in (1, ROWS):
+            rows, held = engine.prepare_call(layer, [(expert.index, []) for expert in called], hidden[:count])
+            began = time.perf_counter()
+            engine.backend.serve(layer, held, rows, hidden[:count])
+            each_s.append((time.perf_counter() - began) / sum(sizes[expert] for expert in called) / count)
+        took_s.append((each_s[0], each_s[1]))
+    return median(one for one, _ in took_s), median(many for _, many in took_s)
+
+
+def _compute_run(job: Job, engine: Engine, run: range) -> float:
+    """Seconds a layer for one token, the median of several; on the compute thread."""
+    parts, sizes = engine.backend, engine.backend.sizes
+    batch, text, took_s = parts.batch(job), parts.sequence(), list[float]()
+    try:
+        for token in range(TOKENS):
+            hidden = torch.randn(1, sizes.hidden).to(sizes.dtype)  # each calls other experts
+            row = Row(text, token % sizes.vocabulary, GenerationStats(), logits=False)
+            batch.compute_layers([row], run.start, run.stop, [hidden])
+            took_s.append(batch.computed_s / len(run))
+    finally:
+        batch.close()
+        text.close()
+    return median(took_s)

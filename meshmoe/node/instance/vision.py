@@ -1,0 +1,208 @@
+"""How a node sees: the model's tower is loaded when the first picture comes, and remembers what it has read lately."""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from itertools import islice
+from pathlib import Path
+
+import torch
+import trio
+from msgspec.structs import replace
+from safetensors import SafetensorError
+from safetensors.torch import load, save
+
+from meshmoe.core.errors import CheckpointError, MeshmoeError, NotReadyError, PeerError, RequestError
+from meshmoe.core.files import write_whole
+from meshmoe.engine.generation import GenerationRequest, PromptImage
+from meshmoe.engine.kvcache.disk import KvDisk
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.formats.tensors import SINGLE_FILE, TensorFiles
+from meshmoe.model.store.source import WeightSource
+from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder, unsupported_reason
+from meshmoe.model.vision.encoder_unit import ENCODER_BYTES_MAX, unpack_encoder
+from meshmoe.model.vision.mmproj import Mmproj, encoder_directory, find_mmproj
+from meshmoe.node.cluster.network import Network
+from meshmoe.transport.messages import CHUNK_BYTES
+
+logger = logging.getLogger(__name__)
+
+ENCODER = "tower"
+"""Its directory in a store."""
+
+KEPT = "pictures"
+"""Beside the directory of keys and values."""
+
+REMEMBERED_BYTES = 256 << 20
+"""Of pictures, in memory and on the disk; the last one is remembered however large it is."""
+
+
+class VisionService:
+    """See the module. Computes in threads, one picture at a time; its methods are for the trio thread.
+
+    Attributes:
+        blindness: Why the model sees nothing here; empty if it does.
+        places: Below which addresses requests may name pictures.
+    """
+
+    def __init__(
+        self,
+        source: WeightSource,
+        model: LoadedModel,
+        fetch: Callable[[Path], Awaitable[None]],
+        kept: KvDisk | None = None,
+        places: Sequence[str] = (),
+    ) -> None:
+        """Make them.
+
+        Args:
+            source: The model's files.
+            model: What reads the pictures.
+            fetch: Has the tower's unit put into a file, for nodes without these files.
+            kept: Where keys and values outlive the node, and then what was read of pictures does, too.
+            places: See above.
+        """
+        self._source, self._fetch, self._kept, self.places = source, fetch, kept, places
+        self._mmproj: Mmproj | None = None
+        try:
+            self._mmproj = find_mmproj(source) if isinstance(source, Checkpoint) else None
+            self.unsupported_reason = "" if self._mmproj else unsupported_reason(source)
+        except CheckpointError as error:
+            self.unsupported_reason = str(error)
+        if not self.unsupported_reason and model.native is None:
+            self.unsupported_reason = "this model's eyes are not supported where transformers' modules compute its text"
+        if not self.unsupported_reason and model.gpus and model.config.model_type == "gemma4_text":
+            self.unsupported_reason = "this model's eyes are not supported on cards: start the node with --device cpu"
+        self._device = "cuda" if model.gpus and torch.cuda.is_available() else "cpu"
+        self._encoder: VisionEncoder | None = None
+        self._looks: OrderedDict[bytes, PreparedImage] = OrderedDict()
+        """The longest unused first."""
+        self._looking, self._reading = trio.CapacityLimiter(1), trio.CapacityLimiter(1)
+
+    async def mark(self) -> str:
+        """What the model's chat template writes for a picture."""
+        return (await self._open()).mark
+
+    async def look(self, data: bytes) -> PreparedImage:
+        """Take a picture up, so far that it is known what stands for it in a prompt.
+
+        Args:
+            data: Its file.
+
+        Raises:
+            RequestError: It is none, or too large.
+        """
+        vision_encoder, digest = await self._open(), await trio.to_thread.run_sync(lambda: sha256(data).digest())
+        found = self._looks.pop(digest, None)
+        if found is None:
+            found = await trio.to_thread.run_sync(
+                vision_encoder.look, data, limiter=self._looking, abandon_on_cancel=True
+            )
+        self._looks[digest] = found
+        held_bytes = sum(look.size_bytes for look in self._looks.values())
+        while held_bytes > REMEMBERED_BYTES and len(self._looks) > 1:
+            held_bytes -= self._looks.popitem(last=False)[1].size_bytes
+        return found
+
+    def place(self, request: GenerationRequest, looks: Sequence[PreparedImage]) -> GenerationRequest:
+        """Put pictures into a request whose prompt ends with them and what is said of them.
+
+        Raises:
+            RequestError: The prompt has not as many as they need.
+        """
+        assert self._encoder is not None
+        token, wanted = self._encoder.token, sum(look.row_count for look in looks)
+        places = [at for at, one in enumerate(request.prompt_ids) if one == token]
+        if len(places) < wanted:
+            raise RequestError("messages: the pictures do not fit into this chat", param="messages")
+        places = places[len(places) - wanted :]
+        rest, positions = iter(places), self._encoder.positions(request.prompt_ids, places, looks)
+        whole = self._encoder.whole
+        images = tuple(PromptImage(look=one, places=tuple(islice(rest, one.row_count)), whole=whole) for one in looks)
+        turned = None if positions is None else positions.to(torch.int32).numpy()
+        return replace(request, pictures=images, positions=turned)
+
+    async def read(self, images: Sequence[PromptImage]) -> None:
+        """Have what the text model reads of pictures."""
+        for image in images:
+            if image.look.rows is None:
+                vision_encoder = await self._open()
+                await trio.to_thread.run_sync(
+                    self._read, vision_encoder, image.look, limiter=self._reading, abandon_on_cancel=True
+                )
+
+    def _read(self, vision_encoder: VisionEncoder, look: PreparedImage) -> None:
+        """In a thread: from the disk, if it is there, which takes milliseconds."""
+        if self._kept is None or look.rows is not None:
+            vision_encoder.read(look)
+            return
+        name = sha256(self._kept.model.encode() + look.digest).hexdigest()
+        file = self._kept.directory.parent / KEPT / f"{name}.safetensors"
+        with suppress(OSError, SafetensorError, KeyError):
+            rows = load(file.read_bytes())["rows"]
+            if len(rows) == look.row_count:
+                look.rows, look.inputs = rows, {}
+                file.touch()
+                return
+        rows = vision_encoder.read(look)
+        with suppress(OSError, MeshmoeError):  # a full disk, say: it is read anew then
+            file.parent.mkdir(mode=0o700, exist_ok=True)
+            write_whole(file, save({"rows": rows}), 0o600)
+            files = sorted(file.parent.iterdir(), key=lambda one: one.stat().st_mtime)
+            held_bytes = sum(one.stat().st_size for one in files)
+            for old in files[:-1]:
+                if held_bytes > REMEMBERED_BYTES:
+                    held_bytes -= old.stat().st_size
+                    old.unlink()
+
+    async def _open(self) -> VisionEncoder:
+        async with self._looking:
+            if self._encoder is None:
+                source = self._source
+                if self._mmproj is not None:
+                    assert isinstance(source, Checkpoint)
+                    directory = await trio.to_thread.run_sync(encoder_directory, self._mmproj, source)
+                    files = TensorFiles(directory)
+                elif isinstance(source, Checkpoint):
+                    directory, files = source.directory, source.files
+                else:
+                    directory = await self._fetched()
+                    files = TensorFiles(directory)
+                self._encoder = await trio.to_thread.run_sync(VisionEncoder, directory, files, self._device)
+            return self._encoder
+
+    async def _fetched(self) -> Path:
+        """A directory of the store with the tower, which comes from a peer once."""
+        place = self._source.directory / ENCODER
+        if not (place / SINGLE_FILE).is_file():
+            received = place / "received"
+            place.mkdir(exist_ok=True)
+            await self._fetch(received)
+            await trio.to_thread.run_sync(unpack_encoder, received, self._source.directory)
+        return place
+
+
+async def fetch_encoder(network: Network, file: Path) -> None:
+    """Have the tower's unit come from the nearest peer that has the model's files.
+
+    Raises:
+        NotReadyError: There is none now.
+    """
+    for peer in network.peers.nearest_first(network.peers.serving()):
+        try:
+            with file.open("wb") as out:
+                for offset in range(0, ENCODER_BYTES_MAX, CHUNK_BYTES):
+                    piece = await network.unit_client.fetch_encoder_piece(peer, offset)
+                    await trio.to_thread.run_sync(out.write, piece)
+                    if len(piece) < CHUNK_BYTES:
+                        break
+        except PeerError as error:
+            logger.info("fetching the tower: %s", error)
+        else:
+            return
+    raise NotReadyError("no node that is here has what this model sees with: start one that has the model's files")

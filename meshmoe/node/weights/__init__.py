@@ -1,0 +1,1 @@
+"""Transfers weights from peers and from the hub."""

@@ -1,0 +1,483 @@
+"""Weights and files between peers, piece by piece: `UnitClient` fetches them, `UnitServer` reads them from this disk,
+and `UnitIntake` does what custody asks for about experts.
+
+Every piece is fetched by `UnitClient.fetch_piece`, from a peer or from the hub. A few are on their way at once (the
+*credit*), enough to keep the link busy over a round trip, and they are stored in order: so what is on disk can be
+continued, by another peer and after a restart. `UnitClient.fetch` brings in what a node needs before it can serve,
+custody everything else.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+import trio
+
+from meshmoe.core.errors import CheckpointError, MeshmoeError, PeerError, WireError, should_log
+from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.messages import Lane
+from meshmoe.custody.events import (
+    CustodyEvent,
+    OnDisk,
+    PieceArrived,
+    PieceFailed,
+    RequestPiece,
+    UnitFailed,
+    UnitLoaded,
+    UnitOpened,
+)
+from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.unit_names import UnitName
+from meshmoe.node.weights.hub_units import HubUnits, TransferTimes, open_hub_units
+from meshmoe.remote.calls import CallTable
+from meshmoe.transport.base import Parcel, start_unless_closed
+from meshmoe.transport.codec import Decoded, Frame
+from meshmoe.transport.messages import CHUNK_BYTES, Unit, UnitChunk, UnitLacking, UnitRequest
+from meshmoe.transport.messenger import Messenger
+
+logger = logging.getLogger(__name__)
+
+CREDIT = 4
+"""Requests in flight: 4 MiB outstanding fill 500 Mbit/s at 60 ms."""
+
+PIECE_TIMEOUT_S = 20.0
+"""Silence after which a peer is given up: a 1 MiB piece behind three others on 2 Mbit/s still comes in time."""
+
+ROUNDS_MAX = 3
+"""How often all peers are tried before a fetch fails."""
+
+SEND_TIMEOUT_S = 30.0
+"""How long a piece may wait for room in the asker's queue; the asker asks again if it still wants it."""
+
+SERVED_MAX = 32
+"""Pieces that are read and sent at once."""
+
+WAITING_MAX = 512
+"""Requests that are taken on, half of them from one peer."""
+
+
+@dataclass(slots=True)
+class Transfer:
+    """A unit on its way in, for the status."""
+
+    unit: UnitName
+    peer: NodeId
+    done_bytes: int
+    total_bytes: int
+
+
+class UnitClient:
+    """Fetches units from peers."""
+
+    def __init__(
+        self, messenger: Messenger, calls: CallTable, observe_rate: Callable[[NodeId, int, float], None]
+    ) -> None:
+        """Make one; ``observe_rate`` is told peer, bytes and seconds of each transfer worth measuring."""
+        self._messenger = messenger
+        self._calls = calls
+        self._observe_rate = observe_rate
+        self.transfers: dict[UnitName, Transfer] = {}
+        self._pace = TransferTimes()
+        self._hub: HubUnits | None = None
+        self._hub_sought = False
+        messenger.on(UnitChunk, lambda parcel, decoded: self._settle(parcel.sender, decoded))
+        messenger.on(UnitLacking, lambda parcel, decoded: self._settle(parcel.sender, decoded))
+
+    def _settle(self, sender: NodeId, decoded: Decoded) -> None:
+        message = decoded.message
+        assert isinstance(message, UnitChunk | UnitLacking)
+        if not self._calls.settle(message.id, sender, decoded):
+            self._messenger.faults["late_replies"] += 1
+
+    async def fetch_bytes(self, peer: NodeId, unit: UnitName, size_bytes: int) -> bytes:
+        """Fetch a small unit into memory (the manifest, before there is a store to put it in).
+
+        Raises:
+            PeerError: The peer lacks it, is silent, or says that it has another size.
+        """
+        offsets = range(0, size_bytes, CHUNK_BYTES)
+        return b"".join([await self._piece_of_peer(peer, unit, offset, size_bytes) for offset in offsets])
+
+    async def enable_hub(self, source: WeightSource, origin: str) -> None:
+        """Have weights come from the hub, too, if the mesh's model is from one and this node has not all of it."""
+        if not origin or self._hub_sought or not isinstance(source, PartialStore):
+            return
+        self._hub_sought = True
+        try:
+            self._hub = await trio.to_thread.run_sync(open_hub_units, origin, source, abandon_on_cancel=True)
+        except (MeshmoeError, OSError) as error:
+            logger.info("weights come from peers alone: %s", error)
+
+    def disable_hub(self) -> None:
+        """Ask it for nothing more."""
+        self._hub = None
+
+    async def fetch_encoder_piece(self, peer: NodeId, offset: int) -> Frame:
+        """Fetch one piece of the tower from a peer; the last one is shorter, since no manifest tells the size.
+
+        Raises:
+            PeerError: The peer lacks it, is silent, or answers another question.
+        """
+        return await self._piece_of_peer(peer, UnitName("tower"), offset, None)
+
+    async def fetch_piece(self, peer: NodeId, unit: UnitName, offset: int, total_bytes: int) -> Frame:
+        """Fetch one piece (`CHUNK_BYTES`, or what is left) of a unit whose size is known, from a peer or the hub.
+
+        Raises:
+            PeerError: The peer lacks the unit, is silent, or answers another question.
+        """
+        piece = await self._piece_of_hub(unit, offset, total_bytes)
+        return piece if piece is not None else await self._piece_of_peer(peer, unit, offset, total_bytes)
+
+    async def _piece_of_hub(self, unit: UnitName, offset: int, total_bytes: int) -> Frame | None:
+        """Fetch a piece from the hub; None if a peer is expected to send it sooner, or the hub fails."""
+        if self._hub is None or self._hub.pace.expected_s() >= self._pace.expected_s():
+            return None
+        piece = await self._hub.read(unit, offset, min(CHUNK_BYTES, total_bytes - offset))
+        if piece is None:
+            self.disable_hub()
+        return piece
+
+    async def _piece_of_peer(self, peer: NodeId, unit: UnitName, offset: int, total_bytes: int | None) -> Frame:
+        with self._pace.measured():
+            call = self._calls.open(peer)
+            try:
+                with trio.fail_after(PIECE_TIMEOUT_S):
+                    request = UnitRequest(id=call.id, unit=wire_unit(unit), offset=offset, length=CHUNK_BYTES)
+                    await self._messenger.send(peer, Lane.BULK, request)
+                    return _check(await call.answer(), peer, unit, offset, total_bytes)
+            except trio.TooSlowError:
+                raise PeerError(f"{peer} sent nothing of {unit} for {PIECE_TIMEOUT_S:.0f} s") from None
+            finally:
+                self._calls.end(call.id)
+
+    async def fetch(self, store: PartialStore, unit: UnitName, peers: Callable[[], Sequence[NodeId]]) -> None:
+        """Fetch a unit into the store, trying peers in turn; digest verified.
+
+        Args:
+            store: Where it goes; a part of it that is there already is not fetched again.
+            unit: What to fetch.
+            peers: Who may have it, best first; asked anew before every attempt.
+
+        Raises:
+            PeerError: Nobody had it, or nobody's bytes had the right digest.
+            CapacityError: The disk is full.
+        """
+        problem = "no peer has it"
+        for _ in range(ROUNDS_MAX):
+            for peer in peers():
+                try:
+                    await self._fetch_into(store, unit, peer)
+                except PeerError as error:
+                    problem = str(error)
+                    logger.info("fetching %s from %s: %s", unit, peer, problem)
+                else:
+                    return
+            await trio.sleep(0.5)
+        raise PeerError(f"{unit} could not be fetched from any peer: {problem}")
+
+    async def _fetch_into(self, store: PartialStore, unit: UnitName, peer: NodeId) -> None:
+        begin_bytes = await trio.to_thread.run_sync(store.begin, unit)
+        total_bytes = store.unit_bytes(unit)
+        self.transfers[unit] = transfer = Transfer(unit, peer, begin_bytes, total_bytes)
+        offsets, stored = iter(range(begin_bytes, total_bytes, CHUNK_BYTES)), trio.lowlevel.ParkingLot()
+        began_s, peer_s, peer_bytes = trio.current_time(), 0.0, 0
+        problems: list[MeshmoeError] = []
+
+        async def fetch_pieces() -> None:
+            """Fetch the next piece that nobody fetches yet, and store it after those before it, again and again."""
+            nonlocal peer_s, peer_bytes
+            try:
+                for offset in offsets:
+                    piece = await self._piece_of_hub(unit, offset, total_bytes)
+                    if piece is None:  # as `fetch_piece`, but with an eye on the peer's rate
+                        piece = await self._piece_of_peer(peer, unit, offset, total_bytes)
+                        peer_s, peer_bytes = trio.current_time() - began_s, peer_bytes + len(piece)
+                    while transfer.done_bytes < offset:
+                        await stored.park()
+                    await trio.to_thread.run_sync(store.append, unit, offset, piece)
+                    transfer.done_bytes += len(piece)
+                    stored.unpark_all()
+            except MeshmoeError as error:
+                problems.append(error)
+                nursery.cancel_scope.cancel()
+
+        try:
+            async with trio.open_nursery() as nursery:
+                for _ in range(CREDIT):
+                    nursery.start_soon(fetch_pieces)
+            if problems:
+                raise problems[0]
+            await trio.to_thread.run_sync(store.finish, unit)
+        except WireError:
+            if not problems:
+                self.disable_hub()  # the digest is wrong: should the hub have sent something else
+            raise
+        finally:
+            del self.transfers[unit]
+        if peer_bytes >= CHUNK_BYTES // 2 and peer_s > 0:
+            self._observe_rate(peer, peer_bytes, peer_s)
+
+
+def _check(answer: Decoded, peer: NodeId, unit: UnitName, at: int, total_bytes: int | None) -> Frame:
+    """The piece in an answer, if it is the one that was asked for."""
+    message = answer.message
+    if isinstance(message, UnitLacking):
+        raise PeerError(f"{peer} does not have {unit}")
+    assert isinstance(message, UnitChunk)
+    if message.offset != at or message.unit != wire_unit(unit) or len(answer.payload) != 1:
+        raise WireError(f"{peer} answered another question than for {unit} at {at}")
+    if total_bytes is not None and message.total_bytes != total_bytes:
+        raise WireError(f"{peer} says that {unit} has {message.total_bytes} bytes, not {total_bytes}")
+    piece = answer.payload[0]
+    if len(piece) != min(CHUNK_BYTES, message.total_bytes - at):
+        raise WireError(f"{peer} sent {len(piece)} bytes of {unit} at {at}, not what was asked for")
+    return piece
+
+
+class UnitServer:
+    """Serves pieces of units."""
+
+    def __init__(self, messenger: Messenger, source: WeightSource) -> None:
+        self._messenger, self._source = messenger, source
+        self._turns = trio.CapacityLimiter(SERVED_MAX)
+        self._serving: Counter[NodeId] = Counter()
+        self._nursery: trio.Nursery | None = None
+        self.sent_bytes = 0
+        messenger.on(UnitRequest, self._accept)
+
+    async def run(self) -> None:
+        """Own the tasks that serve, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            await trio.sleep_forever()
+
+    def _accept(self, parcel: Parcel, decoded: Decoded) -> None:
+        request = decoded.message
+        assert isinstance(request, UnitRequest)
+        try:
+            unit = unit_name(request.unit)
+        except WireError:
+            self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
+            raise
+        if self._nursery is None or not self._source.has_unit(unit):
+            self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
+        elif self._serving.total() >= WAITING_MAX or 2 * self._serving[parcel.sender] >= WAITING_MAX:
+            self._messenger.faults["bulk_busy"] += 1  # not answered: the asker's deadline brings it back
+        else:
+            self._serving[parcel.sender] += 1
+            start_unless_closed(self._nursery, self._serve, parcel.sender, request, unit)
+
+    async def _serve(self, peer: NodeId, request: UnitRequest, unit: UnitName) -> None:
+        try:
+            async with self._turns:
+                total_bytes = self._source.unit_bytes(unit)
+                piece = await trio.to_thread.run_sync(self._source.read_unit, unit, request.offset, request.length)
+                chunk = UnitChunk(id=request.id, unit=request.unit, offset=request.offset, total_bytes=total_bytes)
+                with trio.fail_after(SEND_TIMEOUT_S):
+                    self.sent_bytes += await self._messenger.send(peer, Lane.BULK, chunk, piece)
+        except CheckpointError as error:  # deleted or damaged since it was looked up
+            logger.warning("cannot serve %s to %s: %s", unit, peer, error)
+            self._messenger.try_post(peer, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
+        except (PeerError, trio.TooSlowError):
+            self._messenger.faults["bulk_unsent"] += 1
+        finally:
+            self._serving[peer] -= 1
+            if not self._serving[peer]:
+                del self._serving[peer]
+
+
+def unit_name(unit: Unit) -> UnitName:
+    """The checked name of what a peer asks for.
+
+    Raises:
+        WireError: There can be no such unit.
+    """
+    return UnitName(unit.kind, unit.name, unit.layer, unit.index)
+
+
+def wire_unit(unit: UnitName) -> Unit:
+    """The name as it travels."""
+    return Unit(unit.kind, unit.name, unit.layer, unit.index)
+
+
+Step = Callable[[], Awaitable[None]]
+
+
+class UnitIntake:
+    """Carries out what custody asks for about experts' weights: look, fetch a piece, append it, load it, let it be.
+
+    Custody decides (`meshmoe.custody.intake`), this class does: pieces are fetched side by side, but their outcomes are
+    told, and what concerns one expert's unit on disk is done, in the order in which it was asked for. (Requests may
+    overtake each other, and so may answers; custody takes only the piece that comes next, and would wait for the others
+    in vain.) Outcomes go back to custody as events. The disk is only touched in threads.
+    """
+
+    def __init__(
+        self,
+        source: WeightSource,
+        pool: ExpertPool,
+        unit_client: UnitClient,
+        load_expert: Callable[[WeightSource, ExpertId], Expert],
+        feed: Callable[[CustodyEvent], None],
+    ) -> None:
+        """Make one.
+
+        Args:
+            source: This node's disk.
+            pool: Where loaded experts go.
+            unit_client: Fetches pieces.
+            load_expert: Reads one, ready to compute; on any thread.
+            feed: Takes what becomes of it.
+        """
+        self._source = source
+        self._pool = pool
+        self._unit_client = unit_client
+        self._load_expert = load_expert
+        self._feed = feed
+        self._steps: dict[ExpertId, deque[Step]] = {}
+        self._pieces: dict[tuple[ExpertId, int], Frame] = {}
+        self._told: dict[ExpertId, trio.Event] = {}
+        """Set when the outcome of the last piece asked for has been told; for each expert with pieces on their way."""
+        self._nursery: trio.Nursery | None = None
+        self._on_disk = frozenset[ExpertId]()
+        self._failures = 0
+        """Since an expert was loaded: custody tries again, for as long as the disk is full."""
+
+    async def run(self) -> None:
+        """Own the tasks, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            await trio.sleep_forever()
+
+    def on_disk(self) -> OnDisk:
+        """Which experts this node's disk has."""
+        store = self._source
+        self._on_disk = store.stored_experts() if isinstance(store, PartialStore) else frozenset(store.experts())
+        return OnDisk(self._on_disk)
+
+    def open(self, expert: ExpertId) -> None:
+        """Answered by `UnitOpened` or `UnitFailed`."""
+        self._then(expert, lambda: self._open(expert))
+
+    def request(self, asked: RequestPiece) -> None:
+        """Answered by `PieceArrived` or `PieceFailed`."""
+        assert self._nursery is not None
+        before, told = self._told.get(asked.expert), trio.Event()
+        self._told[asked.expert] = told
+        start_unless_closed(self._nursery, self._fetch, asked, before, told)
+
+    def store(self, expert: ExpertId, offset: int) -> None:
+        """Append the piece that has arrived."""
+        piece = self._pieces.pop((expert, offset))
+        self._then(expert, lambda: self._append(expert, offset, piece))
+
+    def forget_piece(self, expert: ExpertId, offset: int) -> None:
+        """A piece that arrived is not wanted, or is stored by now."""
+        self._pieces.pop((expert, offset), None)
+
+    def load(self, expert: ExpertId) -> None:
+        """Answered by `UnitLoaded` or `UnitFailed`."""
+        self._then(expert, lambda: self._load(expert))
+
+    def abandon(self, expert: ExpertId) -> None:
+        """No more of it is wanted; what is on disk stays for a later attempt."""
+        self._unit_client.transfers.pop(UnitName.of_expert(expert), None)
+
+    # -- one step after the other ------------------------------------------------------------
+
+    def _then(self, expert: ExpertId, step: Step) -> None:
+        if expert in self._steps:
+            self._steps[expert].append(step)
+            return
+        assert self._nursery is not None
+        self._steps[expert] = deque([step])
+        start_unless_closed(self._nursery, self._drain, expert)
+
+    async def _drain(self, expert: ExpertId) -> None:
+        steps = self._steps[expert]
+        try:
+            while steps:
+                await steps.popleft()()
+        finally:
+            del self._steps[expert]
+
+    async def _open(self, expert: ExpertId) -> None:
+        unit = UnitName.of_expert(expert)
+        try:
+            total_bytes = self._source.unit_bytes(unit)
+            if self._source.has_expert(expert):
+                offset = total_bytes
+            elif isinstance(self._source, PartialStore):
+                offset = await trio.to_thread.run_sync(self._source.begin, unit)
+                self._unit_client.transfers[unit] = Transfer(unit, NodeId(""), offset, total_bytes)
+            else:
+                raise CheckpointError(f"expert {expert} is not in {self._source.directory}")
+        except MeshmoeError as error:
+            self._failed(expert, error)
+        else:
+            self._feed(UnitOpened(expert, offset, total_bytes))
+
+    async def _fetch(self, asked: RequestPiece, before: trio.Event | None, told: trio.Event) -> None:
+        """Fetch a piece; say what came of it after all pieces asked for ``before``."""
+        unit, expert = UnitName.of_expert(asked.expert), asked.expert
+        transfer = self._unit_client.transfers.get(unit)
+        if transfer is not None:
+            transfer.peer = asked.peer
+        outcome: CustodyEvent
+        piece: Frame | None = None
+        try:
+            piece = await self._unit_client.fetch_piece(asked.peer, unit, asked.offset, self._source.unit_bytes(unit))
+            outcome = PieceArrived(expert, asked.peer, asked.offset, len(piece))
+        except PeerError as error:
+            logger.info("fetching %s from %s: %s", unit, asked.peer, error)
+            outcome = PieceFailed(expert, asked.peer)
+        if before is not None:
+            await before.wait()
+        if piece is not None:
+            self._pieces[expert, asked.offset] = piece
+        self._feed(outcome)
+        told.set()
+        if self._told.get(expert) is told:
+            del self._told[expert]
+
+    async def _append(self, expert: ExpertId, offset: int, piece: Frame) -> None:
+        unit = UnitName.of_expert(expert)
+        assert isinstance(self._source, PartialStore)
+        try:
+            await trio.to_thread.run_sync(self._source.append, unit, offset, piece)
+        except MeshmoeError as error:
+            # The unit is then short, and loading it fails: from there custody begins again with what is on disk.
+            logger.warning("storing %s: %s", unit, error)
+        else:
+            transfer = self._unit_client.transfers.get(unit)
+            if transfer is not None:
+                transfer.done_bytes = offset + len(piece)
+
+    async def _load(self, expert: ExpertId) -> None:
+        unit = UnitName.of_expert(expert)
+        self._unit_client.transfers.pop(unit, None)
+        try:
+            if not self._source.has_expert(expert) and isinstance(self._source, PartialStore):
+                await trio.to_thread.run_sync(self._source.finish, unit)
+                self._on_disk |= {expert}  # a look at thousands takes milliseconds
+                self._feed(OnDisk(self._on_disk))
+            self._pool.add(expert, await trio.to_thread.run_sync(lambda: self._load_expert(self._source, expert)))
+        except MeshmoeError as error:
+            self._unit_client.disable_hub()  # should it have sent something else
+            self._failed(expert, error)
+        else:
+            self._failures = 0
+            self._feed(UnitLoaded(expert))
+
+    def _failed(self, expert: ExpertId, error: MeshmoeError) -> None:
+        self._failures += 1
+        if should_log(self._failures):
+            logger.warning("expert %s cannot be brought in (%d times so far): %s", expert, self._failures, error)
+        self._feed(self.on_disk())  # a damaged unit is deleted
+        self._feed(UnitFailed(expert, str(error)))

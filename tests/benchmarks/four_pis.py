@@ -1,0 +1,50 @@
+"""``python -m tests.benchmarks.four_pis``: what a token of Qwen3-30B-A3B takes on four Raspberry Pis.
+
+By the planner's own measure, from the memory speed that the boxes' maker states, links of 0.3 ms and 1 Gbit/s, and what
+a call takes beside its link: nothing, or as much as plans reckon with.
+"""
+
+from dataclasses import replace
+from unittest import mock
+
+import numpy as np
+
+from meshmoe.core.config import parse_profile
+from meshmoe.node.paths import read_data_file
+from meshmoe.placement import mesh as costs
+from meshmoe.placement.token_time import token_times
+from tests.placement.meshes import agreed_on, graph_of, model_of
+
+PIS, RTT_MS = 4, 0.3
+HEAD_BYTES = 175_000_000  # 151,936 tokens of 2,048 numbers, in 4.5 bits
+CALLS_MS = {"free": 0.0, "as planned": 2e3 * costs.HOP_S}
+
+
+def main():
+    pi = parse_profile(*read_data_file("nodes", "pi5-8gb", "PROFILE"))
+    model = replace(model_of("Qwen3-30B"), head_bytes=HEAD_BYTES)
+    layers, experts = model.expert_bytes.shape
+    graph = graph_of(
+        model, "pi " * PIS, [pi.parsed_capacity().resolve(model.total_bytes) / model.total_bytes] * PIS, RTT_MS
+    )
+    for name in graph:
+        machine = graph.nodes[name]["box"]
+        graph.nodes[name]["box"] = replace(machine, read_s=1 / pi.memory_rate_bytes_per_s)
+    who = np.arange(PIS)[:, None, None]
+    spread = np.broadcast_to(np.arange(experts) % PIS == who, (PIS, layers, experts))
+    chain = np.broadcast_to((np.arange(layers) * PIS // layers)[:, None] == who, (PIS, layers, experts))
+    print("| calls | each a quarter of the layers, ms | of every layer's experts, ms | agreed, ms | tokens a second |")
+    print("|---|---|---|---|---|")
+    for words, call_ms in CALLS_MS.items():
+        with mock.patch.object(costs, "HOP_S", call_ms / 2e3):
+            mesh = costs.mesh_of(model, graph, prompt_rows=0.0)
+            held = chain, spread, agreed_on(graph, model).held()
+            ms = [1e3 * float(token_times(mesh, one).token_s.mean()) for one in held]
+        print(
+            f"| {words}, {call_ms:.2g} ms | {' | '.join(f'{one:.0f}' for one in ms)} | {1e3 / min(ms):.1f} |",
+            flush=True,
+        )
+
+
+if __name__ == "__main__":
+    main()

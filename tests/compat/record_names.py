@@ -1,0 +1,63 @@
+"""Record the public names of a release: ``python -m tests.compat.record_names CHECKOUT > tests/compat/COMMIT.txt``.
+
+Each line is a module, then its names: ``NAME``, ``Class.attribute`` or ``function(parameter,...)``.
+"""
+
+import ast
+import sys
+from pathlib import Path
+
+FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+
+
+def assigned(node):
+    targets = node.targets if isinstance(node, ast.Assign) else [node.target] if isinstance(node, ast.AnnAssign) else []
+    names = (part for target in targets for part in ast.walk(target) if isinstance(part, ast.Name))
+    return [name.id for name in names if isinstance(name.ctx, ast.Store)]
+
+
+def signature(function):
+    decorators = " ".join(map(ast.unparse, function.decorator_list))
+    if any(word in decorators for word in ("property", ".setter", "command(", "group(")):
+        return function.name
+    names = [argument.arg for argument in (*function.args.args, *function.args.kwonlyargs)]
+    return f"{function.name}({','.join(name for name in names if name not in ('self', 'cls') and name[0] != '_')})"
+
+
+def members(cls):
+    kind = " ".join(map(ast.unparse, cls.bases + cls.decorator_list))
+    fields = [name for node in cls.body if isinstance(node, ast.AnnAssign) for name in assigned(node)]
+    if "TypedDict" in kind:
+        return
+    if "dataclass" in kind or "NamedTuple" in kind:
+        yield f"{'__init__' if 'dataclass' in kind else '__new__'}({','.join(fields)})"
+    for node in cls.body:
+        yield from assigned(node)
+        if isinstance(node, FUNCTIONS):
+            yield signature(node)
+            for part in ast.walk(node):
+                stored = isinstance(part, ast.Attribute) and isinstance(part.ctx, ast.Store)
+                if stored and ast.unparse(part.value) == "self":
+                    yield part.attr
+
+
+def is_public(name):
+    return not name.startswith("_") or name.startswith(("__init__(", "__new__("))
+
+
+def public_names(source):
+    for node in ast.parse(source).body:
+        yield from filter(is_public, assigned(node))
+        if isinstance(node, FUNCTIONS) and is_public(node.name):
+            yield signature(node)
+        if isinstance(node, ast.ClassDef) and is_public(node.name):
+            yield node.name
+            yield from (f"{node.name}.{member}" for member in members(node) if is_public(member))
+
+
+if __name__ == "__main__":
+    root = Path(sys.argv[1])
+    for path in sorted((root / "meshmoe").rglob("*.py")):
+        module = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+        if not module.endswith("__main__"):
+            sys.stdout.write(" ".join([module, *dict.fromkeys(public_names(path.read_text()))]) + "\n")

@@ -1,0 +1,142 @@
+"""Programs written against a release keep working."""
+
+import ast
+import dataclasses
+import inspect
+import subprocess
+import sys
+from functools import cache, reduce
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from meshmoe.compat.renamed import MODULES
+from meshmoe.core.config import parse_profile
+from meshmoe.core.errors import ConfigError
+
+RELEASED = {
+    module: names for module, *names in map(str.split, Path(__file__).with_name("8900a2f.txt").read_text().splitlines())
+}
+
+
+@cache
+def instance_attributes(cls):
+    """Names that a class annotates or assigns, which need not exist on the class itself."""
+    if not cls.__module__.startswith("meshmoe"):
+        return set()
+    tree = next(node for node in syntax_of(cls.__module__).body if getattr(node, "name", "") == cls.__name__)
+    stored = (node for node in ast.walk(tree) if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store))
+    return {node.attr for node in stored} | set(inspect.get_annotations(cls))
+
+
+@cache
+def syntax_of(module):
+    return ast.parse(inspect.getsource(sys.modules[module]))
+
+
+def is_kept(module, entry):
+    name, is_function, parameters = entry.removesuffix(")").partition("(")
+    *owners, last = name.split(".")
+    owner = reduce(lambda found, part: getattr(found, part, None), owners, module)
+    if owner is None:
+        return False
+    if not hasattr(owner, last):
+        last = getattr(inspect.getattr_static(owner, last, None), "current", last)
+        return bool(owners) and not is_function and any(last in instance_attributes(cls) for cls in owner.__mro__)
+    if not parameters:
+        return True
+    function = getattr(owner, last)
+    released_of = {new: old for old, new in getattr(function, "released_keywords", {}).items()}
+    wanted = parameters.split(",")
+    accepted = [released_of.get(one, one) for one in inspect.signature(function).parameters]
+    return [one for one in accepted if one in wanted] == wanted
+
+
+def test_every_released_module_name_and_parameter_is_kept():
+    assert sum(map(len, RELEASED.values())) > 5000
+    lost = [
+        f"{module}: {entry}"
+        for module, entries in RELEASED.items()
+        for loaded in [import_module(module)]
+        for entry in entries
+        if not is_kept(loaded, entry)
+    ]
+    assert not lost, "add renamed names to meshmoe/compat/renamed.py:\n" + "\n".join(lost)
+
+
+def test_a_moved_module_is_the_module_that_replaced_it():
+    for released, current in MODULES.items():
+        if not current.startswith(f"{released}."):
+            assert import_module(released) is import_module(current)
+
+
+def test_released_names_work_in_a_fresh_process():
+    program = """
+from meshmoe.core.box import *
+import meshmoe.core.box
+from meshmoe.core import box, resources
+assert descriptors_to_be_had is resources.descriptor_limit and box is resources is meshmoe.core.box
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
+
+
+def test_a_moved_module_runs_as_a_script(tmp_path):
+    (tmp_path / "current_script.py").write_text("import sys; print(__name__, *sys.argv[1:])")
+    program = """
+import runpy
+from meshmoe.compat.renamed import MODULES
+MODULES["meshmoe.script"] = "current_script"
+runpy.run_module("meshmoe.script", run_name="__main__")
+"""
+    done = subprocess.run([sys.executable, "-c", program, "x"], cwd=tmp_path, capture_output=True, timeout=120)
+    assert done.stdout == b"__main__ x\n", done.stderr
+
+
+def test_assigning_a_released_name_changes_the_current_one(monkeypatch):
+    monkeypatch.setattr("meshmoe.engine.card_engine.CARD_ROWS_MAX", 7)
+    monkeypatch.setattr("meshmoe.model.hub.require_room", print)
+    assert import_module("meshmoe.engine.backends.native.gpu").GPU_ROWS_MAX == 7
+    assert import_module("meshmoe.model.hub.download").require_disk_space is print
+
+
+def test_released_keywords_and_attributes():
+    from meshmoe.placement.mesh import Box, Machine
+
+    machine = Box(100, card_bytes=40)
+    assert type(machine) is Machine
+    assert (machine.gpu_bytes, machine.card_bytes) == (40, 40)
+    assert dataclasses.replace(machine, card_bytes=50).gpu_bytes == 50
+    with pytest.raises(TypeError, match="cart_bytes"):
+        Box(100, cart_bytes=40)
+
+
+def test_a_subclass_may_override_a_released_method():
+    from meshmoe.native.matrix import Matrix
+
+    class Mine(Matrix):
+        def let_go(self):
+            return "mine"
+
+    assert Mine.release_pages(None) == "mine"
+
+
+def test_profiles_take_both_spellings():
+    released = parse_profile('card = "19GB"\ncard_rate = "1GB/s"', "a.toml")
+    assert released == parse_profile('gpu = "19GB"\ngpu_rate = "1GB/s"', "a.toml")
+    assert released.gpu_bytes == released.card_bytes == 19_000_000_000
+    with pytest.raises(ConfigError, match="keep only gpu"):
+        parse_profile('card = "19GB"\ngpu = "1GB"', "a.toml")
+
+
+def test_help_shows_the_standard_spelling_and_the_released_one_still_parses():
+    from meshmoe.cli.join import join
+    from meshmoe.lab.bench.command import bench
+
+    shown = CliRunner().invoke(join, ["--help"]).output
+    assert "--images-from" in shown
+    assert "--pictures-from" not in shown
+    assert join.make_context("join", ["--pictures-from", "x"]).params["images_from"] == ("x",)
+    assert "  card " not in CliRunner().invoke(bench, ["--help"]).output
+    assert bench.commands["card"].callback is bench.commands["gpu"].callback

@@ -1,0 +1,166 @@
+"""Each way in which a card divides a pass has the library's bits: published shapes made small, on emulated cards."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from dataclasses import replace
+
+import pytest
+import torch
+
+from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.generation import GenerationStats
+from meshmoe.engine.kvcache.blocks import Row
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.bench.gpu import _Alone, equal_shares, fill, model_differences, resident_pool
+from meshmoe.lab.emulation.gpu import EmulatedGpu
+from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _attention, _experts, _norms, make_random_gguf
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.native.library import ThreadPool
+from tests.engine.test_batch import digests_of
+from tests.engine.test_gpu_backend import loaded
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("g++") is None, reason="emulated cards need g++")]
+
+DECODE = ([1], [1], [3], [1, 1], [1] * 4, [2, 1, 7], [1] * 16)
+"""Passes: the rows of each text."""
+
+
+def small_model(tmp_path, weights, hidden=256, heads=4, head_dim=64, experts=8, **how):
+    settings = {
+        "attention.head_count": heads,
+        "attention.head_count_kv": 1,
+        "attention.key_length": head_dim,
+        "attention.value_length": head_dim,
+        "expert_count": experts,
+        "expert_used_count": 2,
+        "expert_feed_forward_length": hidden,
+    }
+    shape = replace(
+        GGUF_SHAPES["qwen3-30b"],
+        vocabulary=272,
+        hidden=hidden,
+        settings={**GGUF_SHAPES["qwen3-30b"].settings, **settings},
+        attention=_attention(hidden, heads * head_dim, head_dim, heads * head_dim)
+        | _norms(attn_q_norm=head_dim, attn_k_norm=head_dim),
+        experts=_experts(experts, hidden, hidden) | _norms(attn_norm=hidden, ffn_norm=hidden),
+    )
+    checkpoint = Checkpoint.open(make_random_gguf(tmp_path / "small.gguf", shape, weights, 1))
+    model = load_model(checkpoint, **how)
+    return model.native, resident_pool(model, checkpoint)
+
+
+def outputs(residents, passes, kv_bytes=16 << 20):
+    rng = random.Random(3)
+    with ThreadPool(1) as threads:
+        engine = NativeBackend(residents, None, kv_bytes, threads)
+        batch, texts = engine.batch(_Alone()), [engine.sequence() for _ in range(16)]
+        for counts in passes:
+            rows = [
+                Row(text, rng.randrange(3, 272), GenerationStats(), logits=at == count - 1)
+                for text, count in zip(texts, counts, strict=False)
+                for at in range(count)
+            ]
+            yield torch.cat([batch.forward(rows).ravel(), batch.outcome().ravel()])
+        batch.close()
+
+
+def different(model, pool, gpu, passes, **sizes):
+    """The passes whose bits are not the processor's."""
+    residents = GpuResidentExperts(model, pool, equal_shares(model, 4 << 30, gpu))
+    while fill(residents):
+        pass
+    ours = outputs(residents, passes, **sizes)
+    theirs = outputs(ResidentExperts(model, pool), passes, **sizes)
+    return [counts for counts, *pair in zip(passes, ours, theirs, strict=True) if not torch.equal(*pair)]
+
+
+def card_of(multiprocessors, shared_kib, *, early=True):
+    gpu = EmulatedGpu()
+    gpu.driver.multiprocessors, gpu.driver.shared_bytes = multiprocessors, shared_kib << 10
+    if not early:
+        gpu.driver.launch_early = None
+    return gpu
+
+
+@pytest.mark.parametrize(("weights", "hidden"), [("Q4_K_M", 256), ("MXFP4", 352)])
+@pytest.mark.parametrize(("multiprocessors", "shared_kib"), [(132, 227), (28, 99), (2, 99), (2, 64)])
+def test_gpus_of_any_size(weights, hidden, multiprocessors, shared_kib, tmp_path):
+    """Q4_K_M has two kinds in a launch; rows of 352 end within a run of blocks."""
+    gpu = card_of(multiprocessors, shared_kib, early=shared_kib > 99)
+    assert different(*small_model(tmp_path, weights, hidden), gpu, [*DECODE, [70], [1]]) == []
+
+
+@pytest.mark.parametrize(("heads", "head_dim", "multiprocessors"), [(6, 128, 1), (2, 256, 132), (4, 192, 3)])
+def test_long_texts_are_shared_among_blocks(heads, head_dim, multiprocessors, tmp_path):
+    """Keys and values come in pieces, and drafts cross the end of a chunk."""
+    model = small_model(tmp_path, "MXFP4", 64, heads, head_dim)
+    passes = [[255], [1], [1], [253], [4], [1], [1, 1]]
+    assert different(*model, card_of(multiprocessors, 99), passes) == []
+
+
+def test_prompts_with_keys_and_values_in_eight_bits(tmp_path):
+    model = small_model(tmp_path, "MXFP4", 64, kv_cache_type="q8_0")
+    assert different(*model, card_of(4, 99), [[70], [1], [40, 3]]) == []
+
+
+@pytest.mark.parametrize("weights", ["published", "4bit"])
+def test_a_dense_model(weights, tmp_path):
+    """It has no router, and all rows go to all slices."""
+    model, pool = loaded("llama", tmp_path, weights=weights)
+    assert different(model.native, pool, card_of(2, 99), [[1], [3, 1], [40]]) == []
+
+
+@pytest.mark.parametrize("experts", [8, 200])
+def test_experts_that_were_guessed_wrong_are_computed_again(experts, tmp_path, monkeypatch):
+    gpu = card_of(4, 99)
+    kernels = gpu.kernels
+
+    def guessing_wrong(names, source):
+        return kernels(names, "#define GUESS(score) -(score)\n" * ("norm_and_score_" in names) + source)
+
+    monkeypatch.setattr(gpu, "kernels", guessing_wrong)
+    model, before = small_model(tmp_path, "MXFP4", 64, experts=experts), gpu.count("launches")
+    assert different(*model, gpu, [[1]] * 4) == []
+    assert gpu.count("launches") - before == 4 * (7 + 5), "seven for a layer; two copies, two norms and the head"
+
+
+def test_experts_that_move_to_free_places_keep_their_weights(tmp_path):
+    model, pool = small_model(tmp_path, "MXFP4", 64, experts=40)
+    residents = GpuResidentExperts(model, pool, equal_shares(model, 1 << 30, gpu := card_of(4, 99)))
+    (there,) = residents.gpus
+    while fill(residents):
+        pass
+    free_bytes = gpu.free_bytes()
+    there._drop(list(there.placed)[:20:2])
+    there.most_bytes = there.room_bytes = there.used_bytes
+    assert gpu.free_bytes() > free_bytes
+    assert all(map(torch.equal, outputs(residents, [[40]]), outputs(ResidentExperts(model, pool), [[40]])))
+
+
+@pytest.mark.parametrize("family", ["qwen3_5_moe_text", "kimi_linear", "lfm2_moe"])
+def test_a_gpu_copies_states_within_a_pass(family, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.engine.kvcache.blocks.SNAPSHOT_TOKENS", 32)
+    monkeypatch.setattr("meshmoe.engine.kvcache.blocks.LASTING_TOKENS", 64)
+    model, pool = loaded(family, tmp_path)
+    ids = random.Random(5).choices(range(3, 288), k=100)
+    with ThreadPool(1) as threads:
+        residents = GpuResidentExperts(model.native, pool, equal_shares(model.native, 1 << 30, card_of(4, 99)))
+        engine = NativeBackend(residents, None, 16 << 20, threads)
+        batch, first = engine.batch(_Alone()), engine.sequence()
+        whole = batch.forward([Row(first, token, GenerationStats()) for token in ids]).clone()
+        first.publish(digests_of(ids))
+        for shared in (64, 96):
+            second = engine.sequence()
+            assert second.share(digests_of(ids[: shared + 1])) == shared
+            found = batch.forward([Row(second, token, GenerationStats()) for token in ids[shared : shared + 3]])
+            assert torch.equal(found, whole[shared : shared + 3])
+        batch.close()
+
+
+def test_the_bench_has_room_for_the_states_of_all_its_texts(tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.lab.bench.gpu.BITS_PASSES", (1,))
+    monkeypatch.setattr("meshmoe.lab.bench.gpu.BITS_FAR", 8)
+    assert model_differences(*loaded("qwen3_5_moe_text", tmp_path, device=card_of(4, 99)), 1) == []

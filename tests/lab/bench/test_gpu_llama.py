@@ -1,0 +1,56 @@
+"""What ``meshmoe bench card`` asks of llama.cpp's programs, and what it makes of their answers."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+
+from meshmoe.core.errors import ConfigError
+from meshmoe.lab.bench.command import bench
+from meshmoe.lab.bench.gpu import GpuFigure, GpuReport, _rate
+from meshmoe.lab.bench.gpu_llama import LlamaBench, llama_directory
+
+SINGLE = """case "$*" in
+*"-ngl 99 -fa 1 -t 3 -ncmoe 24 -p 0 -n 8 -d 64 "*) echo '{"n_prompt": 0, "n_depth": 64, "samples_ts": [ 1, 300 ]}';;
+*"-p 512 -n 0 "*) echo '{"n_prompt": 512, "n_depth": 0, "samples_ts": [ 1, 8000 ]}';;
+esac"""
+BATCHED = """echo; echo '{"pp": 64, "pl": 4, "speed_tg": 1.0}'; echo '{"pp": 64, "pl": 4, "speed_tg": 700.0}'"""
+
+
+def programs(directory, batched=BATCHED):
+    for name, script in (("llama-bench", SINGLE), ("llama-batched-bench", batched)):
+        (directory / name).write_text(f"#!/bin/sh\n{script}\n")
+        (directory / name).chmod(0o755)
+    return directory
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_rates_are_read_and_a_failure_costs_only_its_rows(fails, tmp_path):
+    told, directory = [], programs(tmp_path, "echo out of memory >&2; exit 1" if fails else BATCHED)
+    rates = LlamaBench(directory, tmp_path / "a.gguf", 3, 24, 1, told.append).rates([(1, 64), (4, 64)], [512], 8)
+    assert rates == {("write", 1, 64): 300, ("read", 1, 512): 8000} | ({} if fails else {("write", 4, 64): 700})
+    assert told[-1].endswith("exit code 1: out of memory") == fails
+
+
+def test_missing_programs_are_named(tmp_path):
+    with pytest.raises(ConfigError, match="has no llama-bench"):
+        llama_directory(tmp_path)
+    with pytest.raises(ConfigError, match="/mistyped has no llama-bench"):
+        llama_directory(programs(tmp_path) / "mistyped")
+
+
+@pytest.mark.parametrize("name", ["card", "cuda"])
+def test_the_flags_reach_the_trial(name, tmp_path, monkeypatch):
+    trials = []
+    monkeypatch.setattr("meshmoe.lab.bench.gpu.try_gpus", lambda _, trial, __: trials.append(trial) or GpuReport())
+    flags = ["--program", str(programs(tmp_path) / "llama-bench"), "--skip", "api", "--skip", "half", "--type", "Q4_0"]
+    assert CliRunner().invoke(bench, [name, *flags]).exit_code == 0
+    assert (trials[0].llama, trials[0].skip, trials[0].shape.kinds) == (tmp_path, ("api", "half"), ("Q4_0",))
+
+
+def test_a_row_has_the_ratio():
+    assert str(GpuFigure("m", "write", 4, 64, 1400.0, 1.0, theirs=700.0)).endswith("llama.cpp 700.0, ratio 2.00")
+
+
+def test_tokens_that_come_together_do_not_flatter_the_rate():
+    assert _rate([[0.5, 2.0, 2.0, 3.0, 3.0], [1.0, 2.0, 2.0, 3.0, 3.0]]) == 4.0

@@ -1,0 +1,72 @@
+"""What a node sees: links as measured here, else as told; boxes alike until measured; no plan that cannot be."""
+
+import zlib
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Endpoints
+from meshmoe.gossip.messages import Demand, Link, NodeInfo, Plan
+from meshmoe.gossip.store import NodeView
+from meshmoe.placement.mesh import ROW_SHARE, UNKNOWN, ModelBytes, OwnUse, pack_held, planner_view_of, unpack_held
+
+MODEL = ModelBytes(np.full((3, 8), 1000), 5000, 64, 2)
+A, B, C = map(NodeId, "abc")
+
+
+def view(name, *, links=(), rate=0, state="serving", demand=None):
+    info = NodeInfo(state, Endpoints("10.0.0.1", 7337), "test", capacity_bytes=9000, spans=True, read_bytes_per_s=rate)
+    told = {NodeId(link.peer): link for link in links}
+    calls = {0: Demand.of(0, demand).rates} if demand else {}
+    return NodeView(name, 1, info=info, links=told, demand=calls, plan=Plan(4, b"x"))
+
+
+def see(views, links):
+    return planner_view_of(A, MODEL, {one.node: one for one in views}, links.get, OwnUse())
+
+
+def test_links_and_machines():
+    views = [view(A, rate=20), view(B, links=[Link("c", 7000, 0, 5000)]), view(C, demand=[12.0] * 8)]
+    sight = see(views, {B: (1e-3, 1e8), C: (2e-3, 1e7)})
+    assert sight.whole and sight.plans.keys() == {A, B, C}
+    assert sight.graph.edges[A, B] == {"rtt_s": 1e-3, "rate_bytes_per_s": 1e8}
+    assert sight.graph.edges[B, C] == {"rtt_s": 5e-3, "rate_bytes_per_s": 1e7}
+    assert {sight.graph.nodes[name]["box"].read_s for name in (A, B, C)} == {1 / 20}
+    assert sight.graph.nodes[C]["box"].tokens_per_s == pytest.approx(96 / 6, rel=0.05)
+    mesh = sight.mesh(MODEL)
+    assert mesh.share[2] == mesh.share.max() and mesh.calls.shape[1:] == (3, 2)
+
+
+def test_a_gpu_has_a_speed_of_its_own():
+    told = {"card_bytes": 4000, "memory_bytes_per_s": 5, "expert_rows_per_s": 1}
+    fast = view(A, rate=100)
+    views = [replace(fast, info=replace(fast.info, **told)), view(B, rate=20)]
+    machine, plain = (see(views, {B: (1e-3, 1e8)}).graph.nodes[name]["box"] for name in (A, B))
+    assert (machine.read_s, machine.gpu_bytes, machine.gpu_s, machine.row_share) == (1 / 5, 4000, 1 / 100, 0.1)
+    assert (plain.read_s, plain.gpu_bytes, plain.row_share) == (1 / 20, 0, ROW_SHARE)
+
+
+def test_who_leaves_is_not_planned_for_and_who_is_unknown_is_waited_for():
+    sight = see([view(A), view(B, state="leaving"), view(C)], {B: (1e-3, 1e8)})
+    assert set(sight.graph) == {A, C} and not sight.whole
+    assert sight.graph.edges[A, C]["rtt_s"] == UNKNOWN[0]
+    assert not see([view(A), NodeView(B, 1)], {B: (1e-3, 1e8)}).whole
+
+
+def test_holdings_travel_in_a_few_bytes():
+    held = np.zeros((3, 8), bool)
+    held[1:] = True
+    assert (unpack_held(pack_held(held), MODEL) == held).all()
+    large = ModelBytes(np.full((48, 512), 1), 1, 1, 1)
+    run = np.repeat(np.arange(48) < 20, 512).reshape(48, 512)
+    assert len(pack_held(run)) < 50 and (unpack_held(pack_held(run), large) == run).all()
+
+
+@pytest.mark.parametrize(
+    "data", [b"", b"x", zlib.compress(b"\xff" * 9), zlib.compress(bytes(1 << 24)), zlib.compress(b"")]
+)
+def test_what_is_no_plan_is_refused(data):
+    with pytest.raises(ValueError, match="plan"):
+        unpack_held(data, MODEL)
