@@ -65,6 +65,8 @@ class _SourceLoader(SourceFileLoader):
             owner = functools.reduce(getattr, owners, module)
             if place.endswith("()"):
                 setattr(owner, last, _accepting(current_of, vars(owner)[last]))
+                if last == "__new__":  # a named tuple
+                    setattr(owner, "_replace", _accepting(current_of, vars(owner)["_replace"]))  # noqa: B010
             else:
                 _alias_attributes(current_of, getattr(owner, last))
 

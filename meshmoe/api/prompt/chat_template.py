@@ -299,7 +299,7 @@ def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: Ch
     if not images:
         return prompt
     text = with_images(prompt.text, sight.mark, [look.text for look in images])
-    return prompt._replace(text=text, pictures=tuple(images))
+    return prompt._replace(text=text, images=tuple(images))
 
 
 def _written(
