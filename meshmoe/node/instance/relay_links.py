@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 from functools import partial
 
 import trio
@@ -101,6 +102,8 @@ def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks |
     """
     transport, backend = network.messenger.threaded, engine.backend
     if transport is None or not isinstance(backend, NativeBackend) or network.basis is None:
+        return None
+    if os.environ.get("MESHMOE_RELAY") == "off":  # to measure what the relay gains
         return None
     hub, calls, messenger = engine.compute.hub, network.calls, network.messenger
     try:

@@ -102,7 +102,7 @@ class NativeBackend(Backend):
         try:
             self.residents.refresh()
         except GpuError as error:
-            self._adopt_peer_model(error)
+            self._reduce_gpu_use(error)
             self.refresh()
 
     def recover(self, error: GpuError) -> NoReturn:
@@ -111,9 +111,9 @@ class NativeBackend(Backend):
         Raises:
             PipelineError: Always: the texts of that pass have to be read again.
         """
-        raise PipelineError(str(error), forgotten=self._adopt_peer_model(error)) from error
+        raise PipelineError(str(error), forgotten=self._reduce_gpu_use(error)) from error
 
-    def _adopt_peer_model(self, error: GpuError) -> bool:
+    def _reduce_gpu_use(self, error: GpuError) -> bool:
         """Have less on the card, or nothing; returns whether it is lost."""
         before, self.residents = self.residents, self.residents.after(error)
         if self.residents is before:
@@ -121,7 +121,7 @@ class NativeBackend(Backend):
         try:
             self.blocks.lose(self.residents.memory, partial(self.residents.memory, states=True))
         except GpuError as another:  # the cards that are left have no room for keys and values
-            return self._adopt_peer_model(another)
+            return self._reduce_gpu_use(another)
         if self.relay is not None:
             self.relay.reset_sequences()
         gpu = self.gpu
@@ -177,7 +177,7 @@ class NativeBackend(Backend):
         try:
             done = self.residents.serve(self._workspace, layer, told)
         except GpuError as error:
-            self._adopt_peer_model(error)
+            self._reduce_gpu_use(error)
             return self.serve(layer, experts, rows, hidden)
         if not done:
             raise MemoryError
