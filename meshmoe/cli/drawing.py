@@ -1,11 +1,11 @@
-"""Draws a graph of nodes and links as SVG, PNG or Graphviz DOT, without a drawing library for the first and the last.
+"""Draws a graph of nodes and links as SVG, PNG or Graphviz DOT. Only PNG needs a drawing library.
 
-A picture is laid out once, as a list of strokes, discs, arcs and labels in pixels; each format only writes these down.
-Graphs come as networkx graphs whose attributes say what to draw, so that a live mesh and a topology file look alike:
+The graph is laid out once, as a list of strokes, discs and labels in pixels, and each image format only serializes that
+list. The input is a networkx graph with these attributes, so that a live mesh and a topology file look alike:
 
-- nodes: ``label``, ``detail`` (second line), ``size`` (area of the disc, any unit), ``share`` (0 to 1, the arc that is
-  full; None draws no arc), ``faint`` (drawn grey and dashed: not there);
-- edges: ``label``, ``distance`` (1 is near; longer edges are drawn longer where the graph allows).
+- nodes: ``label``, ``detail`` (a second line), ``size`` (the disc's area, in any unit), ``share`` (the filled fraction
+  of the ring, 0 to 1; None draws no arc) and ``faint`` (an absent node, drawn gray and dashed);
+- edges: ``label`` and ``distance`` (1 is near; larger values are drawn longer where the graph allows).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _RADIUS_PX_MIN, _RADIUS_PX_MAX = 26.0, 52.0
 _FONT_PX, _SMALL_PX = 16, 13
 
 PALETTE = ("#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00", "#8c6d31", "#6b6ecf")
-"""Okabe and Ito's colours, which people with any colour vision can tell apart, and two more."""
+"""The Okabe-Ito palette, which people with any kind of color vision can tell apart, plus two more colors."""
 
 INK, FAINT, PAPER = "#1b1f24", "#98a1ab", "#ffffff"
 
@@ -43,7 +43,7 @@ class Stroke(NamedTuple):
 
 
 class Disc(NamedTuple):
-    """A node: a ring of which ``share`` is full."""
+    """A node, drawn as a ring of which the fraction ``share`` is filled."""
 
     x: float
     y: float
@@ -54,7 +54,7 @@ class Disc(NamedTuple):
 
 
 class Label(NamedTuple):
-    """Text centred on a point, with paper behind it."""
+    """Text centered on a point, with an outline in the background color."""
 
     x: float
     y: float
@@ -64,14 +64,14 @@ class Label(NamedTuple):
 
 
 Shape = Stroke | Disc | Label
-PromptImage = list[Shape]
+Drawing = list[Shape]
 
 
 def save_graph(graph: nx.Graph[str], path: Path, title: str) -> None:
-    """Draw ``graph`` into a file; its name's ending says how.
+    """Draw ``graph`` into a file, in the format that the file's extension names.
 
     Raises:
-        ConfigError: The ending is none of .svg, .png and .dot, or the file cannot be written.
+        ConfigError: The extension is not .svg, .png or .dot, or the file cannot be written.
     """
     write = _WRITERS.get(path.suffix.lower())
     if write is None:
@@ -82,13 +82,13 @@ def save_graph(graph: nx.Graph[str], path: Path, title: str) -> None:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from error
 
 
-def graph_shapes(graph: nx.Graph[str]) -> PromptImage:
-    """Lay ``graph`` out."""
+def graph_shapes(graph: nx.Graph[str]) -> Drawing:
+    """Lay out ``graph`` as a list of shapes."""
     places = _places(graph)
     size_max = max((data["size"] for _, data in graph.nodes(data=True)), default=1) or 1
-    strokes: PromptImage = []
-    discs: PromptImage = []
-    labels: PromptImage = []
+    strokes: Drawing = []
+    discs: Drawing = []
+    labels: Drawing = []
     for a, b in graph.edges:
         data = graph.edges[a, b]
         (x1, y1), (x2, y2) = places[a], places[b]
@@ -106,23 +106,23 @@ def graph_shapes(graph: nx.Graph[str]) -> PromptImage:
 
 
 def _places(graph: nx.Graph[str]) -> dict[str, tuple[float, float]]:
-    """Where each node's middle is, in pixels."""
+    """Compute the center of each node, in pixels."""
     if len(graph) > 2 and graph.number_of_edges() and nx.is_connected(graph):
         raw = nx.kamada_kawai_layout(graph, weight="distance")
     else:
         raw = nx.circular_layout(graph)
-    # Two nodes side by side, a triangle on its base: as people draw them.
+    # Two nodes end up side by side, and three as a triangle on its base.
     points = {name: (float(x), float(y)) for name, (x, y) in raw.items()}
     spans = []
     for axis in (0, 1):
         values = [point[axis] for point in points.values()] or [0.0]
         spans.append((min(values), max(values) - min(values)))
-    room = (WIDTH_PX - 2 * _MARGIN_PX, HEIGHT_PX - 2 * _MARGIN_PX)
+    extent = (WIDTH_PX - 2 * _MARGIN_PX, HEIGHT_PX - 2 * _MARGIN_PX)
 
     def scaled(value: float, axis: int) -> float:
         low, span = spans[axis]
         share = (value - low) / span if span > 1e-6 else 0.5
-        return _MARGIN_PX + share * room[axis]
+        return _MARGIN_PX + share * extent[axis]
 
     return {name: (scaled(x, 0), scaled(y, 1)) for name, (x, y) in points.items()}
 
@@ -147,7 +147,7 @@ def _svg(graph: nx.Graph[str], path: Path, title: str) -> None:
 
 
 def svg(graph: nx.Graph[str], title: str) -> str:
-    """The drawing as an SVG document, legible on light and on dark paper."""
+    """Render the graph as an SVG document that is legible on light and dark backgrounds."""
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH_PX} {HEIGHT_PX}" role="img">',
         f"<title>{escape(title)}</title>",
@@ -186,7 +186,7 @@ def _svg_disc(disc: Disc) -> list[str]:
 
 
 _FINER = 3
-"""Pillow draws without smoothing: draw larger, then shrink."""
+"""Supersampling factor: Pillow does not anti-alias, so the image is drawn larger and then scaled down."""
 
 
 def _png(graph: nx.Graph[str], path: Path, _title: str) -> None:
@@ -201,10 +201,10 @@ def _png(graph: nx.Graph[str], path: Path, _title: str) -> None:
                 draw.line([x1 * _FINER, y1 * _FINER, x2 * _FINER, y2 * _FINER], FAINT, 2 * _FINER)
             case Disc(x, y, radius, share, colour, faint):
                 colour = FAINT if faint else colour
-                box = [(x - radius) * _FINER, (y - radius) * _FINER, (x + radius) * _FINER, (y + radius) * _FINER]
-                draw.ellipse(box, fill=_blend(colour, 0.16), outline=colour, width=2 * _FINER)
+                bounds = [(x - radius) * _FINER, (y - radius) * _FINER, (x + radius) * _FINER, (y + radius) * _FINER]
+                draw.ellipse(bounds, fill=_blend(colour, 0.16), outline=colour, width=2 * _FINER)
                 if share:
-                    draw.arc(box, -90, -90 + 360 * min(1.0, share), fill=colour, width=8 * _FINER)
+                    draw.arc(bounds, -90, -90 + 360 * min(1.0, share), fill=colour, width=8 * _FINER)
             case Label(x, y, text, size_px, bold):
                 at, width = (x * _FINER, y * _FINER), _FINER // 3 if bold else 0
                 draw.text(at, text, fill=PAPER, font=fonts[size_px], anchor="mm", stroke_width=3 * _FINER)
@@ -213,7 +213,7 @@ def _png(graph: nx.Graph[str], path: Path, _title: str) -> None:
 
 
 def _blend(colour: str, share: float) -> tuple[int, int, int]:
-    """``colour`` with so much opacity on white paper."""
+    """Return the RGB value of ``colour`` with opacity ``share`` on white."""
     red, green, blue = (round(255 - share * (255 - int(colour[i : i + 2], 16))) for i in (1, 3, 5))
     return red, green, blue
 

@@ -173,6 +173,7 @@ NAMES: dict[str, str] = {
     "PlannerView": "Sight",
     "PreparedImage": "Look",
     "PromptImage": "Picture",
+    "Drawing": "Picture",
     "PublishClaims": "Tell",
     "QUANTIZED": "FEW_BITS",
     "QuantizedWeights": "FewBitWeights",

@@ -43,6 +43,15 @@ PerSecond = Annotated[int, Meta(ge=0, lt=1 << 50)]
 Bitmap = Annotated[bytes, Meta(max_length=8192)]
 
 
+class Hardware(msgspec.Struct, frozen=True, array_like=True):
+    """A node's devices and memory, for ``meshmoe status``. A value is 0 or empty if it is absent or not reported."""
+
+    cpu_cores: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
+    ram_bytes: ByteCount = 0
+    gpu_name: ShortText = ""
+    gpu_memory_bytes: ByteCount = 0
+
+
 class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     """What a node is; changes seldom. Key ``node``."""
 
@@ -76,6 +85,8 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     """Whether steps can come and go by the C library (`meshmoe.engine.backends.native.relay`)."""
     stranded: Annotated[tuple[tuple[LayerIndex, ExpertIndex], ...], Meta(max_length=STRANDED_MAX)] = ()
     """Experts on its disk that it has no room for, and of which it knows no other source; the first few."""
+    hardware: Hardware = Hardware()
+    """Only for display. Older nodes omit this field and ignore it."""
 
 
 class Load(msgspec.Struct, frozen=True, array_like=True):
