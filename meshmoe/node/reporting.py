@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+import trio
 from msgspec.structs import replace
 
 from meshmoe.core.errors import MeshmoeError
@@ -28,10 +29,14 @@ from meshmoe.node.status import (
     PlacementStatus,
     SpotCheckStatus,
     TransferStatus,
+    WaitStatus,
 )
 
 LOST_SHOWN_MAX = 64
 """Names of lost experts in the status; all of them are counted."""
+
+WAIT_SHOWN_S = 1.0
+"""Shorter waits for other nodes are normal, and the status leaves them out."""
 
 
 def model_status(source: ModelSource, worker: Worker | None) -> ModelStatus:
@@ -64,11 +69,25 @@ def with_network(status: NodeStatus, network: Network, worker: Worker | None) ->
         status,
         peers=_peers(status, network, worker),
         links=_links(network),
+        waits=_waits(network, worker),
         transfers=status.transfers + incoming,
         faults=dict(network.messenger.faults),
         faults_by_peer=network.messenger.offences.by_peer(),
         loop_late_p99_ms=round(1e3 * network.membership.loop_late_p99_s(), 3),
     )
+
+
+def _waits(network: Network, worker: Worker | None) -> list[WaitStatus]:
+    """List the long waits for other nodes, the longest first."""
+    now = trio.current_time()
+    waits = [(call.what, call.peers, call.sent_s) for call in network.calls.pending()]
+    if worker is not None:
+        waits += [(what, (), began_s) for what, began_s in worker.client.retrying()]
+    return [
+        WaitStatus(what=what, peers=list(peers), waited_s=round(now - began_s, 1))
+        for what, peers, began_s in sorted(waits, key=lambda wait: wait[2])
+        if now - began_s >= WAIT_SHOWN_S
+    ]
 
 
 def _peers(status: NodeStatus, network: Network, worker: Worker | None) -> list[PeerStatus]:

@@ -251,6 +251,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         links: Links of the mesh whose ends have measured them, this node's own included.
         migrations: Under way at this node.
         migrations_ended: The last 32, the latest first.
+        waits: Waits for other nodes that have lasted a second or more, the longest first.
         gpu: None on a node without a GPU.
         shadows: None; kept for programs that read it.
     """
@@ -278,6 +279,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     links: list[LinkStatus] = []
     migrations: list[MigrationStatus] = []
     migrations_ended: list[MigrationEndStatus] = []
+    waits: list[WaitStatus] = []
     placement: PlacementStatus | None = None
     agreement: AgreementStatus | None = None
     gpu: GpuStatus | None = None
@@ -435,6 +437,20 @@ class TransferStatus(msgspec.Struct, kw_only=True):
     source: str
     done_bytes: int
     total_bytes: int
+
+
+class WaitStatus(msgspec.Struct, kw_only=True):
+    """A wait of this node for other nodes.
+
+    Attributes:
+        what: ``layers 3-7``, ``decode step``, ``experts``, ``weights``, or ``a holder of expert 3/17 (...)``.
+        peers: The nodes that were asked, in pipeline order; empty while a holder is being sought.
+        waited_s: Seconds so far.
+    """
+
+    what: str
+    peers: list[str]
+    waited_s: float
 
 
 class LeaveProgress(msgspec.Struct, frozen=True):

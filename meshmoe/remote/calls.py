@@ -274,22 +274,26 @@ class Question(NamedTuple):
         peers: Who may answer, and must live.
         expires_s: ``trio.current_time()`` after which it is late.
         settle: Hears the outcome and from whom, or who is to blame; once, on any thread. It must not raise.
+        what: What was asked for, as the status shows it.
+        sent_s: ``trio.current_time()`` when it was sent.
     """
 
     peers: Sequence[NodeId]
     expires_s: float
     settle: Callable[[NodeId, Any], None]
+    what: str = ""
+    sent_s: float = math.inf
 
 
 class PendingCall:
     """A question for whose outcome a task waits with `answer`."""
 
-    def __init__(self, calls: CallTable, peer: NodeId) -> None:
+    def __init__(self, calls: CallTable, peer: NodeId, what: str = "experts") -> None:
         self._trio, self._clock = trio.lowlevel.current_trio_token(), trio.lowlevel.current_clock()
         self._arrived = trio.Event()
         self._result: Decoded | PeerError | None = None
         self.peer, self.sent_s, self.answered_s = peer, trio.current_time(), math.inf
-        self.id = calls.begin(Question([peer], math.inf, self._settle))
+        self.id = calls.begin(Question([peer], math.inf, self._settle, what, self.sent_s))
 
     async def answer(self) -> Decoded:
         """Wait for the answer; the caller bounds the wait.
@@ -318,19 +322,26 @@ class CallTable:
         basis: What this node computes with, in bytes that go with every question; empty as long as that is not known.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, first_id: int = 1) -> None:
         self.basis = b""
         self._questions: dict[int, Question] = {}
-        self._ids = count(1)
+        self._ids = count(first_id)
         self._begun: Callable[[], None] | None = None
         """Ends the pause of `expire`."""
 
     def __len__(self) -> int:
         return len(self._questions)
 
-    def open(self, peer: NodeId) -> PendingCall:
+    def __contains__(self, number: int) -> bool:
+        return number in self._questions
+
+    def pending(self) -> list[Question]:
+        """Return the calls in flight, oldest first."""
+        return list(self._questions.copy().values())
+
+    def open(self, peer: NodeId, what: str = "experts") -> PendingCall:
         """Begin a question to ``peer``; `end` it, whatever happens. Raises as `begin`."""
-        return PendingCall(self, peer)
+        return PendingCall(self, peer, what)
 
     def begin(self, question: Question) -> int:
         """Give a question its number.

@@ -50,6 +50,7 @@ from meshmoe.remote.calls import (
     unpack_tensor,
 )
 from meshmoe.remote.peer_times import PeerTimes, SpotChecks
+from meshmoe.remote.progress import ProgressWatch
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import (
@@ -61,6 +62,7 @@ from meshmoe.transport.messages import (
     ExpertRows,
     PipelineCall,
     PipelineFailed,
+    PipelineProgress,
     PipelineReply,
 )
 from meshmoe.transport.messenger import Messenger
@@ -69,6 +71,10 @@ logger = logging.getLogger(__name__)
 
 PIPELINE_BUDGET_S = 600.0
 """After which nobody waits for a pipeline any more: a bound, and no measure of anything."""
+
+TRANSIT_FACTOR = 8
+"""Multiplies the expected time of a pipeline call on the links: it may be queued there behind three other chunks, and
+the bandwidth is an estimate."""
 
 
 @dataclass(slots=True)
@@ -125,13 +131,22 @@ class Client:
         self._pipelines: tuple[Pipeline, ...] = ()
         self._left_out: set[NodeId] = set()
         self._clock = trio.lowlevel.current_clock()
+        self._watch = ProgressWatch(calls)
+        self._retrying: dict[int, tuple[int, _Search, float]] = {}
         for answer in (ExpertReply, ExpertMoved, CallFailed, PipelineReply, PipelineFailed):
             messenger.on(answer, self._settle, anywhere=True)
+        messenger.on(PipelineProgress, self._on_progress)
+
+    def _on_progress(self, parcel: Parcel, decoded: Decoded) -> None:
+        assert isinstance(decoded.message, PipelineProgress)
+        self._watch.reported(parcel.sender, decoded.message.calls)
 
     def _settle(self, parcel: Parcel, decoded: Decoded) -> None:
         """On any thread."""
         message = decoded.message
         assert isinstance(message, ExpertReply | ExpertMoved | CallFailed | PipelineReply | PipelineFailed)
+        if isinstance(message, PipelineReply):
+            self._watch.replied(parcel.sender, message.id)
         if not self._calls.settle(message.id, parcel.sender, decoded):
             self._messenger.on_trio(self._messenger.faults.update, ["late_replies"])
 
@@ -153,10 +168,14 @@ class Client:
             return search.outputs
         stats = call.stats
         left_s = self.patience.total_s - stats.stalled_s - (trio.current_time() - began_s)
-        with trio.move_on_after(max(0.0, left_s)):
-            while search.waiting:
-                stats.retries += 1
-                await self._attempt(call, search)
+        self._retrying[id(search)] = call.layer, search, began_s
+        try:
+            with trio.move_on_after(max(0.0, left_s)):
+                while search.waiting:
+                    stats.retries += 1
+                    await self._attempt(call, search)
+        finally:
+            del self._retrying[id(search)]
         stats.stalled_s += trio.current_time() - began_s
         if not search.waiting:
             return search.outputs
@@ -166,6 +185,14 @@ class Client:
             f"no reachable node computed expert {names}: this request has waited {stats.stalled_s:.0f} s in all for "
             f"experts{problem}; see `meshmoe status` for what the mesh is missing"
         )
+
+    def retrying(self) -> list[tuple[str, float]]:
+        """Describe each expert call that is being retried, with the ``trio.current_time()`` at which it began."""
+        found = []
+        for layer, search, began_s in self._retrying.values():
+            names = ", ".join(str(ExpertId(layer, index)) for index in search.waiting)
+            found.append((f"a holder of expert {names} ({search.last_problem})", began_s))
+        return found
 
     async def _attempt(self, call: LayerCall, search: _Search) -> None:
         """One round of asking: everything that has a holder is asked for, at once."""
@@ -339,8 +366,10 @@ class Client:
     ) -> Callable[[], bool]:
         """See `RemoteLayers.run_pipeline`."""
         nodes = [layers.node for layers in pipeline]
-        expires_s = self._clock.current_time() + PIPELINE_BUDGET_S
-        number = self._calls.begin(Question(nodes, expires_s, partial(self._answered, pipeline, rows, done)))
+        now_s, answered = self._clock.current_time(), partial(self._answered, pipeline, rows, done)
+        what = f"layers {pipeline[0].begin}-{pipeline[-1].end - 1}"
+        number = self._calls.begin(Question(nodes, now_s + PIPELINE_BUDGET_S, answered, what, now_s))
+        self._watch.watch(number, nodes, self._transit_s(nodes, rows))
         message = PipelineCall(
             id=number,
             home=self._mesh.node,
@@ -351,6 +380,7 @@ class Client:
             decode=rows.decode,
             wanted=list(rows.wanted),
             basis=self._calls.basis,
+            progress=True,
         )
         tensor = None if hidden is None else pack_tensor(hidden)
 
@@ -366,6 +396,12 @@ class Client:
         except WireError as error:  # so many texts that no message holds them
             self._calls.settle(number, nodes[0], PeerError(str(error)))
         return partial(self._calls.end, number)
+
+    def _transit_s(self, nodes: Sequence[NodeId], rows: StepRows) -> float:
+        """Return the time allowed for a step's hidden states to cross the links to these nodes and back."""
+        assert self._model is not None
+        size_bytes = rows.size * self._model.sizes.hidden * self._model.sizes.dtype.itemsize
+        return TRANSIT_FACTOR * sum(self._mesh.call_time_s(node, size_bytes) for node in (*nodes, nodes[-1]))
 
     def _answered(
         self,
@@ -435,7 +471,9 @@ class Client:
 
     async def run(self) -> None:
         """Look after calls that are late, until cancelled."""
-        await self._calls.expire(self._messenger.on_trio)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch.run)
+            await self._calls.expire(self._messenger.on_trio)
 
 
 def _disappointed(search: _Search, peer: NodeId, experts: list[int], problem: str) -> None:

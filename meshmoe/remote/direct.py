@@ -35,6 +35,10 @@ if TYPE_CHECKING:
 STEP_BUDGET_S = 5.0
 """How long a row may take through a pipeline until such steps have been timed, and at most."""
 
+BATCH_BUDGET_S = 10.0
+"""Longest wait for a relayed step, however many rows it has. The step is then repeated through Python, where nodes
+report their progress."""
+
 PAUSE_STEPS_MIN, PAUSE_STEPS_MAX = 32, 1024
 """Steps that go by Python before a pipeline that has failed is tried again."""
 
@@ -103,8 +107,9 @@ class DirectCalls:
         self, nodes: Sequence[NodeId], budget_s: float, send: Callable[[int], int], done: Callable[[Outcome], None]
     ) -> Callable[[], bool]:
         """Have ``send`` ask under a new number; for `meshmoe.engine.runtime.job.Job.call`."""
-        expires_s = self._clock.current_time() + budget_s
-        number = self._calls.begin(Question(nodes, expires_s, lambda peer, answer: done((peer, answer))))
+        now_s = self._clock.current_time()
+        question = Question(nodes, now_s + budget_s, lambda peer, answer: done((peer, answer)), "decode step", now_s)
+        number = self._calls.begin(question)
         if not send(number):
             self._calls.settle(number, nodes[0], PeerError(f"the connection to {nodes[0]} takes nothing now"))
         return partial(self._calls.end, number)
@@ -127,7 +132,7 @@ class DirectCalls:
 
     def _pass_on(self, batch: PeerCalls, chain: Chain, rows: StepRows) -> bool:
         relay, client, sent_s = self._relay, self._client, monotonic()
-        budget_s = rows.size * chain.times.deadline_s(chain.nodes[0], STEP_BUDGET_S)
+        budget_s = min(BATCH_BUDGET_S, rows.size * chain.times.deadline_s(chain.nodes[0], STEP_BUDGET_S))
         send = partial(relay.ask_layers, batch.workspace, chain.hops, rows.sequences)
         peer, answer = batch.wait(batch.job.call(self._ask, chain.nodes, budget_s, send))
         if isinstance(answer, PeerGoneError):

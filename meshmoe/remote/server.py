@@ -27,6 +27,7 @@ from meshmoe.engine.kvcache.blocks import ROWS_MAX, NoBlocksError
 from meshmoe.engine.remote_interface import LayerOutput, PeerStep, PipelineError, StepRows
 from meshmoe.engine.runtime.job import Job
 from meshmoe.remote.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
+from meshmoe.remote.progress import ProgressReporter
 from meshmoe.transport.base import Parcel, QueueFullError, start_unless_closed
 from meshmoe.transport.codec import Decoded, TensorFrame
 from meshmoe.transport.messages import (
@@ -79,6 +80,7 @@ class Server:
         self._nursery: trio.Nursery | None = None
         self.engine, self.ranges = engine, ranges
         self._rows_served = 0
+        self._progress = ProgressReporter(messenger)
         messenger.on(ExpertCall, self._accept, anywhere=True)
         messenger.on(CallCancel, self._cancel, anywhere=True)
         messenger.on(PipelineCall, self._accept_range, anywhere=True)
@@ -95,7 +97,7 @@ class Server:
             if self.ranges:
                 self.engine.serve_layers()
             self._nursery = nursery
-            await trio.sleep_forever()
+            await self._progress.run()
 
     # -- single experts ----------------------------------------------------------------------------------------------
 
@@ -210,9 +212,11 @@ class Server:
         if not self._room.enter(home, size_bytes):
             return self._messenger.on_trio(self._refuse, call, OverloadedError("too much waits here"))
         before = bytes(decoded.payload[0])
+        self._progress.hold(call)
 
         def answered(result: LayerOutput | Exception) -> None:
             self._room.leave(home, size_bytes)
+            self._progress.release(call)
             try:
                 if isinstance(result, LayerOutput):
                     return self._send_on(call, before, result)
@@ -238,6 +242,7 @@ class Server:
                 decode=call.decode,
                 wanted=call.wanted,
                 basis=call.basis,
+                progress=call.progress,
             )
             return self._send(NodeId(further[0].node), call, onward, pack_tensor(done.hidden), chosen)
         hidden = done.hidden if len(call.wanted) == len(done.hidden) else done.hidden[torch.tensor(call.wanted).long()]

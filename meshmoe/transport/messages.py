@@ -21,6 +21,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import (
     NODE_NAME,
     ByteCount,
+    CallId,
     CallMessage,
     Digest,
     Endpoints,
@@ -44,6 +45,9 @@ CHUNK_BYTES = 1 << 20
 
 STEP_ROWS_MAX = 256
 """Rows of one step through other nodes."""
+
+PROGRESS_CALLS_MAX = 256
+"""Maximum number of calls in one `PipelineProgress`."""
 
 Rows = Annotated[list[Annotated[int, Meta(ge=0, lt=ROWS_MAX)]], Meta(max_length=ROWS_MAX)]
 
@@ -202,6 +206,14 @@ class PipelineCall(CallMessage, frozen=True, tag="span", rename={"ranges": "hops
     )
     """Rows whose hidden states the last node sends home."""
     basis: BasisDigest = b""
+    progress: bool = False
+    """Whether the home node wants `PipelineProgress` messages. Nodes of the first release do not understand them."""
+
+
+class PipelineProgress(Message, frozen=True, tag="progress"):
+    """The sender has these `PipelineCall`s queued or running. Control lane, to their home node, once per second."""
+
+    calls: Annotated[list[CallId], Meta(min_length=1, max_length=PROGRESS_CALLS_MAX)]
 
 
 class PipelineReply(CallMessage, frozen=True, tag="spanned"):
@@ -259,6 +271,7 @@ RUNTIME_MESSAGES = (
     CallFailed,
     CallCancel,
     PipelineCall,
+    PipelineProgress,
     PipelineReply,
     PipelineFailed,
     UnitRequest,

@@ -117,6 +117,20 @@ async def test_a_short_partition_delays_and_a_long_one_breaks_the_connection():
 
 
 @mock_clock_test
+async def test_a_partition_that_breaks_the_connection_is_reported_like_a_real_one():
+    async with impaired_pair() as (a, _):
+        lost = []
+        a.on_lost(lambda *peer_and_lane: lost.append(peer_and_lane))
+        a.block(B)
+        await trio.sleep(BREAK_AFTER_S - 0.1)
+        assert not lost and a.connected(B, Lane.DATA)
+        await trio.sleep(10)
+        assert lost == [(B, lane) for lane in Lane] and not a.connected(B, Lane.DATA)
+        a.unblock(B)
+        assert a.connected(B, Lane.DATA)
+
+
+@mock_clock_test
 async def test_senders_that_wait_in_a_partition_are_told_when_it_breaks():
     async with impaired_pair() as (a, _):
         a.block(B)

@@ -175,6 +175,60 @@ def test_who_asks_before_it_can_be_answered_gets_its_answer(tmp_path, model):
     run(tmp_path, model, case)
 
 
+def test_a_request_survives_a_message_lost_on_any_hop(tmp_path, model, monkeypatch):
+    """Every node stays alive and connected to the home node, so only the silence can reveal the loss."""
+    monkeypatch.setattr("meshmoe.remote.progress.REPORT_INTERVAL_S", 0.02)
+    monkeypatch.setattr("meshmoe.remote.client.TRANSIT_FACTOR", 0)
+    prompt, lost = PROMPT[:9], []
+
+    def lose(_, decoded):
+        lost.append(decoded)
+        monkeypatch.setattr("meshmoe.remote.progress.SILENCE_S", 0.0)  # instead of waiting it out
+
+    async def main():
+        (expected,) = await written_alone(model, [prompt], [GREEDY])
+        async with open_test_mesh(tmp_path) as mesh:
+            home, second, third = [await mesh.add(name, model, 1.0) for name in ("home", "second", "third")]
+            await mesh.settle()
+            run_pipelines(home, ((LayerRange("second", 0, 2), LayerRange("third", 2, 3)),))
+            for receiver, kind in ((second, PipelineCall), (third, PipelineCall), (home, PipelineReply)):
+                handlers = receiver.network.messenger._handlers
+                handler, handlers[kind] = handlers[kind], lose
+                monkeypatch.setattr("meshmoe.remote.progress.SILENCE_S", 600.0)
+                home.worker.client._left_out.clear()
+                with trio.fail_after(30):
+                    assert await written(home, prompt, GREEDY) == expected
+                handlers[kind] = handler
+                assert isinstance(lost.pop().message, kind) and not lost
+
+    trio.run(main)
+
+
+def test_a_slow_node_reports_progress_until_it_answers(tmp_path, model, monkeypatch):
+    monkeypatch.setattr("meshmoe.remote.progress.REPORT_INTERVAL_S", 0.02)
+    monkeypatch.setattr("meshmoe.node.reporting.WAIT_SHOWN_S", 0.0)
+    prompt = PROMPT[:9]
+
+    async def case(asker, holder, layers):
+        (expected,) = await written_alone(model, [prompt], [GREEDY])
+        engine, held, waits = holder.worker.engine, [], []
+        engine.compute_layers = held.append
+
+        def reported(sender, numbers):
+            if held:
+                assert (sender, numbers) == ("holder", [held[0].call])
+                waits.extend(asker.status().waits)
+                del engine.compute_layers
+                engine.compute_layers(held.pop())
+
+        asker.worker.client._watch.reported = reported
+        assert await written(asker, prompt, GREEDY) == expected
+        assert (f"layers 0-{layers - 1}", ["holder"]) in [(wait.what, wait.peers) for wait in waits]
+        assert not holder.worker.server._progress._held
+
+    run(tmp_path, model, case)
+
+
 WAYS = {
     "home begins and ends": ((LayerRange("second", 1, 2),),),
     "home in the middle": ((LayerRange("second", 0, 1),), (LayerRange("third", 2, 3),)),

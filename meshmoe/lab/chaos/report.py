@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
+from typing import Any
 from xml.sax.saxutils import escape
 
 import httpx
@@ -44,6 +46,20 @@ class ChaosRequest:
     outcome: str = ""
     why: str = ""
     tokens: list[int] = field(default_factory=list)
+    waits: str = ""
+    """For a hung request, what its node was waiting for at the deadline."""
+
+
+def describe_waits(status: Mapping[str, Any]) -> str:
+    """Describe in one line what a node is waiting for, given its status."""
+    states = {peer["node"]: peer["state"] for peer in status["peers"]}
+    waits = []
+    for wait in status["waits"]:
+        route = " then ".join(f"{peer} ({states.get(peer, 'unknown')})" for peer in wait["peers"])
+        waits.append(f"{wait['what']}{f' from {route}' if route else ''} for {wait['waited_s']:.0f} s")
+    serving = status["serving"]
+    requests = f"{serving['active']} requests active, {serving['queued']} queued"
+    return f"the node waits for {'; '.join(waits) or 'no other node'}; {requests}"
 
 
 class ChaosLoad:
@@ -113,7 +129,8 @@ class ChaosLoad:
         right = list(self._expected[prompt]) if act is None else []
         body = {"model": "default", "prompt": prompt, "max_tokens": len(right), "temperature": 0, "ignore_eos": True}
         outcome = "hung"
-        with trio.move_on_after(DEADLINE_S):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._give_up_at_deadline, request, nursery.cancel_scope)
             try:
                 await (act(self._nodes[name], self._rng) if act is not None else self._write(request, body))
                 outcome = "finished" if request.tokens == right else "wrong"
@@ -121,6 +138,9 @@ class ChaosLoad:
                 outcome, request.why = ("failed" if request.tokens else "refused"), str(error)
             except (httpx.HTTPError, OSError) as error:
                 outcome, request.why = "cut", f"{type(error).__name__}: {error}"
+            nursery.cancel_scope.cancel()
+        if request.waits and outcome != "wrong":
+            outcome = "hung"  # even if it ended while its node was being asked
         began_s, request.ended_s = request.began_s, self._now_s()
         if request.tokens != right[: len(request.tokens)]:
             outcome = "wrong"
@@ -131,6 +151,14 @@ class ChaosLoad:
         request.outcome = outcome
         self.requests.append(request)
         return request
+
+    async def _give_up_at_deadline(self, request: ChaosRequest, scope: trio.CancelScope) -> None:
+        """Record where a hung request waits, then cancel it. The order matters: a cancelled request waits no more."""
+        await trio.sleep(DEADLINE_S)
+        request.waits = "its node does not answer a status request"
+        with suppress(httpx.HTTPError, OSError):
+            request.waits = describe_waits(await self._nodes[request.node].status())
+        scope.cancel()
 
     async def _write(self, request: ChaosRequest, body: Mapping[str, object]) -> None:
         async for chunk in self._nodes[request.node].stream(body):
@@ -182,6 +210,10 @@ def show(console: Console, findings: Findings, load: ChaosLoad) -> None:
         words = sorted({r.why for r in load.requests if r.outcome == outcome})
         for text in words[:5]:
             console.print(f"  {outcome}: {text}", markup=False, soft_wrap=True)
+    for request in load.requests:
+        if request.outcome == "hung":
+            where = f"on {request.node} at {request.began_s:.0f} s, after {len(request.tokens)} tokens"
+            console.print(f"  hung: {where}: {request.waits}", markup=False, soft_wrap=True)
     table = Table(title="faults", title_justify="left", box=None, pad_edge=False)
     for heading in ("kind", "times", "what"):
         table.add_column(heading)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import itertools
 import logging
 import shlex
+import shutil
 import tempfile
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -84,12 +85,12 @@ async def _run(
     console = Console(highlight=False)
     rng = Random(findings.seed)
     own = ["--model", str(model)] if model is not None else []
-    with tempfile.TemporaryDirectory(prefix="mm-", ignore_cleanup_errors=True) as directory:
-        async with open_local_mesh(Path(directory)) as mesh:
+    with _run_directory(console, findings) as directory:
+        async with open_local_mesh(directory) as mesh:
             console.print("what one node alone writes ...")
             expected = await _tokens_alone(mesh, tokens, own)
             share = f"{round(100 * 2.2 / findings.nodes)}%"
-            links = str(Path(directory) / "links.toml")
+            links = str(directory / "links.toml")
             for name in names:
                 mesh.add(name, "--capacity", share, "--threads", "1", "--no-discovery", "--links", links, *flags)
                 if spaces is not None:
@@ -102,7 +103,7 @@ async def _run(
             def now_s() -> float:
                 return max(0.0, trio.current_time() - began_s[0])
 
-            faults = Faults(nodes, Path(directory), lambda: word[0], now_s, Random(rng.random()), spaces)
+            faults = Faults(nodes, directory, lambda: word[0], now_s, Random(rng.random()), spaces)
             console.print(f"starting {findings.nodes} nodes, {share} of the experts each ...")
             nodes[names[0]].start(*own)
             word[0] = await mesh.join_token(names[0])
@@ -125,9 +126,25 @@ async def _run(
                     load.finish()
                 nursery.cancel_scope.cancel()
             await _check(mesh, names, nodes, findings, load, faults, warm, now_s)
-    show(console, findings, load)
+        show(console, findings, load)
     if image is not None:
         await trio.Path(image).write_text(timeline(findings, names, faults.spans, load.requests), encoding="utf-8")
+
+
+@contextmanager
+def _run_directory(console: Console, findings: Findings) -> Iterator[Path]:
+    """Provide a temporary directory for the nodes. If the run fails, keep their logs, but not their weights or keys."""
+    with tempfile.TemporaryDirectory(prefix="mm-", ignore_cleanup_errors=True) as directory:
+        failed = True
+        try:
+            yield Path(directory)
+            failed = bool(findings.problems)
+        finally:
+            if failed and (logs := sorted(Path(directory).glob("*/node.log"))):
+                kept = Path(tempfile.mkdtemp(prefix=f"meshmoe-chaos-{findings.seed}-"))
+                for log in logs:
+                    shutil.copyfile(log, kept / f"{log.parent.name}.log")
+                console.print(f"the nodes' logs are kept in {kept}", markup=False, soft_wrap=True)
 
 
 async def _tokens_alone(mesh: LocalMesh, tokens: int, own: list[str]) -> dict[str, list[int]]:

@@ -118,6 +118,7 @@ class ImpairedTransport:
         self._links = {peer: self._new_link(peer, shape) for peer, shape in links.items()}
         # Which lanes of which peers were connected, and where to.
         self._connected: dict[NodeId, Endpoints] = {}
+        self._listeners: list[LossListener] = []
 
     @property
     def endpoints(self) -> Endpoints:
@@ -174,15 +175,17 @@ class ImpairedTransport:
         return self._inner.reachable(peer, lane) and not (link is not None and link.broken)
 
     def connected(self, peer: NodeId, lane: Lane) -> bool:
-        """See `Transport.connected`; of the real connection under the emulated link."""
-        return self._inner.connected(peer, lane)
+        """See `Transport.connected`."""
+        link = self._links.get(peer)
+        return self._inner.connected(peer, lane) and not (link is not None and link.broken)
 
     def address_of(self, peer: NodeId) -> str | None:
         """See `Transport.address_of`."""
         return self._inner.address_of(peer)
 
     def on_lost(self, listener: LossListener) -> None:
-        """See `Transport.on_lost`; connections that the emulated link breaks are not told of."""
+        """See `Transport.on_lost`. A partition that breaks the emulated connection is reported, too."""
+        self._listeners.append(listener)
         self._inner.on_lost(listener)
 
     async def receive(self, lane: Lane) -> Parcel:
@@ -280,6 +283,14 @@ class ImpairedTransport:
             link.broken = True
             for lane in Lane:
                 link.forget_lane(lane)
+            if link.peer in self._connected:
+                # In a task of its own: listeners post messages, and this may be the middle of a post.
+                self._nursery.start_soon(self._report_lost, link.peer)
+
+    async def _report_lost(self, peer: NodeId) -> None:
+        for lane in Lane:
+            for listener in self._listeners:
+                listener(peer, lane)
 
     def _deliver(self, link: _EmulatedLink, arrival: Arrival) -> None:
         lane, parcel = arrival

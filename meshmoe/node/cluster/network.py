@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from random import Random
@@ -36,6 +37,7 @@ from meshmoe.transport.messages import (
     ExpertReply,
     PipelineCall,
     PipelineFailed,
+    PipelineProgress,
     PipelineReply,
     UnitLacking,
     UnitRequest,
@@ -46,7 +48,7 @@ from meshmoe.transport.zmq_transport import open_zmq_transport
 logger = logging.getLogger(__name__)
 
 LATER_MESSAGES = (
-    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, UnitRequest),
+    *(*CUSTODY_MESSAGES, *PLAN_MESSAGES, UnitRequest, PipelineProgress),
     *(ExpertCall, ExpertReply, ExpertMoved, CallFailed, CallCancel, PipelineCall, PipelineReply, PipelineFailed),
 )
 """Messages that a node can answer only once it has a model."""
@@ -131,7 +133,9 @@ class Network:
         """
         node, self._advertise, self.stop = settings.node, settings.advertise, stop
         self.endpoints = endpoints_now(transport.endpoints, settings.advertise)
-        self.messenger, self.calls = Messenger(transport), CallTable()
+        self.messenger = Messenger(transport)
+        # Call ids start at random, so that a late reply to the process before a restart does not match a new call.
+        self.calls = CallTable(secrets.randbits(31) + 1)
         self.membership = MembershipDriver(
             self.messenger,
             PRESETS[settings.membership],

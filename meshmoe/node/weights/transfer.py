@@ -145,7 +145,7 @@ class UnitClient:
 
     async def _piece_of_peer(self, peer: NodeId, unit: UnitName, offset: int, total_bytes: int | None) -> Frame:
         with self._pace.measured():
-            call = self._calls.open(peer)
+            call = self._calls.open(peer, "weights")
             try:
                 with trio.fail_after(PIECE_TIMEOUT_S):
                     request = UnitRequest(id=call.id, unit=wire_unit(unit), offset=offset, length=CHUNK_BYTES)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import itertools
+import tempfile
 import xml.etree.ElementTree as ElementTree
 from random import Random
 
@@ -16,6 +17,7 @@ from rich.console import Console
 from meshmoe.cli.main import cli
 from meshmoe.lab.chaos.plan import CALM_S, HEAL_S, KINDS, RESTARTS, Fault, make_plan
 from meshmoe.lab.chaos.report import ChaosLoad, ChaosRequest, Findings, show, timeline
+from meshmoe.lab.chaos.run import _run_directory
 
 NODES = ["n1", "n2", "n3", "n4"]
 
@@ -134,10 +136,33 @@ def test_a_request_that_never_ends_is_hung_unless_its_node_was_gone(autojump_clo
             await trio.sleep_forever()
             yield {}
 
+        async def status(self):
+            return {
+                "peers": [{"node": "n2", "state": "alive"}, {"node": "n3", "state": "suspect"}],
+                "waits": [{"what": "layers 0-7", "peers": ["n2", "n3"], "waited_s": 99.6}],
+                "serving": {"active": 1, "queued": 0},
+            }
+
     async def main(gone: bool) -> ChaosLoad:
         load = ChaosLoad({"n1": Silent([])}, {"a": [1]}, trio.current_time, Random(0), lambda *_: gone)
         await load.ask("n1")
         return load
 
-    assert dict(trio.run(main, False, clock=autojump_clock).counts) == {"hung": 1}
+    load, console = trio.run(main, False, clock=autojump_clock), Console(file=io.StringIO())
+    assert dict(load.counts) == {"hung": 1}
+    show(console, Findings(3, 30.0, 4), load)
+    assert "waits for layers 0-7 from n2 (alive) then n3 (suspect) for 100 s" in console.file.getvalue()
     assert dict(trio.run(main, True, clock=trio.testing.MockClock(autojump_threshold=0)).counts) == {"cut": 1}
+
+
+@pytest.mark.parametrize("problems", [[], ["1 requests hung"]])
+def test_a_failed_run_keeps_the_logs_and_nothing_else(tmp_path, monkeypatch, problems):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    console = Console(file=io.StringIO())
+    with _run_directory(console, Findings(3, 30.0, 4, problems=problems)) as directory:
+        (directory / "n1").mkdir()
+        (directory / "n1" / "node.log").write_text("last words")
+        (directory / "n1" / "node.key").write_text("secret")
+    kept = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert [(path.name, path.read_text()) for path in kept] == [("n1.log", "last words")] * len(problems)
+    assert all(str(path.parent) in console.file.getvalue() for path in kept)
