@@ -1,4 +1,8 @@
-"""The engine as the rest of the node sees it: generate text, compute experts for peers, say how it goes. On trio."""
+"""The engine's public interface: generate text, compute experts and layers for peers, and report statistics.
+
+`open_engine` starts the compute thread and picks a backend. The methods of `Engine` run on the trio thread unless they
+say otherwise.
+"""
 
 from __future__ import annotations
 
@@ -46,10 +50,10 @@ from meshmoe.transport.base import open_service_nursery
 from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
 
 KV_CACHE_BYTES_MIN = 64 << 20
-"""It is not less, however little memory is free."""
+"""The smallest default KV cache, however little memory is free."""
 
 STATES_MIN = 4
-"""Recurrent states for which there is room in any case."""
+"""The default KV cache always has capacity for this many recurrent states."""
 
 _WINDOW_S = 10.0
 
@@ -58,19 +62,19 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class EngineLimits:
-    """How much the engine takes on at once.
+    """The engine's resource limits and defaults.
 
     Attributes:
-        active_max: Requests that generate. Each holds a key-value cache.
-        queue_max: Requests that wait for a place.
-        peer_calls_max: Expert calls from peers, queued or computed. At 1 ms a call, 256 are a quarter of a second of
-            waiting; a peer that is refused asks another holder.
-        events_max: Events of a request that its consumer has not taken; at this many the request pauses.
-        threads: For one operation, of the C library or of torch.
-        drafts: How tokens are guessed ahead.
-        kv_cache_bytes: Room for all requests' keys and values; None for `default_kv_cache_bytes`.
-        kv_disk: Where what has been read outlives the engine; None for nowhere.
-        stop_timeout_s: How long the compute thread may take to stop.
+        active_max: Maximum number of concurrent requests. Each one holds KV cache blocks.
+        queue_max: Maximum number of requests that wait for admission.
+        peer_calls_max: Maximum number of queued or running expert calls from peers. At 1 ms per call, 256 calls are a
+            quarter of a second of waiting. A peer that is refused tries another node.
+        events_max: A request pauses when its consumer falls behind by this many events.
+        threads: Number of threads for one operation of the C library or of torch.
+        drafts: The default speculative decoding mode.
+        kv_cache_bytes: Size of the KV cache that all requests share. None uses `default_kv_cache_bytes`.
+        kv_disk: Settings of the on-disk prefix cache. None disables it.
+        stop_timeout_s: How long to wait for the compute thread at shutdown.
     """
 
     active_max: int = 24
@@ -86,15 +90,15 @@ class EngineLimits:
 
 @dataclass(frozen=True, slots=True)
 class EngineStats:
-    """A snapshot.
+    """A snapshot of the engine's load.
 
     Attributes:
-        active: Requests that generate.
-        queued: Requests that wait for a place.
-        peer_calls: Expert calls from peers, queued or computed.
-        tokens_written: Since the start.
-        tokens_per_s: Tokens written a second, of all requests, over the last ten seconds or so.
-        busy: Share of that time in which the compute thread computed, 0 to 1.
+        active: Number of running requests.
+        queued: Number of requests that wait for admission.
+        peer_calls: Number of queued or running expert calls from peers.
+        tokens_written: Tokens generated since the engine started.
+        tokens_per_s: Throughput of all requests together, over roughly the last ten seconds.
+        busy: The compute thread's utilization over the same period, from 0 to 1.
     """
 
     active: int
@@ -106,15 +110,15 @@ class EngineStats:
 
 
 class Engine:
-    """Made by `open_engine`.
+    """Serves one model on one node. Create it with `open_engine`.
 
     Attributes:
-        model: The trunk.
-        pool: The experts that are resident here; whoever migrates changes it.
-        limits: As given.
-        compute: The thread that computes.
-        backend: What computes there.
-        routing: Which experts the node's own requests chose.
+        model: The model's trunk, which is everything except the routed experts.
+        pool: The experts resident on this node. Migration adds and evicts them while the engine runs.
+        limits: The limits that the engine was opened with.
+        compute: The compute thread.
+        backend: The backend that runs forward passes on that thread.
+        routing: The log of experts that this node's own requests were routed to.
     """
 
     def __init__(
@@ -140,26 +144,26 @@ class Engine:
         self._grammars = Grammars(model.tokenizer, model.vocabulary_size, model.eos_ids)
         self._peer_calls = set[Callable[[Tensor | Exception], None]]()
         self._running: list[Request] = []
-        self._written_by_ended = 0
+        self._finished_tokens = 0
         self._samples: deque[tuple[float, int, float]] = deque([(perf_counter(), 0, compute.hub.idle_s)])
 
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
-        """Continue a prompt.
+        """Generate a completion as a stream of events.
 
         Use it as ``async with engine.generate(request) as events: async for event in events: ...``. Leaving the block
-        early, or being cancelled in it, ends the generation and its calls to peers before the block is left.
+        early, or being cancelled in it, stops the request and its calls to peers before the block exits.
 
         Args:
-            request: What to continue, and how. ``max_tokens`` is clipped to what the context has room for.
+            request: The prompt and sampling parameters. ``max_tokens`` is clipped to the remaining context.
 
         Yields:
-            An iterator of events; the last is a `FinishEvent`. It raises what stopped the generation, such as an
-            `ExpertUnavailableError`.
+            An iterator of events that ends with a `FinishEvent`. If generation fails, the iterator raises the error,
+            for example an `ExpertUnavailableError`.
 
         Raises:
-            RequestError: The request makes no sense for this model; the message has the numbers.
-            OverloadedError: Too many requests wait already.
+            RequestError: The request is invalid for this model.
+            OverloadedError: The admission queue is full.
         """
         tokens_max = check_request(request, self.model, self.backend.tokens_max)
         schema = request.sampling.json_schema
@@ -177,7 +181,7 @@ class Engine:
                 try:
                     yield events
                 except Exception as error:
-                    # Carried past the nursery by hand, because a nursery would wrap it into an exception group.
+                    # Re-raised outside the nursery, which would wrap it in an exception group.
                     failure = error
                 nursery.cancel_scope.cancel()
             if failure is not None:
@@ -195,22 +199,22 @@ class Engine:
         decode: bool,
         deadline: float,
     ) -> Tensor:
-        """Compute experts for a peer. Goes before all of the node's own work.
+        """Compute experts for a peer, at a higher priority than this node's own requests.
 
         Args:
-            layer: MoE layer ordinal.
-            rows_by_expert: Experts, each with the rows of ``hidden`` that it computes; no rows means all of them.
+            layer: Index among the MoE layers.
+            rows_by_expert: Pairs of an expert and its rows of ``hidden``. An empty list of rows means all rows.
             hidden: ``[U, H]`` in the model's dtype, on the CPU.
-            decode: Whether someone waits for this very token; at equal arrival these calls go first.
-            deadline: ``trio.current_time()`` after which the answer is of no use.
+            decode: Whether the call belongs to a decode step. Such calls run before prefill calls.
+            deadline: The ``trio.current_time()`` after which the result is no longer needed.
 
         Returns:
-            ``[sum of rows, H]``, the outputs one after the other in the order asked for.
+            ``[sum of rows, H]``, the experts' outputs concatenated in the requested order.
 
         Raises:
-            NotResidentError: It names all experts of the call that are not here; none was computed.
-            RequestError: The call does not fit the model.
-            OverloadedError: Too many calls wait already, the deadline has passed, or there is no memory left.
+            NotResidentError: Some experts are not resident. The error names all of them, and nothing was computed.
+            RequestError: The call does not match the model.
+            OverloadedError: Too many calls are queued, the deadline has passed, or memory ran out.
         """
         done, found = trio.Event(), list[Tensor | Exception]()
 
@@ -239,17 +243,17 @@ class Engine:
         expires_s: float,
         answer: Callable[[Tensor | Exception], None],
     ) -> Job:
-        """Begin `compute_experts` on any thread, without waiting for it.
+        """Start the work of `compute_experts` without waiting for it. Safe on any thread.
 
-        ``answer`` gets the outputs, or what went wrong, on the compute thread, and must not raise. After ``expires_s``
-        (``perf_counter()``) nobody wants them. What is returned is for `ComputeThread.cancel`.
+        ``answer`` is called on the compute thread with the outputs or the error, and must not raise. ``expires_s`` is
+        the deadline as a ``perf_counter()`` time. The returned job can be passed to `ComputeThread.cancel`.
 
         Raises:
-            MeshmoeError: What is known at once.
+            MeshmoeError: The call was refused before it was queued.
         """
         rows, held = self.prepare_call(layer, rows_by_expert, hidden)
         if len(self._peer_calls) >= self.limits.peer_calls_max:
-            raise OverloadedError(f"{len(self._peer_calls)} expert calls wait on this node already; ask another holder")
+            raise OverloadedError(f"this node has {len(self._peer_calls)} expert calls queued; ask another holder")
 
         def serve(_: Job) -> Tensor:
             if perf_counter() > expires_s:
@@ -263,8 +267,8 @@ class Engine:
                 return answer(result.value)
             error = None if result is None else result.error
             if isinstance(error, MemoryError):
-                error = OverloadedError("this box has no memory left for an expert call; ask another holder")
-            return answer(error if isinstance(error, Exception) else OverloadedError("nobody computes that any more"))
+                error = OverloadedError("this node has no memory left for an expert call; ask another holder")
+            return answer(error if isinstance(error, Exception) else OverloadedError("the expert call was cancelled"))
 
         self._peer_calls.add(answer)
         try:
@@ -274,41 +278,41 @@ class Engine:
             raise
 
     async def answer(self, call: LayerCall, *, deadline: float) -> dict[int, Tensor]:
-        """Compute a call's experts, all of which are here; see `RemoteExperts.compute` and `compute_experts`."""
+        """Compute a `LayerCall` whose experts are all resident, returning what `RemoteExperts.compute` would."""
         asked = list(call.rows.items())
         outputs = await self.compute_experts(call.layer, asked, call.hidden, decode=call.decode, deadline=deadline)
         return dict(zip(call.rows, torch.split(outputs, [len(rows) for _, rows in asked]), strict=True))
 
     def serve_layers(self) -> None:
-        """Be ready for `compute_layers`; on the trio thread, once."""
+        """Start the layer server that `compute_layers` needs. Call this once, on the trio thread."""
         self._layer_server = LayerServer(self.backend)
         self._nursery.start_soon(self._layer_server.run, self.compute)
 
     def compute_layers(self, step: PeerStep) -> None:
-        """Compute a layer range for a peer, on any thread; ``step.answer`` hears of it on the compute thread."""
+        """Queue a layer range for a peer. Safe on any thread; ``step.answer`` gets the result on the compute thread."""
         assert self._layer_server is not None
         self._layer_server.submit(step)
 
     def prepare_call(
         self, layer: int, rows_by_expert: Sequence[tuple[int, Sequence[int]]], hidden: Tensor
     ) -> tuple[list[list[int]], list[Any]]:
-        """Check a peer's call and take references to the weights that it needs; on any thread.
+        """Validate a peer's expert call and take references to the weights that it needs. Safe on any thread.
 
         Returns:
-            The rows of each expert, spelled out, and each expert's weights.
+            Each expert's explicit list of rows, and each expert's weights.
 
         Raises:
-            NotResidentError: As `compute_experts` does.
-            RequestError: The same.
+            NotResidentError: Some experts are not resident.
+            RequestError: The call does not match the model.
         """
         rows = check_call(layer, rows_by_expert, hidden, self.model)
         held = self.pool.take(ExpertId(layer, index) for index, _ in rows_by_expert)
         return rows, held
 
     def stats(self) -> EngineStats:
-        """How it goes; cheap enough to call every second."""
+        """Return the current load. This is cheap enough to call every second."""
         now, idle_s = perf_counter(), self.compute.hub.idle_s
-        written = self._written_by_ended + sum(g.stats.completion_tokens for g in self._running)
+        written = self._finished_tokens + sum(g.stats.completion_tokens for g in self._running)
         self._samples.append((now, written, idle_s))
         while len(self._samples) > 2 and self._samples[1][0] <= now - _WINDOW_S:
             self._samples.popleft()
@@ -333,7 +337,7 @@ class Engine:
             request.events.end()
         finally:
             self._running.remove(request)
-            self._written_by_ended += request.stats.completion_tokens
+            self._finished_tokens += request.stats.completion_tokens
 
 
 @asynccontextmanager
@@ -346,15 +350,15 @@ async def open_engine(
     *,
     remote_layers: RemoteLayers | None = None,
 ) -> AsyncIterator[Engine]:
-    """Run an engine for as long as the block lasts.
+    """Run an engine for the duration of the ``async with`` block.
 
     Args:
-        model: From `load_model`; several engines may share it.
+        model: The result of `load_model`. Several engines may share it.
         pool: The node's resident experts.
-        remote: The mesh; without it a layer whose experts are not all resident fails.
-        limits: None for the defaults.
-        clock: Seconds by which steps are timed, drafts chosen and requests billed; called on the compute thread, too.
-        remote_layers: Has layer ranges computed elsewhere; None where they are all computed here.
+        remote: Computes experts on other nodes. Without it, a step fails if it needs an expert that is not resident.
+        limits: The engine's limits, or None for the defaults.
+        clock: Returns the time in seconds for request statistics. It is also called on the compute thread.
+        remote_layers: Runs layer ranges on other nodes. Without it, all layers run on this node.
     """
     limits = limits or EngineLimits()
     async with (
@@ -365,10 +369,10 @@ async def open_engine(
         ) as compute,
         open_service_nursery() as nursery,
     ):
-        # On a card, kernels are compiled and memory is taken: seconds, in which the loop answers peers.
+        # Compiling GPU kernels and allocating GPU memory takes seconds, during which trio must keep answering peers.
         backend = await trio.to_thread.run_sync(_open_backend, model, pool, remote, limits, compute.threads)
         backend.remote_layers = remote_layers
-        if limits.kv_disk is not None and model.modules is None:  # their caches cannot be shared
+        if limits.kv_disk is not None and model.modules is None:  # The transformers backend has no prefix caching.
             files = KvFiles(limits.kv_disk, _arithmetic(model, backend), backend.blocks, compute)
             backend.blocks.files = files
             nursery.start_soon(files.run)
@@ -376,7 +380,7 @@ async def open_engine(
 
 
 def _arithmetic(model: LoadedModel, backend: Backend) -> str:
-    """Names what the bits of keys and values, and their order, depend on beside tokens and weights."""
+    """Describe everything other than tokens and weights that determines the bits and layout of the KV cache."""
     blocks, library_file = backend.blocks, Path(library()._name).name
     sizes = blocks.block_bytes, blocks.states.block_bytes if blocks.states is not None else 0
     return f"{__version__} {torch.__version__} {library_file} {type(blocks.memory).__name__} {model.dtype} {sizes}"
@@ -398,7 +402,7 @@ def _open_backend(
         except GpuError as error:
             if model.gpu_wanted:
                 raise
-            _log.warning("%s: this node computes with its processor", error)
+            _log.warning("%s: this node computes on the CPU", error)
     kv_bytes = default_kv_cache_bytes(model, limits.active_max, pool) if kv_bytes is None else kv_bytes
     if model.modules is not None:
         return TransformersBackend(model.modules, model.config, model.layers, pool, remote, kv_bytes, threads)
@@ -407,18 +411,15 @@ def _open_backend(
 
 
 def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: int) -> int:
-    """Check a request.
+    """Validate a request, and return the maximum number of tokens that it may generate.
 
     Args:
-        request: What was asked for.
-        model: Who would answer.
-        room_tokens: Tokens that one request has room for when it is alone.
-
-    Returns:
-        How many tokens it may write.
+        request: The request to validate.
+        model: The model that would serve it.
+        room_tokens: The KV cache's capacity in tokens, for a single request.
 
     Raises:
-        RequestError: It makes no sense for this model; the message has the numbers.
+        RequestError: The request is invalid for this model.
     """
     check_params(request.sampling, model.vocabulary_size)
     prompt, context = request.prompt_ids, model.context_length
@@ -426,8 +427,8 @@ def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: i
         raise RequestError("the prompt is empty; send at least one token", param="prompt")
     if len(prompt) >= context:
         raise RequestError(
-            f"this prompt has {len(prompt)} tokens; the model's context is {context}, of which at least one is for "
-            "the answer; shorten the prompt",
+            f"this prompt has {len(prompt)} tokens; the model's context is {context} tokens, including at least one "
+            "for the answer; shorten the prompt",
             param="prompt",
             code="context_length_exceeded",
         )
@@ -440,9 +441,8 @@ def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: i
     room = min(context, room_tokens) - len(prompt)
     if room < 1:
         raise RequestError(
-            f"this prompt has {len(prompt)} tokens; the node's key-value cache has room for "
-            f"{room_tokens}, of which at least one is for the answer; shorten the prompt, or start the "
-            "node with a larger --kv-cache",
+            f"this prompt has {len(prompt)} tokens; the node's KV cache holds {room_tokens} tokens, including at "
+            "least one for the answer; shorten the prompt, or start the node with a larger --kv-cache",
             param="prompt",
             code="context_length_exceeded",
         )
@@ -453,13 +453,10 @@ def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: i
 def check_call(
     layer: int, rows_by_expert: Sequence[tuple[int, Sequence[int]]], hidden: Tensor, model: LoadedModel
 ) -> list[list[int]]:
-    """Check a peer's call; its arguments are those of `Engine.compute_experts`.
-
-    Returns:
-        The rows of each expert, spelled out.
+    """Validate the arguments of `Engine.compute_experts`, and return each expert's explicit list of rows.
 
     Raises:
-        RequestError: It does not fit the model.
+        RequestError: The call does not match the model.
     """
     if not 0 <= layer < len(model.layers):
         raise RequestError(f"there is no MoE layer {layer}; the model has {len(model.layers)}")
@@ -477,8 +474,8 @@ def check_call(
     count, n_experts = len(hidden), model.layers[layer].n_experts
     row_bytes = hidden.shape[1] * hidden.element_size()
     if sum(len(numbers) or count for _, numbers in rows_by_expert) * row_bytes > PARCEL_BYTES_MAX - HEADER_BYTES_MAX:
-        # Every expert may ask for every row: a small call could have an answer of gigabytes.
-        raise RequestError(f"an expert call asks for more than the {PARCEL_BYTES_MAX >> 20} MiB of an answer")
+        # Every expert may ask for every row, so a small call could otherwise have a reply of gigabytes.
+        raise RequestError(f"an expert call asks for more than the {PARCEL_BYTES_MAX >> 20} MiB that a reply can hold")
     rows = [list(numbers) or list(range(count)) for _, numbers in rows_by_expert]
     if not rows or any(not 0 <= index < n_experts for index, _ in rows_by_expert):
         raise RequestError(f"an expert call for layer {layer} must name experts from 0 to {n_experts - 1}")
@@ -488,11 +485,11 @@ def check_call(
 
 
 class Admission:
-    """Lets so many requests run at once, first come, first served, and so many wait for that.
+    """Admission control: limits concurrent requests, with a bounded first-come, first-served queue.
 
     Attributes:
-        active_max: Requests inside at most.
-        queue_max: Requests that may wait.
+        active_max: Maximum number of running requests.
+        queue_max: Maximum number of waiting requests.
     """
 
     def __init__(self, active_max: int, queue_max: int) -> None:
@@ -502,35 +499,35 @@ class Admission:
 
     @property
     def active(self) -> int:
-        """Requests inside."""
+        """The number of running requests."""
         return self.active_max - self._places.value
 
     @property
     def queued(self) -> int:
-        """Requests that wait."""
+        """The number of waiting requests."""
         return self._places.statistics().tasks_waiting
 
     @asynccontextmanager
     async def place(self) -> AsyncIterator[None]:
-        """Wait for a place and keep it for the length of the block.
+        """Wait for a free slot, and hold it for the duration of the block.
 
         Raises:
             OverloadedError: The queue is full.
         """
         if self._places.value == 0 and self.queued >= self.queue_max:
             raise OverloadedError(
-                f"this node serves {self.active_max} requests and {self.queue_max} are waiting already; "
-                "come back in a moment"
+                f"this node is serving {self.active_max} requests and {self.queue_max} are waiting already; "
+                "try again in a moment"
             )
         async with self._places:
             yield
 
 
 def default_kv_cache_bytes(model: LoadedModel, active_max: int, pool: ExpertPool) -> int:
-    """Room for keys and values: what all requests could need at most.
+    """Return the default KV cache size: enough for ``active_max`` requests at full context, if memory allows.
 
-    No more than a quarter of the free memory, and than half of what experts leave free once they have come: the other
-    half is for activations, calls of peers, and drafts.
+    It is capped at a quarter of the free memory, and at half of what remains once all experts are loaded. The other
+    half is left for activations, calls from peers and drafts.
     """
     most = active_max * model.cache.bytes_for(model.context_length)
     free_bytes = memory().available_bytes
@@ -540,10 +537,10 @@ def default_kv_cache_bytes(model: LoadedModel, active_max: int, pool: ExpertPool
 
 
 def gpu_shares(model: LoadedModel, limits: EngineLimits) -> GpuShares:
-    """How the memory of the box's cards would be divided now.
+    """Return how the memory of this machine's GPUs would be divided now.
 
     Raises:
-        GpuError: There is too little.
+        GpuError: There is not enough GPU memory.
     """
     return divide(model.gpus, *_gpu_needs(model, limits))
 

@@ -1,7 +1,6 @@
-"""The request for a generation, and the events that it gives.
+"""Generation requests, and the events that the engine streams back for them.
 
-These types are the boundary between the engine and whoever serves clients (the HTTP API, the tests, the benches): plain
-data, no sockets.
+These plain data types are the boundary between the engine and its callers: the HTTP API, tests and benchmarks.
 """
 
 from __future__ import annotations
@@ -17,34 +16,34 @@ STOP_STRINGS_MAX = 256
 LOGIT_BIAS_MAX = 1024
 
 TEMPERATURE_MIN = 1e-5
-"""Below it only the likeliest token is left anyway, and float32 has no room for the division."""
+"""Sampling is greedy below this temperature: only one token would remain, and the division would overflow float32."""
 
 
 class SamplingParams(msgspec.Struct, frozen=True, kw_only=True):
-    """How the next token is chosen, and when to stop.
+    """How tokens are sampled, and when generation stops.
 
     Attributes:
-        max_tokens: Tokens to write at most; None means up to the model's context.
-        temperature: Below `TEMPERATURE_MIN` the likeliest token is taken; otherwise logits are divided by it.
+        max_tokens: Maximum number of tokens to generate. None generates up to the model's context length.
+        temperature: Logits are divided by this. Below `TEMPERATURE_MIN`, sampling is greedy.
         top_k: Keep the k likeliest tokens; 0 keeps all.
         top_p: Keep the smallest set of tokens whose probability reaches p (Holtzman et al. 2020); 1 keeps all.
-        min_p: Drop tokens below this share of the likeliest one's probability (Nguyen et al. 2024); 0 keeps all.
-        repetition_penalty: Divide positive (multiply negative) logits of tokens already seen, in the prompt or since
-            (Keskar et al. 2019); 1 leaves them.
-        frequency_penalty: Subtracted from a token's logit as often as the token has been written since the prompt.
-        presence_penalty: Subtracted once, if the token has been written since the prompt.
-        penalty_tokens: So many last tokens are all that penalties see, also of the prompt; None does not limit them.
-        logit_bias: Token ids, each once, with what is added to their logits.
-        seed: Seed of this request's own random generator; None draws one.
-        stop: Strings that end the text; they are not part of it. They may have special tokens in them.
-        stop_token_ids: Tokens that end the text, beside the model's own; they are not part of it.
-        ignore_eos: Go on past the model's own end tokens.
-        special_tokens: Whether the text shows special tokens, or the ids of those that it shows.
-        logprobs: How many of the likeliest tokens to report beside each chosen one; None reports nothing, 0 the chosen
-            one only.
-        json_schema: A JSON schema, as JSON, or any grammar in llguidance's dialect of Lark; the text is one that it
-            allows, if the tokens suffice.
-        drafts: How tokens are guessed ahead, which changes none of them; None leaves it to the node.
+        min_p: Drop tokens below this fraction of the top probability (Nguyen et al. 2024); 0 keeps all.
+        repetition_penalty: Divides positive logits, and multiplies negative ones, of tokens that occur in the prompt
+            or the output (Keskar et al. 2019); 1 disables it.
+        frequency_penalty: Subtracted from a token's logit once for each time that it occurs in the output.
+        presence_penalty: Subtracted from a token's logit if it occurs in the output.
+        penalty_tokens: Penalties look only at this many last tokens, prompt tokens included. None means no limit.
+        logit_bias: Pairs of a token id and a value to add to its logit. Each id occurs once.
+        seed: Seed of this request's random generator. None picks a random seed.
+        stop: Strings that end generation and are left out of the output. They may contain special tokens.
+        stop_token_ids: Tokens that end generation in addition to the model's EOS tokens. They are not output.
+        ignore_eos: Keep generating past the model's EOS tokens.
+        special_tokens: Whether the output text includes special tokens, or the ids of the ones to include.
+        logprobs: Number of top tokens to report with each sampled token. 0 reports only the sampled token's log
+            probability, and None reports nothing.
+        json_schema: A JSON schema (as JSON text), or a grammar in llguidance's dialect of Lark. The output conforms to
+            it unless the token limit cuts it short.
+        drafts: Speculative decoding mode, which never changes the output. None uses the node's default.
     """
 
     max_tokens: int | None = None
@@ -68,12 +67,13 @@ class SamplingParams(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PromptImage(msgspec.Struct, frozen=True, kw_only=True):
-    """A picture in a prompt.
+    """An image in a prompt.
 
     Attributes:
-        look: What it looks like; the engine wants its rows, which are read in place of tokens.
-        places: Of these in the prompt, ascending.
-        whole: Whether each of them sees all others where a layer has a window (Gemma 4); then they follow each other.
+        look: The prepared image. The engine uses its ``rows`` in place of token embeddings.
+        places: The indices of those rows in the prompt, ascending.
+        whole: Whether the rows attend to each other bidirectionally in sliding-window layers (Gemma 4). If so, the
+            indices are consecutive.
     """
 
     look: PreparedImage
@@ -82,14 +82,14 @@ class PromptImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """One text to be continued.
+    """A prompt to continue.
 
     Attributes:
-        prompt_ids: Its token ids.
-        pictures: In it.
-        positions: int32 ``[3, n]``: what its rows are rotated by, where these are not their places in it; else None.
-        sampling: How.
-        progress: Whether to tell how far the prompt has been read.
+        prompt_ids: The prompt's token ids.
+        pictures: The images in the prompt. Also available as `images`.
+        positions: int32 ``[3, n]`` RoPE positions, or None if each token's position is its index in the prompt.
+        sampling: The sampling parameters.
+        progress: Whether to report prefill progress with `PromptProgressEvent`.
     """
 
     prompt_ids: tuple[int, ...]
@@ -113,12 +113,12 @@ class TokenLogprob(msgspec.Struct, frozen=True):
 
 
 class PromptProgressEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """A chunk of the prompt has been read; comes before the first token, to those who asked for it.
+    """A chunk of the prompt has been prefilled. Sent before the first token, if the request asked for progress.
 
     Attributes:
-        read: Tokens of the prompt that are done, shared ones among them.
-        total: Tokens of the prompt.
-        shared: Tokens whose keys and values another text had left here.
+        read: Prompt tokens processed so far, including cached ones.
+        total: Length of the prompt in tokens.
+        shared: Prompt tokens found in the prefix cache.
     """
 
     read: int
@@ -127,14 +127,14 @@ class PromptProgressEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TokenEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """A token was written.
+    """A token was generated.
 
     Attributes:
-        token_id: Its id.
-        text: Text that became certain with it; may be empty (half a character, or a possible stop string), may be more
-            than the token's own.
-        logprob: Present when asked for.
-        top_logprobs: The likeliest tokens, likeliest first, when asked for.
+        token_id: The token's id.
+        text: The text that became final with this token. It is empty while an incomplete character or a possible stop
+            string is held back, and may include text held back from earlier tokens.
+        logprob: The token's log probability, if requested.
+        top_logprobs: The likeliest tokens in descending order, if requested.
     """
 
     token_id: int
@@ -144,29 +144,29 @@ class TokenEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GenerationStats(msgspec.Struct, kw_only=True):
-    """Times and counts of a generation; they grow while it runs.
+    """Timings and counters of one request, updated while it runs.
 
     Attributes:
-        prompt_tokens: Tokens read.
-        completion_tokens: Tokens written.
-        shared_tokens: Of the prompt, tokens whose keys and values another text had left here.
-        pictures_s: Reading pictures, before all else.
-        queue_s: Waiting for a place among the active requests.
-        prefill_s: From then to the first token.
-        decode_s: From the first token to the last.
-        decode_steps: Steps after the first token.
-        decode_tokens: Tokens that these told; more than steps where drafts were right.
-        decode_rounds: Rounds in those steps: layers, or pipelines, that had to wait for at least one other node.
-        drafted_tokens: Tokens guessed ahead and checked.
-        accepted_tokens: Those of them that were right.
-        prefill_rounds: Rounds while reading the prompt.
-        expert_calls_local: (token, expert) pairs computed here.
-        expert_calls_remote: (token, expert) pairs computed elsewhere.
+        prompt_tokens: Length of the prompt in tokens.
+        completion_tokens: Tokens generated.
+        shared_tokens: Prompt tokens found in the prefix cache.
+        pictures_s: Seconds spent encoding images, before the request was queued.
+        queue_s: Seconds spent waiting for admission.
+        prefill_s: Seconds from admission to the first token.
+        decode_s: Seconds from the first token to the last.
+        decode_steps: Decode steps after the first token.
+        decode_tokens: Tokens that those steps produced. Accepted draft tokens make this exceed ``decode_steps``.
+        decode_rounds: Network round trips during decode: layers or pipelines that had to wait for another node.
+        drafted_tokens: Draft tokens that were verified.
+        accepted_tokens: Draft tokens that were accepted.
+        prefill_rounds: Network round trips during prefill.
+        expert_calls_local: (token, expert) pairs computed on this node.
+        expert_calls_remote: (token, expert) pairs computed on other nodes.
         sent_bytes: Bytes of expert calls sent to peers for this request.
         received_bytes: Bytes of their replies.
-        retries: Expert calls that were sent again to another holder, and sequences that were prefilled again.
-        remote_wait_s: Time in which the request had nothing to do but wait for peers.
-        stalled_s: Of that, spent on calls that had to be asked again, and waiting for experts that nobody held.
+        retries: Expert calls that were resent to another node, plus sequences that were prefilled again.
+        remote_wait_s: Seconds in which the request only waited for peers.
+        stalled_s: The part of ``remote_wait_s`` spent on calls that were retried, and on experts that no node held.
     """
 
     prompt_tokens: int = 0
@@ -192,10 +192,13 @@ class GenerationStats(msgspec.Struct, kw_only=True):
 
 
 class FinishEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """The last event: why the text ended (``stop``: end-of-text token or stop string; ``length``), and what it took.
+    """The last event of a request.
 
-    ``text`` is what was still held back, such as the beginning of a stop string that did not complete; ``stop`` is the
-    stop string at which the text ended, if it was one.
+    Attributes:
+        reason: ``stop`` for an EOS token or a stop string, ``length`` for the token limit.
+        stats: The request's final timings and counters.
+        text: Text that was still held back, such as the beginning of a stop string that never completed.
+        stop: The stop string that ended generation, if any.
     """
 
     reason: str

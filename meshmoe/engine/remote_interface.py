@@ -1,19 +1,18 @@
-"""The interface between the engine and other nodes.
+"""The interface through which the engine has other nodes compute. `meshmoe.remote` implements it.
 
-The engine knows no peers. Where another node holds all experts of consecutive layers, a step goes there instead of
-asking for the experts of each layer: the hidden states travel to the node that has such a *layer range*, which computes
-attention and experts, and they travel on. Layer ranges that follow each other are a *pipeline*: the hidden states go
-from one node to the next, and only from the last one home. At any other layer that lacks experts, these are computed
-elsewhere (`RemoteExperts`).
+There are two kinds of remote work:
 
-Keys and values stay where they are made. What a node remembers of a sequence may go at any time, when the node needs
-the room, dies, or is left out: then it has *forgotten* the sequence, and home prefills it again from the beginning.
-Chunks of a prompt follow each other through the pipeline, so all of its nodes compute at the same time, and a sequence
-is prefilled again in little more than its slowest node takes: less than it would take to keep, and send, hidden states
-for that.
+- Pipeline parallelism (`RemoteLayers`). A node that holds all experts of consecutive layers computes that *layer range*
+  entirely, attention included. Adjacent layer ranges form a *pipeline*: hidden states travel from node to node, and
+  only the last one sends them back to the request's *home* node.
+- Expert parallelism (`RemoteExperts`). In any other layer, only the experts that this node lacks are computed remotely.
 
-A layer range is computed by the code that would compute it at home, from the same numbers, so a step has the same bits
-whoever computes which layers.
+Each node keeps the KV cache of the layers that it computes. It may lose a sequence's cache at any time, because it
+needs the memory, fails or is dropped from the route. The sequence is then *forgotten*, and the home node prefills it
+again from the start. Prompt chunks follow each other through the pipeline, so all nodes work at once and this takes
+little longer than the slowest node's share. Storing and resending hidden states would take longer.
+
+Every node runs the same code on the same inputs, so the result is bit-identical whichever node computes a layer.
 """
 
 from __future__ import annotations
@@ -30,18 +29,18 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.transport.messages import LayerRange, SequenceRows
 
 Pipeline = tuple[LayerRange, ...]
-"""Layer ranges that follow each other; never empty."""
+"""Adjacent layer ranges, in order. Never empty."""
 
 
 class StepRows(NamedTuple):
-    """The rows that a step reads.
+    """Describes the rows (tokens) of one forward pass to a peer.
 
     Attributes:
-        sequences: Each once; the rows stand in their order.
-        tokens: Of each row, where the first layer is the model's first, -1 for one of a picture; else none.
-        decode: Whether someone waits for these very tokens.
-        wanted: Rows whose hidden states home needs.
-        size: Rows of all sequences.
+        sequences: The sequences in the batch, each once, in the order of their rows.
+        tokens: Each row's token id, or -1 for an image row. Empty unless the pipeline begins at the first layer.
+        decode: True for a decode step, False for prefill.
+        wanted: Indices of the rows whose output the home node needs.
+        size: Total number of rows.
     """
 
     sequences: Sequence[SequenceRows]
@@ -55,8 +54,8 @@ class LayerOutput(NamedTuple):
     """The output of some layers for a step's rows.
 
     Attributes:
-        hidden: ``[R, H]`` in the model's dtype: the input of the next layer; at home, of the wanted rows alone.
-        chosen: int16 ``[MoE layers, R, k]``: the experts, -1 for none.
+        hidden: ``[R, H]`` in the model's dtype, the input of the next layer. The home node gets only the wanted rows.
+        chosen: int16 ``[MoE layers, R, k]``, the experts that the routers selected; -1 for none.
     """
 
     hidden: Tensor
@@ -64,10 +63,10 @@ class LayerOutput(NamedTuple):
 
 
 class PipelineError(Exception):
-    """A pipeline was not computed.
+    """A pipeline could not be computed.
 
     Attributes:
-        forgotten: Whether a node does not remember a sequence, and all is well else.
+        forgotten: Whether the only problem is that a node no longer has a sequence's KV cache.
     """
 
     def __init__(self, text: str, *, forgotten: bool = False) -> None:
@@ -76,11 +75,11 @@ class PipelineError(Exception):
 
 
 class RemoteLayers(Protocol):
-    """Computes layers elsewhere."""
+    """Runs layer ranges on other nodes."""
 
     @property
     def pipelines(self) -> Sequence[Pipeline]:
-        """Which layers of a step are best computed elsewhere now, in order. On any thread."""
+        """The pipelines that new sequences should use, in layer order. Safe on any thread."""
         ...
 
     def run_pipeline(
@@ -90,31 +89,33 @@ class RemoteLayers(Protocol):
         hidden: Tensor | None,
         done: Callable[[LayerOutput | Exception], None],
     ) -> Callable[[], bool]:
-        """Have a pipeline computed; on the compute thread, see `meshmoe.engine.runtime.job.Job.call`. Calls
-        keep their order.
+        """Start a pipeline. Called on the compute thread by `meshmoe.engine.runtime.job.Job.call`; calls stay in order.
 
         Args:
-            pipeline: One of `pipelines`, now or before.
-            rows: What is read.
-            hidden: ``[R, H]`` in the model's dtype. Where the pipeline begins at the first layer, of rows without
-                a token; None if there are none.
-            done: Gets the outcome: a `PipelineError` if somebody on the way could not do it.
+            pipeline: A current or earlier item of `pipelines`.
+            rows: The rows to compute.
+            hidden: ``[R, H]`` in the model's dtype. If the pipeline begins at the first layer, this holds only the
+                image rows, and is None without any.
+            done: Called with the output, or with a `PipelineError` if a node on the route failed.
+
+        Returns:
+            A function that abandons the call, and returns whether it was still pending.
         """
         ...
 
 
 class PeerStep(NamedTuple):
-    """A step through some layers that a peer asks for.
+    """A peer's request to run a layer range on this node.
 
     Attributes:
-        home: Whose sequences these are.
-        begin: First layer.
-        end: Behind the last one.
-        rows: What is read.
-        hidden: ``[R, H]``, the input of rows without tokens; None if all have one.
-        expires_s: ``perf_counter()`` after which nobody wants it.
-        answer: Gets the result, or what went wrong; on any thread.
-        call: Home's number for it.
+        home: The node that owns the sequences.
+        begin: The first layer.
+        end: One past the last layer.
+        rows: The rows to compute.
+        hidden: ``[R, H]``, the input of the rows that have no token id. None if all have one.
+        expires_s: The ``perf_counter()`` time after which the result is no longer needed.
+        answer: Called with the result or the error, on any thread.
+        call: The home node's id for this call.
     """
 
     home: NodeId
@@ -128,14 +129,14 @@ class PeerStep(NamedTuple):
 
 
 class LayerCall(NamedTuple):
-    """The experts of one layer that a step needs from elsewhere.
+    """The experts of one layer that a step needs from other nodes.
 
     Attributes:
-        layer: MoE layer ordinal.
+        layer: Index among the MoE layers.
         hidden: ``[T, H]``, the layer's input for all tokens of the step, in the model's dtype, contiguous, on the CPU.
         rows: For each missing expert (ascending), the rows of ``hidden`` routed to it, in canonical order.
-        decode: Whether someone waits for these very tokens.
-        stats: The request's counters; the mesh side adds bytes and retries.
+        decode: True for a decode step, False for prefill.
+        stats: The request's counters. The implementation adds bytes and retries to them.
     """
 
     layer: int
@@ -146,11 +147,14 @@ class LayerCall(NamedTuple):
 
 
 class RemoteExperts(Protocol):
-    """Computes single experts elsewhere."""
+    """Runs individual experts on other nodes."""
 
     async def compute(self, call: LayerCall) -> dict[int, Tensor]:
-        """Compute every expert of ``call`` somewhere; the result maps expert index to ``[len(rows), H]``. On trio.
+        """Compute every expert of ``call``, and return ``[len(rows), H]`` outputs by expert index.
 
-        Cancelled when the request is. Raises `ExpertUnavailableError` when an expert cannot be had, with its name.
+        Runs on the trio thread, and is cancelled with the request.
+
+        Raises:
+            ExpertUnavailableError: No node can compute one of the experts. The message names it.
         """
         ...

@@ -1,10 +1,12 @@
-"""Speculative decoding: tokens are guessed ahead and checked. A guess is what followed the last time that these tokens
-stood in the text, or what the model's own layer for it says (`meshmoe.engine.backends.native.mtp`).
+"""Speculative decoding: draft several tokens cheaply, then verify them in one forward pass.
 
-Prompt lookup (Saxena 2023; Yang et al. 2023, "Inference with Reference"). A guess costs nothing to make, and wins where
-text repeats itself: code, summaries, tables. To check it, its rows go through the model beside the token that is due:
-of a mixture of experts each row reads experts of its own, so a guess has to be good. Who guesses, and how many tokens,
-is chosen by what was measured: how often such guesses were right, and what making them and a row more take.
+Drafts come from prompt lookup (Saxena 2023; Yang et al. 2023, "Inference with Reference") or from the model's
+multi-token prediction (MTP) layer, `meshmoe.engine.backends.native.mtp`. Prompt lookup proposes whatever followed the
+previous occurrence of the last few tokens. It costs nothing, and helps with repetitive text: code, summaries, tables.
+
+Verification is not free: in an MoE model each extra row loads its own experts, so drafts must usually be right.
+`DraftLengths` therefore picks the source and the draft length from the measured acceptance rate, drafting time and
+cost per row.
 """
 
 from __future__ import annotations
@@ -20,39 +22,39 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 DEPTH_MAX = 16
-"""Tokens guessed at most in one step."""
+"""Maximum number of draft tokens per step."""
 
 CONTEXTS = (5, 3, 2)
-"""Lengths of context looked for, longest first."""
+"""The n-gram lengths that prompt lookup tries, longest first."""
 
 MTP = 1
-"""Stands for the model's own layer where others say how many tokens of context they found."""
+"""Identifies the MTP layer wherever a draft source is given as a matched n-gram length."""
 
 MTP_DEPTH_MAX = 4
-"""Tokens that it guesses at most: it was made for one."""
+"""Maximum number of draft tokens from the MTP layer, which was trained to predict just one."""
 
 _PRIOR = {5: 0.6, 3: 0.4, 2: 0.3, MTP: 0.8}
-"""How often the next token is right, before anything was seen."""
+"""The assumed acceptance rate of each draft source, before any measurement."""
 
-_GUESS_PRIOR = 0.1
-"""The time that the model's own layer takes for a guess, as a share of a step, before it was measured."""
+_MTP_TIME_PRIOR = 0.1
+"""The assumed time for the MTP layer to draft one token, as a fraction of a step, before any measurement."""
 
 _PRIOR_WEIGHT = 3.0
 
-_FADING = 0.97
-"""Each new observation multiplies the weight of those before by this."""
+_DECAY = 0.97
+"""Each new observation multiplies the weight of earlier ones by this."""
 
 GAIN_MIN = 1.05
-"""Guesses must promise to be so many times as fast as none: promises of a few per cent are mostly luck of measuring."""
+"""The smallest expected speedup that justifies drafting. Estimates of a few percent are mostly measurement noise."""
 
 
 class DraftMode(msgspec.Struct, frozen=True):
-    """The user's choice about drafts.
+    """The user's setting for speculative decoding.
 
     Attributes:
-        kind: ``auto`` chooses the length in each step by what was measured, ``off`` guesses nothing, ``lookup`` and
-            ``fixed`` guess ``length`` tokens wherever something is found.
-        length: Tokens a step, at most; 0 for ``off``.
+        kind: ``auto`` adapts the draft length in each step, and ``off`` never drafts. ``lookup`` (prompt lookup only)
+            and ``fixed`` draft ``length`` tokens whenever a draft is available.
+        length: Maximum number of draft tokens per step; 0 for ``off``.
     """
 
     kind: Literal["auto", "off", "fixed", "lookup"]
@@ -64,10 +66,10 @@ OFF = DraftMode("off", 0)
 
 
 def parse_draft_mode(text: str) -> DraftMode:
-    """Read ``auto``, ``off``, ``lookup``, or how many tokens to draft in each step.
+    """Parse ``auto``, ``off``, ``lookup``, or a number of draft tokens per step.
 
     Raises:
-        ConfigError: It is none of these.
+        ConfigError: The text is none of these.
     """
     match text:
         case "auto":
@@ -78,11 +80,11 @@ def parse_draft_mode(text: str) -> DraftMode:
             return DraftMode("lookup", DEPTH_MAX)
     if text.isdecimal() and len(text) < 4 and 0 < int(text) <= DEPTH_MAX:
         return DraftMode("fixed", int(text))
-    raise ConfigError(f"drafts are {text!r}; say auto, off, lookup, or how many tokens a pass, 1 to {DEPTH_MAX}")
+    raise ConfigError(f"invalid drafts setting {text!r}; use auto, off, lookup, or a token count from 1 to {DEPTH_MAX}")
 
 
 class PromptLookup:
-    """The n-grams of one text, each with the place where it ended last."""
+    """An index from each n-gram of one sequence to the end of its most recent occurrence."""
 
     def __init__(self, ids: Iterable[int] = ()) -> None:
         self._ids: list[int] = []
@@ -90,19 +92,16 @@ class PromptLookup:
         self.catch_up(list(ids))
 
     def catch_up(self, ids: Sequence[int]) -> None:
-        """Take in what was written since; ``ids`` is the whole text."""
+        """Index the tokens added since the last call. ``ids`` is the whole sequence."""
         for at in range(len(self._ids), len(ids)):
-            # What ends here becomes findable only now, so that a suffix never finds itself.
+            # An n-gram is indexed only once a token follows it, so the current suffix never matches itself.
             for n, ends in self._ends.items():
                 if at >= n:
                     ends[tuple(self._ids[at - n :])] = at
             self._ids.append(ids[at])
 
     def draft(self, count: int) -> tuple[list[int], int]:
-        """Guess what comes next, and tell how many of the last tokens stood before it.
-
-        At most ``count`` tokens, none where nothing like it stood before.
-        """
+        """Return up to ``count`` draft tokens and the length of the matched n-gram, or ``([], 0)`` without a match."""
         for n in CONTEXTS:
             end = self._ends[n].get(tuple(self._ids[-n:])) if len(self._ids) >= n else None
             if end is not None:
@@ -111,68 +110,68 @@ class PromptLookup:
             return [], 0
         drafted: list[int] = []
         for place in range(end, end + count):
-            # Past the end of the text the draft goes on with itself: a loop is drafted as a loop.
+            # Past the end of the sequence the draft copies from itself, so a loop continues as a loop.
             written = len(self._ids)
             drafted.append(self._ids[place] if place < written else drafted[place - written])
         return drafted, n
 
 
 class DraftLengths:
-    """How many tokens to guess, by what was measured on this node. Pure: no clock."""
+    """Chooses draft lengths from acceptance rates and timings measured on this node. It reads no clock itself."""
 
     def __init__(self) -> None:
-        self._right = {n: _PRIOR_WEIGHT * chance for n, chance in _PRIOR.items()}
+        self._right = {n: _PRIOR_WEIGHT * acceptance for n, acceptance in _PRIOR.items()}
         self._tried = dict.fromkeys(_PRIOR, _PRIOR_WEIGHT)
         self._sums = [0.0] * 5
-        self._guess_s: float | None = None
-        """Seconds that the model's own layer takes for a guess; None before it was measured."""
+        self._mtp_s: float | None = None
+        """Seconds that the MTP layer takes per draft token; None until measured."""
 
     def promise(self, context: int, beside: int, most: int) -> tuple[float, int]:
-        """How many times as fast one request should be served, and how many tokens to guess for that.
+        """Return the expected speedup for one request, and the draft length that achieves it.
 
         Args:
-            context: How many tokens of context were found again; 0 for none.
-            beside: Rows of other requests in the step.
-            most: Upper bound.
+            context: The length of the matched n-gram, or `MTP`; 0 for no match.
+            beside: Number of rows that other requests have in the step.
+            most: The longest draft to consider.
         """
         if not context or not most:
             return 1.0, 0
-        chance = self._right[context] / self._tried[context]
+        acceptance = self._right[context] / self._tried[context]
         step_s, row_s = self._times()
         alone = step_s + (beside + 1) * row_s
-        guess_s = 0.0 if context != MTP else _GUESS_PRIOR * alone if self._guess_s is None else self._guess_s
+        draft_s = 0.0 if context != MTP else _MTP_TIME_PRIOR * alone if self._mtp_s is None else self._mtp_s
         tokens, alive, best, length = 1.0, 1.0, GAIN_MIN, 0
         for depth in range(1, most + 1):
-            alive *= chance
+            alive *= acceptance
             tokens += alive
-            gain = tokens * alone / (alone + depth * (row_s + guess_s))
+            gain = tokens * alone / (alone + depth * (row_s + draft_s))
             if gain > best:
                 best, length = gain, depth
         return (best, length) if length else (1.0, 0)
 
     def guessed(self, count: int, seconds: float) -> None:
-        """The model's own layer has guessed so many tokens."""
+        """Record that the MTP layer took ``seconds`` to draft ``count`` tokens."""
         new_s = seconds / count
-        self._guess_s = new_s if self._guess_s is None else self._guess_s + (new_s - self._guess_s) / 8
+        self._mtp_s = new_s if self._mtp_s is None else self._mtp_s + (new_s - self._mtp_s) / 8
 
     def checked(self, context: int, drafted: int, right: int) -> None:
-        """Learn that of ``drafted`` guessed tokens the first ``right`` ones were right."""
+        """Record that the first ``right`` of ``drafted`` draft tokens were accepted."""
         for hit in [1.0] * right + [0.0] * (right < drafted):
-            self._tried[context] = self._tried[context] * _FADING + 1.0
-            self._right[context] = self._right[context] * _FADING + hit
+            self._tried[context] = self._tried[context] * _DECAY + 1.0
+            self._right[context] = self._right[context] * _DECAY + hit
 
     def took(self, rows: int, seconds: float) -> None:
-        """A decode step took so long."""
+        """Record the duration of a decode step with ``rows`` rows."""
         new = (1.0, rows, rows * rows, seconds, seconds * rows)
-        self._sums = [_FADING * old + value for old, value in zip(self._sums, new, strict=True)]
+        self._sums = [_DECAY * old + value for old, value in zip(self._sums, new, strict=True)]
 
     def _times(self) -> tuple[float, float]:
-        """Seconds of a step without its rows, and of a row: a line through what was measured."""
+        """Return the fixed seconds per step and the seconds per row, from a linear fit of the measurements."""
         n, x, xx, y, xy = self._sums
         if not n:
             return 1.0, 0.5
         spread, mean = xx / n - (x / n) ** 2, y / n
-        if spread < 0.05:  # all steps had as many rows: half of it may be theirs
+        if spread < 0.05:  # All steps had the same size, so assume that half of the time depends on the rows.
             return mean / 2, mean / 2 / max(1.0, x / n)
         row_s = min(max((xy / n - x / n * mean) / spread, 0.02 * mean), mean / (x / n))
         return max(0.0, mean - row_s * x / n), row_s

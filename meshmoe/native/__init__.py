@@ -1,1 +1,8 @@
-"""The arithmetic: a small C library, and how Python calls it. Knows weights and rows, no checkpoint, no peer."""
+"""The compute kernels and their Python bindings. This package deals in weights and rows, not checkpoints or peers.
+
+- ``source/`` is the C library: the CPU kernels, and the host code that launches GPU kernels. Start at ``meshmoe.c``.
+- ``kernels/`` holds the GPU kernels, which are compiled at run time. Start at ``kernels.h``.
+- `reference` defines the same arithmetic in plain numpy.
+- `build` and `library` compile and load the C library; `cuda` and `gpu` do so for the GPU kernels.
+- `matrix` and `packed_files` convert weights to the kernels' layout, and cache the result on disk.
+"""

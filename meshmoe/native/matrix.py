@@ -1,8 +1,8 @@
-"""Matrices of weights: as they were published, and packed in the order in which the C library reads them.
+"""Weight matrices, both as checkpoints store them and packed into the C library's layout.
 
-Checkpoints differ in how they pack, transpose and name what they store. `StoredMatrix` has the same numbers, none of
-them changed, in one of a few plain orders, a row an output; `dequantize` says what they mean, and `pack` makes a
-`Matrix` of it, which multiplies.
+Checkpoints differ in how they pack, transpose and name their weights. `StoredMatrix` holds exactly the same values in
+one of the plain layouts below, with one row per output. `dequantize` defines what the values mean, and `pack` converts
+them to a `Matrix`, which the library can multiply by. In the table, ``o`` is the number of outputs and ``i`` of inputs.
 
 | scheme | codes | scales | zeros | weight |
 |---|---|---|---|---|
@@ -16,7 +16,7 @@ them changed, in one of a few plain orders, a row an output; `dequantize` says w
 | AFFINE4 | uint8 ``[o, i/2]``, 0..15 | the same | what is added, likewise | n * s + z |
 | AFFINE6, AFFINE8 | uint8 ``[o, i]``, 0..63 or 0..255 | the same | likewise | c * s + z |
 
-Of two nibbles in a byte the lowest comes first. The last group of a row may be partial.
+The low nibble of a byte comes first. The last group of a row may be partial.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from torch import Tensor
 from meshmoe.native.library import Kind, MatrixTable, PublishedTable, library
 
 PANEL = 16
-"""Outputs that stand side by side."""
+"""The number of outputs that are interleaved in a packed matrix. Such a group is called a panel."""
 
 BLOCK = 32
-"""Inputs that are rounded to eight bits together."""
+"""The number of activations that share a scale when they are quantized to 8 bits."""
 
 LAYOUT = 1
-"""Version of packed matrices. Raise it with every change of their bytes: files of an older layout are made anew."""
+"""The version of the packed layout. Raise it whenever packed bytes change, so that cached files are rebuilt."""
 
 
 class Scheme(StrEnum):
-    """How the numbers of a published matrix are stored; see the table above."""
+    """The storage format of a checkpoint's matrix; see the table in the module docstring."""
 
     F32 = "F32"
     F16 = "F16"
@@ -106,10 +106,10 @@ GGUF_BLOCKS: dict[Scheme, tuple[int, int]] = {
     Scheme.Q6_K: (256, 210),
     Scheme.GGUF_MXFP4: (32, 17),
 }
-"""Weights and bytes of a block, by GGUF's format."""
+"""The number of weights and the number of bytes in a block of each GGUF format."""
 
 AFFINE = frozenset({Scheme.AFFINE4, Scheme.AFFINE6, Scheme.AFFINE8})
-"""The schemes with a float of its own that is added to each group."""
+"""The schemes that add a float offset to each group."""
 
 FLOATS: dict[Scheme, torch.dtype] = {
     Scheme.F32: torch.float32,
@@ -123,19 +123,21 @@ _E2M1: Any = np.array([0, 0.5, 1, 1.5, 2, 3, 4, 6, -0.0, -0.5, -1, -1.5, -2, -3,
 
 @dataclass(frozen=True, slots=True, eq=False, weakref_slot=True)
 class StoredMatrix:
-    """A matrix of weights as published, ``y = W x``; no number is changed.
+    """A weight matrix for ``y = W x``, with exactly the values of the checkpoint.
+
+    All tensors are contiguous and on the CPU. The module docstring gives their shapes for each scheme.
 
     Attributes:
-        scheme: How it is stored.
-        outputs: Rows.
-        inputs: Columns.
-        codes: See the table; contiguous, on the CPU, like the other tensors.
-        scales: See the table.
-        zeros: See the table.
-        group: Inputs that share a scale; 0 where the scheme fixes it.
-        factor: Of all weights.
-        perm: int32 ``[inputs]``: column ``j`` of codes belongs to input ``perm[j]`` (GPTQ with act-order, sorted by
-            group); None where it is input ``j``.
+        scheme: The storage format.
+        outputs: The number of rows.
+        inputs: The number of columns.
+        codes: The quantized or float weights.
+        scales: The scale of each group, if the scheme stores scales separately.
+        zeros: The zero point or offset of each group, if any.
+        group: The number of inputs that share a scale; 0 if the scheme fixes it.
+        factor: A scale for the whole matrix.
+        perm: int32 ``[inputs]``. Column ``j`` of ``codes`` belongs to input ``perm[j]`` (GPTQ with act-order, sorted by
+            group). None if the columns are in order.
     """
 
     scheme: Scheme
@@ -150,11 +152,11 @@ class StoredMatrix:
 
     @property
     def size_bytes(self) -> int:
-        """Memory of all its tensors."""
+        """The total size of its tensors."""
         return sum(part.nbytes for part in (self.codes, self.scales, self.zeros, self.perm) if part is not None)
 
     def rows(self, chosen: slice | Tensor) -> StoredMatrix:
-        """The matrix of some of the outputs, in the given order; shares memory where it can."""
+        """Select some output rows, in the given order. The result shares memory where possible."""
         codes = self.codes[chosen].contiguous()
         scales = None if self.scales is None else self.scales[chosen].contiguous()
         zeros = None if self.zeros is None else self.zeros[chosen].contiguous()
@@ -162,15 +164,15 @@ class StoredMatrix:
 
 
 class ExpertMatrices(NamedTuple):
-    """One expert, ``[outputs, inputs]`` each, however the checkpoint stacks, interleaves or transposes them.
+    """One expert's matrices, each ``[outputs, inputs]`` however the checkpoint stacks, interleaves or transposes them.
 
     Attributes:
-        gate: None for experts without a gate.
-        up: Beside it.
-        down: Back to the hidden size.
-        gate_bias: float32 ``[outputs]``, None where there is none, like the two that follow.
-        up_bias: Of ``up``.
-        down_bias: Of ``down``.
+        gate: The gate projection, or None for an ungated expert.
+        up: The up projection.
+        down: The down projection.
+        gate_bias: The float32 ``[outputs]`` bias of ``gate``, if any.
+        up_bias: The bias of ``up``, if any.
+        down_bias: The bias of ``down``, if any.
     """
 
     gate: StoredMatrix | None
@@ -182,13 +184,13 @@ class ExpertMatrices(NamedTuple):
 
 
 def plain_matrix(weights: Tensor) -> StoredMatrix:
-    """A matrix ``[outputs, inputs]`` of float32, float16 or bfloat16."""
+    """Wrap an unquantized ``[outputs, inputs]`` tensor of float32, float16 or bfloat16."""
     scheme = next(scheme for scheme, dtype in FLOATS.items() if dtype == weights.dtype)
     return StoredMatrix(scheme, weights.shape[0], weights.shape[1], weights.contiguous())
 
 
 def dequantize(matrix: StoredMatrix) -> NDArray[np.float32]:
-    """The weights ``[outputs, inputs]``, with ``perm`` undone: the reference for whatever computes faster."""
+    """Return the ``[outputs, inputs]`` weights with ``perm`` undone. This is the reference for the fast kernels."""
     weights: NDArray[np.float32] = _weights(matrix)
     if matrix.perm is None:
         return weights
@@ -202,7 +204,7 @@ def _weights(matrix: StoredMatrix) -> Any:
     if scheme in FLOATS:
         return _floats(codes) * factor
     if scheme in GGUF_BLOCKS:
-        import gguf  # a third of a second, which only those pay who need it
+        import gguf  # Imported lazily, because it takes a third of a second.
 
         kind = gguf.GGMLQuantizationType[scheme.removeprefix("GGUF_")]
         return gguf.quants.dequantize(codes.numpy(), kind)
@@ -245,10 +247,10 @@ _IN_GROUPS = frozenset({Kind.INT4, Kind.INT8, Kind.FP8, Kind.AFFINE4, Kind.AFFIN
 
 
 class Matrix:
-    """A packed matrix; keeps what owns the memory that its table points to.
+    """A packed matrix. It keeps alive the objects that own the memory its table points to.
 
     Attributes:
-        table: What the library takes.
+        table: The struct that describes it to the C library.
     """
 
     __slots__ = ("_kept", "table")
@@ -263,12 +265,12 @@ class Matrix:
 
     @property
     def outputs(self) -> int:
-        """Rows."""
+        """The number of rows."""
         return int(self.table.outputs)
 
     @property
     def inputs(self) -> int:
-        """Columns."""
+        """The number of columns."""
         return int(self.table.inputs)
 
     @property
@@ -277,23 +279,23 @@ class Matrix:
         return int(self.table.panel_bytes) * -(-self.outputs // PANEL)
 
     def release_pages(self) -> None:
-        """Have the system take memory back that a file was mapped to; whoever needs the weights reads them again."""
+        """Release the resident pages of a memory-mapped matrix. They are read from the file again on demand."""
         for kept in self._kept:
             if isinstance(kept, mmap.mmap):
                 kept.madvise(mmap.MADV_DONTNEED)
 
     def unpack(self, begin: int = 0, end: int | None = None) -> NDArray[np.float32]:
-        """The weights of some outputs in float32, ``[end - begin, inputs]``."""
+        """Dequantize a range of output rows to float32 ``[end - begin, inputs]``."""
         end = self.outputs if end is None else end
         found = np.empty((end - begin, self.inputs), np.float32)
         library().meshmoe_unpack(self.address, begin, end, found.ctypes.data)
         return found
 
     def __call__(self, x: Tensor, threads: int | None = None) -> Tensor:
-        """``W x`` for float32 rows ``[n, inputs]``; ``[n, outputs]``.
+        """Multiply float32 rows ``[n, inputs]`` by the matrix, and return ``[n, outputs]``.
 
         Raises:
-            MemoryError: There is none left.
+            MemoryError: The library could not allocate its working memory.
         """
         x = x.contiguous()
         wide = -(-self.outputs // PANEL) * PANEL
@@ -304,33 +306,33 @@ class Matrix:
 
 
 def packed_kind(scheme: Scheme, rounded: Kind | None = None) -> Kind:
-    """How a published matrix is stored once it is packed; a plain one perhaps ``rounded``."""
+    """Return the packed format for a scheme. For float weights this is ``rounded``, if it is given."""
     if rounded is not None and scheme in FLOATS:
         return rounded
     return Kind[scheme.removeprefix("GGUF_")]
 
 
 def packed_bytes(kind: Kind, outputs: int, inputs: int, group: int = 0) -> int:
-    """Memory of a packed matrix. Raises `ValueError` for groups of a size that the library cannot compute."""
+    """Return the size of a packed matrix. Raises `ValueError` for a group size that the library does not support."""
     if (
         kind in (Kind.INT4, Kind.INT8, Kind.FP8, Kind.AFFINE4, Kind.AFFINE6, Kind.AFFINE8)
         and group < inputs
         and group % BLOCK
     ):
-        raise ValueError(f"{kind.name} weights in groups of {group} are not computed, only in multiples of {BLOCK}")
+        raise ValueError(f"{kind.name} weights in groups of {group} are not supported, only multiples of {BLOCK}")
     return int(library().meshmoe_panel_bytes(kind, inputs, group)) * -(-outputs // PANEL)
 
 
 def pack(
     published: StoredMatrix, bias: Tensor | None = None, rounded: Kind | None = None, room: Tensor | None = None
 ) -> Matrix:
-    """Bring a matrix into the library's order.
+    """Pack a matrix into the C library's layout.
 
     Args:
-        published: The matrix. None of its numbers changes.
-        bias: Float32 ``[outputs]``, added to products.
-        rounded: `Kind.Q4_0` or `Kind.Q8_0`: what plain weights are rounded to.
-        room: Where the panels go, uint8 ``[packed_bytes]``; None for memory of their own.
+        published: The matrix. Its values are preserved exactly, unless ``rounded`` applies.
+        bias: A float32 ``[outputs]`` bias to add to products.
+        rounded: `Kind.Q4_0` or `Kind.Q8_0`, to quantize float weights to that format.
+        room: A uint8 ``[packed_bytes]`` buffer for the result. None allocates one.
     """
     table, source, *kept = described(published, rounded)
     size_bytes = int(table.panel_bytes) * -(-published.outputs // PANEL)
@@ -345,7 +347,7 @@ def pack(
 def described(
     published: StoredMatrix, rounded: Kind | None = None
 ) -> tuple[MatrixTable, PublishedTable, Tensor | None, Tensor, Tensor | None, Tensor | None]:
-    """Describe a matrix for the library, packed and as published; behind them the tensors that both point to."""
+    """Return the C structs for a matrix's packed and stored forms, followed by the tensors that they point to."""
     kind, group = packed_kind(published.scheme, rounded), published.group or published.inputs
     size_bytes = packed_bytes(kind, published.outputs, published.inputs, group)
     perm = None if published.perm is None else published.perm.to(torch.int32).contiguous()

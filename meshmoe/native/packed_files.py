@@ -1,15 +1,14 @@
-"""Packed matrices, kept in files and mapped from then on.
+"""A disk cache of packed matrices, which are memory-mapped from it.
 
-Bringing weights into the library's order takes about as long as reading them from a disk. So it is done once for each
-model, and a file keeps the result. A mapped file takes no memory that the system could not have back: it drops what is
-not used when memory is short, and reads it again. All processes of a box that use a model share one copy.
+Packing weights into the C library's layout takes about as long as reading them from disk, so it is done once per model.
+The operating system can page mapped files out under memory pressure, and all processes on a machine share one copy.
 
-    <root>/<model's name>-<its digest>-<kind of rounding>-<LAYOUT>/<name of the matrices>
+    <root>/<model name>-<model digest>-<rounding>-<LAYOUT>/<name of the matrices>
 
-It is a cache: whoever deletes it loses time. A directory that no process uses is removed when it is of an older layout,
-was not used for `UNUSED_S`, or when another model needs the room. Where the disk is short, matrices stay in memory.
+Deleting the cache only costs time. A directory that no process uses is removed if it has an older layout, has not been
+used for `UNUSED_S`, or if another model needs the space. When the disk is nearly full, matrices stay in memory instead.
 
-Files are believed by length and time of writing: one that a power cut has shortened, or that was changed, is made anew.
+A file is validated by its length and modification time, and is rebuilt if it was truncated or modified.
 """
 
 from __future__ import annotations
@@ -34,21 +33,21 @@ from meshmoe.native.library import MatrixTable
 from meshmoe.native.matrix import LAYOUT, Matrix
 
 UNUSED_S = 30 * 86_400
-"""A model that no node has served for so long gives its room back."""
+"""A model's files are removed when no node has used them for this long."""
 
 SIZE_BYTES_MIN = 256 << 10
-"""Less is packed as fast as a file is opened."""
+"""Smaller matrices are not cached, because packing them is as fast as opening a file."""
 
 _FREE_BYTES_MIN = 10 << 30
 _FREE_SHARE_MIN = 0.1
-"""The part of the disk that stays free, or a fixed size if that is less."""
+"""The fraction of the disk to leave free, capped at `_FREE_BYTES_MIN`."""
 
 _ALIGNMENT_BYTES = 64
 _LENGTH_BYTES = 8
 
 
 class _Entry(msgspec.Struct, array_like=True, frozen=True):
-    """A matrix: what `MatrixTable` has of it, and at which bytes of the file its parts begin."""
+    """One matrix in a file: the fields of `MatrixTable`, with file offsets in place of pointers."""
 
     kind: int
     outputs: int
@@ -65,30 +64,30 @@ _NUMBERS = ("kind", "outputs", "inputs", "group", "factor", "panel_bytes")
 
 
 class _Index(msgspec.Struct, array_like=True, frozen=True):
-    """The index at a file's end; its length follows."""
+    """The index at the end of a file. Only its length comes after it."""
 
     written_ns: int
     matrices: dict[str, _Entry]
 
 
-# Made here, not when first used: msgspec crashes where two threads meet a type at the same time.
+# Created at import, because msgspec crashes if two threads use a type for the first time at once.
 _INDEX = msgspec.msgpack.Decoder(_Index)
 
 
 class PackedFiles:
-    """The files of one model, used by this process for as long as the object lives."""
+    """One model's cache directory, which is locked against removal as long as this object lives."""
 
     def __init__(self, root: Path, model: str, digest: str, rounding: str) -> None:
-        """Find the model's directory, or make it; remove what is out of date.
+        """Open or create the model's directory, and remove outdated ones.
 
         Args:
-            root: Where all models' directories lie.
-            model: What people call it.
-            digest: Of all its weights.
-            rounding: In a word, how its weights are packed.
+            root: The parent of all models' directories.
+            model: The model's name.
+            digest: The digest of its weights.
+            rounding: One word that says how its weights are quantized when packed.
 
         Raises:
-            OSError: There is no place for files.
+            OSError: The directory cannot be created.
         """
         root.mkdir(parents=True, exist_ok=True)
         ending = f"{digest[:16]}-{rounding}-{LAYOUT}"
@@ -103,18 +102,18 @@ class PackedFiles:
                 other.remove()
 
     def load(self, name: str, size_bytes: int, make: Callable[[], Mapping[str, Matrix]]) -> Mapping[str, Matrix]:
-        """Map matrices, after making them and their file if there is none. On any thread.
+        """Map the matrices of a file, packing and writing them first if it does not exist. Safe on any thread.
 
         Args:
-            name: Of the file.
-            size_bytes: Of the matrices, once they are packed.
-            make: Packs them.
+            name: The file's name.
+            size_bytes: The size of the packed matrices.
+            make: Packs the matrices.
 
         Returns:
-            The matrices by name; what ``make`` returns where nothing can be kept.
+            The matrices by name. If they cannot be cached, this is the in-memory result of ``make``.
 
         Raises:
-            Exception: What ``make`` raises.
+            Exception: Whatever ``make`` raises.
         """
         path = self._directory / name
         found = _map(path)
@@ -128,14 +127,14 @@ class PackedFiles:
         except OSError:
             return make()
         try:
-            found = _map(path)  # whoever had the lock before may have made it
+            found = _map(path)  # The previous holder of the lock may have written it.
             if found is not None:
                 return found
             made = make()
             try:
                 _write(descriptor, made)
                 part.replace(path)
-            except OSError:  # the disk is full after all, or somebody has removed the directory
+            except OSError:  # The disk is full after all, or the directory was removed.
                 self._full = True
                 return made
             return _map(path) or made
@@ -144,7 +143,7 @@ class PackedFiles:
             os.close(descriptor)
 
     def _has_room(self, size_bytes: int) -> bool:
-        """Whether the disk has room for a file; if not, models that nobody uses now make some."""
+        """Return whether a file fits on the disk, after removing unused models if necessary."""
         spare_bytes = min(_FREE_BYTES_MIN, int(shutil.disk_usage(self._directory).total * _FREE_SHARE_MIN))
         wanted_bytes = size_bytes + spare_bytes
         self._full = free_disk_space(self._directory, wanted_bytes, self._directory.parent) < wanted_bytes
@@ -153,11 +152,11 @@ class PackedFiles:
 
 @dataclass(frozen=True, slots=True)
 class PackedModel:
-    """A model's directory.
+    """A model's directory in the cache.
 
     Attributes:
-        path: Where it is.
-        used_s: When a node last began to use it, in seconds since 1970.
+        path: The directory.
+        used_s: The Unix time at which a node last opened it.
     """
 
     path: Path
@@ -165,12 +164,12 @@ class PackedModel:
 
     @property
     def layout(self) -> int:
-        """See `LAYOUT`."""
+        """The `LAYOUT` version of its files."""
         ending = self.path.name.rpartition("-")[2]
         return int(ending) if ending.isdigit() else 0
 
     def remove(self) -> bool:
-        """Remove it, unless a process uses it; returns whether that was done."""
+        """Remove the directory unless a process uses it. Returns whether it was removed."""
         try:
             descriptor = _locked(self.path, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -185,12 +184,12 @@ class PackedModel:
 
 
 def free_disk_space(directory: Path, wanted_bytes: int, root: Path | None = None) -> int:
-    """Free bytes on a directory's disk; where they are too few, packed models that nobody uses go first.
+    """Return the free bytes on a directory's disk, after removing unused packed models until there are enough.
 
     Args:
-        directory: Where something is to be written.
-        wanted_bytes: How much.
-        root: Where packed models lie; None for this user's cache.
+        directory: The directory to be written to.
+        wanted_bytes: The space needed.
+        root: The cache of packed models, or None for the current user's.
     """
     root = root or cache_dir() / PACKED
     free_bytes = shutil.disk_usage(directory).free
@@ -203,15 +202,15 @@ def free_disk_space(directory: Path, wanted_bytes: int, root: Path | None = None
 
 
 def packed_models(root: Path) -> list[PackedModel]:
-    """All that are kept below a root."""
+    """List the model directories under ``root``."""
     try:
         return [PackedModel(path, path.stat().st_mtime) for path in root.iterdir()]
-    except OSError:  # there are none, or one was removed just now
+    except OSError:  # The root does not exist, or a directory was just removed.
         return []
 
 
 def _locked(path: Path, kind: int) -> int:
-    """Lock a directory, or a file, which is made if need be; returns the descriptor that holds the lock."""
+    """Lock a directory or a file, creating the file if necessary. Returns the descriptor that holds the lock."""
     flags = os.O_RDONLY if path.is_dir() else os.O_RDWR | os.O_CREAT
     descriptor = os.open(path, flags | os.O_CLOEXEC, 0o600)
     try:
@@ -223,7 +222,7 @@ def _locked(path: Path, kind: int) -> int:
 
 
 def _write(descriptor: int, matrices: Mapping[str, Matrix]) -> None:
-    """Fill a file; raises `OSError`."""
+    """Write matrices and their index to a file. Raises `OSError`."""
     os.ftruncate(descriptor, 0)
     with os.fdopen(os.dup(descriptor), "wb") as file:
 
@@ -244,7 +243,7 @@ def _write(descriptor: int, matrices: Mapping[str, Matrix]) -> None:
                 bias=put(table.bias, 4 * matrix.outputs),
                 perm=put(table.perm, 4 * matrix.inputs),
             )
-        written_ns = int(time.time()) // 2 * 2 * 10**9  # some file systems keep nothing finer
+        written_ns = int(time.time()) // 2 * 2 * 10**9  # Some file systems have a resolution of two seconds.
         index = msgspec.msgpack.encode(_Index(written_ns, entries))
         file.write(index + len(index).to_bytes(_LENGTH_BYTES, "little"))
         file.flush()
@@ -252,7 +251,7 @@ def _write(descriptor: int, matrices: Mapping[str, Matrix]) -> None:
 
 
 def _map(path: Path) -> Mapping[str, Matrix] | None:
-    """The matrices of a file; None if there is none, or not as it was written."""
+    """Map the matrices of a file. Returns None if it is missing, truncated or modified."""
     try:
         with path.open("rb") as file:
             mapping = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)

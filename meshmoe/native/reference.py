@@ -1,14 +1,13 @@
-"""A layer in plain numpy, as the C library computes it: each kind of mixer, the router and the experts.
+"""A plain numpy reference for the C library: each kind of attention and recurrent layer, the router and the experts.
 
-Read this first, then the same names in ``source/``. Sums have the order that is written here, and every product that is
-added is fused into its sum (`fma`), so each function has the bits of the library. Tests compare them; nothing else uses
-this module.
+Read this first, then the functions with the same names in ``source/``. Sums are taken in the order written here, and
+every multiply-add is fused (`fma`), so each function matches the library bit for bit. Only tests use this module.
 
-Args that all layers share:
-    x: Hidden states of one sequence from its beginning on, float32 ``[tokens, hidden]``.
-    w: The layer's weights, named as in ``source/model.h``; a matrix is ``[outputs, inputs]``.
-    eps: Of norms.
-    cos, sin: RoPE's tables, ``[tokens, rotary dim]``.
+Arguments common to all layers:
+    x: The hidden states of one sequence from its start, float32 ``[tokens, hidden]``.
+    w: The layer's weights, named as in ``source/model.h``. A matrix is ``[outputs, inputs]``.
+    eps: The epsilon of the norms.
+    cos, sin: The RoPE tables, ``[tokens, rotary dim]``.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ Floats = NDArray[np.float32]
 Weights = Mapping[str, Any]
 
 CHUNK = 256
-"""Positions whose values attention sums before it adds them to those of the chunks before."""
+"""Attention sums values in chunks of this many positions, then combines the chunks in order."""
 
 LANES = 16
-"""Sums over the numbers of one vector are made in so many lanes side by side."""
+"""A sum over a vector is split into this many interleaved partial sums, or lanes."""
 
-# -- single numbers -----------------------------------------------------------------------------------------------
+# -- elementwise functions ----------------------------------------------------------------------------------------
 
 
 def fma(a: Any, b: Any, c: Any) -> Floats:
     """``a b + c``, rounded once.
 
-    A float64 holds the product exactly. The sum is rounded to odd there, so rounding it to float32 is right (Boldo and
-    Melquiond 2008, "Emulation of a FMA").
+    A float64 holds the product exactly. Rounding the float64 sum to odd makes the second rounding, to float32, correct
+    (Boldo and Melquiond 2008, "Emulation of a FMA").
     """
     a, b, c = (np.asarray(one, np.float32).astype(np.float64) for one in (a, b, c))
     product = a * b
@@ -48,7 +47,7 @@ def fma(a: Any, b: Any, c: Any) -> Floats:
 
 
 def exp(x: Any) -> Floats:
-    """2^n times a polynomial (Cephes' expf); 0 below -87."""
+    """e^x, computed as 2^n times a polynomial (Cephes' expf). Returns 0 below -87."""
     x = np.asarray(x, np.float32)
     inside = np.clip(x, -87, 88)
     n = fma(inside, 1.44269504, 12582912) - np.float32(12582912)  # adding 1.5 * 2^23 rounds to an integer
@@ -61,17 +60,17 @@ def exp(x: Any) -> Floats:
 
 
 def sigmoid(x: Any) -> Floats:
-    """1 / (1 + e^-x), for each number."""
+    """1 / (1 + e^-x), elementwise."""
     return np.float32(1) / (np.float32(1) + exp(-x))
 
 
 def silu(x: Floats) -> Floats:
-    """x sigmoid(x), for each number."""
+    """x sigmoid(x), elementwise."""
     return x * sigmoid(x)
 
 
 def softplus(x: Floats) -> Floats:
-    """log(1 + e^x), with Kahan's correction for what 1 + e^x has lost."""
+    """log(1 + e^x), with Kahan's correction for the rounding error of 1 + e^x."""
     e = exp(x)
     whole = np.float32(1) + e
     lost = whole - np.float32(1)
@@ -100,14 +99,14 @@ def log(x: Floats) -> Floats:
 
 
 def lane_sum(terms: Sequence[Any] | Floats) -> Floats:
-    """Add 16 lanes, ``[16, ...]``, in one order."""
+    """Add 16 lanes, ``[16, ...]``, in a fixed tree order."""
     s = [terms[i] + terms[i + 8] for i in range(8)]
     s = [s[i] + s[i + 4] for i in range(4)]
     return np.asarray((s[0] + s[2]) + (s[1] + s[3]))
 
 
 def lane_dot(x: Floats, y: Floats) -> Floats:
-    """Dot products over the last axis: number i is added in lane i % 16."""
+    """Dot products over the last axis, with element i accumulated in lane i % 16."""
     x, y = np.broadcast_arrays(x, y)
     size = x.shape[-1]
     lanes: list[Any] = [np.zeros(x.shape[:-1], np.float32) for _ in range(LANES)]
@@ -117,7 +116,7 @@ def lane_dot(x: Floats, y: Floats) -> Floats:
 
 
 def linear(x: Floats, matrix: Floats) -> Floats:
-    """``W x`` for each row: inputs are added one after the other (`matmul_float`)."""
+    """``W x`` for each row, accumulating the inputs in order (`matmul_float`)."""
     y = np.zeros((*x.shape[:-1], len(matrix)), np.float32)
     for i in range(x.shape[-1]):
         y = fma(x[..., i, None], matrix[:, i], y)
@@ -125,7 +124,7 @@ def linear(x: Floats, matrix: Floats) -> Floats:
 
 
 def quantize(x: Floats) -> tuple[NDArray[np.int32], Floats]:
-    """Round rows to 8 bits: codes ``[rows, blocks, 32]`` and a scale for each block (`quantize_row`)."""
+    """Quantize rows to 8 bits. Returns ``[rows, blocks, 32]`` codes and a scale per block (`quantize_row`)."""
     blocks = x.reshape(len(x), -1, 32)
     highest = np.abs(blocks).max(-1)
     codes = np.rint(blocks * (np.float32(127) / highest)[..., None]).astype(np.int32)
@@ -133,7 +132,7 @@ def quantize(x: Floats) -> tuple[NDArray[np.int32], Floats]:
 
 
 def linear_q8_0(x: Floats, codes: NDArray[np.int8], scales: Floats) -> Floats:
-    """``W x`` for weights in Q8_0, ``[outputs, blocks, 32]``; products in a block are integers (`matmul_quantized`)."""
+    """``W x`` for Q8_0 weights ``[outputs, blocks, 32]``, with integer sums within a block (`matmul_quantized`)."""
     inputs, input_scales = quantize(x)
     y = np.zeros((len(x), len(codes)), np.float32)
     for b in range(codes.shape[1]):
@@ -150,7 +149,7 @@ def rms_norm(x: Floats, weight: Floats | None, eps: float) -> Floats:
 
 
 def apply_rope(x: Floats, cos: Floats, sin: Floats) -> Floats:
-    """RoPE on the first numbers of heads, ``[tokens, heads, dim]``: number i and i + half are a pair."""
+    """Apply RoPE to the leading dimensions of ``[tokens, heads, dim]``, pairing dimension i with i + half."""
     rotary = cos.shape[-1]
     half = rotary // 2
     low, high, rest = np.split(x, [half, rotary], -1)
@@ -169,15 +168,15 @@ def apply_rope(x: Floats, cos: Floats, sin: Floats) -> Floats:
 
 
 def causal(scores: Floats) -> Floats:
-    """Scores ``[tokens, tokens]`` where each token sees itself and those before it."""
+    """Apply the causal mask to ``[tokens, tokens]`` scores."""
     return np.where(np.tril(np.ones(scores.shape, bool)), scores, np.float32(-np.inf))
 
 
 def softmax_attention(scores: Floats, values: Floats, sinks: Floats | None = None) -> Floats:
-    """``softmax(scores) values`` for rows of scores; what a row does not see has a score of -inf.
+    """``softmax(scores) values`` for rows of scores. Masked positions have a score of -inf.
 
-    The softmax goes on from chunk to chunk (FlashAttention, arXiv 2205.14135): where a chunk has a higher score than
-    those before, what was summed so far is scaled down. An attention sink is a score without a value.
+    This is an online softmax over chunks (FlashAttention, arXiv 2205.14135): when a chunk raises the maximum score, the
+    running sums are rescaled. An attention sink is a score without a value.
     """
     rows = len(scores)
     out, total = np.zeros((rows, values.shape[1]), np.float32), np.zeros(rows, np.float32)
@@ -205,14 +204,14 @@ def softmax_attention(scores: Floats, values: Floats, sinks: Floats | None = Non
 def project_heads(
     x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, head_dim: int
 ) -> tuple[Floats, Floats, Floats]:
-    """Queries, keys and values, ``[tokens, heads, dim]``; queries have the factor of the scores."""
+    """Return Q, K and V as ``[tokens, heads, dim]``. The queries include the attention scale."""
     q, k, v = (linear(x, w[name]).reshape(len(x), -1, head_dim) for name in "qkv")
     q = apply_rope(rms_norm(q, w["q_norm"], eps), cos, sin) * np.float32(head_dim**-0.5)
     return q, apply_rope(rms_norm(k, w["k_norm"], eps), cos, sin), v
 
 
 def attention(x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, head_dim: int) -> Floats:
-    """Attention with grouped heads, as transformers' Qwen3MoeAttention has it; returns ``x`` with its outputs added."""
+    """Grouped-query attention, as in transformers' Qwen3MoeAttention. Returns ``x`` plus the attention output."""
     q, k, v = project_heads(rms_norm(x, w["in_norm"], eps), w, cos, sin, eps, head_dim)
     group = q.shape[1] // k.shape[1]
     heads = [softmax_attention(causal(linear(q[:, h], k[:, h // group])), v[:, h // group]) for h in range(q.shape[1])]
@@ -222,15 +221,15 @@ def attention(x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, head_
 def block_sparse_attention(
     x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, head_dim: int, rate: int, picks: int
 ) -> Floats:
-    """Attention to some blocks of ``rate`` tokens (Qwen4), of an ``x`` that is normalised; returns its outputs.
+    """Sparse attention over blocks of ``rate`` tokens (Qwen4). Takes a normalized ``x``, and adds no residual.
 
-    A token sees the ``picks`` blocks with the highest index scores, and the tokens behind the last whole block.
+    A token attends to the ``picks`` blocks with the highest index scores, and to the tokens after the last full block.
     """
     q, k, v = project_heads(x, w, cos, sin, eps, head_dim)
     group, scores = q.shape[1] // k.shape[1], index_scores(x, w, cos, sin, eps, rate)
     out = np.zeros_like(q)
     for t in range(len(x)):
-        blocks = (t + 1) // rate  # the whole ones
+        blocks = (t + 1) // rate  # Full blocks only.
         best = np.sort(np.argsort(-scores[t, :blocks], kind="stable")[:picks])
         seen = np.concatenate([(best[:, None] * rate + np.arange(rate)).ravel(), np.arange(blocks * rate, t + 1)])
         for h in range(k.shape[1]):
@@ -240,9 +239,9 @@ def block_sparse_attention(
 
 
 def index_scores(x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, rate: int) -> Floats:
-    """How much each token wants to see each block, ``[tokens, blocks]``: a sum over the indexer's heads.
+    """Return the indexer's ``[tokens, blocks]`` relevance scores, summed over its heads.
 
-    A block's key is the mean of its tokens' keys, with RoPE for the first of them.
+    A block's key is the mean of its tokens' keys, with RoPE at the position of its first token.
     """
     key = linear(x, w["index_k"])
     size, whole = key.shape[1], len(x) // rate
@@ -261,8 +260,8 @@ def index_scores(x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, ra
 def latent_attention(x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, scale: float) -> Floats:
     """Multi-head latent attention (DeepSeek-V2, arXiv 2405.04434), with W_UK and W_UV absorbed.
 
-    Each token has one latent and one key with RoPE, which all heads share. ``w["w_uk"]`` and ``w["w_uv"]`` have a
-    matrix for each head: the first takes its query to the latents, the second takes what it gathers there to values.
+    Each token has one latent and one RoPE key, shared by all heads. ``w["w_uk"]`` has a matrix per head that projects
+    the query into the latent space, and ``w["w_uv"]`` has one that projects the attended latent to a value.
     """
     heads, size = len(w["w_uk"]), w["k_norm"].shape[0]
     normed = rms_norm(x, w["in_norm"], eps)
@@ -281,9 +280,9 @@ def latent_attention(x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float
 
 
 def compress(vectors: Floats, gates: Floats, bias: Floats, norm: Floats, eps: float, rate: int) -> Floats:
-    """An entry for every ``rate`` tokens: a mean of their vectors, weighted by a softmax for each number.
+    """Compress every ``rate`` tokens into one entry: a softmax-weighted mean of their vectors, per dimension.
 
-    Where vectors are twice as wide as entries, an entry also has the first halves of the ``rate`` tokens before.
+    If the vectors are twice as wide as the entries, an entry also includes the first halves of the previous ``rate``.
     """
     size, entries = norm.shape[0], []
     for end in range(rate, len(vectors) + 1, rate):
@@ -302,13 +301,11 @@ def compress(vectors: Floats, gates: Floats, bias: Floats, norm: Floats, eps: fl
 def compressed_attention(
     x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, scale: float, window: int, rate: int
 ) -> Floats:
-    """Compressed attention (DeepSeek-V4) where all entries are seen; returns its outputs.
+    """Compressed attention (DeepSeek-V4) without top-k selection of entries. Adds no residual.
 
-    RoPE is on the last numbers of heads.
-
-    A token sees the last ``window`` tokens, and an entry for each ``rate``; both are keys and values. ``w["entry"]``
-    has the matrices of vectors and gates, then bias and norm of `compress`; ``w["w_uv"]`` a matrix for each group of
-    heads.
+    A token attends to the last ``window`` tokens, and to one entry per ``rate`` tokens. Each serves as both key and
+    value, and RoPE applies to the trailing dimensions. ``w["entry"]`` has the vector and gate matrices, then the bias
+    and norm for `compress`. ``w["w_uv"]`` has a matrix for each group of heads.
     """
 
     def rope(heads: Floats, cos: Floats, sin: Floats) -> Floats:
@@ -321,13 +318,13 @@ def compressed_attention(
     keys = rope(rms_norm(linear(normed, w["k"]), w["k_norm"], eps)[:, None], cos, sin)[:, 0]
     kv, gate, bias, norm = w["entry"]
     entries = compress(linear(normed, kv), linear(normed, gate), bias, norm, eps, rate)
-    first = slice(0, len(entries) * rate, rate)  # an entry has the position of its first token
+    first = slice(0, len(entries) * rate, rate)  # An entry has the position of its first token.
     entries = rope(entries[:, None], cos[first], sin[first])[:, 0]
     out = np.zeros_like(queries)
     for t in range(len(x)):
         seen = np.concatenate([keys[max(0, t + 1 - window) : t + 1], entries[: (t + 1) // rate]])
         out[t] = softmax_attention(lane_dot(queries[t][:, None], seen), seen, w["sinks"])
-    still, low, high = np.split(out, [size - 2 * half, size - half], -1)  # values are keys: undo their RoPE
+    still, low, high = np.split(out, [size - 2 * half, size - half], -1)  # The values are keys, so undo their RoPE.
     cos, sin = cos[:, None, :half], sin[:, None, :half]
     pairs = np.stack([fma(low, cos, high * sin), fma(high, cos, -(low * sin))], -1)
     grouped = np.concatenate([still, pairs.reshape(*low.shape[:2], -1)], -1).reshape(len(x), len(w["w_uv"]), -1)
@@ -338,13 +335,14 @@ def compressed_attention(
 
 
 def read_streams(streams: Floats, w: Weights, eps: float, floor: float, rounds: int) -> tuple[Floats, Floats, Floats]:
-    """Manifold-constrained hyper-connections (arXiv 2512.24880): what a mixer, or the experts, read of the streams.
+    """Manifold-constrained hyper-connections (arXiv 2512.24880): combine the residual streams into a sublayer's input.
 
-    A token has n hidden states between layers, ``streams`` of ``[tokens, n, hidden]``. A matrix makes n + n + n n
-    weights of them: to read, to write and to mix.
+    A token has n residual streams, ``[tokens, n, hidden]``. One matrix computes from them n read weights, n write
+    weights and an n by n mixing matrix.
 
     Returns:
-        The hidden state to compute with, then the last two for `write_streams`: ``[tokens, n]``, ``[tokens, n, n]``.
+        The sublayer's input, then the ``[tokens, n]`` write weights and the ``[tokens, n, n]`` mixing matrix for
+        `write_streams`.
     """
     tokens, n, _ = streams.shape
     flat, one = streams.reshape(tokens, -1), np.float32(1)
@@ -357,13 +355,13 @@ def read_streams(streams: Floats, w: Weights, eps: float, floor: float, rounds: 
     mix = mix.reshape(tokens, n, n)
     mix = exp(mix - mix.max(2, keepdims=True))
     mix = mix / ordered_sum(mix, 2) + np.float32(floor)
-    for step in range(2 * rounds - 1):  # Sinkhorn: columns and rows in turn are made to add up to 1
+    for step in range(2 * rounds - 1):  # Sinkhorn iterations normalize columns and rows in turn.
         mix = mix / (ordered_sum(mix, 1 + step % 2) + np.float32(floor))
     return x, np.float32(2) * sigmoid(write), mix
 
 
 def write_streams(streams: Floats, computed: Floats, write: Floats, mix: Floats) -> Floats:
-    """The streams behind a mixer, or the experts: mixtures of all, and a share of what was ``computed`` for each."""
+    """Return the streams after a sublayer: each is a mix of the old ones, plus its share of the output ``computed``."""
     found = write[..., None] * computed[:, None]
     for j in range(streams.shape[1]):
         found = fma(mix[:, j, :, None], streams[:, j, None], found)
@@ -371,7 +369,7 @@ def write_streams(streams: Floats, computed: Floats, write: Floats, mix: Floats)
 
 
 def ordered_sum(x: Floats, axis: int) -> Floats:
-    """Add along an axis, one after the other; the axis stays, with one number."""
+    """Sum sequentially along an axis, keeping it with length 1."""
     total = np.zeros_like(np.take(x, [0], axis))
     for i in range(x.shape[axis]):
         total = total + np.take(x, [i], axis)
@@ -379,11 +377,11 @@ def ordered_sum(x: Floats, axis: int) -> Floats:
 
 
 def read_gated_streams(streams: Floats, w: Weights, eps: float) -> tuple[Floats, Floats]:
-    """Gated hyper-connections (Qwen4): a mean of the normalised streams, where each number has a gate of its own.
+    """Gated hyper-connections (Qwen4): the mean of the normalized streams, with an elementwise gate.
 
     Returns:
-        The hidden state to compute with, and the share of what is computed that each stream takes in: behind a mixer,
-        streams are ``fma(share, computed, streams)``.
+        The sublayer's input, and each stream's share of its output. After the sublayer, the streams become
+        ``fma(share, computed, streams)``.
     """
     tokens, n, hidden = streams.shape
     normed = rms_norm(streams, w["base"].reshape(n, hidden), eps)
@@ -396,15 +394,15 @@ def read_gated_streams(streams: Floats, w: Weights, eps: float) -> tuple[Floats,
 
 
 def add_ngrams(streams: Floats, tokens: Sequence[int], w: Weights, eps: float) -> Floats:
-    """N-gram embeddings (Qwen4): hashes of the last tokens name rows of a table, which are added to the streams.
+    """N-gram embeddings (Qwen4): hashes of the last tokens select rows of a table, which are added to the streams.
 
-    ``w["sizes"]`` and ``w["begins"]`` are ``[n-gram lengths, hashes]``: which part of the table each hash names.
+    ``w["sizes"]`` and ``w["begins"]`` are ``[n-gram lengths, hashes]``, and give each hash's range of table rows.
     """
     longest, rows = len(w["factors"]), []
     for t in range(len(tokens)):
         code, before, names = tokens[t] * w["factors"][0] % 2**64, tokens[t], []
         for back in range(1, longest):
-            if back == 1 or before != w["end"]:  # an earlier text is not seen
+            if back == 1 or before != w["end"]:  # N-grams do not reach across an end-of-text token.
                 before = tokens[t - back] if t >= back else w["end"]
             code ^= before * w["factors"][back] % 2**64
             names += [
@@ -425,9 +423,9 @@ def add_ngrams(streams: Floats, tokens: Sequence[int], w: Weights, eps: float) -
 
 
 def causal_conv(x: Floats, weight: Floats, step: int = 1) -> Floats:
-    """SiLU of a convolution of each channel over every ``step``-th token up to its own.
+    """SiLU of a causal depthwise convolution with dilation ``step``.
 
-    ``weight`` is ``[taps, channels]``, that of the newest token last.
+    ``weight`` is ``[taps, channels]``, and its last tap applies to the newest token.
     """
     taps = len(weight)
     past = np.concatenate([np.zeros(((taps - 1) * step, x.shape[1]), np.float32), x])
@@ -438,9 +436,9 @@ def causal_conv(x: Floats, weight: Floats, step: int = 1) -> Floats:
 
 
 def gated_delta(x: Floats, w: Weights, eps: float, heads: int, kv_heads: int) -> Floats:
-    """Gated DeltaNet (arXiv 2412.06464), as transformers' Qwen3NextGatedDeltaNet has it.
+    """Gated DeltaNet (arXiv 2412.06464), as in transformers' Qwen3NextGatedDeltaNet.
 
-    A head's state S, ``[key dim, value dim]``, is what a token knows of those before it.
+    Each head summarizes the earlier tokens in a ``[key dim, value dim]`` state.
     """
     tokens = len(x)
     normed = rms_norm(x, w["in_norm"], eps)
@@ -473,9 +471,9 @@ def gated_delta(x: Floats, w: Weights, eps: float, heads: int, kv_heads: int) ->
 
 
 def route(scores: Floats, top_k: int) -> tuple[NDArray[np.int64], Floats]:
-    """The top k experts of each token, ascending, and their weights.
+    """Return each token's top k experts in ascending order, and their weights.
 
-    These are a softmax over all experts, divided by the sum of those that were chosen.
+    The weights are a softmax over all experts, renormalized over the selected ones.
     """
     best = np.argsort(-scores, 1, kind="stable")[:, :top_k]
     weights = exp(scores - scores.max(1, keepdims=True))
@@ -491,9 +489,9 @@ def route(scores: Floats, top_k: int) -> tuple[NDArray[np.int64], Floats]:
 
 
 def experts(x: Floats, w: Weights, eps: float, top_k: int) -> Floats:
-    """Routed experts, as transformers' Qwen3MoeSparseMoeBlock has them; returns ``x`` with their outputs added.
+    """Routed experts, as in transformers' Qwen3MoeSparseMoeBlock. Returns ``x`` plus their weighted outputs.
 
-    ``w["experts"]`` has gate, up and down of each expert.
+    ``w["experts"]`` has each expert's gate, up and down matrices.
     """
     normed = rms_norm(x, w["post_norm"], eps)
     chosen, weights = route(linear(normed, w["router"]), top_k)

@@ -1,21 +1,21 @@
-"""One step through the model: what computes it, whichever engine does.
+"""The interface of a backend, and the parts of a forward pass that all backends share.
 
-A *row* is one token of one sequence, at the position behind what has been read of it. A batch takes any mixture: one
-row of each of sixteen requests, sixty-four of one, four of one and one of another. The rows of one sequence stand in
-order; each attends to those before it. A row's bits are those that it has alone, whatever else is in the batch.
+A *row* is one new token of one sequence. A batch may mix rows freely: one each from sixteen requests, sixty-four from
+one request, or anything between. The rows of a sequence are consecutive, and each attends to the tokens before it.
+Results are batch-invariant: a row's output is bit-identical whatever else is in the batch.
 
-    batch = backend.batch(job)                                # one forward at a time each
-    logits = batch.forward([Row(sequence, token, stats), ...])  # [rows whose logits are wanted, vocabulary]
-    sequence.truncate(n)                                      # forget positions from n on: a draft that was wrong
+    batch = backend.batch(job)                                  # runs one forward pass at a time
+    logits = batch.forward([Row(sequence, token, stats), ...])  # [rows that ask for logits, vocabulary]
+    sequence.truncate(n)                                        # roll back to n tokens, as after a rejected draft
 
-Layers are computed here, or by peers (*pipelines*). At a layer that lacks experts one call goes out for the whole
-batch, resident experts are computed meanwhile, and the layer is joined when all outputs are there.
+Each layer runs locally or in a *pipeline* of peers. When a local layer needs experts that are not resident, one call
+goes out for the whole batch, the resident experts are computed meanwhile, and then all outputs are combined.
 
-Chunks of one prompt may follow each other through batches that wait for peers: each reads a layer only when the chunk
-before it has. So all nodes of a pipeline compute at the same time.
+Chunks of one prompt can be in flight together, in separate batches, so that all nodes of a pipeline work at once. A
+chunk enters a layer only after the previous chunk has finished it.
 
-`Batch.forward` reserves room for the rows (`NoBlocksError`, before anything is computed) and counts them as read only
-when it succeeds: after any error the sequences are as they were.
+`Batch.forward` first reserves KV blocks, or raises `NoBlocksError`. It extends the sequences only if it succeeds, so
+they are unchanged after any error.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ STEPS_KEPT = 64
 
 
 class Columns(NamedTuple):
-    """The fields of some `Row`s, field by field: so thousands of rows need no loop in Python."""
+    """The fields of a list of `Row` as columns, so that thousands of rows need no Python loop."""
 
     sequence: Sequence[KvSequence] = ()
     token: Sequence[int] = ()
@@ -61,15 +61,15 @@ class Columns(NamedTuple):
 
 
 Run = tuple[KvSequence, int, int, int]
-"""Rows of one sequence that follow each other: whose, the first row, the row behind the last, the first position."""
+"""Consecutive rows of one sequence: the sequence, the first row, one past the last row, and the first position."""
 
 
 class Batch(ABC):
-    """See the module; a backend has one of its own kind. Owns the working memory of one forward.
+    """Runs forward passes, one at a time, and owns their working memory. Each backend has its own subclass.
 
     Attributes:
-        peers: What it asks of them; knows how long the last forward had nothing to do but wait.
-        computed_s: Seconds for which the last forward computed layers itself.
+        peers: Makes the batch's calls to peers, and records how long the last pass waited for them.
+        computed_s: Seconds that the last pass spent computing layers on this node.
     """
 
     def __init__(self, backend: Backend, job: Job) -> None:
@@ -83,34 +83,34 @@ class Batch(ABC):
         self._turn = Wakeup()
         self._follows = False
         self._away: set[int] = set()
-        """MoE layers that peers have computed in this forward."""
+        """The MoE layers that peers computed in this pass."""
         self._places, self._added = list[int](), list[Tensor]()
-        """Rows of pictures, and what they add behind each of the first layers."""
+        """The indices of the image rows, and the image features to add to them after each early layer."""
 
     @property
     def waiting(self) -> bool:
-        """Whether a forward is under way that waits for others right now."""
+        """Whether a pass is blocked on a peer or on the previous chunk."""
         return self.peers.awaited is not None or self._follows
 
     def close(self) -> None:  # noqa: B027 - some have none
-        """Give the working memory back."""
+        """Free the working memory."""
 
     def forward(self, rows: Sequence[Row], pipelines: Sequence[Pipeline] = ()) -> Tensor:
-        """Read tokens.
+        """Run a forward pass.
 
         Args:
-            rows: 1 to `Backend.rows_max`; those of one sequence follow each other.
-            pipelines: Layers that peers compute, in order: the same for all of these sequences, from the beginning on.
+            rows: From 1 to `Backend.rows_max` rows. The rows of one sequence must be consecutive.
+            pipelines: The layer ranges that peers compute, in order. Each sequence must have used them from its start.
 
         Returns:
-            ``[n, vocabulary]`` float32: the logits of the rows that want them.
+            ``[n, vocabulary]`` float32 logits of the rows that ask for them.
 
         Raises:
-            NoBlocksError: There is no room for the keys and values.
-            ExpertUnavailableError: An expert cannot be had.
-            PipelineError: Peers have not computed their layers: the sequences have to be prefilled again.
-            PeerError: The mesh answered something else than what was asked.
-            BatchAbandonedError: See `abandon`.
+            NoBlocksError: The KV cache is full.
+            ExpertUnavailableError: No node can compute one of the experts.
+            PipelineError: A peer did not compute its layers. The sequences must be prefilled again.
+            PeerError: A peer's reply does not match the call.
+            BatchAbandonedError: `abandon` was called.
             JobCancelled: The job was cancelled.
         """
         found = self.read(rows, pipelines)
@@ -119,81 +119,77 @@ class Batch(ABC):
         )
 
     def read(self, rows: Sequence[Row], pipelines: Sequence[Pipeline] = ()) -> Sequence[Tensor]:
-        """The same without a copy: the logits row by row, valid until the batch is used again or closed."""
+        """Like `forward`, but return a view of each row's logits, valid until the batch is reused or closed."""
         with self._reserved_rows(rows) as lengths:
             at, layers = 0, len(self._backend.sizes.moe)
             if (seen := self._seen()) is not None:
-                self._show(seen)
+                self._set_image_rows(seen)
             for pipeline in pipelines:
                 if at < pipeline[0].begin:
                     self._compute_next(at, pipeline[0].begin)
-                self._pass_on(pipeline, lengths)
+                self._run_pipeline(pipeline, lengths)
                 at = pipeline[-1].end
             self._compute_next(at, layers)
-            self._follow(self._progress.END)
+            self._wait_for_previous_chunks(self._progress.END)
             logits = self._logits()
         self._count(self._chosen(), self._columns.stats)
         return logits
 
     def decode_burst(self, choose: Callable[[Sequence[Tensor]], Sequence[int]]) -> None:
-        """Go on behind a `read` of one row a sequence, pass after pass, with as little as possible between them.
+        """Keep decoding with minimal overhead between passes, after a `read` with one row per sequence.
 
-        Nothing else has the thread meanwhile. It may end at any pass, and then the tokens chosen last are not read.
+        No other job runs meanwhile. The burst may stop after any pass; the last sampled tokens are not in the KV cache.
 
         Args:
-            choose: Gets the logits of each pass, first those of the `read`; returns the next token of each sequence, or
-                none to end.
+            choose: Called with the logits of each pass, starting with those of the `read`. It returns the next token of
+                each sequence, or an empty list to stop.
 
         Raises:
-            PipelineError: A card has failed.
+            PipelineError: A GPU failed.
         """
         choose(self._logits())
 
     def compute_layers(self, rows: Sequence[Row], begin: int, end: int, hidden: Sequence[Tensor]) -> LayerOutput:
-        """Compute some of the layers for other nodes.
+        """Run a layer range for other nodes. Raises the same errors as `forward`.
 
         Args:
-            rows: As for `forward`.
-            begin: First layer.
-            end: Behind the last one.
-            hidden: The input of the first, all rows' ``[R, H]`` in parts; where it is the model's first, only of rows
-                without a token.
-
-        Raises:
-            Exception: As `forward`.
+            rows: The rows, as for `forward`.
+            begin: The first layer.
+            end: One past the last layer.
+            hidden: Tensors that concatenate to the ``[R, H]`` input. If ``begin`` is 0, they hold only the image rows.
         """
         with self._reserved_rows(rows):
             if begin > 0:
                 self._put(torch.cat(list(hidden)), slice(0, len(rows)))
             elif hidden:
-                self._show(torch.cat(list(hidden)))
-            self._compute_seeing(begin, end)
+                self._set_image_rows(torch.cat(list(hidden)))
+            self._compute_with_images(begin, end)
             return LayerOutput(self._hidden(), self._chosen()[self._moe(begin, end)].astype(np.int16))
 
     def outcome(self) -> Tensor:
-        """``[R, H]``: what the rows of the last forward were behind the last layer, before the norm.
+        """Return the last pass's ``[R, H]`` final hidden states, before the output norm.
 
-        Where peers compute that layer, only what they were asked for: rows whose logits were wanted.
+        If a peer computed the last layer, only the rows that asked for logits are valid.
         """
         return self._hidden()
 
     def abandon(self) -> None:
-        """Make a forward under way raise soon; on the compute thread. Nobody wants its rows any more."""
+        """Make the current pass raise `BatchAbandonedError` soon. Call this on the compute thread."""
         self.peers.abandon()
         self._turn.ring()
 
-    # -- what a kind of engine has of its own --------------------------------------------------------------------
+    # -- implemented by each backend ---------------------------------------------------------------------------------
 
     @abstractmethod
     def _open(self, rows: Sequence[Row], lengths: dict[KvSequence, int], runs: Sequence[Run]) -> None:
-        """Take up rows for which there is room: how long their sequences will be, and where they stand."""
+        """Prepare a pass whose KV blocks are reserved. ``lengths`` has each sequence's length after the pass."""
 
     def _release(self) -> None:  # noqa: B027
-        """The rows have been read, or not."""
+        """Clean up after a pass, whether or not it succeeded."""
 
     @abstractmethod
     def _compute(self, begin: int, end: int) -> None:
-        """Compute layers, with what the mesh has to do for them; behind the last of all the logits, too."""
+        """Run layers ``begin`` to ``end``, calling remote experts as needed. After the last layer, compute logits."""
 
     @abstractmethod
     def _put(self, hidden: Tensor, rows: slice | list[int]) -> None:
@@ -201,25 +197,25 @@ class Batch(ABC):
 
     @abstractmethod
     def _hidden(self) -> Tensor:
-        """``[R, H]`` in the model's dtype: the rows between two layers, as they travel."""
+        """Return the current ``[R, H]`` hidden states in the model's dtype, as they are sent to peers."""
 
     @abstractmethod
     def _logits(self) -> Sequence[Tensor]:
-        """The logits that `read` returns."""
+        """Return the logits for `read`."""
 
     @abstractmethod
     def _chosen(self) -> NDArray[np.int32]:
-        """``[MoE layers, rows, k]``: the experts of the last forward, -1 for none; may be written to."""
+        """Return a writable ``[MoE layers, rows, k]`` array of the experts selected in the last pass; -1 for none."""
 
     @abstractmethod
     def _here(self, chosen: NDArray[np.int32]) -> NDArray[np.bool_] | None:
-        """Tell which chosen experts this node would compute itself, in the same shape; None if it lacked none."""
+        """Return a mask of the selected experts that are resident, or None if none was missing."""
 
-    # -- what every kind needs --------------------------------------------------------------------------------
+    # -- shared by all backends --------------------------------------------------------------------------------------
 
     @contextmanager
     def _reserved_rows(self, rows: Sequence[Row]) -> Iterator[dict[KvSequence, int]]:
-        """Have room for rows while they are read; tells how long their sequences are then."""
+        """Reserve KV blocks for the rows during a forward pass. Yields each sequence's new length."""
         self._columns = Columns._make(zip(*rows, strict=True))
         assert len(rows) <= self._backend.rows_max or not self._backend.steady or any(self._columns.ahead)
         self._rows = self.peers.rows = rows
@@ -229,7 +225,7 @@ class Batch(ABC):
         runs, first = [], 0
         for sequence, group in groupby(self._columns.sequence):
             if sequence.lost:
-                raise PipelineError("what a card knew of a text is lost", forgotten=True)
+                raise PipelineError("the GPU lost this request's KV cache", forgotten=True)
             at, count = lengths.get(sequence, sequence.reading), len(list(group))
             lengths[sequence] = at + count
             runs.append((sequence, first, first + count, at))
@@ -247,12 +243,12 @@ class Batch(ABC):
             self._release()
 
     def _seen(self) -> Tensor | None:
-        """What rows of pictures begin as; None where there are none."""
+        """Return the stacked embeddings of the image rows, or None if there are none."""
         seen = [seen for seen in self._columns.seen if seen is not None]
         return torch.stack(seen).to(self._backend.sizes.dtype) if seen else None
 
-    def _follow(self, layer: int) -> None:
-        """Wait until what comes before these rows has read all layers before this one."""
+    def _wait_for_previous_chunks(self, layer: int) -> None:
+        """Wait until the previous chunks of these sequences have finished all layers below ``layer``."""
         for step in self._before:
             while not step.failed and step.at < layer:
                 step.followers.append(self._turn)
@@ -265,16 +261,16 @@ class Batch(ABC):
                 if self.peers.abandoned:
                     raise BatchAbandonedError
             if step.failed:
-                raise PipelineError("what comes before was not read")
+                raise PipelineError("the previous chunk of the prompt failed")
 
-    def _show(self, seen: Tensor) -> None:
-        """Set what rows of pictures begin as, and what they add behind the first layers."""
+    def _set_image_rows(self, seen: Tensor) -> None:
+        """Set the input of the image rows, and keep the features that are added after the early layers."""
         self._places = [at for at, row in enumerate(self._rows) if row.token < 0]
         first, *self._added = torch.split(seen, self._backend.sizes.hidden, 1)
         self._put(first, self._places)
 
-    def _compute_seeing(self, begin: int, end: int) -> None:
-        """Compute layers. Behind some of the first, pictures add to their rows (DeepStack, arXiv 2406.04334)."""
+    def _compute_with_images(self, begin: int, end: int) -> None:
+        """Run layers, adding image features after each of the early ones (DeepStack, arXiv 2406.04334)."""
         for at in range(begin, min(end, len(self._added))):
             self._compute(at, at + 1)
             self._put(self._hidden()[self._places] + self._added[at], self._places)
@@ -282,12 +278,12 @@ class Batch(ABC):
         self._compute(begin, end)
 
     def _compute_next(self, begin: int, end: int) -> None:
-        self._follow(end)
-        self._compute_seeing(begin, end)
+        self._wait_for_previous_chunks(end)
+        self._compute_with_images(begin, end)
         self._progress.reach(end)
 
-    def _pass_on(self, pipeline: Pipeline, lengths: dict[KvSequence, int]) -> None:
-        """Have a pipeline computed, and take what comes of it."""
+    def _run_pipeline(self, pipeline: Pipeline, lengths: dict[KvSequence, int]) -> None:
+        """Send the batch through a pipeline of peers, and store its output as the next layer's input."""
         peers, begin, end = self._backend.remote_layers, pipeline[0].begin, pipeline[-1].end
         assert peers is not None
         counts = Counter(row.sequence for row in self._rows)
@@ -298,41 +294,41 @@ class Batch(ABC):
                 counts[one],
                 one.long,
                 *one.news(length - counts[one]),
-                _told(one.turned(length - counts[one], length), length - counts[one]),
+                _encode_positions(one.turned(length - counts[one], length), length - counts[one]),
             )
             for one, length in lengths.items()
         ]
-        # Behind the last layer only those rows are of use whose logits are wanted.
+        # After the last layer, only the rows that need logits are sent back.
         wanted = [at for at, row in enumerate(self._rows) if row.logits or end < len(self._backend.sizes.moe)]
         tokens = [row.token for row in self._rows] if begin == 0 else []
         asked = StepRows(sequences, tokens, self._decode, wanted, len(self._rows))
-        self._follow(end)
+        self._wait_for_previous_chunks(end)
         moe, direct = self._moe(begin, end), self._backend.direct
         self._away.update(range(moe.start, moe.stop))
         if direct is not None and direct.layers(self.peers, pipeline, asked):
             return
         call = self._job.call(peers.run_pipeline, pipeline, asked, self._seen() if begin == 0 else self._hidden())
-        self._progress.reach(end)  # calls keep their order, so whoever follows may call, too
+        self._progress.reach(end)  # Calls stay in order, so the next chunk may be sent now.
         done = self.peers.wait(call)
         self._put(done.hidden, wanted)
         self._chosen()[moe] = done.chosen
 
     def _moe(self, begin: int, end: int) -> slice:
-        """The ordinals of the MoE layers among some layers."""
+        """Convert a range of layers to the corresponding range of MoE layer indices."""
         return slice(self._moe_before[begin], self._moe_before[end])
 
     def _look(self) -> None:
-        """Let more urgent work go first."""
+        """Yield to more urgent jobs. Raises `BatchAbandonedError` if the batch has been abandoned."""
         self._job.checkpoint()
         if self.peers.abandoned:
             raise BatchAbandonedError
 
     @property
     def _decode(self) -> bool:
-        return bool(self._rows) and self._rows[0].decode  # alike in a whole step
+        return bool(self._rows) and self._rows[0].decode  # The same for all rows of a step.
 
     def _count(self, chosen: NDArray[np.int32], counters: Sequence[GenerationStats]) -> None:
-        """Tell the node's log and each row's counters what the routers have chosen."""
+        """Record the selected experts in the node's routing log and in each request's counters."""
         held = self._here(chosen)
         if held is None and chosen.item(chosen.argmin()) >= 0:
             calls, away = chosen.size // len(counters), len(self._away) * chosen.shape[2]
@@ -350,8 +346,8 @@ class Batch(ABC):
         self._backend.routing.add(chosen.transpose(1, 0, 2), decode=self._decode)
 
 
-def _told(positions: int | NDArray[np.int32], begin: int) -> list[int]:
-    """Positions as `SequenceRows` has them, of rows that begin at a place."""
+def _encode_positions(positions: int | NDArray[np.int32], begin: int) -> list[int]:
+    """Encode RoPE positions for `SequenceRows`. ``begin`` is the first row's index in its sequence."""
     if isinstance(positions, int):
         return [] if positions == begin else [positions] * 3
     found: list[int] = positions.ravel().tolist()
@@ -359,11 +355,11 @@ def _told(positions: int | NDArray[np.int32], begin: int) -> list[int]:
 
 
 class ModelSizes(Protocol):
-    """Sizes of a model, wherever its weights are."""
+    """The dimensions of a model, independent of its device."""
 
     @property
     def moe(self) -> Sequence[int]:
-        """For each layer the ordinal of its experts, -1 for a dense one."""
+        """For each layer, its index among the MoE layers, or -1 for a dense layer."""
         ...
 
     @property
@@ -373,12 +369,12 @@ class ModelSizes(Protocol):
 
     @property
     def top_k(self) -> int:
-        """Experts a token is routed to."""
+        """The number of experts per token."""
         ...
 
     @property
     def vocabulary(self) -> int:
-        """Rows of the embedding."""
+        """The vocabulary size."""
         ...
 
     @property
@@ -412,24 +408,24 @@ class StepRelay(Protocol):
 
 
 class Backend(ABC):
-    """Computes steps, on the host or on a card; this is what scheduler and mesh see of it.
+    """Runs a model on the CPU or on GPUs. The scheduler and the mesh use only this interface.
 
     Attributes:
-        steady: Whether a row has the same bits whatever is computed beside it. If not, each forward is for one
-            sequence, which is always cut at the same places (`chunk`), and no tokens are guessed.
-        sizes: Of the model.
-        blocks: Room for keys and values.
-        remote: Has single experts computed; None on a node without peers.
-        routing: Which experts the node's own requests chose.
-        threads: The threads that compute.
-        drafts: How tokens are guessed ahead where a request does not say it.
-        mtp: Guesses tokens by a layer of the model's own; None where there is none.
-        remote_layers: Has layer ranges computed elsewhere; None where they are all computed here.
-        pauses: In how many parts a forward is computed, between which more urgent work may go first.
-        relay: Takes decode steps from node to node without Python; None where nothing does.
-        direct: Asks peers by the relay; None without one.
-        steps_s: What the last steps have taken that wrote one token each.
-        on_wait: Called when a batch begins to wait for others, on the compute thread: the next may compute.
+        steady: Whether results are batch-invariant. If not, each pass holds one sequence, prompts are always split at
+            the same positions (see `chunk`), and speculative decoding is off.
+        sizes: The model's dimensions.
+        blocks: The KV cache's block pool.
+        remote: Computes individual experts on peers. None on a node without peers.
+        routing: The log of experts that this node's own requests were routed to.
+        threads: The C library's thread pool.
+        drafts: The speculative decoding mode of requests that do not choose one.
+        mtp: The model's multi-token prediction layer, if it has one.
+        remote_layers: Runs layer ranges on peers. None if all layers run on this node.
+        pauses: The number of parts of a forward pass between which more urgent jobs can run.
+        relay: Forwards decode steps between nodes without Python, if available.
+        direct: Calls peers through the relay. None without a relay.
+        steps_s: The durations of the most recent single-token decode steps.
+        on_wait: Callbacks that run on the compute thread when a batch starts to wait, so that another can compute.
     """
 
     steady = True
@@ -454,70 +450,70 @@ class Backend(ABC):
 
     @property
     def tokens_max(self) -> int:
-        """Tokens of one sequence that there is room for when it is alone."""
-        # One block is for a copy, where a sequence goes on in the middle of a shared one.
+        """The longest sequence that fits in the KV cache."""
+        # One block is spare for copy-on-write, when a sequence continues in the middle of a shared block.
         return (self.blocks.capacity - 1) * BLOCK_TOKENS
 
     @property
     def rows_max(self) -> int:
-        """Rows of a step that reads prompts, at most."""
+        """The maximum number of rows in a prefill step."""
         return ROWS_MAX
 
     @property
     def gpu_only(self) -> bool:
-        """Whether cards compute all layers: their passes are short, dear to interrupt, and they idle between them."""
+        """Whether local GPUs run all layers. Their passes are short and costly to interrupt, and gaps idle the GPU."""
         return self.gpu is not None and not self.pipelines
 
     @property
     def gpu(self) -> GpuUse | None:
-        """The use of a card's memory; None without a card. On any thread."""
+        """The GPU memory usage, or None without a GPU. Safe on any thread."""
         return None
 
     @property
     def placed(self) -> Collection[ExpertId]:
-        """Experts on the card; on the compute thread."""
+        """The experts that are in GPU memory. Use this on the compute thread."""
         return ()
 
     @property
     def pipelines(self) -> tuple[Pipeline, ...]:
-        """The pipelines of sequences that begin now."""
+        """The pipelines that new sequences use."""
         return () if self.remote_layers is None else tuple(self.remote_layers.pipelines)
 
     def sequence(self, long: bool = False, pipelines: Sequence[Pipeline] = ()) -> KvSequence:
-        """One of which nothing has been read; ``long`` if it exceeds the model's switch (see `CacheTraits`)."""
+        """Create an empty sequence. Set ``long`` if it will exceed the model's `CacheTraits.switch_tokens`."""
         return KvSequence(
             self.blocks, long, " ".join(f"not {pipeline[0].begin}-{pipeline[-1].end}" for pipeline in pipelines)
         )
 
     def waits(self) -> None:
-        """Say that a batch begins to wait."""
+        """Report that a batch starts to wait, by running the `on_wait` callbacks."""
         for callback in self.on_wait:
             callback()
 
     def chunk(self, begin: int, prompt: int, length: int) -> int | None:
-        """How many tokens of a sequence are to be read at once; None for any number.
+        """Return the required size of a sequence's next chunk, or None if any size will do.
 
         Args:
-            begin: Tokens that have been read.
-            prompt: Of the request.
-            length: Of the sequence.
+            begin: The number of tokens already processed.
+            prompt: The length of the request's prompt.
+            length: The length of the sequence, including generated tokens.
         """
         return None
 
     @abstractmethod
     def batch(self, job: Job) -> Batch:
-        """Make what computes batches, one after the other, within a job."""
+        """Create a `Batch` that runs forward passes within ``job``."""
 
     @abstractmethod
     def serve(self, layer: int, experts: Sequence[Expert], rows: Sequence[Sequence[int]], hidden: Tensor) -> Tensor:
-        """Compute experts for a peer; on the compute thread.
+        """Compute experts for a peer. Call this on the compute thread.
 
         Args:
-            layer: MoE layer ordinal.
-            experts: Each once.
-            rows: For each of them, the rows of ``hidden`` that it computes.
+            layer: Index among the MoE layers.
+            experts: The experts' weights, each listed once.
+            rows: For each expert, the rows of ``hidden`` that it computes.
             hidden: ``[U, H]`` in the model's dtype.
 
         Returns:
-            ``[sum of rows, H]`` in the same dtype, the outputs one after the other.
+            ``[sum of rows, H]`` in the same dtype, the experts' outputs concatenated.
         """

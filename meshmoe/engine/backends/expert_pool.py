@@ -1,11 +1,11 @@
-"""The resident experts of a node, under a byte budget.
+"""The experts that are resident on a node, within a memory budget.
 
-Two threads use a pool. The trio thread changes it; room for what is being loaded is kept by custody. The compute thread
-only reads: it takes a reference to an expert's weights when a layer is grouped, and computes with that reference, so an
-eviction at the same moment costs nothing but the memory until that layer is done.
+The trio thread adds and evicts experts; `meshmoe.custody` reserves capacity for the ones still loading. The compute
+thread only reads. It takes a reference to an expert's weights for the duration of a layer, so a concurrent eviction is
+safe, and only delays freeing the memory.
 
-Weights of a real model are mapped from files (`meshmoe.native.packed_files`), so a pool's capacity may exceed the box's
-memory: the system keeps what is used, and reads the rest when it is called.
+A real model's weights are memory-mapped from files (`meshmoe.native.packed_files`), so a pool's capacity may exceed the
+machine's RAM. The operating system then pages experts in on demand.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class NotResidentError(PeerError):
     """A peer asked for experts that are not resident here.
 
     Attributes:
-        experts: All experts of the call that are lacking, ascending.
+        experts: All missing experts of the call, ascending.
     """
 
     def __init__(self, experts: Iterable[ExpertId]) -> None:
@@ -41,10 +41,10 @@ class NotResidentError(PeerError):
 
 
 class PoolChange(NamedTuple):
-    """An expert came or went.
+    """An expert was added or evicted.
 
     Attributes:
-        expert: Which.
+        expert: The expert's id.
         resident: Whether it is resident now.
     """
 
@@ -59,8 +59,8 @@ class ExpertPool:
     """Resident experts by id.
 
     Attributes:
-        capacity_bytes: The budget.
-        changes: How often an expert has come or gone.
+        capacity_bytes: The memory budget.
+        changes: The number of additions and evictions so far.
     """
 
     def __init__(self, capacity_bytes: int) -> None:
@@ -77,7 +77,7 @@ class ExpertPool:
 
     @property
     def free_bytes(self) -> int:
-        """Room for more."""
+        """The unused part of the budget."""
         return max(0, self.capacity_bytes - self._used_bytes)
 
     def get(self, expert: ExpertId) -> Expert | None:
@@ -96,10 +96,10 @@ class ExpertPool:
         return self._resident.copy()
 
     def take(self, experts: Iterable[ExpertId]) -> list[Expert]:
-        """References to the weights of several experts, all or none.
+        """Return references to the weights of several experts.
 
         Raises:
-            NotResidentError: It names every one that is lacking.
+            NotResidentError: Some are not resident. The error names all of them.
         """
         asked = list(experts)
         found = [self._resident.get(expert) for expert in asked]
@@ -112,15 +112,15 @@ class ExpertPool:
         """Make an expert resident.
 
         Raises:
-            CapacityError: There is no room, or it is resident already.
+            CapacityError: The expert does not fit, or is already resident.
         """
         with self._lock:
             if expert in self._resident:
                 raise CapacityError(f"expert {expert} is already resident")
             if weights.size_bytes > self.free_bytes:
                 raise CapacityError(
-                    f"no room for expert {expert} of {format_size(weights.size_bytes)}: {format_size(self.free_bytes)} "
-                    f"of {format_size(self.capacity_bytes)} are free; evict others first or give the node more memory"
+                    f"expert {expert} of {format_size(weights.size_bytes)} does not fit: {format_size(self.free_bytes)}"
+                    f" of {format_size(self.capacity_bytes)} are free; evict others first or give the node more memory"
                 )
             self._used_bytes += weights.size_bytes
             self._resident[expert] = weights
@@ -128,11 +128,7 @@ class ExpertPool:
         self._notify(PoolChange(expert, True))
 
     def evict(self, expert: ExpertId) -> bool:
-        """Drop an expert; layers that are being computed with it at this moment still finish.
-
-        Returns:
-            Whether it was resident.
-        """
+        """Drop an expert, and return whether it was resident. Layers that are using it still finish."""
         with self._lock:
             weights = self._resident.pop(expert, None)
             if weights is None:
@@ -152,14 +148,14 @@ class ExpertPool:
 
 
 class Expert:
-    """One routed expert: packed matrices, computed by the C library for every family.
+    """The packed matrices of one routed expert. The C library computes them for every model family.
 
     Attributes:
-        gate: None for experts without one.
-        up: Beside it.
-        down: Back to the hidden size.
-        table: The same for the C library.
-        size_bytes: Memory of all.
+        gate: The gate projection, or None for an ungated expert.
+        up: The up projection.
+        down: The down projection.
+        table: The struct that describes these matrices to the C library.
+        size_bytes: Their total size.
     """
 
     __slots__ = ("down", "gate", "size_bytes", "table", "up")
@@ -178,14 +174,14 @@ class Expert:
 
     @property
     def matrices(self) -> dict[str, Matrix]:
-        """The matrices that the expert has, by the constructor's names."""
+        """The expert's matrices, keyed by the constructor's argument names."""
         found = {"gate": self.gate, "up": self.up, "down": self.down}
         return {name: matrix for name, matrix in found.items() if matrix is not None}
 
     @classmethod
     def of(cls, matrices: ExpertMatrices, rounded: Kind | None = None) -> Expert:
-        """Pack an expert; plain weights are ``rounded`` if somebody asked for that."""
-        # In one mapping: large pages are read faster, and the system gets all of it back.
+        """Pack an expert's matrices. If ``rounded`` is given, float weights are quantized to that format."""
+        # One mapping for all matrices: huge pages are faster to read, and freeing returns all of it to the system.
         rest = aligned_buffer(expert_bytes(matrices, rounded))
 
         def packed(matrix: StoredMatrix, bias: Tensor | None) -> Matrix:
@@ -201,7 +197,7 @@ class Expert:
         """Compute rows as the layer's own module would, before the router's weight is applied.
 
         Args:
-            module: The layer's experts module; says what stands between the projections.
+            module: The layer's experts module, which supplies the activation function.
             x: ``[n, H]``, in any dtype.
             threads: See `ThreadPool.address`.
 
@@ -233,7 +229,7 @@ class Expert:
 
 
 def expert_bytes(matrices: ExpertMatrices, rounded: Kind | None = None) -> int:
-    """Memory of an expert once it is packed."""
+    """Return the size of an expert once it is packed."""
     return sum(_bytes(matrix, rounded) for matrix in (matrices.gate, matrices.up, matrices.down) if matrix is not None)
 
 

@@ -1,4 +1,4 @@
-"""A batch's calls to peers: for experts that a layer lacks here, and for layers of a pipeline."""
+"""A batch's calls to peers, for experts that are not resident and for the layers of a pipeline."""
 
 from __future__ import annotations
 
@@ -20,17 +20,18 @@ class BatchAbandonedError(Exception):
 
 
 class DirectCaller(Protocol):
-    """Has peers compute for a decode step, out of its workspace and into it; within the batch's job.
+    """A fast path for the remote calls of a decode step, which reads and writes the batch's workspace directly.
 
-    Both return whether that was done. If not, the batch asks by the way that every engine has, for every case.
+    Both methods run in the batch's job and return whether they handled the call. If not, the batch uses the general
+    path through `RemoteLayers` or `RemoteExperts`.
     """
 
     def layers(self, batch: PeerCalls, pipeline: Pipeline, rows: StepRows) -> bool:
-        """Have a pipeline computed; to be tried for every step of it. Raises as `PeerCalls.wait`."""
+        """Try to run a pipeline. Must be called for each of its steps. Raises the same errors as `PeerCalls.wait`."""
         ...
 
     def experts(self, batch: PeerCalls, layer: int, meanwhile: Callable[[], None]) -> bool:
-        """Have the experts computed that a MoE layer lacks here, and the others ``meanwhile``."""
+        """Try to have a peer compute an MoE layer's missing experts. ``meanwhile`` computes the resident ones."""
         ...
 
 
@@ -44,16 +45,16 @@ class CallingBackend(Protocol):
 
 
 class PeerCalls:
-    """The calls of one batch, one at a time.
+    """Makes one batch's calls to peers, one at a time.
 
     Attributes:
-        job: In which the batch computes.
-        workspace: Where the C library's working memory of the batch lies; 0 if it has none.
-        rows: What the batch reads.
-        awaited: What it waits for right now.
-        abandoned: Whether the batch should give up; whoever begins a forward takes this back first.
-        waited_s: Seconds for which it had nothing to do but wait.
-        served_s: Seconds for which a peer computed the last experts that `DirectCaller` brought.
+        job: The job in which the batch runs.
+        workspace: The address of the batch's workspace in the C library; 0 if it has none.
+        rows: The rows of the current forward pass.
+        awaited: The call that the batch is waiting for, if any.
+        abandoned: Whether the batch should give up. The caller resets this before each forward pass.
+        waited_s: Seconds that the batch spent waiting for peers.
+        served_s: Seconds that a peer spent computing the last expert call made through `DirectCaller`.
     """
 
     def __init__(self, backend: CallingBackend, job: Job) -> None:
@@ -64,13 +65,13 @@ class PeerCalls:
         self.waited_s = self.served_s = 0.0
 
     def abandon(self) -> None:
-        """Give up the call that is awaited, and all later ones."""
+        """Abandon the awaited call and all later ones."""
         self.abandoned = True
         if self.awaited is not None:
             self.awaited.abandon()
 
     def ask(self, layer: int, hidden: Tensor, wanted: dict[int, list[int]]) -> Call[dict[int, Tensor]]:
-        """Ask for experts; see `LayerCall`. Raises `ExpertUnavailableError` where there is nobody to ask."""
+        """Start a remote expert call; see `LayerCall`. Raises `ExpertUnavailableError` if the node has no peers."""
         remote, row = self._backend.remote, self.rows[0]
         if remote is None or not self.job.may_call:
             named = ", ".join(str(ExpertId(layer, expert)) for expert in wanted)
@@ -79,18 +80,18 @@ class PeerCalls:
         return self.job.ask(remote.compute, self._asked)
 
     def outputs(self, call: Call[dict[int, Tensor]]) -> dict[int, Tensor]:
-        """Wait for the outputs that `ask` has asked for, in order. Raises as `wait`, and `PeerError` for others."""
+        """Wait for the outputs of `ask`, in the requested order. Raises like `wait`, or `PeerError` for a bad reply."""
         answers, (layer, hidden, wanted, *_) = self.wait(call), self._asked
         for expert, rows in wanted.items():
             answer = answers.get(expert)
             if answer is None or answer.shape != (len(rows), hidden.shape[1]) or answer.dtype != hidden.dtype:
-                raise PeerError(f"expert {layer}/{expert}: the mesh did not answer what was asked")
+                raise PeerError(f"expert {layer}/{expert}: the mesh's reply does not match the call")
         return {expert: answers[expert] for expert in wanted}
 
     def wait(self, call: Call[Any], rounds: int = 1) -> Any:
-        """Let others compute until a call is answered. Raises `BatchAbandonedError`, and what the call raises."""
+        """Run other jobs until a call completes. Raises `BatchAbandonedError`, or the call's own error."""
         began, self.awaited, requests = perf_counter(), call, {id(row.stats): row for row in self.rows}.values()
-        if self.abandoned:  # it may have come before there was a call to see
+        if self.abandoned:  # The batch may have been abandoned before this call existed.
             call.abandon()
         self._backend.waits()
         try:

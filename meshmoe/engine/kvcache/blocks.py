@@ -1,36 +1,33 @@
-"""The KV cache: keys and values in blocks of 32 tokens, under a byte budget, shared by sequences that begin alike.
+"""The paged KV cache, with prefix caching (Kwon et al. 2023, "PagedAttention").
 
-The keys and values of a *sequence* lie in *blocks*, each for `BLOCK_TOKENS` tokens of all layers, anywhere in one large
-piece of memory, of the box or of a card; the C library finds them through the sequence's table of addresses. Blocks are
-taken when tokens need them and given back one by one, so nothing is copied when a sequence grows, and memory is lost to
-at most one unfilled block a sequence (as Kwon et al. 2023, "PagedAttention").
+The cache is one allocation in host or GPU memory, divided into *blocks* that each hold `BLOCK_TOKENS` tokens for all
+layers. Kernels find a sequence's blocks through its table of addresses. Blocks are allocated on demand, so a growing
+sequence is never copied, and it wastes at most one partly filled block.
 
-A full block may be *published* under a digest of its tokens and all before them. Another sequence that begins with the
-same tokens then shares it (prefix caching). That is exact, because a row's bits depend on the tokens before it and on
-nothing else: neither on how the sequence was cut into chunks nor on what else was in the batch.
+A full block can be *published* under a digest of all tokens up to its end. Other sequences with that prefix then share
+it. This is exact, because a row's result depends only on the tokens before it, not on chunking or batching.
 
 Invariants:
 
-- A block is free, or used by at least one sequence, or kept: published and used by none. Kept blocks are taken, the
-  longest unused first, when no free one is left.
-- Nobody writes to a published block, or one that others use: who wants to (after `KvSequence.truncate`) gets a copy, or
-  takes it off the list.
-- Memory never exceeds the budget. It is touched only where blocks are used, the most recently used first.
-- A sequence's state (below) goes back no further than to the last step, or with a larger step before it nowhere: then
-  all has to be read again.
-- What peers' sequences use is *lent* (`meshmoe.engine.scheduler.layer_server`): it can be had back at any
-time, so it counts as
-  available.
+- A block is free, in use by one or more sequences, or *kept* (published but unused). When no free block is left, kept
+  blocks are evicted, least recently used first.
+- Published and shared blocks are read-only. To write to one after `KvSequence.truncate`, a sequence copies or
+  unpublishes it.
+- Memory never exceeds the budget. Only used blocks are touched, and the most recently freed are reused first.
+- A recurrent state (see below) can be rolled back only within the last step, and only if that step was short.
+  Otherwise the whole sequence must be recomputed.
+- The blocks of peers' sequences are *lent* (see `meshmoe.engine.scheduler.layer_server`). They can be reclaimed at any
+  time, so they count as available.
 
-One block: ``[layers, 2, kv_heads]`` in the model's dtype, keys ``[d, 32]`` before values ``[32, d]``. The box's memory
-costs nothing where it is never touched, so a sequence of which only some layers are computed here takes the room of
-these layers alone. Only the compute thread uses this.
+A block's layout is ``[layers, 2, kv_heads]`` in the model's dtype, with keys ``[d, 32]`` before values ``[32, d]``.
+Untouched host memory costs nothing, so a sequence uses memory only for the layers that this node computes. Only the
+compute thread uses this module.
 
-Recurrent layers (linear attention, Mamba) know a sequence by one *state*, which every token changes. It lies in a pool
-of its own, one block a sequence, and is copied every `SNAPSHOT_TOKENS` tokens: such a *snapshot* is published like keys
-and values, and a sequence that begins alike goes on from there. Of a prompt and of what was written behind it the
-newest snapshot is kept, and each at a multiple of `LASTING_TOKENS`, where sequences with a long beginning in common may
-part. Places are counted from the beginning, so that all nodes that compute layers of a sequence have the same ones.
+Recurrent layers (linear attention, Mamba) keep one *state* per sequence, which every token updates. States have their
+own pool, with one block per sequence. Every `SNAPSHOT_TOKENS` tokens the state is copied to a *snapshot*, which is
+published like a KV block so that sequences with the same prefix can resume from it. The newest snapshots of the prompt
+and of the output are kept. So is every snapshot at a multiple of `LASTING_TOKENS`, for sequences that diverge after a
+long common prefix. Positions count from the start of the sequence, so all nodes of a pipeline have the same snapshots.
 """
 
 from __future__ import annotations
@@ -51,22 +48,22 @@ from meshmoe.native.library import TAKEN_BACK
 Table = NDArray[np.int64]
 
 BLOCK_TOKENS = 32
-"""Tokens in a block of keys and values."""
+"""The number of tokens in a KV block."""
 
 SNAPSHOT_TOKENS = 256
-"""States are copied behind multiples of this: the last one of a step, and those that last."""
+"""States are snapshotted at multiples of this: the last one in each step, and all multiples of `LASTING_TOKENS`."""
 
 LASTING_TOKENS = 2048
 
 STATES_MAX = 64
-"""Sequences and snapshots, at most."""
+"""Maximum number of recurrent states, counting both live sequences and snapshots."""
 
 
 ROWS_MAX = 256
-"""Rows of a step at most."""
+"""Maximum number of rows in a step."""
 
 GPU_ROWS_MAX = 4096
-"""Rows of a step at most that reads prompts on a card."""
+"""Maximum number of rows in a prefill step on a GPU."""
 
 
 class NoBlocksError(Exception):
@@ -74,44 +71,44 @@ class NoBlocksError(Exception):
 
 
 class Memory(Protocol):
-    """A piece of memory for blocks, in the box or on a card.
+    """The host or GPU memory that backs a block pool.
 
     Attributes:
-        address: Where it begins.
+        address: The start address.
     """
 
     address: int
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """Copy within it; places count from its beginning."""
+        """Copy bytes within this memory. ``to`` and ``source`` are offsets from its start."""
         ...
 
     def get(self, place: int, size_bytes: int) -> torch.Tensor:
-        """A copy of bytes in the box's own memory: uint8."""
+        """Copy the bytes at offset ``place`` to a new uint8 tensor in host memory."""
         ...
 
     def put(self, place: int, content: torch.Tensor) -> None:
-        """Copy bytes of the box's own memory to a place."""
+        """Copy a uint8 tensor from host memory to offset ``place``."""
         ...
 
 
 class HostMemory:
-    """The box's own memory. It is only reserved: the system gives it page by page, as it is written to."""
+    """A `Memory` in RAM. It is only reserved: the operating system commits each page when it is first written."""
 
     def __init__(self, blocks: int, block_bytes: int) -> None:
         self._bytes = torch.empty(blocks * block_bytes, dtype=torch.uint8)
         self.address = self._bytes.data_ptr()
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """See `Memory`."""
+        """Copy bytes from one offset to another."""
         self._bytes[to : to + size_bytes] = self._bytes[source : source + size_bytes]
 
     def get(self, place: int, size_bytes: int) -> torch.Tensor:
-        """See `Memory`."""
+        """Return a copy of the bytes at an offset."""
         return self._bytes[place : place + size_bytes].clone()
 
     def put(self, place: int, content: torch.Tensor) -> None:
-        """See `Memory`."""
+        """Write bytes at an offset."""
         self._bytes[place : place + len(content)] = content
 
 
@@ -126,22 +123,22 @@ class BlockArchive(Protocol):
 
 
 class BlockPool:
-    """See above.
+    """Allocates reference-counted KV blocks, and indexes the published ones for prefix caching.
 
     Attributes:
-        block_bytes: Size of a block.
-        capacity: Blocks that the budget has room for.
-        lent: Blocks that `reclaim` would free at least.
-        reclaim: Frees some of them; returns whether there were any.
-        memory: Where they lie.
-        states: The pool for recurrent layers; None for models without.
-        files: Where blocks are kept beyond the pool's life; None without.
+        block_bytes: The size of a block.
+        capacity: The number of blocks that fit in the budget.
+        lent: A lower bound on the number of blocks that `reclaim` can free.
+        reclaim: Frees some lent blocks, and returns whether there were any.
+        memory: The memory that holds the blocks.
+        states: The pool of recurrent states. None for models without recurrent layers.
+        files: The on-disk prefix cache, if any.
     """
 
     def __init__(
         self, block_bytes: int, capacity_bytes: int, memory: Callable[[int, int], Memory] = HostMemory
     ) -> None:
-        """Take ``memory`` for as many blocks as the budget has room for."""
+        """Allocate as many blocks as fit in ``capacity_bytes``, by calling ``memory(blocks, block_bytes)``."""
         self.block_bytes = block_bytes
         self.capacity = capacity_bytes // block_bytes
         self.memory = memory(self.capacity, block_bytes)
@@ -164,7 +161,7 @@ class BlockPool:
         memory: Callable[[int, int], Memory] = HostMemory,
         states_memory: Callable[[int, int], Memory] = HostMemory,
     ) -> BlockPool:
-        """Divide a budget: half of it is for states, unless they need less; for two there is always room."""
+        """Create a pool, giving up to half of the budget to recurrent states. At least two states always fit."""
         if not state_bytes:
             return cls(block_bytes, capacity_bytes, memory)
         states = max(2, min(STATES_MAX, capacity_bytes // 2 // state_bytes))
@@ -177,19 +174,19 @@ class BlockPool:
         memory: Callable[[int, int], Memory] = HostMemory,
         states_memory: Callable[[int, int], Memory] = HostMemory,
     ) -> None:
-        """Lie in other memory from now on: what the blocks held is lost, and texts have to be read again."""
+        """Switch to new memory after a GPU failure. All contents are lost, so sequences must be prefilled again."""
         self.memory = memory(self.capacity, self.block_bytes)
         self._free += self._kept
         self._kept.clear()
         self._published.clear()
         self._digests = [None] * self.capacity
-        self.files = None  # they are of what computed on the card
+        self.files = None  # The files hold blocks that the GPU computed.
         if self.states is not None:
             self.states.lose(states_memory)
 
     @property
     def available(self) -> int:
-        """Blocks that can be taken."""
+        """The number of blocks that can be allocated: free, kept or lent."""
         return len(self._free) + len(self._kept) + self.lent
 
     @property
@@ -203,20 +200,20 @@ class BlockPool:
         return None if self.states is None else State(self.states)
 
     def address(self, block: int) -> int:
-        """Where a block lies."""
+        """Return the address of a block."""
         return self.memory.address + block * self.block_bytes
 
     def content(self, digest: bytes) -> torch.Tensor | None:
-        """A copy of a published block, ``[block_bytes]`` uint8; None if there is none of that text."""
+        """Return a ``[block_bytes]`` uint8 copy of the block published under ``digest``, or None if there is none."""
         block = self._published.get(digest)
         return None if block is None else self.memory.get(block * self.block_bytes, self.block_bytes)
 
     def fill(self, block: int, content: torch.Tensor) -> None:
-        """Have a block that the caller uses hold such a copy."""
+        """Write the result of `content` into a block that the caller holds."""
         self.memory.put(block * self.block_bytes, content)
 
     def take(self) -> int:
-        """Take a block. Raises `NoBlocksError`."""
+        """Allocate a block, evicting a cached one if necessary. Raises `NoBlocksError`."""
         while not self._free and not self._kept and self.reclaim():
             pass
         if self._free:
@@ -225,12 +222,12 @@ class BlockPool:
             block, _ = self._kept.popitem(last=False)
             self._forget(block)
         else:
-            raise NoBlocksError(f"all {self.capacity} key-value blocks are in use")
+            raise NoBlocksError(f"all {self.capacity} KV cache blocks are in use")
         self._users[block] = 1
         return block
 
     def share(self, digest: bytes) -> int | None:
-        """Use a published block too; None if there is none of that digest."""
+        """Take a reference to the block published under ``digest``. Returns None if there is none."""
         block = self._published.get(digest)
         if block is not None:
             self._users[block] += 1
@@ -238,7 +235,7 @@ class BlockPool:
         return block
 
     def give(self, block: int) -> None:
-        """Stop using a block."""
+        """Release a reference to a block."""
         self._users[block] -= 1
         if self._users[block]:
             return
@@ -248,13 +245,13 @@ class BlockPool:
             self._kept[block] = None
 
     def publish(self, block: int, digest: bytes) -> None:
-        """Let others share a full block that the caller uses; does nothing if such a one is published already."""
+        """Add a full block that the caller holds to the prefix cache, unless it or its digest is there already."""
         if self._digests[block] is None and digest not in self._published:
             self._digests[block] = digest
             self._published[digest] = block
 
     def own(self, block: int) -> int:
-        """A block with the same content that the caller may write to, in exchange for this one."""
+        """Exchange a block for a writable one with the same content (copy-on-write)."""
         if self._users[block] == 1:
             if self._digests[block] is not None:
                 self._forget(block)
@@ -264,17 +261,17 @@ class BlockPool:
         return copy
 
     def copy(self, block: int) -> int:
-        """Take a block with the same content. Raises `NoBlocksError`."""
+        """Allocate a copy of a block. Raises `NoBlocksError`."""
         copy, size = self.take(), self.block_bytes
         self.memory.copy(copy * size, block * size, size)
         return copy
 
     def knows(self, digest: bytes) -> bool:
-        """Whether there is a published block of that digest."""
+        """Return whether a block is published under ``digest``."""
         return digest in self._published
 
     def withdraw(self, digest: bytes) -> None:
-        """Free a published block, unless somebody uses it."""
+        """Free a published block, unless it is in use."""
         block = self._published.get(digest)
         if block is not None and block in self._kept:
             del self._kept[block]
@@ -289,18 +286,18 @@ class BlockPool:
 
 
 class KvSequence:
-    """Tokens that have been read, by their keys and values. Close it. Only those of the same ``layers`` share blocks.
+    """The KV cache of one sequence. It must be closed. Sequences share blocks only if their ``layers`` are equal.
 
     Attributes:
-        length: Tokens that have been read.
-        reading: The same with those that steps under way read.
-        last: The step under way that reads the last of them.
-        long: Whether it is read with the position frequencies of long ones (see `NativeModel.rotation`).
-        name: What peers know it by. Drawn at random, since whoever knows it could change what a peer remembers of it.
-        digests: Of its first blocks, see `meshmoe.engine.scheduler.request.block_digests`.
-        table: The int64 addresses of the blocks, for the C library.
-        table_at: Where the table lies; asking numpy each time takes longer than all else that a row needs.
-        state: What it has beside its blocks.
+        length: The number of tokens in the cache.
+        reading: ``length`` plus the tokens of the steps in flight.
+        last: The latest step in flight, if any.
+        long: Whether the sequence uses the long-context RoPE frequencies (see `NativeModel.rotation`).
+        name: The sequence's id on peers. It is random, because anyone who knows it can alter a peer's KV cache for it.
+        digests: The digests of its first blocks; see `meshmoe.engine.scheduler.request.block_digests`.
+        table: The block table: the int64 address of each block, for the C library.
+        table_at: The address of ``table``, cached because asking numpy costs more than the rest of a row's setup.
+        state: The state of the recurrent layers, if the model has any.
     """
 
     def __init__(self, pool: BlockPool, long: bool = False, layers: str = "") -> None:
@@ -309,82 +306,85 @@ class KvSequence:
         self.long = long
         self.name = random.getrandbits(62)
         self.digests: list[bytes] = []
-        self._told = 0
+        self._digests_sent = 0
         self._label = f"{long} {layers} ".encode()
         self.table = np.zeros(8, np.int64)
         self.table_at = int(self.table.ctypes.data)
-        self._turned: tuple[int, NDArray[np.int32]] = 0, np.zeros((3, 0), np.int32)
-        self._outgrown: list[object] = []
-        """Steps under way may still read these."""
+        self._positions: tuple[int, NDArray[np.int32]] = 0, np.zeros((3, 0), np.int32)
+        self._kept_alive: list[object] = []
+        """Objects that steps in flight may still read."""
         self._pool = pool
         self._memory = pool.memory
         self._blocks: list[int] = []
         self.state = pool.new_state()
 
     def turn(self, first: int, positions: NDArray[np.int32]) -> None:
-        """Say by which positions rows are rotated, where these are not their places in the text.
+        """Set RoPE positions that differ from the rows' indices in the sequence, as they do for images (M-RoPE).
 
         Args:
-            first: Place of the first of these rows.
-            positions: ``[3, n]``: three parts each, of which texts have equal ones. Later rows go on behind the last.
+            first: The index of the first of these rows.
+            positions: ``[3, n]``. The three components are equal for text tokens. Later rows count on from the last.
         """
-        self._turned = first, positions
+        self._positions = first, positions
 
     def turned(self, begin: int, end: int) -> int | NDArray[np.int32]:
-        """The positions of some rows, as for `turn`; the first alone where the others follow it."""
-        first, told = self._turned
-        if not told.shape[1]:
+        """Return the ``[3, n]`` RoPE positions of a range of rows, or only the first if they are consecutive."""
+        first, given = self._positions
+        if not given.shape[1]:
             return begin
-        last = first + int(told.shape[1])
-        shift = int(told[0, -1]) - (last - 1)
+        last = first + int(given.shape[1])
+        shift = int(given[0, -1]) - (last - 1)
         if begin >= last:
             return begin + shift
         found: NDArray[np.int32] = np.repeat(np.arange(begin + shift, end + shift, dtype=np.int32)[None], 3, 0)
         known = slice(max(begin, first), min(end, last))
-        found[:, known.start - begin : known.stop - begin] = told[:, known.start - first : known.stop - first]
+        found[:, known.start - begin : known.stop - begin] = given[:, known.start - first : known.stop - first]
         if (found == found[0, 0] + np.arange(end - begin)).all():
             return int(found[0, 0])
         return found
 
     def keep(self, what: object) -> None:
-        """Have something live until no step is under way."""
-        self._outgrown.append(what)
+        """Keep an object alive until no step is in flight."""
+        self._kept_alive.append(what)
 
     @property
     def lost(self) -> bool:
-        """Whether what was read went with the pool's memory (`BlockPool.lose`): then the text has to be read again."""
+        """Whether `BlockPool.lose` discarded this sequence's cache, so that it must be prefilled again."""
         return self._memory is not self._pool.memory and bool(self._blocks)
 
     @property
     def state_at(self) -> int:
-        """Where the state lies; 0 without one."""
+        """The address of the recurrent state, or 0 without one."""
         return 0 if self.state is None else self.state.address
 
     def snapshot(self, begin: int, end: int, *, decode: bool) -> dict[int, int]:
-        """Say that these tokens will be read now; returns behind which the state is to be copied, and where to."""
+        """Plan the state snapshots for a range of tokens. Returns the destination address by token position."""
         return {} if self.state is None else self.state.advance(begin, end, self.length, decode=decode)
 
     def lend(self, times: int) -> None:
-        """Count all that it has as lent: 1 from now on, -1 no longer."""
+        """Count the sequence's blocks as lent (``times`` is 1), or stop counting them (-1)."""
         self._pool.lent += times * len(self._blocks)
         if self.state is not None and self._pool.states is not None:
             self._pool.states.lent += times * self.state.count
 
     @property
     def blocks(self) -> Sequence[int]:
-        """The blocks in order; not to be changed."""
+        """The sequence's blocks, in order. Do not modify the list."""
         return self._blocks
 
     def news(self, length: int) -> tuple[int, list[bytes]]:
-        """Tell peers of the blocks of the first ``length`` tokens: how many they know, and digests of the others."""
-        first, self._told = self._told, max(self._told, min(length // BLOCK_TOKENS, len(self.digests)))
-        return first, self.digests[first : self._told]
+        """Return how many block digests peers have been sent, and the unsent ones within ``length`` tokens."""
+        first, self._digests_sent = (
+            self._digests_sent,
+            max(self._digests_sent, min(length // BLOCK_TOKENS, len(self.digests))),
+        )
+        return first, self.digests[first : self._digests_sent]
 
     def reserve(self, tokens: int) -> None:
-        """Have room for as many more tokens. Raises `NoBlocksError`, and then has taken none."""
+        """Allocate blocks for ``tokens`` more tokens. Raises `NoBlocksError` without allocating any."""
         needed = -(-(self.reading + tokens) // BLOCK_TOKENS)
         if needed - len(self._blocks) > self._pool.available:
-            raise NoBlocksError(f"{needed - len(self._blocks)} key-value blocks needed, {self._pool.available} left")
+            raise NoBlocksError(f"{needed - len(self._blocks)} KV cache blocks needed, {self._pool.available} left")
         if self.state is not None:
             self.state.reserve()
         if self.reading % BLOCK_TOKENS:
@@ -395,33 +395,30 @@ class KvSequence:
             self._put(len(self._blocks) - 1, self._pool.take())
 
     def lacking(self, tokens: int) -> int:
-        """How many blocks `reserve` would take; more than there are where it would fail for another reason."""
+        """Return how many blocks `reserve` would allocate, or more than exist if no recurrent state is available."""
         if self.state is not None and not self.state.possible:
             return self._pool.capacity + 1
         return max(0, -(-(self.reading + tokens) // BLOCK_TOKENS) - len(self._blocks))
 
     def truncate(self, length: int) -> None:
-        """Forget all tokens from position ``length`` on; all, if the state does not go back so far."""
+        """Keep only the first ``length`` tokens, or none if the recurrent state cannot be rolled back that far."""
         assert 0 <= length <= self.length and self.last is None
         if self.state is not None:
             length = self.state.go_back(length)
         self.length = self.reading = length
-        self._outgrown.clear()
+        self._kept_alive.clear()
         while len(self._blocks) > -(-length // BLOCK_TOKENS):
             self._pool.give(self._blocks.pop())
 
     def close(self) -> None:
-        """Give all blocks back."""
+        """Release all blocks."""
         self.truncate(0)
 
     def share(self, digests: Iterable[bytes]) -> int:
-        """Begin with published blocks; only for an empty sequence.
+        """Start an empty sequence from the longest cached prefix, and return that prefix's length in tokens.
 
         Args:
-            digests: Of what is to be read, see `meshmoe.engine.scheduler.request.block_digests`.
-
-        Returns:
-            Tokens that need not be read.
+            digests: The digests of the prompt's blocks; see `meshmoe.engine.scheduler.request.block_digests`.
         """
         assert not self._blocks
         found, labelled = list[int](), [self._label + digest for digest in digests]
@@ -432,7 +429,7 @@ class KvSequence:
             if block is None:
                 break
             found.append(block)
-        if self.state is not None:  # only up to where there is a snapshot
+        if self.state is not None:  # A recurrent model can resume only from a snapshot.
             most = self.state.begin(labelled[: len(found)])
             while len(found) > most:
                 self._pool.give(found.pop())
@@ -443,11 +440,11 @@ class KvSequence:
         return self.length
 
     def publish(self, digests: Sequence[bytes], first: int = 0) -> None:
-        """Publish full blocks.
+        """Add the sequence's full blocks to the prefix cache.
 
         Args:
-            digests: Of the blocks from ``first`` on; of more than have been read is no harm.
-            first: Number of the first one.
+            digests: The digests of the blocks from ``first`` on. Digests beyond the cached tokens are ignored.
+            first: The index of the first block to publish.
         """
         if self.lost:
             return
@@ -462,20 +459,20 @@ class KvSequence:
     def _put(self, at: int, block: int) -> None:
         self._blocks[at], self._memory = block, self._pool.memory
         if at >= len(self.table):
-            self._outgrown.append(self.table)
+            self._kept_alive.append(self.table)
             self.table = np.concatenate([self.table, np.zeros_like(self.table)])
             self.table_at = int(self.table.ctypes.data)
         self.table[at] = self._pool.address(block)
 
 
 class _Snapshot:
-    """A copy of a state.
+    """A copy of a recurrent state.
 
     Attributes:
-        position: Tokens that it has taken in.
-        decode: Whether the last of them was written.
-        block: Where it lies, as long as nobody else can have it.
-        digest: Once they can.
+        position: The number of tokens that the state covers.
+        decode: Whether it was taken during decode.
+        block: Its block in the pool. This is valid only until the snapshot is published.
+        digest: Its digest, once it is published.
     """
 
     def __init__(self, position: int, block: int, *, decode: bool) -> None:
@@ -487,8 +484,8 @@ class State:
     """The state of a sequence's recurrent layers, and its snapshots.
 
     Attributes:
-        address: Where it lies; 0 as long as there is none.
-        firm: It goes back to no fewer tokens.
+        address: The state's address, or 0 until it is allocated.
+        firm: The smallest length that the state can be rolled back to.
     """
 
     def __init__(self, pool: BlockPool) -> None:
@@ -499,21 +496,21 @@ class State:
 
     @property
     def count(self) -> int:
-        """Blocks in use."""
+        """The number of blocks in use."""
         return (self._block is not None) + sum(one.digest is None for one in self._snapshots)
 
     @property
     def possible(self) -> bool:
-        """Whether there is one, or room for one."""
+        """Whether the state is allocated, or could be."""
         return self._block is not None or self._pool.available > 0
 
     def reserve(self) -> None:
-        """Have room. Raises `NoBlocksError`."""
+        """Allocate the state if necessary. Raises `NoBlocksError`."""
         if self._block is None:
             self._hold(self._pool.take())
 
     def begin(self, digests: Sequence[bytes]) -> int:
-        """Begin with the snapshot of one that begins alike; returns how many blocks of it that spares."""
+        """Resume from the latest published snapshot of this prefix, and return how many KV blocks it covers."""
         known = next((count for count in range(len(digests), 0, -1) if self._pool.knows(digests[count - 1])), 0)
         if not known or not self._pool.available:
             return 0
@@ -521,19 +518,19 @@ class State:
         assert theirs is not None
         try:
             self._hold(self._pool.copy(theirs))
-        except NoBlocksError:  # the only one left was the snapshot itself
+        except NoBlocksError:  # The only available block was the snapshot itself.
             known = 0
         self._pool.give(theirs)
         self.firm = known * BLOCK_TOKENS
         return known
 
     def advance(self, begin: int, end: int, done: int, *, decode: bool) -> dict[int, int]:
-        """See `KvSequence.snapshot`; ``done`` tokens have been read, and steps under way may read others."""
+        """Implement `KvSequence.snapshot`. ``done`` is the sequence's length without the steps in flight."""
         self.firm = begin if end - begin <= TAKEN_BACK else end
         last, copies = end // SNAPSHOT_TOKENS * SNAPSHOT_TOKENS, dict[int, int]()
         lasting = range((begin // LASTING_TOKENS + 1) * LASTING_TOKENS, last, LASTING_TOKENS)
         for position in (last, *lasting):
-            # Others may want to begin: half of the room is theirs.
+            # Leave half of the pool for new sequences.
             if position <= begin or 2 * self._pool.available < self._pool.capacity or not self._pool.available:
                 break
             for old in [one for one in self._snapshots if one.decode == decode and one.position <= done]:
@@ -544,7 +541,7 @@ class State:
         return copies
 
     def go_back(self, length: int) -> int:
-        """Forget tokens; returns how many are left, which are none where the state cannot go back so far."""
+        """Roll back to ``length`` tokens. Returns the new length, which is 0 if the state cannot go back that far."""
         length = length if length >= self.firm else 0
         for late in [one for one in self._snapshots if one.position > length and one.digest is None]:
             self._drop(late)
@@ -554,7 +551,7 @@ class State:
         return length
 
     def publish(self, digests: Sequence[bytes], first: int, length: int) -> None:
-        """Let others begin with snapshots; the arguments are those of `KvSequence.publish`."""
+        """Add the snapshots to the prefix cache. The arguments are those of `KvSequence.publish`."""
         for one in self._snapshots:
             at = one.position // BLOCK_TOKENS - 1 - first
             if one.digest is None and 0 <= at < len(digests) and one.position <= length:
@@ -574,18 +571,18 @@ class State:
 
 
 class Progress:
-    """A step under way, as those see it that read on in the same sequences while it waits for peers.
+    """The progress of a step in flight, for the later chunks of the same sequences.
 
-    A token attends to all before it, so a step may read a layer only when whoever reads the tokens before has done so.
+    A token attends to all earlier ones, so a chunk may enter a layer only after the previous chunk has finished it.
 
     Attributes:
-        at: Layers whose keys and values whoever follows may count on.
-        failed: Whether it has ended without having read its rows.
-        followers: Whom to wake when either changes.
+        at: The number of layers whose KV cache later chunks can rely on.
+        failed: Whether the step ended without computing its rows.
+        followers: The wakeups to ring when ``at`` or ``failed`` changes.
     """
 
     END = 1 << 30
-    """Where a step is that has ended."""
+    """The value of ``at`` once the step has ended."""
 
     def __init__(self) -> None:
         self.at = 0
@@ -593,20 +590,20 @@ class Progress:
         self.followers: list[Wakeup] = []
 
     def begin(self, lengths: Mapping[KvSequence, int]) -> set[Progress]:
-        """Read on in some sequences, up to these lengths; returns who else does."""
+        """Start extending sequences to ``lengths``, and return the steps in flight that this one follows."""
         before = {sequence.last for sequence in lengths if sequence.last is not None}
         for sequence, length in lengths.items():
             sequence.last, sequence.reading = self, length
         return before
 
     def reach(self, layer: int) -> None:
-        """Let followers go on to a layer."""
+        """Let later chunks run the layers below ``layer``."""
         self.at = layer
         while self.followers:
             self.followers.pop().ring()
 
     def end(self, lengths: Mapping[KvSequence, int], *, failed: bool = False) -> None:
-        """Take leave of the sequences: they are as long as they should be, or the step has ``failed``."""
+        """Finish the step. Unless it ``failed``, the sequences take their new lengths."""
         for sequence, length in lengths.items():
             if not failed:
                 sequence.length = length
@@ -617,17 +614,17 @@ class Progress:
 
 
 class Row(NamedTuple):
-    """One token to read.
+    """One token in a forward pass.
 
     Attributes:
-        sequence: Whose; the token comes behind what it has read and behind the rows of it before this one.
-        token: Its id; -1 for a row of a picture.
-        stats: Counters of the request.
-        decode: Whether someone waits for this very token; otherwise it is part of a prompt. Alike in a whole step.
-        logits: Whether its logits are wanted.
-        seen: What a row of a picture begins as, in place of a token's embedding, and what it adds behind the first
-            layers, see `meshmoe.model.vision.encoder.Look`; at home only.
-        ahead: Rows behind this one that it sees where a layer has a window; all are in the same step.
+        sequence: The sequence that it extends, after the cached tokens and the batch's earlier rows of that sequence.
+        token: The token id, or -1 for an image row.
+        stats: The request's counters.
+        decode: True in a decode step, False in prefill. The same for all rows of a step.
+        logits: Whether to compute its logits.
+        seen: For an image row on the home node: its embedding, followed by the features that are added after the early
+            layers. See `meshmoe.model.vision.encoder.PreparedImage`.
+        ahead: The number of later rows that it attends to in sliding-window layers. They must be in the same step.
     """
 
     sequence: KvSequence

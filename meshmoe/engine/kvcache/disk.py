@@ -1,11 +1,11 @@
-"""The KV cache on disk: blocks of keys and values, and recurrent states, that outlive the node and its memory.
+"""The on-disk prefix cache: KV blocks and recurrent states that survive eviction and restarts.
 
-In the background each published block of a long text becomes a file, named by the digest of all tokens up to its end,
-in a folder of what computed it. A text that begins alike, after a restart or when memory had no room for it any more,
-goes on from there with the same bits. Files have what prompts say, as numbers: only the node's user may read them.
+Each published block of a long sequence is written to a file in the background. The file is named after the block's
+digest, in a directory specific to the model and arithmetic. A later request with the same prefix resumes from these
+files with bit-identical results. The files reveal the contents of prompts, so only the node's user may read them.
 
-A file gets its name when it is whole, and ends with a checksum. What cannot be read counts as not there. Above the
-bound those go first whose text was not used for longest, and of a text its end.
+A file ends with a checksum, and is renamed into place once complete. An unreadable file counts as a cache miss. Above
+the size limit, the least recently used sequences are deleted first, each from its end.
 """
 
 from __future__ import annotations
@@ -35,28 +35,28 @@ from meshmoe.engine.runtime.thread import ComputeThread
 _log = logging.getLogger(__name__)
 
 LONG_BLOCKS = 32
-"""Shorter texts (1,024 tokens) are read again as soon as they would be found."""
+"""Minimum length of a cached sequence (1,024 tokens). Shorter ones are recomputed as fast as they would be loaded."""
 
 TOGETHER = 16
-"""Blocks that are copied at a time."""
+"""The number of blocks copied out of the pool per job."""
 
 TEXTS_MAX = 8
-"""That wait to be written."""
+"""Maximum number of sequences waiting to be written."""
 
 FREE_PART_MIN = 20
-"""This part of the disk is left to others."""
+"""Writing stops when less than 1 / `FREE_PART_MIN` of the disk is free."""
 
 _PARTIAL = ".part"
 _CHECKSUM_BYTES = 4
 
 
 class KvDisk(NamedTuple):
-    """Where an engine may keep what it has read.
+    """Settings of the on-disk prefix cache.
 
     Attributes:
-        directory: For these files alone; made with the first.
-        model: Names the weights that are computed with.
-        bytes_max: Of all files there, those of other models included.
+        directory: A directory used only for this cache. It is created with the first file.
+        model: Identifies the model's weights.
+        bytes_max: The size limit for all files in the directory, including those of other models.
     """
 
     directory: Path
@@ -65,31 +65,31 @@ class KvDisk(NamedTuple):
 
 
 class KvFiles:
-    """See above. `note` and `restore` belong to the compute thread, `run` to trio."""
+    """Saves and restores a pool's published blocks. `note` and `restore` run on the compute thread, `run` on trio."""
 
     def __init__(self, disk: KvDisk, arithmetic: str, pool: BlockPool, compute: ComputeThread) -> None:
-        """Look at what is there.
+        """Index the existing files.
 
         Args:
-            disk: Where.
-            arithmetic: Names all that the bits depend on beside tokens and weights.
-            pool: Whose blocks these are.
-            compute: The thread that they belong to.
+            disk: The cache's settings.
+            arithmetic: Identifies everything other than tokens and weights that determines a block's bits.
+            pool: The pool whose blocks are saved.
+            compute: The thread that owns the pool.
         """
         self._disk, self._pool, self._compute = disk, pool, compute
         self._folder = hashlib.blake2b(f"{disk.model} {arithmetic}".encode(), digest_size=12).hexdigest()
         self._files: dict[str, tuple[int, int]] = {}
-        """When each was used last, in ns, and its bytes."""
+        """Each file's last use in ns and its size in bytes, by name."""
         for path in disk.directory.glob("*/*"):
             with suppress(OSError):
-                if path.suffix == _PARTIAL:  # its writer was killed
+                if path.suffix == _PARTIAL:  # Left by a process that was killed while writing.
                     path.unlink()
                     continue
                 info = path.stat()
                 self._files[f"{path.parent.name}/{path.name}"] = info.st_mtime_ns, info.st_size
         self._used_bytes = sum(size_bytes for _, size_bytes in self._files.values())
-        self._texts: deque[list[bytes]] = deque(maxlen=TEXTS_MAX)
-        self._news = trio.Event()
+        self._queue: deque[list[bytes]] = deque(maxlen=TEXTS_MAX)
+        self._wakeup = trio.Event()
 
     def _name(self, pool: BlockPool, digest: bytes) -> str:
         kind = "block" if pool is self._pool else "state"
@@ -98,10 +98,10 @@ class KvFiles:
     # -- reading -----------------------------------------------------------------------------------------------------
 
     def restore(self, digests: Sequence[bytes]) -> None:
-        """Publish again what is on disk of a text that begins with these blocks, as far as there is room."""
+        """Load and publish the saved part of the prefix with these block digests, as far as the pool has space."""
         pool, states = self._pool, self._pool.states
         count = next((at for at, one in enumerate(digests) if not self._known(pool, one)), len(digests))
-        if states is not None:  # nothing behind the last snapshot is of use
+        if states is not None:  # Blocks after the last snapshot are useless.
             count = next((at for at in range(count, 0, -1) if self._known(states, digests[at - 1])), 0)
         if count >= LONG_BLOCKS and self._publish(pool, digests[:count]) == count and states is not None:
             self._publish(states, digests[count - 1 : count])
@@ -110,7 +110,7 @@ class KvFiles:
         return pool.knows(digest) or self._name(pool, digest) in self._files
 
     def _publish(self, pool: BlockPool, digests: Sequence[bytes]) -> int:
-        """Have blocks published; returns how many are, from the first on."""
+        """Load the blocks that the pool lacks, and return the length in blocks of the prefix now published."""
         if all(map(pool.knows, digests)):
             return len(digests)
         held: list[int] = []
@@ -127,7 +127,7 @@ class KvFiles:
                 pool.fill(block, content)
                 pool.publish(block, digest)
             held.append(block)
-        for block in reversed(held):  # the first is to stay for longest
+        for block in reversed(held):  # The first block should be evicted last.
             pool.give(block)
         return len(held)
 
@@ -140,7 +140,7 @@ class KvFiles:
             return content
         except OSError as error:
             if not isinstance(error, FileNotFoundError):
-                _log.warning("a text is read anew, since %s cannot be used: %s", path, error.strerror)
+                _log.warning("cannot use the KV cache file %s, so its tokens are recomputed: %s", path, error.strerror)
             self._delete(name)
             return None
 
@@ -152,29 +152,29 @@ class KvFiles:
     # -- writing -----------------------------------------------------------------------------------------------------
 
     def note(self, digests: list[bytes]) -> None:
-        """Have the published blocks of a text written, from its first on."""
+        """Queue a sequence's published blocks for writing. ``digests`` starts at its first block."""
         if len(digests) >= LONG_BLOCKS:
             self._compute.hub.post(self._add, digests)
 
     def _add(self, digests: list[bytes]) -> None:
-        self._texts.append(digests)
-        self._news.set()
+        self._queue.append(digests)
+        self._wakeup.set()
 
     async def run(self) -> None:
-        """Write what is noted, the newest text first, until cancelled or the disk takes no more."""
+        """Write queued sequences, newest first, until cancelled or a write fails."""
         while True:
-            await self._news.wait()
-            self._news = trio.Event()
-            while self._texts:
-                digests = self._texts.pop()
+            await self._wakeup.wait()
+            self._wakeup = trio.Event()
+            while self._queue:
+                digests = self._queue.pop()
                 try:
                     for pool in (self._pool, self._pool.states):
                         if pool is not None:
                             await self._keep(pool, digests)
                 except OSError as error:
-                    _log.warning("no more texts are kept in %s: %s", self._disk.directory, error.strerror)
+                    _log.warning("stopped saving the KV cache in %s: %s", self._disk.directory, error.strerror)
                     return
-                except MeshmoeError:  # too much to do, or the end: then it is read again some day
+                except MeshmoeError:  # The node is overloaded or stopping. The prefix can be recomputed later.
                     continue
 
     async def _keep(self, pool: BlockPool, digests: list[bytes]) -> None:
@@ -190,7 +190,7 @@ class KvFiles:
         await trio.to_thread.run_sync(self._touch, {self._name(pool, digest): at for digest, at in used_ns.items()})
 
     def _make_room(self, size_bytes: int, used_ns: int) -> bool:
-        """Delete what was used earlier than then, if need be; returns whether there is room."""
+        """Delete files last used before ``used_ns`` if space is needed. Returns whether ``size_bytes`` now fit."""
         if self._used_bytes + size_bytes > self._disk.bytes_max:
             for name, (at_ns, _) in sorted(self._files.items(), key=lambda one: one[1]):
                 if at_ns >= used_ns or self._used_bytes + size_bytes <= 0.9 * self._disk.bytes_max:
@@ -200,7 +200,7 @@ class KvFiles:
         return self._used_bytes + size_bytes <= self._disk.bytes_max and disk.free > disk.total // FREE_PART_MIN
 
     def _write(self, name: str, content: Tensor, used_ns: int) -> bool:
-        """Make a file; returns whether there was room for it."""
+        """Write one block's file. Returns False if there is no space for it."""
         path, size_bytes = self._disk.directory / name, len(content) + _CHECKSUM_BYTES
         if not self._make_room(size_bytes, used_ns):
             return False
@@ -228,7 +228,7 @@ class KvFiles:
 
 
 def _contents(job: Job, pool: BlockPool, digests: list[bytes]) -> dict[bytes, Tensor]:
-    """Copies of blocks, as far as they are still there."""
+    """Copy the blocks with these digests that are still in the pool."""
     found = {digest: pool.content(digest) for digest in digests}
     return {digest: content for digest, content in found.items() if content is not None}
 

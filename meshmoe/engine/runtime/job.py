@@ -1,19 +1,18 @@
-"""The compute thread from within: jobs, the order in which they run, and the main greenlet that switches to them.
+"""Cooperative, prioritized scheduling of jobs on the compute thread.
 
-What is computed, and why in greenlets, is told in `meshmoe.engine.runtime.thread`.
+`meshmoe.engine.runtime.thread` explains why jobs are greenlets.
 
-A *job* is one call of a function on the thread, in a greenlet of its own. It gives the thread back by *parking* (it
-waits for a `Call` or a `Wakeup`), by *yielding* (`Job.turn`, `Job.checkpoint`), or by ending. The *hub* picks the next
-one: cancelled jobs first (they only unwind), then as `RunQueue` has it. A job visits the hub at every layer, so a
-peer's call waits for one layer of a prompt, not for a whole chunk of it.
+A *job* is one function call in its own greenlet. It gives up the thread by *parking* (waiting for a `Call` or a
+`Wakeup`), by *yielding* (`Job.turn`, `Job.checkpoint`), or by ending. The time between two such points is a *slice*.
+The *hub* (`JobLoop`) then picks the next job: cancelled jobs first, since they only unwind, then by `RunQueue`. Jobs
+yield after every layer, so a peer's call waits for one layer of a prefill chunk, not for the whole chunk.
 
-All of `JobLoop` belongs to the compute thread, but for what says *on any thread*. Other threads reach it
-through one queue
-of ``(method, argument)`` pairs, the *inbox*; it reaches trio through ``run_sync_soon``, which keeps the order. There is
-no lock.
+`JobLoop` belongs to the compute thread, except for the methods marked "on any thread". Other threads reach it through
+the *inbox*, a queue of ``(method, argument)`` pairs. It reaches trio through ``run_sync_soon``, which preserves order.
+There are no locks.
 
-To cancel a job, the asker marks it. It raises `JobCancelled` where it stands: at its next checkpoint, or where it is
-parked. That is a BaseException, so that no ``except Exception`` on the way swallows it.
+A cancelled job raises `JobCancelled` at its next checkpoint, or where it is parked. That is a BaseException, so that
+``except Exception`` cannot swallow it.
 """
 
 from __future__ import annotations
@@ -36,40 +35,39 @@ T = TypeVar("T")
 A = TypeVar("A")
 
 SHARE_MIN = 0.25
-"""The least part of the time of higher classes that a waiting class earns."""
+"""The smallest fraction of higher priorities' run time that a waiting priority earns as credit."""
 
 SLICE_GUESS_S = 0.005
-"""Seconds that a slice of a class is taken to last before the first one has run."""
+"""The assumed duration of a slice in seconds, until one of that priority has run."""
 
 
 class Priority(IntEnum):
-    """Classes of work, most urgent first."""
+    """Priority classes, most urgent first."""
 
     PEER_DECODE = 0
-    """Another node's token stands still until this is computed."""
+    """Part of another node's decode step, which is blocked until this finishes."""
     PEER_PREFILL = 1
-    """Another node reads a prompt, and stands still until this is computed."""
+    """Part of another node's prefill, which is blocked until this finishes."""
     DECODE = 2
-    """A person waits for this token."""
+    """A decode step of this node's own requests."""
     PREFILL = 3
-    """A prompt is being read."""
+    """A prefill step of this node's own requests."""
 
 
 _CLASSES = len(Priority)
 
 
 def earned_share(lower: Priority, higher: Priority) -> float:
-    """The part of a higher class's time that a waiting class earns."""
+    """Return the fraction of the run time of ``higher`` that ``lower`` earns as credit while it waits."""
     return 1.0 if (higher, lower) == (Priority.DECODE, Priority.PREFILL) else SHARE_MIN
 
 
 class RunQueue(Generic[T]):
-    """Things that wait for their turn: strict classes, and first come first served within each. Pure: no clock.
+    """A priority queue that is first come, first served within each class. It reads no clock itself.
 
-    Against starving, a class that is passed over earns `SHARE_MIN` of the time that the slices of higher classes take
-    meanwhile, and has its turn when it has earned what its own last slice took. With one higher class always busy, a
-    lower one so runs a fifth of the time: one part for every four. Prompts earn as much as the node's own decode steps
-    take, so these two share the time evenly.
+    To prevent starvation, a waiting class earns `SHARE_MIN` of the time that higher classes run, and gets a turn once
+    it has earned the duration of its own last slice. If one higher class is always busy, the lower one therefore runs a
+    fifth of the time. Prefill earns the full duration of this node's decode steps, so those two share the time evenly.
     """
 
     def __init__(self) -> None:
@@ -81,22 +79,22 @@ class RunQueue(Generic[T]):
         return any(self._queues)
 
     def more_urgent_than(self, priority: Priority) -> bool:
-        """Whether something waits in a higher class."""
+        """Whether an item is waiting in a higher class."""
         for queue in self._queues[:priority]:  # noqa: SIM110 - a generator costs more than the question
             if queue:
                 return True
         return False
 
     def push(self, priority: Priority, item: T) -> None:
-        """Queue behind one's equals."""
+        """Add an item at the back of its class."""
         self._queues[priority].append(item)
 
     def push_front(self, priority: Priority, item: T) -> None:
-        """Queue before one's equals: it was interrupted."""
+        """Add a preempted item at the front of its class."""
         self._queues[priority].appendleft(item)
 
     def remove(self, priority: Priority, item: T) -> bool:
-        """Take something out of the queue; returns whether it was there."""
+        """Remove an item, and return whether it was queued."""
         queue = self._queues[priority]
         if item not in queue:
             return False
@@ -104,7 +102,7 @@ class RunQueue(Generic[T]):
         return True
 
     def pop(self) -> T | None:
-        """Take what runs next; None when nothing waits."""
+        """Remove and return the item to run next, or None if the queue is empty."""
         chosen = -1
         for priority, queue in enumerate(self._queues):
             if queue:
@@ -119,7 +117,7 @@ class RunQueue(Generic[T]):
         return self._queues[chosen].popleft()
 
     def account(self, priority: Priority, took_s: float) -> None:
-        """A slice of a class has run for ``took_s``: note it, and credit the lower classes that wait."""
+        """Record that a slice ran for ``took_s`` seconds, and credit the waiting lower classes."""
         self._slice_s[priority] = took_s
         for lower in range(priority + 1, _CLASSES):
             if self._queues[lower]:
@@ -127,15 +125,15 @@ class RunQueue(Generic[T]):
 
 
 class JobCancelled(BaseException):
-    """Raised inside a job whose asking task was cancelled."""
+    """Raised inside a job when the task that submitted it is cancelled."""
 
 
 class CallAbandonedError(Exception):
-    """A job waits for a call that was abandoned."""
+    """The call that a job waits for was abandoned."""
 
 
 class Call(Generic[T]):
-    """A question that a job has asked others while it goes on."""
+    """A future for an asynchronous operation that a job has started."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -144,15 +142,12 @@ class Call(Generic[T]):
         self._outcome: outcome.Value[T] | outcome.Error | None = None
 
     def wait(self) -> T:
-        """Park the job until the call has ended; once a call.
-
-        Returns:
-            What the call returned.
+        """Park the job until the call ends, and return its result. Use this only once per call.
 
         Raises:
-            CallAbandonedError: It was abandoned.
+            CallAbandonedError: The call was abandoned.
             Exception: Whatever the call raised.
-            JobCancelled: The asking task was cancelled.
+            JobCancelled: The job was cancelled.
         """
         if self._outcome is None:
             self._job._park(self)
@@ -160,7 +155,7 @@ class Call(Generic[T]):
         return self._outcome.unwrap()
 
     def abandon(self) -> None:
-        """Cancel the call if it still runs; on any thread."""
+        """Cancel the call if it is still running. Safe on any thread."""
         if self._outcome is not None:
             return
         if self._scope is not None:
@@ -176,7 +171,7 @@ class Call(Generic[T]):
         self._job._wake(self)
 
     def _go_on(self, fn: Callable[[A], Awaitable[T]], argument: A) -> None:
-        """Let ``await fn(argument)`` on the trio thread be the call."""
+        """Run ``await fn(argument)`` on the trio thread as this call."""
         assert self._job._nursery is not None, "a job without a nursery makes no calls"
         self._scope = trio.CancelScope()
         self._job.post(self._job._nursery.start_soon, self._serve, self._scope, fn, argument)
@@ -189,30 +184,30 @@ class Call(Generic[T]):
                 self._outcome = outcome.Error(error)
         if scope.cancelled_caught:
             self._outcome = outcome.Error(CallAbandonedError())
-        # Sent even when nobody waits yet: the job looks at the outcome first and ignores a late message.
+        # Sent even if the job is not waiting yet: it checks the outcome first, and ignores a late wakeup.
         if self._outcome is not None:
             self._job._wake(self)
 
 
 class Wakeup:
-    """Wakes one job that waits for it; anyone may ring, on any thread. A ring that nobody waits for is kept."""
+    """An event that wakes one job. It can be rung on any thread, and remembers a ring while no job is waiting."""
 
     def __init__(self) -> None:
         self._rung = False
         self._job: Job | None = None
 
     def ring(self) -> None:
-        """Wake the job, or let it not wait the next time."""
+        """Wake the waiting job, or make the next `wait` return immediately."""
         self._rung = True
         job = self._job
         if job is not None:
             job._wake(self)
 
     def wait(self, job: Job) -> None:
-        """Park the job until the bell rings, or for no reason.
+        """Park the job until `ring` is called. Spurious wakeups are possible.
 
         Raises:
-            JobCancelled: The asking task was cancelled.
+            JobCancelled: The job was cancelled.
         """
         self._job = job
         try:
@@ -223,14 +218,14 @@ class Wakeup:
 
 
 class Job:
-    """One function on the compute thread. Its methods are for that function, which gets the job as first argument.
+    """One function call on the compute thread. The function receives the job as its first argument.
 
     Attributes:
-        priority: The class that it is queued in.
-        cancelled: Whether the asking task no longer wants the result.
-        stop: Where the C library looks whether it should come back.
-        ended: Told when it has ended, on the compute thread as a rule; must not raise.
-        outcome: Then; None if it was cancelled or never ran.
+        priority: The job's current priority class.
+        cancelled: Whether the job has been cancelled.
+        stop: The address of the `StopFlag`, which makes the C library return early.
+        ended: Called when the job ends, normally on the compute thread. It must not raise.
+        outcome: The result or exception of the ended job. None if it was cancelled or never ran.
     """
 
     def __init__(
@@ -255,14 +250,14 @@ class Job:
 
     @property
     def may_call(self) -> bool:
-        """Whether it was given a nursery for its calls."""
+        """Whether the job has a nursery, which `ask` requires."""
         return self._nursery is not None
 
     def checkpoint(self) -> None:
-        """Let more urgent jobs go first, then go on.
+        """Yield to more urgent jobs, if there are any.
 
         Raises:
-            JobCancelled: The asking task was cancelled.
+            JobCancelled: The job was cancelled.
         """
         self._raise_if_cancelled()
         self._hub.preempt(self)
@@ -270,10 +265,10 @@ class Job:
         self._raise_if_cancelled()
 
     def turn(self, priority: Priority) -> None:
-        """End the slice: go on as a job of ``priority``, after those that already wait in that class.
+        """End the current slice, and requeue the job at the back of the class ``priority``.
 
         Raises:
-            JobCancelled: The asking task was cancelled.
+            JobCancelled: The job was cancelled.
         """
         self.priority = priority
         self._raise_if_cancelled()
@@ -281,16 +276,17 @@ class Job:
         self._raise_if_cancelled()
 
     def call(self, fn: Callable[..., Callable[[], bool]], *args: Any) -> Call[Any]:
-        """Begin ``fn(*args, done)`` here, which has ``done`` called with a result or an exception, once, on any thread.
+        """Start a callback-based operation by calling ``fn(*args, done)`` on this thread.
 
-        It returns what gives it up, which tells whether there still was something to give up.
+        The operation must call ``done`` once, on any thread, with a result or an exception. ``fn`` returns a function
+        that abandons the operation and returns whether it was still pending.
         """
         call: Call[Any] = Call(self)
         call._give_up = fn(*args, call._settle)
         return call
 
     def ask(self, fn: Callable[[A], Awaitable[T]], argument: A) -> Call[T]:
-        """Begin ``await fn(argument)`` on trio, in the nursery given to the job."""
+        """Start ``await fn(argument)`` on the trio thread, in the job's nursery."""
         call: Call[T] = Call(self)
         call._go_on(fn, argument)
         return call
@@ -324,63 +320,63 @@ class Job:
 
 
 class StopFlag:
-    """A number in memory, at which the C library looks between two layers.
+    """A flag that the C library polls between layers, and that makes it return early.
 
     Attributes:
-        address: Of the int32.
+        address: The address of the int32 flag.
     """
 
     def __init__(self) -> None:
-        self._number = np.zeros(16, np.int32)  # a line of cache: other threads write it
+        self._number = np.zeros(16, np.int32)  # A whole cache line, because other threads write to it.
         self.address = int(self._number.ctypes.data)
 
     @property
     def is_set(self) -> bool:
-        """Whether somebody wants the thread."""
+        """Whether other work is waiting for the compute thread."""
         return self._number.item(0) != 0
 
     def set(self) -> None:
-        """Let the library come back soon; on any thread."""
+        """Ask the C library to return soon. Safe on any thread."""
         self._number[0] = 1
 
     def clear(self) -> None:
-        """The thread is about to look at everything for which it may have been set."""
+        """Reset the flag. The caller must then check for everything that may have set it."""
         self._number[0] = 0
 
 
 class IdleTask(Protocol):
-    """Work that the thread does, and waits in, when no job wants it (`meshmoe.engine.backends.native.relay`)."""
+    """Work that the compute thread does while no job is runnable; see `meshmoe.engine.backends.native.relay`."""
 
     @property
     def waiting(self) -> bool:
-        """Whether there is something for `look`."""
+        """Whether there is pending work for `look`."""
         ...
 
     @property
     def computed_s(self) -> float:
-        """Seconds for which `wait` has computed so far."""
+        """Total seconds that `wait` has spent computing."""
         ...
 
     def look(self) -> None:
-        """See to what is waiting."""
+        """Handle the pending work."""
         ...
 
     def wait(self) -> None:
-        """Work, and come back when there is something for `look`, or after `wake_up`."""
+        """Run until there is pending work for `look`, or until `wake_up` is called."""
         ...
 
     def wake_up(self) -> None:
-        """End `wait`, also one that has not begun; on any thread."""
+        """Make the current or the next `wait` return. Safe on any thread."""
         ...
 
 
 class JobLoop:
-    """The thread's main greenlet. Made on the trio thread.
+    """The hub: the compute thread's main greenlet, which runs the jobs. Create it on the trio thread.
 
     Attributes:
-        beside: What it also does; None for nothing.
-        stop_flag: Set while somebody wants the thread.
-        jobs: All that have been submitted and have not ended.
+        beside: The task to run while idle, if any.
+        stop_flag: Set while other work is waiting for the thread.
+        jobs: All submitted jobs that have not ended.
     """
 
     def __init__(self) -> None:
@@ -395,7 +391,7 @@ class JobLoop:
         self._unwinding: deque[Job] = deque()
         self._queue: RunQueue[Job] = RunQueue()
         self._began = (Priority.PREFILL, 0.0)
-        """Class and beginning of the slice under way."""
+        """The priority and start time of the current slice."""
         self._stopping = False
         self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
 
@@ -403,12 +399,12 @@ class JobLoop:
 
     @property
     def idle(self) -> bool:
-        """Whether the thread has nothing to do right now."""
+        """Whether the thread is idle right now."""
         return self._idle_since is not None
 
     @property
     def idle_s(self) -> float:
-        """Seconds that the thread has had nothing to do since it started."""
+        """Total seconds that the thread has been idle."""
         since = self._idle_since
         return self._idle_s + (perf_counter() - since if since is not None else 0.0)
 
@@ -420,20 +416,20 @@ class JobLoop:
             self.beside.wake_up()
 
     def post(self, fn: Callable[..., object], *args: Any) -> None:
-        """See `run_soon`."""
+        """Run ``fn(*args)`` on the trio thread soon; see `run_soon`."""
         run_soon(self._token, fn, *args)
 
     # -- on the compute thread, between slices -----------------------------------------------------------------------
 
     def run(self) -> None:
-        """Compute until `stop`, and until every job has ended."""
+        """Run jobs until `stop` has been called and every job has ended."""
         self._greenlet = greenlet.getcurrent()
         try:
             while (job := self._next()) is not None:
                 self._slice(job)
         finally:
-            # Greenlet gives up a thread's main one, when that ends, by whom it finds with `gc.get_referrers`; that does
-            # not see objects which `gc.freeze` has put aside, and this one would be freed under our hands.
+            # When a thread ends, greenlet uses `gc.get_referrers` to decide whether to free its main greenlet. That
+            # misses objects frozen by `gc.freeze`, so the greenlet could be freed while this reference still exists.
             del self._greenlet
 
     def submit(self, job: Job) -> None:
@@ -446,28 +442,28 @@ class JobLoop:
             self._queue.push(job.priority, job)
 
     def cancel(self, job: Job) -> None:
-        """Let a job unwind."""
+        """Cancel a job, and schedule it to unwind."""
         job.cancelled = True
-        # A job that runs right now (this is its checkpoint reading the inbox) sees the mark; all others unwind next.
+        # A running job (whose checkpoint is reading the inbox) sees the flag itself. Any other job unwinds next.
         parked = job._waits_for is not None
         job._waits_for = None
         if parked or self._queue.remove(job.priority, job):
             self._unwinding.append(job)
 
     def wake(self, job_and_call: tuple[Job, Call[Any] | Wakeup]) -> None:
-        """Queue a job again if it is parked for this call or bell."""
+        """Requeue a job if it is parked on this call or wakeup."""
         job, call = job_and_call
         if job._waits_for is call:
             job._waits_for = None
             self._queue.push(job.priority, job)
 
     def stop(self, _: None) -> None:
-        """Let all jobs unwind, and `run` return."""
+        """Cancel all jobs, so that `run` returns."""
         self._stopping = True
         for job in tuple(self.jobs):
             self.cancel(job)
 
-    # -- on the compute thread, for the job under way ------------------------------------------------------------------
+    # -- on the compute thread, for the running job --------------------------------------------------------------------
 
     @property
     def wanted(self) -> bool:
@@ -475,24 +471,24 @@ class JobLoop:
         return self.stop_flag.is_set or bool(self._unwinding or self._queue)
 
     def defer(self, fn: Callable[[A], object], argument: A) -> None:
-        """`post` at the job's next checkpoint, or when it gives the thread back.
+        """Like `post`, but delayed until the job's next checkpoint or the end of its slice.
 
-        A checkpoint comes right before the C library computes. A trio thread that is woken earlier takes the
-        interpreter's lock while the next step is prepared.
+        A checkpoint comes right before the C library computes and releases the GIL. If the trio thread woke earlier,
+        it would take the GIL while the next step is being prepared.
         """
         self._deferred.append((fn, argument))
 
     def flush(self) -> None:
-        """Post what was deferred."""
+        """Post all deferred calls now."""
         while self._deferred:
             self.post(*self._deferred.popleft())
 
     def park(self) -> None:
-        """Give the thread back until somebody queues the job."""
+        """Suspend the running job until it is queued again."""
         self._greenlet.switch()
 
     def preempt(self, job: Job) -> None:
-        """Give way to more urgent jobs only, and come back before one's equals."""
+        """Yield to more urgent jobs only, and resume before other jobs of the same priority."""
         self._read_inbox()
         if self._unwinding or self._queue.more_urgent_than(job.priority):
             self._queue.push_front(job.priority, job)
@@ -501,7 +497,7 @@ class JobLoop:
             self._go_on(job)
 
     def requeue(self, job: Job) -> None:
-        """Give way to everyone who waits."""
+        """Yield, and move the job to the back of its class."""
         self._read_inbox()
         if self._unwinding or self._queue:
             self._queue.push(job.priority, job)
@@ -509,7 +505,7 @@ class JobLoop:
         else:
             self._go_on(job)
 
-    # -- within --------------------------------------------------------------------------------------------------------
+    # -- internals -----------------------------------------------------------------------------------------------------
 
     def _next(self) -> Job | None:
         while True:
@@ -523,12 +519,12 @@ class JobLoop:
             self._idle()
 
     def _idle(self) -> None:
-        """Wait for something to do."""
+        """Block until there is work, running the idle task if there is one."""
         beside, computed_s = self.beside, 0.0
         self._idle_since = perf_counter()
         if beside is None:
             fn, argument = self._inbox.get()
-        elif self._inbox.empty():  # what is put in from now on rouses it
+        elif self._inbox.empty():  # Any message that arrives from now on wakes the idle task.
             computed_s -= beside.computed_s
             beside.wait()
             computed_s += beside.computed_s
@@ -548,7 +544,7 @@ class JobLoop:
             job._greenlet.switch()
         except MemoryError as error:
             if job._greenlet:
-                raise  # it had begun: where it stands now nobody can say
+                raise  # The job had started, so its state is unknown.
             job.outcome = outcome.Error(error)
             self._end(job)
             return
@@ -558,7 +554,7 @@ class JobLoop:
             self._end(job)
 
     def _switch(self, job: Job) -> None:
-        """Give the thread away; who has it back while more urgent jobs wait has it for one layer."""
+        """Switch to the hub. If the job resumes while more urgent ones wait, it may run for only one layer."""
         self._greenlet.switch()
         if self._queue.more_urgent_than(job.priority):
             self.stop_flag.set()
@@ -568,7 +564,7 @@ class JobLoop:
         self._queue.account(priority, perf_counter() - began)
 
     def _go_on(self, job: Job) -> None:
-        """The job keeps the thread: what comes is another slice all the same, so that slices stay comparable."""
+        """Start a new slice without switching jobs, so that slice durations stay comparable."""
         self._account()
         self._began = (job.priority, perf_counter())
 
@@ -578,7 +574,7 @@ class JobLoop:
         job.ended(job)
 
     def _read_inbox(self) -> None:
-        self.stop_flag.clear()  # before, because what is put in later has to set it again
+        self.stop_flag.clear()  # Cleared first, so that any later message sets it again.
         if self.beside is not None and self.beside.waiting:
             self.beside.look()
         while not self._inbox.empty():

@@ -1,17 +1,15 @@
-"""One thread computes; trio waits. Jobs are greenlets on that thread, so a job can stop in the middle of a forward.
+"""The compute thread, as trio sees it. All model computation runs there, so the event loop stays responsive.
 
-A transformers forward is a deep stack of synchronous Python, and a layer in its middle may need a peer's answer.
-A greenlet parks that stack, and the thread takes up another job until the answer has come. The trio loop never
-computes, so it stays punctual, and there is no thread a request that would fight for the interpreter lock.
+A forward pass is a deep stack of synchronous calls, and a layer in the middle may need a reply from a peer. Each *job*
+(one function call on the thread, see `meshmoe.engine.runtime.job`) therefore runs in a greenlet, which can be suspended
+while the thread runs other jobs. A thread per request would instead compete for the GIL. The *hub* is the thread's main
+greenlet, which picks the next job and switches to it.
 
-A *job* (`meshmoe.engine.runtime.job`) is one call of a function on the compute thread. The *hub* is the
-thread's main greenlet:
-it picks the next job and switches to it. A *slice* is what runs until the job gives the thread back.
+When the trio task in `ComputeThread.run` is cancelled, the job raises `JobCancelled` at its current position. ``run``
+exits only after the job has unwound.
 
-To cancel, the trio task that waits in `ComputeThread.run` has the hub cancel the job, and the job raises
-`JobCancelled` where it stands. ``run`` returns only after that, so when it has returned nothing of the job is left.
-
-Grad mode is per thread and is switched off once; a ``no_grad()`` that spans a switch would leak into the other jobs.
+Torch's grad mode is per thread, and is disabled once. A ``no_grad()`` around a greenlet switch would leak into other
+jobs.
 """
 
 from __future__ import annotations
@@ -41,11 +39,11 @@ class ComputeError(MeshmoeError):
 
 
 class ComputeThread:
-    """The thread, as trio sees it. Made by `open_compute`.
+    """Submits jobs to the compute thread. Create it with `open_compute`.
 
     Attributes:
-        hub: The same from within, and for other threads.
-        threads: Shares what the C library computes.
+        hub: The thread's job loop.
+        threads: The C library's thread pool.
     """
 
     def __init__(self, threads: int, jobs_max: int) -> None:
@@ -59,20 +57,17 @@ class ComputeThread:
 
     @property
     def live(self) -> int:
-        """Jobs that have been asked for and have not ended."""
+        """The number of submitted jobs that have not ended."""
         return len(self._live)
 
     async def run(self, priority: Priority, fn: Callable[..., T], *args: Any, nursery: trio.Nursery | None = None) -> T:
-        """Compute ``fn(job, *args)`` on the thread and wait for it.
+        """Run ``fn(job, *args)`` on the compute thread, and return its result.
 
         Args:
-            priority: Its class at first.
-            fn: Gets its `Job` as first argument.
-            args: The others.
-            nursery: Where `Job.call` runs its calls; without one the job can make none. It must outlive this call.
-
-        Returns:
-            What ``fn`` returns.
+            priority: The job's initial priority.
+            fn: The function to run. It receives its `Job` as the first argument.
+            args: The remaining arguments.
+            nursery: The nursery for `Job.ask`, which is unavailable without one. It must outlive this call.
 
         Raises:
             OverloadedError: There are too many jobs.
@@ -88,7 +83,7 @@ class ComputeThread:
             with trio.CancelScope(shield=True):
                 await done.wait()
             raise
-        # Taken off the job, because an exception's traceback leads back to this frame: that would be a cycle.
+        # Removed from the job to avoid a reference cycle: an exception's traceback points back to this frame.
         result, job.outcome = job.outcome, None
         try:
             if result is None:
@@ -105,9 +100,9 @@ class ComputeThread:
         ended: Callable[[Job], None],
         nursery: trio.Nursery | None = None,
     ) -> Job:
-        """The same without waiting, on any thread; ``ended`` hears of it.
+        """Queue a job like `run`, without waiting for it. Safe on any thread.
 
-        It gets the job, whose ``outcome`` is None if it was cancelled, and must not raise.
+        ``ended`` is called with the finished job, and must not raise. A cancelled job's ``outcome`` is None.
 
         Raises:
             OverloadedError: There are too many jobs.
@@ -117,7 +112,7 @@ class ComputeThread:
             raise ComputeError("the compute thread is not running; the node is stopping") from self._failure
         if len(self._live) >= self._jobs_max:
             raise OverloadedError(
-                f"{len(self._live)} computations are waiting on this node already; come back in a moment"
+                f"{len(self._live)} computations are waiting on this node already; try again in a moment"
             )
 
         def end(job: Job) -> None:
@@ -131,12 +126,12 @@ class ComputeThread:
         return job
 
     def cancel(self, job: Job) -> None:
-        """Let a job unwind; on any thread."""
-        job.cancelled = True  # at once: its next checkpoint may come before the inbox is read
+        """Cancel a job. Safe on any thread."""
+        job.cancelled = True  # Set here, because the job may reach a checkpoint before the inbox is read.
         self.hub.tell(self.hub.cancel, job)
 
     async def wait_failed(self) -> BaseException:
-        """Wait until the thread has ended by a fault of its own, after which nothing can be computed any more."""
+        """Wait until the compute thread crashes, and return its exception. Nothing can be computed after that."""
         await self._stopped.wait()
         if self._failure is None:
             await trio.sleep_forever()
@@ -144,7 +139,7 @@ class ComputeThread:
         return self._failure
 
     def _release(self) -> None:
-        """On the trio thread: nothing more will be computed, so nobody may wait for it."""
+        """Release everything that waits for a job, because no more will run. Runs on the trio thread."""
         self._stopped.set()
         for job in list(self._live):
             job.ended(job)
@@ -155,7 +150,7 @@ class ComputeThread:
         try:
             with self.threads:
                 self.hub.run()
-        except BaseException as error:  # a fault in the hub: every job must hear of it
+        except BaseException as error:  # A bug in the hub, which must be reported to every job.
             _log.exception("the compute thread failed")
             self._failure = error
         finally:
@@ -169,13 +164,13 @@ async def open_compute(
     jobs_max: int,
     stop_timeout_s: float = 5.0,
 ) -> AsyncIterator[ComputeThread]:
-    """Run a compute thread for as long as the block lasts.
+    """Run a compute thread for the duration of the ``async with`` block.
 
     Args:
-        threads: For one operation, of the C library or of torch.
-        jobs_max: Jobs at once, running, queued or parked; one more is refused.
-        stop_timeout_s: At the end of the block, how long a job that computes may take to reach its next checkpoint.
-            A thread that takes longer is left behind (it is a daemon) and the log says so.
+        threads: Number of threads for one operation of the C library or of torch.
+        jobs_max: Maximum number of running, queued and parked jobs. Further ones are refused.
+        stop_timeout_s: How long a running job may take to reach its next checkpoint when the block exits. After that,
+            the thread (a daemon) is abandoned and an error is logged.
     """
     compute = ComputeThread(threads, jobs_max)
     thread = threading.Thread(target=compute._main, name="meshmoe-compute", daemon=True)

@@ -1,16 +1,16 @@
-"""Text from tokens, as soon as it is certain and no sooner.
+"""Incremental detokenization and stop strings: text is streamed as soon as it can no longer change.
 
-A tokenizer decodes a whole sequence; the text of a token depends on its neighbours: a character may be spread over
-several tokens, and some tokenizers drop the space before the first one. So the last tokens (the *window*) are decoded
-again with every new one, and what the window said before is cut off. It begins with the end of the prompt, unless that
-is a special token: after one, a text begins afresh. Two things make the tail uncertain:
+A token's text depends on its neighbors: a character may span several tokens, and some tokenizers drop the space before
+the first token. So with each new token the most recent ones (the *window*) are decoded again, and the part already
+emitted is cut off. The window starts with the end of the prompt, unless that is a special token. Two things are held
+back:
 
-- An incomplete UTF-8 character decodes to replacement characters, at most three: they are held back.
-- The beginning of a stop string: held back until it turns out to be one, or not.
+- An incomplete UTF-8 character, which decodes to at most three replacement characters.
+- The beginning of a stop string, until it either completes or stops matching.
 
-What has been emitted is never taken back, and all pieces together are what the ids add to the prompt's text, up to the
-stop. A tokenizer with byte fallback decodes a run of bytes as a whole, so an incomplete character spoils those before
-it: nothing is said until it is complete. (One exception: if it never is, the pieces keep the characters.)
+Emitted text is never retracted, and the pieces add up to the text that the tokens append to the prompt. A tokenizer
+with byte fallback decodes a run of bytes as a whole, so an incomplete character also garbles the ones before it, and
+nothing is emitted until it is complete. If it never completes, the earlier characters stay as they were emitted.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ _HELD_MAX = 3
 """An incomplete UTF-8 character has at most three bytes, and each becomes at most one replacement character."""
 
 _WINDOW_MIN = 6
-"""Tokens kept for context when the window moves."""
+"""The number of tokens kept as context when the window slides."""
 
 _WINDOW_MAX = 24
-"""The window moves when it has grown to this: a token costs one decode of some 20 tokens."""
+"""The window slides when it reaches this size, so each token costs one decode of about 20 tokens."""
 
 _WINDOW_LIMIT = 256
-"""The window moves whether or not a clean cut was found."""
+"""At this size the window slides even if no clean cut was found."""
 
 
 def decode_with(tokenizer: Any, *, special_tokens: bool | tuple[int, ...] = False) -> Callable[[Sequence[int]], str]:
-    """The text of token ids, with or without special ones, or with some of them.
+    """Return a function that decodes token ids. ``special_tokens`` keeps all, none, or the listed special tokens.
 
-    Where a tokenizer is a plain one of the tokenizers library, that is asked itself: what transformers does around it
-    for arguments of all kinds takes three times as long as the decoding.
+    A plain tokenizer from the tokenizers library is called directly, because the argument handling in transformers
+    takes three times as long as the decoding.
     """
     if not isinstance(special_tokens, bool):
         added = tokenizer.added_tokens_decoder.items()
@@ -64,16 +64,16 @@ def decode_with(tokenizer: Any, *, special_tokens: bool | tuple[int, ...] = Fals
 
 @lru_cache(maxsize=4)
 def special_tokens(tokenizer: Any, among: tuple[int, ...] | None = None) -> re.Pattern[str]:
-    """Finds the special tokens of a tokenizer in a text, or some of them."""
+    """Return a pattern that matches a tokenizer's special tokens, or only those whose ids are in ``among``."""
     added = tokenizer.added_tokens_decoder.items()
     found = [token.content for each, token in added if token.special and (among is None or each in among)]
     return re.compile("|".join(map(re.escape, sorted(found, key=len, reverse=True))) or "(?!)")
 
 
 def token_text(tokenizer: Any, token_id: int) -> str:
-    """A token's own text, with the space before it that some tokenizers drop at the beginning of a text.
+    """Return one token's text, including the leading space that some tokenizers drop at the start of a text.
 
-    Part of a character shows as U+FFFD.
+    A partial character appears as U+FFFD.
     """
     anchor, length = _anchor(tokenizer)
     return str(tokenizer.decode([*anchor, token_id], clean_up_tokenization_spaces=False))[length:]
@@ -81,7 +81,7 @@ def token_text(tokenizer: Any, token_id: int) -> str:
 
 @lru_cache(maxsize=4)
 def _anchor(tokenizer: Any) -> tuple[list[int], int]:
-    """Something for a token to stand behind, and the length of its text."""
+    """Return a short prefix to decode a token after, and the length of the prefix's text."""
     ids = tokenizer.encode("a", add_special_tokens=False)
     return ids, len(tokenizer.decode(ids, clean_up_tokenization_spaces=False))
 
@@ -90,9 +90,9 @@ class Detokenizer:
     """Turns one request's tokens into text.
 
     Args:
-        tokenizer: The model's.
-        prompt_ids: What the text continues.
-        special_tokens: Whether the text shows them, or which of them.
+        tokenizer: The model's tokenizer.
+        prompt_ids: The prompt that the tokens continue.
+        special_tokens: Whether the text includes special tokens, or the ids of the ones to include.
     """
 
     def __init__(
@@ -103,12 +103,12 @@ class Detokenizer:
         before = self._decode(self._window)
         self._emitted = len(before) - _held(before)
         self._certain = before[: self._emitted]
-        """The window's text up to there."""
+        """The part of the window's text that has been emitted."""
         self._spoiled = 0
-        """Tokens since which it is another."""
+        """For how many tokens the window's text has not started with `_certain`."""
 
     def push(self, token_id: int) -> str:
-        """Add a token; returns the text that became certain, perhaps none."""
+        """Add a token, and return the text that became final, which may be empty."""
         self._window.append(token_id)
         text = self._decode(self._window)
         if not text.startswith(self._certain) and self._spoiled < _HELD_MAX:
@@ -123,17 +123,17 @@ class Detokenizer:
         return piece
 
     def finish(self) -> str:
-        """No more tokens come; returns what was held back."""
+        """End the stream, and return the text that was held back."""
         text = self._decode(self._window)
         piece = text[self._emitted :] if text.startswith(self._certain) else REPLACEMENT * self._spoiled
         self._emitted, self._certain = len(text), text
         return piece
 
     def _move(self, text: str) -> None:
-        """Forget the window's oldest tokens, if the text of the rest stays the same without them.
+        """Drop the window's oldest tokens, if the remaining ones decode the same without them.
 
-        What is held back has to stay whole, three characters of three bytes each at most. A cut inside a character
-        shows: its parts have more replacement characters than it has as a whole.
+        Held-back text must stay intact; it is at most three characters of three bytes each. A cut inside a character is
+        detectable, because its parts decode to more replacement characters than the whole does.
         """
         held, broken = len(text) - self._emitted, text.count(REPLACEMENT)
         for length in range(_WINDOW_MIN, 2 * _WINDOW_MIN + 1):
@@ -153,7 +153,7 @@ class Detokenizer:
 
 
 def _held(text: str) -> int:
-    """How many of the last characters may be the beginning of another one."""
+    """Count the trailing replacement characters that may belong to an incomplete character."""
     held = 0
     while held < min(_HELD_MAX, len(text)) and text[-1 - held] == REPLACEMENT:
         held += 1
@@ -161,9 +161,9 @@ def _held(text: str) -> int:
 
 
 def _tail(decode: Callable[[Sequence[int]], str], prompt_ids: Sequence[int]) -> list[int]:
-    """The prompt's last tokens, as far as what follows depends on them."""
+    """Return the end of the prompt that can affect how the following tokens decode."""
     last = list(prompt_ids[-1:])
-    # Twice, because a lone space has no text either where the first one is dropped.
+    # Decoded twice over, because a single space also decodes to nothing if the tokenizer drops leading spaces.
     if not decode(last * 2):
         return []
     for length in range(_WINDOW_MIN, _WINDOW_MIN + _HELD_MAX + 1):
@@ -174,10 +174,10 @@ def _tail(decode: Callable[[Sequence[int]], str], prompt_ids: Sequence[int]) -> 
 
 
 class StopMatcher:
-    """Finds stop strings in text that comes piece by piece, also across pieces.
+    """Finds stop strings in streamed text, even when they span several pieces.
 
     Attributes:
-        found: The one that was found first.
+        found: The stop string that matched first, if any.
     """
 
     def __init__(self, stops: Sequence[str]) -> None:
@@ -189,8 +189,8 @@ class StopMatcher:
         """Add text.
 
         Returns:
-            The text that is certainly not part of a stop string, and whether a stop string was found: then the text
-            ends before it, and nothing may be pushed any more.
+            The text that cannot be part of a stop string, and whether a stop string matched. After a match, the text
+            ends just before the stop string, and no more may be pushed.
         """
         if not self._stops:
             return piece, False
@@ -206,13 +206,13 @@ class StopMatcher:
         return out, False
 
     def finish(self) -> str:
-        """No more text comes; returns what was held back."""
+        """End the stream, and return the text that was held back."""
         out, self._pending = self._pending, ""
         return out
 
 
 def _overlap(text: str, stop: str) -> int:
-    """Length of the longest proper beginning of ``stop`` that ``text`` ends with."""
+    """Return the length of the longest proper prefix of ``stop`` that ``text`` ends with."""
     for length in range(min(len(text), len(stop) - 1), 0, -1):
         if text.endswith(stop[:length]):
             return length
@@ -220,7 +220,7 @@ def _overlap(text: str, stop: str) -> int:
 
 
 class StoppingText:
-    """Detokeniser and stop strings together. Stop strings may name special tokens that the text does not show."""
+    """Combines a `Detokenizer` and a `StopMatcher`. Stop strings may contain special tokens that the output hides."""
 
     def __init__(self, tokenizer: Any, sampling: SamplingParams, prompt_ids: Sequence[int]) -> None:
         self._hidden: re.Pattern[str] | None = None
@@ -238,12 +238,12 @@ class StoppingText:
         return self._matcher.found
 
     def push(self, token_id: int) -> tuple[str, bool]:
-        """Text that became certain, and whether it ends at a stop string."""
+        """Add a token. Returns the text that became final, and whether a stop string matched."""
         piece, self._stopped = self._matcher.push(self._detokenizer.push(token_id))
         return self._shown(piece), self._stopped
 
     def finish(self) -> tuple[str, bool]:
-        """Text that was held back, and whether the text ended at a stop string."""
+        """End the stream. Returns the text that was held back, and whether a stop string matched."""
         if self._stopped:
             return "", True
         piece, stopped = self._matcher.push(self._detokenizer.finish())

@@ -1,11 +1,10 @@
-"""Texts of a prescribed form: which tokens may come next.
+"""Constrained decoding (structured outputs): restrict sampling to the tokens that a grammar allows.
 
-A JSON schema becomes a grammar over bytes; at each step the grammar says of every token whether the text can still be
-completed after it, and the sampler draws from those alone (Willard and Louf 2023 describe the method). The work is
-done by the library llguidance, which refuses keywords of JSON Schema that it cannot hold to, so that what comes out is
-always valid.
+A JSON schema is compiled to a grammar over bytes. At each step the grammar masks the tokens after which the output
+could not be completed (Willard and Louf 2023). The llguidance library does this work. It rejects JSON Schema keywords
+that it cannot enforce, so the output is always valid.
 
-The grammar changes which token is drawn, never a logit that is reported.
+The mask affects which token is sampled, but not the reported log probabilities.
 """
 
 from __future__ import annotations
@@ -28,24 +27,24 @@ if TYPE_CHECKING:
     from llguidance._lib import JsonCompileOptions
 
 SCHEMA_BYTES_MAX = 256 << 10
-"""A coding agent sends the schemas of dozens of tools at once."""
+"""Maximum size of a schema. Coding agents send the schemas of dozens of tools at once."""
 GRAMMARS_MAX = 16
-"""Grammars kept ready for the next request with the same schema."""
+"""The number of compiled grammars cached for later requests."""
 
 COMPILE_S_MAX = 10.0
-"""An adversarial schema can take long; its request fails, and one worker thread is busy until the library gives up."""
+"""Time limit for compiling a schema. The request then fails, but a worker thread stays busy until llguidance stops."""
 
 _SPACING: JsonCompileOptions = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-"""The spaces that Python's ``json.dumps`` writes. Free white space would let a weak model write blanks to the end."""
+"""The spacing of Python's ``json.dumps``. With free whitespace, a weak model could generate blanks until the limit."""
 
 
 class Constraint:
-    """One text under way.
+    """The state of one request's grammar.
 
     Args:
-        matcher: At the beginning of the text.
-        vocabulary: Length of a row of logits.
-        eos_ids: Tokens that end a text. "Any token" of a grammar means them, too, but a text must not end half-way.
+        matcher: A matcher in its initial state.
+        vocabulary: The length of a row of logits.
+        eos_ids: The EOS tokens. A grammar's "any token" includes them, so they are masked until the output is valid.
     """
 
     def __init__(self, matcher: LLMatcher, vocabulary: int, eos_ids: Collection[int] = ()) -> None:
@@ -55,13 +54,13 @@ class Constraint:
         self._mask = np.zeros((vocabulary + 31) // 32, dtype=np.int32)
 
     def allow(self, scores: Tensor) -> Tensor:
-        """Scores with those of the tokens that may not come next at minus infinity.
+        """Return a copy of the scores with disallowed tokens set to minus infinity.
 
         Args:
-            scores: ``[V]`` float32; not changed.
+            scores: ``[V]`` float32.
 
         Raises:
-            MeshmoeError: The grammar has grown beyond the library's limits.
+            MeshmoeError: The grammar's state has exceeded the limits of llguidance.
         """
         self._matcher.unsafe_compute_mask_ptr(self._mask.ctypes.data, self._mask.nbytes)
         self._check()
@@ -71,13 +70,13 @@ class Constraint:
         return scores.masked_fill(torch.from_numpy(bits) == 0, -torch.inf)
 
     def accept(self, token_id: int) -> None:
-        """Note a token that was drawn."""
+        """Advance the grammar past a sampled token."""
         self._matcher.consume_token(token_id)
         self._check()
 
     @property
     def complete(self) -> bool:
-        """Whether nothing can follow any more."""
+        """Whether the grammar allows no further tokens."""
         return bool(self._matcher.is_stopped())
 
     def _check(self) -> None:
@@ -86,12 +85,12 @@ class Constraint:
 
 
 class Grammars:
-    """Makes constraints for one model.
+    """Compiles and caches grammars for one model.
 
     Args:
-        tokenizer: The model's.
-        vocabulary: Length of a row of logits.
-        eos_ids: Tokens that end a text.
+        tokenizer: The model's tokenizer.
+        vocabulary: The length of a row of logits.
+        eos_ids: The model's EOS tokens.
     """
 
     def __init__(self, tokenizer: Any, vocabulary: int, eos_ids: Collection[int]) -> None:
@@ -101,17 +100,17 @@ class Grammars:
         self._lock = trio.Lock()
 
     async def constraint(self, schema: str) -> Constraint:
-        """Compile a JSON schema or a Lark grammar, or take it from the last ones.
+        """Return a new constraint for a JSON schema or a Lark grammar, compiling it unless it is cached.
 
         Raises:
-            RequestError: It is no schema, or uses what cannot be held to; the message says what.
+            RequestError: The schema is invalid, or uses a feature that cannot be enforced.
         """
         try:
             return await self._constraint(schema)
         except RequestError as error:
             if schema.startswith("{"):
                 raise
-            # Grammars are made of the schemas of tools, and of what an answer has to follow beside them.
+            # A Lark grammar is built from the tools' schemas and the response format, so either may be at fault.
             message = str(error).removeprefix("response_format: ")
             raise RequestError(f"tools, response_format: {message}", param="tools", code=error.code) from None
 
@@ -119,11 +118,11 @@ class Grammars:
         if len(schema.encode()) > SCHEMA_BYTES_MAX:
             raise _refusal(f"the schema is larger than {SCHEMA_BYTES_MAX >> 10} KiB")
         key = hashlib.sha256(schema.encode()).digest()
-        async with self._lock:  # it takes seconds for a large vocabulary, once
+        async with self._lock:  # Done once, and takes seconds for a large vocabulary.
             if self._tokenizer is None:
                 self._tokenizer = await trio.to_thread.run_sync(self._read_tokenizer, abandon_on_cancel=True)
         with trio.move_on_after(COMPILE_S_MAX):
-            async with self._lock:  # one compilation at a time: they are other people's programs
+            async with self._lock:  # One compilation at a time, because schemas are untrusted input.
                 if key not in self._ready:
                     self._ready[key] = await trio.to_thread.run_sync(self._compile, schema, abandon_on_cancel=True)
                     while len(self._ready) > GRAMMARS_MAX:
@@ -133,14 +132,14 @@ class Grammars:
         raise _refusal(f"the schema took longer than {COMPILE_S_MAX:.0f} s to compile: simplify it")
 
     def _read_tokenizer(self) -> LLTokenizer:
-        """In a worker thread."""
+        """Convert the model's tokenizer for llguidance. Runs in a worker thread."""
         try:
             return from_tokenizer(self._model_tokenizer, self._vocabulary, sorted(self._eos_ids) or None)
-        except Exception as error:  # the library says what it cannot read by whatever it raises
-            raise _refusal(f"this model's tokenizer allows no schema ({_line(str(error))})") from None
+        except Exception as error:  # llguidance has no specific exception for an unsupported tokenizer.
+            raise _refusal(f"this model's tokenizer does not support schemas ({_line(str(error))})") from None
 
     def _compile(self, schema: str) -> LLMatcher:
-        """In a worker thread."""
+        """Compile a schema or grammar. Runs in a worker thread."""
         assert self._tokenizer is not None
         try:
             if schema.startswith("{"):

@@ -1,23 +1,22 @@
-"""The next token from a row of logits.
+"""The sampler, which picks the next token from a row of logits.
 
-All arithmetic is on float32 logits (float64 for the final draw). The same logits, the same seed and the same place in
-the text give the same token, whatever else the node is doing and whatever was drawn before.
+Sampling is deterministic: the same logits, seed and position in the output give the same token, regardless of other
+requests and of earlier draws. The arithmetic is float32, except for the final draw in float64.
 
-The order is the usual one: the tokens that the prescribed form allows, bias, the tokens that the model's authors
-suppress, repetition penalty, frequency and presence penalty, temperature, top-k, top-p, min-p; each sees what the
-former left.
-Log-probabilities are of the model's own distribution, before all that.
+The steps run in the usual order: grammar mask, logit bias, the model's suppressed tokens, repetition penalty, frequency
+and presence penalties, temperature, top-k, top-p, min-p. Reported log probabilities come from the unmodified logits.
 
-The draw is a race. Every token of the vocabulary gets an exponential delay, made of nothing but seed and place. Divided
-by its probability, the shortest wins, and wins with exactly that probability (the Gumbel-max trick, Gumbel 1954, in its
-exponential form). Two distributions that run the same race, a draft's and the model's, agree as often as they are
-alike: at least with probability (1 - d) / (1 + d) at total variation distance d. That is how drafts are checked here
-(Daliri, Musco and Suresh 2024, "Coupling without Communication and Drafter-Invariant Speculative Decoding"): the
-model's own winner is the token, always, and a draft only decides how many of them one pass can tell.
-docs/concepts.md says why not the rejection rule.
+The draw is the Gumbel-max trick (Gumbel 1954) in its exponential form, called a *race* here. Each token gets an
+exponentially distributed delay that depends only on the seed and the position. The token with the smallest delay
+divided by its probability wins, which happens with exactly that probability.
 
-The C library finds the winner without sorting (``native/source/sampling.h``). Where that winner is at the edge of a
-filter, it leaves the decision to the definition, which is `distribution`.
+Draft tokens are sampled with the same delays. Two distributions at total variation distance d then pick the same token
+with probability at least (1 - d) / (1 + d) (Daliri, Musco and Suresh 2024, "Coupling without Communication and
+Drafter-Invariant Speculative Decoding"). The output is always the model's own sample, and drafts affect only how many
+tokens a pass yields. docs/concepts.md explains why rejection sampling is not used.
+
+The C library finds the winner without sorting (``native/source/sampling.h``). If the winner lies at the boundary of a
+filter, the reference implementation in `distribution` decides.
 """
 
 from __future__ import annotations
@@ -41,22 +40,22 @@ from meshmoe.engine.sampling.grammar import Constraint
 from meshmoe.native.library import SamplingTable, ThreadPool, locked_library
 
 LOGPROBS_MAX = 20
-"""Most tokens reported beside a chosen one, as in OpenAI's interface."""
+"""Maximum number of top tokens reported with a sampled one, as in OpenAI's API."""
 
 _UNIFORM_MIN = 2.0**-54
-"""In place of the 0 that a uniform number can be: a token without probability must not win by 0 / 0."""
+"""Replaces a uniform sample of 0, so that a token with zero probability cannot win through 0 / 0."""
 
-_NUCLEUS_GUESS = 256
-"""Tokens looked at first for top-p; sorting a whole vocabulary of 150,000 takes 10 ms, and is hardly ever needed."""
+_NUCLEUS_FIRST_TRY = 256
+"""Top-p tries this many tokens first. Sorting a whole vocabulary of 150,000 takes 10 ms, and is rarely needed."""
 
 
 class Choice(NamedTuple):
-    """A chosen token.
+    """A sampled token.
 
     Attributes:
-        token_id: Its id.
-        logprob: Natural logarithm of its probability; None unless asked for.
-        top: The likeliest tokens with theirs, likeliest first; empty unless asked for.
+        token_id: The token's id.
+        logprob: Its natural-log probability, or None unless requested.
+        top: The likeliest tokens and their log probabilities, in descending order. Empty unless requested.
     """
 
     token_id: int
@@ -65,15 +64,15 @@ class Choice(NamedTuple):
 
 
 class Sampler:
-    """Chooses one request's tokens.
+    """Samples one request's tokens.
 
     Args:
-        params: How.
-        prompt_ids: For penalties.
-        constraint: Says which tokens may come next; None for all.
-        never: Tokens that the model's authors never want to be written.
-        never_first: Those that must not begin an answer.
-        threads: Share a race of the whole vocabulary, or the races of several texts; None for none.
+        params: The sampling parameters.
+        prompt_ids: The prompt, which penalties take into account.
+        constraint: The grammar that restricts the next token, if any.
+        never: Tokens that the model's generation config suppresses.
+        never_first: Tokens that it suppresses at the start of the output.
+        threads: A thread pool that splits a large vocabulary or a batch of requests. None uses only this thread.
     """
 
     def __init__(
@@ -92,9 +91,9 @@ class Sampler:
         self._seen: dict[int, None] = dict.fromkeys(prompt_ids) if params.repetition_penalty != 1.0 else {}
         self._counted = params.frequency_penalty != 0.0 or params.presence_penalty != 0.0
         self._counts: Counter[int] = Counter()
-        """How often each token was chosen, where penalties ask for it."""
+        """How often each token was sampled. Maintained only for frequency and presence penalties."""
         self._last = None if params.penalty_tokens is None else deque(prompt_ids, params.penalty_tokens)
-        """The only tokens that penalties see, where they do not see all."""
+        """The recent tokens that penalties look at, if ``penalty_tokens`` limits them."""
         self._bias = _indexed(params.logit_bias)
         self._never, self._never_first = (np.array(ids, np.int64) for ids in (never, [*never, *never_first]))
         self._adjusts = bool(
@@ -104,22 +103,24 @@ class Sampler:
         self._table = SamplingTable(self._key, params.top_p, params.min_p, temperature, min(params.top_k, 1 << 30))
         self._threads = threads or ThreadPool(1)
         self._scratch: Tensor | None = None
-        """Adjusted logits: the pages of a new copy would take longer than the draw."""
+        """A reused buffer for adjusted logits, because faulting in a new one would take longer than sampling."""
         self._place = 0
-        """Tokens chosen so far."""
+        """The number of tokens sampled so far."""
 
     @property
     def complete(self) -> bool:
-        """Whether the prescribed form allows nothing more."""
+        """Whether the grammar allows no further tokens."""
         return self._constraint is not None and self._constraint.complete
 
     @staticmethod
     def sample_batch(samplers: Sequence[Sampler], logits: Sequence[Tensor]) -> list[int]:
-        """Run the next races of several texts on all threads, for `choose`; -1 where one is left to that.
+        """Draw the next token of several requests in parallel. Pass each result to `choose` as ``drawn``.
+
+        A result of -1 means that `choose` must draw the token itself.
 
         Args:
-            samplers: Of the texts; they have the same threads.
-            logits: ``[V]`` float32 for each; not changed.
+            samplers: The requests' samplers, which share one thread pool.
+            logits: ``[V]`` float32 for each request. They are not modified.
         """
         if len(samplers) == 1:
             return [-1]
@@ -130,14 +131,14 @@ class Sampler:
         return [one._table.token if one._constraint is None else -1 for one in samplers]
 
     def choose(self, logits: Tensor, drawn: int = -1) -> Choice:
-        """Choose the next token.
+        """Sample the next token, and advance the sampler's state.
 
         Args:
-            logits: ``[V]``, any floating dtype; not changed.
-            drawn: What `sample_batch` has found for them.
+            logits: ``[V]`` in any floating dtype. They are not modified.
+            drawn: The result of `sample_batch` for these logits, if it was called.
 
         Raises:
-            MeshmoeError: The logits are not numbers, which a damaged checkpoint can cause.
+            MeshmoeError: The logits are not finite, which a damaged checkpoint can cause.
         """
         params = self._params
         logits = logits if logits.dtype is torch.float32 else logits.float()
@@ -161,13 +162,13 @@ class Sampler:
         return Choice(token_id, float(logprobs[token_id]), tuple(sorted(pairs, key=lambda pair: (-pair[1], pair[0]))))
 
     def guess(self, logits: Tensor, ahead: Sequence[int]) -> int:
-        """The token that `choose` would take for these logits once the tokens ``ahead`` were written. Changes nothing.
+        """Sample a draft token as `choose` would after the tokens ``ahead``, without changing the sampler's state.
 
-        It knows of no prescribed form: a guess that the form does not allow is just a wrong guess.
+        The grammar is ignored: a draft token that violates it is simply rejected during verification.
 
         Args:
-            logits: ``[V]``, of a draft; not changed.
-            ahead: Tokens drafted since the last chosen one.
+            logits: ``[V]`` from the draft model. They are not modified.
+            ahead: The tokens drafted since the last sampled one.
         """
         return self._winner(logits.to(torch.float32), ahead)
 
@@ -177,16 +178,16 @@ class Sampler:
         return found if found >= 0 else self._winner_by_definition(scores, self._table.place)
 
     def _enter(self, logits: Tensor, ahead: Sequence[int]) -> Tensor:
-        """Tell the library's table of a race; returns the scores, which have to live until it is run."""
+        """Fill in the C library's sampling table. Returns the scores, which must stay alive until the draw."""
         scores, table = self._adjusted(logits, ahead) if self._adjusts else logits.contiguous(), self._table
         table.logits, table.count, table.place = scores.data_ptr(), scores.numel(), self._place + len(ahead)
         return scores
 
     def _adjusted(self, logits: Tensor, ahead: Sequence[int]) -> Tensor:
-        """The logits with bias and penalties, and without suppressed tokens."""
+        """Apply logit bias, token suppression and penalties to a copy of the logits."""
         if self._scratch is None or self._scratch.shape != logits.shape:
             self._scratch = torch.empty(logits.shape, dtype=torch.float32)
-        params, scores = self._params, self._scratch.numpy()  # torch would wake its threads
+        params, scores = self._params, self._scratch.numpy()  # Numpy, because torch would wake its threads.
         scores[:] = logits.numpy()
         if self._bias is not None:
             scores[self._bias[0]] += self._bias[1]
@@ -216,7 +217,7 @@ class Sampler:
         return int(ids[int((probs.numpy() / delays).argmax())])
 
     def _delays(self, place: int, vocabulary: int) -> NDArray[np.float64]:
-        """Exponential delays of the race at a place, ``[V]``, above 0; the same in every race there."""
+        """Return the ``[V]`` positive exponential delays for a position. They depend only on it and on the seed."""
         uniform = np.random.Generator(np.random.Philox(key=self._key, counter=place << 64)).random(vocabulary)
         return -np.log1p(-np.maximum(uniform, _UNIFORM_MIN))
 
@@ -227,15 +228,15 @@ def apply_repetition_penalty(logits: Tensor, seen: list[int], penalty: float, *,
     Args:
         logits: ``[V]``.
         seen: Distinct token ids.
-        penalty: 1 changes nothing.
-        in_place: Whether to change the logits, and not a copy.
+        penalty: The penalty; 1 disables it.
+        in_place: Whether to modify the logits instead of a copy.
     """
     if penalty == 1.0 or not seen:
         return logits
     ids, factor = np.fromiter(seen, np.int64, len(seen)), np.float32(penalty)
     logits = logits if in_place else logits.clone()
     values = logits.numpy()[ids]
-    with np.errstate(over="ignore"):  # what is forbidden by the least number stays so
+    with np.errstate(over="ignore"):  # A token masked with the lowest float may overflow to -inf, and stays masked.
         logits.numpy()[ids] = np.where(values < 0, values * factor, values / factor)
     return logits
 
@@ -243,13 +244,13 @@ def apply_repetition_penalty(logits: Tensor, seen: list[int], penalty: float, *,
 def apply_frequency_penalties(
     scores: Tensor, counts: Mapping[int, int], params: SamplingParams, *, in_place: bool = False
 ) -> Tensor:
-    """Subtract what frequency and presence penalty ask for, as OpenAI's interface defines them.
+    """Subtract the frequency and presence penalties, as OpenAI's API defines them.
 
     Args:
         scores: ``[V]`` float32.
-        counts: How often each token that has been written was written.
-        params: With the penalties.
-        in_place: Whether to change the scores, and not a copy.
+        counts: How often each generated token occurs.
+        params: The sampling parameters with the two penalties.
+        in_place: Whether to modify the scores instead of a copy.
     """
     if not counts:
         return scores
@@ -261,7 +262,7 @@ def apply_frequency_penalties(
 
 
 def _indexed(amounts: Sequence[tuple[int, float]]) -> tuple[NDArray[np.int64], NDArray[np.float32]] | None:
-    """Token ids, and float32 amounts to be added to their logits; None if there are none."""
+    """Split a logit bias into arrays of token ids and float32 values. Returns None if it is empty."""
     if not amounts:
         return None
     ids, values = zip(*amounts, strict=True)
@@ -269,14 +270,14 @@ def _indexed(amounts: Sequence[tuple[int, float]]) -> tuple[NDArray[np.int64], N
 
 
 def distribution(scores: Tensor, params: SamplingParams) -> tuple[Tensor, Tensor]:
-    """The distribution to draw from, after temperature and filters.
+    """Return the distribution to sample from, after temperature, top-k, top-p and min-p.
 
     Args:
-        scores: ``[V]`` float32, after the penalty.
-        params: With a temperature that is not greedy.
+        scores: ``[V]`` float32, after penalties.
+        params: Sampling parameters whose temperature is not greedy.
 
     Returns:
-        Ids of the tokens left, ``[n]`` int64, and their probabilities, ``[n]`` float64, which sum to 1.
+        The remaining token ids, ``[n]`` int64, and their probabilities, ``[n]`` float64, which sum to 1.
     """
     # Relative to the best, so that a tiny temperature cannot overflow.
     scores = (scores - scores.max()) / params.temperature
@@ -293,8 +294,8 @@ def distribution(scores: Tensor, params: SamplingParams) -> tuple[Tensor, Tensor
 
 
 def _nucleus(probs: Tensor, top_p: float) -> Tensor:
-    """Positions of the fewest likeliest tokens that together have ``top_p``, likeliest first."""
-    for n in (min(_NUCLEUS_GUESS, len(probs)), len(probs)):
+    """Return the indices of the smallest set of top tokens whose probability reaches ``top_p``, likeliest first."""
+    for n in (min(_NUCLEUS_FIRST_TRY, len(probs)), len(probs)):
         best = torch.topk(probs, n)
         reached = best.values.to(torch.float64).cumsum(0)
         if float(reached[-1]) >= top_p:
@@ -304,14 +305,10 @@ def _nucleus(probs: Tensor, top_p: float) -> Tensor:
 
 
 def check_params(params: SamplingParams, vocabulary: int) -> None:
-    """Check that sampling parameters make sense.
-
-    Args:
-        params: What was asked for.
-        vocabulary: Tokens that the model knows.
+    """Validate sampling parameters for a vocabulary of the given size.
 
     Raises:
-        RequestError: It names the parameter and its bounds.
+        RequestError: A parameter is out of range. The message names it and its bounds.
     """
     checks = {
         "max_tokens": (params.max_tokens is None or params.max_tokens >= 1, "at least 1"),

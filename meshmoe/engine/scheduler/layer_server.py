@@ -1,9 +1,8 @@
-"""Layer ranges computed for peers (pipeline parallelism): what comes together is computed together, on one thread.
+"""Runs layer ranges for peers: this node's stage in their pipelines.
 
-Workers go round as those of this node's own requests do (`meshmoe.engine.scheduler.scheduler`): take what has
-come, one forward
-over the range's layers, answer. Tokens for which someone waits go before chunks of prompts: one worker at most is at a
-prefill step, unless it waits for a peer, because the node lacks an expert of a layer that it computes for others.
+Like the workers of `meshmoe.engine.scheduler.scheduler`, these workers loop on the compute thread: batch the queued
+steps, run one forward pass over the layer range, and reply. Decode steps run before prefill steps. Only one prefill
+step computes at a time, but another may start while it waits for a remote expert.
 """
 
 from __future__ import annotations
@@ -29,16 +28,16 @@ from meshmoe.transport.messages import SequenceRows
 WORKERS = 3
 
 STEPS_MAX = 256
-"""That may wait; more are refused."""
+"""Maximum number of queued steps. Further ones are refused."""
 
 SEQUENCES_MAX = 1024
-"""Remembered, at most."""
+"""Maximum number of peers' sequences whose KV cache is kept."""
 
 _log = logging.getLogger(__name__)
 
 
 class LayerServer:
-    """See the module; everything but `run` and `submit` belongs to the compute thread."""
+    """Batches and runs peers' steps. Everything except `run` and `submit` belongs to the compute thread."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -46,47 +45,47 @@ class LayerServer:
         self._steps: deque[PeerStep] = deque()
         self._busy: set[SequenceKey] = set()
         self._prefills: list[Batch] = []
-        """Batches that compute a prefill step now."""
-        self._bells = [Wakeup() for _ in range(WORKERS)]
-        backend.on_wait.append(self._look)
+        """The batches that are currently in a prefill step."""
+        self._wakeups = [Wakeup() for _ in range(WORKERS)]
+        backend.on_wait.append(self._on_batch_wait)
 
     async def run(self, compute: ComputeThread) -> None:
-        """On the trio thread: serve until cancelled."""
+        """Serve until cancelled. Runs on the trio thread."""
         async with trio.open_nursery() as nursery:
-            for bell in self._bells:
-                nursery.start_soon(self._drive, compute, bell, nursery)
+            for wakeup in self._wakeups:
+                nursery.start_soon(self._drive, compute, wakeup, nursery)
 
-    async def _drive(self, compute: ComputeThread, bell: Wakeup, nursery: trio.Nursery) -> None:
+    async def _drive(self, compute: ComputeThread, wakeup: Wakeup, nursery: trio.Nursery) -> None:
         while True:
             try:
-                return await compute.run(Priority.PEER_DECODE, self._work, bell, nursery=nursery)
+                return await compute.run(Priority.PEER_DECODE, self._work, wakeup, nursery=nursery)
             except ComputeError:
-                return None  # the thread is stopping, and the node with it
+                return None  # The compute thread is stopping, and the node with it.
             except Exception:
-                _log.exception("a worker for peers' layers failed, and begins anew")
+                _log.exception("a worker that computes layers for peers failed; restarting it")
 
     def submit(self, step: PeerStep) -> None:
-        """Take a step that has been checked; on any thread."""
+        """Queue a validated step. Safe on any thread."""
         if len(self._steps) >= STEPS_MAX:
-            return step.answer(OverloadedError("too many steps wait here"))
+            return step.answer(OverloadedError("too many pipeline steps are queued on this node"))
         self._steps.append(step)
         return self._ring()
 
-    def _look(self) -> None:
+    def _on_batch_wait(self) -> None:
         if self._steps:
             self._ring()
 
     def _ring(self) -> None:
-        for bell in self._bells:
-            bell.ring()
+        for wakeup in self._wakeups:
+            wakeup.ring()
 
-    def _work(self, job: Job, bell: Wakeup) -> None:
+    def _work(self, job: Job, wakeup: Wakeup) -> None:
         batch = self._backend.batch(job)
         try:
             while True:
                 group = self._schedule()
                 if not group:
-                    bell.wait(job)
+                    wakeup.wait(job)
                     continue
                 decode = group[0].rows.decode
                 if not decode:
@@ -99,22 +98,22 @@ class LayerServer:
                         self._prefills.remove(batch)
                     for step in group:
                         self._busy.difference_update(_keys(step))
-                    self._ring()  # chunks of the same sequences may have waited
+                    self._ring()  # Later chunks of the same sequences may be waiting.
         finally:
             batch.close()
 
     def _schedule(self) -> list[PeerStep]:
-        """Choose what is computed next: the first step that can be, and those behind it that want the same layers."""
+        """Choose the next batch: the first runnable step, and later ones for the same layer range."""
         now_s, group, rows = perf_counter(), list[PeerStep](), 0
         for step in [step for step in list(self._steps) if step.expires_s <= now_s]:
             self._steps.remove(step)
-            step.answer(PipelineError("nobody waits any more"))
-        waiting = list(self._steps)  # at once, since other threads add to them
+            step.answer(PipelineError("the step's deadline passed before it was computed"))
+        waiting = list(self._steps)  # An atomic copy, because other threads append.
         order = [step for step in waiting if step.rows.decode and self._busy.isdisjoint(_keys(step))]
         if not order and all(batch.waiting for batch in self._prefills):
             order = [step for step in waiting if not step.rows.decode]
         passed = set(self._busy)
-        """Sequences of steps that wait: what comes later in them must not overtake."""
+        """Sequences with an earlier step, which their later steps must not overtake."""
         for step in order:
             first, keys = group[0] if group else step, _keys(step)
             same = (step.begin, step.end) == (first.begin, first.end)
@@ -165,7 +164,7 @@ class LayerServer:
             raise
         except Exception as error:
             if len(entered) > 1:
-                for one in entered:  # to see whose fault it is
+                for one in entered:  # Retry one by one to isolate the failure.
                     self._forward(batch, [one])
             else:
                 first.answer(error)
@@ -178,7 +177,7 @@ class LayerServer:
 
 
 class SequenceKey(NamedTuple):
-    """Names a peer's sequence: whose it is, and for which layers."""
+    """Identifies a peer's sequence by its home node, its id there, and the layer range computed here."""
 
     home: NodeId
     name: int
@@ -191,19 +190,19 @@ def _keys(step: PeerStep) -> list[SequenceKey]:
 
 
 class RemoteSequences:
-    """The remote sequences: keys and values of the layers that this node computes for peers.
+    """The KV caches of peers' sequences, for the layers that this node computes.
 
-    It may go at any time, the longest unused first, when the node needs the room for sequences of its own; home is told
-    when it next asks, and prefills the sequence again. Sequences in a step under way are busy, and stay.
+    Idle sequences are evicted, least recently used first, whenever the node needs their blocks. The home node finds out
+    at its next step, and prefills the sequence again. A sequence that is in a running step is never evicted.
 
-    Invariants: the blocks' pool counts as lent no more than `reclaim` can free; `SEQUENCES_MAX` at most. Belongs to the
-    compute thread.
+    At most `SEQUENCES_MAX` are kept, and the pool never counts more blocks as lent than `reclaim` can free. This object
+    belongs to the compute thread.
     """
 
     def __init__(self, pool: BlockPool, relay: StepRelay | None = None) -> None:
         self._pool, self._relay = pool, relay
         self._idle: OrderedDict[SequenceKey, KvSequence] = OrderedDict()
-        """The longest unused first."""
+        """Least recently used first."""
         pool.reclaim = self.reclaim
         if pool.states is not None:
             pool.states.reclaim = self.reclaim
@@ -212,7 +211,7 @@ class RemoteSequences:
         return len(self._idle)
 
     def enter(self, key: SequenceKey, rows: SequenceRows) -> KvSequence:
-        """Take a sequence up for a step; `leave` follows. Raises `PipelineError` if it is not remembered so far."""
+        """Check a sequence out for a step, until `leave`. Raises `PipelineError` if its prefix is not cached."""
         sequence = self._idle.pop(key, None)
         if self._relay is not None:
             self._relay.take_back(key)
@@ -226,14 +225,14 @@ class RemoteSequences:
             sequence.truncate(rows.length)
         if sequence.length != rows.length:
             sequence.close()
-            raise PipelineError("a sequence is not remembered here", forgotten=True)
+            raise PipelineError("this node no longer has the sequence's KV cache", forgotten=True)
         sequence.turn(rows.length, np.array(rows.turned, np.int32).reshape(3, -1))
         sequence.digests[rows.first :] = rows.digests
         sequence.publish(rows.digests, rows.first)
         return sequence
 
     def leave(self, key: SequenceKey, sequence: KvSequence, call: int = 0) -> None:
-        """The step of a call is over: remember what it has read."""
+        """Return a sequence after the step of ``call``, keeping its KV cache."""
         self._idle[key] = sequence
         if self._relay is not None:
             self._relay.prepare(key, call, sequence)
@@ -242,7 +241,7 @@ class RemoteSequences:
             self.reclaim()
 
     def reclaim(self) -> bool:
-        """Forget the sequence that was not used for longest; returns whether there was one."""
+        """Evict the least recently used idle sequence. Returns False if there is none."""
         if not self._idle:
             return False
         key, sequence = self._idle.popitem(last=False)

@@ -1,4 +1,4 @@
-"""One request under way: what its next step reads, what it writes of the tokens that a step tells, and its events."""
+"""The state of a running request: the rows of its next step, the tokens that it has generated, and its events."""
 
 from __future__ import annotations
 
@@ -33,35 +33,34 @@ from meshmoe.engine.speculative import MTP, MTP_DEPTH_MAX, DraftLengths, PromptL
 from meshmoe.native.library import ThreadPool
 
 PIPELINE_FAILURES_MAX = 8
-"""A sequence that peers have failed more often, with no token between, has no layers computed by them any more."""
+"""After this many pipeline failures with no token in between, a sequence stops using pipelines."""
 
 EVENTS_A_TOKEN_MAX = 2
-"""Events that `TokenEmitter.take` makes of one token at most."""
+"""Maximum number of events that `TokenEmitter.take` returns for one token."""
 
 _NEARLY_FULL = 4
 
 
 class Request:
-    """Belongs to the compute thread, but for `cancelled`, `done` and `failure`.
+    """A running request. It belongs to the compute thread, except for `cancelled`, `done` and `failure`.
 
     Attributes:
-        events: What the client gets.
-        writer: What has been written; ``writer.ids`` is all that has to be read.
-        stats: Counters.
-        arrived_s: ``perf_counter()`` when it was admitted.
-        sequence: What has been read.
-        pipelines: Which layers of the sequence peers compute, from its beginning on.
-        steps: Steps under way with its rows. Then nobody else may touch the sequence; but where one waits for peers,
-            the next chunk of the prompt may follow.
-        turn: The number of the latest of its steps.
-        broken: What the first of these failed by; once all have ended, it is dealt with.
-        cancelled: Whether nobody wants it any more.
-        done: Set when it is through, however it ended.
-        failure: What stopped it.
-        pipeline_failures: How often peers have not computed their layers of it since its last token.
-        drafts: Tokens that its next step checks behind the last one, and how many tokens of context they were found by,
-            or `MTP`.
-        mtp: What the layer that guesses tokens knows of the sequence; None where it is not asked.
+        events: The queue of events for the client.
+        writer: Emits the generated tokens. ``writer.ids`` is the prompt followed by the output so far.
+        stats: Timings and counters.
+        arrived_s: The ``perf_counter()`` time of admission.
+        sequence: The request's KV cache.
+        pipelines: The layer ranges that peers compute. They stay fixed until the sequence is prefilled again.
+        steps: The number of steps in flight that include this request. While there are any, nothing else may touch
+            the sequence, except that the next prompt chunk may follow a step that waits for peers.
+        turn: The serial number of its latest step.
+        broken: The first error of its steps in flight. It is handled once all of them have ended.
+        cancelled: Whether the client has cancelled it.
+        done: Set when the request has ended, for whatever reason.
+        failure: The error that stopped it.
+        pipeline_failures: The number of pipeline failures since its last token.
+        drafts: The draft tokens that its step verifies, and their source: the matched n-gram length, or `MTP`.
+        mtp: Its state in the multi-token prediction layer. None if that layer is not used.
     """
 
     def __init__(
@@ -75,17 +74,17 @@ class Request:
         stats: GenerationStats | None = None,
         clock: Callable[[], float] = perf_counter,
     ) -> None:
-        """Admit a request.
+        """Set up an admitted request.
 
         Args:
-            backend: Reads it.
+            backend: The backend that runs its forward passes.
             model: The model.
-            asked: What the client wants; valid.
-            tokens_max: Tokens to write at most, at least 1; the prompt and these fit into the context.
-            events: Takes what comes out.
-            constraint: Of the answer's form.
-            stats: The counters, if there is something in them already.
-            clock: Seconds that it is timed by.
+            asked: The client's request, already validated.
+            tokens_max: Maximum number of tokens to generate, at least 1. With the prompt, they must fit the context.
+            events: The queue that receives its events.
+            constraint: The grammar that the output must follow, if any.
+            stats: Existing counters to continue, if any.
+            clock: Returns the time in seconds, for the statistics.
         """
         self.stats = stats or GenerationStats()
         self.events = events
@@ -106,49 +105,49 @@ class Request:
         by_layer = backend.mtp is not None and self._mode.kind in ("auto", "fixed") and not asked.images
         self.mtp = backend.mtp.sequence() if backend.mtp is not None and by_layer else None
         self._lookup = PromptLookup()
-        self._seen = {
+        self._image_rows = {
             place: row
             for one in asked.images
             if one.look.rows is not None
             for place, row in zip(one.places, one.look.rows, strict=True)
         }
-        """Rows of pictures, by their places."""
+        """Image embeddings, by their index in the prompt."""
         self._whole = [range(one.places[0], one.places[-1] + 1) for one in asked.images if one.whole]
-        """Places that are read in one step."""
+        """Ranges of image rows with bidirectional attention. Each must be prefilled in a single step."""
         self._digests: list[bytes] = []
         self._alone = False
-        """Whether not to begin with what other sequences have left here: a peer has forgotten that."""
+        """Whether to bypass the prefix cache, because a peer has evicted its part of the prefix."""
 
-    # -- what the scheduler asks -------------------------------------------------------------------------------------
+    # -- scheduling --------------------------------------------------------------------------------------------------
 
     @property
     def busy(self) -> bool:
-        """Whether a step with its rows is under way."""
+        """Whether a step with this request is in flight."""
         return self.steps > 0
 
     @property
     def pending(self) -> int:
-        """Tokens that have to be taken up before the next can be chosen."""
+        """The number of tokens still to be scheduled before the next one can be sampled."""
         return len(self.writer.ids) - self.sequence.reading
 
     @property
     def decoding(self) -> bool:
-        """Whether only its last written token has to be read; otherwise it is in prefill."""
+        """Whether prefill is complete, so that only the last generated token is missing from the KV cache."""
         return len(self.writer.ids) == self.sequence.length + 1 and self.stats.completion_tokens > 0
 
     @property
     def follows(self) -> bool:
-        """Whether another chunk of its prompt may be taken up behind those under way."""
+        """Whether another prompt chunk may be scheduled behind the ones in flight."""
         return bool(self.pipelines) and self.pending > 0 and self.broken is None and not self.cancelled
 
     @property
     def has_event_capacity(self) -> bool:
-        """Whether its consumer has taken enough events for another token."""
+        """Whether the event queue has space for another token's events."""
         return self.events.room >= EVENTS_A_TOKEN_MAX
 
     @property
     def burst_max(self) -> int:
-        """How many tokens may be chosen before any is written. Drafts that were asked for are made for each token."""
+        """The longest burst possible for this request. It is 1 if the user asked for drafts at every token."""
         if self._mode.kind in ("fixed", "lookup"):
             return 1
         most = min(self.writer.room, self.events.room + 1 - EVENTS_A_TOKEN_MAX)
@@ -158,11 +157,11 @@ class Request:
 
     @property
     def chunk(self) -> int | None:
-        """See `Backend.chunk`."""
+        """The chunk size that the backend requires, or None for any size. See `Backend.chunk`."""
         return self._backend.chunk(self.sequence.reading, len(self._asked.prompt_ids), len(self.writer.ids))
 
     def uncut(self, count: int) -> int:
-        """How many tokens to read instead of the next ``count``, so that no picture is cut that sees itself whole."""
+        """Adjust a chunk size so that the chunk does not split an image with bidirectional attention."""
         begin = self.sequence.reading
         for places in self._whole:
             if begin + count in places[1:]:
@@ -170,60 +169,63 @@ class Request:
         return count
 
     def start(self) -> None:
-        """Begin prefill, or begin it again: with what other sequences have left here."""
+        """Start or restart prefill, reusing any cached prefix."""
         self.sequence.close()
         ids = self.writer.ids
-        # Where peers forget a sequence again and again, they are asked for single experts.
+        # If pipelines keep failing, fall back to remote calls for individual experts.
         failed = self.pipeline_failures > PIPELINE_FAILURES_MAX
-        self.pipelines = () if failed else tuple(filter(self._passes, self._backend.pipelines))
+        self.pipelines = () if failed else tuple(filter(self._can_use, self._backend.pipelines))
         self.sequence = self._backend.sequence(self._switch is not None and len(ids) > self._switch, self.pipelines)
         if self._asked.positions is not None:
             self.sequence.turn(0, self._asked.positions)
         self.sequence.digests = block_digests(ids, self._digests)
-        # At least the last token is left, because its logits are wanted.
+        # The last token is always computed, because its logits are needed.
         shared = 0 if self._alone else self.sequence.share(self._digests[: (len(ids) - 1) // BLOCK_TOKENS])
         if not self.stats.completion_tokens:
             self.stats.shared_tokens = shared
 
-    def _passes(self, pipeline: Pipeline) -> bool:
-        """Whether peers can compute it: steps that they take may cut a picture, and whoever begins a layer range in the
-        middle does not know what pictures add behind the first layers."""
-        wide = max((row.shape[0] for row in self._seen.values()), default=0) // self._backend.sizes.hidden
+    def _can_use(self, pipeline: Pipeline) -> bool:
+        """Whether this request can use a pipeline.
+
+        Pipeline chunks may split an image, which rules out bidirectional attention. Also, only the node with the first
+        layer receives the image features that are added after the early layers (DeepStack).
+        """
+        wide = max((row.shape[0] for row in self._image_rows.values()), default=0) // self._backend.sizes.hidden
         return not self._whole and not any(0 < layers.begin < wide - 1 for layers in pipeline)
 
     def restart(self, *, alone: bool = False) -> None:
-        """Forget what has been read; prefill begins again, ``alone`` if not even with what others have left."""
+        """Drop the KV cache so that prefill starts again. With ``alone``, it also bypasses the prefix cache."""
         self._alone = self._alone or alone
         self.sequence.close()
 
     def close(self) -> None:
-        """Give the blocks back; what is in them may serve others."""
+        """Release the KV blocks. Those of a successful request stay in the prefix cache."""
         if not self.cancelled and self.failure is None:
             self.sequence.publish(block_digests(self.writer.ids, self._digests))
         if self.mtp is not None:
             self.mtp.close()
         self.sequence.close()
 
-    # -- what a step reads -------------------------------------------------------------------------------------------
+    # -- the input of a step -----------------------------------------------------------------------------------------
 
     def prefill_rows(self, count: int) -> list[Row]:
-        """The next tokens of a prompt."""
+        """Return the rows for the next ``count`` prompt tokens."""
         ids, begin = self.writer.ids, self.sequence.reading
         end, alike = begin + count, map(repeat, (self.stats, False, False, None, 0))
-        # Without a call of Python for each: a card waits while thousands are made.
+        # Avoids a Python call per row, because the GPU waits while thousands of them are built.
         rows = list(map(tuple.__new__, repeat(Row), zip(repeat(self.sequence), ids[begin:end], *alike)))
         for at in range(begin, end) if self._asked.images else ():
             if ids[at] < 0 or self._whole:
                 ahead = next((places.stop - 1 - at for places in self._whole if at in places), 0)
                 rows[at - begin] = rows[at - begin]._replace(
-                    token=max(ids[at], -1), seen=self._seen.get(at), ahead=ahead
+                    token=max(ids[at], -1), seen=self._image_rows.get(at), ahead=ahead
                 )
         if end == len(ids):
             rows[-1] = rows[-1]._replace(logits=True)
         return rows
 
     def decode_rows(self, lengths: DraftLengths, beside: int, most: int) -> list[Row]:
-        """The last token, and drafts behind it."""
+        """Return the rows for the last token and the draft tokens that follow it."""
         rows = [Row(self.sequence, self.writer.ids[-1], self.stats)]
         if self._mode.length:
             self.drafts = self._draft(lengths, beside, most)
@@ -234,26 +236,26 @@ class Request:
         writer, mode = self.writer, self._mode
         room = min(writer.room, self.events.room // EVENTS_A_TOKEN_MAX) - 1
         if self._switch is not None and not self.sequence.long:
-            room = min(room, self._switch - len(writer.ids))  # beyond, all is read again with other frequencies
+            room = min(room, self._switch - len(writer.ids))  # Past the switch, other RoPE frequencies apply.
         most = min(most, mode.length, room)
         if most <= 0:
             return [], 0
         if mode.kind == "fixed" and self.mtp is not None:
-            return self._foretold(lengths, most), MTP
+            return self._draft_with_mtp(lengths, most), MTP
         self._lookup.catch_up(writer.ids)
         found, context = self._lookup.draft(most)
-        found = list(takewhile(lambda token: token >= 0, found))  # nobody writes a picture
+        found = list(takewhile(lambda token: token >= 0, found))  # Image rows cannot be generated.
         if mode.kind != "auto":
             return found, context
         gain, length = lengths.promise(context, beside, most)
         if self.mtp is not None and not beside:
             own_gain, own_length = lengths.promise(MTP, beside, min(most, MTP_DEPTH_MAX))
-            if own_gain > gain and (foretold := self._foretold(lengths, own_length)):
-                return foretold, MTP
+            if own_gain > gain and (drafted := self._draft_with_mtp(lengths, own_length)):
+                return drafted, MTP
         return found[:length], context
 
-    def _foretold(self, lengths: DraftLengths, count: int) -> list[int]:
-        """Tokens that the model's own layer guesses."""
+    def _draft_with_mtp(self, lengths: DraftLengths, count: int) -> list[int]:
+        """Draft tokens with the multi-token prediction layer, and record how long that took."""
         assert self.mtp is not None
         began = perf_counter()
         found = self.mtp.guess(self.writer.ids, self.writer.sampler.guess, count)
@@ -261,17 +263,17 @@ class Request:
             lengths.guessed(len(found), perf_counter() - began)
         return found
 
-    # -- what comes of a step ----------------------------------------------------------------------------------------
+    # -- the output of a step ----------------------------------------------------------------------------------------
 
     def prefilled(self, logits: Sequence[Tensor], hidden: Tensor | None) -> list[GenerationEvent]:
-        """Tokens of a prompt have been read.
+        """Handle the output of a prefill chunk, and return the events for the client.
 
         Args:
-            logits: ``[vocabulary]`` of the last token if it was the prompt's last; else empty.
-            hidden: ``[n, H]``, what the last n were behind the last layer; perhaps none.
+            logits: One ``[vocabulary]`` tensor if the chunk ended the prompt, otherwise empty.
+            hidden: ``[n, H]``, the final hidden states of the last n tokens, or None.
         """
         if hidden is not None:
-            self._learn(hidden)
+            self._note_hidden(hidden)
         if logits:
             self.sequence.publish(self._digests)
             return self._write([self.writer.sampler.choose(logits[0])])
@@ -281,12 +283,12 @@ class Request:
         return [PromptProgressEvent(read=read, total=total, shared=self.stats.shared_tokens)]
 
     def decoded(self, logits: Sequence[Tensor], hidden: Tensor | None, lengths: DraftLengths) -> list[GenerationEvent]:
-        """The rows of `decode_rows` have been read; wrong drafts are forgotten.
+        """Sample from the output of `decode_rows`, roll back rejected drafts, and return the events for the client.
 
         Args:
-            logits: ``[vocabulary]`` of each of these n rows.
-            hidden: ``[n, H]``, what they were behind the last layer; perhaps none.
-            lengths: Learns which drafts were right.
+            logits: A ``[vocabulary]`` tensor for each of the n rows.
+            hidden: ``[n, H]``, their final hidden states, or None.
+            lengths: Records how many draft tokens were accepted.
         """
         (drafts, context), length, stats = self.drafts, self.sequence.length, self.stats
         chosen: list[Choice] = []
@@ -297,7 +299,7 @@ class Request:
                 break
         self.sequence.truncate(length - len(logits) + len(chosen))
         if hidden is not None:
-            self._learn(hidden[: len(chosen)])
+            self._note_hidden(hidden[: len(chosen)])
         stats.decode_steps += 1
         stats.decode_tokens += len(chosen)
         if drafts:
@@ -309,19 +311,19 @@ class Request:
         return self._write(chosen)
 
     def burst(self, chosen: list[Choice]) -> list[GenerationEvent]:
-        """Tokens have been chosen, a pass each, and all but the last have been read."""
+        """Emit the tokens of a burst, each sampled from its own pass. All but the last are in the KV cache."""
         self.stats.decode_steps += len(chosen)
         self.stats.decode_tokens += len(chosen)
         self.pipeline_failures = 0
         return self._write(chosen)
 
-    def _learn(self, hidden: Tensor) -> None:
-        """Keep what the last rows were behind the last layer, for drafts."""
+    def _note_hidden(self, hidden: Tensor) -> None:
+        """Pass the final hidden states of the newest rows to the multi-token prediction layer."""
         if self.mtp is not None and len(hidden):
             self.mtp.note(self.sequence.length - len(hidden), hidden)
 
     def _write(self, choices: list[Choice]) -> list[GenerationEvent]:
-        """Write chosen tokens, all but the last of which have been read; returns what the client hears."""
+        """Emit sampled tokens and return their events. All but the last token are already in the KV cache."""
         events: list[GenerationEvent] = []
         for at, choice in enumerate(choices, 1):
             events += self.writer.take(choice, last=at == len(choices))
@@ -335,14 +337,14 @@ class Request:
 
 
 class TokenEmitter:
-    """Turns the chosen tokens of one request into text and events, and decides when it ends.
+    """Turns one request's sampled tokens into text and events, and checks the stop conditions.
 
     Attributes:
-        ids: Prompt and written tokens; for those of pictures see `ids_with_image_digests`.
-        sampler: Chooses the tokens.
-        room: Tokens that may still be written.
-        ends: Tokens that end it.
-        finished: Whether it has ended.
+        ids: The prompt and the generated tokens. For image rows, see `ids_with_image_digests`.
+        sampler: The request's sampler.
+        room: The number of tokens that may still be generated.
+        ends: The token ids that end generation.
+        finished: Whether generation has ended.
     """
 
     def __init__(
@@ -367,13 +369,13 @@ class TokenEmitter:
         stats.prompt_tokens = len(asked.prompt_ids)
 
     def take(self, choice: Choice, *, last: bool = True) -> list[GenerationEvent]:
-        """Write a chosen token; returns its `TokenEvent`, and a `FinishEvent` if the text ends with it.
+        """Emit a sampled token. Returns its `TokenEvent`, followed by a `FinishEvent` if generation ends here.
 
-        The end-of-text token itself has no event and is not counted as written.
+        An EOS token has no `TokenEvent`, and does not count as generated.
 
         Args:
-            choice: The token.
-            last: Whether it is the last one that the sampler has chosen.
+            choice: The sampled token.
+            last: Whether this is the most recent token that the sampler has produced.
         """
         stats, elapsed_s = self._stats, self._clock() - self._admitted_at
         if len(self.ids) == stats.prompt_tokens:
@@ -399,9 +401,9 @@ class TokenEmitter:
 
 
 class EventQueue:
-    """The way of a request's events from the compute thread to the trio task that consumes them.
+    """Carries a request's events from the compute thread to the trio task that consumes them.
 
-    A consumer that falls behind by ``events_max`` events pauses its own request, nothing else.
+    A consumer that falls behind by ``events_max`` events pauses only its own request.
     """
 
     def __init__(self, events_max: int, on_taken: Callable[[], None] | None = None) -> None:
@@ -412,26 +414,26 @@ class EventQueue:
         self._announced = 0
         """Written by the compute thread only."""
         self._taken = 0
-        """Written by the trio thread only; when the compute thread reads it late, it just waits needlessly."""
+        """Written by the trio thread only. A stale value only makes the compute thread wait longer."""
         self._failure: Exception | None = None
 
     @property
     def room(self) -> int:
-        """Events that can be put without waiting."""
+        """The number of events that can be added without blocking."""
         return self._events_max - (self._announced - self._taken)
 
     def announce(self, events: int) -> None:
-        """Say that events will be `put`; on the compute thread, and only as many as there is room for."""
+        """Reserve space for later calls to `put`, at most `room`. Call this on the compute thread."""
         self._announced += events
 
     def put(self, event: GenerationEvent) -> None:
-        """Hand over an event that was announced; on the trio thread."""
-        # The consumer may have gone, and then nobody misses the event.
+        """Deliver an event that was announced. Call this on the trio thread."""
+        # If the consumer has gone, the event is not needed.
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             self._send.send_nowait(event)
 
     def end(self, failure: Exception | None = None) -> None:
-        """No more events come, and the consumer gets ``failure`` after those that did; on the trio thread."""
+        """Close the queue, on the trio thread. The consumer receives the queued events, then ``failure`` is raised."""
         self._failure = failure
         self._send.close()
 
@@ -441,7 +443,7 @@ class EventQueue:
     async def __anext__(self) -> GenerationEvent:
         try:
             try:
-                event = self._receive.receive_nowait()  # one after the other if several came together
+                event = self._receive.receive_nowait()  # Queued events are taken without yielding to trio.
             except trio.WouldBlock:
                 event = await self._receive.receive()
         except trio.EndOfChannel:
@@ -460,9 +462,9 @@ class EventQueue:
 
 
 def ids_with_image_digests(asked: GenerationRequest) -> list[int]:
-    """A prompt's token ids, where rows of pictures have negative numbers instead, made of the pictures' digests.
+    """Return a prompt's token ids, with each image row replaced by a negative number taken from the image's digest.
 
-    So texts begin alike only if the same pictures are in them, whoever compares.
+    Two prompts then have a common prefix only if they contain the same images.
     """
     ids = list(asked.prompt_ids)
     for one in asked.images:
@@ -473,11 +475,13 @@ def ids_with_image_digests(asked: GenerationRequest) -> list[int]:
 
 
 def block_digests(ids: Sequence[int], known: list[bytes]) -> list[bytes]:
-    """Extend the digests of a sequence's full blocks: each is of all tokens up to the block's end.
+    """Append the missing digests of a sequence's full blocks to ``known``, and return it.
+
+    Each digest covers all tokens up to the end of its block, so it identifies a prefix in the prefix cache.
 
     Args:
-        ids: The sequence.
-        known: Of its first blocks; gets the others.
+        ids: The sequence's token ids.
+        known: The digests of its first blocks.
     """
     for at in range(len(known), len(ids) // BLOCK_TOKENS):
         tokens = np.array(ids[at * BLOCK_TOKENS : (at + 1) * BLOCK_TOKENS], np.int64)

@@ -1,29 +1,29 @@
-"""Continuous batching: all requests of a node advance together, on the compute thread.
+"""The scheduler: continuous batching with chunked prefill, on the compute thread.
 
-A *worker* is a greenlet that goes round and round: take in who has arrived, let go who is done, then one step:
-schedule, run, postprocess. A step is either *decode*, one forward with the last token of every request that has one, or
-*prefill*, one forward with a chunk of the prompts (chunked prefill). While there are both, they share the time: prefill
-stops behind each layer to let decode go first (`meshmoe.engine.runtime.job`), and a chunk is so short that a
-layer of it takes
-no longer than a decode step (`CHUNK_BESIDE_S` if that is more). So no stream's token waits for more than that. With
-nobody in decode, chunks may take `CHUNK_ALONE_S`. Prompts take turns, the remainder of a chunk goes to the next. On a
-card, requests that come together (`TOGETHER_S`) all get their first token before any of them decodes.
+A *worker* is a greenlet that loops: admit new requests, release finished ones, then schedule, run and postprocess one
+step. A *decode* step is one forward pass over the last token of every decoding request. A *prefill* step is one forward
+pass over a chunk of the pending prompts; what one prompt leaves of the chunk goes to the next.
 
-A card idles while Python works, and a step's Python takes a good part of a pass there. So a decode step that nothing
-else waits for goes on as a *burst* (multi-step scheduling): pass follows pass with only sampling between them, for up
-to `BURST_S`, and then the tokens are written together.
+Prefill and decode share the thread. Prefill yields to decode after every layer (see `meshmoe.engine.runtime.job`), and
+chunks are sized so that one layer takes no longer than a decode step, or `CHUNK_BESIDE_S` if that is more. This bounds
+the latency that a prompt adds to other requests' tokens. When nothing is decoding, a chunk may take `CHUNK_ALONE_S`. On
+a GPU, requests that arrive within `TOGETHER_S` are all prefilled before any of them decodes.
 
-One worker at a time computes a decode step, and one a prefill step. While a worker waits for peers, the next takes the
-requests that are free, or the next chunk of the same long prompt: so one prompt, or several requests, fill a pipeline
-of nodes. A request in a step is *busy*: only chunks of its prompt may follow.
+A GPU idles while Python runs, and the Python overhead of a step is a large part of a GPU pass. So when no other work
+is waiting, a decode step continues as a *burst* (multi-step scheduling): passes run back to back with only sampling
+between them for up to `BURST_S`, and then their tokens are emitted together.
 
-Keys and values are taken block by block. A prompt starts only when there is room for all of it; when decode runs out of
-room, the youngest request gives up its blocks and is prefilled again later. That costs time and changes nothing: a
-row's bits do not depend on how a sequence was cut. `Engine` makes sure that any one request has room when it is alone.
+At most one decode step and one prefill step compute at a time. While a worker waits for peers, another takes the idle
+requests, or the next chunk of the same prompt, which keeps a pipeline of nodes full. A request that is in a step is
+*busy*, and only further chunks of its prompt may be scheduled.
 
-A step that fails is tried again for each of its requests alone, so an expert that cannot be had stops only those that
-need it. Where a peer has not computed its layers, the sequence is prefilled again. Cancelling takes effect between
-steps; if all of a step's requests are cancelled, its call to peers is ended.
+KV blocks are allocated on demand. A prompt starts only when all of it fits. When decode runs out of blocks, the
+youngest request is preempted and recomputed later. That costs time but does not change the output, because results do
+not depend on chunking. `Engine` ensures that any single request fits in the cache.
+
+A failed step is retried one request at a time, so an unavailable expert stops only the requests that need it. If a
+peer fails to compute its layers, the sequence is prefilled again. Cancellation takes effect between steps, except that
+a step abandons its call to peers once all of its requests are cancelled.
 """
 
 from __future__ import annotations
@@ -53,37 +53,37 @@ from meshmoe.engine.scheduler.request import EventQueue, Request
 from meshmoe.engine.speculative import DraftLengths
 
 WORKERS = 4
-"""Steps that may wait for peers at the same time."""
+"""The number of workers, and therefore of steps that can wait for peers at the same time."""
 
 PREFILLS_BESIDE_MAX = 2
-"""Prefill steps at most where others decode, so that no token waits for all workers."""
+"""Maximum number of prefill steps in flight while requests decode, so that a worker stays free for decoding."""
 
 CHUNK_BESIDE_S = 0.004
-"""Seconds that a layer of a chunk may take beside others' tokens, if their step takes less."""
+"""Seconds that one layer of a prefill chunk may take while requests decode, if a decode step is faster than this."""
 
 CHUNK_ALONE_S = 0.5
-"""Seconds that a chunk may take when nobody waits for a token: so long the next prompt waits for its turn."""
+"""Seconds that a prefill chunk may take when nothing decodes. A new request can wait this long to be scheduled."""
 
 TOGETHER_S = 0.25
-"""For so long after its arrival a request on a card waits for the prompts of others, unless they are long."""
+"""On a GPU, a request delays decoding for this long after its arrival so that other short prompts can be prefilled."""
 
 BURST_S, BURST_TOKENS_MAX = 0.03, 15
-"""How long a burst may keep tokens from their clients; and how many of each text, so that two fit into its queue."""
+"""Limits of a burst: the seconds that it may hold tokens back, and tokens per request (an event queue fits two)."""
 
 ROWS_FOLLOWING_MAX = 128
-"""Rows at most of a chunk that others follow through a pipeline: shorter ones let the next node begin earlier."""
+"""Maximum chunk size for a long prompt in a pipeline. Smaller chunks let the next node start sooner."""
 
 _log = logging.getLogger(__name__)
 
 
 class Step(NamedTuple):
-    """The rows that one forward reads.
+    """The work scheduled for one forward pass.
 
     Attributes:
-        requests: Whose tokens; the same layers of all are computed by the same peers.
-        chunks: How many tokens of each one's prompt; none in a decode step.
-        allowed: How many tokens of prompts there might have been.
-        beside: Whether others decode meanwhile.
+        requests: The requests in the batch. All of them use the same pipelines.
+        chunks: The number of prompt tokens to prefill for each request. Empty in a decode step.
+        allowed: The token budget that the prefill step had.
+        beside: Whether other requests decode during this prefill step.
     """
 
     requests: Sequence[Request]
@@ -93,19 +93,19 @@ class Step(NamedTuple):
 
     @property
     def abandoned(self) -> bool:
-        """Whether nobody wants it any more."""
+        """Whether all of the step's requests are cancelled."""
         return all(request.cancelled for request in self.requests)
 
 
 class Output(NamedTuple):
-    """The output of a forward for some requests.
+    """The output of one forward pass.
 
     Attributes:
-        step: Their part of the step.
-        rows: Of all requests.
-        logits: Of each, those of its rows that want them; see `Batch.read`.
-        hidden: Of each ``[n, H]``, what the last n of its rows were behind the last layer; None where nobody asks.
-        began_s: ``perf_counter()`` when it began.
+        step: The step, or the part of it, that was computed.
+        rows: Total number of rows.
+        logits: For each request, the logits of the rows that asked for them; see `Batch.read`.
+        hidden: For each request, ``[n, H]`` final hidden states of its last n rows. None if no MTP layer needs them.
+        began_s: The ``perf_counter()`` time at which the pass began.
     """
 
     step: Step
@@ -116,13 +116,13 @@ class Output(NamedTuple):
 
 
 class _Worker:
-    """One of the greenlets.
+    """The state of one scheduler greenlet.
 
     Attributes:
-        bell: Wakes it.
-        running: Whether it has a job.
-        step: What it is at.
-        batch: What it computes with.
+        bell: Wakes the worker when there may be new work.
+        running: Whether the worker has a job on the compute thread.
+        step: Its current step, if any.
+        batch: The batch with which it runs forward passes.
     """
 
     def __init__(self) -> None:
@@ -133,27 +133,30 @@ class _Worker:
 
     @property
     def prefills(self) -> bool:
-        """Whether it is at a prefill step."""
+        """Whether the current step is a prefill step."""
         return self.step is not None and bool(self.step.chunks)
 
     @property
     def computing(self) -> bool:
-        """Whether it is in a forward that does not wait for peers right now."""
+        """Whether the worker is in a forward pass and is not waiting for peers."""
         return self.step is not None and self.batch is not None and not self.batch.waiting
 
 
 class Scheduler:
-    """See the module. `serve` and `look` are for the trio thread; what has an underscore, but for `_drive`, is not."""
+    """Batches a node's requests into forward passes, as the module docstring describes.
+
+    `serve` and `_drive` run on the trio thread, `look` on any thread, and all other methods on the compute thread.
+    """
 
     def __init__(self, backend: Backend, compute: ComputeThread, nursery: trio.Nursery) -> None:
         self._backend, self._compute, self._nursery = backend, compute, nursery
-        backend.on_wait.append(self._look_if_others)
+        backend.on_wait.append(self._on_batch_wait)
         self._workers = [_Worker() for _ in range(WORKERS)]
         self._arrivals: deque[Request] = deque()
         self._requests: list[Request] = []
-        """In the order in which they arrived."""
+        """Admitted requests, oldest first."""
         self._failed: list[Request] = []
-        """Have heard of a failure, and wait until no worker can touch them any more."""
+        """Failed requests that are released once no worker can touch them any more."""
         self._serving = self._turns = 0
         self._decode_s = CHUNK_BESIDE_S
         self._chunk_rows = ChunkRows()
@@ -162,7 +165,7 @@ class Scheduler:
     # -- on the compute thread ---------------------------------------------------------------------------------------
 
     def _work(self, job: Job, worker: _Worker) -> None:
-        """A worker, until nothing is left to do."""
+        """Run a worker's loop until no requests are left."""
         worker.batch = self._backend.batch(job)
         try:
             while True:
@@ -176,8 +179,8 @@ class Scheduler:
             worker.batch = None
             self.look()
 
-    def _look_if_others(self) -> None:
-        """A batch waits. A text that decodes alone leaves nothing for other workers, whose turns would delay it."""
+    def _on_batch_wait(self) -> None:
+        """Wake the workers when a batch starts to wait, unless one request decodes alone: they would only delay it."""
         if len(self._requests) > 1 or (self._requests and not self._requests[0].decoding):
             self.look()
 
@@ -190,18 +193,18 @@ class Scheduler:
         for request in ended:
             self._requests.remove(request)
             request.close()
-            # Behind its last events; a client that has those may cancel, and then its blocks would not be kept.
+            # Signalled after the last events. A client that has those may cancel, and its blocks would go uncached.
             self._compute.hub.defer(trio.Event.set, request.done)
         if ended:
             self._compute.hub.flush()
 
     def _step(self, job: Job, worker: _Worker, batch: Batch) -> bool:
-        """One step; returns whether there was anything to do."""
+        """Schedule, run and postprocess one step. Returns False if there was nothing to do."""
         step = self._schedule()
         if step is None:
             return False
-        with self._under_way(worker, batch, step):
-            job.turn(Priority.PREFILL if step.chunks else Priority.DECODE)  # another worker may have its turn here
+        with self._in_flight(worker, batch, step):
+            job.turn(Priority.PREFILL if step.chunks else Priority.DECODE)  # Another worker may run here.
             for output in self._run(batch, step):
                 if self._may_burst(output):
                     self._burst(batch, output)
@@ -212,19 +215,19 @@ class Scheduler:
     # -- schedule ----------------------------------------------------------------------------------------------------
 
     def _schedule(self) -> Step | None:
-        """Choose what is read next; None if there is nothing, or other workers compute it."""
+        """Choose the next step. Returns None if there is no work, or if other workers are already doing it."""
         computing = [other.step for other in self._workers if other.step is not None and other.computing]
         for step in computing:
             if not step.chunks or (self._backend.gpu_only and not step.beside):
-                return None  # two steps at once would only make each other late
+                return None  # Two steps at once would only delay each other.
         decoding = [request for request in self._requests if request.decoding]
         prompts = not computing and len(decoding) < len(self._requests)
         return (self._next_prefill(decoding) if prompts else None) or self._next_decode(decoding)
 
     def _next_prefill(self, decoding: Sequence[Request]) -> Step | None:
-        """Chunks of prompts, as many tokens as a step may take."""
-        self._compute.hub.flush()  # a prompt may begin with what a disk has
-        beside = bool(decoding) and not self._begin_together(decoding[0])
+        """Fill a prefill step with prompt chunks, up to the token budget."""
+        self._compute.hub.flush()  # Deliver events first: starting a prompt may load a cached prefix from disk.
+        beside = bool(decoding) and not self._prefill_first(decoding[0])
         if beside and sum(worker.prefills for worker in self._workers) >= PREFILLS_BESIDE_MAX:
             return None
         limit_s = self._backend.pauses * max(CHUNK_BESIDE_S, self._decode_s) if beside else CHUNK_ALONE_S
@@ -241,16 +244,16 @@ class Scheduler:
                 request.start()
             if chunks and request.pipelines != next(iter(chunks)).pipelines:
                 continue
-            if request.pipelines:  # peers refuse the long steps of cards
+            if request.pipelines:  # Peers refuse chunks as large as a GPU's.
                 left = min(left, ROWS_MAX)
             alone = bool(request.pipelines) and (request.busy or request.pending > min(left, ROWS_FOLLOWING_MAX))
-            if chunks and alone:  # what follows each other belongs to one sequence, so that it fails alone
+            if chunks and alone:  # Pipelined chunks hold one sequence each, so a failure affects only that request.
                 continue
             lacking = request.sequence.lacking(request.pending)
             if lacking > available and not (len(self._requests) == 1 and lacking <= blocks.available):
                 if not request.busy:
                     request.restart()
-                break  # whoever came later waits behind it
+                break  # Later requests must not overtake it.
             available -= lacking
             most = min(left, request.pending, ROWS_FOLLOWING_MAX if alone else self._backend.rows_max)
             count = request.chunk or request.uncut(most)
@@ -259,11 +262,11 @@ class Scheduler:
         if not chunks:
             return None
         if beside:
-            self.look()  # another worker decodes meanwhile
+            self.look()  # Another worker decodes meanwhile.
         return Step(list(chunks), list(chunks.values()), allowed, beside)
 
-    def _begin_together(self, oldest: Request) -> bool:
-        """Whether the prompts came with the oldest request that decodes, and are to be read before it goes on."""
+    def _prefill_first(self, oldest: Request) -> bool:
+        """Whether the pending prompts arrived with the oldest decoding request, and should be prefilled first."""
         prompts = [request for request in self._requests if not request.decoding]
         return (
             self._backend.gpu_only
@@ -272,21 +275,21 @@ class Scheduler:
         )
 
     def _next_decode(self, decoding: Sequence[Request]) -> Step | None:
-        """The last token of each request that is free, if there is room for it."""
+        """Batch the decoding requests that are not busy, preempting the youngest if KV blocks run out."""
         ready = [request for request in decoding if not request.busy and request.has_event_capacity]
         ready = [request for request in ready if request.pipelines == ready[0].pipelines][:ROWS_MAX]
-        if not self._backend.steady:  # in turns
+        if not self._backend.steady:  # Without batch invariance, requests take turns.
             ready = sorted(ready, key=lambda request: request.turn)[:1]
-        if ready and ready[0].pipelines:  # as many groups as nodes, so that each has something to do
+        if ready and ready[0].pipelines:  # One micro-batch per node keeps all of them busy.
             nodes = 1 + len({layers.node for pipeline in ready[0].pipelines for layers in pipeline})
             ready = ready[: -(-len(decoding) // min(nodes, WORKERS))]
-        blocks = self._backend.blocks  # a token needs one at most
+        blocks = self._backend.blocks  # A token needs at most one new block.
         while (
             len(ready) > blocks.available and sum(request.sequence.lacking(1) for request in ready) > blocks.available
         ):
             youngest = next((r for r in reversed(self._requests) if not r.busy and r.sequence.length), None)
             if youngest is None or (youngest is ready[0] and len(ready) == 1):
-                return None  # others are in a step; they give way when it is done
+                return None  # The other requests are in a step, and can be preempted when it ends.
             youngest.restart()
             ready = [request for request in ready if request is not youngest]
         return Step(ready) if ready else None
@@ -294,8 +297,8 @@ class Scheduler:
     # -- run ---------------------------------------------------------------------------------------------------------
 
     def _run(self, batch: Batch, step: Step) -> Iterator[Output]:
-        """One forward for all requests; if it fails, one for each, to see whose fault it is."""
-        if step.abandoned:  # whoever cancels looks for steps after marking, so one of us sees what the other did
+        """Run one forward pass for all requests. If it fails, run one per request to isolate the failure."""
+        if step.abandoned:  # Cancelling sets the flag before it looks for steps, so one side always sees the other.
             return
         lengths = [request.sequence.length for request in step.requests]
         try:
@@ -311,7 +314,7 @@ class Scheduler:
             yield whole
             return
         for request, length in zip(step.requests, lengths, strict=True):
-            request.sequence.truncate(min(length, request.sequence.length))  # one that begins again has none
+            request.sequence.truncate(min(length, request.sequence.length))  # A restarted sequence is empty.
         for at, request in enumerate(step.requests):
             try:
                 part = self._forward(batch, Step([request], step.chunks[at : at + 1]))
@@ -323,7 +326,7 @@ class Scheduler:
                 yield part
 
     def _forward(self, batch: Batch, step: Step) -> Output:
-        """Read each request's chunk of prompt, or its last token and drafts."""
+        """Run the model on each request's prompt chunk, or on its last token and draft tokens."""
         began_s, requests = perf_counter(), step.requests
         if step.chunks:
             rows = [request.prefill_rows(count) for request, count in zip(requests, step.chunks, strict=True)]
@@ -333,7 +336,7 @@ class Scheduler:
                 rows.append(request.decode_rows(self._draft_lengths, taken + rest - 1, ROWS_MAX - taken - rest))
                 taken += len(rows[-1])
         counts, pipelines = list(map(len, rows)), requests[0].pipelines
-        if pipelines:  # the step may begin with a wait for peers
+        if pipelines:  # Deliver events first: the step may begin by waiting for peers.
             self._compute.hub.flush()
         found, logits, at = batch.read(list(chain.from_iterable(rows)), pipelines), [], 0
         for own in rows:
@@ -346,14 +349,14 @@ class Scheduler:
             return Output(step, sum(counts), logits, [None] * len(requests), began_s)
         hidden = torch.split(batch.outcome(), counts)
         if step.chunks and pipelines and pipelines[-1][-1].end == len(self._backend.sizes.moe):
-            # The last layer's peer sends home only those rows whose logits are wanted.
+            # The peer with the last layer returns only the rows that need logits.
             hidden = tuple(own[len(own) - len(of) :] for own, of in zip(hidden, logits, strict=True))
         return Output(step, sum(counts), logits, hidden, began_s)
 
     # -- postprocess -------------------------------------------------------------------------------------------------
 
     def _postprocess(self, output: Output) -> None:
-        """Choose tokens, and hand their events over to those who listen."""
+        """Sample tokens, and send their events to the clients."""
         if output.step.chunks:
             self._write(output, lambda request, at: request.prefilled(output.logits[at], output.hidden[at]))
         else:
@@ -361,15 +364,15 @@ class Scheduler:
             self._write(output, lambda request, at: request.decoded(output.logits[at], output.hidden[at], lengths))
 
     def _write(self, output: Output, write: Callable[[Request, int], list[GenerationEvent]], passes: int = 1) -> None:
-        """Have each request of a step write its tokens, and hand the events over."""
+        """Collect each request's events from ``write``, and queue them for delivery on the trio thread."""
         events: list[tuple[EventQueue, list[GenerationEvent]]] = []
         for at, request in enumerate(output.step.requests):
             try:
                 found = write(request, at)
-            except Exception as error:  # its own: the others have been read all right
+            except Exception as error:  # Only this request fails; the forward pass itself succeeded.
                 request.failure = error
                 continue
-            if request.writer.finished:  # a stop string has ended it before a token that could not be chosen
+            if request.writer.finished:  # A stop string ended it before the token that could not be sampled.
                 request.failure = None
             if found:
                 request.events.announce(len(found))
@@ -380,14 +383,14 @@ class Scheduler:
             self._backend.steps_s.append((perf_counter() - output.began_s) / passes)
 
     def _may_burst(self, output: Output) -> bool:
-        """Whether a card has read one token of every request, and no drafts."""
+        """Whether a GPU has just decoded exactly one token for every request, with no drafts."""
         step = output.step
         if step.chunks or not output.rows == len(step.requests) == len(self._requests) or step.requests[0].pipelines:
             return False
         return output.hidden[0] is None and self._backend.gpu_only
 
     def _burst(self, batch: Batch, output: Output) -> None:
-        """Choose a step's tokens and read them at once, again and again; then write them."""
+        """Alternate sampling and forward passes without rescheduling, then emit all the tokens."""
         requests, hub = output.step.requests, self._compute.hub
         samplers, chosen = [request.writer.sampler for request in requests], [list[Choice]() for _ in requests]
         most = min(BURST_TOKENS_MAX, *(request.burst_max for request in requests))
@@ -409,14 +412,14 @@ class Scheduler:
 
         try:
             batch.decode_burst(choose)
-        finally:  # samplers have gone on, whatever became of the last pass
+        finally:  # The samplers have advanced, even if the last pass failed.
             self._write(output, lambda request, at: request.burst(chosen[at]), len(chosen[0]) or 1)
 
-    # -- what fails --------------------------------------------------------------------------------------------------
+    # -- failures ----------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _under_way(self, worker: _Worker, batch: Batch, step: Step) -> Iterator[None]:
-        """Keep a step's requests busy. What it fails by is dealt with once no step has rows of a request any more."""
+    def _in_flight(self, worker: _Worker, batch: Batch, step: Step) -> Iterator[None]:
+        """Mark a step's requests busy. An error is handled once the request has no other step in flight."""
         lengths = [request.sequence.length for request in step.requests]
         batch.peers.abandoned = False
         worker.step = step
@@ -444,27 +447,27 @@ class Scheduler:
             self.look()
 
     def _abandon_steps(self, _: None) -> None:
-        """End the steps that nobody wants. From another thread, this could hit the step that a worker takes next."""
+        """Abandon steps whose requests are all cancelled. On another thread, this could hit a worker's next step."""
         for worker in self._workers:
             if worker.batch is not None and worker.step is not None and worker.step.abandoned:
                 worker.batch.abandon()
 
     def _fail(self, request: Request, error: Exception) -> None:
         if isinstance(error, PipelineError):
-            _log.info("a sequence is prefilled again: %s", error)
+            _log.info("recomputing a request's KV cache: %s", error)
             request.pipeline_failures += 1
             request.stats.retries += 1
             request.restart(alone=error.forgotten)
-        elif not isinstance(error, NoBlocksError):  # the next step makes room, or waits for some
+        elif not isinstance(error, NoBlocksError):  # The next step frees blocks or waits for them.
             request.failure = error
 
     # -- on the trio thread ------------------------------------------------------------------------------------------
 
     async def serve(self, request: Request) -> None:
-        """Generate to the end.
+        """Run a request to completion.
 
         Raises:
-            Exception: What stopped it.
+            Exception: The error that stopped the request.
         """
         self._arrivals.append(request)
         self._serving += 1
@@ -492,19 +495,19 @@ class Scheduler:
                 del failure, request
 
     def look(self) -> None:
-        """Have workers look again at what can be done; on any thread."""
+        """Wake the workers to check for new work. Safe on any thread."""
         for worker in self._workers:
             worker.bell.ring()
 
     async def _drive(self, worker: _Worker) -> None:
-        """Keep a worker going for as long as there are requests."""
+        """Keep a worker running as long as there are requests."""
         try:
             while self._arrivals or self._requests:
                 await self._compute.run(Priority.DECODE, self._work, worker, nursery=self._nursery)
         except Exception as found:
             error = found
             if isinstance(error, MemoryError):
-                error = OverloadedError("this box has no memory left for another computation: come back later")
+                error = OverloadedError("this node has no memory left for another computation; try again later")
             elif not isinstance(error, OverloadedError):
                 _log.exception("the scheduler failed")
             for request in (*self._requests, *self._arrivals):
@@ -516,7 +519,7 @@ class Scheduler:
             worker.running = False
             if not any(other.running for other in self._workers):
                 for request in (*self._requests, *self._arrivals, *self._failed):
-                    request.failure = request.failure or ComputeError("the node is stopping: ask another one")
+                    request.failure = request.failure or ComputeError("the node is stopping; try another node")
                     request.done.set()
                 self._failed.clear()
 
@@ -528,52 +531,51 @@ def _deliver(events: list[tuple[EventQueue, list[GenerationEvent]]]) -> None:
 
 
 ROWS_MIN = 8
-"""Rows of a chunk at least. Fewer are not worth a step: they would take as long."""
+"""Minimum prefill chunk size. A smaller chunk would take just as long."""
 
 ROWS_MIN_ALONE = 64
-"""The same where nobody decodes. With fewer rows, experts are read for two or three of them at a time."""
+"""Minimum chunk size when nothing decodes. With fewer rows, each expert's weights are loaded for only two or three."""
 
 WEIGHT = 0.25
-"""The last chunk's weight in the mean, if it was as long as it might have been."""
+"""The weight of the latest chunk in the moving average, if it used its whole token budget."""
 
 STALL = 4.0
-"""A chunk that takes so many times what was expected counts as no more: one stall of the box, or what a card prepares
-for a first chunk of its size, says little about the next."""
+"""A chunk's time is clamped to this multiple of the expected time. A stall of the machine, or a GPU's setup for the
+first chunk of a new size, says little about the next chunk."""
 
 
 class ChunkRows:
-    """How many rows of prompts a chunk may have to take no longer than a step may, as measured. Pure: no clock.
+    """Sizes prefill chunks to fit a time budget, from measured timings. It reads no clock itself.
 
-    What rows take is not in proportion to their number: a few rows read nearly as many weights as many do, and what
-    comes late in a long prompt attends to all before it. But chunks of about the right length say what a row takes in
-    chunks of that length, and so the next one comes nearer: where n rows take ``a + b * n``, dividing the time that a
-    step may take by the mean time of a row leads to the n that takes just so long. Beside decode chunks are short, and
-    alone they are long, so each kind has a mean of its own.
+    A chunk's time is not proportional to its size: a few rows load nearly as many weights as many rows do, and late
+    rows of a long prompt attend to everything before them. The estimate converges anyway. If n rows take ``a + b * n``,
+    repeatedly dividing the budget by the average time per row approaches the n that fills the budget. Chunks are short
+    while requests decode and long otherwise, so the two cases have separate averages.
     """
 
     def __init__(self) -> None:
         self._row_s: dict[bool, float] = {}
         self.rows_max = ROWS_MAX
-        """That a step takes."""
+        """The backend's limit on rows per step."""
 
     def within(self, seconds: float, beside: bool) -> int:
-        """How many rows a chunk may have: `ROWS_MIN` to `rows_max`.
+        """Return the largest chunk size that fits the budget, between `ROWS_MIN` and `rows_max`.
 
         Args:
-            seconds: That it may take.
-            beside: Whether others decode meanwhile.
+            seconds: The time budget.
+            beside: Whether other requests decode during the chunk.
         """
         row_s, least = self._row_s.get(beside), ROWS_MIN if beside else ROWS_MIN_ALONE
         return least if row_s is None else max(least, min(self.rows_max, int(seconds / row_s)))
 
     def took(self, rows: int, allowed: int, seconds: float, beside: bool) -> None:
-        """Note a chunk.
+        """Record the timing of a chunk.
 
         Args:
-            rows: That it had.
-            allowed: That it might have had. A much shorter one says little of those that fill it.
-            seconds: That this node computed for it.
-            beside: As it was allowed.
+            rows: The chunk's size.
+            allowed: Its token budget. A chunk far below the budget gets less weight.
+            seconds: The time that this node spent computing it.
+            beside: The value that was passed to `within`.
         """
         row_s = max(seconds, 1e-9) / rows
         before = self._row_s.get(beside)
