@@ -402,7 +402,7 @@ def _open_backend(
         except GpuError as error:
             if model.gpu_wanted:
                 raise
-            _log.warning("%s: this node computes on the CPU", error)
+            _log.warning("%s: this node computes with its processor (CPU) instead", error)
     kv_bytes = default_kv_cache_bytes(model, limits.active_max, pool) if kv_bytes is None else kv_bytes
     if model.modules is not None:
         return TransformersBackend(model.modules, model.config, model.layers, pool, remote, kv_bytes, threads)

@@ -97,7 +97,7 @@ def test_a_full_disk_ends_the_keeping_with_one_line(tmp_path, monkeypatch, caplo
     live(tmp_path, IDS, IDS[::-1])
     assert not any(path.is_file() for path in tmp_path.rglob("*"))
     (line,) = caplog.messages
-    assert line == f"no more texts are kept in {tmp_path}: No space left on device"
+    assert line == f"stopped saving the KV cache in {tmp_path}: No space left on device"
 
 
 def test_the_newest_text_stays_within_the_bound(tmp_path):

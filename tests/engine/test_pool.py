@@ -30,7 +30,7 @@ def test_a_life():
     pool.subscribe(changes.append)
     pool.add(A, weights(60))
     assert (pool.used_bytes, pool.free_bytes) == (60, 40)
-    with pytest.raises(CapacityError, match="no room for expert 2/3 of 60 B: 40"):
+    with pytest.raises(CapacityError, match="expert 2/3 of 60 B does not fit: 40"):
         pool.add(B, weights(60))
     with pytest.raises(CapacityError, match="already"):
         pool.add(A, weights(10))

@@ -83,5 +83,5 @@ def test_texts_are_those_of_the_published_weights(quantized, monkeypatch):
 
 def test_groups_that_nobody_publishes_are_refused(tmp_path):
     packers.pack_checkpoint(make_tiny_checkpoint("qwen3_moe", tmp_path), packers.awq, {"quant_method": "awq"})
-    with pytest.raises(CheckpointError, match="INT4 weights in groups of 16 are not computed, only in multiples of 32"):
+    with pytest.raises(CheckpointError, match="INT4 weights in groups of 16 are not supported, only multiples of 32"):
         load_model(Checkpoint.open(tmp_path))

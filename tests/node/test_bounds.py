@@ -145,7 +145,7 @@ def test_other_programs_take_the_memory(tmp_path, model):
                 with trio.fail_after(30), pytest.raises(NodeFailedError) as refused:
                     await node.complete(asked)
                 words.append(str(refused.value))
-            assert all("this box has no memory left" in each for each in words), words
+            assert all("this node has no memory left" in each for each in words), words
             assert node.exit_code is None
             allow_memory(node.pid)
             with trio.fail_after(30):

@@ -12,8 +12,8 @@ divided by its probability wins, which happens with exactly that probability.
 
 Draft tokens are sampled with the same delays. Two distributions at total variation distance d then pick the same token
 with probability at least (1 - d) / (1 + d) (Daliri, Musco and Suresh 2024, "Coupling without Communication and
-Drafter-Invariant Speculative Decoding"). The output is always the model's own sample, and drafts affect only how many
-tokens a pass yields. docs/concepts.md explains why rejection sampling is not used.
+Drafter-Invariant Speculative Decoding"). The output is always the model's own sample, and drafts affect only the number
+of tokens per pass. docs/concepts.md explains why rejection sampling is not used.
 
 The C library finds the winner without sorting (``native/source/sampling.h``). If the winner lies at the boundary of a
 filter, the reference implementation in `distribution` decides.

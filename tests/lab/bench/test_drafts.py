@@ -32,4 +32,4 @@ def test_a_mode_that_makes_no_sense(tmp_path):
     make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny", dtype=torch.bfloat16)
     done = CliRunner().invoke(bench, ["drafts", "--model", str(tmp_path / "tiny"), "--drafts", "many", "--turns", "1"])
     assert done.exit_code != 0
-    assert "say auto, off, lookup" in str(done.exception)
+    assert "use auto, off, lookup" in str(done.exception)
