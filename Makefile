@@ -71,12 +71,15 @@ gpu: .venv/dev  ## On an NVIDIA card that nobody else uses: it is lost and fille
 chaos: .venv/runtime  ## Ten minutes of faults on five real processes, every promise checked (DURATION=600s SEED=1)
 	@$(BIN)/meshmoe chaos --duration $(or $(DURATION),600s) --seed $(or $(SEED),1)
 
-wheels: .venv/dev  ## Wheels for x86-64 and 64-bit Arm, for any Linux, into dist/
-	@$(BIN)/pip install -q -c constraints.txt ziglang
+wheels: .venv/cross-compiler  ## Wheels for x86-64 and 64-bit Arm, for any Linux, into dist/
 	@for machine in x86_64 aarch64; do MESHMOE_WHEEL=$$machine $(BIN)/python -m hatchling build -t wheel || exit 1; done
 
 clean:          ## Remove the virtual environment and caches
 	rm -rf .venv .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+
+# Compiles the C library for Arm, for wheels and for the tests that compare its bits.
+.venv/cross-compiler: .venv/dev
+	@$(BIN)/pip install -q -c constraints.txt ziglang && touch $@
 
 .venv/runtime: pyproject.toml constraints.txt
 	@PYTHON=$(PYTHON) sh .ci/install runtime

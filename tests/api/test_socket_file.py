@@ -63,11 +63,16 @@ def test_made_again_where_it_was_deleted(tmp_path: Path, monkeypatch: pytest.Mon
     """With its directory, as when a user's last session ends."""
     monkeypatch.setattr(server, "SOCKET_CHECK_S", 0.02)
     path = tmp_path / "run" / "m.sock"
+
+    def listens() -> bool:  # the file exists a moment before
+        with socket.socket(socket.AF_UNIX) as probe:
+            return probe.connect_ex(str(path)) == 0
+
     with Served(ScriptedService(), path) as served:
         for _ in range(3):
             path.unlink()
             path.parent.rmdir()
-            served.wait_until(path.exists)
+            served.wait_until(listens)
             with served.client() as client:
                 assert client.get("/health").status_code == 200
     assert not path.exists()

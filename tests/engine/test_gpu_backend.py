@@ -27,6 +27,7 @@ from meshmoe.native.gpu import GpuError, GpuMemory, GpuModel
 from meshmoe.native.library import ThreadPool
 from tests.engine.support import Scattered, complete, pool_of
 from tests.engine.test_batch import IDS
+from tests.variants import slow_except
 
 pytestmark = pytest.mark.skipif(shutil.which("g++") is None, reason="emulated cards need g++")
 
@@ -347,10 +348,11 @@ def gpus(gpu):
     return [gpu, EmulatedGpu(number=1), EmulatedGpu(number=2)]
 
 
-@pytest.mark.parametrize(
-    "family",
-    ["qwen3_moe", *(pytest.param(name, marks=pytest.mark.slow) for name in GPU_FAMILIES if name != "qwen3_moe")],
-)
+# One family for each kind of state that is divided among GPUs or passes between them.
+DIVIDED = ("qwen3_moe", "deepseek_v3", "glm_moe_dsa", "minimax_m3_vl_text", "qwen3_5_moe_text", "nemotron_3_super")
+
+
+@pytest.mark.parametrize("family", slow_except(DIVIDED, "qwen3_moe"))
 def test_several_gpus_write_the_librarys_bits(family, gpus):
     """Each has a part of the layers; what is between them passes through the box."""
     assert differences(family, *gpus) == []

@@ -90,8 +90,18 @@ def test_bfloat16_tokens_part_from_the_exact_ones_only_at_near_ties(whole):
     assert sum(near) >= 0.8 * len(near)
 
 
-@pytest.mark.parametrize("share", [pytest.param(0.0, marks=pytest.mark.slow), 0.6])
-def test_placement_changes_no_bit(family, whole, share):
+@pytest.mark.slow
+def test_placement_changes_no_bit(family, whole):
+    check_placement(family, whole, share=0.6)
+
+
+@pytest.mark.parametrize(("name", "share"), [("qwen3_moe", 0.0), ("gpt_oss", 0.6), ("nemotron_h", 0.6)])
+def test_a_peer_computes_the_experts_that_a_node_lacks(name, share, tmp_path):
+    checkpoint = Checkpoint.open(make_tiny_checkpoint(name, tmp_path, seed=5))
+    check_placement(checkpoint, partial(written, checkpoint), share)
+
+
+def check_placement(family, whole, share):
     dtype = torch.bfloat16
     rng = random.Random(f"{share} {family.config.model_type}")
     here = [expert for expert in load_model(family, dtype).experts if rng.random() < share]

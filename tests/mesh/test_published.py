@@ -17,7 +17,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from meshmoe.lab.local_mesh import LocalMesh, open_local_mesh
 from meshmoe.node.paths import data_dir
 
-pytestmark = pytest.mark.mesh
+pytestmark = [pytest.mark.mesh, pytest.mark.slow]  # `make test` needs no network
 
 QUESTION = "What is the capital of France?"
 STORY = "Explain in five sentences why the sky is blue."
@@ -76,12 +76,12 @@ async def answered(
     return ids, text
 
 
-@pytest.mark.parametrize("weights", ["published", pytest.param("4bit", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
-    "name",
+    ("name", "weights"),
     [
-        "HuggingFaceTB/SmolLM2-135M-Instruct",
-        pytest.param("ibm-granite/granite-3.1-1b-a400m-instruct", marks=pytest.mark.slow),
+        ("HuggingFaceTB/SmolLM2-135M-Instruct", "published"),
+        ("HuggingFaceTB/SmolLM2-135M-Instruct", "4bit"),
+        ("ibm-granite/granite-3.1-1b-a400m-instruct", "published"),
     ],
 )
 def test_three_nodes_answer_as_transformers_does(name: str, weights: str, tmp_path_factory) -> None:

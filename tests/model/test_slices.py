@@ -88,7 +88,7 @@ IN_ORDER = {
 
 
 @pytest.mark.parametrize("kind", KINDS | IN_ORDER)
-@pytest.mark.parametrize("family", ["qwen3", "phi3"])
+@pytest.mark.parametrize("family", [pytest.param("qwen3", marks=pytest.mark.slow), "phi3"])
 def test_quantized_weights_keep_their_numbers(family, kind, tmp_path):
     """Also where gate and up are one matrix, and where groups of inputs are in no order, which leaves one slice."""
     pack, config, _ = (KINDS | IN_ORDER)[kind]

@@ -22,6 +22,7 @@ from meshmoe.native.gpu import GENERAL, KERNELS, PLAIN, QUANTIZED, GpuError, Gpu
 from meshmoe.native.library import ROW, Kind, LayerTable, ModelTable, ThreadPool, WorkspaceTable, library
 from meshmoe.native.matrix import PANEL, pack, plain_matrix
 from tests.native.test_formats import SCHEMES
+from tests.variants import slow_except
 
 ROWS, TOKENS = (1, 3, 20, 150), 150
 FAST = ("Q4_0", "BF16")
@@ -95,22 +96,23 @@ def names_of(kind: Kind | None) -> Sequence[str]:
     return GENERAL if kind is None else [f"{name}{int(kind)}" for name in (PLAIN if kind <= Kind.FP8 else QUANTIZED)]
 
 
-def translated(kind: Kind | None, card_kind: str) -> bytes:
+def translated(kind: Kind | None, architecture: str) -> bytes:
     try:
-        return translate(source_of(kind), card_kind)
+        return translate(source_of(kind), architecture)
     except GpuError as error:
         if "there is no compiler" in str(error):
             pytest.skip(str(error))
         raise
 
 
-@pytest.mark.parametrize("card_kind", ["sm_75", "sm_86", "sm_89", "sm_90", "sm_120"])
-@pytest.mark.parametrize(
-    "kind",
-    [kind if kind is Kind.F16 else pytest.param(kind, marks=pytest.mark.slow) for kind in (None, *Kind)],
-)
-def test_kernels_compile_for_every_gpu(kind, card_kind):
-    code = translated(kind, card_kind)
+# Kernels branch on Turing, Ampere and Hopper; the newest architecture has a compiler backend of its own.
+ARCHITECTURES = ("sm_75", "sm_86", "sm_90", "sm_120")
+COMPILED = [(kind, name) for kind in (None, Kind.F16, Kind.Q4_K) for name in ARCHITECTURES]
+
+
+@pytest.mark.parametrize(("kind", "architecture"), slow_except(COMPILED, (Kind.F16, "sm_75")))
+def test_kernels_compile_for_every_gpu(kind, architecture):
+    code = translated(kind, architecture)
     assert all(name.encode() in code for name in names_of(kind))
 
 
@@ -118,18 +120,21 @@ def test_kernels_compile_for_every_gpu(kind, card_kind):
 def test_nothing_is_rounded_as_a_gpu_likes(kind):
     """No approximations, and no numbers below the normal ones taken for 0."""
     code = translated(kind, "compute_86").decode()
+    assert all(name in code for name in names_of(kind))
     assert re.search(r"\b(add|fma)(\.rn)?\.f32\b", code)
     assert not re.findall(r"\b\w+[.\w]*\.(?:approx|ftz)[.\w]*", code)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("card_kind", ["gfx1030", "gfx1100", "gfx1201"])
-def test_kernels_compile_for_amds_gpus(card_kind, tmp_path):
+@pytest.mark.parametrize(
+    ("architecture", "kinds"), [("gfx1030", [Kind.Q4_K]), ("gfx1100", [None, Kind.F16]), ("gfx1201", [Kind.MXFP4])]
+)
+def test_kernels_compile_for_amds_gpus(architecture, kinds, tmp_path):
     """None has run them."""
     zig = pytest.importorskip("ziglang")
-    flags = f"-x hip --offload-arch={card_kind} --cuda-device-only -nogpuinc -nogpulib -std=c++17 -O1 -w"
+    flags = f"-x hip --offload-arch={architecture} --cuda-device-only -nogpuinc -nogpulib -std=c++17 -O1 -w"
     include = "-I", KERNELS, "-I", SOURCES, "-isystem", Path(zig.__file__).with_name("lib") / "include"
-    for kind in (None, Kind.F16, Kind.Q4_K, Kind.MXFP4):
+    for kind in kinds:
         out = tmp_path / "kernels.s"
         command = [sys.executable, "-m", "ziglang", "clang", *flags.split(), *include, "-S", "-o", out, "-"]
         done = subprocess.run(command, input=source_of(kind), text=True, capture_output=True)

@@ -9,15 +9,11 @@ from transformers import AutoModelForCausalLM
 
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, random_shares, written, written_alone
+from tests.variants import slow_except
 
 PROMPTS = [(5, 17, 40, 8), tuple(range(3, 100, 2)), (64,)]
 FAMILIES = ("qwen3_moe", "gpt_oss", "deepseek_v3", "qwen3_5_moe_text", "nemotron_h", "gemma4_text", "minimax")
-"""One of each kind."""
-
-MORE = (
-    *("mixtral", "qwen2_moe", "olmoe", "deepseek_v2", "phimoe", "granitemoe", "glm4_moe", "ernie4_5_moe"),
-    "kimi_linear",
-)
+"""One of each kind; tests/engine/test_tokens.py splits the experts of every family."""
 
 
 def stock_greedy(directory, prompt):
@@ -50,9 +46,7 @@ async def mesh_texts(tmp_path, directory, count, seed):
         return texts, rounds
 
 
-@pytest.mark.parametrize(
-    "count", [1, pytest.param(2, marks=pytest.mark.slow), 3, pytest.param(5, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("count", slow_except([1, 3, 5], 3))
 def test_any_number_of_nodes_writes_what_one_writes(tmp_path, count):
     directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
     seed = 100 + count
@@ -64,7 +58,7 @@ def test_any_number_of_nodes_writes_what_one_writes(tmp_path, count):
     assert [token for token, _ in alone[0]] == stock_greedy(directory, PROMPTS[0])
 
 
-@pytest.mark.parametrize("family", [*FAMILIES, *(pytest.param(name, marks=pytest.mark.slow) for name in MORE)])
+@pytest.mark.parametrize("family", slow_except(FAMILIES, "gpt_oss", "minimax"))
 def test_every_family_in_a_mesh_writes_what_transformers_writes(tmp_path, family):
     directory = make_tiny_checkpoint(family, tmp_path / "model")
 

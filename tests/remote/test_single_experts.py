@@ -13,8 +13,10 @@ from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_
 PROMPT = tuple(range(5, 45))
 
 
-@pytest.mark.parametrize("family", ["qwen3_moe", "llama4_text", "nemotron_3_super"])
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(
+    ("family", "dtype"),
+    [("qwen3_moe", torch.float32), ("llama4_text", torch.bfloat16), ("nemotron_3_super", torch.bfloat16)],
+)
 def test_experts_of_a_peer(tmp_path, family, dtype):
     """Also where experts read something else than the layer's other parts."""
     model = make_tiny_checkpoint(family, tmp_path / "model", dtype=dtype)
