@@ -28,25 +28,25 @@ from meshmoe.native.build import (  # noqa: E402 - not installed yet
 
 
 class LibraryHook(BuildHookInterface):
-    """What hatchling calls."""
+    """The build hook that hatchling calls."""
 
     def dependencies(self) -> list[str]:
-        """A compiler of 100 MB, where there is no other."""
+        """Request ziglang (100 MB) only where no other compiler can do the build."""
         pinned = (ROOT / "constraints.txt").read_text().splitlines()
         return [line for line in pinned if line.startswith("ziglang==")] if needs_ziglang(_target()) else []
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Compile: what this processor takes, or all kinds of the wheel's machine."""
+        """Compile for this CPU (editable installs) or for every instruction set of the wheel's architecture."""
         target = _target()
         try:
             if version == "editable":
-                build(usable_kinds()[:1], LIBRARIES)
+                build(usable_kinds()[:1], LIBRARIES, report=_report)
                 return
-            self._room = TemporaryDirectory()
-            build(kinds_of(target or machine()), Path(self._room.name), target)
+            self._output = TemporaryDirectory()
+            build(kinds_of(target or machine()), Path(self._output.name), target, _report)
         except NativeError as error:
             self.app.abort(f"meshmoe: {error}")
-        for path in Path(self._room.name).iterdir():
+        for path in Path(self._output.name).iterdir():
             build_data["force_include"][str(path)] = f"meshmoe/native/library/{path.name}"
         platform = self.build_config.builder.get_best_matching_tag().rpartition("-")[2]
         if target or (platform.startswith("linux") and needs_ziglang()):
@@ -56,9 +56,18 @@ class LibraryHook(BuildHookInterface):
         build_data["tag"] = f"py3-none-{platform}"
 
     def finalize(self, version: str, _build_data: dict[str, Any], _artifact_path: str) -> None:
-        """Remove what has been packed."""
+        """Remove the temporary libraries once they are in the wheel."""
         if version != "editable":
-            self._room.cleanup()
+            self._output.cleanup()
+
+
+def _report(line: str) -> None:
+    """Write progress to the terminal itself where there is one, because pip hides a build's output."""
+    try:
+        with Path("/dev/tty").open("w") as terminal:
+            terminal.write(f"\rmeshmoe: {line}\n")
+    except OSError:
+        sys.stderr.write(f"meshmoe: {line}\n")
 
 
 def _target() -> str | None:

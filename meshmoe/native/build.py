@@ -1,8 +1,8 @@
-"""Compile the C library: a file for each kind of processor, named after the sources that it was made of.
+"""Compile the C library: one file per CPU instruction set, named after a digest of its sources.
 
-This happens when the package is installed (`hatch_build.py`); a checkout whose sources have changed since is compiled
-again when the library is next loaded. The system's C compiler does it (``CC`` names another one), or that of PyPI's
-``ziglang``, which also compiles for other machines.
+The library is compiled when the package is installed (``hatch_build.py``), and again on loading if a checkout's sources
+have changed since. The build uses the system's C compiler (``CC`` selects another) or PyPI's ``ziglang``, which can
+also cross-compile.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -25,7 +27,11 @@ from meshmoe.core.errors import MeshmoeError
 SOURCES = Path(__file__).parent / "source"
 LIBRARIES = Path(__file__).parent / "library"
 
-# Never -ffast-math: it reorders sums, and makes the whole process take tiny numbers for zero.
+REPORT_INTERVAL_S = 15.0
+
+Report = Callable[[str], None]
+
+# Never -ffast-math: it reorders sums, and makes the whole process flush denormals to zero.
 _FLAGS = (
     "-O2 -ftree-vectorize -std=gnu11 -ffp-contract=off -fno-math-errno -fno-trapping-math -shared -fPIC -pthread -w"
 )
@@ -37,7 +43,7 @@ def source_files() -> list[Path]:
 
 
 def library_path(processor: str, directory: Path) -> Path:
-    """Where the library for a kind of processor lies, once it has been compiled."""
+    """Return the path that the library for an instruction set has once it is compiled."""
     return _path(processor, f"{_FLAGS} {FLAGS[processor]}", source_files(), directory)
 
 
@@ -48,23 +54,25 @@ def _path(name: str, flags: str, sources: Iterable[Path], directory: Path) -> Pa
     return directory / f"{name}-{digest.hexdigest()}.so"
 
 
-def build(processors: Iterable[str], directory: Path, target: str | None = None) -> None:
-    """Compile what is not there yet, all at once, and remove what older sources have left.
+def build(processors: Iterable[str], directory: Path, target: str | None = None, report: Report | None = None) -> None:
+    """Compile the missing libraries in parallel, and remove those of older sources.
 
     Args:
-        processors: Kinds of processor.
+        processors: Instruction sets, as keys of `FLAGS`.
         directory: Where the libraries go.
-        target: The machine that they are for, if any Linux system of that kind shall run them; None for this one.
+        target: The architecture of a portable Linux build; None to build for this machine.
+        report: Receives a line of progress at the start and every `REPORT_INTERVAL_S`.
 
     Raises:
         NativeError: There is no compiler, or it fails.
     """
     source = ["-I", str(SOURCES), str(SOURCES / "meshmoe.c")]
-    _build({library_path(kind, directory): [*FLAGS[kind].split(), *source] for kind in processors}, directory, target)
+    wanted = {library_path(kind, directory): [*FLAGS[kind].split(), *source] for kind in processors}
+    _build(wanted, directory, target, report)
 
 
 def build_file(source: Path, directory: Path) -> Path:
-    """Compile a library of one file, for any processor like this one, unless it is there; returns where it is.
+    """Compile a single C file into a library for this architecture, unless that exists, and return its path.
 
     Raises:
         NativeError: There is no compiler, or it fails.
@@ -74,13 +82,14 @@ def build_file(source: Path, directory: Path) -> Path:
     return path
 
 
-def _build(wanted: Mapping[Path, list[str]], directory: Path, target: str | None) -> None:
-    """Make libraries in a directory; ``wanted`` has the compiler's further arguments for each."""
+def _build(wanted: Mapping[Path, list[str]], directory: Path, target: str | None, report: Report | None = None) -> None:
+    """Build libraries in a directory. ``wanted`` maps each library to its extra compiler arguments."""
     directory.mkdir(parents=True, exist_ok=True)
     with _alone_in(directory):  # of several processes one compiles, the others find it done
         missing = {path: arguments for path, arguments in wanted.items() if not path.exists()}
         if missing:
-            _compile(missing, target)
+            with _reporting([path.name.rpartition("-")[0] for path in missing], report):
+                _compile(missing, target)
         for path in wanted:
             for old in directory.glob(f"{path.name.rpartition('-')[0]}-*.so"):
                 if old != path:
@@ -89,7 +98,7 @@ def _build(wanted: Mapping[Path, list[str]], directory: Path, target: str | None
 
 @contextlib.contextmanager
 def _alone_in(directory: Path) -> Iterator[None]:
-    """Keep other processes waiting; where a file system has no locks, they work side by side."""
+    """Lock the directory against other processes. On a file system without locks, they compile concurrently."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
         with contextlib.suppress(OSError):
@@ -99,9 +108,32 @@ def _alone_in(directory: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
+@contextlib.contextmanager
+def _reporting(names: list[str], report: Report | None) -> Iterator[None]:
+    """Report the elapsed time while the block runs, because the compiler is silent for a minute or more."""
+    if report is None:
+        yield
+        return
+    began_s = time.monotonic()
+    done = threading.Event()
+
+    def tick() -> None:
+        while not done.wait(REPORT_INTERVAL_S):
+            report(f"still compiling the C library ({time.monotonic() - began_s:.0f} s)")
+
+    report(f"compiling the C library for {', '.join(names)}; this takes one to a few minutes, once")
+    ticker = threading.Thread(target=tick, daemon=True)
+    ticker.start()
+    try:
+        yield
+    finally:
+        done.set()
+        ticker.join()
+
+
 def _compile(wanted: Mapping[Path, list[str]], target: str | None) -> None:
     command = [*_compiler(target), *_FLAGS.split()]
-    # Under another name first: who loads a library never finds half of one.
+    # Compile under a temporary name, so that no process loads a half-written library.
     parts = {path: path.with_name(f"{path.name}.{os.getpid()}") for path in wanted}
     try:
         _run_all([*command, "-o", str(parts[path]), *arguments, "-lm"] for path, arguments in wanted.items())
@@ -113,12 +145,12 @@ def _compile(wanted: Mapping[Path, list[str]], target: str | None) -> None:
 
 
 def needs_ziglang(target: str | None = None) -> bool:
-    """Whether only PyPI's ``ziglang`` can compile: for any system, or where there is no other compiler."""
+    """Return whether the build needs PyPI's ``ziglang``: for a portable build, or without another compiler."""
     return target is not None or _system_compiler() is None
 
 
 def _run_all(commands: Iterable[list[str]]) -> None:
-    """Run compilers side by side; raises `NativeError` with the first complaint."""
+    """Run compilers in parallel. Raises `NativeError` with the first error message."""
     try:
         running = [
             subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace")
@@ -161,11 +193,11 @@ FLAGS = {
     "dotprod": "-mcpu=generic+dotprod",
     "neon": "-mcpu=generic",
 }
-"""Kinds of processor, with what a compiler must be told of them."""
+"""Compiler flags by CPU instruction set."""
 
 _KINDS = {"x86_64": ("avx512vnni", "avx512", "avx2", "ssse3"), "aarch64": ("dotprod", "neon")}
 
-# What /proc/cpuinfo must name for a kind of processor.
+# The flags that /proc/cpuinfo must list for each instruction set.
 _NEEDED = {
     "avx512vnni": {"avx512f", "avx512bw", "avx512vl", "avx512dq", "avx512_vnni", "fma", "f16c"},
     "avx512": {"avx512f", "avx512bw", "avx512vl", "avx512dq", "fma", "f16c"},
@@ -179,35 +211,35 @@ _NAMES = {"amd64": "x86_64", "arm64": "aarch64"}
 
 
 class NativeError(MeshmoeError):
-    """The C library cannot be compiled, or not be used on this machine."""
+    """The C library cannot be compiled or used on this machine."""
 
 
 def machine() -> str:
-    """This machine, as Linux names it."""
+    """Return this machine's architecture under its Linux name."""
     name = platform.machine().lower()
     return _NAMES.get(name, name)
 
 
 def kinds_of(name: str) -> tuple[str, ...]:
-    """The kinds of processor of a machine, the best one first. Raises `NativeError` if the library knows none."""
+    """Return an architecture's instruction sets, fastest first. Raises `NativeError` if it is unsupported."""
     if name not in _KINDS:
-        raise NativeError(f"there is no arithmetic for {name} machines: x86_64 and aarch64 (64-bit Arm) are supported")
+        raise NativeError(f"{name} machines are not supported: meshmoe runs on x86_64 and aarch64 (64-bit Arm)")
     return _KINDS[name]
 
 
 def usable_kinds() -> list[str]:
-    """Kinds that this processor can run, the best first; ``MESHMOE_PROCESSOR`` names one of them.
+    """Return the instruction sets that this CPU supports, fastest first. ``MESHMOE_PROCESSOR`` selects one.
 
     Raises:
-        NativeError: There is none, or not the one that is asked for.
+        NativeError: The CPU supports none, or not the selected one.
     """
     flags = _flags()
     kinds = [kind for kind in kinds_of(machine()) if flags >= _NEEDED[kind]]
     if not kinds:
-        raise NativeError("this processor is too old: it lacks SSSE3")
+        raise NativeError("this CPU is too old: it lacks SSSE3")
     asked = os.environ.get("MESHMOE_PROCESSOR")
     if asked and asked not in kinds:
-        raise NativeError(f"MESHMOE_PROCESSOR={asked}: this processor can run {', '.join(kinds)}")
+        raise NativeError(f"MESHMOE_PROCESSOR={asked}: this CPU can run {', '.join(kinds)}")
     return [asked] if asked else kinds
 
 
@@ -217,6 +249,6 @@ def _flags() -> set[str]:
     try:
         lines = Path("/proc/cpuinfo").read_text(errors="replace").splitlines()
     except OSError:
-        return {"ssse3"}  # every x86-64 processor of the last 15 years
+        return {"ssse3"}  # every x86-64 CPU of the last 15 years has it
     named = next((line for line in lines if line.lower().startswith(("flags", "features"))), "")
     return set(named.partition(":")[2].split())

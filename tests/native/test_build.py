@@ -64,13 +64,13 @@ def test_what_a_processor_cannot_run_is_refused(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(build.platform, "machine", lambda: "x86_64")
     monkeypatch.setattr(build, "_flags", lambda: AVX2)
     monkeypatch.setenv("MESHMOE_PROCESSOR", "avx512")
-    with pytest.raises(NativeError, match="MESHMOE_PROCESSOR=avx512: this processor can run avx2, ssse3"):
+    with pytest.raises(NativeError, match="MESHMOE_PROCESSOR=avx512: this CPU can run avx2, ssse3"):
         usable_kinds()
     monkeypatch.setattr(build, "_flags", set)
     with pytest.raises(NativeError, match="too old"):
         usable_kinds()
     monkeypatch.setattr(build.platform, "machine", lambda: "armv7l")
-    with pytest.raises(NativeError, match="no arithmetic for armv7l"):
+    with pytest.raises(NativeError, match="armv7l machines are not supported"):
         usable_kinds()
 
 
@@ -95,6 +95,28 @@ def test_a_sealed_installation_is_completed_in_the_users_cache(
     (sealed / f"{usable_kinds()[0]}-000000000000.so").touch()
     assert library._path() == build.library_path(usable_kinds()[0], sealed)
     assert list(sealed.iterdir()) == [library._path()], "what older sources have left is gone"
+
+
+def test_a_build_reports_its_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    compiler, go_on, lines = tmp_path / "compiler", tmp_path / "go-on", []
+    compiler.write_text(
+        f'#!/bin/sh\nwhile [ "$1" != -o ]; do shift; done\nuntil [ -e {go_on} ]; do sleep 0.01; done; : > "$2"\n'
+    )
+    compiler.chmod(0o755)
+    monkeypatch.setenv("CC", str(compiler))
+    monkeypatch.setattr(build, "REPORT_INTERVAL_S", 0.01)
+
+    def report(line: str) -> None:
+        lines.append(line)
+        if len(lines) == 2:
+            go_on.touch()
+
+    build.build(["avx2"], tmp_path / "library", report=report)
+    assert lines[0].startswith("compiling the C library for avx2;")
+    assert lines[1].startswith("still compiling")
+    lines.clear()
+    build.build(["avx2"], tmp_path / "library", report=report)
+    assert lines == []
 
 
 def test_of_several_processes_one_compiles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
