@@ -1,14 +1,15 @@
-"""What peers compute for each token without Python: ``native/source/relay/relay.h`` as the engine sees it.
+"""Python's side of the relay (``native/source/relay/relay.h``), which handles per-token calls between nodes in C.
 
-Where peers compute some layers of a text, or single experts, each of its tokens waits for everything that stands
-between the network and the arithmetic of each of them. So the C library receives such questions, computes and answers
-or sends on by itself. For layers Python prepares a text whenever it has had a step of it in hand (`Relay.prepare`), for
-the rest of a page of 32 tokens. The step that begins a page, prompts, forks and all that fails go by Python
-(`meshmoe.engine.scheduler.layer_server`). At home the library makes questions of a batch's workspace, and
-puts answers there.
+When peers compute some of a request's layers or experts, every token pays each peer's overhead between the network and
+the kernels. The C library therefore receives these calls, computes them, and replies or forwards the result by itself.
+On the request's home node, it builds calls from a batch's workspace and stores the replies there.
 
-A text is Python's or the library's, never both: `Relay.take_back` ends what `Relay.prepare` has begun. All of that
-happens on the compute thread, so it needs no lock.
+For layer ranges, Python hands a sequence to the library after each step that it has run itself (`Relay.prepare`), for
+the rest of the current 32-token page. The first step of a page, prefill, forks and all failures go through Python
+(`meshmoe.engine.scheduler.layer_server`).
+
+A sequence belongs either to Python or to the library, never both: `Relay.take_back` undoes `Relay.prepare`. Both run on
+the compute thread, so no lock is needed. In names, a "text" is a sequence.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from meshmoe.native.library import ROW, library, locked_library
 from meshmoe.transport.messages import SequenceRows
 
 ROWS_MAX, NODES_MAX = 64, 64
-"""Of a step, and of its pipeline."""
+"""The most rows in a relayed step, and the most nodes in its pipeline."""
 
 _TEXTS = 128
 _MAGIC, _DONE = 0x31594C52, 1
@@ -50,23 +51,23 @@ _TEXT = np.dtype(
         ("rows", ROW, BLOCK_TOKENS),
     ]
 )
-"""``PreparedText``."""
+"""The C struct ``PreparedText``."""
 
 _HEAD = struct.Struct("<Ii8xQ80x")
-"""``RelayHead``, of which Python reads magic, kind and call."""
+"""The C struct ``RelayHead``. Python reads only its magic, kind and call."""
 _HOP = struct.Struct("<64sii")
 _ROWS = struct.Struct("<Qii")
-"""``RelayText``."""
+"""The C struct ``RelayText``."""
 
 _ZMQ = "msg_init", "msg_recv", "msg_data", "msg_size", "msg_more", "msg_gets", "msg_close", "send"
-"""Functions of libzmq, as ``Zmq`` has them."""
+"""The functions of libzmq that the relay uses, in the order of the C struct ``Zmq``."""
 
 VERSION = 1
-"""Of messages: it grows when another node would misread one."""
+"""The version of the relay's messages. Raise it with any change that an older node would misread."""
 
 
 class _Table(Structure):
-    """What of ``Relay`` is for Python."""
+    """The leading fields of the C struct ``Relay``, which Python reads and writes."""
 
     _fields_ = (
         ("texts", c_char * (_TEXTS * _TEXT.itemsize)),
@@ -82,19 +83,19 @@ class _Table(Structure):
 
 
 class _Message(Structure):
-    """``RelayMessage``; its content follows."""
+    """The C struct ``RelayMessage``. The message's content follows it in memory."""
 
     _fields_ = (("next", c_void_p), ("sender", c_char * 64), ("arrived_ns", c_int64), ("size", c_int64))
 
 
 class RelayAnswer(NamedTuple):
-    """What has come back for a step.
+    """The reply to a relayed call.
 
     Attributes:
-        call: Its number.
-        sender: Who has answered.
-        content: What is behind ``RelayHead``; None where somebody has refused it.
-        arrived_s: ``monotonic()`` when it came; the compute thread may have been busy then.
+        call: The call's id.
+        sender: The node that replied.
+        content: The bytes after ``RelayHead``, or None if a node refused the call.
+        arrived_s: The ``monotonic()`` time of arrival, which may be earlier than when the compute thread saw it.
     """
 
     call: int
@@ -104,28 +105,28 @@ class RelayAnswer(NamedTuple):
 
 
 class Relay:
-    """See the module. Belongs to the compute thread, but for `receive`, `follow`, `traffic` and `admit`.
+    """A node's relay. It belongs to the compute thread, except for `receive`, `follow`, `traffic` and `admit`.
 
     Attributes:
-        reached: Peers that can be asked.
-        row_bytes: What a row for an expert moves, there and back.
-        answered: Hears of answers.
-        blame: Hears who has sent what is no message.
+        reached: The peers that can be called.
+        row_bytes: The bytes that one (row, expert) pair transfers, in both directions together.
+        answered: Called with each reply.
+        blame: Called with the sender of each malformed message.
     """
 
     def __init__(self, node: NodeId, basis: bytes, hub: JobLoop) -> None:
-        """Make one.
+        """Create the relay.
 
         Args:
-            node: This one.
-            basis: Digest of weights and arithmetic: the same at all that compute for each other.
-            hub: Of the compute thread.
+            node: This node's id.
+            basis: A digest of the weights and arithmetic, which must match between nodes that compute for each other.
+            hub: The compute thread's job loop.
 
         Raises:
-            OSError: This pyzmq does not show libzmq's functions.
+            OSError: The installed pyzmq does not expose libzmq's functions.
         """
         self._lib, self._brief = library(), locked_library()
-        self._stop_flag = hub.stop_flag  # the library writes to it for as long as messages arrive
+        self._stop_flag = hub.stop_flag  # Kept alive, because the library writes to it whenever a message arrives.
         digest = hashlib.blake2b(bytes([VERSION]) + basis, digest_size=8)
         version = int.from_bytes(digest.digest(), "little")
         functions = (c_void_p * len(_ZMQ))(*_zmq_functions())
@@ -138,7 +139,7 @@ class Relay:
         table = (c_char * (_TEXTS * _TEXT.itemsize)).from_address(self._address)
         self._texts: NDArray[np.void] = np.frombuffer(memoryview(table), _TEXT)
         self._prepared: OrderedDict[TextKey, tuple[int, KvSequence]] = OrderedDict()
-        """The longest unused first."""
+        """Least recently used first."""
         self._free = list(range(_TEXTS))
         self._engine: NativeBackend | None = None
         self._bell = Wakeup()
@@ -151,35 +152,35 @@ class Relay:
     # -- for the transport, on its threads -------------------------------------------------------------------------
 
     def receive(self, socket: int) -> bytes:
-        """Take what connections of relays bring, until another one has brought something; returns that one's name.
+        """Queue relay messages from a socket until another kind arrives, and return that connection's name.
 
-        The other frames of that message are the caller's. Raises `OSError` if the socket fails.
+        The caller must read the remaining frames of that message. Raises `OSError` if the socket fails.
         """
         name = ctypes.create_string_buffer(256)
         size = int(self._lib.meshmoe_relay_receive(self._address, socket, name))
         if size < 0:
-            raise OSError("ZeroMQ receives no more")
+            raise OSError("the ZeroMQ socket failed while receiving")
         return name.raw[:size]
 
     def follow(self, peer: NodeId, socket: int | None) -> bool:
-        """Send to a peer by this socket from now on, or not at all: then nobody uses the old one any more.
+        """Set the socket for sending to a peer, or remove it. The old socket is not used after this returns.
 
         Returns:
-            Whether there was a place for it.
+            False if the library's peer table is full.
         """
-        self.traffic(peer)  # the library's counters go with its place
+        self.traffic(peer)  # Collect the counters first, because the peer's slot may be reused.
         found = bool(self._lib.meshmoe_relay_peer(self._address, peer.encode(), socket))
         self.reached = self.reached | {peer} if found and socket else self.reached - {peer}
         return found
 
     def traffic(self, peer: NodeId) -> tuple[int, int]:
-        """Bytes that were sent to a peer, and received from it."""
+        """Return the total bytes sent to a peer and received from it."""
         counts = self._traffic[peer]
         self._brief.meshmoe_relay_traffic(self._address, peer.encode(), counts)
         return counts[0], counts[1]
 
     def admit(self, members: Iterable[tuple[str, NodeId]]) -> None:
-        """Listen to the owners of these keys alone (64 hex digits each)."""
+        """Accept messages only from these members, each given as a key of 64 hex digits and a node id."""
         packed = [struct.pack("65s64s", key.encode(), node.encode()) for key, node in members]
         if not self._lib.meshmoe_relay_members(self._address, b"".join(packed), len(packed)):
             raise MemoryError
@@ -188,29 +189,29 @@ class Relay:
 
     @property
     def waiting(self) -> bool:
-        """Whether something has arrived."""
+        """Whether any calls or replies are queued."""
         return bool(self._table.steps_waiting or self._table.answers_waiting)
 
     @property
     def computed_s(self) -> float:
-        """Seconds for which the library has computed for peers."""
+        """Total seconds that the library has spent computing for peers."""
         return float(self._table.computed_ns) / 1e9
 
     @property
     def pairs(self) -> int:
-        """Of a row and an expert, computed for peers that have asked for single experts."""
+        """The number of (row, expert) pairs computed for peers' expert calls."""
         return int(self._table.pairs)
 
     def wait(self) -> None:
-        """Compute for peers until there is something else to do."""
+        """Serve peers' calls until a reply arrives or `wake_up` is called."""
         self._lib.meshmoe_relay_wait(self._address)
 
     def wake_up(self) -> None:
-        """End `wait`; on any thread."""
+        """Make `wait` return. Safe on any thread."""
         self._lib.meshmoe_relay_rouse(self._address)
 
     def look(self) -> None:
-        """Hand answers over, and have steps computed as soon as it is their turn."""
+        """Deliver the queued replies, and wake the job that serves queued calls."""
         while self._table.answers_waiting:
             self._take()
         if self._table.steps_waiting:
@@ -232,7 +233,7 @@ class Relay:
     # -- computing for peers ---------------------------------------------------------------------------------------
 
     def attach(self, engine: NativeBackend) -> None:
-        """Compute with an engine, and ask for it; before any of both."""
+        """Bind the relay to a backend. This must come before serving or making any call."""
         self._engine, model = engine, engine.model
         self.row_bytes = 2 * model.expert_hidden * model.dtype.itemsize
         self._numbers = (c_int32 * max(NODES_MAX, ROWS_MAX * model.top_k))()
@@ -241,13 +242,13 @@ class Relay:
         self.reset_sequences()
 
     def serve(self, job: Job) -> None:
-        """Compute for peers while others want the thread, too, until cancelled."""
+        """Serve peers' calls as a job, for when the compute thread is not idle. Runs until cancelled."""
         while True:
             self._lib.meshmoe_relay_run(self._address)
             self._bell.wait(job)
 
     def reset_sequences(self) -> None:
-        """Something else computes from now on, and has other memory: no text is prepared any more."""
+        """Take back all prepared sequences and rebind to the backend, whose device or memory may have changed."""
         for key in list(self._prepared):
             self.take_back(key)
         engine = self._engine
@@ -256,12 +257,12 @@ class Relay:
         self._lib.meshmoe_relay_compute(self._address, model, function, of, engine.threads.address)
 
     def prepare(self, key: TextKey, call: int, sequence: KvSequence) -> None:
-        """Leave a text to the library, until its page is full or `take_back`.
+        """Hand a sequence to the library until its current page is full, or until `take_back`.
 
         Args:
-            key: Whose text it is, its name there, and the layers that are computed here.
-            call: Number of the last step.
-            sequence: What has been read of it.
+            key: The sequence's home node, its id there, and the layer range computed here.
+            call: The id of its latest step.
+            sequence: Its KV cache.
         """
         engine, first = self._engine, sequence.length // BLOCK_TOKENS * BLOCK_TOKENS
         if engine is None or sequence.lost or sequence.length == first:
@@ -282,7 +283,7 @@ class Relay:
         self._prepared[key] = place, sequence
 
     def take_back(self, key: TextKey) -> None:
-        """Have a text in hand again, with what the library has read of it meanwhile."""
+        """Take a sequence back from the library, including the tokens that the library has added to it."""
         found = self._prepared.pop(key, None)
         if found is None:
             return
@@ -298,22 +299,24 @@ class Relay:
     # -- asking peers ----------------------------------------------------------------------------------------------
 
     def ask_layers(self, workspace: int, hops: bytes, texts: Sequence[SequenceRows], call: int) -> int:
-        """Send a batch's rows through a pipeline; the answer comes as a `RelayAnswer`.
+        """Send a batch's rows through a pipeline. The reply arrives as a `RelayAnswer`.
 
         Args:
-            workspace: Where the batch's lies.
-            hops: Of `pack_hops`.
-            texts: Whose rows they are.
-            call: The question's number.
+            workspace: The address of the batch's workspace.
+            hops: The pipeline, encoded by `pack_hops`.
+            texts: The sequences that the rows belong to.
+            call: The call's id.
 
         Returns:
-            Bytes that were sent; 0 if the connection has not taken them.
+            The bytes sent, or 0 if the connection did not accept them.
         """
-        told, nodes = b"".join([_ROWS.pack(one.name, one.length, one.rows) for one in texts]), len(hops) // _HOP.size
-        return int(self._brief.meshmoe_relay_ask_layers(self._address, workspace, hops, nodes, told, len(texts), call))
+        packed, nodes = b"".join([_ROWS.pack(one.name, one.length, one.rows) for one in texts]), len(hops) // _HOP.size
+        return int(
+            self._brief.meshmoe_relay_ask_layers(self._address, workspace, hops, nodes, packed, len(texts), call)
+        )
 
     def take_layers(self, workspace: int, hops: bytes, content: bytes) -> list[int] | None:
-        """Put the answer into the workspace; returns each node's expert calls, or None if it does not fit the step."""
+        """Store a reply in the workspace. Returns each node's expert call count, or None for an invalid reply."""
         nodes = len(hops) // _HOP.size
         fits = self._brief.meshmoe_relay_take_layers(
             self._address, workspace, hops, nodes, content, len(content), self._numbers
@@ -321,7 +324,7 @@ class Relay:
         return self._numbers[:nodes] if fits else None
 
     def lacking(self, workspace: int, layer: int) -> dict[int, int]:
-        """The experts of a MoE layer that a batch of `ROWS_MAX` at most needs from elsewhere, and for how many rows."""
+        """Return the row count of each missing expert of an MoE layer, for a batch of at most `ROWS_MAX` rows."""
         counts: dict[int, int] = {}
         for expert in self._numbers[
             : self._brief.meshmoe_relay_lacking(self._address, workspace, layer, self._numbers)
@@ -330,31 +333,31 @@ class Relay:
         return counts
 
     def ask_experts(self, workspace: int, layer: int, experts: Sequence[int], peer: NodeId, call: int) -> int:
-        """Have a peer compute some of those; otherwise as `ask_layers`."""
-        told = array("i", experts).tobytes()
+        """Call a peer for some of the experts that `lacking` returned. Otherwise like `ask_layers`."""
+        packed = array("i", experts).tobytes()
         return int(
             self._brief.meshmoe_relay_ask_experts(
-                self._address, workspace, layer, told, len(experts), peer.encode(), call
+                self._address, workspace, layer, packed, len(experts), peer.encode(), call
             )
         )
 
     def take_experts(self, workspace: int, layer: int, experts: Sequence[int], content: bytes) -> float | None:
-        """Put their outputs into the workspace; returns the seconds that they took, or None if they do not fit."""
-        told = array("i", experts).tobytes(), len(experts), content, len(content)
-        took_ns: int = self._brief.meshmoe_relay_take_experts(self._address, workspace, layer, *told)
+        """Store experts' outputs in the workspace. Returns the peer's compute seconds, or None for an invalid reply."""
+        packed = array("i", experts).tobytes(), len(experts), content, len(content)
+        took_ns: int = self._brief.meshmoe_relay_take_experts(self._address, workspace, layer, *packed)
         return None if took_ns < 0 else took_ns / 1e9
 
 
 def pack_hops(pipeline: Pipeline) -> bytes:
-    """A pipeline as it travels."""
+    """Encode a pipeline for the relay's messages."""
     return b"".join(_HOP.pack(layers.node.encode(), layers.begin, layers.end) for layers in pipeline)
 
 
 def _zmq_functions() -> list[int | None]:
-    """Where functions of the libzmq are that pyzmq uses. Raises `OSError` if it hides them."""
+    """Return the addresses of the functions in pyzmq's libzmq. Raises `OSError` if they are not exposed."""
     mapped = Path("/proc/self/maps").read_text(errors="replace").split("\n")
     path = next((line.split(maxsplit=5)[5] for line in mapped if "/libzmq" in line), None)
     if path is None:
-        raise OSError("pyzmq has brought a libzmq whose functions cannot be seen")
+        raise OSError("the libzmq that pyzmq uses does not expose its functions")
     found = ctypes.CDLL(path)
     return [ctypes.cast(getattr(found, f"zmq_{name}"), c_void_p).value for name in _ZMQ]
