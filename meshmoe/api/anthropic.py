@@ -28,7 +28,7 @@ from meshmoe.api.prompt.chat_template import (
     has_assistant_prefill,
 )
 from meshmoe.api.prompt.client_tools import anthropic_tool
-from meshmoe.api.prompt.content import Content, ContentPart
+from meshmoe.api.prompt.content import Content, ContentPart, images_in, with_attached
 from meshmoe.api.prompt.reasoning import ON
 from meshmoe.api.prompt.request_body import GenerationFields, JsonSchemaFormat, read_request, tokens_max
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
@@ -58,6 +58,7 @@ class AnthropicMessage(msgspec.Struct, frozen=True):
 
     role: Literal["user", "assistant", "system"]
     content: Content
+    images: list[Any] | None = None
 
 
 class OfferedTool(msgspec.Struct, frozen=True):
@@ -204,19 +205,20 @@ def as_chat(body: MessagesBody) -> ChatBody:
 
 
 def _system(system: Content | None) -> list[ChatMessage]:
-    texts = [system or ""] if not isinstance(system, list) else [str(block.get("text") or "") for block in system]
-    # Claude Code puts a line for the accounting first. It is another one each time, so that the prompt had to be read
-    # anew from its beginning.
-    text = "\n\n".join(text for text in texts if text and not text.startswith("x-anthropic-billing-header:"))
-    return [ChatMessage("system", text)] if text else []
+    """Convert the ``system`` field to a message, with a blank line between its text blocks."""
+    if not isinstance(system, list):
+        return [ChatMessage("system", system)] if system else []
+    blocks = [block for block in system if block.get("text") != "" or images_in([block])]
+    return _plain(AnthropicMessage("system", blocks), 0)
 
 
 def _plain(said: AnthropicMessage, index: int) -> list[ChatMessage]:
     """A message; results of tools, which are the user's here, are messages of their own."""
-    if isinstance(said.content, str):
-        return [ChatMessage(said.role, said.content)] if said.content or said.role != "system" else []
+    blocks = with_attached(said.content, said.images) or said.content
+    if isinstance(blocks, str):
+        return [ChatMessage(said.role, blocks)] if blocks or said.role != "system" else []
     content, thoughts, calls, results = list[ContentPart](), list[str](), list[CalledTool](), list[ChatMessage]()
-    for at, block in enumerate(said.content):
+    for at, block in enumerate(blocks):
         kind, where = block.get("type"), f"messages[{index}].content[{at}]"
         if kind == "thinking":
             thoughts.append(str(block.get("thinking") or ""))
@@ -233,7 +235,7 @@ def _plain(said: AnthropicMessage, index: int) -> list[ChatMessage]:
     if said.role != "assistant":
         silent = results or said.role == "system"
         return results + ([ChatMessage(said.role, content)] if content or not silent else [])
-    return [ChatMessage("assistant", content, calls or None, reasoning_content="\n".join(thoughts) or None)]
+    return [ChatMessage("assistant", content, calls or None, reasoning_content="\n".join(thoughts) or None), *results]
 
 
 Json = dict[str, Any]

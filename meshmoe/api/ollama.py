@@ -27,7 +27,7 @@ from meshmoe.api.prompt.chat_template import (
     Tool,
     has_assistant_prefill,
 )
-from meshmoe.api.prompt.content import Content, ContentPart
+from meshmoe.api.prompt.content import without_billing_line
 from meshmoe.api.prompt.reasoning import ON
 from meshmoe.api.prompt.request_body import (
     TOP_LOGPROBS_MAX,
@@ -115,6 +115,8 @@ async def version(_request: Request) -> JsonResponse:
 async def tags(request: Request) -> JsonResponse:
     """Answer ``GET /api/tags``."""
     service: Node = request.app.state.service
+    if service.status().model is None:  # `ollama list` crashes on a model without a digest
+        service.require_ready()
     names = (service.model_name, *service.model_aliases)
     return JsonResponse({"models": [{**_model(service), "name": name, "model": name} for name in names]})
 
@@ -201,10 +203,14 @@ async def generate(request: Request) -> ASGIApp:
         raise unsupported("template", "the model's own is used; send raw: true and a prompt that has its form")
     if body.raw and body.context:
         raise unsupported("context", "it cannot be had together with raw")
+    if body.images and (body.raw or not service.tokenizer.chat_template):
+        why = "send the request without raw" if body.raw else "this model has none"
+        raise unsupported("images", f"images are placed in the prompt by the chat template: {why}")
     if body.prompt and (body.raw or not service.tokenizer.chat_template):
-        return await _continue(request, body, "\n\n".join(filter(None, (body.system, body.prompt))))
+        instructions = str(without_billing_line(body.system or ""))
+        return await _continue(request, body, "\n\n".join(filter(None, (instructions, body.prompt))))
     system = [ChatMessage("system", body.system)] if body.system else []
-    asked = [ChatMessage("user", _content(body.prompt, body.images))] if body.prompt or body.images else []
+    asked = [ChatMessage("user", body.prompt or "", images=body.images)] if body.prompt or body.images else []
     return await _answer(request, body, system + asked if asked else [])
 
 
@@ -290,22 +296,15 @@ def _plain(messages: list[Message]) -> list[ChatMessage]:
         plain.append(
             ChatMessage(
                 role,
-                _content(message.content, message.images),
+                message.content or "",
                 calls or None,
                 tool_call_id=answered and answered[2],
                 name=message.tool_name,
                 reasoning_content=message.thinking,
+                images=message.images,
             )
         )
     return plain
-
-
-def _content(text: str | None, images: list[Any] | None) -> Content:
-    """A text with its pictures."""
-    if not images:
-        return text or ""
-    parts: list[ContentPart] = [{"type": "image", "source": {"type": "base64", "data": each}} for each in images]
-    return [{"type": "text", "text": text or ""}, *parts]
 
 
 class OllamaDialect(Dialect):

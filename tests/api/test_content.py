@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import base64
+import json
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 
-from tests.api.chatting import ChattingService
+from meshmoe.api.prompt.chat_template import ChatBody, ChatImages, ChatMessage, render_chat
+from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
+from meshmoe.lab.models.tiny import byte_tokenizer
+from meshmoe.model.vision.encoder import PreparedImage
+from tests.api.chatting import ChattingService, chat_tokenizer
 from tests.api.serving import Served
 
 PNG = "iVBORw0KGgoAAAANSUhEUgAAAAEAAAABCAYAAAAfFcSJAAAADUlEQVR42mNk+M9QDwADhgGAWjR9awAAAABJRU5ErkJggg=="
@@ -141,6 +147,83 @@ def test_documents_that_are_text(chatty: Served, path: str, part: dict[str, Any]
 def test_what_is_no_text_is_refused(chatty: Served, part: dict[str, Any]) -> None:
     answer = ask(chatty, "/v1/chat/completions", {"role": "user", "content": [part]})
     assert answer.json()["error"]["param"] == "messages[0].content"
+
+
+BILLING = "x-anthropic-billing-header: cc_version=2.1.0.f3; cc_entrypoint=cli; cch=1a2b3;"
+RULES = "Never delete a file."
+
+
+@pytest.mark.parametrize(
+    ("blocks", "kept"),
+    [
+        ([f"{BILLING}\n{RULES}"], RULES),
+        ([f"{BILLING}\r\n\r\n{RULES}"], RULES),
+        ([f"{BILLING}{RULES}"], RULES),
+        ([f"{BILLING} {RULES}"], RULES),
+        ([f" {BILLING.title()}\n{RULES}"], RULES),
+        ([f"Be brief.\n{BILLING}\n{RULES}"], f"Be brief.\n{RULES}"),
+        ([BILLING, RULES], RULES),
+        ([BILLING], None),
+        ([f"Explain {BILLING}"], f"Explain {BILLING}"),
+    ],
+)
+def test_only_the_billing_line_is_removed(chatty: Served, blocks: list[str], kept: str | None) -> None:
+    system = f"<|im_start|>system\n{kept}<|im_end|>\n" if kept else ""
+    expected = f"{system}<|im_start|>user\nAnd now?<|im_end|>\n<|im_start|>assistant\n"
+    text, parts = "\n".join(blocks), [{"type": "text", "text": block} for block in blocks]
+    for content in (text, parts):
+        assert read(chatty, "/v1/messages", USER, system=content) == expected
+        assert read(chatty, "/v1/chat/completions", {"role": "developer", "content": content}, USER) == expected
+        for path in PICTURES:
+            assert read(chatty, path, {"role": "system", "content": content}, USER) == expected
+    assert read(chatty, "/v1/responses", USER, instructions=text) == expected
+    assert read(chatty, "/api/chat", {"role": "system", "content": text}, USER) == expected
+    assert read(chatty, "/api/generate", system=text, prompt="And now?") == expected
+    raw = read(chatty, "/api/generate", system=text, prompt="And now?", raw=True)
+    assert raw.removeprefix("<s>") == (f"{kept}\n\nAnd now?" if kept else "And now?")
+
+
+def test_a_user_may_quote_the_billing_line(chatty: Served) -> None:
+    assert BILLING in read(chatty, "/v1/messages", {"role": "user", "content": BILLING})
+
+
+def test_images_move_to_a_user_message_if_the_template_renders_them_nowhere_else() -> None:
+    tokenizer = byte_tokenizer()
+    tokenizer.chat_template = (
+        "{% for m in messages %}[{{ m.role }}]{% for p in m.content %}"
+        "{{ p.text if p.type == 'text' else '<img>' if m.role == 'user' else '' }}{% endfor %}{% endfor %}"
+    )
+    first, second = {"type": "image"}, {"type": "image"}
+    looks = {id(first): PreparedImage(b"", "<1>", 1, {}), id(second): PreparedImage(b"", "<2>", 1, {})}
+    messages = [
+        ChatMessage("user", "Draw."),
+        ChatMessage("assistant", [{"type": "text", "text": "Here."}, first]),
+        ChatMessage("tool", [second, {"type": "text", "text": "Saved."}]),
+    ]
+    prompt = render_chat(tokenizer, ChatBody(messages=messages), sight=ChatImages("", "<img>", looks))
+    assert prompt.text == "[user]Draw.[assistant]Here.[tool]Saved.[user]<1><2>"
+
+
+@pytest.mark.parametrize(("path", "more"), [("/api/chat", {}), ("/v1/responses", {"truncation": "auto"})])
+def test_a_truncated_chat_keeps_its_prefix_for_several_turns(chatty: Served, path: str, more: dict[str, str]) -> None:
+    chatty.service.context_tokens = 1024
+    system = {"role": "system", "content": RULES}
+    chat = [{"role": ("user", "assistant")[n % 2], "content": f"Message {n:03}."} for n in range(120)]
+    prompts = [read(chatty, path, system, *chat[: 2 * turn + 1], **more) for turn in range(30, 55)]
+    assert sum(not later.startswith(earlier) for earlier, later in pairwise(prompts)) == 3
+    assert all(RULES in prompt for prompt in prompts)
+    assert all(1024 / 3 <= len(request.prompt_ids) <= 1024 * 3 / 4 for request in chatty.service.requests)
+
+
+@pytest.mark.parametrize("value", ["</think>", "<tool_call>", "<think>a</think>", "<|im_start|>"])
+@pytest.mark.parametrize("reasoning", ["", "<think>Hm.</think>\n\n"])
+def test_a_json_answer_may_spell_a_marker(reasoning: str, value: str) -> None:
+    tokenizer, document = chat_tokenizer(), json.dumps({"mark": value})
+    for pieces in ([reasoning + document], list(reasoning + document)):
+        reader = MessageReader(tokenizer, tool_format_of(tokenizer), "", json_answer=True)
+        parts = reader.read_tokens(pieces) + reader.finish("", "stop")
+        assert "".join(part.content for part in parts) == document
+        assert "".join(part.reasoning for part in parts) == ("Hm." if reasoning else "")
 
 
 def test_a_refusal_is_text(chatty: Served) -> None:

@@ -13,6 +13,7 @@ import httpx
 import pytest
 
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, NotReadyError, OverloadedError
+from tests.api.scripted import ScriptedService
 from tests.api.serving import Served, events
 
 HELLO = [{"role": "user", "content": "hello"}]
@@ -362,3 +363,17 @@ def test_websockets_are_closed(served: Served) -> None:
             b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
         )
         assert b" 403" in raw.recv(65536).splitlines()[0]
+
+
+@pytest.mark.parametrize("path", ["/v1/models", "/v1/models/default", "/v1/models/edge-12m", "/api/tags", "/api/ps"])
+def test_a_starting_node_lists_no_model_without_a_name(
+    served: Served, service: ScriptedService, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status = service.status()
+    status.model = None
+    monkeypatch.setattr(service, "status", lambda: status)
+    service.model_name, service.not_ready = "", NotReadyError("node a is starting")
+    with served.client() as client:
+        answer = client.get(path)
+    assert (answer.status_code, answer.headers["retry-after"]) == (503, "5")
+    assert "node a is starting" in answer.text

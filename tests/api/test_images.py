@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import io
+import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -21,6 +22,7 @@ from meshmoe.engine.engine import Engine, open_engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder
 from meshmoe.node.instance.vision import VisionService
 from tests.api.engine_service import EngineService
 from tests.api.serving import Served
@@ -158,13 +160,23 @@ def test_ollamas_package(served: Served) -> None:
     assert client.generate("default", "And now?", context=first.context, options=options).eval_count == COUNT
 
 
-def test_what_cannot_be_seen_is_refused_once(served: Served, whole: tuple[Path, Ask]) -> None:
+@pytest.fixture
+def unlisted_url() -> Iterator[str]:
+    """The URL of a port that this test owns and that the node was not told to fetch from."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield f"http://127.0.0.1:{listener.getsockname()[1]}/a.png"
+
+
+def test_what_cannot_be_seen_is_refused_once(served: Served, unlisted_url: str, tmp_path: Path) -> None:
+    noise(1).save(tmp_path / "a.png")
     for address, why in [
-        ("https://example.org/a.png", "not fetched"),
-        ("file:///etc/passwd", "not fetched"),
+        (unlisted_url, "not fetched"),
+        ((tmp_path / "a.png").as_uri(), "not fetched"),
         ("data:image/png;base64,AAAA", "cannot be read"),
-        ("data:image/png;base64,A", "no base64"),
-        ("", "neither a file"),
+        ("data:image/png;base64,A", "not valid base64"),
+        (f"{tmp_path.as_uri()}/a%00b", "URL is not valid"),
+        ("file://[", "URL is not valid"),
+        ("", "neither data nor a URL"),
     ]:
         broken = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": address}}]}
         with served.client() as client:
@@ -177,7 +189,102 @@ def test_what_cannot_be_seen_is_refused_once(served: Served, whole: tuple[Path, 
     many = shown(*[noise(1)] * 33)
     with served.client() as client:
         answer = client.post("/v1/chat/completions", json={"messages": [many], **MORE})
-    assert "at most 32 pictures" in answer.text
+    assert "at most 32 images" in answer.text
+
+
+def prompt_tokens(served: Served, path: str, **body: Any) -> int:
+    with served.client() as client:
+        answer = client.post(path, json={**body, "max_tokens": 1})
+    assert answer.status_code == 200, answer.text
+    found = answer.json()
+    return int(found["usage"]["prompt_tokens"] if "usage" in found else found["input_tokens"])
+
+
+IMAGE = noise(9)
+PART = {"type": "image_url", "image_url": {"url": url(IMAGE)}}
+QUESTION = {"type": "text", "text": SEE}
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        {"content": [QUESTION, {**PART, "text": ""}]},
+        {"content": [{**QUESTION, "image_url": {"url": ""}}, PART]},
+        {"content": [QUESTION, {"image_url": url(IMAGE)}]},
+        {"content": [QUESTION, {"type": "image", "url": url(IMAGE)}]},
+        {"content": [QUESTION, {"type": "image", "data": encoded(IMAGE), "mimeType": "image/png"}]},
+        {"content": [QUESTION, {"type": "file", "file": {"filename": "a.png", "file_data": url(IMAGE)}}]},
+        {"content": [QUESTION, {"type": "computer_screenshot", "image_url": url(IMAGE)}]},
+        {"content": SEE, "images": [encoded(IMAGE).replace("+", "-").replace("/", "_").rstrip("=")]},
+        {"content": SEE, "images": [PART]},
+    ],
+    ids=lambda message: str(message)[:90],
+)
+def test_every_spelling_of_an_image_is_read(served: Served, message: dict[str, Any]) -> None:
+    assert (
+        chat(served, {"role": "user", **message})[0] == chat(served, {"role": "user", "content": [QUESTION, PART]})[0]
+    )
+
+
+def test_images_outside_user_messages_are_read(served: Served) -> None:
+    user, path = {"role": "user", "content": SEE}, "/v1/chat/completions"
+    tokens = prompt_tokens(served, path, messages=[shown(IMAGE)]) - prompt_tokens(served, path, messages=[shown()])
+
+    def counts(*image: dict[str, Any]) -> list[int]:
+        parts = [*image, QUESTION]
+        made = [{"type": "image_generation_call", "result": encoded(IMAGE)}] if image else []
+        return [
+            prompt_tokens(served, path, messages=[{"role": "system", "content": parts}, user]),
+            prompt_tokens(served, path, messages=[user, {"role": "assistant", "content": parts}, user]),
+            prompt_tokens(served, "/v1/messages/count_tokens", system=parts, messages=[user]),
+            prompt_tokens(
+                served, "/v1/responses/input_tokens", input=[user, *made, {**user, "role": "assistant"}, user]
+            ),
+        ]
+
+    assert counts({"type": "image", "source": {"data": encoded(IMAGE)}}) == [count + tokens for count in counts()]
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "field"),
+    [
+        ("/api/generate", {"prompt": SEE, "raw": True, "images": [encoded(IMAGE)]}, "images"),
+        ("/api/chat", {"messages": [{"role": "user", "content": SEE}], "images": [encoded(IMAGE)]}, "images"),
+        ("/v1/completions", {"prompt": SEE, "images": [encoded(IMAGE)]}, "images"),
+        ("/v1/completions", {"prompt": SEE, "image_data": [{"data": encoded(IMAGE), "id": 1}]}, "image_data"),
+        ("/v1/completions", {"prompt": SEE, "multi_modal_data": {"image": url(IMAGE)}}, "multi_modal_data"),
+        ("/v1/responses", {"input": [{"type": "input_image", "image_url": url(IMAGE)}]}, "input[0].type"),
+        (
+            "/v1/responses",
+            {"input": [{"content": [{"type": "input_file", "filename": "a.png", "file_id": "file-1"}]}]},
+            "messages[0].content",
+        ),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_an_image_that_has_no_place_is_refused(served: Served, path: str, body: dict[str, Any], field: str) -> None:
+    with served.client() as client:
+        answer = client.post(path, json=body)
+    error = answer.json()["error"]
+    assert answer.status_code == 400
+    assert (error if isinstance(error, str) else error["message"]).startswith(field)
+
+
+def test_images_beyond_the_context_are_never_decoded(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    decoded: list[int] = []
+    look = VisionEncoder.look
+
+    def counted(encoder: VisionEncoder, data: bytes) -> PreparedImage:
+        prepared = look(encoder, data)
+        decoded.append(prepared.row_count)
+        return prepared
+
+    monkeypatch.setattr(VisionEncoder, "look", counted)
+    messages = [shown(noise(100 + seed, 8, 8)) for seed in range(80)]
+    with served.client() as client:
+        error = client.post("/v1/chat/completions", json={"messages": messages, **MORE}).json()["error"]
+    assert error["code"] == "context_length_exceeded"
+    assert sum(decoded[:-1]) < 1024 <= sum(decoded)
 
 
 def test_who_writes_a_mark_shows_no_image(served: Served, whole: tuple[Path, Ask]) -> None:

@@ -29,6 +29,7 @@ from meshmoe.node.status import NodeStatus
 async def list_models(request: Request) -> JsonResponse:
     """Answer ``GET /v1/models``."""
     service: Node = request.app.state.service
+    require_model(service, None)
     names = (service.model_name, *service.model_aliases)
     page = {"first_id": names[0], "last_id": names[-1], "has_more": False} if _is_anthropics(request) else {}
     return JsonResponse({"object": "list", "data": [_model(request, name) for name in names], **page})
@@ -57,7 +58,8 @@ def _model(request: Request, name: str) -> dict[str, Any]:
         # Only where it is so: clients then ask it to answer, and a base model to go on with a text.
         taught_to_chat = {"chat_template": True} if service.tokenizer.chat_template else {}
         sampling = {"sampling": service.sampling} if service.sampling else {}
-        sees = {"pictures": True} if service.vision is not None and not service.vision.unsupported_reason else {}
+        takes_images = service.vision is not None and not service.vision.unsupported_reason
+        sees = {"images": True, "pictures": True} if takes_images else {}  # "pictures" is the older name
         own = {"context_tokens": (tokens := service.context_tokens), **taught_to_chat, **sees, **sampling}
         # Programs read where the context ends as vLLM and as llama.cpp tell it.
         if _is_anthropics(request):

@@ -12,31 +12,26 @@ import string
 from collections.abc import Container, Sequence
 from typing import Any
 
-import trio
 from msgspec import UNSET
 from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.errors import unsupported, wrong
+from meshmoe.api.errors import unsupported
 from meshmoe.api.openai.completions import ChoicesDialect, ChoiceShape, token_bytes
+from meshmoe.api.prompt.chat_encoder import ANSWER_SHARE as ANSWER_SHARE
+from meshmoe.api.prompt.chat_encoder import IMAGES_MAX as IMAGES_MAX
+from meshmoe.api.prompt.chat_encoder import encode_chat
 from meshmoe.api.prompt.chat_template import (
     ChatBody,
-    ChatImages,
-    ChatMessage,
     CustomTool,
     NamedToolChoice,
-    Prompt,
     allowed,
-    last_user_message,
     offered,
-    render_chat,
     settled,
 )
-from meshmoe.api.prompt.content import ContentPart, images_in
 from meshmoe.api.prompt.control_tokens import without_escapes
 from meshmoe.api.prompt.grammar import grammar
-from meshmoe.api.prompt.image_files import image_file
 from meshmoe.api.prompt.request_body import PromptEncoder, read_request, sampling_params, schema_of, tokens_max
 from meshmoe.api.response_types import (
     AssistantMessage,
@@ -52,18 +47,10 @@ from meshmoe.api.response_types import (
 )
 from meshmoe.api.streaming import respond
 from meshmoe.api.tools.model_formats import MessageReader, Part, ToolCall, structural_tokens, tool_format_of
-from meshmoe.core.errors import MeshmoeError, RequestError
+from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.engine.sampling.detokenizer import special_tokens, token_text
-from meshmoe.model.vision.encoder import BLIND
-from meshmoe.node.instance.vision import VisionService
 from meshmoe.node.node import Node
-
-ANSWER_SHARE = 0.25
-"""Of the context that is left for the answer where old messages are left out."""
-
-IMAGES_MAX = 32
-"""In one message."""
 
 _ID_CHARS = string.ascii_letters + string.digits
 
@@ -123,7 +110,7 @@ async def ask(
         RequestError: The chat cannot be answered as it was asked for; the field is named.
     """
     tokenizer, body = service.tokenizer, settled(body)
-    prompt, ids = await _read(service, encoder, body, truncate, context)
+    prompt, ids = await encode_chat(service, encoder, body, truncate, context)
     form = tool_format_of(tokenizer)
     own_template = getattr(tokenizer, "response_template", None) is not None
     tools, callable_tools = offered(body), allowed(body)
@@ -131,12 +118,13 @@ async def ask(
         raise unsupported("tools", "this model calls tools in a way that is not known here")
     named = isinstance(body.tool_choice, NamedToolChoice)
     one_call = named or body.parallel_tool_calls is False
+    schema = schema_of(body)
     follows = grammar(
         tokenizer,
         form,
         without_escapes(prompt.opening),
         callable_tools,
-        schema_of(body),
+        schema,
         required=named or body.tool_choice == "required",
         one_call=one_call,
     )
@@ -173,84 +161,11 @@ async def ask(
             going_on=bool(body.continue_final_message),
             one_call=one_call,
             special_tokens=special_tokens(tokenizer, marks) if marks else None,
+            json_answer=schema is not None,
         )
         for _ in generations
     ]
     return generations, readers
-
-
-_SAID = "what was said before"
-"""Stands for the answer at the end of a context, so that the template writes what comes between it and the rest."""
-
-
-async def _file_of(image: ContentPart, vision: VisionService) -> bytes:
-    return await trio.to_thread.run_sync(image_file, image, vision.places, abandon_on_cancel=True)
-
-
-async def _look(vision: VisionService | None, messages: Sequence[ChatMessage], new: int | None) -> ChatImages:
-    """What the model sees of a chat.
-
-    Args:
-        eyes: The node's.
-        messages: The chat.
-        new: Which of them somebody has just written, who is told what is wrong with its pictures.
-
-    Raises:
-        MeshmoeError: One of these cannot be read.
-    """
-    images = [(at, one) for at, message in enumerate(messages) for one in images_in(message.content)]
-    if vision is None or vision.unsupported_reason or not images:
-        return ChatImages(BLIND if vision is None else vision.unsupported_reason)
-    if sum(at == new for at, _ in images) > IMAGES_MAX:
-        raise wrong(f"messages[{new}].content", f"at most {IMAGES_MAX} pictures in a message are read")
-    looks = {}
-    for at, image in images:
-        try:
-            looks[id(image)] = await vision.look(await _file_of(image, vision))
-        except MeshmoeError as error:
-            if at == new and isinstance(error, RequestError):
-                raise wrong(f"messages[{at}].content", str(error)) from None
-            if at == new:
-                raise
-    return ChatImages("", await vision.mark() if looks else "", looks)
-
-
-async def _read(
-    service: Node, encoder: PromptEncoder, body: ChatBody, truncate: bool, context: Sequence[int]
-) -> tuple[Prompt, tuple[int, ...]]:
-    """The chat as text and as token ids; the arguments are those of `ask`."""
-    new = last_user_message(body.messages)
-    told = new is not None and encoder.refusals.were_sent_before(body.messages[new].content)
-    sight = await _look(service.vision, body.messages, None if told else new)
-    if context:
-        before = [ChatMessage("user", "?"), ChatMessage("assistant", _SAID)]
-        prompt = render_chat(service.tokenizer, replace(body, messages=before + body.messages), told=told, sight=sight)
-        text = prompt.text.partition(_SAID)[2] or prompt.text
-        ids = await encoder.encode(text, special_tokens=False, param="prompt")
-        return prompt, encoder.check_ids([*context, *ids])
-
-    async def read(begin: int) -> tuple[Prompt, tuple[int, ...]]:
-        system = [message for message in body.messages[:begin] if message.role in ("system", "developer")]
-        shown = replace(body, messages=system + body.messages[begin:])
-        prompt = render_chat(service.tokenizer, shown, told=told, sight=sight)
-        # A template writes the special tokens out; the transcript for base models is plain text and wants them added.
-        return prompt, await encoder.encode(prompt.text, special_tokens=bool(prompt.stops), param="messages")
-
-    turns = [at for at, message in enumerate(body.messages) if message.role == "user"][1:] if truncate else []
-    try:
-        return await read(0)
-    except RequestError as error:
-        if error.code != "context_length_exceeded" or not turns:
-            raise
-    while len(turns) > 1:
-        middle = (len(turns) - 1) // 2
-        try:
-            _, ids = await read(turns[middle])
-            fits = len(ids) <= service.context_tokens * (1 - ANSWER_SHARE)
-        except RequestError:
-            fits = False
-        turns = turns[: middle + 1] if fits else turns[middle + 1 :]
-    return await read(turns[0])
 
 
 class ChatShape(ChoiceShape):

@@ -25,7 +25,7 @@ from meshmoe.api.prompt.chat_template import (
     ToolName,
 )
 from meshmoe.api.prompt.client_tools import openai_tool
-from meshmoe.api.prompt.content import Content, ContentPart
+from meshmoe.api.prompt.content import Content, ContentPart, with_attached
 from meshmoe.api.prompt.request_body import (
     GenerationFields,
     JsonObjectFormat,
@@ -58,6 +58,8 @@ class Item(msgspec.Struct, frozen=True, omit_defaults=True):
     outputs: Any = None
     results: Any = None
     tools: Any = None
+    result: Any = None
+    images: list[Any] | None = None
 
 
 class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -279,15 +281,19 @@ def _messages(instructions: str | None, items: list[Item]) -> list[ChatMessage]:
         elif kind == "message" and item.role == "assistant":
             if turn.keys() - {"reasoning_content"}:
                 end_turn()
-            turn["content"] = item.content
+            turn["content"] = with_attached(item.content, item.images)
         elif kind == "message":
             end_turn()
-            messages.append(ChatMessage(item.role, item.content))
+            messages.append(ChatMessage(item.role, item.content, images=item.images))
         elif kind.endswith("_output"):
             end_turn()
             messages.append(ChatMessage("tool", _output(item), tool_call_id=item.call_id or item.id))
         elif kind.endswith("_call") and item.call_id:  # else a host has run it
             turn.setdefault("tool_calls", []).append(CalledTool(_called(item), item.call_id))
+        elif kind == "image_generation_call" and item.result:
+            found.append({"type": "image", "data": item.result})
+        elif kind in _CONTENT_PARTS:
+            raise wrong(f"input[{index}].type", f"{kind!r} is a content part: put it in the content of a message")
         elif kind in _REQUESTS:
             raise unsupported(f"input[{index}].type", f"{kind!r} is not known here")
         elif kind not in _WITH_TOOLS:
@@ -295,6 +301,8 @@ def _messages(instructions: str | None, items: list[Item]) -> list[ChatMessage]:
     end_turn()
     return messages
 
+
+_CONTENT_PARTS = ("input_text", "input_image", "input_file", "input_audio", "text", "image", "image_url", "file")
 
 _REQUESTS = ("compaction_trigger",)
 """Items that ask for something else than an answer."""

@@ -24,8 +24,8 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from meshmoe.api.errors import unsupported, wrong
-from meshmoe.api.prompt.content import IMAGE, Content, ContentPart, text_of
-from meshmoe.api.prompt.control_tokens import said, with_images
+from meshmoe.api.prompt.content import IMAGE, Content, ContentPart, text_of, with_attached, without_billing_line
+from meshmoe.api.prompt.control_tokens import said, with_images, without_escapes
 from meshmoe.api.prompt.reasoning import reasoning_variables
 from meshmoe.api.prompt.request_body import TOP_LOGPROBS_MAX, GenerationFields
 from meshmoe.api.tools.model_formats import ToolCallFormat, template_of, tool_format_of
@@ -194,6 +194,7 @@ class ChatMessage(msgspec.Struct, frozen=True):
         reasoning: The same, under another name that is in use.
         refusal: What the assistant said in place of an answer.
         function_call: A call, as it was written before there were several.
+        images: Images attached as in Ollama's API. They are moved to the end of ``content``.
     """
 
     role: str
@@ -205,6 +206,13 @@ class ChatMessage(msgspec.Struct, frozen=True):
     reasoning: str | None = None
     refusal: str | None = None
     function_call: CalledFunction | None = None
+    images: list[Any] | None = None
+
+    def __post_init__(self) -> None:
+        """Move attached images into the content."""
+        if self.images:
+            msgspec.structs.force_setattr(self, "content", with_attached(self.content, self.images))
+            msgspec.structs.force_setattr(self, "images", None)
 
 
 class ChatBody(GenerationFields, kw_only=True):
@@ -288,6 +296,7 @@ def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: Ch
     new = None if told else last_user_message(body.messages)
     sight, images = sight or ChatImages(), list[PreparedImage]()
     messages = [_plain(message, i, names, sight, images, new=i == new) for i, message in enumerate(body.messages)]
+    messages = _without_emptied(messages, body.messages)
     going_on = bool(body.continue_final_message)
     if going_on and body.add_generation_prompt:
         raise unsupported("continue_final_message", "it cannot be had together with add_generation_prompt")
@@ -295,15 +304,24 @@ def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: Ch
         raise unsupported("continue_final_message", "the last message is not the assistant's")
     messages = [{**said(tokenizer, message, message["role"]), "role": message["role"]} for message in messages]
     tools = said(tokenizer, offered(body))
-    prompt = _written(tokenizer, body, messages, tools, going_on=going_on)
+    prompt = _written(tokenizer, body, messages, tools, sight.mark, going_on=going_on)
     if not images:
         return prompt
     text = with_images(prompt.text, sight.mark, [look.text for look in images])
     return prompt._replace(text=text, images=tuple(images))
 
 
+def _without_emptied(messages: Messages, originals: list[ChatMessage]) -> Messages:
+    """Drop system messages that held only the billing line, so that the template's default system prompt applies."""
+    return [
+        message
+        for message, original in zip(messages, originals, strict=True)
+        if message["role"] != "system" or message["content"] or not text_of(original.content or "", lambda *_: "")
+    ] or messages
+
+
 def _written(
-    tokenizer: Any, body: ChatBody, messages: Messages, tools: list[dict[str, Any]], *, going_on: bool
+    tokenizer: Any, body: ChatBody, messages: Messages, tools: list[dict[str, Any]], mark: str, *, going_on: bool
 ) -> Prompt:
     if not tokenizer.chat_template:
         return _transcript(messages, body, bool(tools))
@@ -315,11 +333,13 @@ def _written(
         messages = [_with_calls(message, form) for message in messages]
     options = {"tokenize": False, "tools": tools or None, **_variables(tokenizer, template, body)}
     if going_on:
-        text = _apply(tokenizer, messages, {**options, "continue_final_message": True})
-        before = _apply(tokenizer, messages[:-1], options) if len(messages) > 1 else ""
+        text = _apply(tokenizer, messages, {**options, "continue_final_message": True}, mark)
+        before = _apply(tokenizer, messages[:-1], options, mark) if len(messages) > 1 else ""
         return Prompt(text, text.removeprefix(before) if text.startswith(before) else messages[-1]["content"])
-    text = _apply(tokenizer, messages, {**options, "add_generation_prompt": body.add_generation_prompt is not False})
-    before = _apply(tokenizer, messages, {**options, "add_generation_prompt": False})
+    text = _apply(
+        tokenizer, messages, {**options, "add_generation_prompt": body.add_generation_prompt is not False}, mark
+    )
+    before = _apply(tokenizer, messages, {**options, "add_generation_prompt": False}, mark)
     return Prompt(text, text[len(before) :] if text.startswith(before) else text[-100:])
 
 
@@ -365,7 +385,7 @@ def _takes_parts_only(tokenizer: Any, template: str) -> bool:
         return False
 
 
-def _apply(tokenizer: Any, messages: Messages, options: dict[str, Any]) -> str:
+def _apply(tokenizer: Any, messages: Messages, options: dict[str, Any], mark: str) -> str:
     """The chat in the first of its versions that the template takes and tells in full."""
     refusal: Exception | None = None
     incomplete: str | None = None
@@ -378,14 +398,16 @@ def _apply(tokenizer: Any, messages: Messages, options: dict[str, Any]) -> str:
         except Exception as error:
             refusal = refusal or error
             continue
-        # Some leave a system message that is not the first one out, and say nothing.
-        if all(m["content"].strip() in text for m in version if m["role"] == "system"):
+        # Some templates silently drop a system message that is not the first one, or images outside user messages.
+        system = [part.strip() for m in version if m["role"] == "system" for part in m["content"].split(IMAGE)]
+        images = sum(m["content"].count(IMAGE) for m in version)
+        if all(part in text for part in system) and (not images or without_escapes(text).count(mark) == images):
             return text
         incomplete = incomplete or text
     if incomplete is not None:
         return incomplete
     if options["tools"] is None:  # which some go through all the same
-        return _apply(tokenizer, messages, {**options, "tools": []})
+        return _apply(tokenizer, messages, {**options, "tools": []}, mark)
     raise RequestError(f"messages: the model's chat template refuses them: {refusal}", param="messages") from refusal
 
 
@@ -395,13 +417,32 @@ def _versions(messages: Messages) -> Iterator[Messages]:
     A chat that went well once must go on, whatever was said in it, so these are all that templates are known to take.
     """
     seen: list[Messages] = []
-    for chat in (messages, _one_call_each(messages)):
+    moved = _images_from_user(messages)
+    for chat in (messages, _one_call_each(messages), moved, _one_call_each(moved)):
         for arranged in (chat, _system_first(chat), _merged(_system_first(chat)), _merged(chat, "system")):
             for arguments in (None, _as_text, _as_object):
                 version = arranged if arguments is None else [_with_arguments(each, arguments) for each in arranged]
                 if version not in seen:
                     seen.append(version)
                     yield version
+
+
+def _images_from_user(messages: Messages) -> Messages:
+    """Move the images of assistant and tool messages into a user message that follows, keeping their order.
+
+    Many templates render images only in user messages. Tool results stay directly after their calls.
+    """
+    moved: Messages = []
+    pending = ""
+    for message in messages:
+        if pending and message["role"] != "tool":
+            moved.append({"role": "user", "content": pending})
+            pending = ""
+        if message["role"] in ("assistant", "tool"):
+            pending += IMAGE * message["content"].count(IMAGE)
+            message = {**message, "content": message["content"].replace(IMAGE, "")}
+        moved.append(message)
+    return [*moved, {"role": "user", "content": pending}] if pending else moved
 
 
 def _one_call_each(messages: Messages) -> Messages:
@@ -570,8 +611,8 @@ def _text(message: ChatMessage, index: int, sight: ChatImages, images: list[Prep
         raise _refusal("it has no text", index, "content")
 
     def instead(kind: str, image: ContentPart | None) -> str:
-        if message.role == "assistant" and kind != "compaction":  # but for that, what a host's tools were asked
-            return ""
+        if message.role == "assistant" and image is None and kind != "compaction":
+            return ""  # a call of a server-side tool, whose result follows
         if (look := sight.looks.get(id(image))) is not None:
             images.append(look)
             return IMAGE
@@ -581,7 +622,8 @@ def _text(message: ChatMessage, index: int, sight: ChatImages, images: list[Prep
         # The conversation has to go on after it.
         return f"[{kind}: it cannot be read]" if image and not sight.unsupported_reason else f"[{kind}: {BLIND} only]"
 
-    return text_of(message.content, instead)
+    is_system = _ROLES[message.role] == "system"
+    return text_of(without_billing_line(message.content) if is_system else message.content, instead)
 
 
 def _refusal(what: str, index: int, field: str) -> RequestError:

@@ -1,13 +1,14 @@
-"""What a message says: a text, or parts, of which every API has types of its own.
+"""Reads the content of a message: a string, or a list of parts whose types differ from API to API.
 
-All dialects hand the parts on as they came, and `text_of` is the one place where they are read. A text can stand in a
-part under several names, and deep inside: a document is one, and so is what a host's own tools have found, in a session
-that a hosted model has begun.
+Every API passes the parts on unchanged, and `text_of` is the only place that reads them. A part can hold text under
+several field names and at any depth. Documents do, and so do the results of server-side tools in a conversation that a
+hosted model started.
 """
 
 from __future__ import annotations
 
 import base64
+import re
 from collections import OrderedDict
 from collections.abc import Callable
 from hashlib import sha256
@@ -39,45 +40,82 @@ _TEXTS = (
     "stdout",
     "stderr",
 )
-"""Fields that are text, or have some inside, in the order in which they are told."""
+"""Fields that are text or contain text, in the order in which they appear in the prompt."""
 
+_PAYLOADS = ("data", "file_id", "file_url", "input_audio", "audio_url", "video_url", "image_embeds")
+"""Fields that carry or refer to something that cannot be read here."""
 
 IMAGE = "\ufdd0"
-"""Stands for a picture in a text: a code point that is no character, and for use within a program. Who types it is not
-heard."""
+"""Placeholder for an image in a message's text. It is a Unicode noncharacter, and is removed from user input."""
 
 
 def text_of(content: Content, instead: Callable[[str, ContentPart | None], str]) -> str:
-    """The text of a message.
+    """Return the text of a message.
 
     Args:
-        content: What it says.
-        instead: Tells what to read in place of something that is no text, from the type of its part, and from the
-            picture if it is one; it may refuse it.
+        content: The message's content.
+        instead: Returns the replacement for anything that is not text, or raises to refuse it. It is called with the
+            type of the part, and with the image if it is one.
     """
     if isinstance(content, str):
         return content.replace(IMAGE, "")
-    said, apart = "", False
+    result, after_block = "", False
     for part in content:
-        kind = str(part.get("type"))
-        if isinstance(text := part.get("text"), str):
-            text, lines = text.replace(IMAGE, ""), False
+        kind, found = str(part.get("type")), _texts(part)
+        if isinstance(text := part.get("text"), str) and all(isinstance(each, str) for each in found):
+            text, is_block = text.replace(IMAGE, ""), False
         else:
-            found = _texts(part)
-            lines = any(each and isinstance(each, str) for each in found)
-            told = (each.replace(IMAGE, "") if isinstance(each, str) else instead(kind, each) for each in found)
-            text = "\n".join(filter(None, told))
+            is_block = any(each and isinstance(each, str) for each in found)
+            pieces = (each.replace(IMAGE, "") if isinstance(each, str) else instead(kind, each) for each in found)
+            text = "\n".join(filter(None, pieces))
         if text:
-            said += "\n" * ((apart or lines) and said[-1:] not in ("", "\n")) + text
-            apart = lines
-    return said
+            result += "\n" * ((after_block or is_block) and result[-1:] not in ("", "\n")) + text
+            after_block = is_block
+    return result
+
+
+def with_attached(content: Content | None, images: list[Any] | None) -> Content | None:
+    """Append the ``images`` field of a message to its content.
+
+    Ollama puts base64 strings into that field and OpenRouter puts content parts. Clients send both to other APIs too.
+    """
+    if not images:
+        return content
+    parts = content if isinstance(content, list) else [{"type": "text", "text": content or ""}]
+    return [*parts, *({"type": "image", "source": each} for each in images)]
+
+
+_BILLING_LINE = re.compile(
+    r"^[ \t]*x-anthropic-billing-header:(?:(?:[ \t]*[\w-]+=[^;\s]*;?)+[ \t]*|.*)[\r\n]*", re.IGNORECASE | re.MULTILINE
+)
+"""The match ends after the last ``name=value;`` pair, because some gateways join text blocks without a newline."""
+
+
+def without_billing_line(content: Content) -> Content:
+    """Remove Claude Code's ``x-anthropic-billing-header`` line from a system message, and keep everything else.
+
+    The line differs in every request and comes first in the prompt, so it would defeat prefix caching.
+    """
+    if isinstance(content, str):
+        return _BILLING_LINE.sub("", content)
+    kept: list[ContentPart] = []
+    after_line = False
+    for part in content:
+        text = part.get("text")
+        if isinstance(text, str) and not images_in([part]):
+            rest = _BILLING_LINE.sub("", text.lstrip("\r\n") if after_line else text)
+            after_line = not rest and (after_line or bool(text))
+            kept += [{**part, "text": rest}] if rest else []
+        else:
+            kept.append(part)
+    return kept
 
 
 _IMAGES = ("image", "image_url", "input_image")
 
 
 def images_in(content: Content | None) -> list[ContentPart]:
-    """The pictures of a message, in their order."""
+    """Return the images of a message, in order."""
     parts = content if isinstance(content, list) else ()
     return [each for part in parts for each in _texts(part) if isinstance(each, dict)]
 
@@ -86,14 +124,17 @@ REFUSALS_MAX = 1000
 
 
 class Refusals:
-    """Remembers what was refused. Some programs, Claude Code among them, send it again with what is said next, as one
-    message, and would be refused for ever."""
+    """Remembers content that was refused, so that it is refused only once.
+
+    Some clients, including Claude Code, merge a refused message with the user's next one and send both. Without this
+    class, every later request of that conversation would be refused too.
+    """
 
     def __init__(self) -> None:
         self._lengths: OrderedDict[bytes, int] = OrderedDict()
 
     def were_sent_before(self, content: Content | None) -> bool:
-        """Whether all that is no text in a message was there before, when the message had less text."""
+        """Return whether every non-text part of a message was sent before, in a message with less text."""
         if not isinstance(content, list):
             return False
         length = len(text_of(content, lambda *_: ""))
@@ -103,32 +144,50 @@ class Refusals:
             if not all(isinstance(each, str) for each in _texts(part))
         ]
         digests = [sha256(msgspec.json.encode(part)).digest() for part in unread]
-        told = [self._lengths.setdefault(digest, length) < length for digest in digests]
+        seen = [self._lengths.setdefault(digest, length) < length for digest in digests]
         while len(self._lengths) > REFUSALS_MAX:
             self._lengths.popitem(last=False)
-        return bool(told) and all(told)
+        return bool(seen) and all(seen)
 
 
 def _texts(value: Any) -> list[str | ContentPart | None]:
-    """All texts in a part, and its pictures; None stands for what is neither."""
+    """Return all strings and images in a part. None stands for anything else."""
     if isinstance(value, str):
         return [value]
     if isinstance(value, list):
         return [text for each in value for text in _texts(each)]
-    if isinstance(value, dict) and value.get("type") in _IMAGES:
-        return [value]
+    if isinstance(value, dict) and _is_image(value):
+        # Clients with one struct for all kinds of part send a text field beside the image.
+        return [caption, value] if isinstance(caption := value.get("text"), str) and caption else [value]
     if not isinstance(value, dict) or value.get("type") == "url":
         return [None]
     found = [text for name in _TEXTS if value.get(name) is not None for text in _texts(value[name])]
     if value.get("type") == "text" and isinstance(value.get("data"), str):
         found.append(value["data"])
-    if isinstance(value.get("file_data"), str):
+    elif value.get("file_data") and isinstance(value["file_data"], str):
         found.append(_text_file(value["file_data"]))
+    elif any(_is_set(value.get(name)) for name in _PAYLOADS):
+        found.append(None)
     return found or [None]
 
 
+def _is_image(part: ContentPart) -> bool:
+    """Return whether a part is an image, either by its type or because it carries one under another type."""
+    if part.get("type") in _IMAGES or _is_set(part.get("image_url")) or _is_set(part.get("image")):
+        return True
+    files = (part.get(name) for name in ("url", "data", "file_data"))
+    return any(
+        isinstance(file, str) and file[:11].lower() == "data:image/" and "svg" not in file[:16] for file in files
+    )
+
+
+def _is_set(value: Any) -> bool:
+    """Return whether a field has content. Some clients send unused fields as empty structs, such as ``{"url": ""}``."""
+    return any(value.values()) if isinstance(value, dict) else bool(value)
+
+
 def _text_file(data: str) -> str | None:
-    """The text in a file's base64, which may be a data URL; None if the file is no text."""
+    """Decode a file given as base64 or as a data URL. Returns None if it is not a text file."""
     try:
         decoded = base64.b64decode(data.rpartition(",")[2])
         text = decode_text(decoded)

@@ -23,6 +23,8 @@ _SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator
 _ANY_OBJECT: dict[str, Any] = {"type": "object"}
 _NESTED_MAX = 4
 """Lists and objects within each other that are written element by element; a schema may refer to itself."""
+_SPACES_MAX = 16
+"""Whitespace characters allowed after the reasoning. Without a limit, a weak model could generate them forever."""
 _GEMMA_QUOTE = '<|"|>'
 _GEMMA_VALUES = r"""
 value: quoted | number | boolean | null | array | object
@@ -144,7 +146,7 @@ class _Lark:
         begin, end = self._form.thoughts
         if begin.strip() not in opening and not self._reasons:
             return ""
-        rest = f"{self.up_to(end)} {self.text(self._form.after_thoughts)} /\\s+/?"
+        rest = f"{self.up_to(end)} {self.text(self._form.after_thoughts)} /\\s{{1,{_SPACES_MAX}}}/?"
         if begin.strip() in opening:
             return "" if end in opening[opening.rindex(begin.strip()) :] else rest
         return "" if end in opening else f"({self.text(begin)} {rest})?"

@@ -9,6 +9,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 from time import monotonic
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 import httpx
@@ -24,6 +25,9 @@ FETCH_S_MAX = 60.0
 """For all of it."""
 
 _SEND = "send the file itself, as a data: URL in base64"
+
+_FILE_FIELDS = ("image_url", "source", "image", "url", "data", "file_data")
+"""Fields that hold an image's data or URL, or an object that does."""
 
 
 def parse_image_source(text: str) -> str:
@@ -56,17 +60,21 @@ def image_file(image: ContentPart, places: Sequence[str] = ()) -> bytes:
     Raises:
         RequestError: It was not sent along, and is not to be had from there.
     """
-    found = image.get("image_url") or image.get("source") or image.get("image")
-    if isinstance(found, dict):
-        found = found.get("url") or found.get("data")
+    found: Any = image
+    while isinstance(found, dict):
+        found = next(filter(None, map(found.get, _FILE_FIELDS)), None)
     if not isinstance(found, str):
-        raise RequestError(f"a picture has neither a file nor an address: {_SEND}")
+        raise RequestError(f"an image has neither data nor a URL: {_SEND}")
     if re.match(r"(?!data:)[a-z]+:", found, re.IGNORECASE):
-        return _file(found, places) if found[:5].lower() == "file:" else _fetched(found, places)
+        try:
+            return _file(found, places) if found[:5].lower() == "file:" else _fetched(found, places)
+        except (ValueError, RuntimeError):  # a NUL byte, a malformed host name, a loop of symbolic links
+            raise RequestError(f"an image's URL is not valid: {_SEND}") from None
     try:
-        return base64.b64decode(unquote(found.rpartition(",")[2]))
+        # The padding may be missing, and the alphabet may be the URL-safe one.
+        return base64.urlsafe_b64decode(unquote(found.rpartition(",")[2]) + "==")
     except ValueError:
-        raise RequestError(f"a picture is no base64: {_SEND}") from None
+        raise RequestError(f"an image is not valid base64: {_SEND}") from None
 
 
 def _refused() -> RequestError:

@@ -145,7 +145,10 @@ def require_model(service: Node, name: str | None) -> None:
 
     Raises:
         RequestError: It does not.
+        MeshmoeError: The node is starting and has no model yet.
     """
+    if not service.model_name:
+        service.require_ready()
     names = ("default", service.model_name, *service.model_aliases)
     if name and name not in names and name.removesuffix(":latest") not in names:
         raise RequestError(
@@ -277,6 +280,7 @@ _REFUSED: dict[str, tuple[Any, ...]] = {
     "guided_json": ("send response_format",),
     "guided_regex": ("", ""),
     "logprob_token_ids": ("",),
+    "multi_modal_data": ("put images in a chat message", {}),
     "previous_input_messages": ("", []),
     "previous_response": ("",),
     "prompt_embeds": ("",),
@@ -294,6 +298,7 @@ _REFUSED: dict[str, tuple[Any, ...]] = {
     "extra_params": ("send them beside the other fields", {}),
     "grammar": ("send response_format", ""),
     "json_schema": ("send response_format",),
+    "image_data": ("put images in a chat message", []),
     "lora": ("", []),
     "min_keep": ("", 0),
     "mirostat": ("", 0),
@@ -316,6 +321,7 @@ _REFUSED: dict[str, tuple[Any, ...]] = {
     "add_special_tokens": ("", False),
     "continue_final_message": ("", False),
     "echo": ("", False),
+    "images": ("put them in a chat message", []),
     "instructions": ("send a system message", ""),
     "logprobs": ("", False),
     "max_output_tokens": ("send max_tokens",),

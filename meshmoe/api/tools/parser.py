@@ -48,6 +48,8 @@ class MessageReader:
         going_on: Whether the message continues one that has text already.
         one_call: Whether to leave out all calls but the first.
         special_tokens: What to leave out of what is shown.
+        json_answer: Whether a grammar forces the answer to be one JSON document. Once the answer has begun it is passed
+            through unchanged, because a string in it may spell a marker such as ``</think>``.
     """
 
     def __init__(
@@ -60,7 +62,9 @@ class MessageReader:
         going_on: bool = False,
         one_call: bool = False,
         special_tokens: re.Pattern[str] | None = None,
+        json_answer: bool = False,
     ) -> None:
+        self._json_answer = json_answer and not going_on
         own = getattr(tokenizer, "response_template", None)
         form = None if form is None or not (form.marked or tools) else form
         self._form = None if own else form
@@ -100,7 +104,16 @@ class MessageReader:
         if self._parser is None:
             return [Part(text)] if text else []
         try:
-            return self._parts(self._parser.feed(text))
+            if not self._json_answer:
+                return self._parts(self._parser.feed(text))
+            parts: list[Part] = []
+            for at, character in enumerate(text):
+                parts += self._parts(self._parser.feed(character))
+                if self._begun["content"]:
+                    parts += self._parts(self._parser.finalize()[1])
+                    self._parser = None
+                    return parts + self.read(self._spaces["content"] + text[at + 1 :])
+            return parts
         except Exception as error:  # templates are programs of the model's authors
             return self._give_up(error, text)
 

@@ -1,0 +1,152 @@
+"""Turns a chat into the token ids of a prompt: prepares its images, applies the template, and truncates the history."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import trio
+from msgspec.structs import replace
+
+from meshmoe.api.errors import wrong
+from meshmoe.api.prompt.chat_template import ChatBody, ChatImages, ChatMessage, Prompt, last_user_message, render_chat
+from meshmoe.api.prompt.content import ContentPart, images_in
+from meshmoe.api.prompt.image_files import image_file
+from meshmoe.api.prompt.request_body import PromptEncoder
+from meshmoe.core.errors import MeshmoeError, RequestError
+from meshmoe.model.vision.encoder import BLIND, PreparedImage
+from meshmoe.node.instance.vision import VisionService
+from meshmoe.node.node import Node
+
+ANSWER_SHARE = 0.25
+"""The share of the context that truncation leaves free for the answer."""
+
+IMAGES_MAX = 32
+"""The most images that the newest user message may have."""
+
+_PREVIOUS_ANSWER = "what was said before"
+"""Stands in for the answer at the end of Ollama's ``context``, so that the template renders what must follow it."""
+
+
+async def encode_chat(
+    service: Node, encoder: PromptEncoder, body: ChatBody, truncate: bool, context: Sequence[int]
+) -> tuple[Prompt, tuple[int, ...]]:
+    """Return a chat's prompt as text and as token ids.
+
+    Args:
+        service: The node.
+        encoder: The node's prompt encoder.
+        body: The chat.
+        truncate: Whether to drop the oldest turns if the chat does not fit into the context. System messages stay.
+        context: Token ids of an earlier conversation that the chat continues.
+
+    Raises:
+        RequestError: The chat cannot be represented for this model, or does not fit into the context.
+    """
+    new = last_user_message(body.messages)
+    repeated = new is not None and encoder.refusals.were_sent_before(body.messages[new].content)
+    images = _ImageLoader(service, body.messages, None if repeated else new)
+    if context:
+        before = [ChatMessage("user", "?"), ChatMessage("assistant", _PREVIOUS_ANSWER)]
+        sight = await images.load(range(len(body.messages)))
+        whole = replace(body, messages=before + body.messages)
+        prompt = render_chat(service.tokenizer, whole, told=repeated, sight=sight)
+        text = prompt.text.partition(_PREVIOUS_ANSWER)[2] or prompt.text
+        ids = await encoder.encode(text, special_tokens=False, param="prompt")
+        return prompt, encoder.check_ids([*context, *ids])
+
+    async def encode_from(begin: int) -> tuple[Prompt, tuple[int, ...]]:
+        kept = [
+            at for at, message in enumerate(body.messages) if at >= begin or message.role in ("system", "developer")
+        ]
+        shown = replace(body, messages=[body.messages[at] for at in kept])
+        prompt = render_chat(service.tokenizer, shown, told=repeated, sight=await images.load(kept))
+        # A template spells out the special tokens. The transcript for base models needs the tokenizer to add them.
+        return prompt, await encoder.encode(prompt.text, special_tokens=bool(prompt.stops), param="messages")
+
+    turns = [at for at, message in enumerate(body.messages) if message.role == "user"]
+    try:
+        return await encode_from(0)
+    except RequestError as error:
+        if error.code != "context_length_exceeded" or not truncate or len(turns) < 2:
+            raise
+    low, high = 1, len(turns) - 1
+    while low < high:
+        middle = (low + high) // 2
+        try:
+            _, ids = await encode_from(turns[middle])
+            fits = len(ids) <= service.context_tokens * (1 - ANSWER_SHARE)
+        except RequestError:
+            fits = False
+        low, high = (low, middle) if fits else (middle + 1, high)
+    return await encode_from(turns[_stable_cut(low, len(turns))])
+
+
+def _stable_cut(earliest: int, turns: int) -> int:
+    """Choose the first turn to keep, so that the following requests of a conversation choose the same one.
+
+    Keeping everything that fits would move the cut at every turn, and each request would miss the prefix cache. This
+    keeps at least half of the turns that fit, and among those cuts takes the turn whose number is divisible by the
+    highest power of two. The choice needs no state, so every node of the mesh makes the same one.
+
+    Args:
+        earliest: The number of the first turn from which the chat fits, counted from 0; at least 1.
+        turns: How many turns the chat has.
+    """
+    return max(range(earliest, earliest + (turns - earliest) // 2 + 1), key=lambda turn: turn & -turn)
+
+
+class _ImageLoader:
+    """Prepares the images of one chat, each at most once and only as many as can fit into the context.
+
+    Args:
+        service: The node.
+        messages: The chat.
+        new: The index of the message that the user has just written. A bad image in it fails the request. Elsewhere a
+            note replaces the image, so that the conversation can continue.
+    """
+
+    def __init__(self, service: Node, messages: Sequence[ChatMessage], new: int | None) -> None:
+        self._service = service
+        self._images = [images_in(message.content) for message in messages]
+        self._new = new
+        self._prepared: dict[int, PreparedImage | None] = {}
+
+    async def load(self, indexes: Sequence[int]) -> ChatImages:
+        """Prepare the images of the messages at ``indexes``, newest first.
+
+        Raises:
+            MeshmoeError: An image of the new message cannot be read, or the images alone fill the context.
+        """
+        vision = self._service.vision
+        if vision is None or vision.unsupported_reason:
+            return ChatImages(BLIND if vision is None else vision.unsupported_reason)
+        if self._new is not None and len(self._images[self._new]) > IMAGES_MAX:
+            raise wrong(f"messages[{self._new}].content", f"a message may have at most {IMAGES_MAX} images")
+        found: dict[int, PreparedImage] = {}
+        tokens, context = 0, self._service.context_tokens
+        for at, image in [(index, one) for index in indexes for one in self._images[index]][::-1]:
+            if id(image) not in self._prepared:
+                self._prepared[id(image)] = await self._prepare(vision, image, at)
+            if (prepared := self._prepared[id(image)]) is None:
+                continue
+            found[id(image)] = prepared
+            tokens += prepared.row_count
+            if tokens >= context:
+                raise RequestError(
+                    f"this model's maximum context length is {context} tokens, and the images alone take at least "
+                    f"{tokens} tokens: send fewer or smaller images",
+                    param="messages",
+                    code="context_length_exceeded",
+                )
+        return ChatImages("", await vision.mark() if found else "", found)
+
+    async def _prepare(self, vision: VisionService, image: ContentPart, at: int) -> PreparedImage | None:
+        try:
+            file = await trio.to_thread.run_sync(image_file, image, vision.places, abandon_on_cancel=True)
+            return await vision.look(file)
+        except MeshmoeError as error:
+            if at != self._new:
+                return None
+            if isinstance(error, RequestError):
+                raise wrong(f"messages[{at}].content", str(error)) from None
+            raise
