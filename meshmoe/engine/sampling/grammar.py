@@ -10,15 +10,19 @@ The mask affects which token is sampled, but not the reported log probabilities.
 from __future__ import annotations
 
 import hashlib
+import re
+import weakref
 from collections import OrderedDict
 from collections.abc import Collection
+from itertools import product
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 import trio
-from llguidance import LLMatcher, LLParserLimits, LLTokenizer
+from llguidance import LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper
 from llguidance.hf import from_tokenizer
+from numpy.typing import NDArray
 from torch import Tensor
 
 from meshmoe.core.errors import MeshmoeError, RequestError
@@ -37,6 +41,51 @@ COMPILE_S_MAX = 10.0
 _SPACING: JsonCompileOptions = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 """The spacing of Python's ``json.dumps``. With free whitespace, a weak model could generate blanks until the limit."""
 
+NUMBER_DIGITS_MAX = 64
+"""After this many digits a number must end as soon as its schema allows. Otherwise a model that falls into repeating a
+digit would continue until ``max_tokens``, and the output would not be valid JSON."""
+
+_ENDING_DIGITS_MAX = 2
+"""How many digits ahead to search for a way to end a number that cannot end yet, such as 0.000 with a minimum of 0
+excluded."""
+
+_NUMBER_BYTES = b"0123456789.eE+-"
+
+
+class _Vocabulary:
+    """A model's tokens as bytes, in the form that llguidance's `TokenizerWrapper` takes.
+
+    llguidance tokenizes text that a grammar forces, such as the only value of an ``enum``. The model's own tokenizer
+    turns ``</s>`` in such text into a control token, which the grammar then rejects. This one spells it out instead.
+
+    Attributes:
+        tokenizer: The llguidance tokenizer to compile grammars with.
+        in_number: ``[V]`` bool, true for tokens whose first byte can continue a number.
+        digits: The tokens that are a single digit.
+        letters: The tokens ``a`` and ``A``, which a grammar allows in text and hexadecimal strings but not in numbers.
+    """
+
+    bos_token_id = None
+
+    def __init__(self, original: LLTokenizer) -> None:
+        self._original = original
+        self.eos_token_id = original.eos_token
+        self.tokens = [original.decode_bytes([token]) for token in range(original.vocab_size)]
+        self.special_token_ids = list(filter(original.is_special_token, range(original.vocab_size)))
+        # A strong reference would form a cycle through native code, which the garbage collector cannot free.
+        self.tokenizer = LLTokenizer(TokenizerWrapper(weakref.proxy(self)), eos_token=original.eos_tokens)
+        self.in_number = np.array([bool(text) and text[0] in _NUMBER_BYTES for text in self.tokens])
+        self.in_number[self.special_token_ids] = False
+        self.digits = [token for digit in "0123456789" for token in original.greedy_tokenize(digit)]
+        self.letters = [token for letter in "aA" for token in original.greedy_tokenize(letter)]
+
+    def __call__(self, text: bytes) -> list[int]:
+        """Tokenize valid UTF-8 without using control tokens."""
+        tokens = self._original.tokenize_bytes(text)
+        if any(map(self._original.is_special_token, tokens)):
+            return self._original.greedy_tokenize(text.decode())
+        return tokens
+
 
 class Constraint:
     """The state of one request's grammar.
@@ -45,9 +94,15 @@ class Constraint:
         matcher: A matcher in its initial state.
         vocabulary: The length of a row of logits.
         eos_ids: The EOS tokens. A grammar's "any token" includes them, so they are masked until the output is valid.
+        tokens: The bytes of each token, which are needed to enforce `NUMBER_DIGITS_MAX`.
     """
 
-    def __init__(self, matcher: LLMatcher, vocabulary: int, eos_ids: Collection[int] = ()) -> None:
+    def __init__(
+        self, matcher: LLMatcher, vocabulary: int, eos_ids: Collection[int] = (), tokens: _Vocabulary | None = None
+    ) -> None:
+        self._tokens = tokens
+        self._digits = 0
+        """Digits in the number that the output currently ends with."""
         self._matcher = matcher
         self._vocabulary = vocabulary
         self._eos_ids = [each for each in eos_ids if each < vocabulary]
@@ -62,17 +117,44 @@ class Constraint:
         Raises:
             MeshmoeError: The grammar's state has exceeded the limits of llguidance.
         """
-        self._matcher.unsafe_compute_mask_ptr(self._mask.ctypes.data, self._mask.nbytes)
+        bits = self._allowed(self._matcher)
         self._check()
-        bits = np.unpackbits(self._mask.view(np.uint8), bitorder="little")[: self._vocabulary]
-        if not self._matcher.is_accepting():
-            bits[self._eos_ids] = 0
+        if self._tokens is not None and self._digits >= NUMBER_DIGITS_MAX and not bits[self._tokens.letters].any():
+            bits = self._ending_number(bits, self._tokens)
         return scores.masked_fill(torch.from_numpy(bits) == 0, -torch.inf)
+
+    def _allowed(self, matcher: LLMatcher) -> NDArray[np.uint8]:
+        """Return ``[V]``, 1 for each token that ``matcher`` allows next."""
+        matcher.unsafe_compute_mask_ptr(self._mask.ctypes.data, self._mask.nbytes)
+        bits = np.unpackbits(self._mask.view(np.uint8), bitorder="little")[: self._vocabulary]
+        if not matcher.is_accepting():
+            bits[self._eos_ids] = 0
+        return bits
+
+    def _ending_number(self, bits: NDArray[np.uint8], tokens: _Vocabulary) -> NDArray[np.uint8]:
+        """Narrow the allowed tokens to those that end the current number soonest; keep them all if none can."""
+        others = ~tokens.in_number
+        if bits[others].any():
+            return np.where(others, bits, np.uint8(0))
+        for count in range(1, _ENDING_DIGITS_MAX + 1):
+            narrowed = np.zeros_like(bits)
+            for digits in product(tokens.digits, repeat=count):
+                if bits[digits[0]] and not narrowed[digits[0]]:
+                    ahead = self._matcher.deep_copy()
+                    if ahead.try_consume_tokens(list(digits)) == count:
+                        narrowed[digits[0]] = ahead.is_accepting() or self._allowed(ahead)[others].any()
+            if narrowed.any():
+                return narrowed
+        return bits
 
     def accept(self, token_id: int) -> None:
         """Advance the grammar past a sampled token."""
         self._matcher.consume_token(token_id)
         self._check()
+        if self._tokens is not None:
+            text = self._tokens.tokens[token_id]
+            before = text.rstrip(_NUMBER_BYTES)
+            self._digits = (0 if before else self._digits) + len(re.findall(rb"[0-9]", text[len(before) :]))
 
     @property
     def complete(self) -> bool:
@@ -95,7 +177,7 @@ class Grammars:
 
     def __init__(self, tokenizer: Any, vocabulary: int, eos_ids: Collection[int]) -> None:
         self._model_tokenizer, self._vocabulary, self._eos_ids = tokenizer, vocabulary, eos_ids
-        self._tokenizer: LLTokenizer | None = None
+        self._tokenizer: _Vocabulary | None = None
         self._ready: OrderedDict[bytes, LLMatcher] = OrderedDict()
         self._lock = trio.Lock()
 
@@ -128,13 +210,13 @@ class Grammars:
                     while len(self._ready) > GRAMMARS_MAX:
                         self._ready.popitem(last=False)
                 self._ready.move_to_end(key)
-                return Constraint(self._ready[key].deep_copy(), self._vocabulary, self._eos_ids)
+                return Constraint(self._ready[key].deep_copy(), self._vocabulary, self._eos_ids, self._tokenizer)
         raise _refusal(f"the schema took longer than {COMPILE_S_MAX:.0f} s to compile: simplify it")
 
-    def _read_tokenizer(self) -> LLTokenizer:
+    def _read_tokenizer(self) -> _Vocabulary:
         """Convert the model's tokenizer for llguidance. Runs in a worker thread."""
         try:
-            return from_tokenizer(self._model_tokenizer, self._vocabulary, sorted(self._eos_ids) or None)
+            return _Vocabulary(from_tokenizer(self._model_tokenizer, self._vocabulary, sorted(self._eos_ids) or None))
         except Exception as error:  # llguidance has no specific exception for an unsupported tokenizer.
             raise _refusal(f"this model's tokenizer does not support schemas ({_line(str(error))})") from None
 
@@ -148,7 +230,7 @@ class Grammars:
                 grammar = LLMatcher.grammar_from_lark(schema)
         except ValueError as error:
             raise _refusal(_line(str(error))) from None
-        matcher = LLMatcher(self._tokenizer, grammar, log_level=0, limits=LLParserLimits())
+        matcher = LLMatcher(self._tokenizer.tokenizer, grammar, log_level=0, limits=LLParserLimits())
         if matcher.is_error():
             raise _refusal(_line(matcher.get_error()))
         return matcher
