@@ -1,10 +1,10 @@
 site_name: meshmoe
-site_description: One Mixture-of-Experts model from a leaderless mesh of unequal boxes
+site_description: Distributed LLM inference on several machines, with no head node
 docs_dir: docs
 strict: true
 theme:
   name: material
-  font: false  # no request to anywhere else
+  font: false  # load nothing from other hosts
   features: [navigation.sections, navigation.top, toc.follow, content.code.copy, search.highlight]
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -35,17 +35,17 @@ nav:
   - Start:
       - Quick start: quickstart.md
       - Models: models.md
-      - Adding a family: adding-a-family.md
+      - GPUs: gpus.md
   - Use:
-      - The local API: api.md
-      - Programs: programs.md
-      - The page: page.md
+      - HTTP API: api.md
+      - Clients and coding agents: programs.md
+      - Web page: page.md
       - Operations: operations.md
       - Monitoring: monitoring.md
       - Security: security.md
   - Understand:
       - Concepts: concepts.md
-      - How placement decides: placement.md
+      - Placement: placement.md
       - Profiles and topologies: topology.md
       - Benchmarks: benchmarks.md
       - Comparison: comparison.md
@@ -54,4 +54,5 @@ nav:
       - Messages: messages.md
   - Contribute:
       - Contributing: contributing.md
-      - Decisions: decisions/README.md
+      - Adding a model family: adding-a-family.md
+      - Decision records: decisions/README.md
