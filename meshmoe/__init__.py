@@ -1,4 +1,4 @@
-"""meshmoe: one Mixture-of-Experts language model served by a leaderless mesh of unequal edge boxes."""
+"""meshmoe: serve one LLM, Mixture-of-Experts or dense, from a leaderless mesh of machines."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ forwarding.install()
 
 
 def __getattr__(name: str) -> Any:
-    """The client, imported when it is asked for: the node and the commands do without it."""
+    """Import the client on first use, because the node and the commands do not need it."""
     if name in ("connect", "connect_async"):
         from meshmoe import client
 

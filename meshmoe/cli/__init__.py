@@ -1,10 +1,10 @@
-"""The commands. Importing this package imports nothing; each command imports what it needs when it runs."""
+"""The command-line interface. Importing this package is cheap: each command imports what it needs when it runs."""
 
 import sys
 
 
 def start() -> None:
-    """Entry point of the script ``meshmoe``: quiet also where Ctrl-C comes before the first command is known."""
+    """Run the ``meshmoe`` script. A Ctrl-C during the first imports exits without a traceback."""
     try:
         from meshmoe.cli.main import main
     except KeyboardInterrupt:

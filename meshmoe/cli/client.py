@@ -1,7 +1,7 @@
-"""A client of the node on this box, for the commands: HTTP over its Unix socket, errors in words.
+"""The commands' client for this machine's node: HTTP over a Unix socket, with readable errors.
 
-On the standard library's ``http.client``: httpx brings trio, h2 and half of rich along, and took two thirds of the time
-of ``meshmoe status`` for what are two methods here.
+It uses the standard library's ``http.client``, because importing httpx (with trio, h2 and half of rich) would take two
+thirds of the run time of ``meshmoe status``.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ STATUS_S_MAX = 15.0
 
 
 class NodeClient:
-    """Talks to one node.
+    """An HTTP client for one node.
 
     Args:
         socket_path: The node's socket.
@@ -38,17 +38,17 @@ class NodeClient:
         self._path = socket_path
 
     def get(self, path: str, method: str = "GET") -> bytes:
-        """The body of ``GET path``, or of another method without a body of its own.
+        """Send ``GET path``, or another method without a request body, and return the response body.
 
         Raises:
             MeshmoeError: There is no node, or it answers with an error.
         """
-        with self._answer(method, path, None, STATUS_S_MAX) as response, self._in_words():
+        with self._answer(method, path, None, STATUS_S_MAX) as response, self._socket_errors():
             return response.read()
 
     @contextmanager
     def post(self, path: str, body: Any = None) -> Iterator[Iterator[str]]:
-        """``POST path`` with a JSON body; gives the lines of the response as they come, however long they take.
+        """Send ``POST path`` with a JSON body. Yields the response's lines as they arrive, without a timeout.
 
         Raises:
             MeshmoeError: There is no node, or it answers with an error.
@@ -60,7 +60,7 @@ class NodeClient:
         """``POST path`` and decode its server-sent events.
 
         Raises:
-            MeshmoeError: An event is an error, or the stream breaks off before its end.
+            MeshmoeError: An event is an error, or the stream ends early.
         """
         with self.post(path, body) as lines:
             for line in lines:
@@ -72,13 +72,13 @@ class NodeClient:
                 event = msgspec.json.decode(data)
                 raise_if_error(event)
                 yield event
-        raise NoNodeError(f"the node at {self._path} broke its answer off")
+        raise NoNodeError(f"the node at {self._path} broke off its response")
 
     def events(self, path: str) -> Iterator[tuple[str, Any]]:
-        """Follow the server-sent events of ``GET path``: the name of each, and its data.
+        """Follow the server-sent events of ``GET path``, yielding the name and the data of each.
 
         Raises:
-            MeshmoeError: There is no node, it answers with an error, is silent for long, or goes.
+            MeshmoeError: There is no node, or it answers with an error, times out or stops.
         """
         name = ""
         with self._answer("GET", path, None, STATUS_S_MAX) as response:
@@ -95,7 +95,7 @@ class NodeClient:
     ) -> Iterator[http.client.HTTPResponse]:
         connection = _UnixConnection(self._path)
         try:
-            with self._in_words():
+            with self._socket_errors():
                 connection.connect()
                 connection.sock.settimeout(timeout_s)
                 connection.request(method, path, body, {"content-type": "application/json"})
@@ -107,8 +107,8 @@ class NodeClient:
             connection.close()
 
     @contextmanager
-    def _in_words(self) -> Iterator[None]:
-        """Around whatever talks to the node, and nothing else: a broken pipe may also be standard output."""
+    def _socket_errors(self) -> Iterator[None]:
+        """Turn socket errors into `NoNodeError`. Wrap only socket calls: a broken pipe may also be standard output."""
         try:
             yield
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError):
@@ -124,7 +124,7 @@ class NodeClient:
 
     def _lines(self, response: http.client.HTTPResponse) -> Iterator[str]:
         while True:
-            with self._in_words():
+            with self._socket_errors():
                 line = response.readline()
             if not line:
                 return
@@ -132,7 +132,7 @@ class NodeClient:
 
 
 class _UnixConnection(http.client.HTTPConnection):
-    """An HTTP connection that finds its server by a path."""
+    """An HTTP connection over a Unix socket."""
 
     def __init__(self, path: Path) -> None:
         super().__init__("localhost", timeout=CONNECT_S_MAX)

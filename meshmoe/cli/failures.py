@@ -1,8 +1,8 @@
-"""How a command fails: one line on standard error and an exit code, never a traceback unless MESHMOE_DEBUG is set.
+"""Reports a command's failure as one line on standard error and an exit code. MESHMOE_DEBUG adds the traceback.
 
-Standard input, output and error are as they are in real life: closed, full, or with nobody who reads. What a command
-prints is its result, so a failure to write it is an error. Standard error is for people who may have gone: a closed
-terminal, a killed ``tee``, a full disk must not end a node that serves others.
+The standard streams may be closed, full or unread. Standard output carries a command's result, so failing to write it
+is an error. Standard error is for a user who may be gone, so failures are ignored: a closed terminal, a killed ``tee``
+or a full disk must not stop a node that serves other nodes.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ if TYPE_CHECKING:
 EXIT_INTERRUPTED = 130
 EXIT_BROKEN_PIPE = 141
 EXIT_INTERNAL = 70
-"""128 + SIGINT and 128 + SIGPIPE, as shells have it; 70 is EX_SOFTWARE of sysexits.h."""
+"""The first two are 128 + SIGINT and 128 + SIGPIPE, as in shells. 70 is EX_SOFTWARE from sysexits.h."""
 
 PATIENCE_S = 0.2
-"""For a reader of the log that takes no more, like a terminal after Ctrl-S; lines are left out then until it does."""
+"""How long to wait for a blocked log reader, such as a terminal after Ctrl-S. Lines are then dropped until it reads."""
 
 _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EROFS)
 
 
 def guarded(call: Callable[[], Any]) -> int:
-    """Run a command.
+    """Run a command and report any failure.
 
     Args:
-        call: Does what the user asked for; click has parsed nothing yet.
+        call: Parses the arguments and runs the command.
 
     Returns:
-        The exit code; what went wrong has been said.
+        The exit code.
     """
     prepare()
     try:
@@ -50,7 +50,7 @@ def guarded(call: Callable[[], Any]) -> int:
         sys.stdout.flush()
         return result if isinstance(result, int) else 0
     except SystemExit as end:
-        if isinstance(end.__context__, BrokenPipeError) or stdout_is_broken():  # rich and click make it a 1
+        if isinstance(end.__context__, BrokenPipeError) or stdout_is_broken():  # rich and click would exit with 1
             return EXIT_BROKEN_PIPE
         return end.code if isinstance(end.code, int) else 1
     except BaseException as error:
@@ -58,44 +58,44 @@ def guarded(call: Callable[[], Any]) -> int:
 
 
 def _report(error: BaseException) -> int:
-    """Say what went wrong; returns the exit code."""
+    """Print the error and return its exit code."""
     if os.environ.get("MESHMOE_DEBUG"):
         traceback.print_exception(error)
     if _is_interrupt(error):
         return EXIT_INTERRUPTED
     error = cause(error)
     if isinstance(error, BrokenPipeError):
-        discard_output()  # its reader has gone
+        discard_output()  # the reader has closed the pipe
         return EXIT_BROKEN_PIPE
     if isinstance(error, OSError) and error.errno in _UNWRITABLE:
         discard_output()
-        _say(f"{error.filename or 'what this command prints'} cannot be written: {error.strerror}")
+        _print_error(f"{error.filename or 'standard output'} cannot be written: {error.strerror}")
         return MeshmoeError.exit_code
     if isinstance(error, UnicodeEncodeError) and error.reason == "surrogates not allowed":
-        _say(f"{_not_utf8()} is not UTF-8 text: convert it, for instance with `iconv -f latin1 -t utf-8`")
+        _print_error(f"{_not_utf8()} is not UTF-8 text: convert it, for instance with `iconv -f latin1 -t utf-8`")
         return ConfigError.exit_code
     if isinstance(error, MemoryError):
-        _say("this box has no memory left: free some, or give less with --capacity and --kv-cache")
+        _print_error("this machine is out of memory: free some, or lower --capacity and --kv-cache")
         return CapacityError.exit_code
     if _is_full_gpu(error):
-        _say("the card has no memory left: free some, or give less with --capacity and --kv-cache")
+        _print_error("the GPU is out of memory: free some, or lower --capacity and --kv-cache")
         return CapacityError.exit_code
     if isinstance(error, click.UsageError):
         command = error.ctx.command_path if error.ctx else "meshmoe"
-        _say(f"{error.format_message().rstrip('.')}: see `{command} --help`")
+        _print_error(f"{error.format_message().rstrip('.')}: see `{command} --help`")
         return error.exit_code
     if isinstance(error, click.ClickException):
-        _say(error.format_message())
+        _print_error(error.format_message())
         return error.exit_code
     if isinstance(error, MeshmoeError):
-        _say(str(error))
+        _print_error(str(error))
         return error.exit_code
-    _say(f"internal error: {type(error).__name__}: {error} (MESHMOE_DEBUG=1 shows where)")
+    _print_error(f"internal error: {type(error).__name__}: {error} (MESHMOE_DEBUG=1 shows where)")
     return EXIT_INTERNAL
 
 
 def _not_utf8() -> str:
-    """The argument that has bytes which are no text, as Python keeps them in surrogates."""
+    """Name the argument that is not valid UTF-8. Python represents its invalid bytes as surrogates."""
     raw = next((os.fsencode(argument) for argument in sys.argv if not argument.isascii() and _is_odd(argument)), None)
     return "an argument or setting" if raw is None else f"the argument {ascii(raw)[1:]}"
 
@@ -111,16 +111,16 @@ def _is_interrupt(error: BaseException) -> bool:
 
 
 def _is_full_gpu(error: BaseException) -> bool:
-    torch = sys.modules.get("torch")  # takes seconds to import; who has not done that has filled no card
+    torch = sys.modules.get("torch")  # importing takes seconds, and without torch this error cannot occur
     return torch is not None and isinstance(error, torch.OutOfMemoryError)
 
 
-def _say(message: str) -> None:
+def _print_error(message: str) -> None:
     print(f"meshmoe: {' '.join(message.split())}", file=sys.stderr)
 
 
 class _StandardError(io.FileIO):
-    """Descriptor 2, which takes whatever is written to it."""
+    """File descriptor 2, with writes that never fail."""
 
     patient = True
 
@@ -129,8 +129,8 @@ class _StandardError(io.FileIO):
         self._stuck = False
 
     def write(self, data: ReadableBuffer) -> int:
-        """Write, or leave it out where that fails, or would wait for long."""
-        piece = memoryview(data).cast("B")[: select.PIPE_BUF]  # a pipe that can be written to takes so much at once
+        """Write ``data``, or drop it if writing fails or would block for long."""
+        piece = memoryview(data).cast("B")[: select.PIPE_BUF]  # a writable pipe accepts this much without blocking
         try:
             if not self.patient and not self._is_ready():
                 return len(memoryview(data).cast("B"))
@@ -146,18 +146,18 @@ class _StandardError(io.FileIO):
 
 
 def prepare() -> None:
-    """Make all three streams usable, whatever this process was started with."""
+    """Make all three standard streams usable, however this process was started."""
     for number in range(3):
         try:
             os.fstat(number)
-        except OSError:  # closed: else the next file or connection that is opened would be standard output
+        except OSError:  # it is closed, so the next file or socket to be opened would take its number
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
     if sys.stdin is None:
         sys.stdin = open(0, closefd=False)  # noqa: SIM115 - it lasts as long as the process
     if sys.stdout is None:
         sys.stdout = open(1, "w", closefd=False)  # noqa: SIM115
     if isinstance(sys.stdout, io.TextIOWrapper):
-        # What a model writes may be more than a terminal's encoding has; a question mark is better than no text.
+        # The model may generate characters that the terminal's encoding lacks. A question mark is better than an error.
         sys.stdout.reconfigure(errors="replace")
     if sys.stderr is None or (sys.stderr is sys.__stderr__ and _descriptor() == 2):
         encoding = sys.stderr.encoding if sys.stderr is not None else "utf-8"
@@ -166,7 +166,7 @@ def prepare() -> None:
 
 
 def make_nonblocking() -> None:
-    """Have no line of the log hold this process up from now on."""
+    """From now on, drop log lines instead of blocking the process on them."""
     buffer = getattr(sys.stderr, "buffer", None)
     raw = getattr(buffer, "raw", None)
     if isinstance(raw, _StandardError):
@@ -174,14 +174,14 @@ def make_nonblocking() -> None:
 
 
 def stdout_is_broken() -> bool:
-    """Whether standard output is a pipe whose reader has gone."""
+    """Return whether standard output is a pipe that its reader has closed."""
     poll = select.poll()
     poll.register(1, 0)
     return any(event & select.POLLERR for _, event in poll.poll(0))
 
 
 def discard_output() -> None:
-    """Let what was not written yet go nowhere; the interpreter would fail over it when it ends."""
+    """Discard buffered output, which the interpreter would otherwise fail to flush at exit."""
     with suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 

@@ -1,7 +1,6 @@
-"""``meshmoe join``: start a node; begin a mesh, or join one.
+"""``meshmoe join``: start a node, which creates a mesh or joins one.
 
-What takes time to import is imported once the flags are known to be good: ``--help`` and a misspelled flag are answered
-at once.
+Slow imports come after the flags are validated, so that ``--help`` and a misspelled flag get an immediate response.
 """
 
 from __future__ import annotations
@@ -47,16 +46,20 @@ from meshmoe.node.paths import (
 )
 from meshmoe.node.settings import DEFAULT_PORT, NodeSettings, auto_threads, capacity_of, default_node_name
 
-_HELP = """Start a node on this box.
+_HELP = """Start a node on this machine.
 
-Told nothing, it joins the mesh that it finds on this network, and begins one if there is none. With --peer it joins
-that one; with --model it begins one. A box without the model's files gets what it needs from the others.
+Without options, the node joins the mesh that it finds on this network, or starts a new mesh with the bundled model.
+With --model it starts a mesh, and with --peer it joins a specific one. A joining node needs no model files, because it
+fetches the weights from the other nodes.
 
 \b
-  meshmoe join                                       join the mesh of this network, or begin one (bundled model)
-  meshmoe join --model ibm-granite/granite-3.1-1b-a400m-instruct    begin a mesh with a model of the hub
-  meshmoe join --model ~/models/Qwen3-30B-A3B        begin a mesh with a model of your own
-  meshmoe join --peer mm1-kZKt...                    join, with the token that a member shows
+Start a mesh with a Hugging Face model, or with a local one:
+  meshmoe join --model ibm-granite/granite-3.1-1b-a400m-instruct
+  meshmoe join --model ~/models/Qwen3-30B-A3B --http 127.0.0.1:11434
+
+\b
+Join it, with the token that the first node or `meshmoe token new` prints:
+  meshmoe join --peer mm1-kZKt...
   meshmoe join --peer mm1-kZKt... --capacity 6GiB
 """
 
@@ -66,105 +69,153 @@ that one; with --model it begins one. A box without the model's files gets what 
     "--model",
     type=MODEL_OR_NAME,
     metavar="NAME|DIR",
-    help="A model of the Hugging Face hub, OWNER/NAME[:TAG], which is fetched if it is not here; or where one lies.",
+    help="The model to serve: a local path, or OWNER/NAME[:TAG] on Hugging Face, which is downloaded if needed.",
 )
-@click.option("--peer", "peers", multiple=True, metavar="TOKEN|ADDR", help="A token of the mesh; may be repeated.")
-@click.option("--listen", metavar="HOST:PORT", help=f"Where peers reach this node.  [default: 0.0.0.0:{DEFAULT_PORT}]")
-@click.option("--advertise", metavar="HOST", help="Address that peers should use, where it is another than --listen's.")
-@click.option("--capacity", metavar="SIZE", help="For experts: 6GiB, or 40% of the model's.  [default: what is free]")
-@click.option("--name", metavar="NAME", help="Of this node, one of a kind in the mesh.  [default: the host name]")
+@click.option(
+    "--peer",
+    "peers",
+    multiple=True,
+    metavar="TOKEN|ADDR",
+    help="Join the mesh that this token is for. An address is enough for a former member or with --insecure. "
+    "Can be repeated.",
+)
+@click.option(
+    "--listen", metavar="HOST:PORT", help=f"Listen for other nodes on this address.  [default: 0.0.0.0:{DEFAULT_PORT}]"
+)
+@click.option(
+    "--advertise", metavar="HOST", help="The address that other nodes should use, if it differs from --listen."
+)
+@click.option(
+    "--capacity",
+    metavar="SIZE",
+    help="Memory for this node's share of the weights (experts, or slices of a dense model): a size such as 6GiB, or "
+    "a fraction of them such as 40%.  [default: as much as fits in free memory]",
+)
+@click.option(
+    "--name", metavar="NAME", help="This node's name, which must be unique in the mesh.  [default: the host name]"
+)
 @socket_option
 @click.option(
     "--http",
     metavar="HOST:PORT",
-    help="Serve page and API on this TCP port too; beyond loopback only with a key.",
+    help="Also serve the API and the web page on this TCP address. An address other than loopback needs an API key.",
 )
 @click.option(
     "--api-key-file",
     type=PATH,
     metavar="FILE",
-    help="Its first line is the key that requests to --http must bring.  [else $MESHMOE_API_KEY]",
+    help="Require the API key in the first line of FILE for requests to --http.  [default: $MESHMOE_API_KEY]",
 )
 @click.option(
     "--cors-origin",
     "cors_origins",
     multiple=True,
     metavar="ORIGIN",
-    help="Let web pages of https://chat.lan, say, use --http; may be repeated; '*' for all, with a key.",
+    help="Allow web pages from ORIGIN, such as https://chat.lan, to call --http. '*' allows all origins and needs an "
+    "API key. Can be repeated.",
 )
 @click.option(
     "--served-model-name",
     "served_model_names",
     multiple=True,
     metavar="NAME",
-    help="Another name by which programs may ask for the model; may be repeated.",
+    help="An additional model name that the API accepts. Can be repeated.",
 )
-@click.option("--profile", metavar="FILE", help="What this box is: a file, or the name of one in nodes/.")
+@click.option(
+    "--profile",
+    metavar="FILE",
+    help="Take defaults for capacity and threads from a machine profile: a file, or the name of one in nodes/.",
+)
 @click.option(
     "--device",
     type=click.Choice(["auto", "cpu", "cuda"]),
     default="auto",
-    help="Compute on an NVIDIA card beside the processor: if there is one, never, or else do not start.",
+    help="Where to compute. auto uses an NVIDIA GPU if there is one, cpu never does, and cuda requires one.",
 )
 @click.option(
     "--drafts",
     default="auto",
     metavar="MODE",
-    help="Tokens guessed ahead to save round trips, never changing the text: auto, off, lookup, or how many a pass.",
+    help="Speculative decoding, which saves round trips and never changes the output: auto, off, lookup, or the "
+    "number of draft tokens per pass.",
 )
 @click.option(
     "--weights",
     type=click.Choice(["published", "8bit", "4bit"]),
     default="published",
-    help="Round plain weights while loading them; 4bit is for experts, and 8 bits for the rest.",
+    help="Quantize float weights while loading them. 4bit applies to experts, and uses 8 bits for the other weights.",
 )
-@click.option("--threads", type=click.IntRange(1, 1024), metavar="N", help="Compute threads.")
+@click.option(
+    "--threads",
+    type=click.IntRange(1, 1024),
+    metavar="N",
+    help="Number of compute threads. By default there is one per physical core, except for one core.",
+)
 @click.option(
     "--kv-cache",
     metavar="SIZE",
-    help="Room for the keys and values of all requests.  [default: a quarter of what is free, at most]",
+    help="Size of the KV cache, which all requests share.  [default: up to a quarter of free memory]",
 )
 @click.option(
     "--kv-cache-type",
     type=click.Choice(["auto", "q8_0"]),
     default="auto",
-    help="q8_0 keeps keys and values in eight bits, twice as many of them; all nodes of a mesh alike.",
+    help="q8_0 quantizes the KV cache to 8 bits, so that twice as many tokens fit. All nodes must use the same type.",
 )
 @click.option(
     "--kv-cache-disk",
     default="4GiB",
     metavar="SIZE",
-    help="Disk for the keys and values of long prompts, to go on from after a restart; `off` keeps nothing.",
+    help="Disk space for the KV cache of long prompts, so that prefix caching survives a restart. `off` disables it.",
 )
 @click.option(
     "--decode",
     type=click.Choice(["auto", "lean", "generic"]),
     default="auto",
-    help="For debugging: compiled code, or transformers' own.",
+    help="Force a backend, for debugging: lean is the native backend, and generic is the transformers backend.",
 )
-@click.option("--dtype", type=click.Choice(["auto", "float32", "bfloat16", "float16"]), default="auto")
-@click.option("--state", type=PATH, metavar="DIR", help="Where fetched weights are kept.")
-@click.option("--membership", type=click.Choice(["lan", "wan"]), default="lan", help="Failure detector.")
-@click.option("--links", metavar="TOPOLOGY", help="Emulate the links that a topology file gives this node (no root).")
+@click.option(
+    "--dtype",
+    type=click.Choice(["auto", "float32", "bfloat16", "float16"]),
+    default="auto",
+    help="The dtype for computation and for hidden states sent between nodes. All nodes must use the same one.",
+)
+@click.option(
+    "--state",
+    type=PATH,
+    metavar="DIR",
+    help="Directory for this node's private key, the mesh's secret, fetched weights and the on-disk KV cache. "
+    "Keep it private.",
+)
+@click.option(
+    "--membership",
+    type=click.Choice(["lan", "wan"]),
+    default="lan",
+    help="Timeouts for detecting failed nodes. wan tolerates slower links, but notices failures later.",
+)
+@click.option(
+    "--links", metavar="TOPOLOGY", help="Emulate this node's links as a topology file describes them. Needs no root."
+)
 @click.option("--express/--no-express", hidden=True, expose_value=False)
 @click.option("--spin", is_flag=True, hidden=True, expose_value=False)
 @click.option("--hedge", is_flag=True, hidden=True, expose_value=False)
 @click.option(
     "--spans/--no-spans",
     default=True,
-    help="Have runs of layers computed by the peers that hold them, instead of asking at every layer.",
+    help="Use pipeline parallelism: the nodes that hold a range of layers compute all of it. With --no-spans, this "
+    "node calls remote experts at every layer instead.",
 )
 @click.option(
     "--discovery/--no-discovery",
     default=None,
-    help="Look for a mesh by multicast DNS, and be found.  [default: yes, unless --listen is loopback]",
+    help="Look for a mesh, and announce this node, by multicast DNS.  [default: on, unless --listen is loopback]",
 )
 @click.option(
     "--spot-check",
     type=click.FloatRange(0, 1),
     default=0.0,
     metavar="RATE",
-    help="Have this share of what peers compute computed by another peer, too, and compare.",
+    help="Have a second node recompute this fraction of remote expert calls, and compare the results.",
 )
 @click.option(
     "--images-from",
@@ -172,25 +223,25 @@ that one; with --model it begins one. A box without the model's files gets what 
     cls=RenamedOption,
     multiple=True,
     metavar="PLACE",
-    help="Fetch pictures that requests name by addresses below https://HOST/, or in a directory; may be repeated.",
+    help="Allow requests to refer to images under this URL (https://HOST/) or directory. Can be repeated.",
 )
-@click.option("--insecure", is_flag=True, help="No encryption, no admission: everybody who connects is believed.")
+@click.option("--insecure", is_flag=True, help="Disable encryption and join tokens. Anyone who can connect is trusted.")
 @click.option(
     "--half-life",
     "demand_half_life_s",
     type=click.FloatRange(1.0, 1e7),
     default=600.0,
     metavar="SECONDS",
-    help="How soon this node forgets what it was used for; experts are placed by what it remembers.",
+    help="Half-life of the usage statistics that decide where experts are placed. A shorter one adapts faster.",
 )
-@click.option("--seed", type=int, metavar="N", help="Of this node's own chance (probe order, emulated jitter).")
+@click.option("--seed", type=int, metavar="N", help="Random seed for probe order and emulated jitter.")
 @click.option(
     "--log-format",
     type=click.Choice(["auto", "human", "json"]),
     default="auto",
-    help="auto: for people on a terminal, JSON lines elsewhere.",
+    help="Format of the log. auto is human on a terminal, and JSON lines elsewhere.",
 )
-@click.option("-v", "--verbose", is_flag=True, help="Log more.")
+@click.option("-v", "--verbose", is_flag=True, help="Also log debug messages.")
 def join(  # noqa: D103 - the help text stands above
     *,
     model: Path | str | None,
@@ -214,15 +265,15 @@ def join(  # noqa: D103 - the help text stands above
     discovery: bool | None,
     log_format: str,
     verbose: bool,
-    **as_told: Any,
+    **unparsed: Any,
 ) -> None:
     if name is None:
         state = state or state_before_renaming(default_node_name())
     node = node_id(name) if name is not None else _kept_name(state) or default_node_name()
-    box = None
+    machine = None
     if profile is not None:
         text, where = read_data_file("nodes", profile, "--profile")
-        box = parse_profile(text, where)
+        machine = parse_profile(text, where)
     api_key = read_api_key(api_key_file) if http is not None or api_key_file is not None else None
     flag = parse_capacity(capacity) if capacity is not None else None
     state = state or state_dir(node)
@@ -235,9 +286,9 @@ def join(  # noqa: D103 - the help text stands above
         listen=parse_address(listen, "--listen", port_min=0) if listen is not None else (everywhere(), None),
         advertise=_host(advertise) if advertise is not None else None,
         model=None,
-        capacity=capacity_of(flag, box),
+        capacity=capacity_of(flag, machine),
         drafts=parse_draft_mode(drafts),
-        threads=threads or (box.threads if box is not None else None) or auto_threads(),
+        threads=threads or (machine.threads if machine is not None else None) or auto_threads(),
         kv_cache_bytes=parse_size(kv_cache) if kv_cache is not None else None,
         kv_disk_bytes=0 if kv_cache_disk in ("off", "0") else parse_size(kv_cache_disk),
         socket_path=socket_path,
@@ -247,7 +298,7 @@ def join(  # noqa: D103 - the help text stands above
         images_from=_places(images_from),
         state_dir=state,
         cache_dir=cache_dir(),
-        **as_told,  # flags that need no reading, under the names that they have there
+        **unparsed,  # flags that need no parsing and have the same names as their settings
     )
     if links is not None:
         settings = _on_emulated_links(settings, links)
@@ -268,7 +319,7 @@ def join(  # noqa: D103 - the help text stands above
         logging.getLogger("meshmoe").warning("%s", elsewhere)
     with own_state(state, socket_path), checked_thread_starts():
         if not settings.insecure:
-            own_key_pair(state)  # a place that cannot be written is told now, and not once torch is loaded
+            own_key_pair(state)  # report an unwritable directory now, before the slow import of torch
         settings = dataclasses.replace(settings, model=fetched(model, log.console()))
         try:
             trio.run(live, settings, discovery, log, restrict_keyboard_interrupt_to_checkpoints=True)
@@ -276,11 +327,11 @@ def join(  # noqa: D103 - the help text stands above
             if not isinstance(cause(error), StartAgainError):
                 raise
             logging.getLogger("meshmoe").warning("%s", cause(error))
-            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - as it was started
+            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - the original command line
 
 
 def _kept_name(state: Path | None) -> NodeId | None:
-    """What a node is called in its mesh, whatever the box or the container is called by now."""
+    """Return the name that the node already has in its mesh, even if the host name has changed since."""
     if state is None or not was_member(state):
         return None
     from meshmoe.node.cluster.security import name_in_mesh
@@ -289,10 +340,10 @@ def _kept_name(state: Path | None) -> NodeId | None:
 
 
 def check_places(settings: NodeSettings) -> None:
-    """Open everything that the node will listen on, and close it again.
+    """Bind and release every address that the node will listen on, so that a conflict is reported early.
 
     Raises:
-        ConfigError: A port or the socket is in use, or cannot be had.
+        ConfigError: A port or the socket is in use or cannot be bound.
     """
     import zmq
 
@@ -315,7 +366,7 @@ def _on_emulated_links(settings: NodeSettings, topology: str) -> NodeSettings:
     from meshmoe.lab.topology import emulated_links
 
     links = emulated_links(topology, settings.node)
-    from meshmoe.lab.emulation.links import open_impaired_transport  # takes time, which a wrong name should not cost
+    from meshmoe.lab.emulation.links import open_impaired_transport  # slow, so validate the topology first
 
     return dataclasses.replace(settings, links=links, emulate=open_impaired_transport, links_file=topology)
 
@@ -329,7 +380,7 @@ def _places(texts: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _host(text: str) -> str:
-    """Check ``--advertise``: peers are told it as it stands, and could only say that they cannot reach it."""
+    """Validate ``--advertise``. Peers receive it unchanged, and could only report that it is unreachable."""
     host = text.removeprefix("[").removesuffix("]")
     try:
         return str(ipaddress.ip_address(host))
@@ -342,13 +393,13 @@ def _host(text: str) -> str:
 
 
 def _allow_descriptors() -> None:
-    """Raise the soft limit of open files: a peer takes a dozen descriptors, a local client one."""
+    """Raise the soft limit on open files. Each peer takes about a dozen descriptors, and each local client one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = descriptor_limit()
     if soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     if wanted < DESCRIPTORS_MIN:
         raise ConfigError(
-            f"this process may open {wanted} files only, and needs {DESCRIPTORS_MIN} for a small mesh: raise the limit "
+            f"this process may open only {wanted} files, and needs {DESCRIPTORS_MIN} for a small mesh: raise the limit "
             "with `ulimit -n 4096`"
         )

@@ -1,8 +1,8 @@
-"""The log of ``meshmoe join``: lines for people on a terminal, one JSON object a line for everything else.
+"""Logging for ``meshmoe join``: readable lines on a terminal, and one JSON object per line elsewhere.
 
-A JSON line has ``time`` (UTC), ``level``, ``module``, ``message``, ``node``, ``generation`` (the node's life, once it
-has begun), and whatever the place that logs has bound: ``expert``, ``peer``, ``epoch`` of the claim, ``migration`` and
-its ``outcome``. What the command tells people becomes such lines too.
+A JSON line has ``time`` (UTC), ``level``, ``module``, ``message``, ``node``, ``generation`` (which identifies the
+process run, once the node has started), and any fields that the caller adds: ``expert``, ``peer``, the claim's
+``epoch``, ``migration`` and its ``outcome``. The command's own console output becomes such lines too.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ class Log:
     """The log of this process.
 
     Args:
-        log_format: ``human``, ``json``, or ``auto``: the first on a terminal, the second elsewhere.
-        verbose: Log more.
-        node: Bound to every line.
+        log_format: ``human``, ``json``, or ``auto``, which means ``human`` on a terminal and ``json`` elsewhere.
+        verbose: Whether to include debug messages.
+        node: The node's name, added to every JSON line.
     """
 
     def __init__(self, log_format: str, *, verbose: bool, node: str) -> None:
         self._bound: dict[str, Any] = {"node": node}
         self._json = log_format == "json" or (log_format == "auto" and not sys.stderr.isatty())
-        # One for both, so that what is logged goes above what moves.
+        # Logs and progress bars share one console, so that log lines appear above the bars.
         self._people = Console(stderr=True, highlight=False)
         make_nonblocking()
         logging.basicConfig(level=logging.WARNING, handlers=[self._handler()])
         logging.getLogger("meshmoe").setLevel(logging.DEBUG if verbose else logging.INFO)
-        # It warns with a traceback of each address that the box has lost; discovery follows such moves.
+        # zeroconf logs a traceback for each address that the machine loses, although discovery handles that.
         logging.getLogger("zeroconf").setLevel(logging.WARNING if verbose else logging.ERROR)
 
     def bind(self, **values: Any) -> None:
@@ -48,7 +48,7 @@ class Log:
         self._bound |= values
 
     def console(self) -> Console:
-        """Where the command tells people how it goes."""
+        """Return the console for progress and other messages to the user."""
         if self._json:
             return Console(file=cast("IO[str]", _LogWriter()), highlight=False, width=10_000)
         return self._people
@@ -70,14 +70,14 @@ class Log:
 
 
 class _JsonFormatter(logging.Formatter):
-    """One object a line; what a caller put into ``extra`` becomes members."""
+    """Formats a record as one JSON object. The caller's ``extra`` values become fields."""
 
     def __init__(self, bound: dict[str, Any]) -> None:
         super().__init__()
         self._bound = bound
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line, without its end."""
+        """Return the JSON line, without a newline."""
         stamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         line: dict[str, Any] = {
             "time": f"{stamp}.{int(record.msecs):03d}Z",

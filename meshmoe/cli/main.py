@@ -1,4 +1,4 @@
-"""The command ``meshmoe``: finds the subcommand, and is the one place where errors become a line and an exit code.
+"""The ``meshmoe`` command: dispatches to a subcommand and turns every error into one line and an exit code.
 
 Subcommands are imported when they are called, because some of them need torch, which takes seconds to import.
 """
@@ -17,11 +17,11 @@ import click
 from meshmoe import __version__
 from meshmoe.cli.failures import guarded
 
-os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")  # its warnings are for who writes a model's code
+os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")  # its warnings are meant for model authors
 
 
 class _Lazy(NamedTuple):
-    """Where a subcommand is, and its line in the overview."""
+    """The location of a subcommand, and its line in the overview."""
 
     module: str
     attribute: str
@@ -29,43 +29,47 @@ class _Lazy(NamedTuple):
 
 
 _COMMANDS = {
-    "join": _Lazy("meshmoe.cli.join", "join", "Start a node: begin a mesh, or join one."),
-    "run": _Lazy("meshmoe.cli.run", "run", "Continue a text, or answer a chat message."),
-    "status": _Lazy("meshmoe.cli.status", "status", "Show the mesh as this box's node sees it."),
-    "leave": _Lazy("meshmoe.cli.node", "leave", "Hand this node's experts over, then stop it."),
-    "token": _Lazy("meshmoe.cli.node", "token", "Make, list and revoke the tokens that let boxes join."),
-    "expel": _Lazy("meshmoe.cli.node", "expel", "Strike a member out of the mesh for good."),
-    "demo": _Lazy("meshmoe.lab.commands", "demo", "Run a whole mesh on this box and check what it writes."),
-    "plan": _Lazy("meshmoe.lab.commands", "plan", "Predict what a mesh would do, for each placement policy."),
-    "chaos": _Lazy("meshmoe.lab.commands", "chaos", "Do bad things to a mesh of real processes, and check it."),
-    "trace": _Lazy("meshmoe.lab.commands", "trace", "Record what this box's node is used for."),
-    "doctor": _Lazy("meshmoe.cli.doctor", "doctor", "Say what is wrong with this box or its mesh, and what to do."),
-    "setup": _Lazy("meshmoe.cli.setup", "setup", "Add the unit for systemd, completions and the manual page."),
-    "model": _Lazy("meshmoe.cli.model", "model", "Look at a checkpoint, or get one."),
-    "bench": _Lazy("meshmoe.lab.bench.command", "bench", "Measure placement, kernels, decoding, a mesh under load."),
-    "sim": _Lazy("meshmoe.lab.commands", "sim", "Run simulated meshes with faults and check every promise."),
+    "join": _Lazy("meshmoe.cli.join", "join", "Start a node, which creates a mesh or joins one."),
+    "run": _Lazy("meshmoe.cli.run", "run", "Complete a prompt, or chat with the model."),
+    "status": _Lazy("meshmoe.cli.status", "status", "Show the mesh's health, model, nodes and speed."),
+    "leave": _Lazy("meshmoe.cli.node", "leave", "Hand this node's weights over to other nodes, then stop it."),
+    "token": _Lazy("meshmoe.cli.node", "token", "Create, list and revoke the tokens that let machines join."),
+    "expel": _Lazy("meshmoe.cli.node", "expel", "Remove a node from the mesh permanently."),
+    "demo": _Lazy("meshmoe.lab.commands", "demo", "Run a whole mesh on this machine and verify its output."),
+    "plan": _Lazy("meshmoe.lab.commands", "plan", "Predict a mesh's speed under each placement policy."),
+    "chaos": _Lazy("meshmoe.lab.commands", "chaos", "Inject faults into a mesh of real processes and check it."),
+    "trace": _Lazy("meshmoe.lab.commands", "trace", "Record which experts this node's requests use."),
+    "doctor": _Lazy("meshmoe.cli.doctor", "doctor", "Diagnose problems with this machine or its mesh."),
+    "setup": _Lazy("meshmoe.cli.setup", "setup", "Install the systemd unit, shell completions and man page."),
+    "model": _Lazy("meshmoe.cli.model", "model", "Download, list and inspect models."),
+    "bench": _Lazy("meshmoe.lab.bench.command", "bench", "Benchmark kernels, decoding, placement or a whole mesh."),
+    "sim": _Lazy("meshmoe.lab.commands", "sim", "Simulate meshes with faults and check their invariants."),
 }
 
-_HELP = """Serve one Mixture-of-Experts language model from a mesh of boxes, none of which can hold it alone.
+_HELP = """Run an LLM that is too large for one machine on several of them.
+
+Each machine runs one node, and the nodes form a mesh without a head node. Mixture-of-Experts and dense models work.
 
 \b
-  meshmoe join                            begin a mesh (with the bundled model)
-  meshmoe join --peer mm1-kZKt...         join it from another box, with the token that the first one shows
-  meshmoe run "telescope: an"             continue a text
-  meshmoe run --chat "What is a mesh?"    ask a model that was taught to answer
-  meshmoe run --chat                      have a conversation
-  meshmoe status                          who is here, who holds what, how fast
-  meshmoe leave                           hand over and stop
+  meshmoe join                           start a mesh with the bundled model
+  meshmoe join --model OWNER/NAME        start one with a Hugging Face model
+  meshmoe join --peer mm1-kZKt...        add a machine, with a join token
+  meshmoe run "telescope: an"            complete a prompt
+  meshmoe run --chat "What is a mesh?"   ask a chat model one question
+  meshmoe run --chat                     chat interactively
+  meshmoe status                         show health, nodes and speed
+  meshmoe leave                          hand the weights over and stop
 
-Programs talk to the node of their box through a Unix socket with the OpenAI API; see docs/api.md.
+Every node serves OpenAI-, Anthropic- and Ollama-compatible APIs on a Unix socket, and on a TCP port with
+`meshmoe join --http`. See docs/api.md.
 """
 
 
 class LazyGroup(click.Group):
-    """A group whose subcommands are imported when they are asked for, with our own way to fail."""
+    """A command group that imports its subcommands on demand and reports failures through `guarded`."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Names, in the order of a first session."""
+        """List the subcommands in the order in which a new user needs them."""
         return list(_COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -78,7 +82,7 @@ class LazyGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The overview, without importing any of them."""
+        """Write the list of subcommands without importing any of them."""
         with formatter.section("Commands"):
             formatter.write_dl([(name, lazy.summary) for name, lazy in _COMMANDS.items()])
 
@@ -90,7 +94,7 @@ class LazyGroup(click.Group):
         standalone_mode: bool = True,
         **extra: Any,
     ) -> Any:
-        """Run; in standalone mode every failure is one line on standard error and an exit code."""
+        """Run the command. In standalone mode, every failure becomes one line on standard error and an exit code."""
 
         def call() -> Any:
             return super(LazyGroup, self).main(args, "meshmoe", complete_var, standalone_mode=False, **extra)
@@ -105,10 +109,10 @@ def cli() -> None:
 
 
 def main() -> None:
-    """Entry point of the script ``meshmoe``."""
+    """Run the ``meshmoe`` command."""
     try:
         Path.cwd()
-    except OSError:  # the folder of an old terminal was deleted: libraries of torch cannot be loaded from there
+    except OSError:  # the working directory was deleted, and torch's libraries fail to load from there
         os.chdir("/")
     cli()
 

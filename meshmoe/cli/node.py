@@ -1,4 +1,4 @@
-"""What people ask the node of this box for once: to leave, to admit and expel others."""
+"""``meshmoe leave``, ``token`` and ``expel``: administrative requests to this machine's node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _UNITS_S = {"m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 @click.command()
 @socket_option
 def leave(socket_path: Path) -> None:
-    """Hand the experts that only this node holds to others, then stop it."""
+    """Hand the weights that only this node holds over to other nodes, then stop it."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn
 
@@ -51,36 +51,45 @@ def leave(socket_path: Path) -> None:
 
 @click.group()
 def token() -> None:
-    """Make, list and revoke join tokens.
+    """Create, list and revoke join tokens.
+
+    A join token is a secret that lets a machine join the mesh with `meshmoe join --peer TOKEN`.
 
     \b
-      meshmoe token new                     good for a day
+      meshmoe token new           create a token that is valid for a day
       meshmoe token new --for 2h --label "Ann's laptop"
-      meshmoe token list
-      meshmoe token revoke 1f3a             lets nobody in by it any more; who is in stays in
-      meshmoe token rotate                  new secret for the mesh: all tokens are void, members stay
+      meshmoe token list          list the tokens, without their secrets
+      meshmoe token revoke 1f3a   invalidate one token; members stay
+      meshmoe token rotate        invalidate all tokens; members stay
     """
 
 
 @token.command()
 @socket_option
-@click.option("--for", "lifetime", default="1d", show_default=True, metavar="TIME", help="30m, 2h, 7d, or ever.")
-@click.option("--label", default="", metavar="TEXT", help="What you call it.")
+@click.option(
+    "--for",
+    "lifetime",
+    default="1d",
+    show_default=True,
+    metavar="TIME",
+    help="How long the token is valid, such as 30m, 2h or 7d. With `ever`, it does not expire.",
+)
+@click.option("--label", default="", metavar="TEXT", help="A description to show in `meshmoe token list`.")
 def new(socket_path: Path, lifetime: str, label: str) -> None:
-    """Make a token: one word that lets a box join."""
+    """Create a token that lets another machine join."""
     body = {"lifetime_s": _lifetime_s(lifetime), "label": label}
     made = msgspec.convert(_post(socket_path, "/mesh/tokens", body), TokenStatus)
     click.echo(made.word)
     if sys.stdout.isatty():
-        click.echo(f"On the other box: meshmoe join --peer {made.word}", err=True)
-        click.echo(f"Whoever has this word may join {_until(made.expires_s)}: send it as you would a key.", err=True)
+        click.echo(f"On the other machine, run: meshmoe join --peer {made.word}", err=True)
+        click.echo(f"Anyone with this token can join {_until(made.expires_s)}. Treat it like a password.", err=True)
 
 
 @token.command("list")
 @socket_option
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
+@click.option("--json", "as_json", is_flag=True, help="Print the list as JSON.")
 def list_tokens(socket_path: Path, as_json: bool) -> None:
-    """List the tokens that were issued; never the words themselves."""
+    """List the tokens that were issued, without their secrets."""
     answer = msgspec.json.decode(NodeClient(socket_path).get("/mesh/tokens"))
     if as_json:
         click.echo(msgspec.json.encode(answer))
@@ -89,10 +98,10 @@ def list_tokens(socket_path: Path, as_json: bool) -> None:
     from rich.table import Table
 
     table = Table(box=None, pad_edge=False)
-    for heading in ("token", "label", "made on", "admits"):
+    for heading in ("token", "label", "created on", "valid"):
         table.add_column(heading, overflow="fold")
     for one in msgspec.convert(answer["tokens"], list[TokenStatus]):
-        table.add_row(one.id, one.label, one.by, "nobody: revoked" if one.revoked else _until(one.expires_s))
+        table.add_row(one.id, one.label, one.by, "no: revoked" if one.revoked else _until(one.expires_s))
     Console(highlight=False).print(table)
 
 
@@ -100,26 +109,26 @@ def list_tokens(socket_path: Path, as_json: bool) -> None:
 @socket_option
 @click.argument("token_id", metavar="TOKEN")
 def revoke(socket_path: Path, token_id: str) -> None:
-    """Let nobody in by this token any more; the first characters of its id do."""
+    """Invalidate a token. TOKEN is its id from `meshmoe token list`, or the start of it."""
     NodeClient(socket_path).get(f"/mesh/tokens/{quote(token_id, safe='')}", "DELETE")
-    click.echo("revoked; who has joined by it stays: `meshmoe expel NODE` strikes a member out")
+    click.echo("revoked; nodes that joined with it are still members: `meshmoe expel NODE` removes one")
 
 
 @token.command()
 @socket_option
 def rotate(socket_path: Path) -> None:
-    """Give the mesh a new secret: all tokens are void, members stay and notice nothing."""
+    """Invalidate all tokens by changing the mesh's secret. Members are not affected."""
     _post(socket_path, "/mesh/rotate", None)
-    click.echo("the mesh has a new secret; tokens of before admit nobody any more")
+    click.echo("the mesh has a new secret; all earlier tokens are invalid")
 
 
 @click.command()
 @socket_option
 @click.argument("node", metavar="NODE")
 def expel(socket_path: Path, node: str) -> None:
-    """Strike a member out for good, and give the others a new secret."""
+    """Remove NODE from the mesh permanently, and give the other nodes a new secret."""
     _post(socket_path, "/mesh/expel", {"node": node})
-    click.echo(f"{node} is out; tokens of before admit nobody any more")
+    click.echo(f"{node} was expelled; all earlier tokens are invalid")
 
 
 def _post(socket_path: Path, path: str, body: Any) -> Any:
@@ -132,15 +141,15 @@ def _lifetime_s(text: str) -> int:
         return 0
     number, unit = text[:-1], text[-1:]
     if not (number.isascii() and number.isdecimal() and unit in _UNITS_S and int(number) > 0):
-        raise ConfigError(f"--for: {text!r} is no time: write it like 30m, 2h, 7d, or ever")
+        raise ConfigError(f"--for: {text!r} is not a duration: write it like 30m, 2h, 7d, or ever")
     return int(number) * _UNITS_S[unit]
 
 
 def _until(expires_s: int) -> str:
     if not expires_s:
-        return "for ever"
+        return "forever"
     left_s = expires_s - time.time()
     if left_s <= 0:
-        return "nobody: expired"
+        return "no: expired"
     hours = left_s / 3600
     return f"for {hours:.0f} hours" if hours >= 2 else f"for {max(1, round(left_s / 60))} minutes"

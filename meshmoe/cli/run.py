@@ -1,4 +1,4 @@
-"""``meshmoe run``: a text from the node of this box, or a conversation with it."""
+"""``meshmoe run``: generate text with this machine's node, or chat with it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import base64
 import io
 import mimetypes
 import os
+import re
 import select
 import stat
 import sys
@@ -26,22 +27,28 @@ from meshmoe.core.files import decode_text, text_lines
 from meshmoe.core.units import format_size
 
 MAX_TOKENS_DEFAULT = 256
-"""For a text that is continued: it has no end of its own. An answer has one, and may be preceded by long reasoning."""
+"""The default limit for a completion, which has no natural end. Chat replies end by themselves and get no limit."""
+
+_CHAT_HELP = """\
+/clear  Forget the conversation so far (also in the --conversation file). System messages are kept.
+/bye    Exit. Ctrl-D does the same.
+/?      Show this help.
+Ctrl-C stops a reply."""
 
 
-@click.command(epilog="See docs/api.md for what the numbers of --json mean.")
+@click.command(epilog="docs/api.md explains the fields that --json prints.")
 @click.argument("prompt", required=False)
 @click.option(
     "--chat",
     is_flag=True,
-    help="Treat PROMPT as a message and answer it, instead of continuing it. Without PROMPT, answer line after line.",
+    help="Send PROMPT as a chat message instead of continuing it. Without PROMPT, start an interactive chat.",
 )
 @click.option(
     "--conversation",
     "file",
     type=FILE,
     metavar="FILE",
-    help="Go on with the conversation in FILE, and keep it there: a JSON list of messages. Implies --chat.",
+    help="Load the conversation from FILE, a JSON list of messages, and save it there. Implies --chat.",
 )
 @click.option(
     "--image",
@@ -49,7 +56,7 @@ MAX_TOKENS_DEFAULT = 256
     type=FILE,
     metavar="FILE",
     multiple=True,
-    help="Show the model a picture (PNG, JPEG, WebP or GIF) with PROMPT; may be repeated. Implies --chat.",
+    help="Send an image (PNG, JPEG, WebP or GIF) with PROMPT. Can be repeated. Implies --chat.",
 )
 @sampling_options
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object at the end, with token ids and timings.")
@@ -63,20 +70,22 @@ def run(
     socket_path: Path,
     **sampling: Any,
 ) -> None:
-    """Continue PROMPT, or answer it with --chat.
+    """Generate a continuation of PROMPT, or a reply to it with --chat.
 
-    PROMPT `-` reads standard input, exactly as it is. What is piped in beside another PROMPT comes before it,
-    unless a shell's loop reads it line by line.
+    If PROMPT is `-`, it is read from standard input unchanged. Otherwise, piped input is placed before PROMPT, unless
+    a shell loop is reading that input line by line.
+
+    In an interactive chat, /clear forgets the conversation, /bye exits and /? lists these commands.
     """
     chat = chat or file is not None or bool(images)
     if prompt is None and (images or not chat):
         raise click.UsageError("Missing argument 'PROMPT'")
     if prompt == "-":
-        with _in_words():
+        with _stdin_errors():
             prompt = decode_text(sys.stdin.buffer.read())
     elif prompt is not None:
         prompt = _piped(between="\n\n" if chat else "") + prompt
-    (prompt or "").encode()  # an argument that is no text is named before anybody is asked
+    (prompt or "").encode()  # report an argument that is not valid Unicode before contacting the node
     asked = {name: value for name, value in sampling.items() if value is not None and value is not False}
     asked |= {"stream": True, "stream_options": {"include_usage": True}, "meshmoe": {"token_ids": True}}
     asked["return_progress"] = sys.stderr.isatty()
@@ -84,52 +93,52 @@ def run(
     if chat:
         talk = _Conversation(client, asked, file, as_json=as_json)
         if prompt is None:
-            talk.hold()
+            talk.chat()
         else:
             talk.answer([*map(_image, images), {"type": "text", "text": prompt}] if images else prompt)
         return
     asked = {"max_tokens": MAX_TOKENS_DEFAULT, **_greedy_if_base(client), **asked, "prompt": prompt}
-    _Written(show=not as_json).take(client.post_events("/v1/completions", asked))
+    _Output(show=not as_json).consume(client.post_events("/v1/completions", asked))
 
 
 def _greedy_if_base(client: NodeClient) -> dict[str, int]:
-    """What a base model is best continued with whose authors recommend nothing: its likeliest tokens."""
+    """Return greedy sampling for a base model whose authors recommend no sampling parameters, and otherwise nothing."""
     (model, *_) = msgspec.json.decode(client.get("/v1/models"))["data"]
     about = model.get("meshmoe", {"chat_template": True})
     return {} if "sampling" in about or "chat_template" in about else {"temperature": 0}
 
 
 FIRST_PIPED_S = 3.0
-"""How long another program may take to write its first byte. Many that start this one leave it a pipe into which nobody
-writes, nor closes it."""
+"""How long to wait for the first byte of piped input. Many parent processes leave standard input as a pipe that they
+neither write to nor close."""
 
 
 def _piped(between: str) -> str:
-    """What another program or a file gives beside a prompt, and ``between`` the two; empty if there is nothing."""
+    """Read piped or redirected input and append the separator ``between``. Returns an empty string if there is none."""
     try:
         number = sys.stdin.fileno()
         kind = os.fstat(number).st_mode
-        begun = stat.S_ISREG(kind) and os.lseek(number, 0, os.SEEK_CUR) > 0  # a shell's loop reads its lines
-    except (AttributeError, OSError, ValueError):  # it is closed
+        begun = stat.S_ISREG(kind) and os.lseek(number, 0, os.SEEK_CUR) > 0  # a shell loop is reading its lines
+    except (AttributeError, OSError, ValueError):  # standard input is closed
         return ""
     if begun or _is_read_by_a_loop() or not (stat.S_ISREG(kind) or stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind)):
         return ""
     if not select.select([number], [], [], FIRST_PIPED_S)[0]:
-        click.echo("nothing has come from standard input: going on without it (`-` as PROMPT waits for it)", err=True)
+        click.echo("nothing arrived on standard input: continuing without it (use `-` as PROMPT to wait)", err=True)
         return ""
-    with _in_words():
+    with _stdin_errors():
         text = decode_text(sys.stdin.buffer.read())
     return text.rstrip("\n") + between if between and text.strip() else text
 
 
 _FORKED_ONLY = 0x40
-"""Linux's PF_FORKNOEXEC: a process that goes on with the program of its parent."""
+"""Linux's PF_FORKNOEXEC flag, which marks a process that has forked but not called exec."""
 
 
 def _is_read_by_a_loop() -> bool:
-    """Whether this runs in ``... | while read line; do ...; done``, whose next lines are in the same pipe.
+    """Detect ``... | while read line; do meshmoe run ...; done``, where the pipe holds the loop's remaining lines.
 
-    A shell runs such a loop in a copy of itself, which has read from standard input and nothing else.
+    A shell runs such a loop in a forked copy of itself, which has read from standard input and from nothing else.
     """
     parent = Path("/proc") / str(os.getppid())
     with suppress(OSError, ValueError, IndexError):
@@ -141,8 +150,8 @@ def _is_read_by_a_loop() -> bool:
 
 
 @contextmanager
-def _in_words() -> Iterator[None]:
-    """Around whatever reads standard input."""
+def _stdin_errors() -> Iterator[None]:
+    """Turn a decoding error on standard input into a `ConfigError`."""
     try:
         yield
     except ValueError as error:
@@ -150,16 +159,16 @@ def _in_words() -> Iterator[None]:
 
 
 class _Conversation:
-    """Messages and their answers, each of which is told all that was said before.
+    """A chat history. Every request sends all earlier messages.
 
     Args:
-        client: The node.
-        asked: How to answer.
-        file: Where the conversation is kept; None forgets it at the end.
-        as_json: Whether to print an object for each answer.
+        client: The connection to the node.
+        asked: Request fields other than the messages, such as sampling parameters.
+        file: The file that stores the conversation; None keeps it only in memory.
+        as_json: Whether to print a JSON object for each reply.
 
     Raises:
-        ConfigError: There is a file, and no conversation in it.
+        ConfigError: The file exists but does not contain a conversation.
     """
 
     def __init__(self, client: NodeClient, asked: dict[str, Any], file: Path | None, *, as_json: bool) -> None:
@@ -169,31 +178,52 @@ class _Conversation:
         self._as_json = as_json
         self._messages = [] if file is None else _read_messages(file)
 
-    def hold(self) -> None:
-        """Answer lines until there are no more; at a terminal neither Ctrl-C nor an error ends more than an answer."""
+    def chat(self) -> None:
+        """Reply to each input line until ``/bye`` or the end of input.
+
+        On a terminal, Ctrl-C or an error ends only the current reply.
+        """
         for line in _lines():
+            if line == "/bye":
+                return
             try:
-                self.answer(line)
+                if not self._run_command(line):
+                    self.answer(line)
             except (KeyboardInterrupt, MeshmoeError) as error:
                 if not sys.stdin.isatty():
                     raise
                 click.secho(str(error) or "\nstopped", dim=True, err=True)
 
+    def _run_command(self, line: str) -> bool:
+        """Run ``line`` if it is a chat command, and return whether it was one."""
+        if line == "/clear":
+            self._keep([message for message in self._messages if message.get("role") in ("system", "developer")])
+            click.secho("Cleared the conversation.", dim=True, err=True)
+        elif line == "/?":
+            click.echo(_CHAT_HELP, err=True)
+        elif sys.stdin.isatty() and re.fullmatch(r"/[a-z]+", line):  # probably meant as a command, such as /exit
+            click.echo(f"Unknown command {line}. These are the commands:\n{_CHAT_HELP}", err=True)
+        else:
+            return False
+        return True
+
     def answer(self, message: str | list[dict[str, Any]]) -> None:
-        """Answer ``message``, which counts as said if there is an answer, or a part of one that the user stopped.
+        """Send ``message`` and print the reply.
+
+        Both are added to the history if the reply completes, or if the user interrupts it after it has begun.
 
         Raises:
-            MeshmoeError: The mesh cannot, or the conversation cannot be kept.
+            MeshmoeError: The request failed, or the conversation cannot be saved.
         """
         messages = [*self._messages, {"role": "user", "content": message}]
-        written = _Written(show=not self._as_json)
+        output = _Output(show=not self._as_json)
         try:
-            written.take(self._client.post_events("/v1/chat/completions", {**self._asked, "messages": messages}))
+            output.consume(self._client.post_events("/v1/chat/completions", {**self._asked, "messages": messages}))
         except KeyboardInterrupt:
-            if written.text:
-                self._keep([*messages, {"role": "assistant", "content": written.text}])
+            if output.text:
+                self._keep([*messages, {"role": "assistant", "content": output.text}])
             raise
-        self._keep([*messages, {"role": "assistant", "content": written.text}])
+        self._keep([*messages, {"role": "assistant", "content": output.text}])
 
     def _keep(self, messages: list[dict[str, Any]]) -> None:
         self._messages = messages
@@ -202,25 +232,25 @@ class _Conversation:
 
 
 def _image(file: Path) -> dict[str, Any]:
-    """A picture as a part of a message."""
+    """Encode an image file as a content part of a message."""
     try:
         data = base64.b64encode(file.read_bytes()).decode()
     except OSError as error:
         raise ConfigError(f"--image {file}: cannot read it: {error.strerror}") from None
-    kind = mimetypes.guess_type(file.name)[0] or "image/png"  # which nobody believes
+    kind = mimetypes.guess_type(file.name)[0] or "image/png"  # the node detects the real type from the bytes
     return {"type": "image_url", "image_url": {"url": f"data:{kind};base64,{data}"}}
 
 
 def _lines() -> Iterator[str]:
-    """What the user types; of a pipe or a file, its lines."""
+    """Yield the non-empty lines that the user types, or those of a pipe or file."""
     if not sys.stdin.isatty():
         assert isinstance(sys.stdin.buffer, io.BufferedReader)
-        with _in_words():
+        with _stdin_errors():
             yield from filter(None, map(str.strip, text_lines(sys.stdin.buffer)))
         return
     with suppress(ImportError):
-        import readline  # noqa: F401 - gives input() its history and its keys
-    click.secho("Ctrl-C stops an answer, Ctrl-D ends the conversation.", dim=True, err=True)
+        import readline  # noqa: F401 - gives input() history and line editing
+    click.secho("Type a message. /? shows the commands, /bye exits.", dim=True, err=True)
     while True:
         try:
             text = input("> " if sys.stdout.isatty() else "").strip()
@@ -242,11 +272,11 @@ def _read_messages(file: Path) -> list[dict[str, Any]]:
     except OSError as error:
         raise ConfigError(f"--conversation {file}: cannot read it: {error.strerror}") from None
     except (ValueError, msgspec.MsgspecError) as error:
-        raise ConfigError(f"--conversation {file}: it is no JSON list of messages: {error}") from None
+        raise ConfigError(f"--conversation {file}: it is not a JSON list of messages: {error}") from None
 
 
 def _write_messages(file: Path, messages: list[dict[str, Any]]) -> None:
-    """Replace the file as a whole; a link to it stays one, and who may read it stays as it is."""
+    """Replace the file atomically, preserving its permissions and any symbolic link to it."""
     file = Path(os.path.realpath(file))
     partial = file.with_name(f".{file.name}.part")
     try:
@@ -258,11 +288,11 @@ def _write_messages(file: Path, messages: list[dict[str, Any]]) -> None:
         raise ConfigError(f"--conversation {file}: cannot write it: {error.strerror}") from None
 
 
-class _Written:
-    """What has come so far.
+class _Output:
+    """Collects and prints one streamed response.
 
     Args:
-        show: Whether to print the text as it comes, and else one JSON object at the end.
+        show: Whether to print the text as it arrives. If false, one JSON object is printed at the end.
     """
 
     def __init__(self, *, show: bool) -> None:
@@ -278,11 +308,11 @@ class _Written:
 
     @property
     def text(self) -> str:
-        """The answer, or the continuation."""
+        """The text generated so far, without reasoning."""
         return "".join(self._text)
 
-    def take(self, events: Iterator[dict[str, Any]]) -> None:
-        """Take in the chunks of either endpoint, and say at the end how it went."""
+    def consume(self, events: Iterator[dict[str, Any]]) -> None:
+        """Read the chunks of a completion or chat completion, then print the statistics."""
         started_s = time.monotonic()
         try:
             for event in events:
@@ -307,13 +337,13 @@ class _Written:
             self._finish_reason = choice["finish_reason"]
             if reasoning := delta.get("reasoning_content"):
                 self._reasoning.append(reasoning)
-                if self._terminal:  # elsewhere the answer alone is wanted
-                    self._print(click.style(_harmless(reasoning), dim=True))
+                if self._terminal:  # a pipe gets only the answer
+                    self._print(click.style(_sanitized(reasoning), dim=True))
             if text := delta.get("text") or delta.get("content"):
                 if self._reasoning and not self._text and self._terminal:
                     self._print("\n\n")
                 self._text.append(text)
-                self._print(_harmless(text) if self._terminal else text)
+                self._print(_sanitized(text) if self._terminal else text)
 
     def _print(self, text: str) -> None:
         if self._show:
@@ -321,30 +351,31 @@ class _Written:
             sys.stdout.flush()
 
     def _show_progress(self, words: str) -> None:
-        """Put ``words`` in the place of the last ones; the line is free again after the empty ones."""
+        """Replace the progress line with ``words``. An empty string clears it."""
         if words or self._progress_shown:
             click.echo(f"\r\x1b[K{words}", nl=False, err=True)
         self._progress_shown = bool(words)
 
     def _end(self) -> None:
-        """Finish the line, and on a terminal say how it went."""
+        """End the line, and print the request's statistics if standard error is a terminal."""
         if self._terminal or not self.text.endswith("\n"):
             self._print("\n")
         if sys.stderr.isatty():
             report = self._report
             drafts = ""
             if report["acceptance"] is not None:
-                drafts = f", {report['tokens_per_pass']:.2f} tokens a pass ({report['acceptance']:.0%} of drafts right)"
-            words = f"{report['completion_tokens']} tokens, {report['tokens_per_s']:.1f} tok/s"
+                accepted = f"{report['acceptance']:.0%} of draft tokens accepted"
+                drafts = f", {report['tokens_per_pass']:.2f} tokens per pass ({accepted})"
+            words = f"{report['completion_tokens']} tokens, {report['tokens_per_s']:.1f} tokens/s"
             if report["sent_bytes"]:
                 words += (
-                    f", {report['rounds_per_token']:.2f} rounds a token, hit ratio {report['hit_ratio']:.0%}, "
+                    f", {report['rounds_per_token']:.2f} round trips per token, hit ratio {report['hit_ratio']:.0%}, "
                     f"{format_size(report['sent_bytes'])} sent"
                 )
             click.secho(words + drafts, dim=True, err=True)
 
     def _summary(self, total_s: float) -> dict[str, Any]:
-        """The object that --json prints; its fields are stable."""
+        """Build the object that ``--json`` prints. Its fields are stable."""
         report = dict(self._report)
         names = ("pictures_s", "queue_s", "prefill_s", "decode_s", "remote_wait_s", "tokens_per_s")
         timings = {name: report.pop(name) for name in names}
@@ -359,8 +390,8 @@ class _Written:
         }
 
 
-def _harmless(text: str) -> str:
-    """Without control characters, with which a model could write to the terminal's title or settings."""
+def _sanitized(text: str) -> str:
+    """Replace control characters, with which a model could change the terminal's title or settings."""
     return "".join("\N{REPLACEMENT CHARACTER}" if _is_control(character) else character for character in text)
 
 

@@ -1,4 +1,4 @@
-"""A node in the foreground of a terminal: its API open, found by others, telling people how it goes."""
+"""Runs a node in the foreground: opens its API, announces it on the network, handles signals and reports progress."""
 
 from __future__ import annotations
 
@@ -43,16 +43,16 @@ if TYPE_CHECKING:
     from meshmoe.node.node import Node
 
 NETWORK_WAIT_S = 60.0
-"""For a box that starts its node before it has an address: a radio takes some seconds, a lease some more."""
+"""How long to wait for a network address at boot. Wi-Fi association and a DHCP lease each take some seconds."""
 
 
 async def live(settings: NodeSettings, discovery: bool, log: Log) -> None:
-    """Be a node until it has left or is stopped.
+    """Run a node until it has left the mesh or is stopped.
 
     Args:
-        settings: Of the node.
-        discovery: Whether to look for a mesh by multicast DNS, and to be found.
-        log: Where people are told.
+        settings: The node's settings.
+        discovery: Whether to look for a mesh, and to announce this node, by multicast DNS.
+        log: Receives the messages for the user.
     """
     if not discovery:
         await _live_announced(settings, None, log)
@@ -75,13 +75,13 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
         own = {(own, port or DEFAULT_PORT) for own in (host, *(one.host for one in local_addresses()))}
         with waiting(console, "looking for the mesh"):
             await check_peers(settings.node, settings.peers, own, member=known)
-    with waiting(console, "starting"), interruptible():  # for seconds, in which discovery listens in threads
+    with waiting(console, "starting"), interruptible():  # the imports take seconds; discovery listens in threads
         gc.disable()
-        import meshmoe.transport.zmq_transport  # long enough to hear of a namesake, and short beside the rest
+        import meshmoe.transport.zmq_transport  # a short import, but long enough to discover a node with our name
 
         if beacon is not None and not known and (other := beacon.namesake()) is not None:
             raise JoinError(f"{other.address}: {name_taken(settings.node)}")
-        import meshmoe.model.quick_imports  # noqa: F401 - before what it imports
+        import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
         from meshmoe.api.http.server import serve_api
         from meshmoe.node.node import Node
 
@@ -114,9 +114,9 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
     log.bind(generation=node.generation)
     async with trio.open_nursery() as nursery:
         addresses: ApiAddresses = await nursery.start(api)
-        nursery.start_soon(_mind_signals, node, console, nursery)
+        nursery.start_soon(_handle_signals, node, console, nursery)
         if settings.links_file is not None:
-            nursery.start_soon(_mind_hangups, node, settings.links_file)
+            nursery.start_soon(_reload_links_on_hangup, node, settings.links_file)
         nursery.start_soon(_announce, node, addresses.http, console, beacon)
         await node.run()
         nursery.cancel_scope.cancel()
@@ -124,7 +124,7 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Have Ctrl-C end the block at once, where trio would wait for its next checkpoint; not where it is ignored."""
+    """Let Ctrl-C end the block at once instead of at trio's next checkpoint, unless SIGINT is ignored."""
     before = signal.getsignal(signal.SIGINT)
     if callable(before):
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -135,10 +135,10 @@ def interruptible() -> Iterator[None]:
 
 
 def _freeze_gc() -> None:
-    """Have no collection of garbage look again at what is here now: it lasts as long as the node.
+    """Exclude all existing objects from garbage collection, because they live as long as the node.
 
-    With torch and transformers that is half a million objects. A full collection that looked at them all would keep the
-    event loop waiting for 0.4 s, now and then [measured].
+    With torch and transformers there are half a million of them. Each full collection that visited them all would block
+    the event loop for 0.4 s [measured].
     """
     gc.freeze()
 
@@ -147,7 +147,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(show_progress, node, console)
         await node.ready.wait()
-        gc.collect()  # of what loading left, before it would last, too; and before thousands of experts are here
+        gc.collect()  # free the garbage from loading before it is frozen, and before thousands of experts arrive
         status = node.status()
         assert status.model is not None
         if beacon is not None and node.network is not None:  # others may have to join before this one can serve
@@ -161,7 +161,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         f"[bold]{status.node}[/] serves [bold]{status.model.name}[/] on {node.settings.socket_path}", soft_wrap=True
     )
     if http is not None:
-        host = endpoints_now(Endpoints(http[0], http[1]), None).host  # a wildcard cannot be opened
+        host = endpoints_now(Endpoints(http[0], http[1]), None).host  # a browser cannot open a wildcard address
         url = f"http://{f'[{host}]' if ':' in host else host}:{http[1]}"
         console.print(f"  page: {url}/      API: {url}/v1", markup=False, soft_wrap=True)
     console.print(
@@ -169,20 +169,20 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         f"{format_size(status.model.expert_bytes_total)}"
     )
     if status.gpu is not None:
-        console.print(f"  card: {status.gpu.name}, {format_size(status.gpu.memory_bytes)}", markup=False)
+        console.print(f"  GPU: {status.gpu.name}, {format_size(status.gpu.memory_bytes)}", markup=False)
     print_join_command(console, status)
     socket = node.settings.socket_path
     where = "" if socket == default_socket_path() else f" --socket {shlex.quote(str(socket))}"
     example = first_request(status.model.name, chats=bool(node.tokenizer.chat_template))
     console.print(f"  try it: {example}{where}", markup=False, soft_wrap=True)
-    console.print(f"  look: meshmoe status{where}", markup=False, soft_wrap=True)
+    console.print(f"  check it: meshmoe status{where}", markup=False, soft_wrap=True)
     hint = better_model(status.model.name)
     if hint is not None and console.is_terminal and len(status.peers) == 1:
         console.print(f"  {hint}", markup=False, soft_wrap=True)
 
 
-async def _mind_hangups(node: Node, topology: str) -> None:
-    """Read the file of ``--links`` again at every SIGHUP; a link that is no longer in it is blocked."""
+async def _reload_links_on_hangup(node: Node, topology: str) -> None:
+    """Reload the file of ``--links`` on every SIGHUP. A link that is no longer in the file is blocked."""
     from meshmoe.lab.topology import emulated_links
 
     with trio.open_signal_receiver(signal.SIGHUP) as signals:
@@ -193,10 +193,10 @@ async def _mind_hangups(node: Node, topology: str) -> None:
                 logging.getLogger("meshmoe").warning("the links stay as they are: %s", error)
 
 
-async def _mind_signals(node: Node, console: Console, nursery: trio.Nursery) -> None:
-    """The first signal leaves in good order, the second one at once.
+async def _handle_signals(node: Node, console: Console, nursery: trio.Nursery) -> None:
+    """Leave the mesh gracefully on the first signal, and stop at once on the second.
 
-    A terminal that closes sends SIGHUP; not to who was started with ``nohup``, and with ``--links`` it means that file.
+    SIGHUP, which a closing terminal sends, counts too, except under ``nohup`` and with ``--links``, where it reloads.
     """
     ends = {signal.SIGINT, signal.SIGTERM}
     if node.settings.links_file is None and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
@@ -205,13 +205,13 @@ async def _mind_signals(node: Node, console: Console, nursery: trio.Nursery) -> 
         leaving = False
         async for _ in signals:
             if node.is_stopping and not leaving:
-                leaving = True  # it ends by itself, and says why
+                leaving = True  # the node is already stopping, and will report why
                 continue
             if leaving or not node.ready.is_set():
                 node.stop()
                 raise KeyboardInterrupt
             leaving = True
-            console.print("leaving (once more to stop at once) ...")
+            console.print("leaving the mesh (press Ctrl-C again to stop at once) ...")
 
             async def leave() -> None:
                 part = node.status().part
@@ -224,26 +224,26 @@ async def _mind_signals(node: Node, console: Console, nursery: trio.Nursery) -> 
 
 
 async def wait_for_network(console: Console) -> bool:
-    """Wait until this box has an address; returns whether it had none before and has one now."""
+    """Wait until this machine has a network address. Returns whether it had none before and has one now."""
     if has_network():
         return False
-    what = f"this box has no network yet: waiting for it, {NETWORK_WAIT_S:.0f} s at most"
+    what = f"this machine has no network yet: waiting for up to {NETWORK_WAIT_S:.0f} s"
     with waiting(console, what), trio.move_on_after(NETWORK_WAIT_S):
-        while not has_network():  # noqa: ASYNC110 - nobody tells
+        while not has_network():  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.5)
     return has_network()
 
 
 async def find_peer(beacon: Beacon, console: Console, *, member: bool) -> Contact | None:
-    """Whom to join through; None if this node is to begin a mesh.
+    """Discover a node to join through. Returns None if there is no mesh, so that this node starts one.
 
     Args:
-        beacon: Open.
-        console: To tell what is found.
-        member: Whether this node has been a member of a mesh and may need no token.
+        beacon: The open discovery service.
+        console: Receives what was found.
+        member: Whether this node has been a member of a mesh, and so may not need a token.
 
     Raises:
-        JoinError: A mesh is there, but needs a token and nobody can be asked for it; or it is not clear which to join.
+        JoinError: The mesh needs a token and there is no terminal to ask on, or it is unclear which mesh to join.
     """
     with waiting(console, "looking for a mesh on this network"):
         found = await beacon.find_mesh()
@@ -258,10 +258,10 @@ async def find_peer(beacon: Beacon, console: Console, *, member: bool) -> Contac
         return found.contact
     if not sys.stdin.isatty():
         raise JoinError(
-            f"the mesh of {found.node} at {found.address} admits nobody without a token: `meshmoe status` there shows "
-            "it, give it with --peer; --no-discovery begins a mesh of its own"
+            f"the mesh of {found.node} at {found.address} needs a join token: run `meshmoe token new` there and pass "
+            "the token with --peer, or start a separate mesh with --no-discovery"
         )
-    console.print(f"  it needs a token: `meshmoe status` on {found.node} shows it")
-    with interruptible():  # in this thread: Python aborts if another one reads the terminal when it ends
+    console.print(f"  it needs a token: run `meshmoe token new` on {found.node} to get one")
+    with interruptible():  # prompt in this thread: Python aborts at exit if another thread is reading the terminal
         asked = click.prompt("  token", err=True)
     return parse_peer(str(asked).strip().split()[-1])

@@ -1,4 +1,4 @@
-"""``meshmoe setup``: what goes with the command, where this user's other programs look for it."""
+"""``meshmoe setup``: install the systemd unit, shell completions and man page for the current user."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ _COMPLETIONS = {
 @click.command()
 @click.pass_context
 def setup(context: click.Context) -> None:
-    """Add systemd's unit, completions for bash, fish and zsh, and the manual page, for this user.
+    """Install a systemd unit, shell completions and the man page for this user.
 
-    They are written anew for the present installation, and named.
+    Completions are written for bash, fish and zsh. Existing files are replaced, and each path is printed.
 
     \b
       meshmoe setup
       systemctl --user daemon-reload
-      systemctl --user enable --now meshmoe    a node that starts with the box
-      loginctl enable-linger                   also before anybody logs in
+      systemctl --user enable --now meshmoe   start a node now and at every login
+      loginctl enable-linger                  start it at boot, before any login
     """
     program = context.find_root().command
     files = {"systemd/user/meshmoe.service": unit_for(Path(sys.argv[0]))}
@@ -47,29 +47,29 @@ def setup(context: click.Context) -> None:
             path.write_text(text, encoding="utf-8")
         except OSError as error:
             raise ConfigError(
-                f"{path} cannot be written: {error.strerror}: $XDG_DATA_HOME names another place"
+                f"{path} cannot be written: {error.strerror}: set $XDG_DATA_HOME to use another directory"
             ) from None
         click.echo(path)
     click.echo(
-        "next: `meshmoe join` starts a node, `systemctl --user daemon-reload && systemctl --user enable --now meshmoe` "
-        "one that starts with the box",
+        "next: start a node with `meshmoe join`, or run it as a service with "
+        "`systemctl --user daemon-reload && systemctl --user enable --now meshmoe`",
         err=True,
     )
 
 
 def unit_for(command: Path) -> str:
-    """The unit that ships with meshmoe, with the directory of this command first in its path."""
+    """Return the bundled systemd unit, with the directory of ``command`` first in its ``PATH``."""
     text = (shipped_folder("docs/deploy") / "meshmoe.service").read_text(encoding="utf-8")
     here = command.absolute().parent if command.name == "meshmoe" else Path(sys.executable).parent
     return text.replace('"PATH=', f'"PATH={here}:'.replace("%", "%%"), 1)
 
 
 def manual_page(program: click.Command) -> str:
-    """All help texts as one page for ``man``."""
+    """Render all help texts as one man page."""
     lines = [
         f'.TH MESHMOE 1 "" "meshmoe {__version__}"',
         ".SH NAME",
-        "meshmoe \\- serve one model from a mesh of boxes",
+        "meshmoe \\- serve one LLM from a mesh of machines",
     ]
     for name, words in _helps(program, "meshmoe"):
         lines += [f".SH {name.upper()}" if name.count(" ") < 2 else f".SS {name}", ".nf"]
@@ -79,7 +79,7 @@ def manual_page(program: click.Command) -> str:
 
 
 def _helps(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[tuple[str, str]]:
-    """The help of a command and of all that are below it."""
+    """Yield the name and help text of a command and of all its subcommands."""
     context = click.Context(command, info_name=name.rsplit(" ", 1)[-1], parent=parent, max_content_width=78)
     yield name, command.get_help(context)
     if isinstance(command, click.Group):

@@ -1,4 +1,4 @@
-"""``meshmoe status``: the mesh as the node of this box sees it."""
+"""``meshmoe status``: show the mesh as this machine's node sees it."""
 
 from __future__ import annotations
 
@@ -11,41 +11,48 @@ import msgspec
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import FILE, socket_option
 from meshmoe.core.errors import ConfigError
-from meshmoe.node.status import NodeStatus
+from meshmoe.node.status import NodeStatus, without_join_token
 
-_HELP = """Show who is here, who holds what, what is missing and how fast it goes.
+_HELP = """Show the mesh's health, model, nodes and speed on one screen.
 
 \b
-  meshmoe status                    once
-  meshmoe status --watch            until Ctrl-C
-  meshmoe status --experts          who holds which expert
-  meshmoe status --graph mesh.svg   a picture: .svg, .png or .dot
-  meshmoe status --json | jq .serving.rounds_per_token
+  meshmoe status                    print the summary
+  meshmoe status -v                 add latency, placement and network details
+  meshmoe status --watch            keep it up to date until Ctrl-C
+  meshmoe status --experts          show which node holds which expert
+  meshmoe status --graph mesh.svg   draw the mesh
+  meshmoe status --json | jq .serving.tokens_per_s
+
+The output never contains a join token. To add a machine, run `meshmoe token new`.
 """
 
 
 @click.command(help=_HELP)
-@click.option("--watch", is_flag=True, help="Go on showing it, every second as it changes; a line a second in a pipe.")
-@click.option("--experts", is_flag=True, help="Show the map of experts, layer by layer, by who holds them.")
-@click.option("--graph", type=FILE, metavar="FILE", help="Draw the mesh: .svg, .png, .dot.")
-@click.option("--json", "as_json", is_flag=True, help="Print the status as the node gives it (docs/monitoring.md).")
+@click.option("-v", "--verbose", is_flag=True, help="Add details on latency, placement, hardware and the network.")
+@click.option("--watch", is_flag=True, help="Update the status every second. In a pipe, print one line per second.")
+@click.option("--experts", is_flag=True, help="Show which node holds each expert, layer by layer.")
+@click.option("--graph", type=FILE, metavar="FILE", help="Draw the mesh into a .svg, .png or .dot file.")
+@click.option("--json", "as_json", is_flag=True, help="Print the full status as JSON (see docs/monitoring.md).")
 @socket_option
-def status(watch: bool, experts: bool, graph: Path | None, as_json: bool, socket_path: Path) -> None:  # noqa: D103
+def status(verbose: bool, watch: bool, experts: bool, graph: Path | None, as_json: bool, socket_path: Path) -> None:
+    """Run ``meshmoe status``."""
     if graph is not None and (watch or experts or as_json):
-        raise ConfigError("--graph draws one picture: leave --watch, --experts and --json out")
+        raise ConfigError("--graph cannot be combined with --watch, --experts or --json")
     if experts and as_json:
-        raise ConfigError("--json has the holders of every expert already: leave --experts out")
+        raise ConfigError("--json already lists the holders of every expert: leave out --experts")
     client = NodeClient(socket_path)
     if watch:
         from meshmoe.cli.status_view import watch_status
 
-        watch_status(client, experts=experts, as_json=as_json)
+        watch_status(client, experts=experts, as_json=as_json, verbose=verbose)
         return
     body = client.get("/mesh/status")
+    decoded = without_join_token(msgspec.json.decode(body, type=NodeStatus))
     if as_json:
-        click.echo((msgspec.json.format(body, indent=2) if sys.stdout.isatty() else body).decode())
+        # Start from the node's own object, which may have fields that this version does not know.
+        fields = msgspec.json.decode(body) | {"join_command": decoded.join_command}
+        click.echo(msgspec.json.format(msgspec.json.encode(fields), indent=2 if sys.stdout.isatty() else -1).decode())
         return
-    decoded = msgspec.json.decode(body, type=NodeStatus)
     if graph is not None:
         from meshmoe.cli.drawing import save_graph
         from meshmoe.cli.status_view import status_graph
@@ -54,4 +61,4 @@ def status(watch: bool, experts: bool, graph: Path | None, as_json: bool, socket
         return
     from meshmoe.cli.status_view import show_status
 
-    show_status(decoded, experts=experts)
+    show_status(decoded, experts=experts, verbose=verbose)

@@ -1,9 +1,11 @@
-"""How a status looks in a terminal, in a narrow one, and in a pipe."""
+"""Rendering for ``meshmoe status``: the details of ``-v``, the expert map, ``--watch`` and the graph.
+
+The default one-screen summary is in `meshmoe.cli.status_summary`.
+"""
 
 from __future__ import annotations
 
 import math
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -13,326 +15,263 @@ from typing import Any
 import click
 import msgspec
 import networkx as nx
-from rich import box
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
-from rich.measure import Measurement
-from rich.table import Table
 from rich.text import Text
 
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.drawing import PALETTE
-from meshmoe.cli.progress import print_join_command
+from meshmoe.cli.status_summary import (
+    STATE_STYLES,
+    WIDTH_CHARS,
+    Row,
+    cell,
+    gpu_of,
+    held_layers,
+    labeled,
+    node_cell,
+    plural,
+    summary_lines,
+    table,
+)
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_rate, format_size
 from meshmoe.node.status import (
-    AgreementStatus,
     CoverageStatus,
     CustodyStatus,
     ExchangeStatus,
-    LatencyStatus,
     MigrationEndStatus,
-    MigrationStatus,
     NodeStatus,
     PeerStatus,
     PlacementStatus,
     ServingStatus,
-    TransferStatus,
+    without_join_token,
 )
 
 PIPE_WIDTH_CHARS = 240
-"""A pipe has no width; this is wide enough for every table, which then takes only what it needs."""
+"""The most columns that the expert map and the tables of ``-v`` take in a pipe, so that nothing is cut short."""
 
-_INDENT = " " * 9
-
-STATE_STYLES = {"alive": "green", "suspect": "yellow", "joining": "cyan", "dead": "red", "left": "dim"}
-
-_RIGHT = {"saves", "experts", "held", "rtt", "rate", "speed", "calls", "sent", "received", "done"}
-
-# Least important first: the order in which columns give way in a narrow terminal.
-_NODES_GIVE_WAY = (
-    "software",
-    "received",
-    "sent",
-    "calls",
-    "speed",
-    "rate",
-    "address",
-    "rtt",
-    "held",
-    "saves",
-    "experts",
-    "layers",
-)
-_MOVES_GIVE_WAY = ("done", "how", "from", "share")
-
-_BAR_CHARS = 10
-_BARS_FROM_WIDTH_CHARS = 80
 ENDED_SHOWN_MAX = 6
+"""Number of recent migrations, and of recent plan changes, that ``-v`` lists."""
 
 _GAP_EVERY = 8
-"""Experts of a map between two gaps."""
+"""The expert map has a space after this many experts."""
 
-Row = dict[str, RenderableType]
+_Detail = tuple[str, str, str]
+"""The label, text and style of one entry of ``-v``."""
 
 
-def show_status(status: NodeStatus, *, experts: bool = False) -> None:
-    """Print ``status``, or with ``experts`` the map of who holds which."""
+def show_status(status: NodeStatus, *, experts: bool = False, verbose: bool = False) -> None:
+    """Print the summary, followed by the details if ``verbose``. With ``experts``, print the expert map instead."""
     console = status_console()
-    for part in heat_map(console, status) if experts else status_parts(console, status):
+    for part in heat_map(console, status) if experts else status_parts(console, status, verbose=verbose):
         console.print(part)
-    if status.join_command and not experts:  # not while it is watched: a command in two lines is two broken ones
-        console.print()
-        print_join_command(console, status)
 
 
 def status_console() -> Console:
-    """Standard output: a terminal as it is, a pipe as wide as need be and without colours."""
-    console = Console(highlight=False, soft_wrap=not sys.stdout.isatty())
+    """Return a console for standard output. In a pipe it has no colors and is `PIPE_WIDTH_CHARS` wide."""
+    console = Console(highlight=False)
     if not console.is_terminal:
         console.width = PIPE_WIDTH_CHARS
     return console
 
 
-def status_parts(console: Console, status: NodeStatus) -> Iterator[RenderableType]:
-    """What is printed one below the other."""
-    yield Text.assemble(
-        (status.node, "bold"),
-        f"  {status.phase}, up {format_long_duration(status.uptime_s)}, {format_size(status.rss_bytes)} of memory, ",
-        f"meshmoe {status.software}",
-    )
+def status_parts(console: Console, status: NodeStatus, *, verbose: bool = False) -> Iterator[RenderableType]:
+    """Yield the lines of the status. Without ``verbose`` they fit on a terminal's screen, above the shell's prompt."""
+    width = console.width if console.is_terminal else WIDTH_CHARS
+    height = console.height - 1 if console.is_terminal and not verbose else None
+    yield from summary_lines(status, width, height, legend=not verbose)
+    if not verbose:
+        return
+    yield Text()
+    previous = ""
+    for label, text, style in _details(status):
+        yield from labeled("" if label == previous else label, text, width, style)
+        previous = label
+    for rows in _tables(status):
+        if rows:
+            yield Text()
+            yield from table(rows, console.width, optional=list(rows[0])[:1:-1])
+    history = [*ended_lines(status.migrations_ended, status.part)]
+    if status.placement is not None:
+        history += exchange_lines(status.placement.exchanges, status.part)
+    if history:
+        yield Text()
+    for i, line in enumerate(history):
+        yield from labeled("" if i else "History", line.plain, width)
+
+
+def _details(status: NodeStatus) -> Iterator[_Detail]:
     model, part = status.model, status.part
-    if model is None:
-        yield Text("model not known yet", "yellow")
-    else:
-        yield Text(
-            f"{model.name}  {model.family} in {model.dtype}, {model.experts} {part}s in {model.moe_layers} layers "
-            f"({format_size(model.expert_bytes_total)}), trunk {format_size(model.trunk_bytes)}, "
-            f"context {model.context_tokens} tokens, digest {model.digest[:12]}"
-        )
-    if status.gpu is not None:
-        gpu, rate = status.gpu, status.peers[0].read_bytes_per_s if status.peers else 0
-        speeds = f"; weights are read at {rate / 1e9:.3g} GB/s" if rate else ""
+    uptime, rss = format_long_duration(status.uptime_s), format_size(status.rss_bytes)
+    yield "This node", f"{status.node}: {status.phase}, up {uptime}, {rss} resident, meshmoe {status.software}", ""
+    if model is not None:
+        yield "Weights", f"{model.family} in {model.dtype}, digest {model.digest[:12]}", ""
+        shared = f"{plural(model.experts, part)} ({format_size(model.expert_bytes_total)})"
+        yield "Weights", f"{shared} shared by the mesh", ""
+        yield "Weights", f"trunk (all other weights, on every node): {format_size(model.trunk_bytes)}", ""
+    if (gpu := status.gpu) is not None:
+        yield "GPU", f"{gpu.name}, {format_size(gpu.memory_bytes)}", ""
+        yield "GPU", f"holds {plural(gpu.experts, part)} ({format_size(gpu.expert_bytes)})", ""
         if gpu.memory_bytes_per_s:
-            speeds += f", in the box's memory at {gpu.memory_bytes_per_s / 1e9:.3g} GB/s"
-        yield Text(
-            f"card     {gpu.name}, {format_size(gpu.memory_bytes)}: {gpu.experts} {part}s are there "
-            f"({format_size(gpu.expert_bytes)}){speeds}"
-        )
+            yield "GPU", f"the CPU reads the other {part}s at {gpu.memory_bytes_per_s / 1e9:.3g} GB/s", ""
     yield from _serving(status.serving, part)
     if status.coverage is not None:
         yield from _coverage(status.coverage, part)
-    if status.agreement is not None:
-        yield _agreement(status.agreement)
+    if (agreement := status.agreement) is not None:
+        if agreement.equal:
+            yield "Coverage", f"all nodes agree on who holds which {part}", ""
+        else:
+            yield "Coverage", f"a different view of the holders is reported by {', '.join(agreement.differ)}", "yellow"
     if status.custody is not None:
         yield from _custody(status.custody, part)
     if status.placement is not None:
-        yield _placement(status.placement)
-    if not status.secured:
-        yield Text("open     connections are not encrypted, and any node may join (--insecure)", "yellow")
-    yield Text()
-    yield _fitted(console, [_node_cells(console, peer) for peer in status.peers], _NODES_GIVE_WAY, part)
-    if status.migrations:
-        yield Text()
-        yield _fitted(console, [_migration_cells(console, each, part) for each in status.migrations], _MOVES_GIVE_WAY)
-    if status.transfers:
-        yield Text()
-        yield _fitted(console, [_transfer_cells(console, each) for each in status.transfers], _MOVES_GIVE_WAY)
-    if status.placement is not None and status.placement.exchanges:
-        yield Text()
-        yield from exchange_lines(status.placement.exchanges, part)
-    if status.migrations_ended:
-        yield Text()
-        yield from ended_lines(status.migrations_ended, part)
-    faults = {name: count for name, count in sorted(status.faults.items()) if count}
-    if faults:
-        yield Text("faults  " + ", ".join(f"{name} {count}" for name, count in faults.items()), "yellow")
+        yield from _plan(status.placement)
+    for wait in status.waits:
+        peers = f" from {', '.join(wait.peers)}" if wait.peers else ""
+        yield "Waits", f"{wait.waited_s:.1f} s for {wait.what}{peers}", "yellow"
+    if faults := [f"{name} {count}" for name, count in sorted(status.faults.items()) if count]:
+        yield "Faults", ", ".join(faults), "yellow"
 
 
-def _serving(serving: ServingStatus, part: str) -> Iterator[Text]:
-    counts = (
-        f"{serving.active} active, {serving.queued} queued, {serving.finished} finished, {serving.failed} failed, "
-        f"{serving.cancelled} cancelled"
-    )
-    if serving.ready:
-        yield Text.assemble(("serving", "green"), f"  {counts}")
-    else:
-        yield Text.assemble(("not serving", "red"), f"  {serving.reason or 'no reason given'}; {counts}")
-    hit = "-" if serving.hit_ratio is None else f"{serving.hit_ratio:.0%}"
-    rounds = "-" if serving.rounds_per_token is None else f"{serving.rounds_per_token:.2f}"
-    yield Text(
-        f"{_INDENT}{serving.completion_tokens} tokens, {serving.tokens_per_s:.1f} tok/s a request, "
-        f"{serving.tokens_per_s_now:.1f} tok/s now, hit ratio {hit}, {rounds} rounds a token, {_drafts(serving)}"
-        f"{serving.expert_calls_served} {part} calls for others"
-    )
-    yield from _latency(serving.latency)
-
-
-def _drafts(serving: ServingStatus) -> str:
-    if serving.acceptance is None or serving.tokens_per_pass is None or serving.drafted_per_pass is None:
-        return ""
-    return (
-        f"{serving.tokens_per_pass:.2f} tokens a pass ({serving.acceptance:.0%} of {serving.drafted_per_pass:.1f} "
-        "drafts right), "
-    )
-
-
-def _latency(latency: LatencyStatus) -> Iterator[Text]:
-    parts = []
+def _serving(serving: ServingStatus, part: str) -> Iterator[_Detail]:
+    latency = serving.latency
     for what, median_ms, p99_ms in (
-        ("first token", latency.first_token_ms_p50, latency.first_token_ms_p99),
-        ("each next", latency.token_ms_p50, latency.token_ms_p99),
+        ("time to first token", latency.first_token_ms_p50, latency.first_token_ms_p99),
+        ("time between tokens", latency.token_ms_p50, latency.token_ms_p99),
     ):
         if median_ms is not None and p99_ms is not None:
-            parts.append(f"{what} {format_duration(median_ms / 1000)} (p99 {format_duration(p99_ms / 1000)})")
-    if parts:
-        yield Text(_INDENT + ", ".join(parts))
+            median, p99 = format_duration(median_ms / 1000), format_duration(p99_ms / 1000)
+            yield "Latency", f"{what}: median {median}, p99 {p99}", ""
+    generated, cancelled = plural(serving.completion_tokens, "token"), plural(serving.cancelled, "request")
+    yield "Decoding", f"{generated} generated by finished requests, {cancelled} cancelled", ""
+    yield "Decoding", f"{serving.tokens_per_s_now:.1f} tokens/s in total over the last 10 s", ""
+    if serving.hit_ratio is not None:
+        yield "Decoding", f"{serving.hit_ratio:.0%} of {part} calls were local", ""
+    if serving.rounds_per_token is not None:
+        yield "Decoding", f"{serving.rounds_per_token:.2f} network round trips per token", ""
+    if serving.acceptance is not None and serving.tokens_per_pass is not None and serving.drafted_per_pass is not None:
+        drafts = f"{serving.acceptance:.0%} of {serving.drafted_per_pass:.1f} draft tokens accepted"
+        yield "Decoding", f"speculative: {serving.tokens_per_pass:.2f} tokens per pass, {drafts}", ""
+    yield "Decoding", f"{plural(serving.expert_calls_served, f'{part} call')} computed for other nodes", ""
 
 
-def _coverage(coverage: CoverageStatus, part: str) -> Iterator[Text]:
-    whole = coverage.covered == coverage.total
+def _coverage(coverage: CoverageStatus, part: str) -> Iterator[_Detail]:
+    held = f"{coverage.covered:,} of {plural(coverage.total, part)} are loaded"
+    style = "" if coverage.covered == coverage.total else "red"
+    yield "Coverage", f"{held}, on {coverage.replicas_mean:.2f} nodes on average", style
     replicas = Counter(len(holders) for experts in coverage.holders_by_layer for holders in experts if holders)
-    spread = ", ".join(f"{count} with {n}" for n, count in sorted(replicas.items())) if len(replicas) > 1 else ""
-    line = (
-        f"  {coverage.covered} of {coverage.total} {part}s have a holder, {coverage.replicas_mean:.2f} on average"
-        f"{spread and f' ({spread})'}, holder map {coverage.holder_map_digest[:12]}"
-    )
-    yield Text.assemble(("covered" if whole else "not covered", "green" if whole else "red"), line)
+    if len(replicas) > 1:
+        yield "Coverage", ", ".join(f"{count:,} on {plural(n, 'node')}" for n, count in sorted(replicas.items())), ""
     if coverage.missing_bytes:
-        yield Text(f"{_INDENT}the mesh lacks {format_size(coverage.missing_bytes)} of capacity", "red")
-    missing = [
-        (layer, [index for index, holders in enumerate(experts) if not holders])
-        for layer, experts in enumerate(coverage.holders_by_layer)
-    ]
-    for layer, indices in missing:
-        if indices:
-            yield Text(f"{_INDENT}layer {layer} lacks {in_runs(indices)}", "red")
+        yield "Coverage", f"the mesh needs {format_size(coverage.missing_bytes)} more capacity", "red"
+    for layer, experts in enumerate(coverage.holders_by_layer):
+        if missing := [index for index, holders in enumerate(experts) if not holders]:
+            yield "Coverage", f"layer {layer} lacks {part}{'s' * (len(missing) > 1)} {in_runs(missing)}", "red"
 
 
-def _agreement(agreement: AgreementStatus) -> Text:
-    if agreement.equal:
-        return Text.assemble(("agreed", "green"), "   all present nodes see the same holders")
-    return Text.assemble(("not agreed", "yellow"), f"  {', '.join(agreement.differ)} last told of other holders")
-
-
-def _placement(placement: PlacementStatus) -> Text:
-    if placement.rule != "exchange":
-        return Text("placed   by the guardian rule, until there is a plan")
-    state = "nothing better found" if placement.quiet else "thinking it over"
-    takes = f", a token should take {format_duration(placement.expected_ms / 1000)}" if placement.expected_ms else ""
-    return Text(f"placed   by agreement, plan {placement.plan_version}, {state}{takes}")
-
-
-def _custody(custody: CustodyStatus, part: str) -> Iterator[Text]:
-    parts = [f"{custody.experts} {part}s in this node's custody"]
-    if custody.intakes:
-        parts.append(f"{custody.intakes} on their way in")
-    if custody.migrations:
-        parts.append(f"{custody.migrations} migrations under way")
+def _custody(custody: CustodyStatus, part: str) -> Iterator[_Detail]:
+    yield "Custody", f"this node is responsible for keeping {plural(custody.experts, part)} in the mesh", ""
+    if custody.intakes or custody.migrations:
+        yield "Custody", f"{custody.intakes} arriving, {plural(custody.migrations, 'migration')} in progress", ""
     if custody.given or custody.taken:
-        parts.append(f"{custody.given} given and {custody.taken} taken since the start")
-    yield Text("kept     " + ", ".join(parts))
+        yield "Custody", f"{custody.given} handed over and {custody.taken} taken over since the start", ""
     if custody.lost_total:
         shown = ", ".join(custody.lost[:8]) + (", ..." if custody.lost_total > 8 else "")
-        yield Text(f"{_INDENT}lost: {shown} ({custody.lost_total} in all): no present node holds or stores them", "red")
+        yield "Custody", f"{custody.lost_total} lost, because no running node has a copy: {shown}", "red"
+
+
+def _plan(placement: PlacementStatus) -> Iterator[_Detail]:
+    if placement.rule != "exchange":
+        yield "Plan", "none yet; weights are placed by the default rule", ""
+        return
+    state = "no better placement found" if placement.quiet else "looking for a better placement"
+    yield "Plan", f"version {placement.plan_version}, {state}", ""
+    if placement.expected_ms:
+        yield "Plan", f"predicts {placement.expected_ms:.3g} ms/token for this node's requests", ""
+
+
+def _tables(status: NodeStatus) -> Iterator[list[Row]]:
+    """Yield the tables of ``-v``: placement, hardware, network, and weights in transit."""
+    peers, part = status.peers, status.part
+    yield [
+        {
+            "NODE": node_cell(peer),
+            f"{part.upper()}S": Text(str(peer.experts_held)),
+            "CAPACITY": cell(peer.capacity_bytes and format_size(peer.capacity_bytes)),
+            "LAYERS": cell(layers),
+            "PLANNED": cell(peer.layers),
+            "BENEFIT": cell(format_placement_reason(peer)),
+        }
+        for peer, layers in zip(peers, held_layers(status), strict=True)
+    ]
+    yield [
+        {
+            "NODE": node_cell(peer),
+            "GPU": cell(gpu_of(status, peer)[0]),
+            "CORES": cell(peer.cpu_cores),
+            "READS WEIGHTS": cell(peer.read_bytes_per_s and f"{peer.read_bytes_per_s / 1e9:.3g} GB/s"),
+            "CALL TIME": cell(peer.expert_call_us and format_duration(peer.expert_call_us / 1e6)),
+            "CALLS": cell(peer.expert_calls),
+            "VERSION": cell(peer.software),
+        }
+        for peer in peers
+    ]
+    yield [
+        {
+            "NODE": node_cell(peer),
+            "STATE": Text(peer.state, STATE_STYLES.get(peer.state, "")),
+            "ADDRESS": cell(peer.address),
+            "PING": cell(peer.rtt_ms is not None and format_duration(peer.rtt_ms / 1000)),
+            "BANDWIDTH": cell(peer.rate_bytes_per_s and format_rate(peer.rate_bytes_per_s)),
+            "SENT": cell(peer.sent_bytes and format_size(peer.sent_bytes)),
+            "RECEIVED": cell(peer.received_bytes and format_size(peer.received_bytes)),
+        }
+        for peer in peers
+    ]
+    moving = [
+        _moving_row(each.what, f"from {each.source}", "fetching", each.done_bytes, each.total_bytes)
+        for each in status.transfers
+    ]
+    for move in status.migrations:
+        peer = f"{'to' if move.direction == 'giving' else 'from'} {move.peer}"
+        moving.append(_moving_row(f"{part} {move.expert}", peer, move.state, move.done_bytes, move.total_bytes))
+    yield moving
+
+
+def _moving_row(what: str, peer: str, state: str, done_bytes: int, total_bytes: int) -> Row:
+    done = total_bytes and f"{done_bytes / total_bytes:.0%} of {format_size(total_bytes)}"
+    return {"MOVING": cell(what), "PEER": cell(peer), "STATE": cell(state), "DONE": cell(done)}
 
 
 def ended_lines(ended: list[MigrationEndStatus], part: str) -> Iterator[Text]:
-    """What has lately changed hands."""
+    """Yield one line for each of the most recent migrations."""
     for each in ended[:ENDED_SHOWN_MAX]:
         what = f"{part} {each.expert} {each.outcome} {'to' if each.outcome == 'given' else 'from'} {each.peer}"
-        yield Text.assemble((f"{format_long_duration(each.ago_s)} ago  ", "dim"), what)
+        yield Text(f"{format_long_duration(each.ago_s)} ago: {what}")
 
 
 def exchange_lines(exchanges: list[ExchangeStatus], part: str) -> Iterator[Text]:
-    """The last changes of the plan, the latest first: why experts move."""
+    """Yield one line for each of the most recent plan changes, newest first. They explain why experts move."""
     for each in exchanges[: -ENDED_SHOWN_MAX - 1 : -1]:
         yield Text.assemble(
-            (f"{format_long_duration(max(0.0, time.time() - each.at_s))} ago  ", "dim"),
-            f"plan {each.plan_version} {f'with {each.partner}' if each.partner else 'alone'}: ",
-            f"{len(each.adds)} {part}s more, {len(each.drops)} less here, ",
-            (f"saves {each.gain_ms_per_token:.3g} ms a token", "green" if each.gain_ms_per_token > 0 else ""),
-            f", {format_size(each.cost_bytes)} to move ({format_duration(each.cost_s)})" if each.cost_bytes else "",
+            f"{format_long_duration(max(0.0, time.time() - each.at_s))} ago: ",
+            f"plan {each.plan_version}{f' with {each.partner}' if each.partner else ''} ",
+            f"adds {plural(len(each.adds), part)} here and drops {len(each.drops)}",
+            f", saves {each.gain_ms_per_token:.3g} ms/token" if each.gain_ms_per_token > 0 else "",
+            f", moves {format_size(each.cost_bytes)} in {format_duration(each.cost_s)}" if each.cost_bytes else "",
         )
 
 
-def _fitted(console: Console, rows: list[Row], give_way: tuple[str, ...], part: str = "expert") -> Table:
-    """A table with as many columns as the terminal has room for; those in ``give_way`` go first, in that order."""
-    names = list(rows[0]) if rows else []
-    unlimited = console.options.update(width=10_000)
-    while True:
-        table = Table(box=box.SIMPLE_HEAD if console.is_terminal else None, pad_edge=False, show_edge=False)
-        for name in names:
-            heading = f"{part}s" if name == "experts" else name
-            table.add_column(heading, justify="right" if name in _RIGHT else "left", no_wrap=True)
-        for row in rows:
-            table.add_row(*(row[name] for name in names))
-        too_wide = Measurement.get(console, unlimited, table).maximum > console.width
-        expendable = [name for name in give_way if name in names]
-        if not (too_wide and expendable):
-            return table
-        names.remove(expendable[0])
-
-
-def _bar(console: Console, share: float) -> Text:
-    """``share`` as a bar and a percentage; the latter alone where the terminal cannot show the former."""
-    number = f"{share:.0%}"
-    if not console.is_terminal or console.options.ascii_only or console.width < _BARS_FROM_WIDTH_CHARS:
-        return Text(number)
-    full = round(min(1.0, max(0.0, share)) * _BAR_CHARS)
-    return Text.assemble(("\u2588" * full, "blue"), ("\u2591" * (_BAR_CHARS - full), "dim"), f" {number:>4}")
-
-
-def _node_cells(console: Console, peer: PeerStatus) -> Row:
-    share = peer.held_bytes / peer.capacity_bytes if peer.capacity_bytes else 0.0
-    return {
-        "node": Text(f"{peer.node} *" if peer.is_self else peer.node, "bold" if peer.is_self else ""),
-        "state": Text(peer.state, STATE_STYLES.get(peer.state, "")),
-        "address": Text(peer.address),
-        "experts": Text(str(peer.experts_held)),
-        "layers": Text(peer.layers or "-"),
-        "saves": Text(format_placement_reason(peer) or "-"),
-        "held": Text(f"{format_size(peer.held_bytes)} / {format_size(peer.capacity_bytes)}"),
-        "used": _bar(console, share),
-        "rtt": Text("-" if peer.rtt_ms is None else format_duration(peer.rtt_ms / 1000)),
-        "rate": Text("-" if peer.rate_bytes_per_s is None else format_rate(peer.rate_bytes_per_s)),
-        "speed": Text(f"{1e6 / peer.expert_call_us:,.0f} calls/s" if peer.expert_call_us else "-"),
-        "calls": Text(str(peer.expert_calls)),
-        "sent": Text(format_size(peer.sent_bytes)),
-        "received": Text(format_size(peer.received_bytes)),
-        "software": Text(peer.software),
-    }
-
-
 def format_placement_reason(peer: PeerStatus) -> str:
-    """Why a node holds what it does."""
+    """Describe what the mesh gains from a node; empty while the node has no plan."""
     if not peer.layers:
         return ""
-    return "has what nobody else has" if peer.saves_ms is None else f"{format_duration(peer.saves_ms / 1000)} a token"
-
-
-def _transfer_cells(console: Console, transfer: TransferStatus) -> Row:
-    return {
-        "on its way": Text(transfer.what),
-        "from": Text(transfer.source),
-        "share": _bar(console, transfer.done_bytes / max(transfer.total_bytes, 1)),
-        "done": Text(f"{format_size(transfer.done_bytes)} / {format_size(transfer.total_bytes)}"),
-    }
-
-
-def _migration_cells(console: Console, migration: MigrationStatus, part: str) -> Row:
-    known = migration.total_bytes > 0
-    return {
-        "moving": Text(f"{part} {migration.expert}"),
-        "with": Text(f"{'to' if migration.direction == 'giving' else 'from'} {migration.peer}"),
-        "how": Text(migration.state),
-        "share": _bar(console, migration.done_bytes / migration.total_bytes) if known else Text(""),
-        "done": Text(f"{format_size(migration.done_bytes)} / {format_size(migration.total_bytes)}" if known else ""),
-    }
+    return "has the only copies" if peer.saves_ms is None else f"saves {peer.saves_ms:.3g} ms/token"
 
 
 def format_long_duration(duration_s: float) -> str:
-    """``3 min 5 s``, ``2 d 2 h``: two units, as people say it."""
+    """Format a duration with its two largest units, such as ``3 min 5 s`` or ``2 d 2 h``."""
     minutes, seconds = divmod(int(duration_s), 60)
     hours, minutes = divmod(minutes, 60)
     days, hours = divmod(hours, 24)
@@ -344,10 +283,10 @@ def format_long_duration(duration_s: float) -> str:
 
 
 def heat_map(console: Console, status: NodeStatus) -> Iterator[RenderableType]:
-    """The map of who holds which expert, with its legend; one line where the model is not known yet.
+    """Yield the map of which node holds which expert, with its legend.
 
-    A cell is a letter where one node holds the expert, a digit where several do, and a cross where nobody does, so that
-    it reads without colour too; on a terminal it also has the colour of its (first) holder.
+    A cell is a letter if one node holds the expert, a digit if several do, and ``x`` if none does, so the map is
+    readable without color. On a terminal, a cell also has the color of its first holder.
     """
     coverage = status.coverage
     if coverage is None:
@@ -363,12 +302,12 @@ def heat_map(console: Console, status: NodeStatus) -> Iterator[RenderableType]:
     for i, peer in enumerate(status.peers):
         if sizes[i]:
             legend.append(f"{letters[i % len(letters)]} {peer.node} {sizes[i]}", _style(i)).append("   ")
-    legend.append("2-9 so many nodes   ", "").append("x nobody", "bold red")
+    legend.append("2-9 number of holders   ", "").append("x missing", "bold red")
     yield legend
     margin = len(f"layer {len(coverage.holders_by_layer) - 1}") + 2
     widest = max((len(experts) for experts in coverage.holders_by_layer), default=0)
-    room = max(_GAP_EVERY, console.width - margin)
-    in_a_row = min(widest, room // (_GAP_EVERY + 1) * _GAP_EVERY or _GAP_EVERY)
+    free_chars = max(_GAP_EVERY, console.width - margin)
+    in_a_row = min(widest, free_chars // (_GAP_EVERY + 1) * _GAP_EVERY or _GAP_EVERY)
     header = Text(" " * margin, "dim")
     for begin in range(0, in_a_row, _GAP_EVERY):
         header.append(f"{begin:<{_GAP_EVERY}} ", "dim")
@@ -394,8 +333,8 @@ def _style(holder: int) -> str:
     return PALETTE[holder % len(PALETTE)]
 
 
-def watch_status(client: NodeClient, *, experts: bool, as_json: bool) -> None:
-    """Show statuses until interrupted, or until the node goes: in place on a terminal, a line a second in a pipe.
+def watch_status(client: NodeClient, *, experts: bool, as_json: bool, verbose: bool = False) -> None:
+    """Follow the status until interrupted: redraw it on a terminal, or print one line per second in a pipe.
 
     Raises:
         MeshmoeError: There is no node, or it went away.
@@ -404,20 +343,20 @@ def watch_status(client: NodeClient, *, experts: bool, as_json: bool) -> None:
     statuses = watched(client)
     if as_json:
         for status in statuses:
-            click.echo(msgspec.json.encode(status).decode())
+            click.echo(msgspec.json.encode(without_join_token(status)).decode())
     elif not console.is_terminal:
         for status in statuses:
             click.echo(one_line(status))
     else:
-        # The screen's alternate buffer: a status may be longer than the window, and nothing is left behind.
+        # Use the terminal's alternate screen, so that nothing is left behind afterwards.
         with Live(console=console, screen=True, auto_refresh=False, vertical_overflow="crop") as live:
             for status in statuses:
-                parts = heat_map(console, status) if experts else status_parts(console, status)
+                parts = heat_map(console, status) if experts else status_parts(console, status, verbose=verbose)
                 live.update(Group(*parts), refresh=True)
 
 
 def watched(client: NodeClient) -> Iterator[NodeStatus]:
-    """Statuses as they come: a whole one first, then what has changed, so that many watchers cost the node little."""
+    """Yield each new status. The node sends a full one first and only patches after that, so watching is cheap."""
     shown: dict[str, Any] = {}
     for name, data in client.events("/mesh/events"):
         if name == "status":
@@ -425,12 +364,12 @@ def watched(client: NodeClient) -> Iterator[NodeStatus]:
         elif name == "patch":
             apply_patch(shown, data)
         else:
-            continue  # a sample for the page, or of a later version
+            continue  # a history sample for the web page, or an event of a later version
         yield msgspec.convert(shown, NodeStatus)
 
 
 def apply_patch(shown: dict[str, Any], patch: dict[str, Any]) -> None:
-    """Bring ``shown`` up to date; see `meshmoe.api.admin.mesh.merge_patch`."""
+    """Apply a patch from `meshmoe.api.admin.mesh.merge_patch` to ``shown``, in place."""
     for name, value in patch.items():
         if isinstance(value, dict) and isinstance(shown.get(name), dict):
             apply_patch(shown[name], value)
@@ -439,7 +378,7 @@ def apply_patch(shown: dict[str, Any], patch: dict[str, Any]) -> None:
 
 
 def one_line(status: NodeStatus) -> str:
-    """What matters most, for a log or another program's eyes."""
+    """Summarize a status in one line, for a log."""
     serving, alive = status.serving, sum(peer.state == "alive" for peer in status.peers)
     parts = [
         time.strftime("%H:%M:%S"),
@@ -460,7 +399,7 @@ def one_line(status: NodeStatus) -> str:
 
 
 def status_graph(status: NodeStatus) -> nx.Graph[str]:
-    """The mesh: nodes by capacity with the share of all experts that each holds, links with round trip and rate."""
+    """Build the graph of the mesh. Nodes are sized by capacity, and edges show round-trip time and bandwidth."""
     graph: nx.Graph[str] = nx.Graph()
     experts, part = status.model.experts if status.model is not None else 0, status.part
     for peer in status.peers:

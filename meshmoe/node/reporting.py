@@ -1,15 +1,16 @@
-"""The status of a node, made of what its parts know."""
+"""Assembles a node's status from the state of its components."""
 
 from __future__ import annotations
 
 import time
 
 import trio
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.custody.events import Adopted
+from meshmoe.gossip.messages import Hardware, NodeInfo
 from meshmoe.membership.messages import Member, MemberState
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.cluster.network import Network
@@ -33,14 +34,14 @@ from meshmoe.node.status import (
 )
 
 LOST_SHOWN_MAX = 64
-"""Names of lost experts in the status; all of them are counted."""
+"""The status names at most this many lost experts, but counts all of them."""
 
 WAIT_SHOWN_S = 1.0
 """Shorter waits for other nodes are normal, and the status leaves them out."""
 
 
 def model_status(source: ModelSource, worker: Worker | None) -> ModelStatus:
-    """What is served."""
+    """Describe the model that is served."""
     weights = source.source
     return ModelStatus(
         name=source.name,
@@ -60,7 +61,7 @@ def model_status(source: ModelSource, worker: Worker | None) -> ModelStatus:
 
 
 def with_network(status: NodeStatus, network: Network, worker: Worker | None) -> NodeStatus:
-    """Add what a node knows as soon as it listens."""
+    """Add the fields that are available as soon as the node is listening."""
     incoming = [
         TransferStatus(what=str(one.unit), source=one.peer, done_bytes=one.done_bytes, total_bytes=one.total_bytes)
         for one in network.unit_client.transfers.values()
@@ -91,7 +92,7 @@ def _waits(network: Network, worker: Worker | None) -> list[WaitStatus]:
 
 
 def _peers(status: NodeStatus, network: Network, worker: Worker | None) -> list[PeerStatus]:
-    """All known nodes, this one first, then by name."""
+    """List all known nodes: this one first, then the others by name."""
     own = network.gossip.view.nodes.get(network.peers.node)
     me = PeerStatus(
         node=status.node,
@@ -106,6 +107,7 @@ def _peers(status: NodeStatus, network: Network, worker: Worker | None) -> list[
         read_bytes_per_s=own.info.read_bytes_per_s if own is not None and own.info is not None else 0,
     )
     members = network.membership.machine.members
+    me = _with_hardware(me, own.info if own is not None else None)
     peers = [me, *(_peer(network, members[name]) for name in sorted(members))]
     if worker is not None:
         planner = worker.placement.planner
@@ -130,7 +132,7 @@ def _peer(network: Network, member: Member) -> PeerStatus:
     state = member.state.name.lower()
     if member.state is MemberState.ALIVE and (info is None or info.state != "serving"):
         state = "leaving" if info is not None and info.state == "leaving" else "joining"
-    return PeerStatus(
+    peer = PeerStatus(
         node=name,
         state=state,
         is_self=False,
@@ -146,10 +148,15 @@ def _peer(network: Network, member: Member) -> PeerStatus:
         expert_call_us=info.expert_call_us if info else 0,
         read_bytes_per_s=info.read_bytes_per_s if info else 0,
     )
+    return _with_hardware(peer, info)
+
+
+def _with_hardware(peer: PeerStatus, info: NodeInfo | None) -> PeerStatus:
+    return replace(peer, **asdict(info.hardware if info is not None else Hardware()))
 
 
 def _links(network: Network) -> list[LinkStatus]:
-    """Links between present nodes, as this node tells, else as an end of them does."""
+    """List the links between running nodes. This node's own measurements take precedence over those of peers."""
     view, me = network.gossip.view, network.peers.node
     found: dict[tuple[str, str], LinkStatus] = {}
     for name in (me, *sorted(view.nodes.keys() - {me})):
@@ -163,15 +170,15 @@ def _links(network: Network) -> list[LinkStatus]:
     return [found[pair] for pair in sorted(found)]
 
 
-# -- what the node does ----------------------------------------------------------------------------------------------
+# -- the node's own work ---------------------------------------------------------------------------------------------
 
 
 def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: MeshmoeError | None) -> NodeStatus:
-    """Add what a node knows once it has its model; ``problem`` is what stands against serving."""
+    """Add the fields that are available once the model is loaded. ``problem`` is why the node cannot serve, if any."""
     custody, machine, view = worker.custody, worker.custody.machine, network.gossip.view
     placement, planner, lost = worker.placement, worker.placement.planner, network.peers.lost
     gpu = worker.engine.backend.gpu
-    others = (node for node in view.disagreeing() if node != network.peers.node)  # it tells of changes a little later
+    others = (node for node in view.disagreeing() if node != network.peers.node)  # its own digest is published late
     differ, checks = [str(node) for node in others], worker.client.checks
     return replace(
         status,
@@ -195,7 +202,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             quiet=planner.quiet,
             settled=custody.settled,
             decision_ms_max=round(1e3 * placement.thought_s, 3),
-            # Told by the wall clock as it is now: it may have been set since.
+            # Convert with the current wall clock, which may have been adjusted since the change.
             exchanges=[replace(each, at_s=each.at_s + time.time() - time.monotonic()) for each in placement.changes],
             expected_ms=round(1e3 * worker.routes.expected_s, 3) if worker.routes is not None else 0.0,
         ),
@@ -210,7 +217,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
 
 
 def _migrations(network: Network, worker: Worker) -> list[MigrationStatus]:
-    """Experts whose custody goes from one node to another, this one being one of them."""
+    """List the experts whose custody is passing to or from this node."""
     found = []
     for expert, peer, direction in worker.custody.moves:
         transfer = network.unit_client.transfers.get(UnitName.of_expert(expert)) if direction == "taking" else None
@@ -228,7 +235,7 @@ def _migrations(network: Network, worker: Worker) -> list[MigrationStatus]:
 
 
 def _migrations_ended(worker: Worker) -> list[MigrationEndStatus]:
-    """The last ones, the latest first."""
+    """List the most recent migrations, newest first."""
     now = now_s()
     return [
         MigrationEndStatus(

@@ -1,38 +1,45 @@
-"""What a node tells about itself and its mesh: the stable schema behind ``meshmoe status --json``.
+"""A node's report on itself and its mesh: the stable schema behind ``meshmoe status --json``.
 
-Every field is documented in docs/monitoring.md; names carry their units. Fields may be added; none changes its meaning
-or goes away without a new ``schema`` number.
+Every field is documented in docs/monitoring.md, and names carry their units. Fields may be added, but none changes its
+meaning or is removed without a new ``schema`` number.
 """
 
 from __future__ import annotations
 
 import msgspec
 
+from meshmoe.core.token import PREFIX
+
 SCHEMA = 1
 
 
 class PeerStatus(msgspec.Struct, kw_only=True):
-    """One node of the mesh as this node sees it (this node included).
+    """One node of the mesh as this node sees it. This node is listed too.
 
     Attributes:
-        node: Its name.
-        state: ``alive``, ``suspect``, ``dead``, ``left`` (membership), or ``joining`` while it loads the trunk.
-        is_self: Whether it is the node that answers.
+        node: The node's name.
+        state: ``alive``, ``suspect``, ``dead`` or ``left`` (from membership), ``joining`` until it has loaded the
+            trunk, or ``leaving``.
+        is_self: Whether it is the node that made this report.
         address: ``host:port`` of its control lane.
-        capacity_bytes: What it may use for experts.
-        held_bytes: What its resident experts take.
+        capacity_bytes: Memory that it may use for experts.
+        held_bytes: Memory that its resident experts take.
         experts_held: Number of resident experts.
-        rtt_ms: Round trip to it as measured by probes; None for itself, or before the first.
-        rate_bytes_per_s: Bandwidth as measured by real transfers to or from it; None before the first.
+        rtt_ms: Round-trip time measured by probes; None for this node, and before the first probe.
+        rate_bytes_per_s: Bandwidth measured by real transfers to or from it; None before the first transfer.
         sent_bytes: Bytes sent to it since this node started.
-        received_bytes: Bytes received from it since then.
-        expert_calls: (token, expert) pairs that it computed for this node.
+        received_bytes: Bytes received from it since this node started.
+        expert_calls: Number of (token, expert) pairs that it computed for this node.
         software: Its meshmoe version.
-        expert_call_us: Time that it takes to compute one expert for one token, as it tells; 0 if it does not.
-        layers: Of which it is to hold experts, like ``0-11``; empty while it has no plan.
-        read_bytes_per_s: How fast it computes with weights, a card included, as it tells; 0 if it does not.
-        saves_ms: Why: what a token would take longer without it, on average over all nodes; None where some expert
-            would have no holder then, and while it is not known.
+        expert_call_us: Its reported time to compute one expert for one token; 0 if unknown.
+        layers: The layers whose experts its plan assigns to it, such as ``0-11``; empty while it has no plan.
+        read_bytes_per_s: The reported rate at which it reads weights while computing, GPU included; 0 if unknown.
+        saves_ms: How much longer a token would take without this node, averaged over all nodes. None if some expert
+            would then have no holder, and while it is unknown.
+        cpu_cores: CPU cores that it may use. This and the next three are 0 or empty if the node does not report them.
+        ram_bytes: Total RAM of its machine, or the limit of its container.
+        gpu_name: Name of the GPU or GPUs that it computes on; empty without one.
+        gpu_memory_bytes: Total memory of those GPUs.
     """
 
     node: str
@@ -52,15 +59,19 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     layers: str = ""
     saves_ms: float | None = None
     read_bytes_per_s: int = 0
+    cpu_cores: int = 0
+    ram_bytes: int = 0
+    gpu_name: str = ""
+    gpu_memory_bytes: int = 0
 
 
 class LinkStatus(msgspec.Struct, kw_only=True):
-    """A link between two nodes of the mesh, as either of them has measured it last.
+    """A link between two nodes, as last measured by either end.
 
     Attributes:
-        nodes: The two names, in order.
-        rtt_ms: Median round trip of probes.
-        rate_bytes_per_s: Bandwidth, from real transfers; None before the first.
+        nodes: The two names, sorted.
+        rtt_ms: Median round-trip time of probes.
+        rate_bytes_per_s: Bandwidth measured by real transfers; None before the first transfer.
     """
 
     nodes: tuple[str, str]
@@ -69,15 +80,15 @@ class LinkStatus(msgspec.Struct, kw_only=True):
 
 
 class GpuStatus(msgspec.Struct, kw_only=True):
-    """The card that a node computes on beside its processor.
+    """The GPU that a node computes on in addition to its CPU.
 
     Attributes:
-        name: As its maker calls it.
-        memory_bytes: All that it has.
-        room_bytes: What experts may take of it.
-        experts: Resident experts that lie there, too.
-        expert_bytes: What they take.
-        memory_bytes_per_s: How fast the processor computes with experts that do not; 0 before it is measured.
+        name: The vendor's name for it.
+        memory_bytes: Its total memory.
+        room_bytes: GPU memory that experts may use.
+        experts: Number of resident experts that are also in GPU memory.
+        expert_bytes: GPU memory that those experts take.
+        memory_bytes_per_s: The rate at which the CPU reads the other experts' weights; 0 until measured.
     """
 
     name: str
@@ -92,17 +103,17 @@ class ModelStatus(msgspec.Struct, kw_only=True):
     """The model that the mesh serves.
 
     Attributes:
-        name: As the API lists it.
-        digest: 40 hex digits that all nodes of the mesh share.
-        family: transformers model type.
-        dtype: Dtype of computation and of the wire.
-        moe_layers: Layers with routed experts.
-        experts: Routed experts in all layers.
-        expert_bytes_total: Bytes of all routed experts.
-        trunk_bytes: Bytes of everything else, held by every node.
-        context_tokens: Longest sequence.
-        dense: Whether it has no routed experts: what is told of experts is of slices of its layers, which every token
-            calls.
+        name: The name under which the API lists it.
+        digest: 40 hex digits that are equal on all nodes of the mesh.
+        family: The transformers model type.
+        dtype: The dtype used for computation and on the wire.
+        moe_layers: Number of layers with routed experts.
+        experts: Number of routed experts in all layers.
+        expert_bytes_total: Size of all routed experts.
+        trunk_bytes: Size of all other weights, which every node holds.
+        context_tokens: Maximum sequence length.
+        dense: Whether it has no routed experts. The fields about experts then describe slices of its layers, all of
+            which every token uses.
     """
 
     name: str
@@ -118,15 +129,15 @@ class ModelStatus(msgspec.Struct, kw_only=True):
 
 
 class CoverageStatus(msgspec.Struct, kw_only=True):
-    """Whether every expert has a holder that can be reached.
+    """Whether every expert has a reachable holder.
 
     Attributes:
-        covered: Experts with at least one holder.
-        total: Experts of the model.
-        replicas_mean: Holders an expert, mean over covered experts.
-        missing_bytes: Capacity that the mesh lacks to hold every expert once; 0 when it is enough.
-        holder_map_digest: Digest of who holds what in this node's view; equal on all nodes when they agree.
-        holders_by_layer: For each MoE layer, for each expert, the indices into ``peers`` of its holders.
+        covered: Number of experts with at least one holder.
+        total: Number of experts in the model.
+        replicas_mean: Mean number of holders per covered expert.
+        missing_bytes: Additional capacity that the mesh needs to hold every expert once; 0 if it has enough.
+        holder_map_digest: Digest of this node's view of the holders; equal on all nodes when they agree.
+        holders_by_layer: For each MoE layer and each expert, its holders as indices into ``peers``.
     """
 
     covered: int
@@ -138,13 +149,13 @@ class CoverageStatus(msgspec.Struct, kw_only=True):
 
 
 class LatencyStatus(msgspec.Struct, kw_only=True):
-    """What this node's own clients wait for, over the last 1,024 of each; None before the first.
+    """Latency of this node's own requests, over the last 1,024 measurements of each kind; None before the first.
 
     Attributes:
-        first_token_ms_p50: From the arrival of a request to its first token, median.
-        first_token_ms_p99: The same, 99th percentile.
-        token_ms_p50: From one token of a request to its next, median.
-        token_ms_p99: The same, 99th percentile.
+        first_token_ms_p50: Median time from the arrival of a request to its first token.
+        first_token_ms_p99: The 99th percentile of that time.
+        token_ms_p50: Median time between two tokens of a request.
+        token_ms_p99: The 99th percentile of that time.
     """
 
     first_token_ms_p50: float | None = None
@@ -154,31 +165,31 @@ class LatencyStatus(msgspec.Struct, kw_only=True):
 
 
 class ServingStatus(msgspec.Struct, kw_only=True):
-    """This node's own requests since it started, unless said otherwise.
+    """Statistics of this node's own requests, counted since it started unless stated otherwise.
 
     Attributes:
         ready: Whether a request would be served now.
-        reason: Why not, in words; empty when ready.
+        reason: Why it would not be; empty when ready.
         active: Requests in progress.
-        queued: Requests waiting for a place.
-        finished: Requests that ended with all their text.
+        queued: Requests waiting to be scheduled.
+        finished: Requests that completed.
         failed: Requests that ended with an error.
-        cancelled: Requests whose client went away.
-        completion_tokens: Tokens written.
-        tokens_per_s: Tokens a second that one request sees, prompt included, over the last 64 finished requests.
-        hit_ratio: Share of expert calls served locally; None before the first.
-        rounds_per_token: Rounds a decoded token; None before the first.
-        tokens_per_pass: Tokens that a decode pass told; more than 1 where drafts were right; None before the first.
-        drafted_per_pass: Tokens guessed for a decode pass, on average: K; None before the first.
-        acceptance: Share of drafted tokens that were right; None where none was drafted.
-        expert_calls_served: (token, expert) pairs computed here for other nodes.
-        calls_recent: Decode calls to peers that were answered in the last 10 s.
-        call_p50_ms: Their median, from sending to answer; 0 when there were none.
-        call_p99_ms: Their 99th percentile.
-        hedges, hedges_won: Always 0; for programs that read them.
-        tokens_per_s_now: Tokens a second that this node writes, all requests together, over the last ten seconds.
-        busy: Share of that time in which the compute thread computed.
-        latency: What clients wait for.
+        cancelled: Requests whose client disconnected.
+        completion_tokens: Tokens generated.
+        tokens_per_s: Speed of a single request, prefill time included, over the last 64 finished requests.
+        hit_ratio: Fraction of expert calls computed locally; None before the first call.
+        rounds_per_token: Network round trips per decoded token; None before the first token.
+        tokens_per_pass: Tokens produced per decode pass, above 1 if drafts were accepted; None before the first pass.
+        drafted_per_pass: Mean number of draft tokens per decode pass; None before the first pass.
+        acceptance: Fraction of draft tokens that were accepted; None if there were none.
+        expert_calls_served: Number of (token, expert) pairs computed here for other nodes.
+        calls_recent: Decode calls that peers answered in the last 10 s.
+        call_p50_ms: Median time from sending one of these calls to its reply; 0 if there were none.
+        call_p99_ms: The 99th percentile of that time.
+        hedges, hedges_won: Always 0; kept for programs that read them.
+        tokens_per_s_now: Throughput of all requests together over the last 10 s.
+        busy: Fraction of those 10 s in which the compute thread was busy.
+        latency: Time to first token and time between tokens.
     """
 
     ready: bool
@@ -207,12 +218,12 @@ class ServingStatus(msgspec.Struct, kw_only=True):
 
 
 class SpotCheckStatus(msgspec.Struct, kw_only=True):
-    """Answers of peers that another one computed once more.
+    """Results of spot checks, in which a second node recomputes a peer's result.
 
     Attributes:
-        made: Checks that came to a result.
-        differing_bits: Answers that were the same but for the last bits.
-        disagreements: Answers of which one must be wrong; the log names both peers.
+        made: Checks that completed.
+        differing_bits: Results that differed only in their last bits.
+        disagreements: Checks in which one of the two results must be wrong. The log names both peers.
     """
 
     made: int
@@ -224,36 +235,36 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     """Everything that ``meshmoe status`` shows.
 
     Attributes:
-        schema: Number of this schema.
+        schema: Version number of this schema.
         node: This node's name.
-        generation: Milliseconds of wall clock at its start.
+        generation: Wall-clock time of its start, in milliseconds.
         software: Its meshmoe version.
         uptime_s: Seconds since it started.
-        phase: ``starting``, ``fetching``, ``loading``, ``serving``, ``leaving``.
+        phase: ``starting``, ``joining``, ``fetching``, ``loading``, ``serving`` or ``leaving``.
         rss_bytes: Resident memory of the process.
-        model: None until it is known.
-        peers: All known nodes, this one first, then by name.
-        coverage: None until the model is known.
-        serving: This node's requests.
-        transfers: Weights on their way in.
-        experts_wanted: Experts that placement wants resident on this node.
-        custody: None until the model is known.
-        loop_late_p99_ms: Lateness of the event loop, 99th percentile of the last half minute.
-        join_command: What to type on another box; it has a token, so it is told on the Unix socket only.
-        faults_by_peer: The same of members, by name: what is not as it should be in what they send.
-        spot_checks: With ``--spot-check`` only.
-        secured: Whether connections are encrypted and admission is by key; false only with ``--insecure``.
-        members: Keys that belong to the mesh, those of nodes that are not here now included.
-        placement: None until the model is known.
-        agreement: None until the model is known.
-        join_command: What to type on another box.
-        faults: Counters of what went wrong: bad messages by kind, timeouts, retries.
-        links: Links of the mesh whose ends have measured them, this node's own included.
-        migrations: Under way at this node.
-        migrations_ended: The last 32, the latest first.
+        model: The model; None until it is known.
+        peers: All known nodes: this one first, then the others by name.
+        coverage: Holders of the experts; None until the model is loaded.
+        serving: Statistics of this node's own requests.
+        transfers: Weights that this node is receiving.
+        experts_wanted: Number of experts that placement wants resident on this node.
+        custody: Experts that this node guarantees to keep; None until the model is loaded.
+        loop_late_p99_ms: The 99th percentile of event loop lag over the last 30 s.
+        join_command: The command that joins another machine. It contains a token, so only the Unix socket reports it,
+            and ``meshmoe status`` removes it with `without_join_token`.
+        faults: Error counters: invalid messages by kind, timeouts and retries.
+        faults_by_peer: Counters of invalid messages, by the member that sent them.
+        spot_checks: None without ``--spot-check``.
+        secured: Whether connections are encrypted and nodes need a key to join; false only with ``--insecure``.
+        members: Number of keys that belong to the mesh, including those of absent nodes.
+        placement: The planner's state; None until the model is loaded.
+        agreement: Whether nodes see the same holders; None until the model is loaded.
+        links: All links that one of their ends has measured, including this node's.
+        migrations: Migrations in progress at this node.
+        migrations_ended: The last 32 migrations, newest first.
         waits: Waits for other nodes that have lasted a second or more, the longest first.
         gpu: None on a node without a GPU.
-        shadows: None; kept for programs that read it.
+        shadows: Always None; kept for programs that read it.
     """
 
     node: str
@@ -292,24 +303,29 @@ class NodeStatus(msgspec.Struct, kw_only=True):
 
     @property
     def part(self) -> str:
-        """What the parts of layers are called that nodes share: of a dense model they are slices."""
+        """The noun for the unit that nodes share: ``expert``, or ``slice`` for a dense model."""
         return "slice" if self.model is not None and self.model.dense else "expert"
 
 
-# -- weights: what a node keeps, what moves and why ------------------------------------------------------------------
+def without_join_token(status: NodeStatus) -> NodeStatus:
+    """Return a status that is safe to print: its ``join_command`` is empty if it contained a token."""
+    return msgspec.structs.replace(status, join_command="") if PREFIX in status.join_command else status
+
+
+# -- weights: custody, migrations and placement ----------------------------------------------------------------------
 
 
 class CustodyStatus(msgspec.Struct, kw_only=True):
-    """What this node has promised to keep for the mesh.
+    """The experts that this node has promised to keep for the mesh.
 
     Attributes:
-        experts: Experts in its custody.
-        intakes: Experts whose weights are on their way in.
-        migrations: Migrations under way, given and taken.
-        lost: Experts that no present node holds or stores, the first 64: requests that need one fail.
-        lost_total: How many there are.
-        given: Migrations that have handed an expert over since this node started.
-        taken: Migrations that have brought one.
+        experts: Number of experts in its custody.
+        intakes: Number of experts whose weights it is receiving.
+        migrations: Number of migrations in progress, in either direction.
+        lost: The first 64 experts that no running node holds or stores. Requests that need one fail.
+        lost_total: Number of lost experts.
+        given: Experts handed over to other nodes since this node started.
+        taken: Experts taken over from other nodes since this node started.
     """
 
     experts: int
@@ -322,15 +338,15 @@ class CustodyStatus(msgspec.Struct, kw_only=True):
 
 
 class MigrationStatus(msgspec.Struct, kw_only=True):
-    """A migration under way at this node.
+    """A migration in progress at this node.
 
     Attributes:
         expert: ``layer/index``.
         peer: The other end.
         direction: ``giving`` or ``taking``.
         state: ``fetching`` the weights, or ``confirming`` that the other end has taken the expert over.
-        done_bytes: Received so far; 0 at the donor, which does not know.
-        total_bytes: Of the expert.
+        done_bytes: Bytes received so far; 0 at the sender, which does not track it.
+        total_bytes: Size of the expert.
     """
 
     expert: str
@@ -342,14 +358,14 @@ class MigrationStatus(msgspec.Struct, kw_only=True):
 
 
 class MigrationEndStatus(msgspec.Struct, kw_only=True):
-    """A migration of this node's that is over.
+    """A completed migration to or from this node.
 
     Attributes:
         expert: ``layer/index``.
         peer: The other end.
         outcome: ``given`` or ``taken``.
-        reason: Always empty; nodes of the former release tell of migrations that came to nothing.
-        ago_s: Seconds since.
+        reason: Always empty. Older nodes used it to report why a migration was abandoned.
+        ago_s: Seconds since it ended.
     """
 
     expert: str
@@ -363,9 +379,9 @@ class AgreementStatus(msgspec.Struct, kw_only=True):
     """Whether nodes see the same holders.
 
     Attributes:
-        digest: Digest of who holds what in this node's view.
-        equal: Whether every present node has published the same.
-        differ: Nodes that published another one, or none yet.
+        digest: Digest of this node's view of the holders.
+        equal: Whether every running node has published the same digest.
+        differ: Nodes that have published a different digest, or none yet.
     """
 
     digest: str
@@ -374,19 +390,19 @@ class AgreementStatus(msgspec.Struct, kw_only=True):
 
 
 class ExchangeStatus(msgspec.Struct, kw_only=True):
-    """A change of this node's plan: why experts move.
+    """A change of this node's plan, which explains why experts move.
 
     Attributes:
-        at_s: Wall clock.
-        partner: With whom it was agreed; None for a choice of copies of this node's own, and for experts adopted.
-        plan_version: Of the plan after it.
-        adds: Experts to hold from then on.
-        drops: Experts not to hold any more.
-        gained: How many experts this node came to own by it.
-        given: How many it gave away.
-        gain_ms_per_token: What both nodes save of a token together, predicted.
-        cost_bytes: Weights that have to move here.
-        cost_s: How long they take on the link to the partner.
+        at_s: Unix time of the change.
+        partner: The node that it was agreed with; None if this node chose replicas or adopted experts on its own.
+        plan_version: Version of the resulting plan.
+        adds: Experts that this node holds from now on.
+        drops: Experts that it no longer holds.
+        gained: Number of experts that it now owns because of the change.
+        given: Number of experts that it gave away.
+        gain_ms_per_token: Predicted time saved per token, summed over both nodes.
+        cost_bytes: Size of the weights that have to be copied here.
+        cost_s: Predicted time to copy them over the link to the partner.
     """
 
     at_s: float
@@ -402,16 +418,16 @@ class ExchangeStatus(msgspec.Struct, kw_only=True):
 
 
 class PlacementStatus(msgspec.Struct, kw_only=True):
-    """What placement does on this node.
+    """The state of placement on this node.
 
     Attributes:
-        rule: What weights follow: ``exchange``, plans that nodes have agreed on; ``guardian`` before there is one.
-        plan_version: Of this node's plan; 0 without one.
-        quiet: Whether it has found nothing better since something has changed.
-        settled: How often weights have begun to follow other plans.
-        decision_ms_max: Longest that one decision has taken; it is taken beside the loop.
-        exchanges: Last changes of the plan, at most 32, oldest first.
-        expected_ms: What a token of this node's own requests should take, as experts stand now; 0 before it is known.
+        rule: ``exchange`` once weights follow plans that the nodes agreed on; ``guardian`` before there is a plan.
+        plan_version: Version of this node's plan; 0 without one.
+        quiet: Whether the planner has found no improvement since the last change.
+        settled: Number of times that the weights began to follow a new set of plans.
+        decision_ms_max: Duration of the longest planning pass. Planning runs outside the event loop.
+        exchanges: The last 32 plan changes, oldest first.
+        expected_ms: Predicted time per token for this node's requests with the current placement; 0 until known.
     """
 
     rule: str
@@ -424,13 +440,13 @@ class PlacementStatus(msgspec.Struct, kw_only=True):
 
 
 class TransferStatus(msgspec.Struct, kw_only=True):
-    """Weights on their way to this node.
+    """Weights that this node is receiving.
 
     Attributes:
-        what: ``trunk``, ``expert 3/17``, ``tokenizer.json``.
+        what: The unit, such as ``trunk``, ``expert 3/17`` or ``tokenizer.json``.
         source: ``disk``, or the peer's name.
-        done_bytes: Received and written so far.
-        total_bytes: Size of the whole.
+        done_bytes: Bytes received and written so far.
+        total_bytes: Total size.
     """
 
     what: str
@@ -454,12 +470,12 @@ class WaitStatus(msgspec.Struct, kw_only=True):
 
 
 class LeaveProgress(msgspec.Struct, frozen=True):
-    """A step of leaving.
+    """A progress report from a node that is leaving the mesh.
 
     Attributes:
         remaining: Experts in this node's custody that still need another custodian.
-        total: How many there were.
-        text: What is being done, in words.
+        total: Number of such experts at the start.
+        text: A description of the current step.
     """
 
     remaining: int
@@ -468,16 +484,16 @@ class LeaveProgress(msgspec.Struct, frozen=True):
 
 
 class TokenStatus(msgspec.Struct, kw_only=True):
-    """A token that was issued.
+    """A join token that was issued.
 
     Attributes:
-        id: Names it in lists and for revocation.
-        label: What its maker calls it.
-        by: The node on which it was made.
-        issued_s: When, seconds since 1970.
-        expires_s: Until when; 0 for ever.
-        revoked: Whether it admits nobody any more.
-        word: The token itself; only when it was just made.
+        id: Identifies it in listings and for revocation.
+        label: The description that its creator gave it.
+        by: The node that issued it.
+        issued_s: Unix time at which it was issued.
+        expires_s: Unix time at which it expires; 0 if it never does.
+        revoked: Whether it was revoked.
+        word: The secret token itself, present only in the reply that creates it.
     """
 
     id: str

@@ -97,10 +97,10 @@ def test_errors_are_one_line_with_their_exit_code(capsys: pytest.CaptureFixture[
 
 
 def test_a_machine_and_a_gpu_without_memory_say_what_to_do(capsys: pytest.CaptureFixture[str]) -> None:
-    for error, who in ((MemoryError(), "this box"), (torch.OutOfMemoryError("CUDA out of memory."), "the card")):
+    for error, who in ((MemoryError(), "this machine"), (torch.OutOfMemoryError("CUDA out of memory."), "the GPU")):
         assert call_failing_with(error) == 4
         said = capsys.readouterr().err
-        assert said == f"meshmoe: {who} has no memory left: free some, or give less with --capacity and --kv-cache\n"
+        assert said == f"meshmoe: {who} is out of memory: free some, or lower --capacity and --kv-cache\n"
 
 
 def test_errors_out_of_nurseries(capsys: pytest.CaptureFixture[str]) -> None:

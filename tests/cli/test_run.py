@@ -83,6 +83,18 @@ def test_a_conversation_line_by_line(served: Served, invoke: Invoke, encoding: s
     assert served.service.requests[0].sampling.max_tokens > 256, "an answer has an end of its own"
 
 
+def test_chat_commands(served: Served, invoke: Invoke, tmp_path: Path) -> None:
+    served.service.once = True
+    file = tmp_path / "talk.json"
+    file.write_text('[{"role": "system", "content": "Be brief."}]')
+    result = invoke("run", "--conversation", str(file), input=typed("one\n/?\n/clear\n/usr\n/bye\nthree\n", "utf-8"))
+    assert result.exit_code == 0
+    assert all(command in result.stderr for command in ("/bye", "/clear", "/?"))
+    _, second = prompts(served)
+    assert "one" not in second
+    assert [message["content"] for message in json.loads(file.read_text())][:-1] == ["Be brief.", "/usr"]
+
+
 def test_a_line_that_is_no_text_ends_a_conversation(served: Served, invoke: Invoke) -> None:
     served.service.text, served.service.once = "A net.", True
     result = invoke("run", "--chat", input=typed("What is a mesh?\nEine Küche?\n", "latin-1"))
@@ -144,7 +156,7 @@ def test_a_file_without_a_conversation_stays_as_it_is(
     file.write_text(content)
     result = invoke("run", "--conversation", str(file), "hello")
     assert result.exit_code == 2
-    assert f"--conversation {file}: it is no JSON list of messages" in result.stderr
+    assert f"--conversation {file}: it is not a JSON list of messages" in result.stderr
     assert file.read_text() == content
 
 
@@ -300,7 +312,7 @@ def test_a_terminal_gets_no_control_characters_and_a_summary(served: Served) -> 
     assert terminal.end() == 0
     assert b"\x1b]0;" not in terminal.shown
     assert "a\N{REPLACEMENT CHARACTER}]0;title".encode() in terminal.shown
-    assert b"rounds a token, hit ratio 75%" in terminal.shown
+    assert b"round trips per token, hit ratio 75%" in terminal.shown
 
 
 def test_a_terminal_shows_how_far_the_prompt_is(served: Served) -> None:
@@ -332,6 +344,9 @@ def test_a_conversation_at_a_terminal(served: Served) -> None:
     terminal.type(b"more\n")
     terminal.until(b"hit ratio")
     terminal.until(b"> ")
+    terminal.type(b"/exit\n")
+    terminal.until(b"Unknown command /exit")
+    terminal.until(b"> ")
     terminal.type(b"\x04")
     assert terminal.end() == 0
     assert prompts(served)[2].startswith("User: hello\nAssistant: " + text_of(3).strip()), "what was stopped was said"
@@ -354,7 +369,7 @@ def test_a_pipe_into_which_nobody_writes(served: Served, tmp_path: Path) -> None
     process = start("run", "say", "--max-tokens", "1", stdin=subprocess.PIPE)
     assert process.wait(60) == 0
     assert process.stderr is not None
-    assert b"nothing has come from standard input" in process.stderr.read()
+    assert b"nothing arrived on standard input" in process.stderr.read()
     # A shell's loop over the lines of a file: the rest of them is not for this program.
     (tmp_path / "lines").write_text("1\n2\n")
     with (tmp_path / "lines").open("rb", buffering=0) as lines:

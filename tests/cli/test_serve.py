@@ -86,7 +86,7 @@ def test_a_signal_leaves_in_good_order_as_does_a_terminal_that_closes(number):
             node = SimpleNamespace(
                 ready=ready, settings=settings, is_stopping=False, leave=leave, status=lambda: status
             )
-            nursery.start_soon(serve._mind_signals, node, Console(stderr=True), nursery)
+            nursery.start_soon(serve._handle_signals, node, Console(stderr=True), nursery)
             while signal.getsignal(number) is signal.SIG_DFL:
                 await trio.lowlevel.checkpoint()
             os.kill(os.getpid(), number)

@@ -2,18 +2,21 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import time
 from collections.abc import Callable
 
 import msgspec
 import pytest
 from click.testing import Result
+from msgspec.structs import replace
 from rich.console import Console
 
 from meshmoe.cli import status_view
+from meshmoe.cli.client import NodeClient
 from meshmoe.cli.status_view import format_long_duration, show_status
 from meshmoe.core.ids import in_runs
-from meshmoe.node.status import AgreementStatus, ExchangeStatus, NodeStatus, PlacementStatus, ServingStatus
+from meshmoe.node.status import AgreementStatus, ExchangeStatus, NodeStatus, PlacementStatus, ServingStatus, WaitStatus
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
@@ -27,49 +30,72 @@ def test_json_is_the_schema_as_it_is(served: Served, invoke: Invoke) -> None:
     assert json.loads(result.stdout)["schema"] == 1
 
 
-def test_in_a_pipe_everything_is_there(served: Served, invoke: Invoke) -> None:
-    result = invoke("status")
+def test_the_summary(served: Served, invoke: Invoke) -> None:
+    assert invoke("status").stdout.splitlines() == [
+        "Mesh      degraded but serving: 1 of 2 nodes up; 1 expert lost (requests that",
+        "          need one fail); b-with-a-longer-name is not responding",
+        "Model     edge-12m (22.0 MiB, 2 MoE layers, context 512 tokens)",
+        "Speed     first token in 12.5 ms",
+        "Requests  0 running, 0 queued, 0 finished, 0 failed (on this node)",
+        "Placement changing: copying 2 experts from b and b-with-a-longer-name; handing 1",
+        "          expert over to b-with-a-longer-name",
+        "",
+        "  NODE                  STATE    DEVICE    WEIGHTS  LAYERS         PING",
+        "* a                     alive    unknown  8.00 MiB  50% of 0-1        -",
+        "  b-with-a-longer-name  suspect  unknown  6.00 MiB  38% of 0-1  1.25 ms",
+        "",
+        "* is this node. `meshmoe status -v` shows the details.",
+    ]
+
+
+def test_details_are_under_verbose(served: Served, invoke: Invoke) -> None:
+    result = invoke("status", "-v")
     assert result.exit_code == 0
     assert "\x1b" not in result.stdout
     for words in (
-        "edge-12m  qwen3_moe in bfloat16, 8 experts in 2 layers",
-        "not covered  7 of 8 experts",
-        "the mesh lacks 2.00 MiB of capacity",
-        "layer 1 lacks 3",
-        "5 experts in this node's custody, 1 on their way in, 2 migrations under way, 3 given and 4 taken",
-        "lost: 1/3 (1 in all)",
-        "a *",
-        "b-with-a-longer-name",
-        "suspect",
+        "qwen3_moe in bfloat16, digest 0123456789ab",
+        "7 of 8 experts are loaded",
+        "the mesh needs 2.00 MiB more capacity",
+        "layer 1 lacks expert 3",
+        "1 arriving, 2 migrations in progress",
+        "3 handed over and 4 taken over",
+        "1 lost, because no running node has a copy: 1/3",
         "10.0.0.2:7337",
-        "1.25 ms",
         "500 Mbit/s",
         "777",
-        "expert 1/3",
-        "50%",
-        "faults  timeouts 2",
-        "2.50 tokens a pass (40% of 3.8 drafts right), ",
-        "first token 12.5 ms (p99 250 ms), each next 3.25 ms (p99 9.5 ms)",
-        "expert 1/2",
-        "from b-with-a-longer-name",
-        "fetching",
-        "25%",
-        "to b-with-a-longer-name",
-        "1 min 15 s ago",
-        "expert 0/3 given to b-with-a-longer-name",
+        "50% of 2.00 MiB",
+        "25% of 4.00 MiB",
+        "Faults    timeouts 2",
+        "2.50 tokens per pass, 40% of 3.8 draft tokens accepted",
+        "time to first token: median 12.5 ms, p99 250 ms",
+        "1 min 15 s ago: expert 0/3 given to b-with-a-longer-name",
         "expert 1/1 taken from b-with-a-longer-name",
-        "  join from another box:\n    meshmoe join --peer 10.0.0.1:7337\n",
     ):
         assert words in result.stdout, words
     assert "retries" not in result.stdout
 
 
-def test_why_experts_move(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("flags", ["", "-v", "--json", "--experts", "--watch", "--watch --json"])
+def test_no_mode_prints_the_join_token(invoke: Invoke, monkeypatch: pytest.MonkeyPatch, flags: str) -> None:
     status = ScriptedService().status()
+    status.join_command = "meshmoe join --peer mm1-secret"
+    monkeypatch.setattr(NodeClient, "get", lambda *_: msgspec.json.encode(status))
+    monkeypatch.setattr(status_view, "watched", lambda _: [status])
+    result = invoke("status", *flags.split())
+    assert result.exit_code == 0
+    assert result.stdout
+    assert "mm1-" not in result.output
+    if "--json" in flags:
+        assert json.loads(result.stdout)["join_command"] == ""
+
+
+def test_why_experts_move(monkeypatch: pytest.MonkeyPatch) -> None:
+    status = healthy(2)
     status.secured = False
-    status.agreement = AgreementStatus(digest="ab", equal=True, differ=[])
+    status.agreement = AgreementStatus(digest="ab", equal=False, differ=["b", "c"])
+    status.waits = [WaitStatus(what="layers 4-7", peers=["b"], waited_s=5.2)]
     exchange = ExchangeStatus(
-        at_s=time.time() - 75.2,
+        at_s=time.time() - 7500,
         partner="b",
         plan_version=7,
         adds=["0/1", "0/2"],
@@ -89,48 +115,84 @@ def test_why_experts_move(monkeypatch: pytest.MonkeyPatch) -> None:
         exchanges=[exchange],
         expected_ms=12.5,
     )
-    text = shown(monkeypatch, status, 120)
-    assert "agreed   all present nodes see the same holders" in text
-    assert "placed   by agreement, plan 7, nothing better found, a token should take 12.5 ms" in text
-    line = (
-        "1 min 15 s ago  plan 7 with b: 2 experts more, 1 less here, saves 1.23 ms a token, 3.00 MiB to move (250 ms)"
-    )
-    assert line in text
-    assert "not encrypted" in text
-    status.agreement = AgreementStatus(digest="ab", equal=False, differ=["b", "c"])
-    status.placement.rule = "guardian"
-    text = shown(monkeypatch, status, 120)
-    assert "not agreed  b, c last told of other holders" in text
-    assert "by the guardian rule" in text
+    text = shown(monkeypatch, status, 120, verbose=True)
+    for words in (
+        "Placement changing: waiting for updates from b and c",
+        "Waiting   5 s for layers 4-7 from b",
+        "version 7, no better placement found",
+        "predicts 12.5 ms/token",
+        "2 h 5 min ago: plan 7 with b adds 2 experts here and drops 1, saves 1.23 ms/token, moves 3.00 MiB in 250 ms",
+        "not encrypted",
+    ):
+        assert words in text, words
 
 
-def shown(monkeypatch: pytest.MonkeyPatch, status: NodeStatus, width: int) -> str:
-    """What a terminal of that width shows."""
+def healthy(count: int) -> NodeStatus:
+    """Build the status of a mesh whose nodes hold four layers each. The second node has a GPU."""
+    status = ScriptedService().status()
+    status.peers = [
+        replace(status.peers[min(i, 1)], node=f"node-{i}", state="alive", cpu_cores=16, ram_bytes=64 << 30)
+        for i in range(count)
+    ]
+    status.peers[1].gpu_name, status.peers[1].gpu_memory_bytes = "NVIDIA GeForce RTX 4090", 24 << 30
+    assert status.coverage is not None
+    status.coverage.holders_by_layer = [[[layer // 4]] * 4 for layer in range(4 * count)]
+    status.custody, status.transfers, status.migrations = None, [], []
+    return status
+
+
+def shown(monkeypatch: pytest.MonkeyPatch, status: NodeStatus, width: int, *, verbose: bool = False) -> str:
+    """Return what a terminal of that width and 24 lines shows."""
     out = io.StringIO()
-    console = Console(file=out, force_terminal=True, width=width, color_system=None, highlight=False)
+    console = Console(file=out, force_terminal=True, width=width, height=24, color_system=None, highlight=False)
     monkeypatch.setattr(status_view, "Console", lambda **_options: console)
-    show_status(status)
-    return out.getvalue()
+    show_status(status, verbose=verbose)
+    return re.sub(r"\x1b\[\d+m", "", out.getvalue())
 
 
-@pytest.mark.parametrize("width", [200, 120, 100, 80, 60, 45])
-def test_narrow_terminals_get_fewer_columns(monkeypatch: pytest.MonkeyPatch, width: int) -> None:
-    text = shown(monkeypatch, ScriptedService().status(), width)
-    (header,) = [line for line in text.splitlines() if "used" in line and "state" in line]
-    assert max(len(line.rstrip()) for line in text.splitlines()) <= width
-    assert ("software" in header) == (width >= 150)
-    assert "used" in header
-    assert "…" not in text
+def test_devices_memory_and_layers_of_eight_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    status = healthy(8)
+    assert status.coverage is not None
+    status.coverage.holders_by_layer[8][0] = [1, 2]
+    lines = shown(monkeypatch, status, 80).splitlines()
+    assert lines[0] == "Mesh      healthy: 8 of 8 nodes up, the whole model is loaded"
+    assert lines[5:9] == [
+        "  NODE    STATE  DEVICE             VRAM       RAM   WEIGHTS  LAYERS",
+        "* node-0  alive  CPU, 16 cores         -  64.0 GiB  8.00 MiB  0-3",
+        "  node-1  alive  RTX 4090       24.0 GiB  64.0 GiB  6.00 MiB  4-7 + 25% of 8",
+        "  node-2  alive  CPU, 16 cores         -  64.0 GiB  6.00 MiB  8-11",
+    ]
+    assert lines[13].startswith("  node-7")
+
+
+@pytest.mark.parametrize("width", [120, 80, 60, 45])
+def test_a_large_mesh_fits_on_one_screen_and_shows_who_is_down(monkeypatch: pytest.MonkeyPatch, width: int) -> None:
+    status = healthy(40)
+    status.peers[1].gpu_name = "2 x NVIDIA RTX PRO 6000 Blackwell Workstation Edition"
+    status.peers[2].node = "n" * 63
+    status.peers[39].state = "dead"
+    lines = shown(monkeypatch, status, width).splitlines()
+    assert len(lines) == 23
+    assert max(map(len, lines)) <= width
+    assert lines[-4].split()[:2] == ["node-39", "dead"]
+    listed = sum("alive  " in line for line in lines)
+    assert lines[-3] == f"... and {39 - listed} more ({39 - listed} alive)"
+    assert max(map(len, shown(monkeypatch, status, width, verbose=True).splitlines())) <= width
 
 
 def test_a_node_that_has_just_started(monkeypatch: pytest.MonkeyPatch) -> None:
     status = ScriptedService().status()
     status.model = status.coverage = None
-    status.peers, status.transfers, status.faults = [], [], {}
+    status.peers, status.transfers, status.migrations = [], [], []
     status.serving = ServingStatus(ready=False, reason="fetching the trunk")
-    text = shown(monkeypatch, status, 80)
-    assert "model not known yet" in text
-    assert "not serving  fetching the trunk" in text
+    assert shown(monkeypatch, status, 80) == "Mesh      not serving: fetching the trunk\nModel     not known yet\n"
+    assert "This node" in shown(monkeypatch, status, 80, verbose=True)
+
+
+def test_a_peer_cannot_control_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    status = healthy(2)
+    status.peers[1].gpu_name = status.peers[1].software = "\x1b]0;title\x07"
+    assert "\x1b" not in shown(monkeypatch, status, 200, verbose=True)
 
 
 def test_names_are_not_markup(monkeypatch: pytest.MonkeyPatch) -> None:

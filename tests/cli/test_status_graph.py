@@ -10,7 +10,7 @@ from click.testing import Result
 from PIL import Image
 from rich.console import Console
 
-from meshmoe.cli.drawing import image
+from meshmoe.cli.drawing import graph_shapes
 from meshmoe.cli.status_view import heat_map, status_graph
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
@@ -46,8 +46,8 @@ def test_dot(served: Served, invoke: Invoke, tmp_path: Path) -> None:
     [
         (["--graph", "mesh.gif"], "drawn as .svg, .png or .dot"),
         (["--graph", "nowhere/mesh.svg"], "cannot write nowhere/mesh.svg: No such file or directory"),
-        (["--graph", "mesh.svg", "--json"], "--graph draws one picture"),
-        (["--experts", "--json"], "--json has the holders"),
+        (["--graph", "mesh.svg", "--json"], "--graph cannot be combined"),
+        (["--experts", "--json"], "--json already lists the holders"),
     ],
 )
 def test_what_cannot_be_drawn(served: Served, invoke: Invoke, arguments: list[str], words: str) -> None:
@@ -65,13 +65,13 @@ def test_no_two_nodes_are_drawn_on_each_other() -> None:
             other.node = f"node-{i}"
             peers.append(other)
         status.peers = peers
-        discs = [shape for shape in image(status_graph(status)) if type(shape).__name__ == "Disc"]
+        discs = [shape for shape in graph_shapes(status_graph(status)) if type(shape).__name__ == "Disc"]
         assert len({(round(disc.x), round(disc.y)) for disc in discs}) == count  # type: ignore[union-attr]
 
 
 def test_experts_in_a_pipe(served: Served, invoke: Invoke) -> None:
     lines = invoke("status", "--experts").stdout.splitlines()
-    assert lines[0].startswith("held by  A a 4   B b-with-a-longer-name 3   2-9 so many nodes   x nobody")
+    assert lines[0].startswith("held by  A a 4   B b-with-a-longer-name 3   2-9 number of holders   x missing")
     assert [line.split() for line in lines[2:]] == [["layer", "0", "AABB"], ["layer", "1", "AABx"]]
 
 

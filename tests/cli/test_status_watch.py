@@ -70,13 +70,13 @@ def test_on_a_terminal_in_place(served: Served) -> None:
         [sys.executable, "-m", "meshmoe.cli.main", "status", "--watch"], stdout=slave, stderr=slave, env=environment
     )
     os.close(slave)
-    seen = _read_until(master, b"faults")
+    seen = _read_until(master, b"shows the details")
     process.send_signal(signal.SIGINT)
     seen += _read_until(master, b"\x1b[?1049l")
     assert process.wait(60) == 130
     os.close(master)
     assert b"\x1b[?1049h" in seen
-    assert b"not covered" in seen
+    assert b"degraded but serving" in seen
 
 
 def _read_until(descriptor: int, words: bytes, timeout_s: float = 60.0) -> bytes:

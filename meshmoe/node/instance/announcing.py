@@ -1,11 +1,13 @@
-"""Tells other nodes by gossip what this node is, how full and how fast it is, and how far it is from others."""
+"""Publishes this node's state, hardware, load, speed and link measurements through gossip."""
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Literal
 
 from meshmoe import __version__
-from meshmoe.gossip.messages import LINKS_MAX, Link, Links, Load, NodeInfo
+from meshmoe.core.resources import cores, memory
+from meshmoe.gossip.messages import LINKS_MAX, Hardware, Link, Links, Load, NodeInfo
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.worker import Worker
 from meshmoe.node.model_source import ModelSource
@@ -13,7 +15,9 @@ from meshmoe.node.model_source import ModelSource
 State = Literal["starting", "serving", "leaving"]
 
 CHANGE_SHARE_MIN = 0.15
-"""Less than this is noise, and not worth the bytes of a delta to every node."""
+"""A link measurement that changes by less than this fraction is noise, and not worth an update to every node."""
+
+_GPU_NAME_CHARS_MAX = 200
 
 
 def announce(
@@ -22,7 +26,7 @@ def announce(
     source: ModelSource | None,
     worker: Worker | None,
 ) -> None:
-    """Tell what has changed; gossip leaves out the rest."""
+    """Publish the node's current state. Gossip sends only the entries that have changed."""
     times, gpu = (None, None) if worker is None else (worker.times, worker.engine.backend.gpu)
     info = NodeInfo(
         state=state,
@@ -41,6 +45,7 @@ def announce(
         arithmetic=network.basis.arithmetic if network.basis is not None else "",
         relays=worker is not None and worker.relay_links is not None,
         stranded=worker.custody.stranded if worker is not None else (),
+        hardware=_hardware("", 0) if gpu is None else _hardware(gpu.name, gpu.memory_bytes),
     )
     network.gossip.publish(info)
     if worker is None:
@@ -51,8 +56,13 @@ def announce(
     network.gossip.publish(load, *_link_news(network))
 
 
+@cache
+def _hardware(gpu_name: str, gpu_memory_bytes: int) -> Hardware:
+    return Hardware(cores(), memory().total_bytes, gpu_name[:_GPU_NAME_CHARS_MAX], gpu_memory_bytes)
+
+
 def _link_news(network: Network) -> list[Links]:
-    """The links to other members (the first 256 by name), unless the mesh knows them well enough."""
+    """Return the links to the first 256 members by name, or nothing if the published values are still close enough."""
     links, peers = {}, network.peers
     for peer in sorted(network.membership.present())[:LINKS_MAX]:
         estimate, link_s = network.membership.machine.rtt(peer), peers.link_s(peer)
@@ -60,13 +70,13 @@ def _link_news(network: Network) -> list[Links]:
             rate = round(peers.rate_bytes_per_s(peer) or 0)
             links[peer] = Link(peer, round(1000 * estimate.median_ms), rate, round(1e6 * link_s))
     own = network.gossip.view.nodes.get(peers.node)
-    told = own.links if own is not None else {}
-    if links.keys() == told.keys() and all(_alike(link, told[peer]) for peer, link in links.items()):
+    published = own.links if own is not None else {}
+    if links.keys() == published.keys() and all(_alike(link, published[peer]) for peer, link in links.items()):
         return []
     return [Links(list(links.values()))]
 
 
-def _alike(now: Link, told: Link) -> bool:
-    # A busy box makes round trips longer by a millisecond, and then not again.
-    figures = ((link.rtt_us + 10_000, link.rate_bytes_per_s, link.least_us) for link in (now, told))
+def _alike(now: Link, published: Link) -> bool:
+    # The 10 ms offset hides the millisecond by which round trips vary on a busy machine.
+    figures = ((link.rtt_us + 10_000, link.rate_bytes_per_s, link.least_us) for link in (now, published))
     return all(abs(a - b) <= CHANGE_SHARE_MIN * max(a, b) for a, b in zip(*figures, strict=True))

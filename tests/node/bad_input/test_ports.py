@@ -72,7 +72,7 @@ def test_port_and_socket_are_told(surroundings: Path, models: Models, monkeypatc
 
     def use_and_stop() -> None:
         deadline_s = time.monotonic() + BOUND_S
-        while "look: meshmoe status" not in said.getvalue() and time.monotonic() < deadline_s:
+        while "check it: meshmoe status" not in said.getvalue() and time.monotonic() < deadline_s:
             time.sleep(0.02)
         try:
             (address,) = re.findall(r"API: (http://127\.0\.0\.1:[1-9]\d*/v1)\n", said.getvalue())

@@ -1,0 +1,262 @@
+"""The one-screen summary that ``meshmoe status`` prints, and the layout helpers that ``-v`` shares with it.
+
+The summary has a few labeled lines (health, model, speed, requests) and one table row per node. It fits in 80 columns.
+"""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from rich.cells import cell_len
+from rich.text import Text
+
+from meshmoe.core.ids import in_runs
+from meshmoe.core.units import format_duration, format_size
+from meshmoe.node.status import ModelStatus, NodeStatus, PeerStatus
+
+WIDTH_CHARS = 80
+"""Width of the summary in a pipe, which has no width of its own."""
+
+STATE_STYLES = {"alive": "green", "suspect": "yellow", "joining": "cyan", "dead": "red", "left": "dim"}
+
+Row = dict[str, Text]
+"""The cells of one table row, by column heading."""
+
+_LABEL_CHARS = 10
+_GAP = "  "
+_NUMERIC = {"RAM", "VRAM", "WEIGHTS", "CAPACITY", "EXPERTS", "SLICES", "PING", "BANDWIDTH", "SENT", "RECEIVED", "CALLS"}
+_SHORTENED = ("NODE", "DEVICE", "LAYERS")
+"""Columns whose cells may be cut short, but not below `_SHORTENED_CHARS_MIN`."""
+_SHORTENED_CHARS_MIN = 12
+_NAMES_SHOWN_MAX = 3
+_VENDOR_WORDS = re.compile(r"\b(NVIDIA|GeForce|AMD) ")
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+
+
+def summary_lines(status: NodeStatus, width: int, height: int | None = None, *, legend: bool = True) -> list[Text]:
+    """Render the summary. If it would exceed ``height`` lines, the nodes that need no attention are left out first."""
+    lines = [line for label, text, style in _headlines(status) for line in labeled(label, text, width, style)]
+    if not status.peers:
+        return lines
+    shown, omitted = list(range(len(status.peers))), []
+    rows_max = len(shown) if height is None else max(2, height - len(lines) - 4)  # two blanks, heading and legend
+    if len(shown) > rows_max:
+        shown.sort(key=lambda i: (not status.peers[i].is_self, status.peers[i].state in ("alive", "left")))
+        shown, omitted = sorted(shown[: rows_max - 1]), shown[rows_max - 1 :]
+    layers = held_layers(status)
+    rows = [_node_row(status, status.peers[i], layers[i]) for i in shown]
+    lines += [Text(), *table(rows, width, optional=("PING", "WEIGHTS", "RAM", "VRAM", "DEVICE"))]
+    if omitted:
+        states = Counter(status.peers[i].state for i in omitted)
+        counts = ", ".join(f"{count} {state}" for state, count in states.most_common())
+        lines.append(Text(textwrap.shorten(f"... and {len(omitted)} more ({counts})", width), "dim"))
+    if legend:
+        hint = Text("* is this node. `meshmoe status -v` shows the details.", "dim")
+        _cut(hint, width)
+        lines += [Text(), hint]
+    return lines
+
+
+def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
+    """Yield the label, text and style of each line above the table."""
+    yield "Mesh", *_health(status)
+    yield "Model", _model(status.model), ""
+    if status.coverage is not None:
+        serving = status.serving
+        yield "Speed", _speed(status), ""
+        counts = f"{serving.active} running, {serving.queued} queued, {serving.finished} finished"
+        yield "Requests", f"{counts}, {serving.failed} failed (on this node)", ""
+    if movement := _movement(status):
+        yield "Placement", movement, "cyan"
+    if status.waits:
+        wait, more = status.waits[0], len(status.waits) - 1
+        peers = f" from {_names(wait.peers)}" if wait.peers else ""
+        others = f", and {plural(more, 'shorter wait')}" if more else ""
+        yield "Waiting", f"{wait.waited_s:.0f} s for {wait.what}{peers}{others}", "yellow"
+    if not status.secured:
+        yield "Warning", "traffic is not encrypted and any node can join (--insecure)", "yellow"
+    if status.spot_checks is not None and status.spot_checks.disagreements:
+        yield "Warning", f"{plural(status.spot_checks.disagreements, 'spot check')} failed; see the log", "red"
+
+
+def _health(status: NodeStatus) -> tuple[str, str]:
+    """Return the verdict on the mesh and its style."""
+    members = [peer for peer in status.peers if peer.state != "left"]
+    up = sum(peer.state == "alive" for peer in members)
+    nodes = f"{up} of {plural(len(members), 'node')} up"
+    if not status.serving.ready:
+        return f"not serving: {status.serving.reason or 'the node gave no reason'}", "red"
+    problems = []
+    if status.custody is not None and (lost := status.custody.lost_total):
+        problems.append(f"{plural(lost, status.part)} lost (requests that need one fail)")
+    style = "red" if problems else "yellow"
+    if names := [peer.node for peer in members if peer.state == "dead"]:
+        problems.append(f"{_names(names)} {'is' if len(names) == 1 else 'are'} down")
+    if names := [peer.node for peer in members if peer.state == "suspect"]:
+        problems.append(f"{_names(names)} {'is' if len(names) == 1 else 'are'} not responding")
+    if problems:
+        return f"degraded but serving: {nodes}; {'; '.join(problems)}", style
+    return f"healthy: {nodes}, the whole model is loaded", "green"
+
+
+def _model(model: ModelStatus | None) -> str:
+    if model is None:
+        return "not known yet"
+    size = format_size(model.expert_bytes_total + model.trunk_bytes)
+    layers = plural(model.moe_layers, "layer" if model.dense else "MoE layer")
+    return f"{model.name} ({size}, {layers}, context {model.context_tokens:,} tokens)"
+
+
+def _speed(status: NodeStatus) -> str:
+    serving = status.serving
+    parts = []
+    if serving.tokens_per_s:
+        parts.append(f"{serving.tokens_per_s:.1f} tokens/s per request")
+    if serving.active and serving.tokens_per_s_now:
+        parts.append(f"{serving.tokens_per_s_now:.1f}{'' if parts else ' tokens/s'} in total now")
+    if serving.latency.first_token_ms_p50 is not None:
+        parts.append(f"first token in {format_duration(serving.latency.first_token_ms_p50 / 1000)}")
+    return ", ".join(parts) or "not measured until this node has served a request"
+
+
+def _movement(status: NodeStatus) -> str:
+    """Describe the weights that are moving to or from this node; empty if there are none."""
+    prefix, parts = "expert ", []
+    incoming = {one.what.removeprefix(prefix): one.source for one in status.transfers if one.what.startswith(prefix)}
+    incoming |= {each.expert: each.peer for each in status.migrations if each.direction == "taking"}
+    if incoming:
+        parts.append(f"copying {plural(len(incoming), status.part)} from {_names(sorted(set(incoming.values())))}")
+    if outgoing := [each.peer for each in status.migrations if each.direction == "giving"]:
+        parts.append(f"handing {plural(len(outgoing), status.part)} over to {_names(sorted(set(outgoing)))}")
+    if others := [each for each in status.transfers if not each.what.startswith(prefix)]:
+        done, total = sum(each.done_bytes for each in others), sum(each.total_bytes for each in others)
+        parts.append(f"loading {_names([each.what for each in others])} ({format_size(done)} of {format_size(total)})")
+    if not parts and status.agreement is not None and not status.agreement.equal:
+        parts.append(f"waiting for updates from {_names(status.agreement.differ)}")
+    return f"changing: {'; '.join(parts)}" if parts else ""
+
+
+def _node_row(status: NodeStatus, peer: PeerStatus, layers: str) -> Row:
+    present = peer.state not in ("dead", "left")
+    gpu_name, gpu_bytes = gpu_of(status, peer)
+    device = _VENDOR_WORDS.sub("", gpu_name) or (f"CPU, {plural(peer.cpu_cores, 'core')}" if peer.cpu_cores else "")
+    return {
+        "NODE": node_cell(peer),
+        "STATE": Text(peer.state, STATE_STYLES.get(peer.state, "")),
+        "DEVICE": cell(device or ("unknown" if present else "")),
+        "VRAM": cell(gpu_bytes and format_size(gpu_bytes)),
+        "RAM": cell(peer.ram_bytes and format_size(peer.ram_bytes)),
+        "WEIGHTS": cell(present and format_size(peer.held_bytes)),
+        "LAYERS": cell(layers),
+        "PING": cell(present and peer.rtt_ms is not None and format_duration(peer.rtt_ms / 1000)),
+    }
+
+
+def gpu_of(status: NodeStatus, peer: PeerStatus) -> tuple[str, int]:
+    """Return the name and the memory in bytes of a node's GPU. An older node reports only its own, in ``gpu``."""
+    if peer.is_self and status.gpu is not None:
+        return status.gpu.name, status.gpu.memory_bytes
+    return peer.gpu_name, peer.gpu_memory_bytes
+
+
+def held_layers(status: NodeStatus) -> list[str]:
+    """Describe the layers whose experts each peer holds now, such as ``0-11`` or ``0-3 + 50% of 4``."""
+    by_layer = status.coverage.holders_by_layer if status.coverage is not None else []
+    counts = [Counter(holder for holders in experts for holder in holders) for experts in by_layer]
+    described = []
+    for peer in range(len(status.peers)):
+        held = {layer: count[peer] for layer, count in enumerate(counts) if count[peer]}
+        whole = [layer for layer in held if held[layer] == len(by_layer[layer])]
+        partial = [layer for layer in held if held[layer] < len(by_layer[layer])]
+        parts = [in_runs(whole)] if whole else []
+        if partial:
+            share = sum(held[layer] for layer in partial) / sum(len(by_layer[layer]) for layer in partial)
+            parts.append(f"{min(0.99, max(0.01, share)):.0%} of {in_runs(partial)}")
+        described.append(" + ".join(parts).replace(", ", ","))
+    return described
+
+
+def _names(names: Sequence[str]) -> str:
+    if len(names) > _NAMES_SHOWN_MAX:
+        return f"{', '.join(names[: _NAMES_SHOWN_MAX - 1])} and {len(names) - _NAMES_SHOWN_MAX + 1} others"
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
+
+
+# -- layout ----------------------------------------------------------------------------------------------------------
+
+
+def plural(count: int, noun: str) -> str:
+    """Return ``1 node`` or ``2 nodes``."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def labeled(label: str, text: str, width: int, style: str = "") -> Iterator[Text]:
+    """Yield ``text`` wrapped to ``width`` columns, in a column to the right of ``label``."""
+    for line in textwrap.wrap(_printable(text), max(1, width - _LABEL_CHARS), break_on_hyphens=False):
+        yield Text.assemble((f"{label:<{_LABEL_CHARS}}", "bold"), (line, style))
+        label = ""
+
+
+def cell(value: object) -> Text:
+    """Return a table cell that shows ``value``, or a dash if it is empty, zero or None."""
+    return Text(_printable(str(value or "-")))
+
+
+def node_cell(peer: PeerStatus) -> Text:
+    """Return a node's name as a table cell, with a star before this node's."""
+    return Text(f"* {peer.node}", "bold") if peer.is_self else cell(f"  {peer.node}")
+
+
+def table(rows: Sequence[Row], width: int, optional: Sequence[str] = ()) -> Iterator[Text]:
+    """Yield a heading line and one line per row, none wider than ``width``.
+
+    Columns without any value are left out. If the rest is too wide, the ``optional`` columns are dropped in the given
+    order: the first one before any cell is shortened, and the others only when shortening is not enough.
+    """
+    rows = [{name: Text(f"  {name}" if name == "NODE" else name, "bold") for name in rows[0]}, *rows]
+    full = {name: max(cell_len(row[name].plain) for row in rows) for name in rows[0]}
+    full = {name: chars for name, chars in full.items() if any(row[name].plain != "-" for row in rows[1:])}
+    widths = dict(full)
+    for name in optional:
+        if _excess(widths, width) <= 0:
+            break
+        full.pop(name, None)
+        widths = _shortened(full, width)
+    for row in rows:
+        cells = [row[name].copy() for name in widths]
+        for one, (name, chars) in zip(cells, widths.items(), strict=True):
+            _cut(one, chars)
+            one.align("right" if name in _NUMERIC else "left", chars)
+        line = Text(_GAP).join(cells)
+        line.rstrip()
+        _cut(line, width)
+        yield line
+
+
+def _excess(widths: dict[str, int], width: int) -> int:
+    return sum(widths.values()) + len(_GAP) * (len(widths) - 1) - width
+
+
+def _shortened(widths: dict[str, int], width: int) -> dict[str, int]:
+    """Narrow the widest text columns until the table fits or they have reached their minimum."""
+    widths = dict(widths)
+    for _ in range(_excess(widths, width)):
+        names = [name for name in _SHORTENED if widths.get(name, 0) > _SHORTENED_CHARS_MIN]
+        if names:
+            widths[max(names, key=widths.__getitem__)] -= 1
+    return widths
+
+
+def _cut(text: Text, chars: int) -> None:
+    """Shorten ``text`` in place. The mark is ASCII, because standard output may not be able to encode an ellipsis."""
+    if text.cell_len > chars:
+        text.truncate(max(0, chars - 2), overflow="crop")
+        text.append("..")
+
+
+def _printable(text: str) -> str:
+    """Replace control characters: peers choose some of these strings, and must not control the terminal."""
+    return _CONTROL_CHARACTERS.sub(" ", text)
