@@ -306,9 +306,9 @@ def test_files_that_are_of_no_use(tensors, tmp_path):
     bad.write_bytes(b"version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 1\n")
     assert "is a Git LFS pointer" in message_of(bad)
     bad.write_bytes(content.replace(b"qwen3moe", b"qwen9moe"))
-    assert "of the family 'qwen9moe' are not read, only of qwen3moe, " in message_of(bad)
+    assert "architecture 'qwen9moe' are not supported (supported: qwen3moe, " in message_of(bad)
     bad.write_bytes(content.replace(b"qwen3moe.expert_count", b"qwen3moe.expert_cOUNT"))
-    assert "without experts of the family 'qwen3moe' are not read, only of llama, " in message_of(bad)
+    assert "without experts of the architecture 'qwen3moe' are not supported (supported: llama, " in message_of(bad)
     assert "has 2 GGUF models (bad.gguf and whole.gguf...)" in message_of(tmp_path)
 
 

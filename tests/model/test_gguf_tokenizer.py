@@ -6,11 +6,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from jinja2 import TemplateError
 from tokenizers import pre_tokenizers
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.gguf.families import Metadata
 from meshmoe.model.gguf.tokenizer import end_tokens, tokenizer_of
+from meshmoe.model.tokenizer import load_tokenizer
 
 DEEPSEEK_END, DEEPSEEK_USER = "<\uff5cend\u2581of\u2581sentence\uff5c>", "<\uff5cUser\uff5c>"
 
@@ -89,5 +91,91 @@ def test_what_ends_a_text(named, others, ordinary):
 
 
 def test_an_unknown_way_to_split():
-    with pytest.raises(CheckpointError, match=r"splits text in a way that is not known \(viking\)"):
+    with pytest.raises(CheckpointError, match=r"pre-tokenizer \(viking\) is not supported"):
         tokenizer("viking")
+
+
+@pytest.mark.parametrize(
+    ("name", "pieces"),
+    {
+        "pixtral": ["I", "'m", " camel", "Case", " ", "1", "2", "3", "4"],
+        "tekken-num3": ["I", "'m", " camel", "Case", " ", "1", "234"],
+    }.items(),
+)
+def test_mistral_pre_tokenizers_split_at_capitals(name, pieces):
+    text = "I'm camelCase 1234"
+    backend = tokenizer(name).backend_tokenizer
+    assert [text[begin:end] for _, (begin, end) in backend.pre_tokenizer.pre_tokenize_str(text)] == pieces
+
+
+def test_end_tokens_by_role_and_by_text():
+    data = metadata("gpt-2", "<a>", "<b>", "<c>", "<|eot|>", eos_token_id=1, fim_pad_token_id=2, fim_sep_token_id=3)
+    assert end_tokens(data) == [1, 4, 2, 3]
+    harmony = metadata("gpt-2", "<|return|>", "<|call|>", "<|end|>", eos_token_id=1, eot_token_id=3)
+    assert end_tokens(harmony) == [1, 2]
+
+
+def test_eos_is_appended_if_the_file_asks():
+    found = tokenizer("llama-bpe", "<e>", eos_token_id=1, add_eos_token=True)
+    assert found.convert_ids_to_tokens(found.encode("the")) == ["<s>", "the", "<e>"]
+
+
+def test_an_id_outside_the_vocabulary_counts_as_missing():
+    assert tokenizer("qwen2", padding_token_id=2**32 - 1).pad_token is None
+    assert spaced("llama", eos_token_id=99, eot_token_id=99).eos_token == "</s>"
+
+
+def spaced(architecture: str, kind: str = "llama", name: str = "", **more: Any) -> Any:
+    """A tokenizer that writes a space as U+2581. The metadata names no special token unless `more` does."""
+    entries = {
+        "model": kind,
+        "tokens": ["<unk>", "<s>", "</s>", "<|user|>", "\u2581", "\n", "a", "\u2581a"],
+        "scores": [0.0] * 8,
+        "token_type": [2, 3, 3, 3, 1, 1, 1, 1],
+        **more,
+    }
+    entries = {f"tokenizer.ggml.{key}": value for key, value in entries.items()}
+    general = {"general.architecture": architecture, "general.name": name}
+    return tokenizer_of(Metadata(general | entries, {}), Path("x.gguf"))
+
+
+@pytest.mark.parametrize("flag", [{}, {"add_bos_token": True}, {"add_bos_token": False}])
+def test_gemma4_always_begins_with_bos(flag):
+    found = spaced("gemma4", "gemma4", merges=["\u2581 a"], bos_token_id=1, add_space_prefix=False, **flag)
+    assert found.encode("a") == [1, 6]
+
+
+def test_sentencepiece_has_default_bos_and_eos():
+    found = spaced("llama")
+    assert (found.encode("a"), found.eos_token_id) == ([1, 7], 2)
+    assert spaced("llama", add_bos_token=False).encode("a") == [7]
+    assert spaced("phi3", add_space_prefix=False).encode("a") == [1, 6]
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"), [("Phi3", [1, 3, 7]), ("Phi 3.5 Mini Instruct", [1, 3, 7]), ("Other", [1, 3, 4, 5, 6])]
+)
+def test_phi3_special_tokens_swallow_whitespace(tmp_path, name, expected):
+    spaced("phi3", name=name).save_pretrained(tmp_path)
+    assert load_tokenizer(tmp_path).encode("<|user|>\na") == expected
+
+
+def rendered(templates: dict[str, str], **options: Any) -> str:
+    data = metadata("llama-bpe")
+    entries = {**data.entries, **{f"tokenizer.chat_template{name}": text for name, text in templates.items()}}
+    found = tokenizer_of(Metadata(entries, {}), Path("x.gguf"))
+    return str(found.apply_chat_template([{"role": "user", "content": "hi"}], tokenize=False, **options))
+
+
+def test_requests_with_tools_use_the_tool_template():
+    templates = {"": "\n{{ messages[0].content }}\n", ".tool_use": "{{ bos_token }}{{ tools[0].name }}"}
+    assert rendered(templates) == rendered({"": templates[""]}) == "<s>\nhi"
+    assert rendered(templates, tools=[{"name": "f"}]) == "<s>f"
+    assert rendered({".tool_use": "{{ messages[0].content }}"}) == "<s>hi"
+
+
+def test_a_template_name_is_not_taken_for_the_prompt():
+    expected = "<s><|im_start|>user\nhi<|im_end|>\n<|im_start|>assistant\n"
+    assert rendered({"": "chatml"}, add_generation_prompt=True) == expected
+    with pytest.raises(TemplateError, match="template mistral-v7-tekken but does not contain it"):
+        rendered({"": "mistral-v7-tekken"})

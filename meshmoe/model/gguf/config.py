@@ -1,4 +1,4 @@
-"""The config.json of a GGUF model, which its metadata tells."""
+"""Build a GGUF model's config.json from its metadata."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ from meshmoe.model.gguf.families import (
     only,
     rope_scaling,
 )
+from meshmoe.model.gguf.unsupported import check_supported
 
 _TOKENS = {"bos_token_id": "bos", "eos_token_id": "eos", "pad_token_id": "padding"}
 
 
 def config_of(data: Metadata, origin: str) -> dict[str, Any]:
-    """Write a model's metadata as its config.json.
+    """Return the config.json for a model's metadata. `origin` names the file in error messages.
 
     Raises:
-        CheckpointError: The family is not known.
+        CheckpointError: The architecture is unknown, or the metadata asks for something that it cannot compute.
     """
     is_dense = not data.get("expert_count")
     families, names = (dense.FAMILIES, dense.NAMES) if is_dense else (FAMILIES, NAMES)
@@ -33,12 +34,14 @@ def config_of(data: Metadata, origin: str) -> dict[str, Any]:
     if family is None:
         kind = "without experts " if is_dense else ""
         raise CheckpointError(
-            f"{origin}: GGUF files {kind}of the family {data.architecture!r} are not read, only of "
-            f"{', '.join(families)}; take the model as safetensors"
+            f"{origin}: GGUF files {kind}of the architecture {data.architecture!r} are not supported (supported: "
+            f"{', '.join(families)}); use the model's safetensors checkpoint"
         )
     heads = data.get("attention.head_count")
-    ids = {name: data.entries.get(f"tokenizer.ggml.{key}_token_id") for name, key in _TOKENS.items()}
+    ids = {name: data.token_id(key) for name, key in _TOKENS.items()}
     offered = {name: data.get(key, default) for key, default, names in ENTRIES for name in names.split()}
+    for name in ("num_experts_per_tok", "top_k_experts", "moe_topk"):
+        offered[name] = only(offered[name])
     offered["moe_intermediate_size"] = data.rows("ffn_up_exps")
     offered["shared_expert_intermediate_size"] = data.rows("ffn_up_shexp")
     config = {
@@ -58,13 +61,14 @@ def config_of(data: Metadata, origin: str) -> dict[str, Any]:
         **ids,
         **family.config(data),
     }
-    if "rope_parameters" in config:  # which say the same
+    if "rope_parameters" in config:  # it replaces both older entries
         del config["rope_scaling"], config["rope_theta"]
+    check_supported(data, config, origin)
     return config
 
 
 def _dtype(data: Metadata) -> str:
-    """The dtype to compute in: the float type of a file that has only floats, as llama.cpp's converter names it."""
+    """Choose the compute dtype: the matrices' own if all are F16 or all are F32, else bfloat16."""
     matrices = {spec.dtype for name, spec in data.tensors.items() if len(spec.shape) > 1 and "ffn_gate_inp" not in name}
     return (
         {"F16": "float16", "F32": "float32"}.get(next(iter(matrices)), "bfloat16") if len(matrices) == 1 else "bfloat16"

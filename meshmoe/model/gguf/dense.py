@@ -1,4 +1,4 @@
-"""The families of GGUF files without routed experts; `meshmoe.model.gguf.families` has the others."""
+"""The dense GGUF architectures. `meshmoe.model.gguf.families` has those with routed experts."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 from meshmoe.model.gguf.families import (
     GgufFamily,
     Metadata,
+    alternating,
     delta_net,
     gemma4,
     head_dim,
@@ -15,6 +16,12 @@ from meshmoe.model.gguf.families import (
     rotary_share,
     sliding,
 )
+
+ROTARY_HALVES = "gguf_rotary_halves"
+"""A config.json entry that marks GLM-4 files whose rotated query and key rows are stored even ones first, then odd."""
+
+_OLMO3_WINDOW_BASE = 500000.0
+"""The RoPE base that transformers gives OLMo 3's sliding-window layers, whatever ``rope_theta`` is."""
 
 _DELTA = "linear_conv_kernel_dim linear_num_key_heads linear_key_head_dim linear_num_value_heads"
 
@@ -29,8 +36,8 @@ NAMES = {
     "olmo2": "sliding_window",
     "lfm2": "norm_eps conv_L_cache",
 }
-"""The entries of config.json that each family has beside the common ones; `meshmoe.model.gguf.families.ENTRIES` says
-from which metadata each is made."""
+"""The config.json entries that each architecture has in addition to the common ones.
+`meshmoe.model.gguf.families.ENTRIES` maps them to metadata keys."""
 
 
 def _llama(data: Metadata) -> dict[str, Any]:
@@ -43,7 +50,7 @@ def _plain(_data: Metadata) -> dict[str, Any]:
 
 def _ministral(data: Metadata) -> dict[str, Any]:
     rope = {"rope_theta": data.get("rope.freq_base"), **(rope_scaling(data) or {})}
-    if "mscale" in rope:  # whole here
+    if "mscale" in rope:  # unlike DeepSeek's files, these store the multiplier itself and not a tenth of it
         rope["mscale"] = rope["mscale_all_dim"] = data.get("rope.scaling.yarn_log_multiplier")
     return {"rope_parameters": {**rope, "llama_4_scaling_beta": data.get("attention.temperature_scale")}}
 
@@ -52,32 +59,34 @@ def _smollm(data: Metadata) -> dict[str, Any]:
     return {**_llama(data), "no_rope_layers": [int((layer + 1) % 4 != 0) for layer in range(data.layers)]}
 
 
+def _query_scale(data: Metadata, layers_27b: int) -> int:
+    """Gemma's 27B models scale attention scores by hidden size per head. Only their layer count identifies them."""
+    if data.layers == layers_27b:
+        return int(data.get("embedding_length") // data.get("attention.head_count"))
+    return head_dim(data)
+
+
 def _gemma2(data: Metadata) -> dict[str, Any]:
-    """The largest ones, which files do not mark, scale their scores by another size of heads."""
-    wide = data.layers in (46, 62)
-    size = data.get("embedding_length") // data.get("attention.head_count") if wide else head_dim(data)
-    return {"query_pre_attn_scalar": size, "attn_logit_softcapping": data.get("attn_logit_softcapping")}
+    return {
+        "query_pre_attn_scalar": _query_scale(data, 46),
+        "attn_logit_softcapping": data.get("attn_logit_softcapping"),
+        **alternating(data),
+    }
 
 
 def _gemma3(data: Metadata) -> dict[str, Any]:
     scaling = rope_scaling(data) or {"rope_type": "default"}
     bases = data.get("rope.freq_base", 1e6), data.get("rope.freq_base_swa", 10000.0)
+    window = data.get("attention.sliding_window") or None
     return {
-        **_gemma2(data),
-        "layer_types": _layer_types(data, 6),
+        "query_pre_attn_scalar": _query_scale(data, 62),
+        "sliding_window": window,
+        "layer_types": sliding(data, 6) if window else ["full_attention"] * data.layers,
         "rope_parameters": {
             "full_attention": {"rope_theta": bases[0], **scaling},
             "sliding_attention": {"rope_theta": bases[1], "rope_type": "default"},
         },
     }
-
-
-def _layer_types(data: Metadata, period: int) -> list[str]:
-    """The kind of attention of each layer; where a file does not say, the last layer of each period has no window."""
-    if data.get("attention.sliding_window_pattern") is not None:
-        return sliding(data)
-    kinds = ("sliding_attention", "full_attention")
-    return [kinds[(layer + 1) % period == 0] for layer in range(data.layers)]
 
 
 def _gemma4(data: Metadata) -> dict[str, Any]:
@@ -100,14 +109,27 @@ def _granite(data: Metadata) -> dict[str, Any]:
 
 
 def _glm4(data: Metadata) -> dict[str, Any]:
-    return {"attention_bias": data.has("attn_q.bias"), "partial_rotary_factor": rotary_share(data)}
+    """The text models of GLM-4.1V and GLM-4.6V use M-RoPE, for which the converter reorders queries and keys."""
+    found = {"attention_bias": data.has("attn_q.bias"), "partial_rotary_factor": rotary_share(data)}
+    sections = data.get("rope.dimension_sections", [0, 0])
+    if min(sections[:2]) > 0:
+        found[ROTARY_HALVES] = True
+    return found
 
 
 def _olmo2(data: Metadata) -> dict[str, Any]:
-    """OLMo 3 differs from OLMo 2 by layers with a window, which keep their frequencies where others' are scaled."""
-    if data.get("attention.sliding_window") is None:
-        return {}
-    return {"model_type": "olmo3", "layer_types": _layer_types(data, 4)}
+    """OLMo 3 is OLMo 2 with sliding-window layers, to which RoPE scaling does not apply."""
+    if not data.get("attention.sliding_window"):
+        return {"sliding_window": None}
+    found: dict[str, Any] = {"model_type": "olmo3", "layer_types": sliding(data, 4)}
+    base = data.get("rope.freq_base", 10000.0)
+    window_base = data.get("rope.freq_base_swa", base)
+    if window_base != _OLMO3_WINDOW_BASE:
+        found["rope_parameters"] = {
+            "full_attention": {"rope_theta": base, **(rope_scaling(data) or {"rope_type": "default"})},
+            "sliding_attention": {"rope_theta": window_base, "rope_type": "default"},
+        }
+    return found
 
 
 def _lfm2(data: Metadata) -> dict[str, Any]:
@@ -132,4 +154,4 @@ FAMILIES = {
     "olmo2": GgufFamily(("olmo2", "olmo3"), "Olmo2ForCausalLM", _olmo2, "gpt-2"),
     "lfm2": GgufFamily(("lfm2",), "Lfm2ForCausalLM", _lfm2, "lfm2"),
 }
-"""By ``general.architecture``, which some share with families that have experts."""
+"""Keyed by ``general.architecture``. Some keys, such as ``llama``, also name an MoE family."""

@@ -1,6 +1,6 @@
-"""The families of GGUF files: what a file's metadata says becomes an ordinary config.json.
+"""The GGUF architectures with routed experts, and how their metadata maps to a transformers config.json.
 
-What it leaves out is the same for all models of a family.
+A setting that the metadata lacks is the same for all models of a family, so transformers' default applies.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 EMBEDDING = "token_embd.weight"
-"""The tensor that every GGUF model has, and no other checkpoint."""
+"""The tensor that every GGUF model has. No other checkpoint format uses this name."""
 
 EXPERT_PARTS = {
     "ffn_gate_exps": "gate_up_proj",
@@ -25,11 +25,26 @@ EXPERT_PARTS = {
     "ffn_gate_up_exps": "gate_up_proj",
     "ffn_down_exps": "down_proj",
 }
-"""GGUF's names of the tensors with all experts of a layer, and the parameter that each is part of."""
+"""The GGUF tensors that stack all experts of a layer, and the transformers parameter that each belongs to."""
+
+_UNSET_IF_ZERO = frozenset(
+    {
+        "attention.clamp_kqv",
+        "attention.scale",
+        "embedding_scale",
+        "expert_gating_func",
+        "expert_group_count",
+        "expert_group_used_count",
+        "expert_weights_scale",
+        "logit_scale",
+        "residual_scale",
+    }
+)
+"""Keys for which llama.cpp treats 0 like a missing key."""
 
 
 class Metadata:
-    """A GGUF file's metadata as the families below ask for it."""
+    """A GGUF file's metadata and tensor shapes, with lookups relative to its architecture."""
 
     def __init__(self, entries: Mapping[str, Any], tensors: Mapping[str, TensorSpec]) -> None:
         """Use the metadata and tensors of `meshmoe.model.gguf.files.GgufFiles`."""
@@ -37,13 +52,26 @@ class Metadata:
         self.architecture = str(entries.get("general.architecture"))
 
     def get(self, name: str, default: Any = None) -> Any:
-        """An entry of the architecture. Fractions were rounded to float32: the shortest that rounds to it is meant."""
+        """Return the value of ``<architecture>.<name>``. A float32 becomes the shortest decimal that rounds to it."""
         value = self.entries.get(f"{self.architecture}.{name}", default)
-        return [_meant(one) for one in value] if isinstance(value, list) else _meant(value)
+        if name in _UNSET_IF_ZERO and value == 0:
+            value = default
+        return [_shortest_decimal(one) for one in value] if isinstance(value, list) else _shortest_decimal(value)
+
+    def token_id(self, role: str) -> int | None:
+        """Return ``tokenizer.ggml.<role>_token_id``, or None without one.
+
+        As in llama.cpp, an id outside the vocabulary counts as missing, and SentencePiece vocabularies have defaults.
+        """
+        sentencepiece = self.entries.get("tokenizer.ggml.model") == "llama"
+        default = {"bos": 1, "eos": 2}.get(role) if sentencepiece else None
+        size = len(self.entries.get("tokenizer.ggml.tokens", ()))
+        candidates = self.entries.get(f"tokenizer.ggml.{role}_token_id"), default
+        return next((token for token in candidates if isinstance(token, int) and 0 <= token < size), None)
 
     @cached_property
     def layers(self) -> int:
-        """The model's, without those that only predict ahead; some files say that they have such, and have none."""
+        """The number of layers without multi-token prediction layers, which some files declare but do not have."""
         count, ahead = int(self.get("block_count")), int(self.get("nextn_predict_layers", 0))
         own = {name.split(".")[1] for name in self.tensors if name.startswith("blk.")}
         own -= {name.split(".")[1] for name in self.tensors if ".nextn." in name}
@@ -52,16 +80,16 @@ class Metadata:
         return count
 
     def rows(self, part: str) -> int:
-        """How many outputs a matrix has, in the last layer that has it; 0 if none has."""
+        """Return the output size of the matrix `part` in the last layer that has it, or 0 if none has."""
         found = [spec.shape[-2] for name, spec in self.tensors.items() if name.endswith(f".{part}.weight")]
         return found[-1] if found else self.rows("ffn_gate_up_exps") // 2 if part == "ffn_up_exps" else 0
 
     def has(self, part: str) -> bool:
-        """Whether some layer has a tensor."""
+        """Return whether any layer has the tensor `part`."""
         return any(name.endswith(f".{part}") for name in self.tensors)
 
 
-def _meant(value: Any) -> Any:
+def _shortest_decimal(value: Any) -> Any:
     return float(str(np.float32(value))) if isinstance(value, float) else value
 
 
@@ -115,7 +143,7 @@ ENTRIES: tuple[tuple[str, Any, str], ...] = (
     ("ssm.state_size", None, "linear_key_head_dim ssm_state_size mamba_d_state"),
     ("ssm.time_step_rank", None, "linear_num_value_heads mamba_num_heads mamba_n_heads"),
 )
-"""Entries of GGUF's metadata: the key, the value where it is missing, and the entry's names in config.json."""
+"""Each row has a metadata key, its default, and the names that config.json has for it in different families."""
 
 COMMON = ["hidden_size", "num_experts_per_tok", "max_position_embeddings", "rms_norm_eps"]
 _ROUTED = (
@@ -168,24 +196,24 @@ NAMES = {
     "llama4": "num_local_experts interleave_moe_layer_step",
     "gemma4": "num_experts top_k_experts moe_intermediate_size sliding_window final_logit_softcapping",
 }
-"""The entries that each family has in config.json. With others it would be another model to peers."""
+"""The config.json entries of each architecture. The file is part of the model's digest, so extra entries change it."""
 
 
 def _qwen(data: Metadata) -> dict[str, Any]:
     return {"norm_topk_prob": data.architecture != "qwen2moe", "use_sliding_window": False}
 
 
-def _wide(data: Metadata) -> dict[str, Any]:
-    """Entries of families whose feed-forward blocks are all experts."""
+def _all_experts(data: Metadata) -> dict[str, Any]:
+    """Entries for families in which every feed-forward block consists of experts."""
     return {"intermediate_size": data.rows("ffn_up_exps")}
 
 
 def _olmoe(data: Metadata) -> dict[str, Any]:
-    return {**_wide(data), "norm_topk_prob": False}
+    return {**_all_experts(data), "norm_topk_prob": False}
 
 
 def _gpt_oss(data: Metadata) -> dict[str, Any]:
-    return {**_wide(data), "attention_bias": True, "swiglu_limit": 7.0}
+    return {**_all_experts(data), "attention_bias": True, "swiglu_limit": 7.0, **alternating(data)}
 
 
 def _glm4(data: Metadata) -> dict[str, Any]:
@@ -199,18 +227,22 @@ def _glm4(data: Metadata) -> dict[str, Any]:
 
 
 def _phimoe(data: Metadata) -> dict[str, Any]:
-    found = {**_wide(data), "attention_bias": data.has("attn_q.bias"), "lm_head_bias": "output.bias" in data.tensors}
+    found = {
+        **_all_experts(data),
+        "attention_bias": data.has("attn_q.bias"),
+        "lm_head_bias": "output.bias" in data.tensors,
+    }
     if "rope_factors_long.weight" in data.tensors:
         found["rope_scaling"] = {
             "rope_type": "longrope",
             "original_max_position_embeddings": data.get("rope.scaling.original_context_length"),
-            **dict.fromkeys(("long_mscale", "short_mscale"), 1.243163121016122),  # of Phi-3.5; files have another
+            **dict.fromkeys(("long_mscale", "short_mscale"), 1.243163121016122),  # Phi-3.5's; the files' value differs
         }
     return found
 
 
 def _deepseek2(data: Metadata) -> dict[str, Any]:
-    """DeepSeek-V2 and V3 and their kin; files with two parts for keys and values say their sizes apart."""
+    """DeepSeek-V2, V3 and relatives. Files that split ``kv_b_proj`` store the head sizes under ``*_mla`` keys."""
     shared = data.get("rope.dimension_count")
     whole, values = (
         data.get(f"attention.{name}_length_mla") or data.get(f"attention.{name}_length") for name in ("key", "value")
@@ -227,7 +259,7 @@ def _deepseek2(data: Metadata) -> dict[str, Any]:
         "attention_bias": False,
         "use_qk_norm": data.has("attn_q_norm.weight"),
     }
-    # Mistral's queries grow in long texts; most files of Mistral Small 4 do not say how much.
+    # Mistral scales queries up at long positions. Most files of Mistral Small 4 omit the factor.
     beta = data.get("attention.temperature_scale", 0.1 if data.architecture == "mistral4" else None)
     if beta is None:
         return found
@@ -236,7 +268,7 @@ def _deepseek2(data: Metadata) -> dict[str, Any]:
 
 
 def delta_net(data: Metadata) -> dict[str, Any]:
-    """Entries of families most of whose layers have linear attention (Gated DeltaNet)."""
+    """Return the entries for families in which most layers use linear attention (Gated DeltaNet)."""
     every = data.get("full_attention_interval", 4)
     layers = range(data.layers)
     recurrent = data.get("attention.recurrent_layers") or [bool((layer + 1) % every) for layer in layers]
@@ -273,17 +305,21 @@ def _nemotron(data: Metadata) -> dict[str, Any]:
         names = {"ssm_in.weight": "mamba", "attn_q.weight": "attention", "ffn_gate_inp.weight": "moe"}
         return next((kind for name, kind in names.items() if f"blk.{layer}.{name}" in data.tensors), "mlp")
 
+    epsilon = data.get("attention.layer_norm_rms_epsilon")
+    if epsilon is None and data.get("attention.layer_norm_epsilon") != 1e-5:  # else transformers' default applies
+        epsilon = data.get("attention.layer_norm_epsilon")
     return {
         **_glm4(data),
         "layers_block_type": [kind(layer) for layer in range(data.layers)],
         "moe_shared_expert_intermediate_size": data.rows("ffn_up_shexp"),
         "intermediate_size": only(data.get("feed_forward_length")),
+        "layer_norm_epsilon": epsilon,
         "mamba_head_dim": data.get("ssm.inner_size") // data.get("ssm.time_step_rank"),
     }
 
 
 def gemma4(data: Metadata) -> dict[str, Any]:
-    """Entries of Gemma 4, with and without experts."""
+    """Return the entries for Gemma 4, dense or MoE."""
     types = sliding(data)
     heads = data.get("attention.head_count_kv")
     heads = heads if isinstance(heads, list) else [heads] * len(types)
@@ -298,7 +334,7 @@ def gemma4(data: Metadata) -> dict[str, Any]:
         "num_global_key_value_heads": heads[whole],
         "num_kv_shared_layers": data.get("attention.shared_kv_layers", 0),
         "hidden_size_per_layer_input": data.get("embedding_length_per_layer_input", 0),
-        # A layer without values has them from its keys.
+        # A layer without a value projection uses its keys as values.
         "attention_k_eq_v": f"blk.{whole}.attn_v.weight" not in data.tensors,
         "rope_scaling": {
             "full_attention": {"rope_type": "proportional", "rope_theta": theta, "partial_rotary_factor": 0.25},
@@ -313,7 +349,7 @@ def _ernie(data: Metadata) -> dict[str, Any]:
 
 
 def lfm2(data: Metadata) -> dict[str, Any]:
-    """Entries of LFM2, with and without experts."""
+    """Return the entries for LFM2, dense or MoE."""
     return {
         "layer_types": ["full_attention" if count else "conv" for count in data.get("attention.head_count_kv")],
         "use_expert_bias": data.has("exp_probs_b.bias"),
@@ -324,7 +360,7 @@ def lfm2(data: Metadata) -> dict[str, Any]:
 def _granite(data: Metadata) -> dict[str, Any]:
     shared = data.rows("ffn_up_shexp")
     return {
-        **_wide(data),
+        **_all_experts(data),
         "model_type": "granitemoeshared" if shared else "granitemoe",
         "shared_intermediate_size": shared or None,
         "attention_multiplier": data.get("attention.scale", head_dim(data) ** -0.5),
@@ -352,7 +388,7 @@ def _deepseek4(data: Metadata) -> dict[str, Any]:
 
 
 def _glm_dsa(data: Metadata) -> dict[str, Any]:
-    # Which layers choose positions themselves: files before GLM-5.2 and some later ones do not say.
+    # Which layers have their own indexer. Files before GLM-5.2 and some later ones omit the key.
     late = data.get("context_length") >= 1 << 20
     full = data.get("attention.indexer.types") or [
         not late or layer < 2 or layer % 4 == 2 for layer in range(data.layers)
@@ -389,7 +425,7 @@ def _glm5_next(data: Metadata) -> dict[str, Any]:
 def _minimax_m3(data: Metadata) -> dict[str, Any]:
     pickers = (f"blk.{layer}.indexer.q_proj.weight" in data.tensors for layer in range(data.layers))
     return {
-        **_wide(data),
+        **_all_experts(data),
         "dense_intermediate_size": data.get("feed_forward_length"),
         "shared_intermediate_size": data.rows("ffn_up_shexp"),
         "layer_types": ["minimax_m3_sparse" if one else "full_attention" for one in pickers],
@@ -399,19 +435,19 @@ def _minimax_m3(data: Metadata) -> dict[str, Any]:
 
 
 def _exaone(data: Metadata) -> dict[str, Any]:
-    return {**_glm4(data), "layer_types": sliding(data)}
+    return {**_glm4(data), "layer_types": sliding(data, 4)}
 
 
 def _mimo2(data: Metadata) -> dict[str, Any]:
     types = sliding(data)
-    # Half a number more, as the model rounds it down.
+    # transformers rounds share * head_dim down, so add a half to be safe from rounding errors.
     share = (data.get("rope.dimension_count") + 0.5) / head_dim(data)
     return {
         "num_key_value_heads": data.get("attention.head_count_kv")[types.index("full_attention")],
         "v_head_dim": data.get("attention.value_length"),
         "layer_types": types,
         "mlp_layer_types": _sparse(data),
-        "sliding_window": data.get("attention.sliding_window") + 1,  # a token itself is not counted there
+        "sliding_window": data.get("attention.sliding_window") + 1,  # the file's count excludes the current token
         **_two_ropes(data, share, share),
     }
 
@@ -427,27 +463,27 @@ def _step(data: Metadata) -> dict[str, Any]:
         "swiglu_limits": data.get("swiglu_clamp_exp", [])[: data.layers] or None,
         "swiglu_limits_shared": data.get("swiglu_clamp_shexp", [])[: data.layers] or None,
         **_two_ropes(data, 0.5, 1.0),
-        "allow_global_per_layer_attribute_access": True,  # transformers asks so for scaled frequencies
+        "allow_global_per_layer_attribute_access": True,  # transformers needs this for RoPE scaling
     }
 
 
 def _llama4(data: Metadata) -> dict[str, Any]:
     return {
-        **_wide(data),
+        **_all_experts(data),
         "intermediate_size_mlp": data.get("feed_forward_length"),
-        "use_qk_norm": data.get("expert_count") != 128,  # Maverick has none; files do not say
+        "use_qk_norm": data.get("expert_count") != 128,  # Maverick has no QK norm, and no key records that
     }
 
 
 @dataclass(frozen=True)
 class GgufFamily:
-    """A family of models as GGUF has it.
+    """How one GGUF architecture maps to transformers.
 
     Attributes:
-        model_types: In transformers; which of several it is the configuration says.
-        model_class: Likewise.
-        config: Entries of config.json that only this family has.
-        splits: How its vocabulary splits text, for old files that do not say.
+        model_types: The transformers model types. The first applies unless `config` sets another.
+        model_class: The transformers class.
+        config: Returns the config.json entries that are specific to this family.
+        splits: The pre-tokenizer to use for old files that name none.
     """
 
     model_types: tuple[str, ...]
@@ -459,12 +495,12 @@ class GgufFamily:
 FAMILIES = {
     "qwen3moe": GgufFamily(("qwen3_moe",), "Qwen3MoeForCausalLM", _qwen, "qwen2"),
     "qwen2moe": GgufFamily(("qwen2_moe",), "Qwen2MoeForCausalLM", _qwen, "qwen2"),
-    "llama": GgufFamily(("mixtral",), "MixtralForCausalLM", _wide, "gpt-2"),
+    "llama": GgufFamily(("mixtral",), "MixtralForCausalLM", _all_experts, "gpt-2"),
     "olmoe": GgufFamily(("olmoe",), "OlmoeForCausalLM", _olmoe, "olmo"),
     "phimoe": GgufFamily(("phimoe",), "PhimoeForCausalLM", _phimoe, "gpt-2"),
     "gpt-oss": GgufFamily(("gpt_oss",), "GptOssForCausalLM", _gpt_oss, "gpt-4o"),
     "glm4moe": GgufFamily(("glm4_moe",), "Glm4MoeForCausalLM", _glm4, "glm4"),
-    "minimax-m2": GgufFamily(("minimax_m2",), "MiniMaxM2ForCausalLM", _wide, "minimax-m2"),
+    "minimax-m2": GgufFamily(("minimax_m2",), "MiniMaxM2ForCausalLM", _all_experts, "minimax-m2"),
     "minimax-m3": GgufFamily(
         ("minimax_m3_vl_text",), "MiniMaxM3SparseForConditionalGeneration", _minimax_m3, "minimax-m2"
     ),
@@ -487,33 +523,46 @@ FAMILIES = {
     "deepseek4": GgufFamily(("deepseek_v4",), "DeepseekV4ForCausalLM", _deepseek4, "deepseek-v3"),
     "glm5-next": GgufFamily(("glm5_next_text",), "Glm5NextForConditionalGeneration", _glm5_next, "glm4"),
     "glm-dsa": GgufFamily(("glm_moe_dsa",), "GlmMoeDsaForCausalLM", _glm_dsa, "glm4"),
-    "hunyuan-moe": GgufFamily(("hunyuan_v1_moe",), "HunYuanMoEV1ForCausalLM", _wide, "hunyuan"),
+    "hunyuan-moe": GgufFamily(("hunyuan_v1_moe",), "HunYuanMoEV1ForCausalLM", _all_experts, "hunyuan"),
     "mimo2": GgufFamily(("mimo_v2_flash",), "MiMoV2FlashForCausalLM", _mimo2, "qwen2"),
     "llama4": GgufFamily(("llama4_text",), "Llama4ForCausalLM", _llama4, "llama4"),
     "gemma4": GgufFamily(("gemma4_text",), "Gemma4ForCausalLM", gemma4, "gpt-2"),
 }
-"""By ``general.architecture``."""
+"""Keyed by ``general.architecture``."""
 
 
 def only(value: Any) -> Any:
-    """The one value other than 0 of an entry that is given for each layer."""
+    """Collapse a per-layer list whose entries are 0 or one other value to that value."""
     return max(value) if isinstance(value, list) else value
 
 
-def sliding(data: Metadata) -> list[str]:
-    """The kind of attention of each layer, as config.json names it."""
-    sliding = data.get("attention.sliding_window_pattern")[: data.layers]
-    return ["sliding_attention" if one else "full_attention" for one in sliding]
+def sliding(data: Metadata, period: int | None = None) -> list[str]:
+    """Return each layer's attention type, as config.json names it.
+
+    A file has either one flag per layer or a period, whose last layer uses full attention. `period` applies to files
+    that have neither.
+    """
+    pattern = data.get("attention.sliding_window_pattern", period)
+    if isinstance(pattern, int):
+        pattern = [pattern == 0 or (layer + 1) % pattern != 0 for layer in range(data.layers)]
+    return ["sliding_attention" if one else "full_attention" for one in pattern[: data.layers]]
+
+
+def alternating(data: Metadata) -> dict[str, Any]:
+    """Return ``layer_types`` if the file departs from a sliding window in every other layer, the family's default."""
+    types = sliding(data, 2)
+    default = [("sliding_attention", "full_attention")[layer % 2] for layer in range(data.layers)]
+    return {} if types == default else {"layer_types": types}
 
 
 def _sparse(data: Metadata) -> list[str]:
-    """The kind of each layer's feed-forward block: "sparse" with routed experts, else "dense"."""
+    """Return the type of each layer's feed-forward block: "sparse" with routed experts, else "dense"."""
     routers = (f"blk.{layer}.ffn_gate_inp.weight" for layer in range(data.layers))
     return ["sparse" if router in data.tensors else "dense" for router in routers]
 
 
 def _two_ropes(data: Metadata, full_share: float, sliding_share: float) -> dict[str, Any]:
-    """Rotary positions of layers that see everything and of those that do not; shares of a head are rotated."""
+    """RoPE parameters for full and sliding-window layers. A share is the fraction of a head that is rotated."""
     full, sliding = data.get("rope.freq_base"), data.get("rope.freq_base_swa", 10000.0)
     scaling = {"full_attention": (full, full_share), "sliding_attention": (sliding, sliding_share)}
     return {
@@ -525,28 +574,31 @@ def _two_ropes(data: Metadata, full_share: float, sliding_share: float) -> dict[
 
 
 def head_dim(data: Metadata) -> int:
-    """Numbers of a head."""
+    """Return the size of an attention head."""
     stated: int | None = data.get("attention.key_length")
     return stated or int(data.get("embedding_length") // data.get("attention.head_count"))
 
 
 def rotary_share(data: Metadata) -> float:
-    """How much of a head is rotated."""
+    """Return the fraction of a head that RoPE rotates."""
     return float(data.get("rope.dimension_count", head_dim(data)) / head_dim(data))
 
 
 def rope_scaling(data: Metadata) -> dict[str, Any] | None:
-    """How frequencies are stretched for long texts; None where they are not."""
-    kind = data.get("rope.scaling.type", "none")
-    if kind not in ("linear", "yarn"):
+    """Return the linear or YaRN RoPE scaling, or None without one. As in llama.cpp, a factor alone means linear."""
+    stated = data.get("rope.scaling.type")
+    kind = stated or "linear"
+    factor = data.get("rope.scaling.factor", data.get("rope.scale_linear"))
+    if kind not in ("linear", "yarn") or not factor or (stated is None and factor == 1):
         return None
-    scaling = {"rope_type": kind, "factor": data.get("rope.scaling.factor")}
+    scaling = {"rope_type": kind, "factor": factor}
     if kind == "yarn":
-        scaling["original_max_position_embeddings"] = data.get("rope.scaling.original_context_length")
+        original = data.get("rope.scaling.original_context_length")
+        scaling["original_max_position_embeddings"] = original or data.get("context_length")
         for name in ("beta_fast", "beta_slow"):
             scaling[name] = data.get(f"rope.scaling.yarn_{name}", {"beta_fast": 32.0, "beta_slow": 1.0}[name])
         if data.architecture == "gpt-oss":
             scaling["truncate"] = False
-        if (times := data.get("rope.scaling.yarn_log_multiplier")) is not None:  # a tenth of it, for both
+        if (times := data.get("rope.scaling.yarn_log_multiplier")) is not None:  # stored as a tenth
             scaling["mscale"] = scaling["mscale_all_dim"] = round(10 * times, 6)
     return scaling

@@ -1,4 +1,4 @@
-"""Which parameter a tensor of a GGUF model becomes, and how: what llama.cpp's converter did to it, undone."""
+"""Map GGUF tensors to transformers parameters, and undo the changes that llama.cpp's converter made to them."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ _OTHER_NAMES = {
     **{f"ple.{name}_proj.weight": f"ple_{name}.weight" for name in ("key", "value")},
     **{f"indexer.{name}_layernorm.weight": f"indexer.{name}_norm.weight" for name in "qk"},
 }
-"""Parameters that the library gguf does not know by these names, and tensors of a block."""
+"""GGUF tensor names, by the end of the parameter's name, for parameters that the gguf library cannot map."""
 
 _PARTED = {
     "self_attn.conv1d.weight": tuple(f"ssm_conv1d_{part}.weight" for part in "qkv"),
@@ -86,15 +86,24 @@ _PARTED = {
 """Parameters that may be stored in parts."""
 
 
-def _turned(config: Any, name: str) -> Tensor:
-    """Queries' and keys' rows, where the halves of each head take turns."""
+def _interleaved_rows(config: Any, name: str) -> Tensor:
+    """Row order for query and key projections, in which the converter interleaves the two halves of each head."""
     heads = config.num_attention_heads if "q_proj" in name else config.num_key_value_heads
     width = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
     return torch.arange(heads * width).view(heads, width // 2, 2).transpose(1, 2).reshape(-1)
 
 
+def _glm4_rows(config: Any, name: str) -> Tensor:
+    """Row order for GLM-4's query and key projections: M-RoPE files separate the even and odd rotated rows."""
+    heads = config.num_attention_heads if "q_proj" in name else config.num_key_value_heads
+    rows = torch.arange(heads * config.head_dim).view(heads, -1)
+    rotated = int(config.head_dim * config.rope_parameters["partial_rotary_factor"])
+    pairs = rows[:, :rotated].reshape(heads, 2, -1).transpose(1, 2).flatten(1)
+    return torch.cat([pairs, rows[:, rotated:]], 1).flatten()
+
+
 def _values(config: Any, width: int) -> Tensor:
-    """Rows for heads of values: the first of each group comes first there, and here one group after the other."""
+    """Row order for value heads. GGUF cycles through the groups, while transformers keeps each group together."""
     groups, heads = config.linear_num_key_heads, config.linear_num_value_heads
     return torch.arange(heads * width).view(heads // groups, groups, width).transpose(0, 1).reshape(-1)
 
@@ -107,19 +116,19 @@ def _wide_heads(config: Any, _name: str) -> Tensor:
     return _values(config, config.linear_value_head_dim)
 
 
-def _behind_keys(config: Any, _name: str) -> Tensor:
+def _after_keys(config: Any, _name: str) -> Tensor:
     keys = 2 * config.linear_num_key_heads * config.linear_key_head_dim
     return torch.cat([torch.arange(keys), keys + _wide_heads(config, "")])
 
 
 @dataclass(frozen=True)
 class _Change:
-    """How the converter has changed a parameter, so that it can be undone.
+    """How to undo a change that the converter made to a parameter.
 
     Attributes:
-        rows: Tells which rows of the stored tensor are the model's first, second, ...
+        rows: Returns, for each row of the parameter, its index in the stored tensor.
         columns: The same for columns.
-        values: Undoes what was done to its numbers.
+        values: Undoes an elementwise change.
     """
 
     rows: Callable[[Any, str], Tensor] | None = None
@@ -131,48 +140,48 @@ def _rates(stored: Tensor) -> Tensor:
     return torch.log(-stored)
 
 
-def _less_1(stored: Tensor) -> Tensor:
+def _minus_one(stored: Tensor) -> Tensor:
     return stored - 1
 
 
 _QWEN35 = {
     r"A_log$": _Change(rows=_heads, values=_rates),
     r"(dt_bias|in_proj_[ab]\.weight)$": _Change(rows=_heads),
-    r"(conv1d|in_proj_qkv)\.weight$": _Change(rows=_behind_keys),
+    r"(conv1d|in_proj_qkv)\.weight$": _Change(rows=_after_keys),
     r"in_proj_z\.weight$": _Change(rows=_wide_heads),
     r"out_proj\.weight$": _Change(columns=_wide_heads),
-    r"(?<!linear_attn\.)norm\.weight$": _Change(values=_less_1),
+    r"(?<!linear_attn\.)norm\.weight$": _Change(values=_minus_one),
 }
 
 _CHANGES: dict[str, dict[str, _Change]] = {
     **{
-        key: {r"[qk]_proj\.": _Change(rows=_turned)}
+        key: {r"[qk]_proj\.": _Change(rows=_interleaved_rows)}
         for key in ("mixtral", "llama", "ministral3", "smollm3", "granite", "olmo")
     },
     "qwen3_next": {
         r"A_log$": _Change(values=_rates),
-        r"(?<!linear_attn\.)norm\.weight$": _Change(values=_less_1),
+        r"(?<!linear_attn\.)norm\.weight$": _Change(values=_minus_one),
     },
     "qwen3_5_moe_text": _QWEN35,
     "qwen3_5_text": _QWEN35,
     "qwen4_exp_text": {
         r"ple\.conv1d\.weight$": _Change(),
-        r"(ple\.norm_\w+|[qk]_layernorm)\.weight$": _Change(values=_less_1),
+        r"(ple\.norm_\w+|[qk]_layernorm)\.weight$": _Change(values=_minus_one),
         **_QWEN35,
     },
     **{key: {r"A_log$": _Change(values=_rates)} for key in ("nemotron_h", "kimi_linear", "glm5_next_text")},
     **{
-        key: {r"norm\.weight$": _Change(values=_less_1)}
+        key: {r"norm\.weight$": _Change(values=_minus_one)}
         for key in ("step3p5", "minimax_m3_vl_text", "gemma", "gemma2", "gemma3_text")
     },
-    **{key: {r"[qk]_proj\.": _Change(rows=_turned)} for key in ("granitemoe", "granitemoeshared")},
-    "granitemoehybrid": {r"[qk]_proj\.": _Change(rows=_turned), r"A_log$": _Change(values=_rates)},
+    **{key: {r"[qk]_proj\.": _Change(rows=_interleaved_rows)} for key in ("granitemoe", "granitemoeshared")},
+    "granitemoehybrid": {r"[qk]_proj\.": _Change(rows=_interleaved_rows), r"A_log$": _Change(values=_rates)},
 }
-"""By ``model_type`` and the end of a parameter's name."""
+"""Keyed by ``model_type``, then by a pattern for the parameter's name. The first match applies."""
 
 
 class GgufNames:
-    """Finds the parameter that each tensor of a GGUF model belongs to, and undoes what the converter has changed."""
+    """Finds the parameter that each tensor of a GGUF model belongs to, and undoes the converter's changes."""
 
     def __init__(self, architecture: Architecture) -> None:
         """Look up the names of all parameters.
@@ -186,11 +195,13 @@ class GgufNames:
         families = dense.FAMILIES if architecture.dense else FAMILIES
         name = next(name for name, family in families.items() if self._family in family.model_types)
         kinds = [kind for kind, known in gguf.MODEL_ARCH_NAMES.items() if known == name]
-        if not kinds:  # newer than the library: its parts are others'
+        if not kinds:  # The gguf library predates this architecture, whose tensor names all occur in these.
             kinds = [gguf.MODEL_ARCH.GLM_DSA, gguf.MODEL_ARCH.KIMI_LINEAR, gguf.MODEL_ARCH.QWEN35MOE]
         self._config, self._shapes = architecture.config, architecture.parameters
         self._layers = int(self._config.num_hidden_layers)
         self._changes = _CHANGES.get(self._family, {})
+        if getattr(self._config, dense.ROTARY_HALVES, False):
+            self._changes = {r"[qk]_proj\.": _Change(rows=_glm4_rows)}
         names = [gguf.get_tensor_name_map(kind, self._layers) for kind in kinds]
         self._parameters: dict[str, str] = {}
 
@@ -211,7 +222,7 @@ class GgufNames:
                 self._parameters |= {f"{known(parameter)}.weight": parameter, f"{known(parameter)}": parameter}
             if parameter.endswith(".ngram_embedding.weight"):
                 self._parameters["per_layer_token_embd.weight"] = parameter
-            # Dense models have rows of gate and up in one tensor, or none that have both.
+            # A dense model either stores gate and up in one tensor or has no fused parameter.
             for part in () if architecture.dense and parameter.endswith("gate_up_proj.weight") else parts_of(parameter):
                 self._parameters[f"blk.{_layer_of(parameter)}.{part}"] = f"{parameter}/{part}"
         for experts in () if architecture.dense else architecture.experts:
@@ -222,22 +233,26 @@ class GgufNames:
                 self._parameters[f"{at}.bias"] = f"{experts.name}.{own}_bias"
 
     def resolve(self, name: str) -> str | None:
-        """The model's parameter that a tensor becomes, with ``/`` and its own name if it is one of two parts.
+        """Return the parameter that a tensor belongs to, as ``parameter/part`` if it is stored in parts.
 
-        None for one of a layer that only predicts ahead or of images, and for what the configuration says already.
+        Returns None for tensors of multi-token prediction layers, for those used only with images, and for RoPE
+        factors, which are already in config.json.
+
+        Raises:
+            CheckpointError: The model has no parameter for the tensor.
         """
         parameter = self._parameters.get(name)
         block = _BLOCK.match(name)
-        told = name.startswith("rope_f") or name.endswith("exp_probs_b_vl.bias")  # the latter is for images
-        if parameter is None and not told and (block is None or int(block[1]) < self._layers):
+        skipped = name.startswith("rope_f") or name.endswith("exp_probs_b_vl.bias")  # the latter is for images
+        if parameter is None and not skipped and (block is None or int(block[1]) < self._layers):
             raise CheckpointError(
-                f"the GGUF file has a tensor {name}, for which {self._family} models have no use; take another file of "
+                f"the GGUF file has a tensor {name}, which {self._family} models do not use; try another file of "
                 "the model"
             )
         return parameter
 
     def joint(self, name: str) -> list[str]:
-        """The parameters whose rows a tensor has one after the other: queries, keys and values; none of any other."""
+        """Return the query, key and value parameters that a fused ``attn_qkv`` tensor holds; else an empty list."""
         block, _, leaf = name.partition(".attn_qkv.")
         if not leaf or name in self._parameters:
             return []
@@ -245,7 +260,7 @@ class GgufNames:
         return [one for one in found if one is not None]
 
     def restore(self, parameter: str, stored: Tensor) -> Tensor:
-        """A tensor of plain numbers as the model has it."""
+        """Convert an unquantized tensor to the shape, order and values that transformers expects."""
         change = self._change(parameter)
         if change.values is not None:
             stored = change.values(stored.float())
@@ -255,7 +270,7 @@ class GgufNames:
         return stored if change.columns is None else stored[:, change.columns(self._config, parameter)]
 
     def restore_matrix(self, parameter: str, stored: StoredMatrix) -> StoredMatrix:
-        """A few-bit matrix as the model has it."""
+        """Convert a quantized matrix to the row and column order that transformers expects."""
         change = self._change(parameter)
         if change.rows is not None:
             stored = stored.rows(change.rows(self._config, parameter))
@@ -268,12 +283,12 @@ class GgufNames:
 
 
 def parts_of(parameter: str) -> tuple[str, ...]:
-    """The parts in which a parameter may be stored, in its own order; none of most."""
+    """Return the names of the tensors that a parameter may be split into, in order. Most parameters have none."""
     return next((parts for end, parts in _PARTED.items() if parameter.endswith(end)), ())
 
 
 def joined(parameter: str, parts: Mapping[str, Tensor], config: Any) -> Tensor:
-    """A parameter that is stored in parts, as matrices, from all of them."""
+    """Assemble a parameter from its parts, which are given as matrices."""
     if parameter.endswith("ngram_embedding.weight"):
         return torch.cat(list(parts.values()))
     first, second, *more = (parts[name] for name in parts_of(parameter))

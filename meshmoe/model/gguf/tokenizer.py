@@ -1,12 +1,13 @@
-"""The tokenizer of a GGUF file, from its metadata, and the tokens that end a text.
+"""Build a GGUF model's tokenizer from its metadata, following llama.cpp's rules for what the file leaves out.
 
-llama.cpp knows by a name how text is split before byte pairs are merged, and end tokens by their text: files name one
-of them at most.
+A file gives its pre-tokenizer only by name, so the patterns are listed here. It also names at most one end token of
+each kind, so llama.cpp recognizes the other end-of-generation tokens by their text.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +16,8 @@ from tokenizers.models import BPE
 from transformers import PreTrainedTokenizerFast
 from transformers.integrations.gguf.gguf_tokenizer_mapping import (
     GGUF_PRE_TOKENIZER_SPLITS,
+    GGUF_TOKENIZER_MAPPING,
     convert_gguf_tokenizer,
-    get_gguf_tokenizer,
 )
 
 from meshmoe.core.errors import CheckpointError
@@ -25,7 +26,7 @@ from meshmoe.model.gguf.families import FAMILIES, Metadata
 from meshmoe.model.tokenizer import KIMI_SPLIT
 
 _GPT2 = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
-# Letters with a case, as an old version of Unicode has them.
+# Cased letters, as defined by the old Unicode version that DeepSeek's pattern was written for.
 _CASED = (
     r"[\p{Lu}\p{Ll}\p{Lt}&&[^\u0560-\u0588\u10C7-\u10FF\u1C80-\u1C88\u2D00-\u2D2D\uA790-\uA7FA\uAB30-\uAB68"
     "\U00010570-\U000105bc\U00016e40-\U00016e7f\U0001d400-\U0001df1e]]"
@@ -38,6 +39,7 @@ _DEEPSEEK_V2 = (
     r"[\u4E00-\u9FA5\u0800-\u4E00\uAC00-\uD7FF]+",
     r"\p{N}",
 )
+_DEEPSEEK_CODER = (r"[\r\n]", r"\s?\p{L}+", r"\s?\p{P}+", *_DEEPSEEK_V2[-2:])
 _DEEPSEEK_V3 = (
     r"\p{N}{1,3}",
     r"[\u4E00-\u9FA5\u3040-\u309F\u30A0-\u30FF]+",
@@ -48,30 +50,38 @@ _EXAONE = (
     r"| ?[^\s\p{L}\p{N}]+[\r\n/]?|\s*[\r\n]|\s+(?!\S)|\s+"
 )
 _DIGITS = (r"\p{N}", _GPT2)
+_TEKKEN = GGUF_PRE_TOKENIZER_SPLITS["tekken"]
+# Numbers are cut into groups of three digits from the right.
+_TEKKEN_NUM3 = _TEKKEN.replace(r"|\p{N}|", r"|\p{N}{1,3}(?=(?:\p{N}{3})*(?!\p{N}))|")
 
 _SPLITS: dict[str, Sequence[str]] = {
     **{name: (split,) for name, split in GGUF_PRE_TOKENIZER_SPLITS.items()},
     **dict.fromkeys(("gpt-2", "olmo", "trillion", "granite-docling"), (_GPT2,)),
+    **dict.fromkeys(("phi-2", "gigachat", "a.x-4.0", "mellum", "mpt"), (_GPT2,)),
     **dict.fromkeys(("glm4", "glm5", "chatglm-bpe"), (GGUF_PRE_TOKENIZER_SPLITS["llama-bpe"],)),
     **dict.fromkeys(("hunyuan", "solar-open", "stablelm2"), (GGUF_PRE_TOKENIZER_SPLITS["qwen2"],)),
-    **dict.fromkeys(("refact", "starcoder", "smollm", "command-r"), _DIGITS),
+    **dict.fromkeys(("refact", "starcoder", "smollm", "command-r", "exaone", "minerva-7b"), _DIGITS),
+    "pixtral": (_TEKKEN,),
+    "tekken-num3": (_TEKKEN_NUM3,),
+    "deepseek-coder": _DEEPSEEK_CODER,
     "deepseek-llm": _DEEPSEEK_V2,
     **dict.fromkeys(("deepseek-v3", "hunyuan-dense", "joyai-llm"), _DEEPSEEK_V3),
     "exaone-moe": (_EXAONE,),
     "kimi-k2": (KIMI_SPLIT,),
 }
-"""By ``tokenizer.ggml.pre``: each pattern splits what those before it have left."""
+"""Pre-tokenizer patterns, keyed by ``tokenizer.ggml.pre``. Each one splits the pieces that the previous one left."""
 
 _LLAMA3 = {"llama3", "llama-v3", "llama-bpe", "falcon3", "falcon-h1", "pixtral", "midm-2.0", "lfm2"}
-_BEGIN = _LLAMA3 | {"tekken"}
-"""Tokenizers that put a begin token first where the file does not say."""
+_ADDS_BOS = _LLAMA3 | {"tekken", "tekken-num3"}
+"""Pre-tokenizers that add a BOS token unless the file sets ``add_bos_token``."""
 
-_WHOLE_WORDS = _BEGIN | {"glm4", "glm5"}
-"""Tokenizers that take a whole word as a token if there is one, whether or not merges lead to it."""
+_WHOLE_WORDS = _ADDS_BOS | {"glm4", "glm5"}
+"""Pre-tokenizers that use a whole word's token if there is one, even if no merges lead to it."""
 
 _ENDS = frozenset(
     [
         "<|eot_id|>",
+        "<|eot|>",
         "<|im_end|>",
         "<|end|>",
         "<|return|>",
@@ -111,77 +121,125 @@ _NO_ENDS = (
     ({"<|calls|>", "<|flush|>"}, "<|end|>"),
     ({"<|tool_response>"}, "</s>"),
 )
-"""Where a vocabulary has all of the first, the second ends no text."""
+"""If a vocabulary has all tokens of the set, the token beside it does not end generation."""
 
 _CONTROL, _USER_DEFINED = 3, 4
 
+_PHI3_NAME = re.compile(r"phi[- ]?3", re.IGNORECASE)
+_PHI3_KEEPS_SPACE = ("<unk>", "<s>", "<|endoftext|>")
+
+_CHATML = (
+    "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+
 
 def end_tokens(data: Metadata) -> list[int]:
-    """Tokens that end a text: those that the file names, and those that llama.cpp knows by their text."""
-    named = [data.entries.get(f"tokenizer.ggml.{name}_token_id") for name in ("eos", "eot", "eom")]
+    """Return the end-of-generation tokens: those that the file names and those that llama.cpp recognizes by text."""
     tokens = data.entries.get("tokenizer.ggml.tokens", [])
     known = {token: number for number, token in enumerate(tokens) if token in _ENDS}
-    for others, token in _NO_ENDS:
-        if others <= known.keys():
-            known.pop(token, None)
-    return list(dict.fromkeys(token for token in (*named, *known.values()) if token is not None))
+    # The list is part of the model's digest, so its order and any harmless id outside the vocabulary must stay.
+    turn_ends = (data.entries.get(f"tokenizer.ggml.{role}_token_id") for role in ("eot", "eom"))
+    ends = [data.token_id("eos"), *turn_ends, *known.values()]
+    ends += map(data.token_id, ("fim_pad", "fim_rep", "fim_sep"))
+    ordinary = {known.get(token) for others, token in _NO_ENDS if others <= known.keys()}
+    return [token for token in dict.fromkeys(ends) if token is not None and token not in ordinary]
 
 
 def tokenizer_of(data: Metadata, path: Path) -> Any:
-    """Make a model's tokenizer.
+    """Build a model's transformers tokenizer.
 
     Args:
         data: The file's metadata.
-        path: Of the file.
-
-    Returns:
-        A transformers tokenizer.
+        path: The file, for error messages.
 
     Raises:
-        CheckpointError: It splits text in a way that is not known.
+        CheckpointError: The file names an unknown pre-tokenizer.
     """
     entries = data.entries
-    begins = entries.get("tokenizer.ggml.add_bos_token")
-    if entries.get("tokenizer.ggml.model") == "gpt2":
+    kind = entries.get("tokenizer.ggml.model")
+    if kind == "gpt2":
         name = entries.get("tokenizer.ggml.pre", "default")
         name = (dense.FAMILIES | FAMILIES)[data.architecture].splits if name == "default" else name
         if name not in _SPLITS:
             raise CheckpointError(
-                f"{path}: its tokenizer splits text in a way that is not known ({name}); take it as safetensors"
+                f"{path}: its pre-tokenizer ({name}) is not supported; use the model's safetensors checkpoint"
             )
         backend = _byte_level(data, name)
-        begins = name in _BEGIN if begins is None else begins
+        adds_bos = entries.get("tokenizer.ggml.add_bos_token", name in _ADDS_BOS)
     else:
-        architecture, vocabulary, options = get_gguf_tokenizer(str(path))
-        backend, _ = convert_gguf_tokenizer(architecture, vocabulary)
-        begins = options.get("add_bos_token")
-        if isinstance(backend.pre_tokenizer, pre_tokenizers.Metaspace):
-            _put_spaces(backend, first=entries.get("tokenizer.ggml.add_space_prefix", True))
-        tokens = vocabulary["tokens"]
-        backend.add_special_tokens([AddedToken(tokens[end], normalized=False) for end in end_tokens(data)])
+        backend = _sentencepiece(data)
+        # Gemma 4 cannot do without BOS, and early files wrongly turn it off.
+        adds_bos = kind == "gemma4" or entries.get("tokenizer.ggml.add_bos_token", kind == "llama")
     tokens = entries["tokenizer.ggml.tokens"]
-    ids = {"bos": "bos", "eos": "eos", "unk": "unknown", "pad": "padding"}
-    named = {f"{ours}_token": entries.get(f"tokenizer.ggml.{theirs}_token_id") for ours, theirs in ids.items()}
-    special = {name: tokens[number] for name, number in named.items() if number is not None}
-    if begins and "bos_token" in special:
-        begin = special["bos_token"]
-        template = processors.TemplateProcessing(
-            single=f"{begin} $A", pair=f"{begin} $A {begin} $B", special_tokens=[(begin, backend.token_to_id(begin))]
+    roles = {"bos_token": "bos", "eos_token": "eos", "unk_token": "unknown", "pad_token": "padding"}
+    special = {name: tokens[number] for name, role in roles.items() if (number := data.token_id(role)) is not None}
+    bos = special.get("bos_token") if adds_bos else None
+    eos = special.get("eos_token") if entries.get("tokenizer.ggml.add_eos_token") else None
+    if bos or eos:
+        backend.post_processor = processors.TemplateProcessing(
+            single=list(filter(None, (bos, "$A", eos))),
+            pair=list(filter(None, (bos, "$A", eos, bos, "$B", eos))),
+            special_tokens=[(token, backend.token_to_id(token)) for token in dict.fromkeys((bos, eos)) if token],
         )
-        backend.post_processor = template
     wrapper: Any = PreTrainedTokenizerFast
     tokenizer = wrapper(tokenizer_object=backend, clean_up_tokenization_spaces=False, **special)
-    chat = entries.get("tokenizer.chat_template")
-    if begins and chat and "bos_token" in special and "bos_token" not in chat and special["bos_token"] not in chat:
-        # llama.cpp puts it first in chats, too, so many files leave it out of their templates.
-        chat = "{{ bos_token }}" + chat
-    tokenizer.chat_template = chat
+    tokenizer.chat_template = _chat_template(entries, bos)
     return tokenizer
 
 
-def _put_spaces(backend: Tokenizer, *, first: bool) -> None:
-    """Write spaces as sentencepiece does, with one more ``first`` in a text and behind each special token."""
-    begin, end = ([normalizers.Prepend("\u2581")], [decoders.Strip(" ", 1, 0)]) if first else ([], [])
+def _chat_template(entries: Mapping[str, Any], bos: str | None) -> str | None:
+    """Return the chat template. `bos` is the token that prompts must begin with, if there is one.
+
+    A file may have a second template for requests with tools. The two become one, since peers exchange only one.
+    """
+    keys = ("tokenizer.chat_template", "tokenizer.chat_template.tool_use")
+    templates = [_as_jinja(entries[key], bos) for key in keys if entries.get(key)]
+    if len(templates) < 2:
+        return templates[0] if templates else None
+    # Jinja drops the newline at the end of a template and the one after a tag.
+    default, with_tools = (template.removesuffix("\n") for template in templates)
+    return f"{{% if tools %}}\n{with_tools}{{% else %}}\n{default}{{% endif %}}"
+
+
+def _as_jinja(template: str, bos: str | None) -> str:
+    """Turn one template entry, which may be just the name of a template built into llama.cpp, into Jinja."""
+    if template == "chatml":
+        template = _CHATML
+    elif re.fullmatch(r"[\w.-]+", template):
+        reason = f"the GGUF file names the llama.cpp template {template} but does not contain it; use another file"
+        return f"{{{{ raise_exception('{reason}') }}}}"
+    if bos and "bos_token" not in template and bos not in template:
+        # llama.cpp adds BOS to chats too, so many files leave it out of their templates.
+        return "{{ bos_token }}" + template
+    return template
+
+
+def _sentencepiece(data: Metadata) -> Tokenizer:
+    """Build a tokenizer that writes a space as U+2581: SentencePiece, or Gemma 4's BPE."""
+    entries = data.entries
+    names = {f"tokenizer.{key}": name for key, name in GGUF_TOKENIZER_MAPPING["tokenizer"].items()}
+    vocabulary = {name: entries[key] for key, name in names.items() if key in entries}
+    backend, _ = convert_gguf_tokenizer(data.architecture, vocabulary)
+    prefix = entries.get("tokenizer.ggml.add_space_prefix", True)
+    # transformers gives Phi-3 a normalizer that always adds the prefix.
+    if isinstance(backend.pre_tokenizer, pre_tokenizers.Metaspace) or (data.architecture == "phi3" and not prefix):
+        _escape_spaces(backend, prefix=prefix)
+    tokens = vocabulary["tokens"]
+    ends = [tokens[end] for end in end_tokens(data) if end < len(tokens)]
+    backend.add_special_tokens([AddedToken(token, normalized=False) for token in ends])
+    if _PHI3_NAME.search(str(entries.get("general.name", ""))):
+        # Phi-3's special tokens swallow the whitespace after them. No key records that, so llama.cpp goes by the name.
+        added = [one for one in backend.get_added_tokens_decoder().values() if one.content not in _PHI3_KEEPS_SPACE]
+        backend.add_tokens(
+            [AddedToken(one.content, rstrip=True, normalized=False, special=one.special) for one in added]
+        )
+    return backend
+
+
+def _escape_spaces(backend: Tokenizer, *, prefix: bool) -> None:
+    """Escape spaces as SentencePiece does. With `prefix`, add one at the start and after each special token."""
+    begin, end = ([normalizers.Prepend("\u2581")], [decoders.Strip(" ", 1, 0)]) if prefix else ([], [])
     backend.normalizer = normalizers.Sequence([*begin, normalizers.Replace(" ", "\u2581")])
     backend.pre_tokenizer = None
     backend.decoder = decoders.Sequence(
@@ -190,11 +248,11 @@ def _put_spaces(backend: Tokenizer, *, first: bool) -> None:
 
 
 def _byte_level(data: Metadata, name: str) -> Tokenizer:
-    """Byte pairs; tokens that are no text stand in the vocabulary as they are, and are found before text is split."""
+    """Build a byte-level BPE tokenizer. Control and user-defined tokens are matched verbatim before pre-tokenizing."""
     tokens = data.entries["tokenizer.ggml.tokens"]
     kinds = data.entries.get("tokenizer.ggml.token_type") or [1] * len(tokens)
     known = {token: number for number, token in enumerate(tokens)}
-    # llama.cpp passes over those whose outcome is no token.
+    # llama.cpp skips merges whose result is not a token.
     merges = [tuple(merge.split(" ", 1)) for merge in data.entries.get("tokenizer.ggml.merges", ())]
     merges = [merge for merge in merges if "".join(merge) in known]
     backend = Tokenizer(BPE(vocab=known, merges=merges, ignore_merges=name in _WHOLE_WORDS))
