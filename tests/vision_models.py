@@ -134,9 +134,9 @@ def _patched(family: str, text: dict[str, Any], sight: dict[str, Any]) -> tuple[
     return AutoConfig.for_model(family, text_config=text, vision_config={**PATCHES, **sight}, **ids), processor
 
 
-def _qwen3_vl() -> tuple[Any, Any]:
-    text = {**EXPERTS, "rope_parameters": {**ROPE, "mrope_section": [4, 2, 2]}}
-    return _patched("qwen3_vl_moe", text, {"deepstack_visual_indexes": [0, 1], "num_position_embeddings": 64})
+def _qwen3_vl(family: str, experts: dict[str, Any]) -> tuple[Any, Any]:
+    text = {**experts, "rope_parameters": {**ROPE, "mrope_section": [4, 2, 2]}}
+    return _patched(family, text, {"deepstack_visual_indexes": [0, 1], "num_position_embeddings": 64})
 
 
 def _qwen3_5() -> tuple[Any, Any]:
@@ -168,15 +168,15 @@ def _mistral3() -> tuple[Any, Any]:
     return config, processor
 
 
-def _gemma4() -> tuple[Any, Any]:
+def _gemma4(tiny: str = "gemma4_text", bidirectional: str | None = "vision") -> tuple[Any, Any]:
     tokenizer = byte_tokenizer()
     marks = {"boi": "<|image>", "image": "<|image|>", "eoi": "<image|>"}
     tokenizer.add_special_tokens({"additional_special_tokens": list(marks.values())})
     looks = Gemma4ImageProcessorPil(patch_size=7, pooling_kernel_size=2, max_soft_tokens=280)
     ids = {f"{name}_token_id": tokenizer.convert_tokens_to_ids(mark) for name, mark in marks.items()}
-    text = {**tiny_config("gemma4_text").to_dict(), "vocab_size": len(tokenizer), "sliding_window": 96}
+    text = {**tiny_config(tiny).to_dict(), "vocab_size": len(tokenizer), "sliding_window": 96}
     text["max_position_embeddings"] = 1024
-    text |= {"use_bidirectional_attention": "vision", "vocab_size_per_layer_input": len(tokenizer)}
+    text |= {"use_bidirectional_attention": bidirectional, "vocab_size_per_layer_input": len(tokenizer)}
     sight = {**SIGHT, "head_dim": 16, "num_key_value_heads": 2, "pooling_kernel_size": 2}
     config = AutoConfig.for_model("gemma4", text_config=text, vision_config=sight, audio_config=None, **ids)
     return config, Patcher(looks, tokenizer, marks["image"], _between)
@@ -184,12 +184,14 @@ def _gemma4() -> tuple[Any, Any]:
 
 FAMILIES = {
     "idefics3": _smolvlm,
-    "qwen3_vl_moe": _qwen3_vl,
+    "qwen3_vl": partial(_qwen3_vl, "qwen3_vl", {}),
+    "qwen3_vl_moe": partial(_qwen3_vl, "qwen3_vl_moe", EXPERTS),
     "qwen3_5_moe": _qwen3_5,
     "glm4v_moe": partial(_glm4v, "glm4v_moe"),
     "glm46v": partial(_glm4v, "glm46v"),
     "mistral3": _mistral3,
     "gemma4": _gemma4,
+    "gemma4-e2b": partial(_gemma4, "gemma4_text-e2b", None),
 }
 
 

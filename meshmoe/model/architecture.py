@@ -333,7 +333,8 @@ def _causal_class(config: Any, named_by: Any) -> Any:
 def _text_class(text: Any) -> Any:
     """The model without a head that takes a configuration of texts; None if there is none."""
     if type(text) in MODEL_MAPPING:
-        return MODEL_MAPPING[type(text)] if text.base_config_key == "text_config" else None
+        is_text_part = text.base_config_key == "text_config" or text.model_type == "muse_glimmer_text"
+        return MODEL_MAPPING[type(text)] if is_text_part else None
     module = importlib.import_module(type(text).__module__.replace(".configuration_", ".modeling_"))
     found = (one for name, one in vars(module).items() if name.endswith("TextModel"))
     return next((one for one in found if one.config_class is type(text)), None)
@@ -364,6 +365,9 @@ def _with_head(base: Any) -> Any:
         options = {"position_ids": position_ids, "past_key_values": past_key_values, "use_cache": use_cache}
         found = self.model(input_ids=input_ids, **options)
         logits = self.lm_head(found.last_hidden_state[:, -logits_to_keep:])
+        if self.config.model_type == "muse_glimmer_text":
+            cap = self.config.final_logit_softcapping
+            logits = torch.tanh(logits * self.config.output_multiplier / cap) * cap
         return CausalLMOutputWithPast(logits=logits, past_key_values=found.past_key_values)
 
     members = {

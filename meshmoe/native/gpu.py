@@ -287,7 +287,8 @@ def _known_arguments(model: ModelTable, layers: Sequence[LayerTable]) -> str:
         | _absent(layers, sum_norm="mixer_out_norm")
         | (_absent(layers, bias="in_norm_bias") and _absent(layers, bias="post_norm_bias")),
         "JOIN": {"most": model.top_k, "dtype": model.dtype}
-        | _absent(layers, dense="dense.up.outputs", share="dense_mix.outputs", added="experts_out.outputs")
+        | (_absent(layers, dense="dense.up.outputs") and _absent(layers, dense="per_layer.up.outputs"))
+        | _absent(layers, share="dense_mix.outputs", added="experts_out.outputs")
         | _absent(layers, experts_norm="experts_out_norm", out_norm="out_norm"),
         "ROUTING": {"most": model.top_k, "fixed": 0}
         | _common([model], "router", "normalise", "groups")
@@ -295,7 +296,9 @@ def _known_arguments(model: ModelTable, layers: Sequence[LayerTable]) -> str:
         | _absent(routed, correction="correction", expert_scale="expert_scale"),
         "ATTENTION": {"latent": 0}
         | _common(attention, "heads", "kv_heads", "head_dim", "value_dim", "rotary_dim", "window", "values_normed")
-        | _absent(attention, sinks="sinks", gates="gate.outputs")
+        | _absent(
+            attention, sinks="sinks", gates="gate.outputs", softplus_gate="softplus_gate", shares_kv="kv_distance"
+        )
         | _absent([model], clip="clip_qkv", soft_cap="soft_cap", each_normed="qk_norm"),
     }
     return "".join(

@@ -32,7 +32,7 @@ def greedy(model, ids):
 def test_tokens_are_those_of_transformers(family, tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint(family, tmp_path, seed=5))
     model = load_model(checkpoint, torch.float32)
-    assert (model.native is not None) == (checkpoint.family in FAMILIES and not family.endswith("e2b"))
+    assert (model.native is not None) == (checkpoint.family in FAMILIES)
     slices = [4, 4, 8, 8] if family.endswith("e2b") else [4] * len(model.layers)  # its last layers are twice as wide
     assert [layer.n_experts for layer in model.layers] == [layer.top_k for layer in model.layers] == slices
     here = [expert for expert in model.experts if (expert.index + expert.layer) % 3]

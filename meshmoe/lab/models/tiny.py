@@ -124,6 +124,15 @@ _NAMED = {"moe_intermediate_size": 48, "num_experts": 8, "num_experts_per_tok": 
 _ROUTED = {"intermediate_size": 96, "moe_intermediate_size": 48, "n_routed_experts": 8, "num_experts_per_tok": 2}
 _GROUPED = {**_ROUTED, "first_k_dense_replace": 1, "n_group": 2, "topk_group": 1}
 _SHARED = {"shared_expert_intermediate_size": 40}
+_COHERE = {
+    "intermediate_size": 48,
+    "num_experts": 8,
+    "num_experts_per_tok": 2,
+    "head_dim": 16,
+    "sliding_window": 16,
+    "sliding_window_pattern": 2,
+    "logit_scale": 0.75,
+}
 _DELTA_NET = {
     "head_dim": 16,
     "linear_num_value_heads": 4,
@@ -346,6 +355,48 @@ _FAMILIES: dict[str, dict[str, Any]] = {
         "sliding_window_size": 16,
         "rel_extent": 32,
     },
+    "laguna": {
+        **_NAMED,
+        **_SHARED,
+        "intermediate_size": 96,
+        "head_dim": 16,
+        "sliding_window": 16,
+        "layer_types": ["full_attention", "sliding_attention", "sliding_attention"],
+        "num_attention_heads_per_layer": [4, 6, 6],
+        "moe_routed_scaling_factor": 2.5,
+        "rope_parameters": {
+            "full_attention": {
+                "rope_type": "yarn",
+                "rope_theta": 5e5,
+                "factor": 8.0,
+                "original_max_position_embeddings": 64,
+                "beta_fast": 64.0,
+                "beta_slow": 1.0,
+                "attention_factor": 1.0,
+                "partial_rotary_factor": 0.5,
+            },
+            "sliding_attention": {"rope_type": "default", "rope_theta": 1e4, "partial_rotary_factor": 1.0},
+        },
+    },
+    "cohere2_moe": {
+        **_COHERE,
+        "expert_selection_fn": "sigmoid",
+        "norm_topk_prob": False,
+        "rms_norm_eps": 1e-6,
+        "first_k_dense_replace": 1,
+        "prefix_dense_intermediate_size": 96,
+    },
+    "afmoe": {
+        **_NAMED,
+        "intermediate_size": 96,
+        "head_dim": 16,
+        "sliding_window": 16,
+        "global_attn_every_n_layers": 3,
+        "num_shared_experts": 1,
+        "route_scale": 2.826,
+        "mup_enabled": True,
+    },
+    "hy_v3": {**_NAMED, "intermediate_size": 96, "head_dim": 16},
 }
 
 TINY_FAMILIES: tuple[str, ...] = (*_FAMILIES, "dbrx")
@@ -360,6 +411,11 @@ _DENSE: dict[str, dict[str, Any]] = {
     "ministral3": _WIDE,
     "qwen2": _WIDE,
     "qwen3": _WIDE,
+    "qwen3_vl_text": {
+        **_WIDE,
+        "rope_parameters": {"rope_theta": 5e6, "mrope_section": [4, 2, 2], "mrope_interleaved": True},
+    },
+    "muse_glimmer_text": {**_WIDE, "sliding_window": 8, "post_norm_eps": 0.01, "final_logit_softcapping": 0.5},
     "qwen3_5_text": {
         **_WIDE,
         "num_hidden_layers": 4,
@@ -435,6 +491,7 @@ _VARIANTS: dict[str, tuple[str, dict[str, Any]]] = {
             "index_topk_blocks": 2,
         },
     ),
+    "cohere2_moe-shared": ("cohere2_moe", {**_COHERE, "num_shared_experts": 2}),
     "nemotron_3_super": ("nemotron_h", {**_FAMILIES["nemotron_h"], "moe_latent_size": 40}),
     "step3p5": (
         "step3p5",

@@ -27,7 +27,9 @@ from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.vision.encoder_unit import ENCODER_KEY, processor_files
 from meshmoe.model.vision.images import open_image
 
-BY_PATCHES = frozenset({"qwen3_vl_moe", "qwen3_5", "qwen3_5_moe", "glm4v_moe", "glm46v", "mistral3", "gemma4"})
+BY_PATCHES = frozenset(
+    {"qwen3_vl", "qwen3_vl_moe", "qwen3_5", "qwen3_5_moe", "glm4v_moe", "glm46v", "mistral3", "gemma4"}
+)
 """A picture has a token for each square of its patches, and little else."""
 
 FAMILIES = BY_PATCHES | {"idefics3"}

@@ -165,7 +165,7 @@ INLINE_FN void place_head(GpuAttention a) {
     float *x = (float *)(void *)smem + warp_index() * max_int(a.head_dim, a.value_dim);
     grid_dependency_wait();
     launch_dependents();
-    if (h >= a.heads + 2 * a.kv_heads) {
+    if (h >= a.heads + (a.shares_kv ? 0 : 2 * a.kv_heads)) {
         return;
     }
     load_head(a, row, part, head, x);
@@ -495,7 +495,8 @@ INLINE_FN void end_mixture(const GpuAttention &a, int row, int head, int column,
     }
     UNROLL
     for (int c = 0; c < N && a.gates; c++) {
-        y[c] *= sigmoid_of(a.gates[row * a.gates_stride + (head * a.value_dim + column + c) / a.gate_each]);
+        const float gate = a.gates[row * a.gates_stride + (head * a.value_dim + column + c) / a.gate_each];
+        y[c] *= a.softplus_gate ? softplus_of(gate) : sigmoid_of(gate);
     }
     float *to = a.attn_out + ((int64_t)row * a.heads + head) * a.value_dim + column;
     if constexpr (N == 4) {

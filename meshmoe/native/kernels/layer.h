@@ -72,7 +72,7 @@ INLINE_FN void load_row(const GpuNorm &of, int row, float *x, bool keep) {
         FOR_EACH_FOUR (i, of.n) {
             *(float4 *)(void *)(x + i) = load_four(sum + i);
         }
-        norm_own(of.sum_norm, of.eps, x, of.n);
+        norm_own(of.sum_norm, of.sum_eps, x, of.n);
         sum = x;
     }
     FOR_EACH_FOUR (i, of.n) {
@@ -283,14 +283,14 @@ INLINE_FN void join_row(GpuJoin j) {
         }
     }
     if (j.experts_norm) {
-        norm_own(j.dense_norm, to.eps, dense, n);
-        norm_own(j.experts_norm, to.eps, x, n);
+        norm_own(j.dense_norm, to.sum_eps, dense, n);
+        norm_own(j.experts_norm, to.sum_eps, x, n);
         for (int i = (int)threadIdx.x; i < n; i += (int)blockDim.x) {
             x[i] += dense[i];
         }
         __syncthreads();
     }
-    norm_own(j.out_norm, to.eps, x, n);
+    norm_own(j.out_norm, to.sum_eps, x, n);
     FOR_EACH_FOUR (i, normed ? n : 0) {
         add_residual(i, load_four(j.residual + at + i), x + i);
     }

@@ -37,7 +37,8 @@ typedef struct {
     int32_t *topk_indices;
     float *index_scores;
     uint8_t *gathered_kv;
-    float *spare; /* [rows][hidden]: changes places with `normed` where experts have inputs of their own */
+    float *spare;        /* [rows][hidden]: changes places with `normed` where experts have inputs of their own */
+    float *layer_inputs; /* per-layer embeddings: see blocks/embeddings.h */
     float *
         streams; /* [rows][streams][hidden]: in the place of x; behind them their weights. See blocks/hyper_connections.h */
     int32_t picks_known; /* whether an indexer has run in this batch */
@@ -50,7 +51,7 @@ typedef struct {
     EACH(rows) EACH(x) EACH(normed) EACH(outputs) EACH(weights) EACH(chosen) EACH(logits) EACH(q) EACH(k) \
     EACH(v) EACH(attn_out) EACH(sum) EACH(scores) EACH(q8) EACH(topk_indices) EACH(index_scores) EACH(gate) \
     EACH(up) EACH(activated_q8) EACH(expert_rows) EACH(low_rank) EACH(gates) EACH(decay) EACH(beta) \
-    EACH(latent_q) EACH(gathered_kv) EACH(spare) EACH(streams)
+    EACH(latent_q) EACH(gathered_kv) EACH(spare) EACH(layer_inputs) EACH(streams)
 /* clang-format on */
 #define NAMED(name) BUFFER_##name,
 enum { BUFFERS(NAMED) BUFFER_COUNT };
@@ -129,6 +130,10 @@ static void measure_layer(const Model *m, const Layer *l, int64_t *most) {
     if (m->router == SIGMOID_OF_INPUT || l->experts_in.outputs) {
         NEEDS(spare, padded(m->hidden));
     }
+    if (l->per_layer.up.outputs) {
+        NEEDS(gate, padded(l->per_layer.up.outputs));
+        NEEDS(layer_inputs, padded(m->hidden) + m->layer_count * padded(l->per_layer.up.outputs));
+    }
     if (l->streams) {
         const int count = l->streams->count;
         NEEDS(streams, (int64_t)count * m->hidden + padded(count * (count + 2)) + PANEL);
@@ -174,6 +179,6 @@ int meshmoe_fit(Workspace *b, const Model *m, int rows, int logits) {
            RESERVE(b, up, 4 * r * width) && RESERVE(b, activated_q8, q8_bytes * r * blocks_of((int)width)) &&
            RESERVE(b, q8, q8_bytes * r * most[BUFFER_q8]) && FLOATS_OF(q) && FLOATS_OF(k) && FLOATS_OF(v) &&
            FLOATS_OF(attn_out) && FLOATS_OF(scores) && FLOATS_OF(low_rank) && FLOATS_OF(gates) && FLOATS_OF(decay) &&
-           FLOATS_OF(beta) && FLOATS_OF(latent_q) && FLOATS_OF(streams) && FLOATS_OF(spare);
+           FLOATS_OF(beta) && FLOATS_OF(latent_q) && FLOATS_OF(streams) && FLOATS_OF(spare) && FLOATS_OF(layer_inputs);
 #undef FLOATS_OF
 }

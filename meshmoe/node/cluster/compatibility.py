@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 
+from meshmoe.engine.backends.native.families import arithmetic_revision
 from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
 from meshmoe.gossip.messages import NodeInfo
 from meshmoe.node.settings import NodeSettings
@@ -43,4 +44,6 @@ class ModelFingerprint:
 
 def arithmetic_of(settings: NodeSettings, model: LoadedModel) -> str:
     """The arithmetic of a node, in words."""
-    return f"{settings.weights} weights in {model.numbers} (arithmetic {ARITHMETIC})"
+    revision = arithmetic_revision(model.config, native=model.native is not None)
+    version = f"{ARITHMETIC}.{revision}" if revision else ARITHMETIC
+    return f"{settings.weights} weights in {model.numbers} (arithmetic {version})"

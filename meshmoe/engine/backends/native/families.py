@@ -36,6 +36,12 @@ class NativeFamily:
         interleaved: Whether RoPE takes neighbouring numbers for a pair, and not those of two halves.
         near_rotated: Whether only layers with a window have RoPE.
         index_interleaved: The same in the indexers of sparse attention.
+        rope_by_layer: Name of a list in the configuration that is 0 for each layer without RoPE.
+        softplus_gate: Whether attention outputs are gated by softplus instead of a sigmoid.
+        parallel: Whether attention and the feed-forward block both read the layer's normalized input.
+        scaled_embedding: Whether embeddings are multiplied by the square root of the hidden size.
+        logit_scale: Factor of the logits, before soft-capping.
+        revision: Version of this family's native arithmetic; see `arithmetic_revision`.
     """
 
     router: Router
@@ -52,6 +58,12 @@ class NativeFamily:
     interleaved: bool | str = False
     near_rotated: bool = False
     index_interleaved: bool = False
+    rope_by_layer: str | None = None
+    softplus_gate: bool = False
+    parallel: bool = False
+    scaled_embedding: bool | str = False
+    logit_scale: float | str = 1.0
+    revision: int = 0
 
 
 def _deepseek(**changes: Any) -> NativeFamily:
@@ -118,6 +130,26 @@ FAMILIES = {
     "granitemoe": _GRANITE,
     "granitemoeshared": _GRANITE,
     "granitemoehybrid": _GRANITE,
+    "qwen3_vl_text": NativeFamily(Router.NONE, revision=1),
+    "muse_glimmer_text": NativeFamily(
+        Router.NONE, rope_by_layer="layer_rope_theta", logit_scale="output_multiplier", revision=1
+    ),
+    "laguna": NativeFamily(
+        Router.SIGMOID, True, routed_scale="moe_routed_scaling_factor", softplus_gate=True, revision=1
+    ),
+    "cohere2_moe": NativeFamily(
+        Router.SIGMOID,
+        "norm_topk_prob",
+        interleaved=True,
+        near_rotated=True,
+        parallel=True,
+        logit_scale="logit_scale",
+        revision=1,
+    ),
+    "afmoe": NativeFamily(
+        Router.SIGMOID, True, routed_scale="route_scale", near_rotated=True, scaled_embedding="mup_enabled", revision=1
+    ),
+    "hy_v3": NativeFamily(Router.SIGMOID, True, routed_scale="router_scaling_factor", revision=1),
 }
 """By ``model_type``. A new family is a line here if it consists of parts that others have."""
 
@@ -133,6 +165,30 @@ def value_of(config: Any, setting: Any) -> Any:
     return (getattr(config, setting, None) or 0) if isinstance(setting, str) else setting
 
 
+def arithmetic_revision(config: Any, *, native: bool) -> int:
+    """Return the version of one model's arithmetic. Nodes compare it, and do not work together if it differs.
+
+    It is 0 unless some release computes the model with other bits, as happens when a family moves from the transformers
+    backend to the native one. Unlike ``ARITHMETIC``, raising it does not separate nodes that serve other families.
+
+    Args:
+        config: Configuration of the text model.
+        native: Whether the native backend computes the model on this node.
+    """
+    if not native:
+        return 0
+    if config.model_type == "gemma4_text":
+        return int(bool(config.hidden_size_per_layer_input or config.num_kv_shared_layers))
+    return FAMILIES[config.model_type].revision
+
+
+def expert_share(config: Any) -> float:
+    """Return the factor of both the routed and the shared experts: 0.5 where the two are averaged, else 1."""
+    if config.model_type != "cohere2_moe" or not config.num_shared_experts:
+        return 1.0
+    return 0.5 if config.shared_expert_combination_strategy == "average" else 1.0
+
+
 def describe(family: NativeFamily, config: Any, table: ModelTable, *, dense: bool) -> None:
     """Write a family's settings into the library's table; those of a dense model, which calls all of its slices."""
     for name in ("router", "normalise", "groups", "top_groups", "group_best", "routed_scale", "jitter", "total_added"):
@@ -142,6 +198,10 @@ def describe(family: NativeFamily, config: Any, table: ModelTable, *, dense: boo
         table.routed_scale = getattr(config, "residual_multiplier", 1.0)
     if config.model_type == "deepseek_v2" and config.topk_method == "greedy":
         table.groups = table.top_groups = 1
+    if config.model_type == "cohere2_moe" and not dense:
+        table.routed_scale = expert_share(config)
+        if config.expert_selection_fn == "softmax":
+            table.router, table.normalise = Router.SOFTMAX_OF_CHOSEN, 0
     if family.activation is not None:
         table.activation = family.activation
         table.gate_limit, table.gate_alpha = (value_of(config, f"swiglu_{name}") for name in ("limit", "alpha"))

@@ -120,10 +120,7 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
     Raises:
         GpuError: There is too little.
     """
-    rooms = []
-    for device in devices:
-        with blame(device):
-            rooms.append(device.free_bytes() - reserve_bytes(device))
+    rooms = [_free_bytes(device) for device in devices]
     largest = sorted(range(len(devices)), key=lambda at: -rooms[at])
     trunk_bytes, room_bytes = sum(sizes.trunk) + sizes.head, 0
     for count in range(1, min(len(devices), len(sizes.trunk)) + 1):
@@ -150,6 +147,11 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
         )
     gpus = tuple(GpuShare(*one) for one in zip(some, parts, left, strict=True))
     return GpuShares(room_bytes, sum(left), gpus)
+
+
+def _free_bytes(device: Device) -> int:
+    with blame(device):
+        return device.free_bytes() - reserve_bytes(device)
 
 
 def _cut(layers: Sequence[int], rooms: Sequence[int]) -> list[range]:
@@ -526,7 +528,7 @@ def on_gpus(
         GpuError: None can be used, or they have too little memory.
     """
     while True:
-        shares = divide(devices, *needs)
+        shares = divide([max(devices, key=_free_bytes)] if model.shares_kv else devices, *needs)
         left = partial(on_gpus, model, pool, needs=needs._replace(kv_bytes=shares.kv_bytes))
         try:
             return GpuResidentExperts(model, pool, shares.gpus, left), shares.kv_bytes

@@ -24,7 +24,14 @@ from meshmoe.engine.backends.native.compressed import (
     read_streams,
     stream_count,
 )
-from meshmoe.engine.backends.native.families import FAMILIES, NativeFamily, activation_of, describe, value_of
+from meshmoe.engine.backends.native.families import (
+    FAMILIES,
+    NativeFamily,
+    activation_of,
+    describe,
+    expert_share,
+    value_of,
+)
 from meshmoe.engine.backends.native.gated import index_numbers, read_gated, read_groups, read_indexer
 from meshmoe.engine.backends.native.weights import (
     RopeTables,
@@ -58,6 +65,9 @@ EXPERTS_MAX = 1024
 NUMBERS = {torch.float32: Kind.F32, torch.float16: Kind.F16, torch.bfloat16: Kind.BF16}
 """Dtypes that hidden states, keys and values may have."""
 
+LAYER_INPUT_SHARE = 0.5**0.5
+"""Factor of both parts of a per-layer embedding: the row of the table, and the projected token embedding."""
+
 _LINE_BYTES = 64
 
 
@@ -73,6 +83,7 @@ class NativeModel:
         moe: For each layer the ordinal of its experts, -1 for a dense one.
         gpu_unsupported: What cards do not compute of it, in words; empty if they compute all.
         tied: Layers that need more of the one before them than what is between them: one node has to compute both.
+        shares_kv: Whether some layers read the KV cache of earlier ones, so that one GPU has to compute all layers.
         top_k: Experts a token is routed to, at most of all layers.
         hidden: Size of what is between two layers.
         between: Where the workspace has that.
@@ -128,10 +139,15 @@ class NativeModel:
         table.norm_eps = table.qk_norm_eps = part(norm, "variance_epsilon", "eps") or getattr(
             config, "rms_norm_eps", 1e-5
         )
+        added_norm = part(model.layers[0], "post_feedforward_layernorm")
+        table.out_norm_eps = part(added_norm, "variance_epsilon", "eps") or table.norm_eps
         table.clip_qkv = getattr(config, "clip_qkv", None) or 0.0
         # As the module multiplies: by a number of the dtype.
         scale = part(embedding, "scalar_embed_scale") or getattr(config, "embedding_multiplier", 1.0)
         table.embedding_scale = float(torch.tensor(scale).to(dtype))
+        if value_of(config, family.scaled_embedding):
+            table.embedding_scale = config.hidden_size**0.5
+        table.embedding_normed = hasattr(embedding, "embed_norm")
         table.logit_cap = getattr(config, "final_logit_softcapping", None) or 0.0
         table.soft_cap = getattr(config, "attn_logit_softcapping", None) or 0.0
         describe(family, config, table, dense=experts[0].kind == "slices")
@@ -172,6 +188,9 @@ class NativeModel:
             raise ValueError("config.json has a layer see what the one before picks, which picks none: indexer_types")
         # Peers are not told the tokens by which some of the first layers choose.
         self.tied |= set(range(1, max((at for at, layer in enumerate(self.layers) if by_token(layer)), default=0) + 1))
+        self.shares_kv = any(layer.kv_distance for layer in self.layers)
+        if self.shares_kv or self.layers[0].per_layer.up.outputs:
+            self.tied |= set(range(1, len(self.layers)))
         for layer in self.layers:  # the library believes it
             if layer.moe >= 0 and not 0 < layer.top_k <= (count := experts[layer.moe].n_experts):
                 raise ValueError(f"config.json routes a token to {layer.top_k} experts, and layers have {count}")
@@ -183,8 +202,10 @@ class NativeModel:
         before = weights.size_bytes
         table.embedding = weights.matrix(embedding)
         embedding_bytes = weights.size_bytes - before
+        lookup_bytes = self._read_layer_embedding(config, part(model, "embed_tokens_per_layer"))
         table.head = table.embedding if tied else weights.matrix(trunk.lm_head)
         table.head.factor /= getattr(config, "logits_scaling", 1.0)
+        table.head.factor *= value_of(config, family.logit_scale)
         weights.release()
         self.hidden, self.between = table.hidden * streams, "streams" if streams > 1 else "x"
         self.vocabulary, self.logits = table.embedding.outputs, table.head.outputs
@@ -195,7 +216,17 @@ class NativeModel:
             fixed_bytes=self.state_bytes,
             switch_tokens=self.positions.switch_tokens,
         )
-        self.token_trunk_bytes = weights.size_bytes - (0 if tied else embedding_bytes)
+        self.token_trunk_bytes = weights.size_bytes - lookup_bytes - (0 if tied else embedding_bytes)
+
+    def _read_layer_embedding(self, config: Any, module: Any) -> int:
+        """Pack the table of per-layer embeddings, if the model has one. Returns its size in bytes."""
+        if module is None:
+            return 0
+        table, before = self.table, self._weights.size_bytes
+        table.layer_embedding = self._weights.matrix(module)
+        table.layer_embedding_scale = module.scalar_embed_scale * LAYER_INPUT_SHARE
+        table.pad_token = config.pad_token_id or 0
+        return self._weights.size_bytes - before
 
     def _describe_attention(self, model: Any, *, whole: bool) -> None:
         """Describe what all layers with attention have in common."""
@@ -279,6 +310,8 @@ class LayerReader:
             if norm is not None and row.post_norm is None:  # OLMo's have no weights
                 row.post_norm = weights.keep(torch.ones(self._config.hidden_size))
             self._feed_forward(row, rest, moe.get(id(rest)), part(block, "shared_mlp"))
+        if hasattr(block, "per_layer_input_gate"):
+            self._per_layer_embedding(row, block)
         weights.release()
         return row
 
@@ -287,13 +320,32 @@ class LayerReader:
         before, mixed, added = "post_attention_layernorm", None, None
         if hasattr(block, "pre_feedforward_layernorm"):
             mixed, before, added = before, "pre_feedforward_layernorm", "post_feedforward_layernorm"
+        elif hasattr(block, "pre_mlp_layernorm"):
+            mixed, before, added = before, "pre_mlp_layernorm", "post_mlp_layernorm"
+        elif self._family.parallel:
+            before, row.parallel = "input_layernorm", True
         elif hasattr(block, "post_self_attn_layernorm"):
             mixed, added = "post_self_attn_layernorm", "post_mlp_layernorm"
         if mixed is not None and added is not None:
             row.mixer_out_norm, row.out_norm = (self._weights.norm(getattr(block, name)) for name in (mixed, added))
         row.scale = float(getattr(block, "layer_scalar", 1.0))
-        require(not getattr(block, "hidden_size_per_layer_input", 0), "embeddings for each layer")
         return part(block, before, "norm", "ffn_norm")
+
+    def _per_layer_embedding(self, row: LayerTable, block: Any) -> None:
+        """Describe the network that adds a layer's own embedding of the token (``source/blocks/embeddings.h``)."""
+        weights, model, config = self._weights, self._model, self._config
+        size, at = block.hidden_size_per_layer_input, block.layer_idx
+        require(size <= config.hidden_size, "per-layer embeddings that are wider than the model")
+        require(config.vocab_size_per_layer_input >= config.vocab_size, "tokens without per-layer embeddings")
+        projection, scale = model.per_layer_model_projection, model.per_layer_model_projection_scale
+        up = weights.matrix(projection, torch.arange(at * size, (at + 1) * size), times=scale)
+        if block is not model.layers[-1]:
+            weights.retain(projection)
+        gate, down = weights.matrix(block.per_layer_input_gate), weights.matrix(block.per_layer_projection)
+        row.per_layer = ExpertTable(gate, up, down)
+        row.per_layer_in_norm = weights.keep(model.per_layer_projection_norm.weight.data.float() * LAYER_INPUT_SHARE)
+        row.per_layer_out_norm = weights.norm(block.post_per_layer_input_norm)
+        row.per_layer_scale, row.scale = row.scale, 1.0
 
     def _attention(self, row: LayerTable, module: Any) -> None:
         weights, d = self._weights, module.head_dim
@@ -301,14 +353,17 @@ class LayerReader:
         row.mixer, row.head_dim, row.value_dim = Mixer.ATTENTION, d, getattr(module, "v_head_dim", d)
         row.rotary, row.rotary_dim = self._positions.of(module)
         require(row.rotary_dim <= d, f"rotations of {row.rotary_dim} numbers in heads of {d}")
-        require(not getattr(module, "is_kv_shared_layer", False), "layers that share others' keys and values")
         output = part(module, "o_proj", "out_proj")
         joint = getattr(module, "qkv_proj", None)
         row.heads = output.in_features // row.value_dim
-        row.kv_heads = (joint.out_features // d - row.heads) // 2 if joint else module.k_proj.out_features // d
+        source = self._kv_source(module)
+        row.kv_heads = (joint.out_features // d - row.heads) // 2 if joint else source.k_proj.out_features // d
         row.window = getattr(module, "sliding_window", value_of(self._config, self._family.window)) or 0
-        if self._family.near_rotated and not module.is_sliding:
-            row.window = row.rotary_dim = 0
+        if self._family.near_rotated and not getattr(module, "is_sliding", row.window):
+            row.window = 0
+            row.rotary_dim *= getattr(module, "force_rope", False)
+        if self._family.rope_by_layer and not value_of(self._config, self._family.rope_by_layer)[module.layer_idx]:
+            row.rotary_dim = 0
         if hasattr(module, "use_rope"):
             self._near_and_far(row, module)
         row.o = weights.matrix(output, times=self._added)
@@ -323,16 +378,28 @@ class LayerReader:
             row.q, row.gate = (weights.matrix(module.q_proj, rows.reshape(-1)) for rows in (queries, gates))
         else:
             row.q = weights.matrix(module.q_proj, self._halves(row.heads, d, row.rotary_dim))
-            row.gate = weights.matrix(part(module, "g_proj"))
+            row.gate = weights.matrix(part(module, "g_proj", "gate_proj"))
+        row.softplus_gate = self._family.softplus_gate
+        row.q_norm, row.k_norm = (weights.norm(part(module, *names)) for names in (_QUERY_NORMS, _KEY_NORMS))
+        if source is not module:
+            row.kv_distance = module.layer_idx - source.layer_idx
+            return
         row.k = weights.matrix(module.k_proj, self._halves(row.kv_heads, d, row.rotary_dim))
         row.v = row.k if module.v_proj is None else weights.matrix(module.v_proj, times=getattr(module, "v_scale", 1.0))
         row.values_normed = hasattr(module, "v_norm")
-        row.q_norm, row.k_norm = (weights.norm(part(module, *names)) for names in (_QUERY_NORMS, _KEY_NORMS))
         if hasattr(module, "qk_norm"):
-            row.q_norm = row.k_norm = weights.keep(torch.ones(d))
+            row.q_norm = weights.keep(torch.full([d], getattr(module, "qk_scale_factor", 1.0), dtype=torch.float32))
+            row.k_norm = weights.keep(torch.ones(d))
         row.sinks = weights.numbers(module, "sinks")
         if (indexer := getattr(module, "indexer", None)) is not None:
             (read_groups if hasattr(indexer, "local_blocks") else read_indexer)(row, weights, indexer)
+
+    def _kv_source(self, module: Any) -> Any:
+        """Return the attention module whose keys and values a layer reads. Usually that is its own."""
+        if not getattr(module, "is_kv_shared_layer", False):
+            return module
+        modules = (block.self_attn for block in self._model.layers)
+        return next(one for one in modules if one.store_full_length_kv and one.layer_type == module.layer_type)
 
     def _near_and_far(self, row: LayerTable, module: Any) -> None:
         """Layers that know positions, in Llama 4 those of a chunk that they see; and those that see all, and none."""
@@ -489,7 +556,6 @@ class LayerReader:
     def _beside(self, row: LayerTable, block: Any, experts: ExpertsModule) -> None:
         """Gemma's dense block and experts, which read the same states, each through norms of its own."""
         weights, router = self._weights, block.router
-        require(not block.hidden_size_per_layer_input, "embeddings for each layer")
         row.mixer_out_norm = weights.norm(block.post_attention_layernorm)
         row.dense_norm, row.dense_out_norm = map(
             weights.norm, (block.pre_feedforward_layernorm, block.post_feedforward_layernorm_1)
@@ -504,14 +570,14 @@ class LayerReader:
         row.expert_scale = weights.numbers(router, "per_expert_scale")
         row.dense = self._dense(block.mlp)
 
-    def _dense(self, module: Any) -> ExpertTable:
+    def _dense(self, module: Any, times: float = 1.0) -> ExpertTable:
         weights, both = self._weights, part(module, "input_linear", "gate_up_proj")
         if both is None:
             gate, up = (weights.matrix(part(module, *names)) for names in (("gate_proj", "w1"), ("up_proj", "w3")))
         else:
             gate, up = (weights.matrix(both, rows) for rows in torch.arange(both.out_features).chunk(2))
         down = part(module, "down_proj", "w2", "output_linear")
-        return ExpertTable(gate, up, weights.matrix(down, times=self._added))
+        return ExpertTable(gate, up, weights.matrix(down, times=self._added * times))
 
     def _feed_forward(self, row: LayerTable, module: Any, experts: ExpertsModule | None, beside: Any) -> None:
         weights, dense = self._weights, module
@@ -521,7 +587,8 @@ class LayerReader:
             router = part(module, "router", "gate")
             row.moe, row.expert_count, row.top_k = experts.layer, experts.n_experts, router.top_k
             require(self._family.router != Router.SIGMOID_OF_INPUT or row.top_k == 1, "inputs of several weights")
-            row.router = weights.matrix(part(router, "wg") or router, exact=True)
+            require(not getattr(router, "router_logit_softcapping", 0), "a router with soft-capped scores")
+            row.router = weights.matrix(part(router, "wg", "gate") or router, exact=True)
             if latent := getattr(self._config, "moe_latent_size", None):
                 require(latent <= self._config.hidden_size, "experts that are wider than the model")
                 row.experts_in, row.experts_out = map(weights.matrix, (module.fc1_latent_proj, module.fc2_latent_proj))
@@ -533,5 +600,5 @@ class LayerReader:
             row.dense_mix = weights.matrix(mix, exact=True)
             dense = part(module, "shared_expert", "shared_experts", "shared_mlp") or beside
         if dense is not None:
-            row.dense = self._dense(dense)
+            row.dense = self._dense(dense, 1.0 if experts is None else expert_share(self._config))
             row.dense.up.limit = getattr(dense, "limit", 0.0)

@@ -35,7 +35,7 @@ def require(condition: bool, otherwise: str) -> None:
 def cache_bytes(layer: LayerTable, kv_dtype: Kind) -> int:
     """Bytes that a block of keys and values has for a layer. Raises `ValueError` where they cannot be of that kind."""
     latent, d = layer.mixer == Mixer.LATENT, layer.head_dim
-    if not latent and layer.mixer != Mixer.ATTENTION:
+    if layer.kv_distance or (not latent and layer.mixer != Mixer.ATTENTION):
         return 0
     numbers = int(BLOCK_TOKENS * (d + layer.decay.outputs if latent else layer.kv_heads * (d + layer.value_dim)))
     if kv_dtype != Kind.Q8_0:
@@ -138,6 +138,10 @@ class TrunkWeights:
         self._kept.append(copy)
         return int(copy.data_ptr())
 
+    def retain(self, module: Any) -> None:
+        """Keep a module's weight through the next `release`, because later layers pack other rows of it."""
+        self._used.pop(id(module), None)
+
     def release(self) -> None:
         """Give back the memory of the modules that have been packed."""
         for module in self._used.values():
@@ -199,6 +203,9 @@ _HALVES = (
     "Llama4TextRotaryEmbedding",
 )
 """These modules tell one half, which holds for both."""
+
+_NEIGHBOURS = ("Cohere2MoeRotaryEmbedding",)
+"""These modules return each number twice in a row."""
 
 
 class RopeTables:
@@ -337,6 +344,8 @@ class RopeTables:
         if isinstance(found, Tensor):  # complex numbers, for neighbours
             found = found.real, found.imag
         cos, sin = (part[0, :ROTATED].float() for part in found)
-        if type(self._module).__name__ in _HALVES:
+        if type(self._module).__name__ in _NEIGHBOURS:
+            cos, sin = cos[:, ::2], sin[:, ::2]
+        if type(self._module).__name__ in (*_HALVES, *_NEIGHBOURS):
             cos, sin = torch.cat([cos, cos], -1), torch.cat([sin, sin], -1)
         return cos.contiguous(), sin.contiguous()

@@ -482,7 +482,7 @@ static void rope_and_store_kv(void *what, int begin, int end) {
             memmove(s->b->q + (int64_t)r * q_size, q,
                     4 * (size_t)q_size); /* attend_tile() reads rows without padding */
         }
-        for (int h = 0; h < l->kv_heads; h++) {
+        for (int h = 0; h < l->kv_heads && !l->kv_distance; h++) {
             uint8_t *keys = page + page_offset(m, l, 0, h);
             uint8_t *values = page + page_offset(m, l, 1, h);
             norm_and_rope_head(m, l->k_norm, k + h * d, cos, sin, d, l->rotary_dim);
@@ -498,7 +498,7 @@ static void rope_and_store_kv(void *what, int begin, int end) {
         }
     }
 }
-/* attn_out *= sigmoid(gates). A head has one gate, or one for each of its values. */
+/* attn_out *= sigmoid(gates), or softplus(gates). A head has one gate, or one for each of its values. */
 static void gate_attention(void *what, int begin, int end) {
     const LayerContext *s = what;
     const int n = s->l->heads * s->l->value_dim;
@@ -506,7 +506,8 @@ static void gate_attention(void *what, int begin, int end) {
     const int each = n / gates;
     for (int r = begin; r < end; r++) {
         for (int i = 0; i < n; i++) {
-            s->b->attn_out[(int64_t)r * n + i] *= sigmoid_of(s->b->gates[r * padded(gates) + i / each]);
+            const float gate = s->b->gates[r * padded(gates) + i / each];
+            s->b->attn_out[(int64_t)r * n + i] *= s->l->softplus_gate ? softplus_of(gate) : sigmoid_of(gate);
         }
     }
 }

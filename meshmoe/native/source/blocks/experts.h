@@ -2,6 +2,7 @@
  * their sum. */
 #pragma once
 #include "attention/context.h"
+#include "blocks/embeddings.h"
 #include "blocks/router.h"
 #include "blocks/hyper_connections.h"
 
@@ -30,7 +31,7 @@ static void norm_rows(const Model *m, Workspace *b, const float *weight, const f
 /* Normalise what a layer adds to a row, in families that do so. */
 static void norm_output(const Model *m, const float *weight, float *x) {
     if (weight) {
-        norm(m->norm_kind, F32, weight, 0, m->norm_eps, x, x, m->hidden);
+        norm(m->norm_kind, F32, weight, 0, m->out_norm_eps, x, x, m->hidden);
     }
 }
 
@@ -98,7 +99,7 @@ static void route(LayerContext *s) {
         norm_rows(m, b, l->router_norm, 0, F32);
         linear(b, &l->router, b->normed, padded(m->hidden), b->count, b->scores, padded(l->expert_count));
     }
-    if (l->post_norm || m->norm_kind == NO_NORM) {
+    if (!l->parallel && (l->post_norm || m->norm_kind == NO_NORM)) {
         norm_rows(m, b, l->post_norm, l->post_norm_bias, m->dtype);
     }
     if (l->moe < 0) {
@@ -372,5 +373,8 @@ int meshmoe_join(const Model *m, Workspace *b, int at) {
         linear_padded(b, &l->experts_out, b->spare, b->outputs);
     }
     parallel_for(b->threads, join_rows, &s, b->count);
+    if (l->per_layer.up.outputs) {
+        per_layer_forward(&s);
+    }
     return 1;
 }

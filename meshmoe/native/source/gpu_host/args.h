@@ -99,6 +99,8 @@ typedef struct {
     int32_t kind;
     int32_t dtype;
     float eps;
+    float sum_eps; /* epsilon of `sum_norm`, and of the norms in a GpuJoin */
+    int32_t room;
 } GpuNorm;
 
 /* Rows with a matrix. */
@@ -233,6 +235,8 @@ typedef struct {
     int32_t chunks;
     int32_t value_stride; /* numbers between the values of two positions */
     int32_t gate_each;    /* values of a head that have a gate together */
+    int32_t softplus_gate;
+    int32_t shares_kv; /* whether an earlier layer has stored the keys and values */
     int32_t tempered;
     int32_t picked_every;
     int32_t

@@ -34,6 +34,7 @@ static void reserve_gpu(Gpu *c, int rows) {
         }
         update_max(&experts, l->expert_count);
         update_max(&width, padded(l->dense.up.outputs));
+        update_max(&width, padded(l->per_layer.up.outputs));
         update_max(&width, picks * padded(c->forms[i].up.outputs));
         own |= reads_own(m, l);
         update_max(&moe, l->moe + 1);
@@ -291,25 +292,6 @@ static int64_t picks_between(const Model *m, Workspace *b, int at) {
                : 0;
 }
 
-typedef struct {
-    const Model *m;
-    Workspace *b;
-} Embedding;
-static void embed_some(void *what, int begin, int end) {
-    const Embedding *e = what;
-    const Model *m = e->m;
-    for (int r = begin; r < end; r++) {
-        float *x = e->b->x + r * padded(m->hidden);
-        if (e->b->rows[r].token < 0) {
-            continue;
-        }
-        unpack_row(&m->embedding, e->b->rows[r].token, x);
-        for (int i = 0; i < m->hidden; i++) {
-            x[i] = rounded(m->dtype, x[i] * m->embedding_scale);
-        }
-    }
-}
-
 /* As meshmoe_run, on the card. */
 int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     enum { NO_MEMORY = -1000000 };
@@ -326,10 +308,15 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     const int64_t logit_bytes = 4 * count * padded(m->head.outputs);
     TRY(c->driver.enter(c->driver.context));
     if (begin == 0) {
-        parallel_for(b->threads, embed_some, &(Embedding){m, b}, rows);
+        parallel_for(b->threads, embed_rows, &(LayerContext){m, 0, b, 0, 0}, rows);
     }
     reserve_gpu(c, rows);
     const int32_t *wanted = send_rows(c, b);
+    if (m->layer_embedding.outputs) {
+        const int64_t bytes = 4 * layer_inputs_at(m, rows, m->layer_count);
+        room_for_use(c, LAYER_INPUTS, bytes);
+        SEND(LAYER_INPUTS, b->layer_inputs, bytes);
+    }
     uint8_t *back = pinned(c, STAGED_BACK, 2 * x_bytes + moe_bytes + logit_bytes + 8 * picks);
     uint8_t *x_back = back;
     uint8_t *chosen_back = x_back + x_bytes;

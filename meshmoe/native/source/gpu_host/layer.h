@@ -80,6 +80,12 @@ static void router_gpu(Gpu *c, int at, int rows) {
         s.norm.sum = AT(float, SUM);
         s.norm.sum_norm = t->mixer_out_norm;
     }
+    if (t->parallel) { /* the sum only goes to RESIDUAL: the experts read the layer's input */
+        GpuNorm add = s.norm;
+        add.normed = 0;
+        launch_norm(c, &add, rows);
+        s.norm.sum = s.norm.kept = 0;
+    }
     if (!s.norm.weight) {
         s.norm.normed = 0;
     }
@@ -241,6 +247,30 @@ static void feed_dense_gpu(Gpu *c, const Layer *t, int rows) {
     }
     multiply_gpu(c, all.of + DOWN, 1, rows);
 }
+static void launch_join(Gpu *c, const GpuJoin *join, int rows) {
+    launch_kernel(c, JOIN, rows, 1, 1, row_threads(c->model->hidden, rows),
+                  4 * (join->experts_norm ? 3 : 2) * join->to.stride, join);
+}
+/* Compute what a layer's own embeddings add to IN_X, before its norm, into DENSE: see blocks/embeddings.h. */
+static void per_layer_gpu(Gpu *c, int at, int rows) {
+    const Model *m = c->model;
+    const Layer *t = c->layers + at;
+    const Expert *e = &t->per_layer;
+    const GpuProducts all = products_of(c, e, (Given){IN_X, Q8, m->hidden}, DENSE);
+    const GpuProduct inputs[] = {product_gpu(&e->up, AT(float, LAYER_INPUTS), padded(m->hidden), 0, AT(float, SUM)),
+                                 product_gpu(&e->gate, AT(float, IN_X), padded(m->hidden), 0, all.of[GATE].y)};
+    const GpuNorm add = {.x = AT(float, LAYER_INPUTS) + layer_inputs_at(m, rows, at),
+                         .sum = AT(float, SUM),
+                         .sum_norm = t->per_layer_in_norm,
+                         .kept = all.of[UP].y,
+                         .stride = padded(e->up.outputs),
+                         .n = e->up.outputs,
+                         .sum_eps = m->out_norm_eps};
+    multiply_gpu(c, inputs, 2, rows);
+    launch_norm(c, &add, rows);
+    activate_gpu(c, &all, rows);
+    multiply_gpu(c, all.of + DOWN, 1, rows);
+}
 /* End a layer; the next one's first norm comes with it. */
 static void join_gpu(Gpu *c, int at, int next, int rows) {
     const Model *m = c->model;
@@ -271,6 +301,17 @@ static void join_gpu(Gpu *c, int at, int next, int rows) {
     if (!n || n->mixer == NO_MIXER) {
         join.to.normed = 0;
     }
-    launch_kernel(c, JOIN, rows, 1, 1, row_threads(m->hidden, rows), 4 * (join.experts_norm ? 3 : 2) * join.to.stride,
-                  &join);
+    if (t->per_layer.up.outputs) {
+        const GpuJoin last = {.to = join.to,
+                              .residual = AT(float, IN_X),
+                              .dense = AT(float, DENSE),
+                              .out_norm = t->per_layer_out_norm,
+                              .dtype = m->dtype,
+                              .scale = t->per_layer_scale};
+        join.to.normed = 0;
+        launch_join(c, &join, rows);
+        per_layer_gpu(c, at, rows);
+        join = last;
+    }
+    launch_join(c, &join, rows);
 }

@@ -122,6 +122,7 @@ enum {
     Q8_GIVEN,
     NARROW,
     ADDED,
+    LAYER_INPUTS,
     EXCHANGE,
     PACKED_INNER,
     QUERIES,
@@ -413,6 +414,8 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         VECTOR(experts_out_norm, m->hidden);
         VECTOR(out_norm, m->hidden);
         VECTOR(expert_scale, l->expert_count);
+        VECTOR(per_layer_in_norm, l->per_layer.up.outputs);
+        VECTOR(per_layer_out_norm, m->hidden);
 #define MATRIX(name) t->name = keep_matrix(c, &l->name)
         MATRIX(q);
         MATRIX(k);
@@ -423,6 +426,9 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         MATRIX(dense.up);
         MATRIX(dense.down);
         MATRIX(dense_mix);
+        MATRIX(per_layer.gate);
+        MATRIX(per_layer.up);
+        MATRIX(per_layer.down);
         MATRIX(experts_in);
         MATRIX(experts_out);
         MATRIX(gate);

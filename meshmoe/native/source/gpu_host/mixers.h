@@ -139,7 +139,7 @@ static GpuAttention attention_of(Gpu *c, const Layer *t) {
                           .k_stride = padded(t->k.outputs),
                           .v_stride = padded(t->v.outputs),
                           .gates_stride = padded(t->gate.outputs),
-                          .cache_at = t->cache_at,
+                          .cache_at = (t - t->kv_distance)->cache_at,
                           .heads = t->heads,
                           .kv_heads = t->kv_heads,
                           .head_dim = t->head_dim,
@@ -154,6 +154,8 @@ static GpuAttention attention_of(Gpu *c, const Layer *t) {
                           .clip = m->clip_qkv,
                           .soft_cap = m->soft_cap,
                           .value_stride = t->mixer == LATENT ? t->head_dim : t->value_dim,
+                          .softplus_gate = t->softplus_gate,
+                          .shares_kv = t->kv_distance != 0,
                           .tempered = t->tempered,
                           .gate_each = t->gate.outputs ? t->heads * t->value_dim / t->gate.outputs : 1};
 }
@@ -242,7 +244,7 @@ static int attend_decode_gpu(Gpu *c, const Workspace *b, GpuAttention *a) {
         return 0;
     }
     room_of_zeros(c, EXCHANGE, exchange_bytes);
-    if (has_runs(b)) { /* rows see each other's keys and values */
+    if (has_runs(b) || a->shares_kv) { /* the keys and values come from other rows, or from another layer */
         place_heads_gpu(c, a, rows);
     }
     a->parts = AT(float, EXCHANGE);

@@ -225,7 +225,8 @@ static GpuNorm norm_of(Gpu *c, const float *weight, const float *bias, int dtype
                      .n = m->hidden,
                      .kind = m->norm_kind,
                      .dtype = dtype,
-                     .eps = m->norm_eps};
+                     .eps = m->norm_eps,
+                     .sum_eps = m->out_norm_eps};
 }
 /* Rows of another width, normalised in place. */
 static void norm_gpu(Gpu *c, float *x, int64_t stride, int n, const float *weight, int rows) {

@@ -1,0 +1,135 @@
+"""Published variants of several families on the native backend, with every norm, bias and scale drawn at random.
+
+The tiny models of the other tests have norms of ones, with which two norms that are mixed up give the same result.
+"""
+
+from __future__ import annotations
+
+import shutil
+from types import SimpleNamespace
+
+import pytest
+import torch
+import trio
+from safetensors.torch import load_file, save_file
+from transformers import AutoConfig, AutoModelForImageTextToText
+
+from meshmoe.engine.backends.native.backend import ResidentExperts
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.engine.engine import open_engine
+from meshmoe.engine.loaded_model import ARITHMETIC, load_model
+from meshmoe.lab.bench.gpu import equal_shares, fill
+from meshmoe.lab.emulation.gpu import EmulatedGpu
+from meshmoe.lab.models import tiny
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.node.cluster.compatibility import arithmetic_of
+from tests.engine.support import complete, pool_of
+from tests.engine.test_dense import TOKENS, greedy
+from tests.engine.test_gpu_kernels import outputs
+from tests.families import sample_ids, stock_model
+
+PROMPT = tuple(sample_ids(1, 40)[0].tolist())
+
+VARIANTS = {
+    "qwen3_vl": ("qwen3_vl_text", {}),
+    "gemma4-e2b": ("gemma4_text-e2b", {"num_key_value_heads": 1, "global_head_dim": 32}),
+    "muse_glimmer": ("muse_glimmer_text", {}),
+    "laguna": ("laguna", {}),
+    "laguna-gate-per-value": ("laguna", {"gating": "per-element"}),
+    "cohere2_moe": ("cohere2_moe", {}),
+    "cohere2_moe-softmax-average": ("cohere2_moe-shared", {}),
+    "cohere2_moe-sigmoid-sum": (
+        "cohere2_moe-shared",
+        {"expert_selection_fn": "sigmoid", "shared_expert_combination_strategy": "sum"},
+    ),
+    "afmoe": ("afmoe", {}),
+    "hy_v3": ("hy_v3", {}),
+}
+
+
+def make(directory, family, changes):
+    """Write a tiny model with some settings changed, and with noise on all of its vectors."""
+    stock = AutoConfig.for_model
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            tiny, "AutoConfig", SimpleNamespace(for_model=lambda kind, **settings: stock(kind, **settings | changes))
+        )
+        tiny.make_tiny_checkpoint(family, directory, seed=7)
+    tensors, generator = load_file(directory / "model.safetensors"), torch.Generator().manual_seed(1)
+    for name, tensor in sorted(tensors.items()):
+        if tensor.dim() == 1:
+            tensors[name] = tensor + 0.2 * torch.randn(tensor.shape, generator=generator)
+    save_file(tensors, directory / "model.safetensors", {"format": "pt"})
+    return Checkpoint.open(directory)
+
+
+def generated(checkpoint, decode):
+    model = load_model(checkpoint, torch.float32, decode)
+
+    async def main():
+        async with open_engine(model, pool_of(checkpoint, model, model.experts)) as engine:
+            return await complete(engine, PROMPT, max_tokens=TOKENS, ignore_eos=True, logprobs=0)
+
+    return trio.run(main)
+
+
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_tokens_are_those_of_transformers(variant, tmp_path):
+    found = generated(make(tmp_path, *VARIANTS[variant]), "lean")
+    ids, logprobs = greedy(stock_model(tmp_path), PROMPT)
+    assert tuple(found.ids) == ids
+    assert found.logprobs == pytest.approx(logprobs, abs=5e-5)
+
+
+@pytest.mark.parametrize("decode", ["lean", "generic"])
+def test_muse_glimmer_scales_and_caps_its_logits(decode, tmp_path):
+    """transformers does that in the class for images and text, which meshmoe does not use."""
+    vision = {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32}
+    text = tiny.tiny_config("muse_glimmer_text").to_dict()
+    sizes = {"out_hidden_size": 128, "projector_hidden_size": 32}
+    config = AutoConfig.for_model("muse_glimmer", text_config=text, vision_config=vision, **sizes)
+    whole = AutoModelForImageTextToText.from_config(config, dtype=torch.float32).eval()
+    tiny.randomize(whole, 2)
+    whole.save_pretrained(tmp_path)
+    tiny.byte_tokenizer().save_pretrained(tmp_path)
+    found = generated(Checkpoint.open(tmp_path), decode)
+    ids, logprobs = greedy(whole, PROMPT)
+    assert tuple(found.ids) == ids
+    assert found.logprobs == pytest.approx(logprobs, abs=2e-5)
+
+
+def test_a_soft_capped_router_stays_on_the_transformers_backend(tmp_path):
+    checkpoint = make(tmp_path, "laguna", {"moe_router_logit_softcapping": 1.0})
+    assert load_model(checkpoint, torch.float32).native is None
+
+
+@pytest.mark.parametrize(
+    ("family", "decode", "revision"),
+    [
+        ("gemma4_text-dense", "auto", ""),
+        ("gemma4_text-e2b", "auto", ".1"),
+        ("hy_v3", "auto", ".1"),
+        ("hy_v3", "generic", ""),
+    ],
+)
+def test_nodes_announce_another_arithmetic_only_where_the_bits_differ(family, decode, revision, tmp_path):
+    model = load_model(Checkpoint.open(tiny.make_tiny_checkpoint(family, tmp_path)), torch.float32, decode)
+    announced = arithmetic_of(SimpleNamespace(weights="published"), model)
+    assert announced == f"published weights in float32 (arithmetic {ARITHMETIC}{revision})"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")
+@pytest.mark.parametrize(("dtype", "weights"), [(torch.float32, "published"), (torch.bfloat16, "4bit")])
+@pytest.mark.parametrize("variant", VARIANTS)
+def test_a_gpu_has_the_bits_of_the_cpu(variant, dtype, weights, tmp_path):
+    checkpoint = make(tmp_path, *VARIANTS[variant])
+    model = load_model(checkpoint, dtype, "lean", weights=weights)
+    pool, passes = pool_of(checkpoint, model, model.experts), [[1], [3, 1], [40], [1], [1], [1], [1, 1]]
+    residents = GpuResidentExperts(model.native, pool, equal_shares(model.native, 1 << 30, EmulatedGpu()))
+    while fill(residents):
+        pass
+    assert len(residents.placed) == len(model.experts)
+    expected = outputs(ResidentExperts(model.native, pool), passes)
+    for counts, ours, theirs in zip(passes, outputs(residents, passes), expected, strict=True):
+        assert torch.equal(ours, theirs), counts
