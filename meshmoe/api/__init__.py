@@ -1,1 +1,1 @@
-"""The local socket: HTTP in OpenAI's shape for the applications of this box. Importing it imports nothing."""
+"""The HTTP API: OpenAI-, Anthropic- and Ollama-compatible routes. Importing this package imports nothing else."""

@@ -1,4 +1,4 @@
-"""Errors as clients expect them: one JSON object in their API's shape, the right status, and how long to wait."""
+"""Error responses: a JSON object in the format of the client's API, the HTTP status, and how long to wait."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from starlette.responses import Response
 from meshmoe.core.errors import MeshmoeError, RequestError
 
 RETRY_AFTER_S = {429: 1, 503: 5}
-"""What a refused client is told to wait: a place frees up in about a second, a lacking node joins in several."""
+"""The Retry-After header by status. A queue slot frees up in about a second, and a missing node joins in several."""
 
 
 class ErrorBody(msgspec.Struct, frozen=True):
-    """The inner object of OpenAI's error shape."""
+    """The inner object of OpenAI's error format."""
 
     message: str
     type: str
@@ -23,17 +23,17 @@ class ErrorBody(msgspec.Struct, frozen=True):
 
 
 class ErrorAnswer(msgspec.Struct, frozen=True):
-    """OpenAI's error shape; ``status`` is the HTTP status and does not travel in the body."""
+    """An error in OpenAI's format."""
 
     error: ErrorBody
 
 
 class ClientGoneError(Exception):
-    """The client went away, so nobody is left to be answered."""
+    """The client has disconnected, so no response can be sent."""
 
 
 class JsonResponse(Response):
-    """A response whose body is encoded by msgspec, which knows our structs and leaves UNSET fields out."""
+    """A response encoded by msgspec, which handles structs and omits UNSET fields."""
 
     media_type = "application/json"
 
@@ -43,26 +43,26 @@ class JsonResponse(Response):
 
 
 def error_status(error: BaseException) -> int:
-    """HTTP status of ``error``; anything that is not meant for people is 500."""
+    """Return the HTTP status of ``error``. Unexpected errors are 500."""
     return error.http_status if isinstance(error, MeshmoeError) else 500
 
 
 def error_answer(error: BaseException) -> ErrorAnswer:
-    """Describe ``error`` to a client; the inside of an unexpected one stays in the log."""
+    """Describe ``error`` to a client. The details of an unexpected error go only to the log."""
     if not isinstance(error, MeshmoeError):
         name = type(error).__name__
-        return ErrorAnswer(ErrorBody(f"internal error ({name}): the node's log says more", "server_error"))
+        return ErrorAnswer(ErrorBody(f"internal error ({name}): see the node's log for details", "server_error"))
     param, code = (error.param, error.code) if isinstance(error, RequestError) else (None, None)
     return ErrorAnswer(ErrorBody(str(error), error.kind, param, code))
 
 
 def wrong(field: str, why: str, code: str = "invalid_value") -> RequestError:
-    """What is wrong with a field of a request, which the error names to people and programs."""
+    """Build the error for an invalid request field. The field is named in the message and in ``param``."""
     return RequestError(f"{field}: {why}", param=field, code=code)
 
 
 def unsupported(field: str, why: str) -> RequestError:
-    """Likewise where a field asks for what is not to be had here."""
+    """Build the error for a request field that asks for something unsupported."""
     return wrong(field, why, "unsupported_parameter")
 
 
@@ -78,13 +78,13 @@ _ANTHROPIC_TYPES = {
 
 
 THREAD_UNSUPPORTED = "thread_unsupported_request"
-"""By this code Anthropic's clients see that they have to send whole conversations."""
+"""This code makes Anthropic's clients fall back to sending the whole conversation."""
 
 
 def anthropic_error(error: BaseException) -> dict[str, Any]:
     """Describe ``error`` as Anthropic's API does."""
     told = error_answer(error).error
-    # By these words agents see that they have to shorten the conversation.
+    # Agents look for these words to decide that they must shorten the conversation.
     message = f"prompt is too long: {told.message}" if told.code == "context_length_exceeded" else told.message
     kind = _ANTHROPIC_TYPES.get(error_status(error), "invalid_request_error")
     details = {"details": {"error_code": told.code}} if told.code == THREAD_UNSUPPORTED else {}
@@ -92,7 +92,7 @@ def anthropic_error(error: BaseException) -> dict[str, Any]:
 
 
 def _shaped(error: BaseException, path: str) -> Any:
-    """``error`` as clients of a path expect it."""
+    """Format ``error`` for the API that ``path`` belongs to."""
     if path.startswith("/v1/messages"):
         return anthropic_error(error)
     return {"error": error_answer(error).error.message} if path.startswith("/api/") else error_answer(error)

@@ -1,12 +1,12 @@
-"""A small typed client for programs of this box: ``meshmoe.connect()`` and ``meshmoe.connect_async()``.
+"""A small typed Python client for a node: ``meshmoe.connect()`` and ``meshmoe.connect_async()``.
 
     with meshmoe.connect() as mesh:
         print(mesh.complete("telescope: an", max_tokens=32).text)
         for piece in mesh.stream_chat("What is a mesh?"):
             print(piece, end="", flush=True)
 
-The asynchronous one has the same methods, to be awaited, under trio as well as under asyncio. Whoever has ``openai``
-already needs neither: the node speaks its API.
+The asynchronous client has the same methods as coroutines, and works under trio and asyncio. If you already use the
+``openai`` package you need neither client, because the node serves the OpenAI API.
 """
 
 from meshmoe.client.answer import Answer, Message, Options

@@ -1,4 +1,4 @@
-"""What is asked, of whom, and what comes back: the same for both clients."""
+"""Requests, answers and endpoints, shared by the synchronous and the asynchronous client."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from meshmoe.node.status import NodeStatus
 
 STATUS = msgspec.json.Decoder(NodeStatus)
 msgspec.json.Decoder(GenerationReport)
-"""Made here, not when first used: msgspec crashes where two threads meet a type at the same time."""
+"""The decoders are created at import, because msgspec crashes if two threads first use a type at the same time."""
 
 COMPLETIONS = "/v1/completions"
 CHAT = "/v1/chat/completions"
 
 CONNECT_S_MAX = 5.0
 SILENCE_S_MAX = 600.0
-"""Between two pieces of an answer; the node itself ends what takes too long."""
+"""The read timeout between two chunks of an answer. The node itself ends requests that take too long."""
 
 NO_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-"""For clients of a Unix socket: httpx would read all certificates of this box for each, 50 ms of computing."""
+"""An empty TLS context for Unix sockets. httpx would otherwise load all CA certificates, which takes 50 ms."""
 
 
 class Message(TypedDict):
@@ -41,10 +41,10 @@ class Message(TypedDict):
 
 
 class Options(TypedDict, total=False):
-    """How a text is written; docs/api.md has the meaning and the default of each.
+    """Generation options. docs/api.md gives the meaning and the default of each.
 
-    ``schema`` is a JSON schema, or a msgspec Struct, dataclass or TypedDict from which one is made: the text is then
-    a document that it allows.
+    ``schema`` is a JSON schema, or a msgspec Struct, dataclass or TypedDict to derive one from. The output is then a
+    JSON document that matches it.
     """
 
     max_tokens: int
@@ -67,15 +67,15 @@ class Options(TypedDict, total=False):
 
 @dataclass
 class Answer:
-    """A text, complete or in the making.
+    """The result of a request, complete or still being generated.
 
     Attributes:
-        text: What was written.
-        reasoning: What a chat model thought before, if it tells.
-        token_ids: Its tokens.
-        finish_reason: ``stop`` or ``length``; None until it has ended.
-        report: What the mesh did for it; None until it has ended.
-        model: Who wrote it.
+        text: The generated text.
+        reasoning: The reasoning of a chat model, if it emitted any.
+        token_ids: The generated tokens.
+        finish_reason: ``stop`` or ``length``. None until generation has ended.
+        report: Timings and mesh statistics of the request. None until generation has ended.
+        model: The name of the model.
     """
 
     text: str = ""
@@ -86,7 +86,7 @@ class Answer:
     model: str = ""
 
     def add(self, event: dict[str, Any]) -> str:
-        """Take in a chunk of either endpoint; returns the text that it brings."""
+        """Add a stream chunk from either endpoint, and return its text."""
         self.model = event["model"]
         if "meshmoe" in event:
             self.report = msgspec.convert(event["meshmoe"], GenerationReport)
@@ -101,17 +101,17 @@ class Answer:
         return brought
 
     def require_whole(self) -> None:
-        """Check that the stream came to its end.
+        """Check that the stream reached its end.
 
         Raises:
-            NoNodeError: It broke off.
+            NoNodeError: The stream ended early.
         """
         if self.report is None:
-            raise NoNodeError("the node broke its answer off")
+            raise NoNodeError("the node ended the stream before the answer was complete")
 
 
 def body_of(path: str, asked: str | Sequence[Message], options: Options) -> dict[str, Any]:
-    """The request's body; every request is streamed, so that going away is noticed."""
+    """Build a request body. Every request is streamed, so that the node notices when the client disconnects."""
     body: dict[str, Any] = {name: value for name, value in options.items() if name != "schema"}
     body |= {"stream": True, "meshmoe": {"token_ids": True}}
     if path == CHAT:
@@ -126,10 +126,10 @@ def body_of(path: str, asked: str | Sequence[Message], options: Options) -> dict
 
 
 def status_of(response: httpx.Response) -> NodeStatus:
-    """The status in a response.
+    """Decode the node status in a response.
 
     Raises:
-        MeshmoeError: It tells of an error.
+        MeshmoeError: The response is an error.
     """
     if response.status_code >= 400:
         raise_for(response.status_code, response.content)
@@ -137,10 +137,10 @@ def status_of(response: httpx.Response) -> NodeStatus:
 
 
 def event_of(line: str) -> dict[str, Any] | None:
-    """The chunk in a line of the stream; None for other lines.
+    """Decode the chunk in one line of a stream. Returns None for other lines.
 
     Raises:
-        MeshmoeError: The line tells of an error.
+        MeshmoeError: The line is an error.
     """
     if not line.startswith("data: ") or line == "data: [DONE]":
         return None
@@ -150,12 +150,12 @@ def event_of(line: str) -> dict[str, Any] | None:
 
 
 class Endpoint(NamedTuple):
-    """A node's API.
+    """The address of a node's API.
 
     Attributes:
-        socket_path: Its Unix socket; None where it is reached over TCP.
-        base_url: Of its API.
-        headers: That every request has.
+        socket_path: The Unix socket, or None if the node is reached over TCP.
+        base_url: The base URL of the API.
+        headers: Headers sent with every request.
     """
 
     socket_path: Path | None
@@ -164,15 +164,15 @@ class Endpoint(NamedTuple):
 
     @property
     def client(self) -> dict[str, Any]:
-        """What an HTTP client of it is made with."""
+        """The keyword arguments for an httpx client."""
         timeout = httpx.Timeout(SILENCE_S_MAX, connect=CONNECT_S_MAX)
         return {"base_url": self.base_url, "headers": self.headers, "timeout": timeout}
 
     @property
     def transport(self) -> dict[str, Any] | None:
-        """What the client's transport is made with; None for httpx's own, which goes by the environment's proxies.
+        """The keyword arguments for an httpx transport, or None for the default, which uses the environment's proxies.
 
-        They do not lead to this box or its networks.
+        Local and private addresses get their own transport, because a proxy cannot reach them.
         """
         if self.socket_path is not None:
             return {"verify": NO_TLS, "uds": str(self.socket_path)}
@@ -185,7 +185,7 @@ class Endpoint(NamedTuple):
 
 
 def place_of(where: str | Path | None, api_key: str | None) -> Endpoint:
-    """Understand what ``connect`` was given.
+    """Convert the arguments of ``connect`` to an endpoint.
 
     Raises:
         ConfigError: The path is too long for a socket.
@@ -200,10 +200,10 @@ def place_of(where: str | Path | None, api_key: str | None) -> Endpoint:
 
 @contextmanager
 def translate_errors(place: Endpoint) -> Iterator[None]:
-    """Around whatever talks to the node.
+    """Translate httpx's transport errors into `NoNodeError`.
 
     Raises:
-        NoNodeError: It does not answer; the message says where and what to do.
+        NoNodeError: The node does not answer. The message gives its address and what to do.
     """
     where = place.socket_path or place.base_url
     try:
@@ -213,4 +213,4 @@ def translate_errors(place: Endpoint) -> Iterator[None]:
     except httpx.TimeoutException:
         raise NoNodeError(f"the node at {where} does not answer") from None
     except httpx.TransportError as error:
-        raise NoNodeError(f"the node at {where} went away while it answered ({error})") from None
+        raise NoNodeError(f"the node at {where} went away during the request ({error})") from None

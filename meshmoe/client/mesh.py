@@ -1,4 +1,4 @@
-"""The client, for programs with threads or without, and for those on trio or asyncio."""
+"""The synchronous client, and the asynchronous client for trio and asyncio."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from meshmoe.node.status import NodeStatus
 
 
 class Stream:
-    """A text as it is written: iterate over its pieces. Closing it early cancels the writing everywhere.
+    """A streamed answer. Iterate over it to get the text in pieces. Closing it early cancels the request.
 
     Attributes:
-        answer: All that has come so far; whole once the iteration has ended.
+        answer: Everything received so far. It is complete once the iteration has ended.
     """
 
     def __init__(self, pieces: Generator[str], answer: Answer) -> None:
@@ -47,12 +47,12 @@ class Stream:
         self.close()
 
     def close(self) -> None:
-        """Stop reading; the node stops writing."""
+        """Close the stream, which makes the node stop generating."""
         self._pieces.close()
 
 
 class Mesh:
-    """The mesh, through one of its nodes; made by `connect`."""
+    """A client of a mesh, through one of its nodes. Create it with `connect`."""
 
     def __init__(self, place: Endpoint) -> None:
         self._place = place
@@ -66,38 +66,38 @@ class Mesh:
         self.close()
 
     def close(self) -> None:
-        """Give the connections back."""
+        """Close the connections."""
         self._http.close()
 
     def complete(self, prompt: str, **options: Unpack[Options]) -> Answer:
-        """Continue a text.
+        """Generate a completion of ``prompt``.
 
         Raises:
-            MeshmoeError: The mesh cannot, or there is no node.
+            MeshmoeError: The mesh cannot serve the request, or no node answers.
         """
         return _whole(self.stream(prompt, **options))
 
     def chat(self, messages: str | Sequence[Message], **options: Unpack[Options]) -> Answer:
-        """Answer a message, or a chat.
+        """Generate the answer to one user message or to a list of messages.
 
         Raises:
-            MeshmoeError: The mesh cannot, or there is no node.
+            MeshmoeError: The mesh cannot serve the request, or no node answers.
         """
         return _whole(self.stream_chat(messages, **options))
 
     def stream(self, prompt: str, **options: Unpack[Options]) -> Stream:
-        """Continue a text, piece by piece."""
+        """Stream a completion of ``prompt``."""
         return self._stream(COMPLETIONS, prompt, options)
 
     def stream_chat(self, messages: str | Sequence[Message], **options: Unpack[Options]) -> Stream:
-        """Answer a message, or a chat, piece by piece."""
+        """Stream the answer to one user message or to a list of messages."""
         return self._stream(CHAT, messages, options)
 
     def status(self) -> NodeStatus:
-        """The mesh as the node sees it.
+        """Return the status of the node and its view of the mesh.
 
         Raises:
-            NoNodeError: There is no node.
+            NoNodeError: No node answers.
         """
         with translate_errors(self._place):
             return status_of(self._http.get("/mesh/status"))
@@ -124,11 +124,11 @@ def _whole(stream: Stream) -> Answer:
 
 
 def connect(where: str | Path | None = None, *, api_key: str | None = None) -> Mesh:
-    """A client of the node of this box. Nothing is sent yet.
+    """Create a client, by default for the node on this machine. No connection is made yet.
 
     Args:
-        where: The node's Unix socket, or ``http://HOST:PORT``; None looks where the commands look.
-        api_key: For a node of another box.
+        where: The node's Unix socket, or ``http://HOST:PORT``. None uses the same socket as the command line.
+        api_key: The API key, for a node that requires one.
 
     Raises:
         ConfigError: The path is too long for a socket.
@@ -137,10 +137,10 @@ def connect(where: str | Path | None = None, *, api_key: str | None = None) -> M
 
 
 class AsyncStream:
-    """A text as it is written: ``async with`` it, and iterate over its pieces. Leaving early cancels the writing.
+    """A streamed answer. Enter it with ``async with`` and iterate over its pieces. Leaving early cancels the request.
 
     Attributes:
-        answer: All that has come so far; whole once the iteration has ended.
+        answer: Everything received so far. It is complete once the iteration has ended.
     """
 
     def __init__(self, http: httpx.AsyncClient, place: Endpoint, path: str, body: dict[str, object]) -> None:
@@ -170,7 +170,7 @@ class AsyncStream:
     async def __aiter__(self) -> AsyncIterator[str]:
         assert self._response is not None, "use it in `async with`"
         with translate_errors(self._place):
-            async with aclosing(self._response.aiter_lines()) as lines:  # type: ignore[type-var]  # a generator, typed less
+            async with aclosing(self._response.aiter_lines()) as lines:  # type: ignore[type-var]  # it is a generator
                 async for line in lines:
                     event = event_of(line)
                     if event is not None and (piece := self.answer.add(event)):
@@ -179,7 +179,7 @@ class AsyncStream:
 
 
 class AsyncMesh:
-    """The mesh, through one of its nodes; made by `connect_async`."""
+    """An asynchronous client of a mesh, through one of its nodes. Create it with `connect_async`."""
 
     def __init__(self, place: Endpoint) -> None:
         self._place = place
@@ -193,27 +193,27 @@ class AsyncMesh:
         await self.aclose()
 
     async def aclose(self) -> None:
-        """Give the connections back."""
+        """Close the connections."""
         await self._http.aclose()
 
     async def complete(self, prompt: str, **options: Unpack[Options]) -> Answer:
-        """As `Mesh.complete`."""
+        """Generate a completion of ``prompt``. See `Mesh.complete`."""
         return await _async_whole(self.stream(prompt, **options))
 
     async def chat(self, messages: str | Sequence[Message], **options: Unpack[Options]) -> Answer:
-        """As `Mesh.chat`."""
+        """Generate the answer to one user message or to a list of messages. See `Mesh.chat`."""
         return await _async_whole(self.stream_chat(messages, **options))
 
     def stream(self, prompt: str, **options: Unpack[Options]) -> AsyncStream:
-        """Continue a text, piece by piece."""
+        """Stream a completion of ``prompt``."""
         return AsyncStream(self._http, self._place, COMPLETIONS, body_of(COMPLETIONS, prompt, options))
 
     def stream_chat(self, messages: str | Sequence[Message], **options: Unpack[Options]) -> AsyncStream:
-        """Answer a message, or a chat, piece by piece."""
+        """Stream the answer to one user message or to a list of messages."""
         return AsyncStream(self._http, self._place, CHAT, body_of(CHAT, messages, options))
 
     async def status(self) -> NodeStatus:
-        """As `Mesh.status`."""
+        """Return the status of the node and its view of the mesh. See `Mesh.status`."""
         with translate_errors(self._place):
             return status_of(await self._http.get("/mesh/status"))
 
@@ -226,5 +226,5 @@ async def _async_whole(stream: AsyncStream) -> Answer:
 
 
 def connect_async(where: str | Path | None = None, *, api_key: str | None = None) -> AsyncMesh:
-    """As `connect`, for trio and asyncio."""
+    """Create an asynchronous client for trio or asyncio. The arguments are those of `connect`."""
     return AsyncMesh(place_of(where, api_key))

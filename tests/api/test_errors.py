@@ -110,7 +110,7 @@ def test_a_body_from_a_file_that_an_editor_has_saved(served: Served, encoding: s
         ("completions", {"prompt": "x", "stop": ["a", 3]}, "stop[1]", "expected str"),
         ("completions", {"prompt": "x", "stop": ["a"] * 257}, "stop", "length <= 256"),
         ("completions", {"prompt": "x", "logprobs": 21}, "logprobs", "<= 20"),
-        ("completions", {"prompt": "x", "logprobs": 1, "echo": True}, "logprobs", "together with echo"),
+        ("completions", {"prompt": "x", "logprobs": 1, "echo": True}, "logprobs", "combined with echo"),
         ("completions", {"prompt": "x", "suffix": "y"}, "suffix", "not supported"),
         ("completions", {"prompt": "x", "best_of": 3}, "best_of", "not supported"),
         ("completions", {"prompt": "x", "presence_penalty": 2.5}, "presence_penalty", "<= 2"),
@@ -222,7 +222,7 @@ def test_unknown_routes_and_methods(served: Served) -> None:
         wrong = client.get("/v1/chat/completions")
         deleted = client.delete("/v1/models")
     assert embeddings.status_code == 404
-    assert "no embeddings" in error_of(embeddings)["message"]
+    assert "embeddings are not supported" in error_of(embeddings)["message"]
     assert unknown.status_code == 404
     assert "/v1/chat/completions" in error_of(unknown)["message"]
     assert slash.status_code == 200

@@ -106,9 +106,9 @@ BODY = b'{"prompt": "x"}'
         ),
         (
             "POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nX: " + "x" * 70_000 + "\r\n",
-            "head of the request is too",
+            "request headers are too",
         ),
-        ("\x16\x03\x01\x02", "this is no request in HTTP/1.1"),
+        ("\x16\x03\x01\x02", "this is not a valid HTTP/1.1 request"),
     ],
 )
 def test_unusual_clients(port: int, head: str, told: str) -> None:

@@ -170,9 +170,9 @@ def test_stored_responses(client: openai.OpenAI) -> None:
     assert [asked[at].content[0].text for at in (0, -1)] == ["Cold?", "And?"]
     assert [item.id for item in client.responses.input_items.list(second.id)] == [item.id for item in asked][::-1]
     client.responses.delete(answer.id)
-    with pytest.raises(openai.NotFoundError, match="is not here"):
+    with pytest.raises(openai.NotFoundError, match="was not found"):
         client.responses.retrieve(answer.id)
-    with pytest.raises(openai.BadRequestError, match="is not here"):
+    with pytest.raises(openai.BadRequestError, match="was not found"):
         client.responses.create(model="chatty", input="And?", previous_response_id=answer.id)
     unstored = client.responses.create(model="chatty", input="Cold?", store=False)
     with pytest.raises(openai.NotFoundError):

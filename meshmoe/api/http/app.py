@@ -1,4 +1,4 @@
-"""The application: which path is answered by whom; and what tells of it, the page's files and ``/openapi.json``."""
+"""The ASGI application: the route table, the web page's files, and ``/openapi.json``."""
 
 from __future__ import annotations
 
@@ -62,16 +62,16 @@ def build_app(
     api_key: str | None = None,
     origins: Collection[str] = (),
 ) -> ASGIApp:
-    """The ASGI application of one node.
+    """Build the ASGI application of one node.
 
     Args:
         service: The node.
-        feed: Its statuses; the caller runs it.
-        stopping: Set when the node stops; answers under way then end with an error.
-        api_key: What requests over TCP must bring, if anything.
-        origins: Of web pages that may use the API.
+        feed: The node's status feed, which the caller runs.
+        stopping: Set when the node stops. Running responses then end with an error.
+        api_key: The key that requests over TCP must carry, if any.
+        origins: Origins of web pages that may use the API.
     """
-    _files()  # before an upgrade replaces them under this process
+    _files()  # load them now, before an upgrade can replace them on disk
     app = Starlette(
         routes=_ROUTES,
         exception_handlers={HTTPException: _routing_error, Exception: _error},  # type: ignore[dict-item]
@@ -85,7 +85,7 @@ def build_app(
     gate = Gate(app, api_key, origins)
     if not origins:
         return gate
-    # Around the gate, so that a page may read why it was refused; its preflights have no key.
+    # CORS goes outside the gate so that a page can read why it was refused, and because preflights carry no key.
     return CORSMiddleware(gate, origins, allow_methods=["*"], allow_headers=["*"], allow_private_network=True)
 
 
@@ -94,7 +94,7 @@ async def _error(request: Request, error: Exception) -> Response:
 
 
 async def _routing_error(request: Request, error: HTTPException) -> Response:
-    """No such path, or not with that method."""
+    """Respond to an unknown path, or to a method that the path does not support."""
     headers = dict(error.headers or {})
     where = f"{request.method} {request.url.path}"
     if error.status_code == 405:
@@ -102,13 +102,13 @@ async def _routing_error(request: Request, error: HTTPException) -> Response:
         problem = RequestError(f"{where}: use {allowed}", code="method_not_allowed", http_status=405)
     elif request.url.path.startswith(("/v1/embeddings", "/api/embed")):
         problem = RequestError(
-            f"{where}: this mesh serves a model that writes text; it makes no embeddings",
+            f"{where}: this mesh serves a text generation model; embeddings are not supported",
             code="unknown_url",
             http_status=404,
         )
     else:
         offered = ", ".join(route.path.replace(":path", "") for route in _ROUTES)
-        problem = RequestError(f"{where} does not exist; there is {offered}", code="unknown_url", http_status=404)
+        problem = RequestError(f"{where} does not exist; the routes are {offered}", code="unknown_url", http_status=404)
     return error_response(problem, request.url.path, headers)
 
 
@@ -121,14 +121,14 @@ _TYPES = {
 }
 
 _HEADERS = {
-    # Scripts only from files of this server, and no text ever read as HTML, whatever a model writes; styles may also be
-    # set by scripts, which Cytoscape.js does.
+    # Scripts load only from this server, and no string is ever parsed as HTML, whatever a model generates. Scripts may
+    # set styles, which Cytoscape.js does.
     "content-security-policy": "default-src 'none'; script-src 'self'; require-trusted-types-for 'script'; "
     "trusted-types 'none'; style-src 'self' 'unsafe-inline'; "
     "img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "x-content-type-options": "nosniff",
     "referrer-policy": "no-referrer",
-    # Another version of the node may answer at the same address tomorrow: ask, and take 304.
+    # The node may be upgraded at the same address, so browsers must revalidate. Unchanged files get a 304.
     "cache-control": "no-cache",
 }
 
@@ -141,10 +141,10 @@ class _File(NamedTuple):
 
 @cache
 def _files() -> dict[str, _File]:
-    """All files of the page by name, read once; what is not here is not served.
+    """Return all files of the web page by name. They are read once, and nothing else is served.
 
-    They ask for nothing from elsewhere, and are not built. ``vendor/`` holds Cytoscape.js and marked with their
-    licences, as their npm packages have them.
+    The page needs no build step and loads nothing from other hosts. ``vendor/`` holds Cytoscape.js and marked with
+    their licenses, unchanged from their npm packages.
     """
     found: dict[str, _File] = {}
 
@@ -185,16 +185,16 @@ _OBJECT = {"type": "object"}
 
 
 async def openapi(_request: Request) -> Response:
-    """Answer ``GET /openapi.json``: OpenAPI 3.1, made from the structs that requests are read into.
+    """Answer ``GET /openapi.json`` with an OpenAPI 3.1 document generated from the request structs.
 
-    Answers of generations are described by their envelope; what a stream's events hold is in docs/api.md.
+    Generation responses are described only as objects. docs/api.md describes the events of a stream.
     """
     return JsonResponse(description())
 
 
 @cache
 def description() -> dict[str, Any]:
-    """The whole document."""
+    """Build the OpenAPI document."""
     kinds = [
         CompletionBody,
         ChatBody,
@@ -212,7 +212,7 @@ def description() -> dict[str, Any]:
 
     def operation(summary: str, answer: Any, body: Any = None, **more: Any) -> dict[str, Any]:
         responses = {
-            "200": {"description": "done", "content": _json(answer)},
+            "200": {"description": "Success", "content": _json(answer)},
             **{status: {"description": what, "content": _json(error)} for status, what in _ERRORS.items()},
         }
         described: dict[str, Any] = {"summary": summary, "responses": responses, **more}
@@ -226,41 +226,41 @@ def description() -> dict[str, Any]:
 
     listed = {"type": "object", "required": ["tokens"], "properties": {"tokens": _list(of[TokenStatus])}}
     paths = {
-        "/health": {"get": operation("Whether a request would be served now", _OBJECT)},
-        "/v1/models": {"get": operation("The model of this mesh", _OBJECT)},
-        "/v1/models/{name}": {"get": operation("One model", _OBJECT, **named("name"))},
-        "/v1/completions": {"post": operation("Continue a text", _OBJECT, of[CompletionBody])},
-        "/v1/chat/completions": {"post": operation("Answer a chat", _OBJECT, of[ChatBody])},
-        "/v1/responses": {"post": operation("Answer a chat, in items", _OBJECT, of[ResponsesBody])},
-        "/mesh/status": {"get": operation("This node and its mesh", of[NodeStatus])},
-        "/mesh/history": {"get": operation("How it went lately", _list(of[HistorySample]))},
+        "/health": {"get": operation("Check whether the node can serve a request now", _OBJECT)},
+        "/v1/models": {"get": operation("List the model that this mesh serves", _OBJECT)},
+        "/v1/models/{name}": {"get": operation("Get a model", _OBJECT, **named("name"))},
+        "/v1/completions": {"post": operation("Create a completion", _OBJECT, of[CompletionBody])},
+        "/v1/chat/completions": {"post": operation("Create a chat completion", _OBJECT, of[ChatBody])},
+        "/v1/responses": {"post": operation("Create a response", _OBJECT, of[ResponsesBody])},
+        "/mesh/status": {"get": operation("Get the status of this node and its mesh", of[NodeStatus])},
+        "/mesh/history": {"get": operation("Get recent performance samples", _list(of[HistorySample]))},
         "/mesh/tokens": {
-            "get": operation("Join tokens that were issued", listed),
-            "post": operation("Make a join token", of[TokenStatus], of[NewTokenBody]),
+            "get": operation("List the join tokens that were issued", listed),
+            "post": operation("Create a join token", of[TokenStatus], of[NewTokenBody]),
         },
         "/mesh/tokens/{id}": {"delete": operation("Revoke a join token", _OBJECT, **named("id"))},
-        "/mesh/rotate": {"post": operation("Give the mesh a new secret", _OBJECT)},
-        "/mesh/expel": {"post": operation("Strike a member out", _OBJECT, of[ExpelBody])},
+        "/mesh/rotate": {"post": operation("Rotate the mesh's secret", _OBJECT)},
+        "/mesh/expel": {"post": operation("Expel a member from the mesh", _OBJECT, of[ExpelBody])},
     }
     info = {
         "title": "meshmoe",
         "version": __version__,
-        "description": "One node of a mesh, as its local clients see it.",
+        "description": "The HTTP API of one meshmoe node.",
     }
     return {"openapi": "3.1.0", "info": info, "paths": paths, "components": {"schemas": components}}
 
 
 _ERRORS = {
-    "400": "the request cannot be served as it stands",
-    "401": "no API key, or a wrong one",
-    "403": "not from here: another origin, or for the Unix socket only",
-    "404": "no such thing",
-    "405": "not with this method",
-    "408": "the body did not arrive in time",
-    "409": "the mesh has none of this",
-    "413": "the body is too large",
-    "429": "too many requests at once",
-    "503": "not now: experts are missing, or the node starts or leaves",
+    "400": "The request is invalid",
+    "401": "The API key is missing or wrong",
+    "403": "The request comes from another origin, or the route is only served on the Unix socket",
+    "404": "Not found",
+    "405": "Method not allowed",
+    "408": "The body did not arrive in time",
+    "409": "The request conflicts with the state of the mesh",
+    "413": "The body is too large",
+    "429": "Too many concurrent requests",
+    "503": "Temporarily unavailable: experts are missing, or the node is starting or leaving",
 }
 
 

@@ -1,10 +1,10 @@
-"""Where the API listens, and whom it lets in there: the Unix socket's file, the optional TCP port, its key and origins.
+"""The API's listeners and their access settings: the Unix socket, the optional TCP port, its key and allowed origins.
 
-The socket's file is private to this user. It is taken over from a node that died, never from one that lives: all steps
-from looking at an old file to listening happen under a lock on the directory, so that of two nodes that start at the
-same moment the second cannot delete the first one's new socket.
+The socket file is private to this user. It is taken over from a dead node, never from a running one. Every step from
+checking an old file to listening happens under a lock on the directory, so that when two nodes start at the same moment
+the second cannot delete the new socket of the first.
 
-The TCP port is for programs that cannot open a Unix socket, and with a key for those of other machines, too.
+The TCP port serves programs that cannot open a Unix socket. With an API key it may also serve other machines.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://[^\s/?#@]+")
 
 @contextmanager
 def listening_unix_socket(path: Path) -> Iterator[socket.socket]:
-    """A listening socket at ``path``, mode 0600; the file goes away with the context if it is still this one.
+    """Listen on a Unix socket at ``path`` with mode 0600. The file is removed on exit unless it has been replaced.
 
     Raises:
         ConfigError: The path cannot be used; the message says why and what to do.
@@ -64,18 +64,18 @@ def _listen(path: Path) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         listener.bind(os.fspath(path))
-        # Nobody can connect before listen, so there is no moment at which others could.
+        # Connections are impossible before listen(), so other users cannot get in before the chmod.
         path.chmod(0o600)
         listener.listen(BACKLOG)
         listener.setblocking(False)
     except OSError as error:
         listener.close()
-        raise ConfigError(f"cannot make the socket {path}: {error.strerror}: give another with --socket") from error
+        raise ConfigError(f"cannot create the socket {path}: {error.strerror}: give another with --socket") from error
     return listener
 
 
 def _clear(path: Path) -> None:
-    """Remove a socket on which nobody listens any more."""
+    """Remove a stale socket file, one that no process listens on."""
     try:
         mode = path.lstat().st_mode
     except FileNotFoundError:
@@ -90,7 +90,7 @@ def _clear(path: Path) -> None:
         probe.connect(os.fspath(path))
     except OSError as error:
         if error.errno != errno.ECONNREFUSED:
-            # A full backlog, or somebody else's file: either way it is not ours to remove.
+            # The backlog is full, or the file belongs to another user. Either way it must not be removed.
             raise ConfigError(
                 f"socket {path} cannot be taken over ({error.strerror or error}): give another with --socket"
             ) from error
@@ -132,7 +132,7 @@ def _locked(directory: Path) -> Iterator[None]:
 
 
 def is_loopback_name(name: str) -> bool:
-    """Whether ``name`` can only mean this machine: an address of the loopback net, or ``localhost``."""
+    """Return whether ``name`` can only mean this machine: a loopback address, or ``localhost``."""
     if name.lower() == "localhost" or name.lower().endswith(".localhost"):
         return True
     try:
@@ -142,14 +142,14 @@ def is_loopback_name(name: str) -> bool:
 
 
 def parse_http_address(text: str, *, keyed: bool = False) -> tuple[str, int]:
-    """Read ``HOST:PORT``, or ``PORT`` alone for 127.0.0.1; port 0 means any free one.
+    """Parse ``HOST:PORT``, or ``PORT`` alone for 127.0.0.1. Port 0 means any free port.
 
     Args:
-        text: What the user wrote.
-        keyed: Whether requests must bring an API key; only then may other machines reach the port.
+        text: The user's input.
+        keyed: Whether requests need an API key. Only then may other machines reach the port.
 
     Raises:
-        ConfigError: It is not an address, or not one of this machine's loopback net and there is no key.
+        ConfigError: It is not an address, or it is not a loopback address and there is no key.
     """
     host, _, port = text.strip().rpartition(":")
     host = host.removeprefix("[").removesuffix("]") or "127.0.0.1"
@@ -164,21 +164,21 @@ def parse_http_address(text: str, *, keyed: bool = False) -> tuple[str, int]:
 
 
 def parse_origin(text: str, *, keyed: bool = False) -> str:
-    """Read the origin of web pages that may use the API: ``https://chat.lan``, or ``*`` for all.
+    """Parse the origin of web pages that may use the API: ``https://chat.lan``, or ``*`` for all.
 
     Args:
-        text: What the user wrote.
-        keyed: Whether requests must bring an API key; only then may all pages ask.
+        text: The user's input.
+        keyed: Whether requests need an API key. Only then is ``*`` allowed.
 
     Raises:
         ConfigError: It is not an origin, or it is ``*`` and there is no key.
     """
     origin = text.strip().lower().removesuffix("/")
     if origin == "*" and not keyed:
-        raise ConfigError("--cors-origin '*' would let every web page in: name the origins, or give a --api-key-file")
+        raise ConfigError("--cors-origin '*' would let every web page in: name the origins, or give an --api-key-file")
     if origin != "*" and not _ORIGIN.fullmatch(origin):
         raise ConfigError(
-            f"--cors-origin: {text!r} is not an origin: write it like https://chat.lan or http://box:3000"
+            f"--cors-origin: {text!r} is not an origin: write it like https://chat.lan or http://host:3000"
         )
     return origin
 
@@ -189,7 +189,7 @@ def listen_http(host: str, port: int, *, keyed: bool = False) -> socket.socket:
     Args:
         host: An address, or a name of this machine.
         port: 0 takes a free one.
-        keyed: As `parse_http_address` has it.
+        keyed: See `parse_http_address`.
 
     Raises:
         ConfigError: The host is not allowed, or the port is taken or not allowed.
@@ -204,7 +204,7 @@ def listen_http(host: str, port: int, *, keyed: bool = False) -> socket.socket:
     except (OSError, UnicodeError) as error:
         listener.close()
         if isinstance(error, UnicodeError):
-            raise ConfigError(f"{host!r} is no host: give an address of this box with --http") from error
+            raise ConfigError(f"{host!r} is not a host name: give an address of this machine with --http") from error
         if error.errno == errno.EADDRINUSE:
             raise ConfigError(f"port {port} of {host} is in use: give another with --http") from error
         raise ConfigError(f"HTTP cannot listen on {host}:{port}: {error.strerror}") from error
@@ -212,9 +212,9 @@ def listen_http(host: str, port: int, *, keyed: bool = False) -> socket.socket:
 
 
 def read_api_key(file: Path | None) -> str | None:
-    """The key: the first line of ``file`` that is not empty, else ``$MESHMOE_API_KEY``, else none.
+    """Return the API key: the first non-empty line of ``file``, or else ``$MESHMOE_API_KEY``, or else None.
 
-    It is never a flag of its own, because every user of a box can read the flags of its processes.
+    No flag takes the key itself, because every user of a machine can read the command lines of its processes.
 
     Raises:
         ConfigError: The file cannot be read, or the key is too short to be safe.

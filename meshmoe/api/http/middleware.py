@@ -1,13 +1,13 @@
-"""What every HTTP request passes before it is routed: who may ask, how much, and how long it may take to ask.
+"""The checks that every HTTP request passes before routing: authorization, body size and upload time.
 
-- Over TCP with an API key, the key must be there. Host and Origin then do not matter: a page of somebody else has no
-  key, and a proxy in front changes both.
-- Over TCP without one, Host must name this machine and Origin, if there is one, must be this server: a web page that a
-  user has open can neither reach the API through a name of its own (DNS rebinding) nor post to it. Origins that the
-  user allows are let in. The Unix socket needs no such check: browsers cannot open one, and its mode says who may.
-- The body is read in full here, within a bound and a deadline. That also keeps hypercorn's queue of body chunks empty:
-  a handler that answers without reading would otherwise leave the connection stuck behind it.
-- Whatever goes wrong further in, and was not answered there, ends here: one line in the log.
+- Over TCP with an API key configured, the request must carry the key. Host and Origin are then ignored, because a
+  foreign web page has no key and a reverse proxy changes both.
+- Over TCP without a key, Host must name this machine, and Origin, if present, must be this server or an allowed origin.
+  A web page that the user has open can therefore neither reach the API under its own name (DNS rebinding) nor post to
+  it. The Unix socket needs no such check: browsers cannot open one, and its file mode controls access.
+- The whole body is read here, with a size limit and a deadline. This also keeps hypercorn's queue of body chunks empty.
+  Otherwise a handler that responds without reading the body would leave the connection stuck.
+- Any error that the application did not handle ends here, as one line in the log.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 
 BODY_BYTES_MAX = 64 << 20
-"""A conversation brings all of its pictures with each message."""
+"""Large, because a client resends all images of a conversation with each message."""
 
 BODY_READ_S_MAX = 30.0
 DISCARD_S_MAX = 5.0
 
 OPEN_PATHS = frozenset({"/health", "/"})
-"""Answered without a key: for whoever watches whether the node serves, and the page, which then asks for the key."""
+"""Served without a key: the health check, and the web page, which then asks the user for the key."""
 
 OPEN_PREFIX = "/page/"
-"""The page's files, which are the same at every node."""
+"""The web page's static files, which are the same on every node."""
 
 _ORIGIN = re.compile(r"\Ahttps?://[^/]*")
 
@@ -49,9 +49,9 @@ class Gate:
     """The outermost ASGI application.
 
     Args:
-        app: What is behind it.
-        api_key: What requests over TCP must bring; None asks for none.
-        origins: Of web pages that may ask without a key, as `parse_origin` returns them.
+        app: The application behind the checks.
+        api_key: The key that requests over TCP must carry, or None if no key is needed.
+        origins: Origins of web pages that may send requests without a key, as `parse_origin` returns them.
     """
 
     def __init__(self, app: ASGIApp, api_key: str | None = None, origins: Collection[str] = ()) -> None:
@@ -73,7 +73,7 @@ class Gate:
             pass
         except Exception as group:
             error = cause(group)
-            # What is meant for people has been told to them already.
+            # Expected errors have already been sent to the client.
             if not isinstance(error, MeshmoeError | ClientGoneError):
                 log.error(
                     "%s %s: %s: %s",
@@ -110,7 +110,7 @@ class Gate:
 
 
 def plain_path(path: str) -> str:
-    """The path that is meant where a base URL ended with a slash, or where a client asks as it would ask a proxy."""
+    """Normalize a path: drop the empty segments of a base URL with a trailing slash, and a proxy-style origin."""
     return "/" + "/".join(part for part in _ORIGIN.sub("", path).split("/") if part)
 
 
@@ -120,19 +120,19 @@ def _check_version(scope: Scope) -> None:
 
 
 def check_browser_headers(headers: Headers, origins: Collection[str] = (), *, opens_page: bool = False) -> None:
-    """Refuse what only a web page of somebody else would send.
+    """Refuse requests that only a foreign web page would send.
 
     Args:
-        headers: Of the request.
-        origins: Of pages that are welcome, as `parse_origin` returns them.
-        opens_page: Whether the node's own page is asked for: to that, others may link.
+        headers: The request's headers.
+        origins: Allowed origins, as `parse_origin` returns them.
+        opens_page: Whether the request is for the node's own web page, which other sites may link to.
 
     Raises:
         RequestError: 403; Host is not this machine, or the request was made by a page from elsewhere.
     """
     host = headers.get("host", "").lower()
     welcome = (origin.partition("://")[2] for origin in origins)
-    # Without any, it is HTTP/1.0, which no browser speaks.
+    # A request without a Host header is HTTP/1.0, which no browser uses.
     if "host" in headers and not is_loopback_name(_host_name(host)) and host not in welcome:
         raise RequestError(
             f"the Host header {host!r} does not name this machine: use localhost or 127.0.0.1",
@@ -147,7 +147,7 @@ def check_browser_headers(headers: Headers, origins: Collection[str] = (), *, op
         foreign = headers.get("sec-fetch-site") in ("cross-site", "same-site") and not follows_link
     if foreign:
         raise RequestError(
-            f"requests from web pages of elsewhere are refused (Origin {origin!r}): allow a page's with "
+            f"requests from web pages of other origins are refused (Origin {origin!r}): allow the page with "
             "`meshmoe join --cors-origin ORIGIN`, or have it send an API key (--api-key-file)",
             code="forbidden_origin",
             http_status=403,
@@ -155,7 +155,7 @@ def check_browser_headers(headers: Headers, origins: Collection[str] = (), *, op
 
 
 def _host_name(host: str) -> str:
-    """The name in a Host header, without the port; empty if there is none, or if it is no host at all."""
+    """Return the name in a Host header without the port, or an empty string if the header is missing or malformed."""
     match = _HOST.match(host)
     return (match["bracketed"] or match["plain"]) if match else ""
 
@@ -163,7 +163,7 @@ def _host_name(host: str) -> str:
 async def _read_body(scope: Scope, receive: Receive) -> bytes:
     headers = Headers(scope=scope)
     if (encoding := headers.get("content-encoding", "identity")).lower() != "identity":
-        raise RequestError(f"the body is compressed ({encoding}): send it as it is", http_status=415)
+        raise RequestError(f"the body is compressed ({encoding}): send it uncompressed", http_status=415)
     declared = headers.get("content-length", "0")
     too_large = declared.isdecimal() and int(declared) > BODY_BYTES_MAX
     body = bytearray()
@@ -185,10 +185,10 @@ async def _read_body(scope: Scope, receive: Receive) -> bytes:
 
 
 async def _refuse(error: RequestError, scope: Scope, receive: Receive, send: Send) -> None:
-    """Answer with ``error``, then take in what is left of the body for a while, so that the client sees the answer.
+    """Respond with ``error``, then drain the rest of the body for a while so that the client sees the response.
 
-    A server that closes with unread data makes the kernel reset the connection, and the answer is lost. The response
-    is complete for the client by its Content-Length before this coroutine says that it is.
+    Closing a socket with unread data makes the kernel reset the connection, and the response is lost. Content-Length
+    lets the client treat the response as complete while this coroutine is still draining.
     """
     response = error_response(error, scope["path"], {"connection": "close"})
     await send({"type": "http.response.start", "status": response.status_code, "headers": response.raw_headers})
@@ -198,13 +198,13 @@ async def _refuse(error: RequestError, scope: Scope, receive: Receive, send: Sen
         while message.get("more_body", False):
             message = await receive()
     scope["state"]["connection"].abort()
-    # hypercorn's queue may be full of body; its last message needs room.
+    # hypercorn's queue may be full of body chunks, and its last message needs a free slot.
     while message["type"] != "http.disconnect":
         message = await receive()
 
 
 def check_api_key(key: str, path: str, headers: Headers) -> None:
-    """Refuse a request that does not bring the key.
+    """Refuse a request that does not carry the key.
 
     Raises:
         RequestError: 401, as OpenAI's clients expect it.

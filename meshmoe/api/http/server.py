@@ -1,9 +1,9 @@
-"""From the socket to a request: listens, and serves each connection with hypercorn until it ends or the node stops.
+"""The HTTP server: listens, and serves each connection with hypercorn until it ends or the node stops.
 
-Not hypercorn's own ``serve`` but the part under it, one `Http1Server` a connection: a prompt stop needs the listeners
-and the connections. hypercorn shields its writes from cancellation, so a client that stops reading would hold its
-handler, and a stopping node, for ever. Here a write has a deadline, and the server can end a connection from outside:
-closing the socket wakes a shielded write.
+This uses the layer below hypercorn's ``serve``, one `Http1Server` per connection, because stopping promptly needs
+access to the listeners and the connections. hypercorn shields its writes from cancellation, so a client that stops
+reading would block its handler, and a stopping node, forever. Here every write has a deadline, and the server can end a
+connection from outside: closing the socket wakes a shielded write.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ from meshmoe.transport.base import next_beat
 
 CONNECTIONS_MAX = 512
 KEEP_ALIVE_S = 75.0
-"""For the next request on a connection, and for the whole head of any request."""
+"""How long to wait for the next request on a connection, and for the complete headers of any request."""
 
 WRITE_S_MAX = 30.0
-"""For one piece of an answer, which is at most some tens of kilobytes while it streams."""
+"""The deadline for writing one chunk of a response. A streamed chunk has at most a few tens of kilobytes."""
 
 STOP_GRACE_S = 1.0
-"""For answers under way to end with an error that says why, before their connections are cut."""
+"""How long running responses get to end with an explanatory error before their connections are cut."""
 
 CLOSE_S_MAX = 1.0
 
 SOCKET_CHECK_S = 2.0
-"""How often to look whether the socket's file is there."""
+"""How often to check that the socket file still exists."""
 
 HANG_UP_CHECK_S = 0.1
-"""How often to look whether a client that sends nothing more still waits for its answer."""
+"""How often to check whether a client that has half-closed its connection still waits for the response."""
 
 _FULL_BODY = b'{"error":{"message":"this node has too many connections: try again","type":"rate_limit_error"}}'
 _FULL = (
@@ -83,16 +83,16 @@ async def serve_api(
 ) -> None:
     """Serve the API until cancelled.
 
-    When cancelled it stops listening at once, ends open streams with an error that says so, and returns within about a
-    second whatever the clients do. The socket file is gone then.
+    On cancellation it stops listening at once, ends open streams with an error, and returns within about a second
+    whatever the clients do. The socket file is removed.
 
     Args:
-        service: The node to speak for.
+        service: The node to serve.
         socket_path: Path of the Unix socket.
         http: Host and port of an additional TCP listener, loopback only unless there is a key; port 0 takes a free one.
-        api_key: What requests over TCP must bring; None asks for none.
-        origins: Of web pages that may use the API (CORS).
-        task_status: Told the addresses when they are open.
+        api_key: The key that requests over TCP must carry, or None if no key is needed.
+        origins: Origins of web pages that may use the API (CORS).
+        task_status: Receives the addresses once they are open.
 
     Raises:
         ConfigError: The socket or the port cannot be used.
@@ -123,7 +123,7 @@ class _Server:
         self.stopping = trio.Event()
         self.feed = StatusFeed(service)
         app = build_app(service, self.feed, self.stopping, api_key, origins)
-        self._app = ASGIWrapper(app)  # type: ignore[arg-type]  # says Any for messages, means it
+        self._app = ASGIWrapper(app)  # type: ignore[arg-type]  # the two libraries type ASGI messages differently
         self._config = Config()
         self._config.accesslog = None
         self._config.errorlog = log
@@ -136,8 +136,8 @@ class _Server:
         self._all_closed = trio.Event()
 
     async def host_handlers(self, *, task_status: trio.TaskStatus[trio.Nursery]) -> None:
-        """Hold the nursery of the connections, out of reach of the cancellation that starts the stop."""
-        await trio.lowlevel.checkpoint_if_cancelled()  # nobody would say that it stops
+        """Host the connections' nursery, shielded from the cancellation that starts a shutdown."""
+        await trio.lowlevel.checkpoint_if_cancelled()  # if already cancelled, `stopping` would never be set
         with trio.CancelScope(shield=True):
             async with trio.open_nursery() as nursery:
                 task_status.started(nursery)
@@ -146,11 +146,11 @@ class _Server:
                 nursery.start_soon(self._cut_off, nursery)
 
     async def keep_socket(self, path: Path, handlers: trio.Nursery) -> None:
-        """Listen anew where the socket's file has gone: systemd empties runtime directories at a user's last logout."""
+        """Recreate the socket whenever its file is deleted. systemd empties runtime directories at the last logout."""
         while True:
             await _deletion(path)
-            with suppress(ConfigError), listening_unix_socket(path) as made:  # else there is no place for it yet
-                log.warning("%s had been deleted, and is there again", path)
+            with suppress(ConfigError), listening_unix_socket(path) as made:  # its directory may not be back yet
+                log.warning("%s was deleted and has been recreated", path)
                 listener = trio.SocketListener(trio.socket.from_stdlib_socket(made))
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(partial(trio.serve_listeners, self.handle, [listener], handler_nursery=handlers))
@@ -193,7 +193,7 @@ class _Server:
 
 async def _deletion(path: Path) -> None:
     await next_beat(SOCKET_CHECK_S)
-    while path.exists():  # noqa: ASYNC240 - nobody tells, and a thread would take longer
+    while path.exists():  # noqa: ASYNC240 - there is no notification, and a thread would take longer
         await next_beat(SOCKET_CHECK_S)
 
 
@@ -205,14 +205,14 @@ class _OneLineLogger(Logger):
 
 
 class Connection:
-    """What hypercorn's ``TCPServer`` needs of a stream.
+    """A client connection, with the stream interface that hypercorn's ``TCPServer`` needs.
 
     Args:
         stream: The accepted connection.
 
     Attributes:
-        socket: The connection's.
-        gone: Set once the client cannot be answered any more: it has closed, does not read, or was cut off.
+        socket: The connection's socket.
+        gone: Set once the client can no longer be answered: it has closed, does not read, or was cut off.
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
@@ -221,9 +221,9 @@ class Connection:
         self.gone = trio.Event()
 
     async def send_all(self, data: bytes) -> None:
-        """Send ``data``; a client that does not take it in time is cut off."""
-        # A token's line nearly always fits into the socket's buffer. Waiting until it does takes trio a deadline and
-        # another round of its loop, a quarter of what a streamed token costs in all.
+        """Send ``data``. A client that does not read it in time is cut off."""
+        # A token's chunk nearly always fits into the socket buffer. The waiting path costs a deadline and another
+        # iteration of trio's loop, which is a quarter of the total cost of a streamed token.
         data = data[self.send_now(data) :]
         if not data:
             return
@@ -242,7 +242,7 @@ class Connection:
             raise trio.ClosedResourceError from None
 
     def send_now(self, data: bytes) -> int:
-        """Send what can be sent without waiting; returns how much that was. Errors are left to who waits."""
+        """Send as much as possible without waiting, and return the byte count. `send_all` reports errors."""
         if self.socket.did_shutdown_SHUT_WR:
             return 0
         try:
@@ -251,7 +251,7 @@ class Connection:
             return 0
 
     async def receive_some(self, bytes_max: int) -> bytes:
-        """Receive what is there."""
+        """Receive up to ``bytes_max`` bytes."""
         try:
             data = bytes(await self._stream.receive_some(bytes_max))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -260,7 +260,7 @@ class Connection:
         return data
 
     def hung_up(self) -> bool:
-        """Whether the client has closed both directions; over TCP that shows only after something was sent to it."""
+        """Return whether the client has closed both directions. Over TCP this shows only after a write."""
         if (number := self.socket.fileno()) < 0:
             return True
         poller = select.poll()
@@ -268,34 +268,34 @@ class Connection:
         return bool(poller.poll(0))
 
     async def send_eof(self) -> None:
-        """Say that nothing more will be sent."""
+        """Half-close the connection."""
         await self._stream.send_eof()
 
     async def aclose(self) -> None:
-        """Close it."""
+        """Close the connection."""
         self.gone.set()
         await self._stream.aclose()
 
     def abort(self) -> None:
-        """Close it at once, from any task; whoever reads or writes it gets an error."""
+        """Close the connection at once, from any task. Pending reads and writes raise an error."""
         self.gone.set()
         self.socket.close()
 
 
 class Http1Protocol(H11Protocol):
-    """HTTP/1.1 alone.
+    """hypercorn's HTTP/1.1 protocol, without the switch to HTTP/2.
 
-    hypercorn also speaks HTTP/2 on a plain socket, to clients that begin with it or that offer an upgrade, as Java's
-    does by default. Between programs of one box it has nothing to offer, and would need its own care for slow readers
-    and disconnects. So offers are ignored, which HTTP/1.1 allows; gate.py refuses HTTP/2 without asking.
+    hypercorn also speaks HTTP/2 on a plain socket, to clients that start with it or offer an upgrade, as Java's does by
+    default. HTTP/2 has no benefit between local programs, and would need its own handling of slow readers and
+    disconnects. So upgrade offers are ignored, which HTTP/1.1 allows, and the middleware refuses direct HTTP/2.
     """
 
     async def _check_protocol(self, event: h11.Request) -> None:
         pass
 
     async def _send_error_response(self, status_code: int) -> None:
-        """Answer what is no request; hypercorn says a number only."""
-        what = "the head of the request is too large" if status_code == 431 else "this is no request in HTTP/1.1"
+        """Respond to a malformed request with a JSON error. hypercorn would send only a status code."""
+        what = "the request headers are too large" if status_code == 431 else "this is not a valid HTTP/1.1 request"
         answer = error_response(RequestError(what, http_status=status_code), "", {"connection": "close"})
         await self._send_h11_event(h11.Response(status_code=status_code, headers=answer.raw_headers))
         await self._send_h11_event(h11.Data(data=bytes(answer.body)))
@@ -306,25 +306,25 @@ class Http1Server(TCPServer):
     """Serves one connection until it is closed.
 
     Args:
-        app: The application, in hypercorn's wrapping.
-        config: hypercorn's.
-        context: What the connections of a server share.
+        app: The application, wrapped for hypercorn.
+        config: hypercorn's configuration.
+        context: State shared by all connections of a server.
         connection: The client.
     """
 
     def __init__(self, app: ASGIWrapper, config: Config, context: WorkerContext, connection: Connection) -> None:
         over_tcp = connection.socket.family != trio.socket.AF_UNIX
-        state = {"over_tcp": over_tcp, "connection": connection}  # what requests find in their scope
+        state = {"over_tcp": over_tcp, "connection": connection}  # requests find this in their scope
         super().__init__(app, config, context, state, connection)  # type: ignore[arg-type]  # typed as TLS needlessly
         self._connection = connection
 
     async def run(self) -> None:
-        """Read requests and answer them; like the inherited method, but for the protocol and the end of reading."""
+        """Read and answer requests. Differs from the inherited method in the protocol class and in how reading ends."""
         socket = self._connection.socket
         try:
             async with TaskGroup() as task_group:
                 self._task_group = task_group
-                self.protocol = Http1Protocol(  # type: ignore[assignment]  # has what TCPServer uses of its own choice
+                self.protocol = Http1Protocol(  # type: ignore[assignment]  # has all that TCPServer uses
                     self.app,
                     self.config,
                     self.context,
@@ -344,7 +344,7 @@ class Http1Server(TCPServer):
             await self._close()
 
     async def protocol_send(self, event: Event) -> None:
-        """Write; a client that has gone needs no time to think of another request."""
+        """Write to the client. The keep-alive timer is not restarted for a client that has gone."""
         if isinstance(event, RawData) and not self.send_lock.locked():  # taking the lock costs a round of trio's loop
             if not (rest := event.data[self._connection.send_now(event.data) :]):
                 return
@@ -353,17 +353,17 @@ class Http1Server(TCPServer):
             await super().protocol_send(event)
 
     async def _read_while_there(self) -> None:
-        """Read until the client has gone, however that came out.
+        """Read until the client has gone, however that is detected.
 
-        hypercorn stops reading while a client that sent more than one request waits for the first answer, and would
-        wait for ever if that answer could not be written. It also keeps a connection that the client has closed until
-        the time for a next request is over.
+        hypercorn stops reading while a client with pipelined requests waits for the first response, and would wait
+        forever if that response could not be written. It also keeps a connection that the client has closed until the
+        keep-alive timeout.
         """
         async with trio.open_nursery() as nursery:
 
             async def watch() -> None:
                 await self._connection.gone.wait()
-                # Here, and not in whoever noticed, so that hypercorn finishes telling the application first.
+                # Done here, not in the task that noticed, so that hypercorn finishes notifying the application first.
                 with trio.move_on_after(CLOSE_S_MAX, shield=True):
                     await self.protocol.handle(Closed())
                 nursery.cancel_scope.cancel()
@@ -373,13 +373,13 @@ class Http1Server(TCPServer):
         await self.idle_task.stop()
 
     async def _read_data(self) -> None:
-        """Read until the client sends nothing more; it may still wait for its answer, as ``nc -N`` does."""
+        """Read until the client stops sending. It may still wait for its response, as ``nc -N`` does."""
         try:
             while data := await self._connection.receive_some(MAX_RECV):
                 await self.protocol.handle(RawData(data))
             await self.protocol.handle(RawData(b""))
-            await self._ask_whether_it_listens()
-            while self.answering and not self._connection.hung_up():  # noqa: ASYNC110  # epoll tells both alike
+            await self._probe_client()
+            while self.answering and not self._connection.hung_up():  # noqa: ASYNC110  # epoll reports both alike
                 await trio.sleep(HANG_UP_CHECK_S)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass
@@ -387,13 +387,13 @@ class Http1Server(TCPServer):
 
     @property
     def answering(self) -> bool:
-        """Whether a request is under way."""
+        """Whether a request is in progress."""
         return getattr(getattr(self, "protocol", None), "stream", None) is not None
 
-    async def _ask_whether_it_listens(self) -> None:
-        """Over TCP, closing and sending nothing more look alike, until something arrives at a client that has closed.
+    async def _probe_client(self) -> None:
+        """Send something to a TCP client, because a full close looks like a half-close until the client gets data.
 
-        HTTP/1.1 lets a server say 100 (Continue) to anybody. To HTTP/1.0 it must not; such a client counts as gone.
+        HTTP/1.1 lets a server send 100 (Continue) at any time. HTTP/1.0 does not, so such a client counts as gone.
         """
         state: h11.Connection = self.protocol.connection  # type: ignore[attr-defined]
         if self._connection.socket.family != trio.socket.AF_UNIX and state.our_state is h11.SEND_RESPONSE:

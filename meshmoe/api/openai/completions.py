@@ -1,7 +1,7 @@
-"""``POST /v1/completions``: a text is continued; and the dialect of OpenAI's older endpoints, choices in an envelope.
+"""``POST /v1/completions``, and the response format that it shares with ``/v1/chat/completions``.
 
-This endpoint and ``/v1/chat/completions`` differ in how a choice looks, which is a `ChoiceShape`; everything else of
-theirs is `ChoicesDialect`.
+Both endpoints return a list of choices in an envelope, which `ChoicesDialect` builds. They differ only in the format of
+one choice, which is a `ChoiceShape`.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ async def completions(request: Request) -> ASGIApp:
     body = await read_request(request, CompletionBody)
     if body.echo and body.logprobs is not None:
         raise RequestError(
-            "logprobs cannot be had together with echo: log-probabilities of the prompt are not computed",
+            "logprobs cannot be combined with echo: log-probabilities of the prompt are not computed",
             param="logprobs",
             code="unsupported_parameter",
         )
@@ -83,7 +83,7 @@ async def completions(request: Request) -> ASGIApp:
     prompts, copies, max_tokens = _prompts(body.prompt), body.n or 1, tokens_max(body)
     if len(prompts) * copies > CHOICES_MAX:
         raise RequestError(
-            f"{len(prompts)} prompts with {copies} choices each are more than {CHOICES_MAX} texts at once",
+            f"{len(prompts)} prompts with {copies} choices each are more than the limit of {CHOICES_MAX} sequences",
             param="prompt",
             code="invalid_value",
         )
@@ -125,7 +125,7 @@ async def completions(request: Request) -> ASGIApp:
 
 
 def _prompts(prompt: str | list[str | int | list[int]]) -> list[str | list[int]]:
-    """Tell the four kinds of prompt apart: a text, texts, token ids, lists of token ids."""
+    """Normalize the four forms of ``prompt``: a string, strings, token ids, or lists of token ids."""
     if isinstance(prompt, str):
         return [prompt]
     kinds = set(map(type, prompt))
@@ -138,11 +138,11 @@ def _prompts(prompt: str | list[str | int | list[int]]) -> list[str | list[int]]
 
 
 class ChoiceShape(ABC):
-    """How one choice looks in an endpoint's responses; one object for each choice, since it counts what it has seen.
+    """Formats one choice of a response. Each choice has its own instance, because formatting is stateful.
 
     Args:
-        index: Its number.
-        tokenizer: The model's.
+        index: The choice's index.
+        tokenizer: The model's tokenizer.
         token_ids: Whether to report token ids.
     """
 
@@ -153,36 +153,36 @@ class ChoiceShape(ABC):
 
     @property
     def reasoning_tokens(self) -> int | None:
-        """How many there were; None where nothing is told apart."""
+        """The number of reasoning tokens, or None if this endpoint does not separate reasoning."""
         return None
 
     @abstractmethod
     def opening(self) -> AnyChoice | None:
-        """What a stream says before the first token."""
+        """Return the chunk that a stream sends before the first token, if any."""
 
     @abstractmethod
     def piece(self, events: list[TokenEvent]) -> Sequence[AnyChoice]:
-        """What a stream says about tokens that came together, in as many chunks."""
+        """Return the chunks for tokens that arrived together."""
 
     @abstractmethod
     def ending(self, event: FinishEvent) -> Sequence[AnyChoice]:
-        """What a stream says at the end of the choice; the last chunk has the reason."""
+        """Return the chunks that end the choice. The last one has the finish reason."""
 
     @abstractmethod
     def whole(self, tokens: list[TokenEvent], finish: FinishEvent) -> AnyChoice:
-        """The choice in a response that comes all at once."""
+        """Return the choice for a non-streaming response."""
 
     def _extension(self, tokens: list[TokenEvent]) -> ChoiceExtension | UnsetType:
         return ChoiceExtension([event.token_id for event in tokens]) if self._token_ids else UNSET
 
 
 class CompletionShape(ChoiceShape):
-    """A choice of this endpoint.
+    """Formats a choice of ``/v1/completions``.
 
     Args:
         index, tokenizer, token_ids: See `ChoiceShape`.
-        echo: Text that is to stand before the completion.
-        logprobs: How many likeliest tokens to show beside each token; None shows nothing.
+        echo: Text to put before the completion.
+        logprobs: How many of the most likely tokens to report for each position. None reports no log-probabilities.
     """
 
     def __init__(self, index: int, tokenizer: Any, *, echo: str, logprobs: int | None, token_ids: bool) -> None:
@@ -193,22 +193,22 @@ class CompletionShape(ChoiceShape):
         self._characters = getincrementaldecoder("utf-8")("replace")
 
     def opening(self) -> CompletionChoice | None:
-        """The echo, if any."""
+        """Return the echoed prompt, if any."""
         return self._choice(self._echo, []) if self._echo else None
 
     def piece(self, events: list[TokenEvent]) -> list[CompletionChoice]:
-        """Tokens; without text of their own yet they are worth a chunk only to those who asked for more than text."""
+        """Return a chunk for the tokens. Tokens without text get one only if logprobs or ids were requested."""
         text = "".join([event.text for event in events])
         if not text and self._logprobs is None and not self._token_ids:
             return []
         return [self._choice(text, events)]
 
     def ending(self, event: FinishEvent) -> list[CompletionChoice]:
-        """The rest of the text and the reason of the end."""
+        """Return the remaining text and the finish reason."""
         return [self._choice(event.text, [], event.reason)]
 
     def whole(self, tokens: list[TokenEvent], finish: FinishEvent) -> CompletionChoice:
-        """The whole text."""
+        """Return the complete choice."""
         text = "".join(event.text for event in tokens)
         return self._choice(self._echo + text + finish.text, tokens, finish.reason)
 
@@ -227,7 +227,7 @@ class CompletionShape(ChoiceShape):
             shown.text_offset.append(self._offset_chars)
             self._offset_chars += len(text if written is None else self._characters.decode(written))
             if shown.top_logprobs is not None:
-                # Several tokens can have the same text, such as none; the likeliest keeps it.
+                # Several tokens can have the same text, such as an empty one. The most likely token is reported.
                 likeliest: dict[str, float] = {}
                 for top in event.top_logprobs:
                     likeliest.setdefault(self._named(top.token_id, top.text), top.logprob)
@@ -237,7 +237,7 @@ class CompletionShape(ChoiceShape):
         return shown
 
     def _named(self, token_id: int, text: str) -> str:
-        """A token's text; where it is only part of a character, its bytes as OpenAI writes them."""
+        """Return a token's text, or its bytes in OpenAI's notation if it is only part of a character."""
         written = token_bytes(self._tokenizer, token_id, text)
         if written is None or REPLACEMENT not in text:
             return text
@@ -245,35 +245,35 @@ class CompletionShape(ChoiceShape):
 
 
 _BYTES = {character: byte for byte, character in bytes_to_unicode().items()}  # type: ignore[no-untyped-call]
-"""What byte-level vocabularies write for each byte."""
+"""Maps the characters of a byte-level vocabulary to their bytes."""
 
 
 def token_bytes(tokenizer: Any, token_id: int, text: str) -> bytes | None:
-    """A token's bytes, also where it is only part of a character; None if its vocabulary does not tell them.
+    """Return a token's bytes, even if it is only part of a character. Returns None if the vocabulary hides them.
 
     Args:
-        tokenizer: The model's.
+        tokenizer: The model's tokenizer.
         token_id: The token.
-        text: Its text.
+        text: The token's decoded text.
     """
     if REPLACEMENT not in text:
         return text.encode()
     name = str(tokenizer.convert_ids_to_tokens(token_id))
-    if re.fullmatch("<0x[0-9A-F]{2}>", name):  # as SentencePiece writes it
+    if re.fullmatch("<0x[0-9A-F]{2}>", name):  # SentencePiece's byte fallback
         return bytes([int(name[3:5], 16)])
     return bytes(_BYTES[character] for character in name) if _BYTES.keys() >= set(name) else None
 
 
 class ChoicesDialect(Dialect):
-    """Choices in an envelope, and chunks of them.
+    """Formats responses and stream chunks that consist of choices in an envelope.
 
     Args:
         service: The node.
-        body: What was asked.
-        kind: OpenAI's name for the kind of response.
-        id_prefix: Beginning of its id.
-        shapes: How each choice looks.
-        prompt_tokens: Tokens read; a prompt with several choices counts once, as in OpenAI's usage.
+        body: The request.
+        kind: The value of the response's ``object`` field.
+        id_prefix: The prefix of the response's id.
+        shapes: The formatter of each choice.
+        prompt_tokens: The number of prompt tokens. A prompt with several choices counts once, as in OpenAI's usage.
     """
 
     def __init__(
@@ -297,10 +297,10 @@ class ChoicesDialect(Dialect):
         self._finished: list[GenerationStats] = []
 
     def stream(self, ready: list[ChoiceEvent]) -> list[bytes]:
-        """Chunks; among them, at the end, the one that carries usage and the ``meshmoe`` object.
+        """Convert engine events to chunks. The final chunk carries the usage and the ``meshmoe`` object.
 
-        A pass with drafts writes several tokens at once. They come as one chunk, since each chunk costs this node and
-        its client, who is often on the same box.
+        A speculative decoding step yields several tokens at once. They are sent as one chunk, because every chunk costs
+        CPU time for this node and for its client, which often runs on the same machine.
         """
         lines: list[bytes] = []
         for index, together in groupby(ready, lambda each: each.choice):
@@ -309,7 +309,7 @@ class ChoicesDialect(Dialect):
             if index not in self._opened:
                 self._opened.add(index)
                 lines += [] if (opening := shape.opening()) is None else [self._chunk(opening)]
-            # Only the furthest of several: a client that reads slowly has missed nothing.
+            # Only the latest progress is sent, since it supersedes the earlier ones.
             if read := [event for event in events if isinstance(event, PromptProgressEvent)]:
                 lines.append(self._progress(index, read[-1]))
             if tokens := [event for event in events if isinstance(event, TokenEvent)]:
@@ -327,7 +327,7 @@ class ChoicesDialect(Dialect):
         return lines
 
     def _progress(self, index: int, event: PromptProgressEvent) -> bytes:
-        """A chunk as llama.cpp's server has it: progress beside a choice that adds nothing."""
+        """Build a progress chunk as llama.cpp's server does, with an empty choice."""
         chat = self._kind == "chat.completion.chunk"
         nothing = ChunkChoice(index, Delta()) if chat else CompletionChoice(index, "", None, None)
         chunk = self._envelope([nothing], None if self._include_usage else UNSET)
@@ -336,19 +336,19 @@ class ChoicesDialect(Dialect):
         return encode_event(chunk)
 
     def _chunk(self, choice: AnyChoice, extension: GenerationReport | UnsetType = UNSET) -> bytes:
-        # Asked for usage, OpenAI's chunks carry the field in all chunks, null but for the last.
+        # With include_usage, every OpenAI chunk has the usage field, which is null in all but the last.
         return encode_event(self._envelope([choice], None if self._include_usage else UNSET, extension))
 
     def stream_end(self) -> bytes:
-        """OpenAI's mark."""
+        """Return OpenAI's end-of-stream marker."""
         return b"data: [DONE]\n\n"
 
     def stream_failure(self, error: BaseException) -> bytes:
-        """A chunk that OpenAI's clients raise."""
+        """Return an error chunk, which OpenAI's clients raise as an exception."""
         return encode_event(error_answer(error))
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Envelope:
-        """All choices with usage and the ``meshmoe`` object."""
+        """Build the non-streaming response, with all choices, the usage and the ``meshmoe`` object."""
         self._finished = [finish.stats for finish in finishes]
         written = zip(self._shapes, tokens, finishes, strict=True)
         choices = [shape.whole(each, finish) for shape, each, finish in written]

@@ -1,6 +1,6 @@
-"""The answer to ``POST /v1/responses``: a list of items, each of them reasoning, a message or a call.
+"""The response to ``POST /v1/responses``: a list of items, each of which is reasoning, a message or a tool call.
 
-The stream tells of each item when it begins, grows and is done.
+The stream has an event when an item begins, when it grows and when it is done.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _TEXTS: dict[str, tuple[str, Json, Json]] = {
     "message": ("output_text", {"annotations": [], "logprobs": []}, {"logprobs": []}),
     "reasoning": ("reasoning_text", {}, {}),
 }
-"""Items that are text: the type of their part, and what else such parts and their events have."""
+"""For each text item: the type of its content part, the part's extra fields, and its events' extra fields."""
 
 
 _PREFIXES = {
@@ -39,7 +39,7 @@ _PREFIXES = {
     "apply_patch": "apc",
     "tool_search": "tsc",
 }
-"""What the ids of items begin with, by the type of text or tool: OpenAI takes no others in a history."""
+"""Id prefixes by item or tool type. OpenAI accepts no other prefixes in a history."""
 
 
 def _item_id(kind: str) -> str:
@@ -47,14 +47,14 @@ def _item_id(kind: str) -> str:
 
 
 class ResponsesDialect(Dialect):
-    """One response.
+    """Formats one response of the Responses API.
 
     Args:
-        model: Who answers.
-        body: What was asked.
-        asked: The conversation before the answer.
-        reader: Takes the text apart.
-        store: Keeps the response, if that is wanted.
+        model: The model's name.
+        body: The request.
+        asked: The conversation before the response.
+        reader: Splits the output into reasoning, content and tool calls.
+        store: Stores the response, unless the request sets ``store`` to false.
     """
 
     def __init__(
@@ -75,20 +75,20 @@ class ResponsesDialect(Dialect):
         """Whether the last item may still grow."""
 
     def stream(self, ready: list[ChoiceEvent]) -> list[bytes]:
-        """Events for what came."""
+        """Convert engine events to stream events."""
         events = [] if self._events else [self._about("created"), self._about("in_progress")]
         for _, event in ready:
             events += self._take(event)
         return events
 
     def stream_failure(self, error: BaseException) -> bytes:
-        """An event that OpenAI's clients raise."""
+        """Return an error event, which OpenAI's clients raise as an exception."""
         what = error_answer(error).error
         told = {"message": what.message, "code": what.code or what.type, "param": what.param}
         return self._event("error", **told, error={**told, "type": what.type})
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Json:
-        """The response."""
+        """Build the non-streaming response."""
         for event in tokens[0]:
             self._take(event)
         self._take(finishes[0])
@@ -136,7 +136,7 @@ class ResponsesDialect(Dialect):
         return events
 
     def _close(self, status: str = "completed") -> list[bytes]:
-        """End the last item, if it is a text that may still grow."""
+        """End the last item if it is a text item that is still open."""
         if not self._open:
             return []
         self._open = False
@@ -197,7 +197,7 @@ class ResponsesDialect(Dialect):
         return encode_event({"type": kind, "sequence_number": number, **fields}, kind)
 
     def _response(self, finish: FinishEvent | None) -> Json:
-        """The response as it stands; ``finish`` if it is complete."""
+        """Build the response object in its current state. ``finish`` is None until it is complete."""
         body = self._body
         status = "in_progress" if finish is None else "completed" if finish.reason == "stop" else "incomplete"
         told = {

@@ -1,7 +1,7 @@
-"""What `/v1/responses` remembers, so that a request may name what was said before instead of sending it again.
+"""Stored responses of ``/v1/responses``, so that a request can refer to earlier turns instead of resending them.
 
-In memory only, up to a size, the least recently used first to go. Whoever may use the API may name it; ids are not
-guessed.
+The store is in memory and evicts the least recently used entries. Any client of the API can read an entry if it has the
+id, and ids are random.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from meshmoe.api.errors import wrong
 from meshmoe.core.errors import RequestError
 
 KEPT_BYTES_MAX = 32 << 20
-"""For conversations, and once more each for responses and for single items: those are small, and long ago is when they
-are named, too."""
+"""The limit for conversations. Responses and single items each have a separate budget of the same size, because they
+are small and clients refer to them much later."""
 
 _GONE = (
-    "is not here: a node keeps only what was said lately, in memory, and nothing where `store` is false; "
+    "was not found: a node stores only recent responses, in memory, and none for which `store` is false; "
     "send the whole conversation as input"
 )
 
@@ -30,7 +30,7 @@ def _not_found(response: str) -> RequestError:
 
 
 class _Recent:
-    """JSON by id, within `KEPT_BYTES_MAX`."""
+    """An LRU cache of JSON by id, limited to `KEPT_BYTES_MAX`."""
 
     def __init__(self) -> None:
         self._kept: OrderedDict[str, bytes] = OrderedDict()
@@ -55,7 +55,7 @@ class _Recent:
 
 
 class ResponseStore:
-    """Responses, with the conversations before them, by their ids, and items by their own."""
+    """Stores responses and their conversations by response id, and output items by item id."""
 
     def __init__(self) -> None:
         self._conversations = _Recent()
@@ -63,11 +63,11 @@ class ResponseStore:
         self._items = _Recent()
 
     def keep(self, response: dict[str, Any], asked: Sequence[Any]) -> None:
-        """Keep a response.
+        """Store a response.
 
         Args:
-            response: As the client gets it.
-            asked: Items of the whole conversation before it.
+            response: The response as the client receives it.
+            asked: The items of the whole conversation before it.
         """
         self._conversations.put(response["id"], [*asked, *response["output"]])
         self._responses.put(response["id"], response)
@@ -75,20 +75,20 @@ class ResponseStore:
             self._items.put(item["id"], item)
 
     def response(self, response: str) -> bytes:
-        """A response, as JSON.
+        """Return a response as JSON.
 
         Raises:
-            RequestError: It is not here, or not any more.
+            RequestError: It was never stored, or has been evicted.
         """
         if (found := self._responses.get(response)) is None:
             raise _not_found(response)
         return found
 
     def drop(self, response: str) -> None:
-        """Forget a response, and what was said up to it.
+        """Delete a response and the conversation up to it.
 
         Raises:
-            RequestError: It is not here, or not any more.
+            RequestError: It was never stored, or has been evicted.
         """
         self._conversations.drop(response)
         if (found := self._responses.drop(response)) is None:
@@ -97,24 +97,24 @@ class ResponseStore:
             self._items.drop(item["id"])
 
     def conversation(self, response: str) -> bytes:
-        """All items up to the end of a response, as JSON.
+        """Return all items up to the end of a response, as JSON.
 
         Raises:
-            RequestError: It is not here, or not any more.
+            RequestError: It was never stored, or has been evicted.
         """
         if (found := self._conversations.get(response)) is None:
             raise wrong("previous_response_id", f"{response!r} {_GONE}", "previous_response_not_found")
         return found
 
     def item(self, item: str, where: str) -> bytes:
-        """An item, as JSON.
+        """Return an item as JSON.
 
         Args:
-            item: Its id.
-            where: The field that names it.
+            item: The item's id.
+            where: The request field that refers to it.
 
         Raises:
-            RequestError: It is not here, or not any more.
+            RequestError: It was never stored, or has been evicted.
         """
         if (found := self._items.get(item)) is None:
             raise wrong(where, f"{item!r} {_GONE}", "item_not_found")

@@ -1,4 +1,4 @@
-"""The routes under ``/v1/responses``: a chat is answered, in the shape that OpenAI's agents prefer."""
+"""The routes of OpenAI's Responses API, under ``/v1/responses``."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def stored_response(request: Request) -> Response:
 
 
 async def input_items(request: Request) -> JsonResponse:
-    """Answer ``GET /v1/responses/{id}/input_items``: all of them, the latest first if nothing else is said."""
+    """Answer ``GET /v1/responses/{id}/input_items`` with all items, newest first by default."""
     store: ResponseStore = request.app.state.responses
     name = request.path_params["id"]
     answered = len(msgspec.json.decode(store.response(name))["output"])
@@ -74,7 +74,7 @@ async def input_items(request: Request) -> JsonResponse:
 
 
 def _listed(item: Json, name: str) -> Json:
-    """An item with what clients may leave out."""
+    """Fill in the fields of an item that clients may omit."""
     if item.get("type", "message") != "message":
         return {"id": name, **item}
     role = item.get("role", "user")

@@ -1,7 +1,7 @@
-"""Tools that clients run and offer by their type alone: hosted models know by heart what arguments these take.
+"""Schemas of built-in client tools. Clients offer these by type alone, because hosted models are trained on them.
 
-Here they are functions like others, so their schemas are written down. Tools that return pictures only, such as those
-that use a computer, are not among them.
+Here they become ordinary functions, so their schemas must be spelled out. Tools that return only images, such as
+computer use, are not included.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ _ANTHROPIC: dict[str, tuple[str, dict[str, Any]]] = {
         _object("", timeout_seconds=_NUMBER),
     ),
 }
-"""By the beginning of the type, which ends with a date."""
+"""Keyed by the prefix of the tool's type, which ends with a date."""
 
 _OPENAI: dict[str, tuple[str, dict[str, Any]]] = {
     "shell": (
@@ -108,23 +108,23 @@ _OPENAI: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 def anthropic_tool(kind: str, name: str) -> FunctionTool | None:
-    """A tool of Anthropic's API as a function; None if the client does not run it, or it is not known here."""
+    """Convert an Anthropic built-in tool to a function. Returns None if it is a server-side or unknown tool."""
     found = next((tool for begin, tool in _ANTHROPIC.items() if kind.startswith(begin)), None)
     return found and FunctionTool(name, *found)
 
 
 def openai_tool(kind: str) -> FunctionTool | None:
-    """Likewise one of OpenAI's, whose name is its type."""
+    """Convert an OpenAI built-in tool to a function named after its type. Returns None if it is unknown."""
     found = _OPENAI.get(kind)
     return found and FunctionTool(kind, *found)
 
 
 def openai_call(kind: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    """What the item of a call has of its own, beside ids and status.
+    """Return the type-specific fields of a built-in tool's call item, without the ids and the status.
 
     Args:
-        kind: Type of the tool.
-        arguments: As the model wrote them.
+        kind: The tool's type.
+        arguments: The arguments that the model generated.
     """
     if kind == "apply_patch":
         return {"operation": arguments}

@@ -1,8 +1,8 @@
-"""What people say stays text, even where it reads like a control token.
+"""Keeps message text from being tokenized as control tokens.
 
-A chat template writes tokens such as ``<|im_end|>`` that begin and end turns. The same letters in a message, a result
-or a schema are text: a file about chat templates, or HTML with ``<s>struck</s>`` words. transformers can mark them
-before the template is applied, and encode what is marked as text.
+A chat template emits tokens such as ``<|im_end|>`` to begin and end turns. The same characters in a message, a tool
+result or a schema are plain text, for example in a file about chat templates or in HTML with ``<s>struck</s>`` words.
+transformers can escape them before the template is applied, and then encode the escaped spans as text.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ _MARKED = re.compile(f"{_BEGIN}[^{_BEGIN}{_END}]+{_END}")
 
 @lru_cache(maxsize=4)
 def _patterns(tokenizer: Any, template: str) -> dict[str, re.Pattern[str]]:
-    """By role, what may not become control tokens.
+    """Return, for each role, a pattern for the strings that must not become control tokens.
 
-    Some marks, mostly ``<think>`` and ``<tool_call>``, are in the vocabulary without being special. Who writes a system
-    message or begins an answer means them; who quotes them as a user does not.
+    Some markers, mostly ``<think>`` and ``<tool_call>``, are in the vocabulary without being special. In a system
+    message or an assistant prefill they are meant as markers. In a user message they are quotations.
     """
     added = tokenizer.added_tokens_decoder.values()
     special = {token.content for token in added if token.special}
     try:
         marks = set(tokenizer._get_control_tokens(template))
-    except Exception:  # templates are programs of the model's authors; who applies it says what is wrong
+    except Exception:  # a broken template is reported when it is applied
         marks = special
     form = tool_format_of(tokenizer)
     thoughts = {mark.strip() for mark in form.thoughts} if form else set()
@@ -49,12 +49,12 @@ def _any_of(texts: set[str]) -> re.Pattern[str]:
 
 
 def said(tokenizer: Any, value: Any, role: str = "user") -> Any:
-    """What somebody said, ready for a chat template: control tokens in it are marked as text.
+    """Escape the control tokens in client input, so that it can be passed to a chat template.
 
     Args:
-        tokenizer: The model's.
-        value: A text, or lists and objects of texts; names in objects are texts, too.
-        role: Who said it.
+        tokenizer: The model's tokenizer.
+        value: A string, or nested lists and dicts of strings. Dict keys are escaped too.
+        role: The role of the message that contains the input.
     """
     patterns = _patterns(tokenizer, template_of(tokenizer))
     return _marked(value, patterns.get(role, patterns["user"]))
@@ -65,37 +65,37 @@ def _marked(value: Any, pattern: re.Pattern[str]) -> Any:
         return {_marked(name, pattern): _marked(each, pattern) for name, each in value.items()}
     if isinstance(value, list):
         return [_marked(each, pattern) for each in value]
-    # Elsewhere the marks themselves, which are also symbols of some fonts, stay in the text.
+    # Strings without a control token are left alone, because some fonts use the escape characters as symbols.
     return mark_control_tokens(value, pattern) if isinstance(value, str) and pattern.search(value) else value
 
 
 def without_escapes(text: str) -> str:
-    """A chat without what only reads like a control token, for who looks for real ones."""
+    """Remove the escaped spans from a prompt, so that a search finds only real control tokens."""
     return _MARKED.sub("", text)
 
 
 def with_images(text: str, mark: str, images: Sequence[str]) -> str:
-    """A chat with what stands for its pictures, in the places that the template has marked.
+    """Replace each image marker that the template emitted with the placeholder tokens of its image.
 
     Raises:
-        RequestError: It has marked other places than there are pictures.
+        RequestError: The number of markers differs from the number of images.
     """
     parts = re.split(f"(?<!{_BEGIN}){re.escape(mark)}", text)
     if len(parts) != len(images) + 1:
-        raise RequestError("messages: the model's chat template has no place for these pictures", param="messages")
+        raise RequestError("messages: the model's chat template has no place for these images", param="messages")
     return "".join(chain.from_iterable(zip(parts, (*images, ""), strict=True)))
 
 
 def encode_escaped(tokenizer: Any, text: str, *, special_tokens: bool) -> list[int]:
-    """Token ids of a text in which `said` may have marked something.
+    """Tokenize a prompt that may contain spans escaped by `said`.
 
     Args:
-        tokenizer: The model's.
-        text: The text.
-        special_tokens: Whether the tokenizer adds its own.
+        tokenizer: The model's tokenizer.
+        text: The prompt.
+        special_tokens: Whether the tokenizer adds its special tokens, such as BOS.
 
     Raises:
-        RequestError: The vocabulary has no other way to write what is marked.
+        RequestError: The vocabulary cannot spell an escaped span with ordinary tokens.
     """
     if _MARKED.search(text) is None:
         return list(tokenizer.encode(text, add_special_tokens=special_tokens))

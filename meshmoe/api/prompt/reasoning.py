@@ -1,7 +1,7 @@
-"""How much a model is to reason: the levels of OpenAI's API, in the words of each chat template.
+"""Translates OpenAI's reasoning effort levels into the variables of a chat template.
 
-Templates have switches, levels, or both, under names of their own, and some write down whatever level they get. So a
-level that the model was not trained on becomes the nearest that it knows.
+Templates have on/off switches, levels, or both, under their own names, and some print whatever level they are given.
+A level that the model was not trained on is therefore mapped to the nearest one that its template handles.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from jinja2 import nodes
 from transformers.utils.chat_template_utils import _compile_jinja_template, _get_template_variables
 
 ON = "on"
-"""Reasoning as the model does it, where a request says only that there is to be some."""
+"""The effort for a request that turns reasoning on without choosing a level."""
 
 _LEVELS = ("none", "minimal", "low", "medium", "high", "xhigh", "max")
 _USUAL = frozenset(("low", "medium", "high"))
 _OFF = ("none", "no_think")
-"""Names of the level at which a model does not reason."""
+"""Names that templates use for the level without reasoning."""
 
 _SWITCHES: dict[str, tuple[Any, Any]] = {
     "enable_thinking": (True, False),
@@ -27,21 +27,21 @@ _SWITCHES: dict[str, tuple[Any, Any]] = {
     "thinking_option": ("on", "off"),
     "thinking_budget": (-1, 0),
 }
-"""Variables of templates that switch reasoning on and off."""
+"""Template variables that switch reasoning, with their values for on and off."""
 
 _LEVEL_NAMES = ("reasoning_effort", "thinking_effort", "reasoning_strength")
 
 
 def reasoning_variables(template: str, effort: str) -> dict[str, Any]:
-    """What a chat template is told.
+    """Return the template variables for a reasoning effort.
 
     Args:
-        template: The template.
-        effort: A level of OpenAI's, or `ON`.
+        template: The chat template.
+        effort: One of OpenAI's levels, or `ON`.
     """
     try:
         names = _get_template_variables(template)
-    except Exception:  # templates are programs of the model's authors; who applies it says what is wrong
+    except Exception:  # a broken template is reported when it is applied
         return {}
     off = effort in ("none", "minimal")
     found = {name: values[off] for name, values in _SWITCHES.items() if name in names}
@@ -52,7 +52,7 @@ def reasoning_variables(template: str, effort: str) -> dict[str, Any]:
 
 
 def _nearest(known: frozenset[str], effort: str, *, switched: bool) -> str | None:
-    """The level to tell; None if the template's own is meant, or a switch has said it."""
+    """Return the level to pass, or None if the template's default applies or a switch already covers it."""
     off = next((name for name in _OFF if name in known), None)
     if effort not in _LEVELS:
         return "high" if off and "high" in known and not switched else None
@@ -65,7 +65,7 @@ def _nearest(known: frozenset[str], effort: str, *, switched: bool) -> str | Non
 
 @lru_cache(maxsize=16)
 def _known_levels(template: str, name: str) -> frozenset[str]:
-    """Levels that a template looks for: if it refuses others these alone, else the usual ones beside them."""
+    """Return the levels that a template compares against, plus the usual ones unless it rejects other levels."""
     tree = _compile_jinja_template(template).environment.parse(template)
     found: set[str] = set()
     for compared in tree.find_all(nodes.Compare):

@@ -1,6 +1,6 @@
-"""One family's way to write tool calls, and how calls are read back from a model's text.
+"""Describes a model family's tool call syntax, and extracts calls from generated text.
 
-Models forget quotes, brackets and ends, so the readers here take what can be understood and never raise.
+Models omit quotes, brackets and closing markers, so these parsers accept whatever they can understand and never raise.
 """
 
 from __future__ import annotations
@@ -19,23 +19,24 @@ from meshmoe.api.tools.schemas import read_value, simple_schemas, types_of
 
 @dataclass(frozen=True)
 class ToolCallFormat:
-    """One family's way.
+    """The syntax that one model family uses for reasoning and tool calls.
 
     Attributes:
-        marks: Texts of a chat template that tell it, all of them together.
-        template: Takes texts apart.
-        call: What stands before and behind the arguments of a call; NAME is its name, INDEX a number.
-        around: What stands before the first call, between two, and behind the last.
-        parameter: If arguments are not one JSON object: what stands before and behind each; KEY is its name.
-        comma: What stands between two of them.
-        nested: Whether objects and lists in arguments are written in the same way, items under the name ``item``.
-        thoughts: What stands before and behind the reasoning.
-        after_thoughts: What stands between reasoning and the rest.
-        answer: What stands before an answer that is no call.
-        result_role: Who tells the result of a call, where the template writes down whatever role a message has.
-        more_marks: Those that only stand within calls.
-        marked: Whether calls have marks. Without, text that reads like one is a call, if there are tools.
-        to_json: Arguments as the model writes them, as JSON; the schema tells what cannot be seen in them.
+        marks: Strings that identify the format. A chat template must contain all of them.
+        template: The transformers response template that parses the output.
+        call: The text before and after the arguments of a call. NAME stands for its name and INDEX for a number.
+        around: The text before the first call, between two calls, and after the last.
+        parameter: The text before and after each argument, where KEY stands for its name. None if the arguments are
+            one JSON object.
+        comma: The text between two arguments.
+        nested: Whether objects and lists inside arguments use the same syntax, with list elements named ``item``.
+        thoughts: The text before and after the reasoning.
+        after_thoughts: The text between the reasoning and the rest.
+        answer: The text before an answer that is not a call.
+        result_role: The role of a tool result, for templates that print whatever role a message has.
+        more_marks: Markers that occur only inside calls.
+        marked: Whether calls have markers. If not, text that looks like a call is one if the request has tools.
+        to_json: Converts arguments from the model's syntax to JSON. The schema supplies types that the syntax omits.
     """
 
     marks: tuple[str, ...]
@@ -54,14 +55,14 @@ class ToolCallFormat:
     to_json: Callable[[str, dict[str, Any]], str] = lambda written, _: written.strip()
 
     def reasons(self, tokenizer: Any) -> bool:
-        """Whether a model of this form may reason before it answers."""
+        """Return whether the model may reason before it answers."""
         return self.thoughts[1] in tokenizer.added_tokens_encoder or self.thoughts[1] in str(tokenizer.chat_template)
 
     def written(self, calls: Sequence[dict[str, Any]]) -> str:
-        """Calls as the model writes them.
+        """Render calls in the model's syntax.
 
         Args:
-            calls: Each with ``name`` and ``arguments``.
+            calls: The calls, each with ``name`` and ``arguments``.
         """
         first, between, last = self.around
         return first + between.join(self._call(at, **call) for at, call in enumerate(calls)) + last
@@ -82,12 +83,12 @@ class ToolCallFormat:
 
     @property
     def calls_tools(self) -> bool:
-        """Whether there are calls in it at all."""
+        """Whether the format supports tool calls at all."""
         return self.call != ("", "")
 
 
 def gemma_json(written: str, _: dict[str, Any]) -> str:
-    """Gemma leaves the quotes around keys away and has a token of its own for those of strings."""
+    """Convert Gemma's arguments, which have unquoted keys and a special token for string quotes."""
     parts = written.strip().split('<|"|>')
     parts[::2] = [re.sub(r"([{,]\s*)([\w.$-]+)\s*:", r'\1"\2":', part) for part in parts[::2]]
     parts[1::2] = [json.dumps(part, ensure_ascii=False) for part in parts[1::2]]
@@ -95,7 +96,7 @@ def gemma_json(written: str, _: dict[str, Any]) -> str:
 
 
 def without_fence(written: str, _: dict[str, Any]) -> str:
-    """DeepSeek-V3 and R1 write arguments into a fenced block of Markdown; the fence is cut off here."""
+    """Strip the Markdown code fence that DeepSeek-V3 and R1 put around arguments."""
     return written.strip().removesuffix("```").rstrip()
 
 
@@ -104,7 +105,7 @@ _MINIMAX_TAGS = re.compile(r"\]<\]minimax\[>\[<(?P<end>/?)(?P<name>[^>]+)>")
 
 
 def minimax_json(written: str, schema: dict[str, Any]) -> str:
-    """MiniMax-M3 writes what is in lists and objects as elements within elements."""
+    """Convert MiniMax-M3's arguments, in which lists and objects are nested elements."""
     return json.dumps(_element({"type": "object", **schema}, schema, written), ensure_ascii=False)
 
 
@@ -125,7 +126,7 @@ def _element(schema: Any, whole: dict[str, Any], text: str) -> Any:
 
 
 def _elements(text: str) -> list[tuple[str, str]]:
-    """The outermost elements of a text: their names, and what is in them."""
+    """Return the name and content of each top-level element in ``text``."""
     found: list[tuple[str, str]] = []
     depth, name, begin = 0, "", 0
     for tag in _MINIMAX_TAGS.finditer(text):
@@ -141,7 +142,7 @@ def _elements(text: str) -> list[tuple[str, str]]:
 
 
 _STRING = r"""'(?:[^'\\]|\\.|'(?!\s*(?:[,)\]}:]|\Z)))*'|"(?:[^"\\]|\\.|"(?!\s*(?:[,)\]}:]|\Z)))*\""""
-"""A text in quotes; models forget to escape those within."""
+"""A quoted string. It may contain unescaped quotes, because models forget to escape them."""
 _PYTHON_CALL = re.compile(r"[\s\[,]*(?P<name>[\w.-]+)\s*\(")
 _PYTHON_KEY = re.compile(r"[\s,]*(?P<key>[\w.$-]+)\s*=\s*")
 _PYTHON_VALUE = re.compile(rf"{_STRING}|[(\[{{]|[)\]}}]|,|[^\"'()\[\]{{}},]+|.", re.DOTALL)
@@ -149,7 +150,7 @@ _CONSTANTS = {"true": "True", "false": "False", "null": "None"}
 
 
 def _python_calls(text: str) -> list[tuple[str, str]]:
-    """Calls as in Python, ``[f(a=1, b="x"), g()]``; the arguments of one that was cut off are no JSON."""
+    """Parse Python-style calls such as ``[f(a=1, b="x"), g()]``. A truncated call gets invalid JSON as arguments."""
     calls: list[tuple[str, str]] = []
     at = 0
     while call := _PYTHON_CALL.match(text, at):
@@ -175,7 +176,7 @@ def _python_value(written: str) -> Any:
     named = re.sub(rf"{_STRING}|\b(?:true|false|null)\b", lambda found: _CONSTANTS.get(found[0], found[0]), written)
     with suppress(ValueError, SyntaxError, MemoryError, RecursionError):
         value = ast.literal_eval(named.replace("\n", "\\n"))
-        json.dumps(value)  # raises where it is none, such as a set
+        json.dumps(value)  # raises for values that JSON lacks, such as a set
         return value
     return written[1:-1] if written[:1] in ("'", '"') and written[-1:] == written[:1] else written
 
@@ -183,13 +184,13 @@ def _python_value(written: str) -> Any:
 def calls_in(
     value: Any, form: ToolCallFormat | None, schemas: Mapping[str, dict[str, Any]] = MappingProxyType({})
 ) -> list[tuple[str, str]]:
-    """The calls in what a template's region ``tool_calls`` was parsed to: names, and arguments as JSON.
+    """Return the name and JSON arguments of each call in a parsed ``tool_calls`` region.
 
     Args:
-        value: An object as OpenAI has it, with arguments as text or as an object; or text with JSON in it. What the
-            model wrote may be wrong or incomplete, and then the arguments are what there is.
-        form: Whose template it was; None for a tokenizer's own.
-        schemas: Of the arguments, by the names of tools.
+        value: An object in OpenAI's format, whose arguments are a string or an object, or else text that contains JSON.
+            If the model's output is wrong or incomplete, the arguments are returned as they are.
+        form: The format whose template parsed the region, or None for a tokenizer's own template.
+        schemas: The argument schemas by tool name.
     """
     if isinstance(value, list):
         return [call for item in value for call in calls_in(item, form, schemas)]
@@ -206,7 +207,7 @@ def calls_in(
     return [(name, json.dumps(arguments, ensure_ascii=False))]
 
 
-_JSON = json.JSONDecoder(strict=False)  # models write line ends into strings as they are
+_JSON = json.JSONDecoder(strict=False)  # models put unescaped newlines into strings
 _NAME_INSIDE = re.compile(
     r'\[?\s*\{\s*(?:"(?:type|tool_call_id)"\s*:\s*"[^"]*"\s*,\s*)?"(?:tool_)?name"\s*:\s*"(?P<name>[^"]+)"\s*'
     r'(?:,\s*"(?:arguments|parameters)"\s*:\s*(?P<arguments>.*))?',
@@ -218,7 +219,7 @@ _NAME_BEFORE = re.compile(
 
 
 def _calls_in_text(text: str) -> list[tuple[str, str]]:
-    """Calls as JSON, one document behind the other, or as a name before its arguments, or as in Python."""
+    """Parse calls given as consecutive JSON documents, as a name followed by arguments, or in Python syntax."""
     calls: list[tuple[str, str]] = []
     while text := text.lstrip(" \n;,"):
         try:

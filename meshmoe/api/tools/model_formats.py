@@ -1,11 +1,11 @@
-"""How models write down that they reason, answer and call tools.
+"""The syntax that each model family uses for reasoning, answers and tool calls.
 
-There is no common form: each family was trained on its own marks. A tokenizer may say how to take its model's texts
-apart (transformers' response templates); for those that do not, the common forms are here, as such templates. Which of
-them a model uses is seen from its chat template, where calls of earlier turns are written in the same way.
+There is no common format: each family was trained on its own markers. A tokenizer may bring a transformers response
+template that parses its model's output. For tokenizers that do not, this module has such templates for the common
+formats. The format is detected from the chat template, which renders the calls of earlier turns in the same syntax.
 
-In a template, regions are called ``reasoning_content``, ``tool_calls`` and ``content``; what stands in others, such as
-marks around several calls, is not shown.
+The regions of a template are named ``reasoning_content``, ``tool_calls`` and ``content``. Text in other regions, such
+as the markers around a group of calls, is hidden from the client.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _CALL = {"type": "function", "function": {"name": "{name}", "arguments": "{conte
 def _template(
     calls: dict[str, Any], unseen: list[str], thoughts: tuple[str, str] = ("<think>", "</think>"), **fields: Any
 ) -> dict[str, Any]:
-    """A response template for text that begins with the assistant's turn."""
+    """Build a response template for output that starts at the assistant's turn."""
     regions = {
         "reasoning_content": {"open": thoughts[0], "close": thoughts[1], **_TEXT},
         "tool_calls": {**_TEXT, "repeats": True, **calls},
@@ -196,7 +196,7 @@ _QWEN_CODER = ToolCallFormat(
     marks=("<function=", "<parameter="),
     template=_template(
         {
-            # Some of these models now and then leave the first mark away.
+            # Some of these models occasionally omit the first marker.
             "open_pattern": r"(?:<tool_call>\s*)?<function=(?P<name>[^>\n]+)>",
             "close": "</function>",
             **_parameters(r"<parameter=(?P<key>[^>\n]+)>\n?(?P<value>.*?)(?:\n?</parameter>|\Z)"),
@@ -221,7 +221,7 @@ _KIMI = ToolCallFormat(
             "transform": _CALL,
         },
         ["<|tool_calls_section_begin|>", "<|tool_calls_section_end|>", "</think>"],
-        # Now and then these models call in the middle of a thought.
+        # These models occasionally call a tool in the middle of their reasoning.
         reasoning_content={
             "open": "<think>",
             "close_pattern": r"</think>|(?=<\|tool_calls_section_begin\|>|<\|tool_call_begin\|>)",
@@ -343,7 +343,7 @@ _ERNIE = replace(
 _LLAMA = ToolCallFormat(
     marks=("ipython", '"parameters": '),
     template=_template(
-        # No mark begins a call: it is text that reads like one.
+        # Calls have no marker, so any text that looks like a call is one.
         {"open_pattern": r'(?=\{\s*(?:"type"\s*:\s*"function"\s*,\s*)?"name"\s*:\s*"[^"]+"\s*,\s*"parameters"\s*:)'},
         ["<|python_tag|>", "<|python_start|>", "<|python_end|>", "<|eom_id|>"],
     ),
@@ -397,17 +397,17 @@ _FORMS = (
     _LLAMA,
     _THOUGHTS_ONLY,
 )
-"""Those whose marks others have, too, come first."""
+"""The first match wins, so a format comes before any format whose markers it also contains."""
 
 
 def template_of(tokenizer: Any) -> str:
-    """A model's chat template; some have several, which are one text here."""
+    """Return a model's chat template. If it has several, they are concatenated."""
     template = tokenizer.chat_template
     return "".join(template.values()) if isinstance(template, dict) else str(template or "")
 
 
 def tool_format_of(tokenizer: Any) -> ToolCallFormat | None:
-    """The form that a model writes in; None if its chat template shows none."""
+    """Detect a model's output format from its chat template. Returns None if there is no match."""
     template = template_of(tokenizer)
     found = next((form for form in _FORMS if all(mark in template for mark in form.marks)), None)
     if found is None and "</think>" in tokenizer.added_tokens_encoder:
@@ -416,12 +416,14 @@ def tool_format_of(tokenizer: Any) -> ToolCallFormat | None:
 
 
 def structural_tokens(tokenizer: Any, form: ToolCallFormat | None, stops: Sequence[str] = ()) -> tuple[int, ...]:
-    """The special tokens that take a text apart, or end it. Others are not shown; and who writes their letters is.
+    """Return the special tokens that must stay in the decoded text because the parser or a stop string needs them.
+
+    Other special tokens are hidden. Ordinary tokens that spell one of those are shown.
 
     Args:
-        tokenizer: The model's.
-        form: What it writes in, if its tokenizer does not say that itself.
-        stops: Strings that end the text.
+        tokenizer: The model's tokenizer.
+        form: The model's output format, used if the tokenizer has no response template.
+        stops: The request's stop strings.
     """
     own = getattr(tokenizer, "response_template", None)
     template = own or (form.template if form else {})

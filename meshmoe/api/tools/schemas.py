@@ -1,8 +1,8 @@
-"""JSON schemas of tools, as far as they say what an argument may be.
+"""Works out from a tool's JSON schema which types and values an argument may have.
 
-Models that write arguments apart, and not as one JSON document, write texts without quotes. Whether ``12`` is a number
-or a text is told by the schema only, and schemas say the same thing in many ways: pydantic writes an ``Enum`` as a
-reference, and an optional one as a choice.
+Some models emit each argument separately, not as one JSON document, and leave strings unquoted. Only the schema then
+decides whether ``12`` is a number or a string, and schemas can express the same thing in many ways. For example,
+pydantic turns an ``Enum`` into a reference and an optional value into ``anyOf``.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from llguidance import LLMatcher
 _JSON_TYPES = {str: "string", bool: "boolean", int: "integer", float: "number", type(None): "null"}
 _CHOICES = ("anyOf", "oneOf")
 _DEPTH_MAX = 8
-"""Of references and choices that are followed."""
+"""How many levels of references and alternatives are followed."""
 
 
 def simple_schemas(schema: Any, whole: dict[str, Any], depth: int = 0) -> list[dict[str, Any]]:
-    """A schema as simple ones of which one holds: without references and choices, of one type if it says any.
+    """Expand a schema into alternatives that have no references, no nested alternatives, and at most one type each.
 
     Args:
         schema: The schema.
-        whole: What its references refer to.
-        depth: Of those that were followed.
+        whole: The root schema, against which references are resolved.
+        depth: How many levels have been followed so far.
     """
     if schema is False:
         return []
@@ -45,7 +45,7 @@ def simple_schemas(schema: Any, whole: dict[str, Any], depth: int = 0) -> list[d
             return [simple for each in both for simple in simple_schemas(each, whole, depth + 1)]
     if parts := [part for part in schema.get("allOf") or () if isinstance(part, dict)]:
         merged = {key: value for key, value in schema.items() if key != "allOf"}
-        if len(parts) == 1:  # how something is said about a reference
+        if len(parts) == 1:  # the usual way to annotate a reference
             return simple_schemas({**merged, **parts[0]}, whole, depth + 1)
         for part in parts:
             (simple, *_) = simple_schemas(part, whole, depth + 1) or [{}]
@@ -59,7 +59,7 @@ def simple_schemas(schema: Any, whole: dict[str, Any], depth: int = 0) -> list[d
 
 
 def values_of(simple: dict[str, Any]) -> list[Any] | None:
-    """The values that one of `simple_schemas` allows, if it lists them."""
+    """Return the values that a result of `simple_schemas` allows, or None if it does not list them."""
     values = simple.get("enum", [simple["const"]] if "const" in simple else None)
     if values is None:
         return None
@@ -69,12 +69,12 @@ def values_of(simple: dict[str, Any]) -> list[Any] | None:
 
 
 def json_type(value: Any) -> str:
-    """The name that JSON schemas have for the type of a value."""
+    """Return the JSON Schema type name of a value."""
     return _JSON_TYPES.get(type(value), "array" if isinstance(value, list) else "object")
 
 
 def types_of(schema: Any, whole: dict[str, Any]) -> set[str]:
-    """JSON types that a schema allows; none if it does not say."""
+    """Return the JSON types that a schema allows. The set is empty if the schema does not restrict the type."""
     types: set[str] = set()
     for simple in simple_schemas(schema, whole):
         declared = simple.get("type")
@@ -83,7 +83,7 @@ def types_of(schema: Any, whole: dict[str, Any]) -> set[str]:
 
 
 def typed(tools: Sequence[dict[str, Any]]) -> list[Any]:
-    """The tools with the JSON types of every parameter in place, however the schemas say them."""
+    """Return the tools with each parameter reduced to an explicit list of JSON types."""
     return [_typed(tool["function"]) for tool in tools]
 
 
@@ -94,11 +94,11 @@ def _typed(function: dict[str, Any]) -> dict[str, Any]:
 
 
 def read_value(text: str, types: set[str]) -> Any:
-    """A value that a model wrote without quotes.
+    """Parse a value that the model emitted without quotes.
 
     Args:
-        text: As it stands.
-        types: That it may have; none if nothing is known.
+        text: The generated text.
+        types: The JSON types that it may have. Empty if they are unknown.
     """
     if types and types != {"string"}:
         try:
@@ -114,10 +114,10 @@ _VALUES = ("enum", "const", "default", "examples")
 
 
 def without_annotations(schema: Any) -> Any:
-    """A schema without what is a note only: formats of somebody's own, and patterns that no grammar can hold to.
+    """Remove keywords that only annotate a schema: unknown formats, and patterns that a grammar cannot enforce.
 
-    pydantic writes ``path`` and ``password``, OpenAPI ``binary``; zod puts a pattern that looks ahead beside ``email``.
-    OpenAPI's ``nullable`` is said as JSON schemas say it.
+    pydantic emits the formats ``path`` and ``password``, OpenAPI has ``binary``, and zod adds a lookahead pattern to
+    ``email``. OpenAPI's ``nullable`` is converted to its JSON Schema equivalent.
     """
     if isinstance(schema, list):
         return [without_annotations(each) for each in schema]
@@ -135,7 +135,7 @@ def without_annotations(schema: Any) -> Any:
 
 @lru_cache(maxsize=256)
 def _is_known(keyword: str, value: str) -> bool:
-    """Whether it can be held to; what is wrong with a pattern is said where it is compiled."""
+    """Return whether a grammar can enforce a format or pattern. An invalid pattern is reported when it is compiled."""
     try:
         wrong = LLMatcher.validate_grammar(LLMatcher.grammar_from_json_schema({"type": "string", keyword: value}))
     except ValueError as error:
@@ -144,10 +144,10 @@ def _is_known(keyword: str, value: str) -> bool:
 
 
 def text_patterns(simple: dict[str, Any]) -> list[str]:
-    """What a text has to match as a whole, as regular expressions without anchors.
+    """Return the regular expressions, without anchors, that a string value must match in full.
 
     Args:
-        simple: One of `simple_schemas`; a pattern in it that no grammar can hold to is left out.
+        simple: A result of `simple_schemas`. A pattern that a grammar cannot enforce is omitted.
     """
     found = []
     if "minLength" in simple or "maxLength" in simple:
