@@ -53,6 +53,10 @@ class RefusedError(JoinError):
         self.reason = reason
 
 
+class NoAnswerError(JoinError):
+    """None of the peers could be reached, or none answered."""
+
+
 REFUSING_MAX = 8
 """Refusals that are on their way at once; each holds a connection for two seconds."""
 
@@ -120,7 +124,7 @@ class JoinClient:
 
         Raises:
             RefusedError: A member refused.
-            JoinError: Nobody answered; the message has each address and its problem.
+            NoAnswerError: Nobody answered; the message has each address and its problem.
         """
         problems: list[str] = []
         timeout_s = ANSWER_TIMEOUT_S if answer_timeout_s is None else answer_timeout_s
@@ -141,7 +145,7 @@ class JoinClient:
                 assert isinstance(self._answer, Welcome)
                 return self._answer
             problems.append(problem)
-        raise JoinError("cannot join: " + "; ".join(problems))
+        raise NoAnswerError("cannot join: " + "; ".join(problems))
 
     async def _introduce(
         self,

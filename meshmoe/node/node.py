@@ -38,8 +38,17 @@ from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
 from meshmoe.node.cluster.compatibility import ModelFingerprint, arithmetic_of
 from meshmoe.node.cluster.network import Network, open_listening
+from meshmoe.node.cluster.returning import is_returning, remember_join
 from meshmoe.node.cluster.security import Security
-from meshmoe.node.handshake import JoinClient, JoinServer, RefusedError, former_members, keep_reconnecting, rejoin
+from meshmoe.node.handshake import (
+    JoinClient,
+    JoinServer,
+    NoAnswerError,
+    RefusedError,
+    former_members,
+    keep_reconnecting,
+    rejoin,
+)
 from meshmoe.node.instance.announcing import State, announce
 from meshmoe.node.instance.custody_driver import CustodyFile
 from meshmoe.node.instance.serving import HistorySample, Meters
@@ -205,23 +214,36 @@ class Node:
         self, greeter: JoinClient, network: Network, nursery: trio.Nursery
     ) -> tuple[ModelSource, Welcome | None]:
         """Come into the mesh, or back into it; returns its model, or this node's own where it begins alone."""
-        self.phase, own = "joining", self._own
-        if self.settings.peers:
-            welcome = await greeter.greet(self.settings.peers, self._hello(network, own))
-        else:
-            found = await self._come_back(greeter, network)
-            if found is None:
-                assert own is not None
-                return own, None
-            welcome = found
+        self.phase = "joining"
+        welcome = await self._greet_peers(greeter, network) if self.settings.peers else None
+        welcome = welcome or await self._come_back(greeter, network)
+        own = self._own
+        if welcome is None:
+            assert own is not None
+            return own, None
         network.membership.feed(Learned(NodeId(welcome.node), welcome.generation, welcome.endpoints))
         self.phase = "fetching"
         return await model_of_mesh(welcome, own, network, self.settings, nursery), welcome
 
+    async def _greet_peers(self, greeter: JoinClient, network: Network) -> Welcome | None:
+        """Join through ``--peer``. If no peer answers a returning member, open its last model and return None."""
+        settings, last = self.settings, self.custody_file.state
+        try:
+            welcome = await greeter.greet(settings.peers, self._hello(network, self._own))
+        except NoAnswerError as error:
+            if not await trio.to_thread.run_sync(is_returning, settings):
+                raise
+            logger.warning("%s (this node has been a member, so it keeps trying)", error)
+            if self._own is None and last is not None:
+                self._own = await open_last_model(settings, last.model_digest)
+            return None
+        await trio.to_thread.run_sync(remember_join, settings)
+        return welcome
+
     async def _come_back(self, greeter: JoinClient, network: Network) -> Welcome | None:
         """Find those again with whom this node was in a mesh; who needs them for its model waits for them."""
         own, hello = self._own, partial(self._hello, network)
-        while former := former_members(network):
+        while former := [*former_members(network), *self.settings.peers]:
             try:
                 welcome = await rejoin(greeter, former, hello, own)
             except RefusedError as error:
@@ -232,7 +254,10 @@ class Node:
             if welcome is not None or self._own is not None:
                 return welcome
             if not self._waits_for:
-                where = ", ".join(f"{one.node} at {one.addresses[0][0]}:{one.addresses[0][1]}" for one in former[:8])
+                named = (former_members(network) or former)[:8]
+                where = ", ".join(
+                    f"{one.node or 'a peer'} at {one.addresses[0][0]}:{one.addresses[0][1]}" for one in named
+                )
                 self._waits_for = f"its mesh, of which nobody answers yet ({where})"
                 logger.warning(
                     "waiting for %s: this node has no files of the model; to begin a mesh of its own, start it with "

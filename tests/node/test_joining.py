@@ -1,15 +1,20 @@
 """How nodes come and go: without files, one after the other, too small together, leaving."""
 
 import shutil
+import socket
 
 import pytest
 import trio
 
 from meshmoe.core.errors import CapacityError
+from meshmoe.core.token import Contact, parse_peer
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
-from tests.node.support import GREEDY, open_test_mesh, written, written_alone
+from meshmoe.node.cluster.returning import is_returning
+from meshmoe.node.node import Node
+from tests.node.bad_input.support import three_free_ports
+from tests.node.support import GREEDY, open_test_mesh, settings, written, written_alone
 from tests.transport.support import free_port
 
 PROMPT = (5, 17, 40, 8)
@@ -166,5 +171,58 @@ def test_who_lives_at_a_peer_address_later_is_met(tmp_path, model, monkeypatch):
                 while "stays" not in {peer.node for peer in new.status().peers if peer.state == "alive"}:
                     await trio.sleep(0.05)
             await mesh.settle()
+
+    trio.run(main)
+
+
+@pytest.mark.parametrize(
+    "given",
+    ["address", "no files"]
+    + [pytest.param(given, marks=pytest.mark.slow) for given in ("token", "name that does not resolve", "insecure")],
+)
+def test_a_member_that_starts_before_its_peer_keeps_trying(tmp_path, model, monkeypatch, given):
+    monkeypatch.setattr("meshmoe.node.handshake.GREET_AGAIN_S", 0.2)
+    monkeypatch.setattr("meshmoe.node.node.COME_BACK_EVERY_S", 0.1)
+    options, real = {"insecure": given == "insecure"}, socket.getaddrinfo
+
+    def lookup(host, *arguments, **more):
+        if host in ("first.example", b"first.example"):
+            raise socket.gaierror(socket.EAI_AGAIN, "no name server yet")
+        return real(host, *arguments, **more)
+
+    monkeypatch.setattr(socket, "getaddrinfo", lookup)
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            listen = ("127.0.0.1", three_free_ports())
+            first = await mesh.add("first", model, 0.6, listen=listen, **options)
+            peer = parse_peer(first.join_token())
+            second = await mesh.add("second", None, 1.0, **options)
+            await mesh.settle()
+            for node in (second, first):
+                await mesh.remove(node)
+            if given == "address":
+                peer = Contact(peer.addresses)
+            elif given == "name that does not resolve":
+                peer = Contact((("first.example", listen[1]),))
+            elif given == "no files":
+                shutil.rmtree(tmp_path / "second" / "models")
+
+            second = Node(settings(tmp_path, "second", None, 1.0, peers=(peer,), **options))
+            mesh.nursery.start_soon(second.run)
+            with trio.fail_after(60):
+                while not second.ready.is_set() and "waits for" not in second.status().serving.reason:
+                    await trio.sleep(0.02)
+                assert second.ready.is_set() == (given != "no files")
+                await mesh.add("first", model, 0.6, listen=listen, **options)
+                mesh.nodes.append(second)
+                await second.ready.wait()
+                while "first" not in second.network.membership.present():
+                    await trio.sleep(0.02)
+            assert second.model_name == "model"
+
+            stranger = Contact(peer.addresses, key=bytes(32)) if given != "insecure" else Contact((("127.0.0.1", 1),))
+            assert not is_returning(settings(tmp_path, "second", None, 1.0, peers=(stranger,), **options))
+            assert not is_returning(settings(tmp_path, "third", None, 1.0, peers=(peer,), **options))
 
     trio.run(main)

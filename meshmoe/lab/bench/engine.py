@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import click
 import msgspec
@@ -15,7 +18,7 @@ from rich.console import Console
 
 from meshmoe.cli.options import MODEL_OR_NAME, PATH
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.files import gguf_files
+from meshmoe.core.files import at_home, gguf_files
 from meshmoe.lab.topology import LINK_PRESETS
 
 # What measures is imported by the commands, because it needs torch, which takes seconds to import.
@@ -102,9 +105,23 @@ def decode(
     _write(figures, decode_table(figures), as_json)
 
 
+class _Program(click.ParamType[Path]):
+    """A program, found as a shell finds it: a value with a slash is a path, and any other is looked up in PATH."""
+
+    name = "path"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        """Return an absolute path, because `Path` drops a leading ``./``, which would turn a path into a name."""
+        text = os.fspath(value)
+        found = shutil.which(at_home(text).absolute() if os.sep in text else text)
+        if found is None:
+            self.fail(f"{text} is not a program that can be run: give the path of llama.cpp's llama-bench", param, ctx)
+        return Path(found).absolute()
+
+
 @click.command()
 @click.argument("models", nargs=-1, required=True, type=MODEL_OR_NAME, metavar="FILE.gguf|NAME...")
-@click.option("--program", type=PATH, default=Path("llama-bench"), show_default=True, help="llama.cpp's.")
+@click.option("--program", type=_Program(), default="llama-bench", show_default=True, help="llama.cpp's llama-bench.")
 @click.option(
     "--type",
     "kinds",

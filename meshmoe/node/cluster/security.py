@@ -147,6 +147,15 @@ def name_in_mesh(directory: Path) -> NodeId | None:
     return next((NodeId(record.node) for record in state.records if record.key == own), None)
 
 
+def member_keys(directory: Path) -> set[bytes]:
+    """Return the public keys in a state directory's member list; empty if there is no readable list."""
+    try:
+        state = msgspec.msgpack.decode((directory / MESH_FILE).read_bytes(), type=MemberListState)
+    except (OSError, msgspec.MsgspecError, ValueError):
+        return set()
+    return {record.key for record in state.records}
+
+
 def own_key_pair(directory: Path) -> KeyPair:
     """Read the key pair in a state directory, and make one if there is none.
 

@@ -94,7 +94,7 @@ def test_an_expert_call_from_node_to_node_costs_more_than_its_parts():
     assert "| two blocking DEALER sockets (raw ZeroMQ) |" in call_table(figure)
 
 
-def test_files_are_made_of_a_checkpoint_for_llama_cpp(tmp_path):
+def test_files_are_made_of_a_checkpoint_for_llama_cpp(tmp_path, monkeypatch):
     """Its programs are stand-ins here: what they are asked for is what counts."""
     make_tiny_checkpoint("llama", tmp_path / "tiny")
     fixture = Path(__file__).parents[2] / "model" / "gguf_fixtures" / "qwen3moe-Q4_K_M.gguf"
@@ -102,7 +102,10 @@ def test_files_are_made_of_a_checkpoint_for_llama_cpp(tmp_path):
     for name, does in (("llama-quantize", 'cp "$1" "$2"'), ("llama-bench", """echo '[{"avg_ts": 10}]'""")):
         (tmp_path / name).write_text(f"#!/bin/sh\n{does}\n")
         (tmp_path / name).chmod(0o755)
-    asked = ["llama", str(tmp_path / "tiny"), "--program", str(tmp_path / "llama-bench"), "--length", "8"]
+    monkeypatch.chdir(tmp_path)
+    not_in_path = CliRunner().invoke(bench, ["llama", "./tiny", "--program", "convert.py"])
+    assert "convert.py is not a program that can be run" in not_in_path.stderr
+    asked = ["llama", "./tiny", "--program", "./llama-bench", "--length", "8"]
     asked += ["--turns", "1", "--json", "--converter"]
     done = CliRunner().invoke(bench, [*asked, str(tmp_path / "convert.py")])
     assert done.exit_code == 0, done.output
