@@ -1,6 +1,6 @@
-"""``meshmoe doctor``: what is wrong with this box or its mesh, and what to do about it.
+"""``meshmoe doctor``: diagnose problems with this machine or its mesh, and suggest fixes.
 
-Each look is a function that gives findings; none of them changes anything.
+Each check is a function that returns findings. None of them changes anything.
 """
 
 from __future__ import annotations
@@ -44,36 +44,41 @@ _MARKS = {"ok": ("ok  ", "green"), "note": ("note", "yellow"), "fail": ("FAIL", 
 MEMORY_BYTES_MIN = 768 << 20
 DISK_BYTES_MIN = 1 << 30
 FILES_MIN = 1024
-"""A node with 50 peers has some 500 descriptors."""
+"""A node with 50 peers uses about 500 file descriptors."""
 
 _PLACE_ADVICE = {
-    "state": "mend its owner or mode, set $XDG_STATE_HOME, or give `meshmoe join` another place with --state",
-    "cache": "`meshmoe join` then uses its state directory; else mend its owner or mode, or set $XDG_CACHE_HOME",
-    "socket": "mend its owner or mode, or give another place with --socket",
+    "state": "fix its owner or permissions, set $XDG_STATE_HOME, or pass another directory to `meshmoe join --state`",
+    "cache": "`meshmoe join` will use its state directory; fix the owner or permissions, or set $XDG_CACHE_HOME",
+    "socket": "fix its owner or permissions, or choose another path with --socket",
 }
+
+_TITLES = {"card": "gpu"}
+"""The titles to print for findings whose JSON name has a released spelling."""
 
 CONNECT_S_MAX = 1.5
 PROBE_BYTES = 6000
-"""Some packets of an Ethernet."""
+"""Enough for several full-size Ethernet packets."""
 RTT_MS_SLOW = 50.0
 _WIDE = ("avx512f", "avx2", "asimd")
 _BF16 = ("amx_bf16", "avx512_bf16", "bf16")
 _TIME_ERROR = 5
-"""What adjtimex(2) returns where nobody keeps the clock right."""
+"""The result of adjtimex(2) when the clock is not synchronized."""
 
 
 @click.command()
-@click.option("--ports/--no-ports", default=True, help="Try the three ports of peers, and whether one's own are free.")
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
+@click.option(
+    "--ports/--no-ports", default=True, help="Check that the peers' ports are reachable and the default ones are free."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print the findings as JSON.")
 @socket_option
 def doctor(ports: bool, as_json: bool, socket_path: Path) -> None:
-    """Look at this box, its node and its mesh; say what is wrong and what to do.
+    """Check this machine, its node and its mesh, and suggest fixes.
 
-    Exit code 1 if something has to be done.
+    The exit code is 1 if a check fails.
 
     \b
-      meshmoe doctor               before the first start, or when something is odd
-      meshmoe doctor --json        for monitoring
+      meshmoe doctor          run it before the first start, or to troubleshoot
+      meshmoe doctor --json   print the findings for a monitoring system
     """
     findings = [*machine_findings(socket_path, ports=ports), *mesh_findings(socket_path, ports=ports)]
     if as_json:
@@ -89,19 +94,19 @@ def _show(findings: Iterable[Finding]) -> None:
     for finding in findings:
         mark, style = _MARKS[finding.state]
         console.print(f"[{style}]{mark}[/]", end="  ")
-        console.print(f"{finding.what}: {finding.text}", markup=False)
+        console.print(f"{_TITLES.get(finding.what, finding.what)}: {finding.text}", markup=False)
         if finding.advice:
             console.print(f"      {finding.advice}", markup=False, style="dim" if finding.state == "ok" else None)
 
 
 class Finding(msgspec.Struct):
-    """One thing that was looked at.
+    """The result of one check.
 
     Attributes:
-        what: The thing.
-        state: ``ok``; ``note``, worth knowing; ``fail``, to be mended.
-        text: How it is.
-        advice: What to do; empty if nothing.
+        what: The subject of the check.
+        state: ``ok``, ``note`` (worth knowing) or ``fail`` (must be fixed).
+        text: The observed state.
+        advice: The suggested action; empty if there is none.
     """
 
     what: str
@@ -111,10 +116,10 @@ class Finding(msgspec.Struct):
 
 
 def machine_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
-    """Everything that can be seen without a node.
+    """Run the checks that need no running node.
 
     Args:
-        socket_path: Where the node's socket is, or would be.
+        socket_path: The path that the node's socket has, or would have.
         ports: Whether to try to listen on the default ports.
     """
     yield _software()
@@ -130,7 +135,7 @@ def machine_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
 
 
 def mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
-    """What the node of this box tells of itself and its mesh.
+    """Check the status that this machine's node reports for itself and its mesh.
 
     Args:
         socket_path: The node's socket.
@@ -166,7 +171,7 @@ def _cpu() -> Finding:
     try:
         text = Path("/proc/cpuinfo").read_text()
     except OSError:
-        return Finding("cpu", "note", platform.machine(), "its features are not known on this system")
+        return Finding("cpu", "note", platform.machine(), "its features cannot be detected on this system")
     flags = set(text.split())
     wide = next((flag for flag in _WIDE if flag in flags), None)
     bf16 = next((flag for flag in _BF16 if flag in flags), None)
@@ -197,7 +202,7 @@ def _memory() -> Finding:
     words = f"{format_size(found.available_bytes)} available of {format_size(found.total_bytes)}"
     if found.total_bytes < psutil.virtual_memory().total:
         words += ", which is the limit of this container or service"
-    words += f"; experts may take {format_size(auto_capacity_bytes(0))} less the trunk"
+    words += f"; experts can use {format_size(auto_capacity_bytes(0))} minus the size of the trunk"
     if found.available_bytes < MEMORY_BYTES_MIN:
         return Finding("memory", "fail", words, "stop other programs, or raise the limit; torch alone takes 300 MiB")
     return Finding("memory", "ok", words)
@@ -228,7 +233,7 @@ def _directories(socket_path: Path) -> Iterator[Finding]:
         free = shutil.disk_usage(there).free
         short = what == "state" and free < DISK_BYTES_MIN
         words = f"{path}, {format_size(free)} free"
-        advice = "fetched weights are kept there: make room, or give --state" if short else ""
+        advice = "fetched weights are stored there: free some disk space, or use --state" if short else ""
         yield Finding(what, "fail" if short else "ok", words, advice)
 
 
@@ -248,22 +253,21 @@ def _clock() -> Finding:
     try:
         state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(256))
     except (OSError, AttributeError):
-        return Finding("clock", "note", now, "whether it is kept right is not known on this system")
+        return Finding("clock", "note", now, "this system does not report whether the clock is synchronized")
     if state == _TIME_ERROR:
-        advice = "nobody keeps it right: run an NTP client (chrony, systemd-timesyncd); tokens expire by it"
+        advice = "not synchronized: run an NTP client (chrony, systemd-timesyncd), because tokens expire by this clock"
         return Finding("clock", "note", now, advice)
-    return Finding("clock", "ok", f"{now}, kept right by NTP")
+    return Finding("clock", "ok", f"{now}, synchronized by NTP")
 
 
 def _network() -> Finding:
     found = [address for address in local_addresses() if address.is_v4 or everywhere() == "::"]
     if not found:
-        return Finding(
-            "network", "note", "no address but loopback", "only nodes of this box can join, until it has one"
-        )
-    told = [address.host for address in found if address.way is not InterfaceKind.INSIDE] or [found[0].host]
-    several = "peers are told all of them, and use what works; --advertise gives them another" if len(told) > 1 else ""
-    return Finding("network", "ok", ", ".join(told), several)
+        advice = "until this machine has a network address, only nodes that run on it can join"
+        return Finding("network", "note", "no address but loopback", advice)
+    hosts = [address.host for address in found if address.way is not InterfaceKind.INSIDE] or [found[0].host]
+    several = "peers receive all of these and use one that works; --advertise sets another" if len(hosts) > 1 else ""
+    return Finding("network", "ok", ", ".join(hosts), several)
 
 
 def _own_ports() -> Finding:
@@ -277,8 +281,9 @@ def _own_ports() -> Finding:
                 taken.append(str(port))
     span = f"{DEFAULT_PORT} to {DEFAULT_PORT + 2}"
     if taken:
-        return Finding("ports", "note", f"{', '.join(taken)} of {span} in use", "by this box's node, or give --listen")
-    return Finding("ports", "ok", f"{span} are free; boxes of the mesh must be able to reach them")
+        advice = "that is expected if a node runs here; otherwise choose other ports with --listen"
+        return Finding("ports", "note", f"{', '.join(taken)} of {span} in use", advice)
+    return Finding("ports", "ok", f"{span} are free; the other machines must be able to reach them")
 
 
 def _node(status: NodeStatus) -> Finding:
@@ -297,7 +302,7 @@ def _coverage(status: NodeStatus) -> Iterator[Finding]:
         return
     words = f"{coverage.covered} of {coverage.total} {status.part}s have a holder"
     if coverage.missing_bytes:
-        advice = f"the mesh lacks {format_size(coverage.missing_bytes)}: join another box, or give more --capacity"
+        advice = f"the mesh lacks {format_size(coverage.missing_bytes)}: add a machine, or raise --capacity"
         yield Finding("experts", "fail", words, advice)
     else:
         yield Finding("experts", "ok" if coverage.covered == coverage.total else "note", words)
@@ -307,28 +312,29 @@ def _peer(peer: PeerStatus, status: NodeStatus, *, ports: bool) -> Finding:
     rtt = "" if peer.rtt_ms is None else f", {peer.rtt_ms:.1f} ms"
     words = f"{peer.state} at {peer.address}{rtt}, meshmoe {peer.software or '?'}"
     if peer.state in ("dead", "left"):
-        return Finding(peer.node, "note", words, "gone; start it there if it should be here")
+        return Finding(peer.node, "note", words, "it is not running; start it again if it should be in the mesh")
     if ports:
         closed = closed_ports(peer.address)
         if closed:
-            advice = "open them on that box; every box must reach the three ports of every other"
-            return Finding(peer.node, "fail", f"{words}; no way to port {', '.join(map(str, closed))}", advice)
+            advice = "open them on that machine; every machine must reach the three ports of every other"
+            return Finding(peer.node, "fail", f"{words}; cannot reach port {', '.join(map(str, closed))}", advice)
         if loses_large_packets(peer.address):
-            advice = "give the tunnel or VPN on the way its right MTU on both boxes, or let ICMP pass its firewalls"
+            advice = "set the right MTU for the tunnel or VPN on both machines, or let ICMP through the firewalls"
             return Finding(peer.node, "fail", f"{words}; small packets pass, large ones get lost", advice)
     if peer.state == "suspect":
-        return Finding(peer.node, "note", words, "it has not answered lately: busy, asleep, or cut off")
+        return Finding(peer.node, "note", words, "it has not answered lately: it may be busy, asleep or unreachable")
     if peer.software and peer.software != status.software:
         return Finding(peer.node, "note", words, f"this node runs {status.software}: use one version everywhere")
     if peer.rtt_ms is not None and peer.rtt_ms > RTT_MS_SLOW:
-        return Finding(peer.node, "note", words, "a slow link: each round waits for it; `--membership wan` suits it")
+        advice = "a slow link, which delays every round trip; `--membership wan` suits it"
+        return Finding(peer.node, "note", words, advice)
     return Finding(peer.node, "ok", words)
 
 
 def closed_ports(address: str) -> list[int]:
-    """Which of a node's three ports (control, data, bulk; consecutive by default) cannot be connected to from here.
+    """Return those of a node's three ports (control, data and bulk) that cannot be reached from here.
 
-    A node on free ports has them anywhere, so only the control port is tried for it.
+    The ports are consecutive by default. If the node does not use the default port, only its control port is tried.
     """
     host, _, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
@@ -345,7 +351,7 @@ def closed_ports(address: str) -> list[int]:
 
 
 def loses_large_packets(address: str) -> bool:
-    """Whether a node's box takes connections, but no full packets: its kernel confirms what arrives."""
+    """Return whether a node accepts connections but its kernel never acknowledges full-size packets."""
     host, _, port = address.rpartition(":")
     try:
         with socket.create_connection((host.strip("[]"), int(port)), CONNECT_S_MAX) as probe:
@@ -356,7 +362,7 @@ def loses_large_packets(address: str) -> bool:
                 if not waiting or probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                     return False
             return True
-    except OSError:  # refused by whoever has read it
+    except OSError:  # the peer read the data and closed the connection
         return False
 
 
@@ -366,5 +372,5 @@ def _faults(status: NodeStatus) -> Iterator[Finding]:
         return
     listed = ", ".join(f"{name} {count}" for name, count in sorted(found.items()))
     skewed = any("version" in name for name in found)
-    advice = "peers of another protocol version call here: upgrade them, or this box" if skewed else ""
+    advice = "nodes with another protocol version are connecting: upgrade them, or this node" if skewed else ""
     yield Finding("faults", "note", f"since the start: {listed}", advice)

@@ -1,4 +1,4 @@
-"""Commands of the lab: their flags and their help. What they do is imported when they do it, as it takes seconds."""
+"""Flags and help of the lab's commands. Their implementations take seconds to import, so they load on first use."""
 
 from __future__ import annotations
 
@@ -14,22 +14,28 @@ from meshmoe.lab.chaos.plan import KINDS
 
 @click.command()
 @click.option(
-    "--topology", default="three-rooms", show_default=True, metavar="FILE", help="A file, or a name in topology/."
+    "--topology",
+    default="three-rooms",
+    show_default=True,
+    metavar="FILE",
+    help="The nodes and links: a topology file, or the name of one in topology/.",
 )
 @click.option(
     "--model",
     type=MODEL_OR_NAME,
     metavar="NAME|DIR",
-    help="Another model than the bundled one; one of the hub is fetched if it is not here.",
+    help="Use this model instead of the bundled one. A Hugging Face model is downloaded if needed.",
 )
-@click.option("--max-tokens", type=click.IntRange(1), default=64, show_default=True, metavar="N", help="Of each text.")
-@click.option("--prompt", metavar="TEXT", help="Ask every node this, instead of a text of its domain.")
+@click.option(
+    "--max-tokens", type=click.IntRange(1), default=64, show_default=True, metavar="N", help="Tokens per request."
+)
+@click.option("--prompt", metavar="TEXT", help="Send this prompt to every node, instead of one from its domain.")
 def demo(model: Path | str | None, **options: Any) -> None:
-    """Run a whole mesh on this box and check what it writes.
+    """Run a whole mesh on this machine and verify its output.
 
-    Starts every node of a topology file as a process with its capacity, joins them over emulated links, asks each one
-    for a text, shows who holds which experts, uses the nodes until the mesh is at rest, asks for the same texts again,
-    and compares every token with what a single node writes.
+    Starts each node of a topology file as a process, connects the nodes over emulated links, sends each one a prompt,
+    and shows which node holds which experts. It then keeps the nodes busy until placement has settled, repeats the
+    prompts, and compares every token with the output of a single node.
     """
     from meshmoe.cli.model_fetch import fetched
     from meshmoe.lab.demo import run_demo
@@ -39,17 +45,19 @@ def demo(model: Path | str | None, **options: Any) -> None:
 
 @click.command()
 @click.argument("topology", metavar="TOPOLOGY")
-@click.option("--model", type=MODEL, metavar="DIR", help="Another model than the bundled one.")
+@click.option("--model", type=MODEL, metavar="DIR", help="Use this model instead of the bundled one.")
 @click.option(
-    "--trace", metavar="FILE", help="Recorded routing of that model.  [default: edge-12m if it fits, else even use]"
+    "--trace",
+    metavar="FILE",
+    help="Expert routing recorded for the model with `meshmoe trace`.  [default: edge-12m if it fits, else uniform]",
 )
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
-@click.option("--graph", type=FILE, metavar="FILE.svg", help="Draw the placement.")
+@click.option("--json", "as_json", is_flag=True, help="Print the prediction as JSON.")
+@click.option("--graph", type=FILE, metavar="FILE.svg", help="Draw the placement into this file.")
 def plan(**options: Any) -> None:
-    """Predict what a mesh would do: the plan that its nodes would agree on, and what other policies would give.
+    """Predict the placement that a mesh would choose, and compare it with other policies.
 
-    TOPOLOGY is a file, or a name in topology/. Of the model only sizes are read. Plans are made for one half of the
-    recorded routing and judged on the other.
+    TOPOLOGY is a topology file, or the name of one in topology/. Only the sizes of the model's weights are read. Plans
+    are fitted to one half of the recorded routing and evaluated on the other half.
     """
     from meshmoe.lab.placement.prediction import run_plan
 
@@ -57,22 +65,34 @@ def plan(**options: Any) -> None:
 
 
 @click.command()
-@click.option("--seed", type=int, default=0, show_default=True, metavar="N", help="Decides which faults happen when.")
-@click.option("--duration", default="120s", show_default=True, metavar="TIME", help="Of faults, such as 120s.")
-@click.option("--nodes", "count", type=click.IntRange(3, 9), default=5, show_default=True, metavar="N")
-@click.option("--clients", type=click.IntRange(1, 32), default=3, show_default=True, metavar="N", help="At once.")
-@click.option("--tokens", type=click.IntRange(1, 256), default=24, show_default=True, metavar="N", help="Of a request.")
-@click.option("--model", type=MODEL, metavar="DIR", help="Another model than the bundled one.")
-@click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for the nodes.")
-@click.option("--only", metavar="KINDS", help=f"Of {', '.join(KINDS)}; or `none`, but requests of all kinds.")
-@click.option("--netns", is_flag=True, help="Each node in a network namespace, so that cables can be pulled (root).")
-@click.option("--timeline", "image", type=PATH, metavar="FILE", help="Draw the run as SVG.")
+@click.option("--seed", type=int, default=0, show_default=True, metavar="N", help="Random seed for the fault schedule.")
+@click.option("--duration", default="120s", show_default=True, metavar="TIME", help="How long to inject faults.")
+@click.option(
+    "--nodes", "count", type=click.IntRange(3, 9), default=5, show_default=True, metavar="N", help="Number of nodes."
+)
+@click.option(
+    "--clients", type=click.IntRange(1, 32), default=3, show_default=True, metavar="N", help="Concurrent clients."
+)
+@click.option(
+    "--tokens", type=click.IntRange(1, 256), default=24, show_default=True, metavar="N", help="Tokens per request."
+)
+@click.option("--model", type=MODEL, metavar="DIR", help="Use this model instead of the bundled one.")
+@click.option("--join", default="", metavar="FLAGS", help="Extra `meshmoe join` flags for the nodes.")
+@click.option(
+    "--only",
+    metavar="KINDS",
+    help=f"Inject only these faults: {', '.join(KINDS)}. `none` injects no faults and sends all kinds of requests.",
+)
+@click.option(
+    "--netns", is_flag=True, help="Run each node in a network namespace, so that links can be cut. Needs root."
+)
+@click.option("--timeline", "image", type=PATH, metavar="FILE", help="Draw a timeline of the run into this SVG file.")
 def chaos(**options: Any) -> None:
-    """Do everything bad to a mesh of real processes while it serves, and check every promise.
+    """Inject faults into a mesh of real processes while it serves, and check its guarantees.
 
-    Nodes are killed, stopped, cut off, slowed down, wiped, run out of disk, and sent garbage, by a plan that the seed
-    decides. Every finished request must have the tokens of one node alone, no expert may be lost, no request may hang,
-    and afterwards all nodes must agree again.
+    Nodes are killed, paused, disconnected, slowed down, wiped, starved of disk space and sent garbage, on a schedule
+    that the seed determines. Every finished request must have the same tokens as on a single node, no expert may be
+    lost, no request may hang, and all nodes must agree again afterwards.
     """
     from meshmoe.lab.chaos.run import run_chaos
 
@@ -80,14 +100,15 @@ def chaos(**options: Any) -> None:
 
 
 @click.command()
-@click.option("--seed", default=0, show_default=True, help="The first seed.")
-@click.option("--count", default=1, show_default=True, type=click.IntRange(min=1), help="How many seeds.")
-@click.option("--jobs", default=1, show_default=True, type=click.IntRange(min=1), help="Processes to run them in.")
-@click.option("--verbose", is_flag=True, help="Print what happens, and what every clean seed was like.")
+@click.option("--seed", default=0, show_default=True, help="The first seed to run.")
+@click.option("--count", default=1, show_default=True, type=click.IntRange(min=1), help="Number of seeds to run.")
+@click.option("--jobs", default=1, show_default=True, type=click.IntRange(min=1), help="Number of worker processes.")
+@click.option("--verbose", is_flag=True, help="Print the events, and a summary of every seed that passes.")
 def sim(**options: Any) -> None:
-    """Run whole meshes in virtual time, with faults, and check that no promise is broken.
+    """Simulate whole meshes with faults in virtual time, and check their invariants.
 
-    Each seed draws a mesh and its faults, lets them happen, heals everything, and demands that the mesh settles.
+    Each seed generates a mesh and its faults. The simulation injects the faults, heals them, and requires that the mesh
+    settles.
     """
     from meshmoe.lab.sim.run import run_sim
 
@@ -95,16 +116,22 @@ def sim(**options: Any) -> None:
 
 
 @click.command()
-@click.option("--out", type=FILE, required=True, metavar="FILE.npz", help="Written anew.")
-@click.option("--window", type=click.IntRange(2, 512), default=64, show_default=True, metavar="N", help="Tokens.")
-@click.option("--kind", metavar="NAME", help="Of this text, as `domain` in topology files.  [default: the node's name]")
-@click.option("--add", is_flag=True, help="Keep what is in the file: traces of several nodes in one.")
+@click.option("--out", type=FILE, required=True, metavar="FILE.npz", help="The file to write. It is overwritten.")
+@click.option(
+    "--window", type=click.IntRange(2, 512), default=64, show_default=True, metavar="N", help="Tokens per window."
+)
+@click.option(
+    "--kind",
+    metavar="NAME",
+    help="A name for this workload, matching `domain` in topology files.  [default: the node's name]",
+)
+@click.option("--add", is_flag=True, help="Add to the file instead, to combine the traces of several nodes.")
 @socket_option
 def trace(**options: Any) -> None:
-    """Record what the node on this box is used for.
+    """Record which experts this node's requests use.
 
-    Writes the routing of the tokens that it has written lately, as `meshmoe plan --trace` reads it: experts by window,
-    token, layer. No text is in it.
+    Saves the expert routing of recently generated tokens, by window, token and layer, for `meshmoe plan --trace`. The
+    file contains no text.
     """
     from meshmoe.lab.placement.recording import record_trace
 

@@ -1,4 +1,4 @@
-"""``meshmoe demo``: a whole mesh on this box, a prompt for every node, every token compared with one node's."""
+"""``meshmoe demo``: run a mesh on this machine, prompt every node, and compare each token with a single node's."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.node.paths import cache_dir, read_data_file
 
 ADAPT_S_MAX = 90.0
-"""How long the demo waits until nothing moves any more, and nodes have all that they draft with."""
+"""The longest that the demo waits for placement to settle and for the nodes to collect their data for drafting."""
 
 LAYERS_SHOWN_MAX = 10
-"""Of which the demo tells how many experts a node has in each; of more layers it tells which a node has."""
+"""Up to this many layers, the demo shows each node's experts per layer. Beyond that, it shows ranges of layers."""
 
 ALONE = "alone"
-"""Name of the node that holds the whole model and writes the texts to compare with."""
+"""Name of the node that holds the whole model and generates the reference output."""
 
 PROMPTS = {
     "prose": "The server process is started by the administrator. When a client connects, it",
@@ -44,7 +44,7 @@ PROMPTS = {
     "dictionary": "lantern, noun: a lamp with",
     "arithmetic": "12 + 7 = 19\n25 + 4 = 29\n31 + 8 =",
 }
-"""What a box of each domain is asked: beginnings of the kind of text that the bundled model has learned."""
+"""The prompt for a node of each domain. These are the kinds of text that the bundled model was trained on."""
 
 QUESTIONS = {
     "prose": "What is a lighthouse for?",
@@ -53,12 +53,12 @@ QUESTIONS = {
     "dictionary": "What does the word 'lantern' mean?",
     "arithmetic": "A train leaves at 9:40 and arrives at 11:15. How long does it take?",
 }
-"""The same of a model that was taught to answer."""
+"""The prompts for a chat model."""
 
 
 @dataclass
 class DemoText:
-    """One node's text as it comes; ``chats`` if the prompt is a question to a model that was taught to answer."""
+    """One node's request and its streamed output. ``chats`` says whether the prompt is sent as a chat message."""
 
     node: str
     domain: str
@@ -70,12 +70,12 @@ class DemoText:
     error: str = ""
 
     def asked(self, max_tokens: int) -> dict[str, Any]:
-        """The request's body."""
+        """Build the request body."""
         what = {"messages": [{"role": "user", "content": self.prompt}]} if self.chats else {"prompt": self.prompt}
         return {"model": "default", "max_tokens": max_tokens, "temperature": 0, **what}
 
     def add(self, event: Mapping[str, Any]) -> None:
-        """Take in a chunk."""
+        """Append a streamed chunk."""
         self.report = event.get("meshmoe", self.report)
         for choice in event["choices"]:
             self.text += (choice["delta"].get("content") or "") if self.chats else choice["text"]
@@ -83,7 +83,7 @@ class DemoText:
 
 
 def run_demo(topology: str, model: Path | None, max_tokens: int, prompt: str | None) -> None:
-    """Do what ``meshmoe demo`` does, whose help tells it."""
+    """Run ``meshmoe demo``. Raises `MeshmoeError` if the mesh's tokens differ from a single node's."""
     text, where = read_data_file("topology", topology, "--topology")
     parsed = parse_topology(text, where)
     if len({name for pair in parsed.links for name in pair}) < len(parsed.nodes) > 1:
@@ -91,7 +91,7 @@ def run_demo(topology: str, model: Path | None, max_tokens: int, prompt: str | N
     chats = model is not None and bool(load_tokenizer(open_model(model, cache_dir()).directory).chat_template)
     identical = trio.run(_demo, parsed, topology, model, max_tokens, partial(_streams, parsed, prompt, chats))
     if not identical:
-        raise MeshmoeError("the mesh wrote other tokens than one node: please report this with the output above")
+        raise MeshmoeError("the mesh's tokens differ from a single node's: please report this with the output above")
 
 
 async def _demo(
@@ -111,7 +111,7 @@ async def _demo(
             with console.status("starting the nodes ..."):
                 await mesh.start_nodes(topology, topology_name, first_flags=_own(model))
             console.print(f"{len(topology.nodes)} nodes serve after {trio.current_time() - started:.0f} s")
-            with console.status("weights go where they are to be, and one node starts to compare with ..."):
+            with console.status("placing the weights, and starting a single node for comparison ..."):
                 mesh.add(ALONE, "--capacity", "100%", "--threads", "1").start(*_own(model))
                 await mesh.wait_settled(*topology.nodes)
                 await mesh.wait_serving(ALONE)
@@ -120,13 +120,13 @@ async def _demo(
             await _show_holdings(console, first)
             before, after = streams(), streams()
             await _ask_all(console, mesh, before, max_tokens)
-            with console.status("every node writes texts of its domain, and gathers what it will draft with ..."):
+            with console.status("generating on every node, so that placement and speculative decoding can adapt ..."):
                 uses = [Use(mesh.nodes[NodeId(stream.node)], repeat(stream.prompt)) for stream in before]
                 adapted_s = await adapt(uses, ADAPT_S_MAX)
             if adapted_s is None:
-                console.print(f"the mesh had not come to rest after {ADAPT_S_MAX:.0f} s of use")
+                console.print(f"placement had not settled after {ADAPT_S_MAX:.0f} s of use")
             else:
-                console.print(f"the mesh is at rest after {adapted_s:.0f} s of use")
+                console.print(f"placement settled after {adapted_s:.0f} s of use")
             await _show_holdings(console, first)
             await _ask_all(console, mesh, after, max_tokens, show=False)
             return await _compare(console, mesh, before, after, max_tokens)
@@ -159,11 +159,11 @@ async def _show_holdings(console: Console, node: LocalNode) -> None:
     for heading in ["layers"] if narrow else map(str, range(len(layers))):
         table.add_column(heading, justify="right")
     table.add_column("all", justify="right", style="bold")
-    table.add_column("saves everybody")
+    table.add_column("benefit")
     for i, name in sorted(enumerate(names), key=lambda item: item[1]):
         counts = [sum(i in holders for holders in layer) for layer in layers]
         saves_ms, planned = status["peers"][i]["saves_ms"], status["peers"][i]["layers"]
-        why = "has what nobody else has" if planned and saves_ms is None else f"{saves_ms or 0:.1f} ms a token"
+        why = "has the only copies" if planned and saves_ms is None else f"saves {saves_ms or 0:.1f} ms/token"
         table.add_row(name, *([planned] if narrow else map(str, counts)), str(sum(counts)), why)
     console.print(table)
 
@@ -204,7 +204,7 @@ async def _compare(
     console: Console, mesh: LocalMesh, before: list[DemoText], after: list[DemoText], max_tokens: int
 ) -> bool:
     table = Table(title="the same prompts before and after", title_justify="left", box=None, pad_edge=False)
-    headings = ("node", "tokens", "tokens a pass", "rounds a token", "tokens/s", "one node alone", "identical")
+    headings = ("node", "tokens", "tokens/pass", "rounds/token", "tokens/s", "one node alone", "identical")
     for heading in headings:
         table.add_column(heading, justify="left" if heading == "node" else "right", no_wrap=heading == "node")
     identical = True

@@ -66,7 +66,7 @@ def test_a_full_disk_and_a_wrong_clock(
     monkeypatch.setattr(doctor, "DISK_BYTES_MIN", 1 << 60)
     monkeypatch.setattr(doctor.time, "gmtime", lambda: __import__("time").struct_time((1970, 1, 1, 0, 0, 5, 3, 1, 0)))
     found = findings(invoke("doctor", "--no-ports", "--json", "--socket", str(tmp_path / "none.sock")))
-    assert "make room" in found["state"]["advice"]
+    assert "free some disk space" in found["state"]["advice"]
     assert found["clock"]["state"] == "fail"
 
 

@@ -1,4 +1,4 @@
-"""``meshmoe bench``: measurements that anyone can repeat. What they need is imported in the call: it takes seconds."""
+"""``meshmoe bench``: reproducible benchmarks. Their implementations take seconds to import, so they load on use."""
 
 from __future__ import annotations
 
@@ -18,32 +18,39 @@ if TYPE_CHECKING:
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
+_JSON = "Print all results as JSON."
+_JOIN = "Extra `meshmoe join` flags for the nodes."
+_MODEL = "Use this model instead of the bundled one."
+_TURNS = "Number of repetitions. The median is reported."
+_MAX_TOKENS = "Tokens to generate per request."
+_TOPOLOGY = "The nodes and links: a topology file, or the name of one in topology/."
+
 
 def _contest_options(command: Command) -> Command:
-    """What all three have in common."""
+    """Add the options that ``prefill``, ``serve`` and ``mesh`` share."""
     for option in reversed(
         (
             click.option(
                 "--model",
                 type=click.Path(exists=True, path_type=Path),
                 metavar="DIR",
-                help="Checkpoint.  [default: the bundled one]",
+                help=_MODEL,
             ),
-            click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for the nodes."),
+            click.option("--join", default="", metavar="FLAGS", help=_JOIN),
             click.option(
                 "--compare",
                 multiple=True,
                 metavar="FLAGS",
-                help="Measure nodes with these flags besides, in turns; may be repeated.",
+                help="Also measure nodes with these flags, in alternation. Can be repeated.",
             ),
             click.option(
                 "--against",
                 multiple=True,
                 metavar="URL",
-                help="Measure another OpenAI-compatible server with the same requests, in turns; may be repeated.",
+                help="Also send the same requests to this OpenAI-compatible server, in alternation. Can be repeated.",
             ),
-            click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help="Medians of this many."),
-            click.option("--json", "as_json", is_flag=True, help="All numbers, for programs."),
+            click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help=_TURNS),
+            click.option("--json", "as_json", is_flag=True, help=_JSON),
         )
     ):
         command = option(command)
@@ -52,17 +59,17 @@ def _contest_options(command: Command) -> Command:
 
 @click.group()
 def bench() -> None:
-    """Measurements that anyone can repeat."""
+    """Benchmark kernels, decoding, placement or a whole mesh."""
 
 
 @bench.command()
-@click.option("--quick", is_flag=True, help="A few cells, in a minute.")
-@click.option("--json", "as_json", is_flag=True, help="All numbers, for programs.")
-@click.option("--optimum/--no-optimum", default=True, help="Compare with simulated annealing, too.")
+@click.option("--quick", is_flag=True, help="Run only a few configurations, in about a minute.")
+@click.option("--json", "as_json", is_flag=True, help=_JSON)
+@click.option("--optimum/--no-optimum", default=True, help="Also compare with simulated annealing.")
 def placement(quick: bool, as_json: bool, optimum: bool) -> None:
     """Compare placement policies on recorded routing.
 
-    Three nodes, each asked for one kind of text; policies are fitted to one half of the text and scored on the other.
+    Each of three nodes serves one kind of text. Policies are fitted to one half of the text and scored on the other.
     """
     from meshmoe.lab.placement.compare import SHAPES, compare, gaps
     from meshmoe.lab.placement.recorded import load_recorded
@@ -78,7 +85,7 @@ def placement(quick: bool, as_json: bool, optimum: bool) -> None:
     if as_json:
         sys.stdout.write(msgspec.json.encode({"scores": scores, "gaps": distances}).decode() + "\n")
         return
-    click.echo("rounds / hit ratio / KiB / ms / p99 ms, a token, by redundancy\n")
+    click.echo("rounds / hit ratio / KiB / ms / p99 ms per token, by redundancy\n")
     click.echo(score_tables(scores))
     click.echo("\n" + verdicts(scores))
     if distances:
@@ -91,7 +98,12 @@ bench.add_command(hidden_alias(gpu, "card"))
 
 
 @bench.command()
-@click.option("--trace", default="edge-12m", show_default=True, help="Or edge-28m, granite-3.1-1b-a400m.")
+@click.option(
+    "--trace",
+    default="edge-12m",
+    show_default=True,
+    help="The recorded routing to use: edge-12m, edge-28m or granite-3.1-1b-a400m.",
+)
 def bound(trace: str) -> None:
     """Show how far policies are from the best placement that simulated annealing finds."""
     from meshmoe.lab.placement.compare import gaps
@@ -102,11 +114,11 @@ def bound(trace: str) -> None:
 
 
 @bench.command()
-@click.option("--requests", default=15, show_default=True, type=click.IntRange(1), help="To each server.")
-@click.option("--json", "as_json", is_flag=True, help="All numbers, for programs.")
-@click.option("--sweep", is_flag=True, help="Other links, more servers, recorded tasks, instead of the paper's own.")
+@click.option("--requests", default=15, show_default=True, type=click.IntRange(1), help="Requests per server.")
+@click.option("--json", "as_json", is_flag=True, help=_JSON)
+@click.option("--sweep", is_flag=True, help="Use other links, more servers and recorded tasks than the paper does.")
 def paper(requests: int, as_json: bool, sweep: bool) -> None:
-    """Simulate the setting of DanceMoE's experiment, as far as it is known."""
+    """Simulate the experiment of the DanceMoE paper, as far as its setup is known."""
     from meshmoe.lab.placement.paper import run_paper, run_sweep
     from meshmoe.lab.placement.tables import paper_table
 
@@ -121,19 +133,31 @@ def paper(requests: int, as_json: bool, sweep: bool) -> None:
 
 
 @bench.command()
-@click.option("--topology", default="three-rooms", show_default=True, metavar="FILE", help="A file, or a name.")
-@click.option("--model", type=MODEL, metavar="DIR", help="Another model than the bundled one.")
-@click.option("--seconds", type=click.FloatRange(10.0), default=120.0, show_default=True, help="Of either part.")
-@click.option("--half-life", "half_life_s", type=float, default=60.0, show_default=True, help="Of the nodes' demand.")
-@click.option("--max-tokens", type=click.IntRange(4), default=48, show_default=True, help="Of each text.")
-@click.option("--drafts", default="off", show_default=True, help="As of join; without them rounds show places alone.")
-@click.option("--json", "as_json", is_flag=True, help="All numbers, for programs.")
+@click.option("--topology", default="three-rooms", show_default=True, metavar="FILE", help=_TOPOLOGY)
+@click.option("--model", type=MODEL, metavar="DIR", help=_MODEL)
+@click.option("--seconds", type=click.FloatRange(10.0), default=120.0, show_default=True, help="Length of each phase.")
+@click.option(
+    "--half-life",
+    "half_life_s",
+    type=float,
+    default=60.0,
+    show_default=True,
+    help="Half-life of the nodes' usage statistics, in seconds.",
+)
+@click.option("--max-tokens", type=click.IntRange(4), default=48, show_default=True, help=_MAX_TOKENS)
+@click.option(
+    "--drafts",
+    default="off",
+    show_default=True,
+    help="Speculative decoding, as in `meshmoe join`. With it off, round trips reflect placement alone.",
+)
+@click.option("--json", "as_json", is_flag=True, help=_JSON)
 def live(**options: Any) -> None:
-    """Serve texts on a mesh of processes while experts move to where they are used.
+    """Watch placement adapt while a mesh of real processes serves requests.
 
-    Every node is asked for texts of its own domain, from an even start; then for its neighbour's domain. Prints
-    rounds a token over time, and how far the experts' places are from a fresh plan for what the nodes have recorded.
-    Ends after five minutes and twice the seconds, come what may.
+    Starting from a uniform placement, each node first gets prompts from its own domain, and then from its neighbor's.
+    Prints the round trips per token over time, and how far the placement is from a fresh plan for the recorded demand.
+    The run is stopped after five minutes plus twice --seconds at the latest.
     """
     from meshmoe.lab.bench.live import run_live
 
@@ -142,16 +166,24 @@ def live(**options: Any) -> None:
 
 @bench.command()
 @click.argument("hosts", nargs=-1, metavar="[HOST[:PORT]]...")
-@click.option("--listen", metavar="HOST:PORT", is_flag=False, flag_value="0.0.0.0:7340", help="Answer others.")
-@click.option("--json", "as_json", is_flag=True, help="All numbers, for programs.")
+@click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    is_flag=False,
+    flag_value="0.0.0.0:7340",
+    help="Answer measurements from other machines.",
+)
+@click.option("--json", "as_json", is_flag=True, help=_JSON)
 def links(**options: Any) -> None:
-    """Measure the links from this box to others: round trip of an expert call, and bulk rate each way.
+    """Measure the latency and bandwidth from this machine to others.
+
+    Reports the round-trip time of an expert call, and the bandwidth in each direction.
 
     \b
-      meshmoe bench links --listen                    on the other boxes
+      meshmoe bench links --listen                    on the other machines
       meshmoe bench links 192.168.1.21 192.168.1.22   on this one
 
-    A measurement fills a link for six seconds. The last lines are for a topology file.
+    A measurement saturates a link for six seconds. The last lines of the output can be pasted into a topology file.
     """
     from meshmoe.lab.bench.links import run_links
 
@@ -160,7 +192,9 @@ def links(**options: Any) -> None:
 
 @bench.command()
 @_contest_options
-@click.option("--tokens", type=click.IntRange(1), multiple=True, help="Of the prompt; may be repeated.  [default: 256]")
+@click.option(
+    "--tokens", type=click.IntRange(1), multiple=True, help="Prompt length in tokens. Can be repeated.  [default: 256]"
+)
 @click.option(
     "--machines",
     "--boxes",
@@ -168,34 +202,43 @@ def links(**options: Any) -> None:
     type=click.IntRange(1, 16),
     default=1,
     show_default=True,
-    help="With more than one: measure a mesh of so many nodes with an equal part of the experts each besides.",
+    help="If more than one, also measure a mesh of this many nodes, each with an equal share of the experts.",
 )
 def prefill(**options: Any) -> None:
-    """Measure how fast a node that holds the whole model reads prompts, one at a time, to their first token."""
+    """Measure the prefill speed of a node that holds the whole model.
+
+    Prompts are sent one at a time, and timed until their first token.
+    """
     from meshmoe.lab.bench.serving import run_prefill
 
     run_prefill(**options)
 
 
 @bench.command()
-@click.option("--model", type=MODEL, metavar="DIR", help="Another model than the bundled one.")
-@click.option("--nodes", type=click.IntRange(2, 16), multiple=True, help="In a chain; may be repeated. [default: 2, 3]")
+@click.option("--model", type=MODEL, metavar="DIR", help=_MODEL)
+@click.option(
+    "--nodes",
+    type=click.IntRange(2, 16),
+    multiple=True,
+    help="Number of nodes in the pipeline. Can be repeated.  [default: 2, 3]",
+)
 @click.option(
     "--split",
     type=click.Choice(["layers", "experts"]),
     default="layers",
     show_default=True,
-    help="With experts, each node has a part of every layer's, and all compute at once.",
+    help="How to split the model. With experts, each node holds part of every layer, and all nodes compute at once.",
 )
-@click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for the nodes.")
-@click.option("--max-tokens", type=click.IntRange(2), default=128, show_default=True, help="Of each answer.")
-@click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help="Medians of this many.")
-@click.option("--json", "as_json", is_flag=True, help="All numbers, for programs.")
+@click.option("--join", default="", metavar="FLAGS", help=_JOIN)
+@click.option("--max-tokens", type=click.IntRange(2), default=128, show_default=True, help=_MAX_TOKENS)
+@click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help=_TURNS)
+@click.option("--json", "as_json", is_flag=True, help=_JSON)
 def chain(**options: Any) -> None:
-    """Measure one text on nodes with an equal part of the layers each, beside one node that has them all.
+    """Compare single-request decoding on a pipeline of nodes with one node.
 
-    All nodes run on this box, and on its card if it has one, without drafts. The first and the last node of each chain
-    are asked in turns, and their tokens are compared with the single node's.
+    Each node of the pipeline holds an equal share of the layers. All nodes run on this machine, on its GPU if it has
+    one, without speculative decoding. Requests alternate between the first and the last node of each pipeline, and
+    their tokens are compared with the single node's.
     """
     from meshmoe.lab.bench.chain import run_chain
 
@@ -204,17 +247,24 @@ def chain(**options: Any) -> None:
 
 @bench.command()
 @_contest_options
-@click.option("--rate", type=click.FloatRange(0.001), default=4.0, show_default=True, help="Requests a second.")
-@click.option("--requests", type=click.IntRange(1), default=40, show_default=True, help="In a turn.")
-@click.option("--streams", type=click.IntRange(1), help="So many requests at once, instead of --rate and --requests.")
-@click.option("--max-tokens", type=click.IntRange(2), default=64, show_default=True, help="Of each answer.")
-@click.option("--prefill", type=click.IntRange(0), default=0, help="Read prompts of so many tokens beside the streams.")
-@click.option("--seed", type=int, default=0, show_default=True, help="Of the arrivals.")
+@click.option("--rate", type=click.FloatRange(0.001), default=4.0, show_default=True, help="Requests per second.")
+@click.option("--requests", type=click.IntRange(1), default=40, show_default=True, help="Requests per repetition.")
+@click.option(
+    "--streams", type=click.IntRange(1), help="Send this many concurrent requests, instead of --rate and --requests."
+)
+@click.option("--max-tokens", type=click.IntRange(2), default=64, show_default=True, help=_MAX_TOKENS)
+@click.option(
+    "--prefill",
+    type=click.IntRange(0),
+    default=0,
+    help="Also prefill prompts of this many tokens while the other requests decode.",
+)
+@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for the arrival times.")
 def serve(**options: Any) -> None:
-    """Put a load on a node that holds the whole model.
+    """Load-test a node that holds the whole model.
 
-    Requests arrive at random moments (Poisson), whatever became of the earlier ones; with --streams all at once. The
-    prompts are short beginnings of texts of five kinds.
+    Requests arrive as a Poisson process, whether or not earlier ones have finished. With --streams they arrive all at
+    once. The prompts are short, and come from five kinds of text.
     """
     from meshmoe.lab.bench.serving import run_serve
 
@@ -223,13 +273,13 @@ def serve(**options: Any) -> None:
 
 @bench.command()
 @_contest_options
-@click.option("--topology", default="three-edge-servers", show_default=True, metavar="FILE")
+@click.option("--topology", default="three-edge-servers", show_default=True, metavar="FILE", help=_TOPOLOGY)
 @click.option(
     "--links",
     type=click.Choice(["emulated", "namespaces"]),
     default="emulated",
     show_default=True,
-    help="In the nodes' own transport, or of real packets between network namespaces (root).",
+    help="Emulate the links in the nodes' transport, or shape real packets between network namespaces (needs root).",
 )
 @click.option(
     "--against-command",
@@ -237,25 +287,28 @@ def serve(**options: Any) -> None:
     multiple=True,
     metavar="COMMAND",
     help="Start another OpenAI-compatible server in a namespace, with {host}, {port} and {workers} filled in, and "
-    "measure it in turns; may be repeated.",
+    "measure it in alternation. Can be repeated.",
 )
-@click.option("--against-node", default="", metavar="NAME", help="In whose namespace.  [default: the first node's]")
+@click.option(
+    "--against-node",
+    default="",
+    metavar="NAME",
+    help="Run --against-command in this node's namespace.  [default: the first node]",
+)
 @click.option(
     "--worker-command",
     default="",
     metavar="COMMAND",
-    help="Run in every other node's namespace before, with {host} and {port} filled in.",
+    help="First run this command in every other node's namespace, with {host} and {port} filled in.",
 )
 @click.option(
     "--streams",
     type=click.IntRange(0),
     multiple=True,
-    help="On each node at once; may be repeated. 0 for no more than one in all.  [default: 1, 4]",
+    help="Concurrent requests per node; 0 runs only one request at a time in all. Can be repeated.  [default: 1, 4]",
 )
-@click.option("--max-tokens", type=click.IntRange(2), default=64, show_default=True, help="Of each answer.")
-@click.option(
-    "--prompt", "prompt_tokens", type=click.IntRange(0), default=0, help="About so many tokens in each prompt."
-)
+@click.option("--max-tokens", type=click.IntRange(2), default=64, show_default=True, help=_MAX_TOKENS)
+@click.option("--prompt", "prompt_tokens", type=click.IntRange(0), default=0, help="Approximate tokens per prompt.")
 @click.option(
     "--adapt",
     "adapt_s",
@@ -263,35 +316,43 @@ def serve(**options: Any) -> None:
     default=120.0,
     show_default=True,
     metavar="SECONDS",
-    help="How long each mesh is used before at most, until experts stand where they are used; 0 for not at all.",
+    help="Use each mesh for up to this long before measuring, so that placement can adapt. 0 skips this.",
 )
-@click.option("--on-every-disk", is_flag=True, help="Each node has --model's files; else they fetch it from the first.")
+@click.option(
+    "--on-every-disk",
+    is_flag=True,
+    help="Give every node the files of --model. Otherwise they fetch the weights from the first node.",
+)
 @click.option(
     "--settle",
     "settle_s",
     type=click.FloatRange(0, min_open=True),
     metavar="SECONDS",
-    help="Measure after so long although experts still move.  [default: fail if they do after minutes]",
+    help="Start measuring after this long even if experts are still moving. By default, that fails after some minutes.",
 )
 @click.option(
     "--policy",
     "policies",
     multiple=True,
     metavar="NAME",
-    help="Measure a mesh besides whose experts stand where this policy puts them (uniform, EPLB global, DanceMoE ...); "
-    "may be repeated.",
+    help="Also measure a mesh whose experts are placed by this policy, such as uniform, 'EPLB global' or DanceMoE. "
+    "Can be repeated.",
 )
-@click.option("--trace", default="edge-12m", show_default=True, metavar="FILE", help="By which policies place experts.")
 @click.option(
-    "--drafts", multiple=True, metavar="MODE", help="Ask each mesh in turns with drafts auto, off, lookup or a number."
+    "--trace", default="edge-12m", show_default=True, metavar="FILE", help="The recorded routing that --policy uses."
+)
+@click.option(
+    "--drafts",
+    multiple=True,
+    metavar="MODE",
+    help="Measure each mesh with this speculative decoding mode: auto, off, lookup or a number. Can be repeated.",
 )
 def mesh(**options: Any) -> None:
-    """Put a load on a mesh over a topology file's links, all of it on this box.
+    """Load-test a mesh that runs on this machine over a topology file's links.
 
-    Each node is asked for texts of its domain: until experts have moved to where they are used, then one stream at a
-    time, then --streams on every node at once. What the links cost is rounds a
-    token times their round trip; everything else is computing and overhead. Servers given with --against get all
-    streams of all nodes.
+    Each node gets prompts from its domain: first until placement has adapted, then one request at a time, then
+    --streams concurrent requests on every node. The cost of the links is the round trips per token times the round-trip
+    time; the rest is computation and overhead. A server given with --against gets the requests of all nodes.
     """
     from meshmoe.lab.bench.serving import run_mesh
 
@@ -299,18 +360,20 @@ def mesh(**options: Any) -> None:
 
 
 @bench.command()
-@click.option("--watchers", default=50, show_default=True, type=click.IntRange(0), help="That follow the status.")
-@click.option("--pages", default=20, show_default=True, type=click.IntRange(0), help="Open topology pages.")
-@click.option("--topology", metavar="FILE", help="Of the mesh.  [default: one node that holds everything]")
-@click.option("--streams", default=4, show_default=True, type=click.IntRange(1), help="On the node that is watched.")
-@click.option("--max-tokens", default=1500, show_default=True, type=click.IntRange(2), help="Of each.")
-@click.option("--turns", default=7, show_default=True, type=click.IntRange(1), help="Medians of this many.")
-@click.option("--json", "as_json", is_flag=True, help="All numbers, for programs.")
+@click.option("--watchers", default=50, show_default=True, type=click.IntRange(0), help="Number of status watchers.")
+@click.option("--pages", default=20, show_default=True, type=click.IntRange(0), help="Number of open web pages.")
+@click.option("--topology", metavar="FILE", help=f"{_TOPOLOGY}  [default: one node that holds the whole model]")
+@click.option(
+    "--streams", default=4, show_default=True, type=click.IntRange(1), help="Concurrent requests on the watched node."
+)
+@click.option("--max-tokens", default=1500, show_default=True, type=click.IntRange(2), help=_MAX_TOKENS)
+@click.option("--turns", default=7, show_default=True, type=click.IntRange(1), help=_TURNS)
+@click.option("--json", "as_json", is_flag=True, help=_JSON)
 def watchers(**options: Any) -> None:
-    """Measure tokens of one node with and without people who look on.
+    """Measure how much status watchers slow down a node.
 
-    The same node is measured in turns, alone and watched. Watchers are connected before a turn's load begins, and take
-    what the node sends without drawing it.
+    The same node is measured alternately with and without watchers. They connect before the load begins, and read what
+    the node sends without rendering it.
     """
     from meshmoe.lab.bench.watchers import run_watchers
 

@@ -1,10 +1,11 @@
-"""How fast this box computes, measured on what it holds, and what asking a peer takes besides: for plans, and peers.
+"""Measures how fast this node computes, and how long calls to its peers take. Placement and routing use the results.
 
-Single experts; and experts of one layer after the other, and whole layers, as they are read when it serves: an expert
-that is called again and again comes from the processor's caches, twice as fast as from memory.
+Three things are timed on the resident weights: a single expert, the experts of one layer after another, and whole
+layers. The last two read memory as serving does. They are needed because an expert that is called repeatedly comes from
+the CPU's caches, twice as fast as from memory.
 
-The shortest of many calls counts, from several moments: a box that starts or takes in weights is busy, and whatever
-else it does makes a call longer, never shorter.
+The shortest time of many calls, made at several moments, is the one that counts. A machine that is starting or fetching
+weights is busy, and other work can only make a call slower.
 """
 
 from __future__ import annotations
@@ -38,37 +39,37 @@ logger = logging.getLogger(__name__)
 TRIES = 7
 MOMENTS = 3
 PAUSE_S = 0.3
-"""Between the moments."""
+"""Pause between two moments of measurement."""
 
 FILLING_S = 10.0
-"""How long the first measurement waits at most for a whole layer."""
+"""The longest that the first measurement waits for a whole layer to become resident."""
 
 AGAIN_S = (0.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0)
-"""Pauses before each whole measurement: a large model keeps boxes busy for minutes before each holds its part."""
+"""Pause before each full measurement. It is repeated because loading a large model keeps a node busy for minutes."""
 
 TOKENS = 5
-"""For which layers are computed at each moment."""
+"""Number of tokens for which layers are timed at each moment."""
 
 ROWS = 16
-"""Rows of a prompt that each expert is timed with."""
+"""Number of prefill rows with which each expert is timed."""
 
 LAYERS_MAX = 8
-"""Layers that are timed at once: more than caches hold, and a moment's wait for whoever asks meanwhile."""
+"""Number of layers timed at once: more than the caches hold, but only a short wait for concurrent requests."""
 
 PEERS_MAX = 4
 CALL_S_MAX = 1.0
-"""Whom a node asks to find out what calls take, and how long it waits."""
+"""The number of peers whose calls are timed, and the timeout of each call."""
 
 
 class ExpertTimes(NamedTuple):
-    """From the shortest calls.
+    """The shortest measured compute times, in seconds.
 
     Attributes:
-        call_s: A whole call of one expert for one row, with its way into the compute thread and back.
-        byte_s: Each byte of experts that are read from memory, for one row.
-        layer_s: A whole layer for one row; infinite where none is whole here.
-        gpu_byte_s: Each byte of experts on a card, for one row; infinite where there are none.
-        row_byte_s: The same for each of many rows, wherever it is faster.
+        call_s: One call of one expert for one row, including the handoff to the compute thread and back.
+        byte_s: Time per byte of expert weights in RAM, for one row.
+        layer_s: One whole layer for one row; infinite if no layer is fully resident.
+        gpu_byte_s: Time per byte of expert weights on a GPU, for one row; infinite if there are none.
+        row_byte_s: Time per byte and per row in a batch of many rows, on the faster device.
     """
 
     call_s: float
@@ -78,12 +79,12 @@ class ExpertTimes(NamedTuple):
     row_byte_s: float = math.inf
 
     def least(self, other: ExpertTimes) -> ExpertTimes:
-        """The shorter of each: of two measurements, that at which the box did less besides."""
+        """Combine two measurements by taking the minimum of each time, which is the less disturbed one."""
         return ExpertTimes(*map(min, self, other))
 
 
 async def measurements(engine: Engine, peers: Peers, client: Client) -> AsyncIterator[ExpertTimes]:
-    """The times as they become known better, the last ones after some minutes; asks peers for experts meanwhile."""
+    """Yield improving measurements over the first few minutes, and time calls to peers after each one."""
     while not engine.pool.used_bytes:
         await peers.wait_changed()
     with trio.move_on_after(FILLING_S):
@@ -92,15 +93,15 @@ async def measurements(engine: Engine, peers: Peers, client: Client) -> AsyncIte
     best, gpu, pauses_s = None, engine.backend.gpu is not None, deque(AGAIN_S)
     while (due := bool(pauses_s)) or gpu:
         await trio.sleep(pauses_s.popleft() if due else AGAIN_S[-1])
-        if gpu and engine.backend.gpu is None:  # another box, so to speak
+        if gpu and engine.backend.gpu is None:  # the GPU has failed, so earlier measurements no longer apply
             best, gpu, due, pauses_s = None, False, True, deque(AGAIN_S[1:])
         if not due or not engine.pool.used_bytes:
             continue
         try:
             times = await measure_experts(engine)
         except (MeshmoeError, NoBlocksError, MemoryError, PipelineError) as error:
-            # An expert was dropped meanwhile, the box is busy, or its card has failed.
-            logger.info("the time of an expert was not measured: %s", error)
+            # An expert was dropped meanwhile, the node is busy, or its GPU has failed.
+            logger.info("expert speed was not measured: %s", error)
             continue
         best = times if best is None else times.least(best)
         logger.debug("here a layer takes %.3g ms, an expert %.3g ms", 1e3 * best.layer_s, 1e3 * best.call_s)
@@ -109,7 +110,7 @@ async def measurements(engine: Engine, peers: Peers, client: Client) -> AsyncIte
 
 
 async def time_calls(engine: Engine, peers: Peers, client: Client) -> None:
-    """Ask near peers for an expert each, some times: plans know what calls take before a text needs them."""
+    """Call one expert on each nearby peer several times, so that call times are known before the first request."""
     held = {peer: expert for expert, names in peers.view.holder_map().items() for peer in names if peer != peers.node}
     hidden = torch.zeros(1, int(engine.model.config.hidden_size), dtype=engine.model.dtype)
     for peer in peers.nearest_first(held)[:PEERS_MAX] * TRIES:
@@ -118,7 +119,7 @@ async def time_calls(engine: Engine, peers: Peers, client: Client) -> None:
 
 
 async def measure_experts(engine: Engine) -> ExpertTimes:
-    """Measure on the layer of which most experts are resident; there must be one at least. Takes about a second."""
+    """Measure the times, in about a second. At least one expert must be resident."""
     resident = engine.pool.experts()
     ((layer, _),) = Counter(expert.layer for expert in resident).most_common(1)
     index = next(expert.index for expert in resident if expert.layer == layer)
@@ -140,7 +141,7 @@ async def measure_experts(engine: Engine) -> ExpertTimes:
 
 
 def whole_run(engine: Engine) -> range:
-    """The longest run of layers all of whose experts are here."""
+    """Return the longest range of layers whose experts are all resident."""
     counts = Counter(expert.layer for expert in engine.pool.weights())
     lacks = [moe >= 0 and counts[moe] < engine.model.layers[moe].n_experts for moe in engine.backend.sizes.moe]
     ends = [-1, *(at for at, lack in enumerate(lacks) if lack), len(lacks)] if engine.model.divisible else [-1, 0]
@@ -148,7 +149,7 @@ def whole_run(engine: Engine) -> range:
 
 
 def _read_experts(_: Job, engine: Engine) -> ExpertTimes:
-    """Those of bytes; on the compute thread."""
+    """Measure the per-byte times. Runs on the compute thread."""
     sizes, placed = engine.pool.experts(), engine.backend.placed
     there, here = ([expert for expert in sizes if (expert in placed) == on_gpu] for on_gpu in (True, False))
     (byte_s, row_s), (gpu_byte_s, gpu_row_s) = (_byte_times(engine, some, sizes) for some in (here, there))
@@ -156,7 +157,10 @@ def _read_experts(_: Job, engine: Engine) -> ExpertTimes:
 
 
 def _byte_times(engine: Engine, some: Collection[ExpertId], sizes: Mapping[ExpertId, int]) -> tuple[float, float]:
-    """Seconds a byte for as many experts as a token calls, the median of some layers: for one row, for each of many."""
+    """Time as many experts as a token uses, in several layers.
+
+    Returns the median seconds per byte for a single row, and per byte and row for a batch.
+    """
     by_layer, took_s = defaultdict[int, list[ExpertId]](list), [(math.inf, math.inf)] * (not some)
     for expert in some:
         by_layer[expert.layer].append(expert)
@@ -173,16 +177,16 @@ def _byte_times(engine: Engine, some: Collection[ExpertId], sizes: Mapping[Exper
 
 
 def _compute_run(job: Job, engine: Engine, run: range) -> float:
-    """Seconds a layer for one token, the median of several; on the compute thread."""
+    """Return the median seconds per layer for one token. Runs on the compute thread."""
     parts, sizes = engine.backend, engine.backend.sizes
-    batch, text, took_s = parts.batch(job), parts.sequence(), list[float]()
+    batch, sequence, took_s = parts.batch(job), parts.sequence(), list[float]()
     try:
         for token in range(TOKENS):
-            hidden = torch.randn(1, sizes.hidden).to(sizes.dtype)  # each calls other experts
-            row = Row(text, token % sizes.vocabulary, GenerationStats(), logits=False)
+            hidden = torch.randn(1, sizes.hidden).to(sizes.dtype)  # random, so that each token uses other experts
+            row = Row(sequence, token % sizes.vocabulary, GenerationStats(), logits=False)
             batch.compute_layers([row], run.start, run.stop, [hidden])
             took_s.append(batch.computed_s / len(run))
     finally:
         batch.close()
-        text.close()
+        sequence.close()
     return median(took_s)

@@ -1,9 +1,8 @@
-"""Runs the custody machine: feeds it the view, messages and outcomes, and carries out what it asks for, in order.
+"""Drives the custody state machine: feeds it gossip, messages and results, and carries out its effects in order.
 
-One task handles events, in batches: all that has come in meanwhile is handled in a thread, the state is written to disk
-once if it must be (`CustodyFile`; before anything that depends on it, as `meshmoe.custody.events` demands), and then
-the effects are carried out. So thousands of experts, or a slow disk, delay custody, and nothing else on the node. How
-fast weights may come in, the `Pacer` decides.
+One task handles events in batches. It processes all queued events in a thread, writes the state to disk once if needed
+(`CustodyFile`), and only then carries out the effects, as `meshmoe.custody.events` requires. Thousands of experts or a
+slow disk therefore delay custody and nothing else on the node. `Pacer` limits the rate at which weights are fetched.
 """
 
 from __future__ import annotations
@@ -67,34 +66,35 @@ from meshmoe.transport.codec import Decoded
 logger = logging.getLogger(__name__)
 
 INBOX_MAX = 4096
-"""Messages of peers that may wait to be handled; custody repeats what matters, so more are dropped and counted."""
+"""The most messages from peers that may be queued. Further ones are dropped and counted; the protocol retries."""
 
 PLAN_S_MAX = 5.0
-"""How long a node that begins waits for its first plan at most."""
+"""The longest that a starting node waits for its first plan."""
 
 MOVES_KEPT = 32
-"""Of custody, to or from this node, that the status can show."""
+"""Number of recent custody transfers, to or from this node, that are kept for the status."""
 
 
 def now_s() -> float:
-    """Seconds that pass while the box sleeps, too: else an answer from before the sleep would look fresh."""
+    """Return monotonic seconds that include suspend time. Otherwise a reply from before a suspend would look fresh."""
     if hasattr(time, "CLOCK_BOOTTIME"):
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.monotonic()
 
 
 class CustodyDriver:
-    """See the module's text.
+    """Connects a `CustodyMachine` to the network, the disk and the expert pool.
 
     Attributes:
-        machine: Decides.
-        moves: Custody under way, as of the last events: the machine itself may be thinking in its thread.
-        stranded: Experts that others should fetch from this node's disk, likewise.
-        memory_bytes: For experts; their pool has more room where a mesh without enough memory holds some on its disks.
-        settled: How often weights have begun to follow other plans.
-        moved: Custody that came from another node or went to one, with the time, seconds of `now_s`; the latest last.
-        given: How often custody went to another node.
-        taken: How often it came from one.
+        machine: The state machine that makes the decisions.
+        moves: Migrations in progress as of the last batch. This is a copy, as the machine may be running in its thread.
+        stranded: Experts that other nodes should fetch from this node's disk; also a copy.
+        memory_bytes: Memory for experts. The pool's capacity is larger if the mesh is short of memory and this node
+            maps some experts from disk.
+        settled: Number of times that the weights began to follow a new set of plans.
+        moved: Recent custody transfers to or from this node, each with its `now_s` time, oldest first.
+        given: Number of times that custody of an expert passed to another node.
+        taken: Number of times that it came from another node.
     """
 
     def __init__(
@@ -107,16 +107,17 @@ class CustodyDriver:
         life: NodeRun,
         take_call_p99_s: Callable[[], float],
     ) -> None:
-        """Begin with what is on disk.
+        """Start from the state on disk.
 
         Args:
-            network: The way to peers.
-            source: This node's disk.
+            network: The connection to peers.
+            source: The weights on this node's disk.
             model: Loads experts.
-            pool: Where they go.
-            file: What this node has promised in earlier lives.
-            life: The present one.
-            take_call_p99_s: What expert calls have taken since this was asked last; 0 for too few.
+            pool: Holds the loaded experts.
+            file: The claims that earlier runs of this node have made.
+            life: Identifies the current run.
+            take_call_p99_s: Returns the p99 latency of expert calls since it was last called, or 0 if there were too
+                few.
         """
         self._messenger, self._gossip, self._peers = network.messenger, network.gossip, network.peers
         self._pool, self._file, self._take_call_p99_s = pool, file, take_call_p99_s
@@ -151,16 +152,16 @@ class CustodyDriver:
         self._woken.set()
 
     def follow(self, planned: Follow) -> None:
-        """Let weights follow the plans that nodes have agreed on."""
+        """Start moving weights according to the plans that the nodes have agreed on."""
         if planned != self._planned:
             self.settled, self._planned = self.settled + 1, planned
-            self._make_room(sum(self._expert_bytes[expert] for expert in planned.wants))
+            self._resize_pool(sum(self._expert_bytes[expert] for expert in planned.wants))
             self.feed(Planned(planned.holders))
             self.feed(Want(planned.wants))
             self._follows.set()
 
-    def _make_room(self, wanted_bytes: int) -> None:
-        """More than there is memory for is on the disk, and mapped: the system keeps what is called most."""
+    def _resize_pool(self, wanted_bytes: int) -> None:
+        """Resize the pool. Experts that exceed memory are mapped from disk, and the page cache keeps the hot ones."""
         place_bytes = max(self._expert_bytes.values())
         capacity_bytes = self.memory_bytes if wanted_bytes <= self.memory_bytes else wanted_bytes + place_bytes
         if capacity_bytes != self._pool.capacity_bytes:
@@ -168,11 +169,11 @@ class CustodyDriver:
             self.feed(SetCapacity(capacity_bytes))
 
     def leave(self) -> None:
-        """Start handing everything over; `leave_progress` and `leave_finished` tell how far it is."""
+        """Start handing all experts over. `leave_progress` and `leave_finished` report the progress."""
         self.feed(HandOver())
 
     async def wait_leave_news(self) -> None:
-        """Wait for the next step of a leave."""
+        """Wait until the handover has made progress or ended."""
         await self._leave_news.wait()
 
     async def run(self) -> None:
@@ -184,7 +185,7 @@ class CustodyDriver:
             await self._work()
 
     async def _work(self) -> None:
-        with trio.move_on_after(PLAN_S_MAX):  # else weights would be loaded that are to be elsewhere in a moment
+        with trio.move_on_after(PLAN_S_MAX):  # without a plan, it would load weights that are about to move elsewhere
             await self._follows.wait()
         while True:
             if not self._inbox:
@@ -203,12 +204,12 @@ class CustodyDriver:
                     self._intake.forget_piece(event.expert, event.offset)
 
     def _replan(self, events: Iterable[CustodyEvent]) -> tuple[list[CustodyEffect], list[Move], tuple[ExpertId, ...]]:
-        """In a thread: with thousands of experts a new plan takes a part of a second."""
+        """Handle a batch of events. Runs in a thread, because thousands of experts take a good part of a second."""
         effects = [effect for event in events for effect in self.machine.handle(event, now_s())]
         return effects, self.machine.moves, self.machine.stranded
 
     async def _follow_view(self) -> None:
-        """Tell the machine of every change in what others tell; what placement wants follows from it."""
+        """Pass every change in the other nodes' gossip state to the machine."""
         seen: dict[NodeId, NodeView] | None = None
         while True:
             others = {node: view for node, view in self._gossip.view.nodes.items() if node != self._peers.node}
@@ -218,18 +219,18 @@ class CustodyDriver:
             await self._peers.wait_changed()
 
     async def _pace(self) -> None:
-        """Once a second: let weights come in as fast as expert calls can bear."""
-        pacer, told = Pacer(), RATE_MAX_BYTES_PER_S
+        """Once per second, set the fetch rate to the most that expert calls can tolerate."""
+        pacer, current = Pacer(), RATE_MAX_BYTES_PER_S
         while True:
             await next_beat(1.0)
             moved_bytes, self._moved_bytes = self._moved_bytes, 0
             rate = pacer.step(self._take_call_p99_s(), moving=self.machine.intakes > 0, moved_bytes=moved_bytes)
-            if rate != told:
-                told = rate
+            if rate != current:
+                current = rate
                 self.feed(SetRate(rate))
 
     async def _persist(self, effects: Iterable[CustodyEffect]) -> None:
-        """Write the last state of a batch; the earlier ones are contained in it."""
+        """Write only the last state of a batch, which includes the earlier ones."""
         states = [effect.state for effect in effects if isinstance(effect, Persist)]
         if states:
             await trio.to_thread.run_sync(self._file.write, states[-1])
@@ -237,7 +238,7 @@ class CustodyDriver:
     def _carry_out(self, effect: CustodyEffect) -> None:
         match effect:
             case Persist():
-                pass  # done before everything else
+                pass  # already written by _persist
             case PublishClaims(claims=claims):
                 self._gossip.publish(*claims)
             case Send(peer=peer, message=message):
@@ -253,7 +254,7 @@ class CustodyDriver:
             case AbandonUnit(expert=expert):
                 self._intake.abandon(expert)
             case Drop(expert=expert):
-                self._pool.evict(expert)  # calls at work keep their own references to the weights
+                self._pool.evict(expert)  # running calls keep their own references to the weights
                 self.feed(Dropped(expert))
             case HandOverProgress():
                 self.leave_progress = effect
@@ -277,12 +278,12 @@ class CustodyDriver:
             case Lost(expert=expert):
                 self._peers.lost.add(expert)
                 logger.error(
-                    "expert %s is lost: no node present holds or stores it; requests that need it fail", expert
+                    "expert %s is lost: no running node holds or stores it; requests that need it fail", expert
                 )
                 self._peers.changes.tell()
             case Found(expert=expert):
                 self._peers.lost.discard(expert)
-                logger.info("expert %s can be had again", expert)
+                logger.info("expert %s is available again", expert)
 
     def _note_move(self, move: Adopted | Released, expert: ExpertId, peer: NodeId, outcome: str) -> None:
         self.moved.append((now_s(), move))
@@ -290,7 +291,7 @@ class CustodyDriver:
         logger.debug("migration of expert %s with %s: %s", expert, peer, outcome, extra=bound)
 
     def _bound(self, expert: ExpertId) -> dict[str, str | int]:
-        """What a log line about ``expert`` is bound to: its name, and the epoch of the claim that prevails."""
+        """Return the extra log fields for ``expert``: its name and the epoch of the prevailing claim."""
         claims = self._gossip.view.claims(expert)
         return {"expert": str(expert), **({"epoch": claims[0][0]} if claims else {})}
 
@@ -302,17 +303,17 @@ class CustodyDriver:
 
 
 class CustodyFile:
-    """``custody.msgpack`` in a node's state directory: read at the start of a life, then replaced whole.
+    """The file ``custody.msgpack`` in a node's state directory. It is read at startup and replaced atomically.
 
-    A file that is damaged, or another model's or node's, is set aside with one line in the log: the node then rejoins
-    empty, which the custody rule allows. A disk that cannot be written costs a line and a counter, not the node.
+    A file that is damaged, or belongs to another model or node, is ignored with a warning. The node then rejoins empty,
+    which the custody rule allows. A failed write is logged and counted, but does not stop the node.
 
     Attributes:
-        state: What the last life left, whatever its model; None when nothing.
+        state: The state that the previous run left, for whichever model; None if there is none.
     """
 
     def __init__(self, directory: Path) -> None:
-        """Look at what an earlier life left; nothing is written yet.
+        """Read the state of the previous run, without writing anything.
 
         Args:
             directory: The node's state directory; it need not exist.
@@ -322,7 +323,7 @@ class CustodyFile:
         self.state = self._read()
 
     def state_for(self, model_digest: str, node: NodeId) -> CustodyState | None:
-        """What an earlier life of this node left for this model; None when nothing, with a line in the log."""
+        """Return the saved state if it belongs to this model and node. A mismatch is logged and gives None."""
         if self.state is None:
             return None
         try:
@@ -359,32 +360,32 @@ class CustodyFile:
 RATE_START_BYTES_PER_S = 62.5e6
 
 LISTEN_S = 2
-"""One second for what is on its way to come in, and one to listen."""
+"""One second for pieces in flight to arrive, and one to measure calls without them."""
 
 
 class Pacer:
-    """How fast weights may come in, from what expert calls pay for it; ask it once a second.
+    """Limits the rate of weight transfers so that they do not slow down expert calls. Call `step` once per second.
 
-    Weights share links with expert calls, for which people wait. Lanes keep weights from standing in front of a call in
-    a queue of ours, but not in the network's. So what is requested is paced. While nobody's calls are under way weights
-    move as fast as they can. With calls, the rate starts at what a 500 Mbit/s link carries and follows their 99th
-    percentile, compared with what it was when no weights moved. Where weights were moving before the first call, they
-    are held back for `LISTEN_S`, to learn that.
+    Weights share links with expert calls, which users are waiting for. Separate lanes keep weights from blocking a call
+    in our own queues, but not in the network's, so requests for weights are paced. Without calls, weights move at full
+    speed. With calls, the rate starts at 500 Mbit/s and adapts to the calls' p99 latency, relative to a baseline
+    measured while no weights moved. If weights were already moving before the first call, they are throttled for
+    `LISTEN_S` to measure that baseline.
     """
 
     def __init__(self) -> None:
         self.rate_bytes_per_s = RATE_MAX_BYTES_PER_S
-        self._calm_p99_s = 0.0
+        self._baseline_p99_s = 0.0
         self._listened_s = 0
         self._fastest_bytes_per_s = 0.0
 
     def step(self, p99_s: float, *, moving: bool, moved_bytes: int = 0) -> float:
-        """Take in one second.
+        """Update the rate with one second's measurements.
 
         Args:
-            p99_s: Of the calls in it; 0 when there were too few.
-            moving: Whether weights were coming in.
-            moved_bytes: How much of them came.
+            p99_s: The p99 latency of the calls in that second; 0 if there were too few.
+            moving: Whether weights were being fetched.
+            moved_bytes: Bytes of weights that arrived.
 
         Returns:
             The rate for the next second.
@@ -393,20 +394,20 @@ class Pacer:
         if p99_s <= 0:
             self.rate_bytes_per_s = RATE_MAX_BYTES_PER_S
         elif not moving:
-            self._calm_p99_s = p99_s if self._calm_p99_s <= 0 else 0.8 * self._calm_p99_s + 0.2 * p99_s
+            self._baseline_p99_s = p99_s if self._baseline_p99_s <= 0 else 0.8 * self._baseline_p99_s + 0.2 * p99_s
             self.rate_bytes_per_s = RATE_START_BYTES_PER_S
-        elif self._calm_p99_s <= 0:
-            self._listen(p99_s)
+        elif self._baseline_p99_s <= 0:
+            self._measure_baseline(p99_s)
         elif self.rate_bytes_per_s == RATE_MAX_BYTES_PER_S:
             self.rate_bytes_per_s = RATE_START_BYTES_PER_S
         else:
-            self._adapt(p99_s / self._calm_p99_s, float(moved_bytes))
+            self._adapt(p99_s / self._baseline_p99_s, float(moved_bytes))
         return self.rate_bytes_per_s
 
     def _adapt(self, slower: float, moved_bytes: float) -> None:
-        """Additive increase, multiplicative decrease: it shares a link fairly without a model of it (Chiu & Jain 1989).
+        """Apply additive increase, multiplicative decrease, which shares a link fairly (Chiu & Jain 1989).
 
-        What came in counts for the rate: a rate far above the link's would need seconds of halving to be felt.
+        A decrease starts from the bytes that arrived, as a limit far above the link's rate takes seconds to halve down.
         """
         rate = self.rate_bytes_per_s
         if slower > 1.5:
@@ -415,11 +416,11 @@ class Pacer:
             step = max(RATE_MIN_BYTES_PER_S, 0.05 * self._fastest_bytes_per_s)
             self.rate_bytes_per_s = min(RATE_MAX_BYTES_PER_S, rate + step)
 
-    def _listen(self, p99_s: float) -> None:
-        """Weights were moving before the first call: hold them back, to learn what calls take without them."""
+    def _measure_baseline(self, p99_s: float) -> None:
+        """Throttle the transfers briefly to measure the calls' baseline latency."""
         if self._listened_s < LISTEN_S:
             self._listened_s += 1
             self.rate_bytes_per_s = RATE_MIN_BYTES_PER_S
         else:
-            self._listened_s, self._calm_p99_s = 0, p99_s
+            self._listened_s, self._baseline_p99_s = 0, p99_s
             self.rate_bytes_per_s = RATE_START_BYTES_PER_S

@@ -1,8 +1,8 @@
-"""Which layers of this node's passes are computed by whom: looked at again whenever the mesh has changed.
+"""Chooses which node computes each layer of this node's requests, and reconsiders whenever the mesh changes.
 
-What layers and hops take is reckoned as for a plan (`meshmoe.placement.token_time`), with experts where they are now.
-The fastest way through all layers is taken if it is clearly faster than the present one:
-peers have to be given the texts under way when it changes.
+The time of layers and hops is estimated as for a plan (`meshmoe.placement.token_time`), but with the experts where they
+are now. The fastest route replaces the current one only if it is clearly faster, because a change means that running
+requests have to be transferred to other peers.
 """
 
 from __future__ import annotations
@@ -28,68 +28,68 @@ from meshmoe.transport.messages import LayerRange
 logger = logging.getLogger(__name__)
 
 LOOK_S = 0.5
-"""How often routes are thought about at most."""
+"""The shortest interval between two route computations."""
 
 LOOK_ANYHOW_S = 10 * LOOK_S
-"""How often even where nothing is new: demand, and what others say of their links, change without a word."""
+"""The longest such interval. Demand and the link measurements of peers change without a notification."""
 
 GAIN_MIN = 0.1
-"""The share of the present route's time that another one must save, and of a layer's that asking for experts must."""
+"""The fraction of time that a new route must save. Calling remote experts must save the same fraction of a layer."""
 
 STEPS_MIN = 16
-"""Tokens that tell what they take."""
+"""Number of decode steps needed before their measured time is used."""
 
 BESIDES_S = 300e-6
-"""At each node of a token's way, beside reading and links, until tokens have told: Python, sampling, waking up."""
+"""Initial estimate of the overhead per token at each node of the route: Python, sampling and thread wake-ups."""
 
 AT_HOME = 0.75
-"""What home computes itself counts as so much shorter: boxes that are alike measure different speeds."""
+"""Factor that favors local computation, because identical machines measure different speeds."""
 
 
 class PipelineRoutes:
-    """See the module. Belongs to the trio thread.
+    """Keeps the pipeline route of this node's requests up to date. Use it only on the trio thread.
 
     Attributes:
-        expected_s: What a token takes by the present way: reading and links as reckoned, and what it took besides
-            lately; 0 before the first look.
+        expected_s: Predicted seconds per token on the current route: estimated compute and link time, plus recently
+            measured overhead. It is 0 until the first route is chosen.
     """
 
     def __init__(self, placement: PlacementDriver, engine: Engine, client: Client) -> None:
-        """Make one.
+        """Start without a route.
 
         Args:
-            placement: Knows boxes, links and use.
-            engine: Knows what is resident, and what the last tokens took that were written alone.
-            client: Is told which layers are to be computed elsewhere.
+            placement: Provides the machines, links and demand.
+            engine: Provides the resident experts, and the times of recent single-request decode steps.
+            client: Receives the pipelines, which say which layers other nodes compute.
         """
         self._placement, self._peers, self._engine, self._client = placement, placement.peers, engine, client
         self._layers, self._steps_s = np.array(engine.backend.sizes.moe), engine.backend.steps_s
         tied = engine.model.native.tied if engine.model.native else ()
         self._begins = [layer for layer in range(len(self._layers)) if layer not in tied]
-        self._besides_s = BESIDES_S
+        self._overhead_s = BESIDES_S
         self._present: tuple[NodeId, ...] = ()
         """The node that computes each layer."""
         self._cause: object = None
-        """What the last look was made for."""
-        self._looked_s = -math.inf
+        """The inputs of the last route computation."""
+        self._updated_s = -math.inf
         self.expected_s = 0.0
 
     async def run(self) -> None:
         """Work until cancelled."""
         while True:
-            await self._look()
+            await self._update()
             with trio.move_on_after(LOOK_ANYHOW_S):
                 await self._peers.wait_changed()
             await trio.sleep(LOOK_S)
 
-    async def _look(self) -> None:
+    async def _update(self) -> None:
         peers = [name for name, view in self._peers.serving().items() if not view.suspect]
-        # Gossip brings something all the time, but hardly ever another route, and a look takes milliseconds.
+        # Gossip changes constantly but rarely affects the route, and computing a route takes milliseconds.
         far = [(name, round(2 * math.log2(max(self._peers.rtt_s(name), 1e-6)))) for name in sorted(peers)]
         cause, now_s = (self._peers.view.holders_version, far), trio.current_time()
-        if cause == self._cause and now_s < self._looked_s + LOOK_ANYHOW_S:
+        if cause == self._cause and now_s < self._updated_s + LOOK_ANYHOW_S:
             return
-        self._cause, self._looked_s = cause, now_s
+        self._cause, self._updated_s = cause, now_s
         sight, holders, own = self._placement.sight(), self._peers.view.holder_map(), self._engine.pool.weights()
         present = self._present
         await trio.to_thread.run_sync(self._replan, sight, {*peers, self._peers.node}, holders, own)
@@ -106,7 +106,7 @@ class PipelineRoutes:
         holders: dict[ExpertId, tuple[NodeId, ...]],
         own: Collection[ExpertId],
     ) -> None:
-        """Look for a better route, in a thread."""
+        """Look for a better route. Runs in a thread."""
         if self._peers.node not in sight.graph:
             return
         known = sight.mesh(self._placement.model, prompt_rows=0.0)
@@ -126,29 +126,29 @@ class PipelineRoutes:
         asks = moe * lacks.any(axis=3).mean(axis=1)[:, self._layers]
         own_share = 1 - moe * lacks[home].mean(axis=(0, 2))[self._layers]
 
-        def reckoned(way: Ints) -> tuple[float, int]:
-            """Seconds for a token, and nodes that it visits."""
-            return float(known.head_s[home]) + time_of(way, home, known.hop_s, layer_s), len({home, *way.tolist()})
+        def estimate(route: Ints) -> tuple[float, int]:
+            """Return the seconds per token on a route, and the number of nodes that it visits."""
+            return float(known.head_s[home]) + time_of(route, home, known.hop_s, layer_s), len({home, *route.tolist()})
 
         now = np.array([place.get(name, -1) for name in self._present], np.int64)
         usable = len(now) and now.min() >= 0
         if usable:
-            self._learn(*reckoned(now))
-        way = choose_route(home, known.hop_s, layer_s, asks, own_share, self._begins, now if usable else None)
-        present = tuple(known.nodes[node] for node in way)
+            self._measure_overhead(*estimate(now))
+        route = choose_route(home, known.hop_s, layer_s, asks, own_share, self._begins, now if usable else None)
+        present = tuple(known.nodes[node] for node in route)
         if present != self._present:
             self._present = present
             self._steps_s.clear()
-        token_s, nodes = reckoned(way)
-        self.expected_s = token_s + nodes * self._besides_s
+        token_s, nodes = estimate(route)
+        self.expected_s = token_s + nodes * self._overhead_s
 
-    def _learn(self, reckoned_s: float, nodes: int) -> None:
-        """See what tokens have taken besides, by the present route."""
+    def _measure_overhead(self, estimated_s: float, nodes: int) -> None:
+        """Update the overhead per node from the decode steps measured on the current route."""
         if len(self._steps_s) >= STEPS_MIN:
-            self._besides_s = max(0.0, median(self._steps_s.copy()) - reckoned_s) / nodes
+            self._overhead_s = max(0.0, median(self._steps_s.copy()) - estimated_s) / nodes
 
     def _pipelines(self, present: Sequence[NodeId]) -> tuple[Pipeline, ...]:
-        """Layers between two that are computed at home are a pipeline, and those of one node in it a range."""
+        """Group consecutive remote layers into pipelines, and each node's part of a pipeline into a range."""
         pipelines = []
         for away, places in groupby(enumerate(present), key=lambda place: place[1] != self._peers.node):
             if away:
@@ -160,30 +160,31 @@ class PipelineRoutes:
 def choose_route(
     home: int, hop_s: Floats, layer_s: Floats, asks: Floats, own: Floats, begins: Sequence[int], present: Ints | None
 ) -> Ints:
-    """Choose who computes each layer.
+    """Choose the node that computes each layer.
 
     Args:
-        home: Whose tokens.
-        hop_s: ``[from, to]``.
-        layer_s: ``[nodes, layers]``, with the experts that others compute for it.
-        asks: ``[nodes, layers]``, the share of tokens that need such experts.
-        own: ``[layers]``, the share of the called experts that home holds.
+        home: Index of the node that owns the requests.
+        hop_s: ``[from, to]``, seconds per hop.
+        layer_s: ``[nodes, layers]``, seconds per layer, including calls to remote experts.
+        asks: ``[nodes, layers]``, the fraction of tokens that need remote experts.
+        own: ``[layers]``, the fraction of the called experts that ``home`` holds.
         begins: Layers at which another node may take over.
-        present: The way so far; None if there is none, or a node of it is gone.
+        present: The current route; None if there is none, or if one of its nodes is gone.
     """
     near_s = layer_s / (1 - GAIN_MIN * asks)
     near_s[home] *= 1 - (1 - AT_HOME) * own
-    way = best_route(home, hop_s, np.add.reduceat(near_s, begins, axis=1))
-    way = np.repeat(way, np.diff([*begins, len(own)]))
+    route = best_route(home, hop_s, np.add.reduceat(near_s, begins, axis=1))
+    route = np.repeat(route, np.diff([*begins, len(own)]))
     if present is None:
-        return way
-    # A way with fewer round trips need not save much: the way back would have to, so the two do not take turns.
+        return route
+    # A route with fewer round trips need not save much. Switching back would have to, so the two cannot alternate.
     hops = (1 - np.eye(len(hop_s))) / 2
-    fewer = time_of(way, home, hops, asks) <= time_of(present, home, hops, asks) - 0.5
-    faster = time_of(way, home, hop_s, near_s) <= (1 - GAIN_MIN) * time_of(present, home, hop_s, near_s)
-    return way if fewer or faster else present
+    fewer = time_of(route, home, hops, asks) <= time_of(present, home, hops, asks) - 0.5
+    faster = time_of(route, home, hop_s, near_s) <= (1 - GAIN_MIN) * time_of(present, home, hop_s, near_s)
+    return route if fewer or faster else present
 
 
 def _described(pipelines: Sequence[Pipeline]) -> str:
-    ways = [" then ".join(f"{span.begin}-{span.end - 1} at {span.node}" for span in pipeline) for pipeline in pipelines]
-    return ", ".join(ways)
+    return ", ".join(
+        " then ".join(f"{span.begin}-{span.end - 1} at {span.node}" for span in pipeline) for pipeline in pipelines
+    )

@@ -1,8 +1,7 @@
-"""Runs placement on a node: feeds the planner with what gossip shows and what peers say, and carries out what it asks
-for.
+"""Drives the placement planner: feeds it the gossip state and messages from peers, and carries out its effects.
 
-The planner thinks in a thread of its own, one event after the other, so that the loop is never held up: working out a
-plan takes a part of a second. What it reads was copied for it, or never changes.
+A planning pass takes a good part of a second, so the planner handles one event at a time in its own thread and never
+blocks the event loop. Everything that it reads is either a copy or immutable.
 """
 
 from __future__ import annotations
@@ -34,31 +33,31 @@ from meshmoe.transport.codec import Decoded
 logger = logging.getLogger(__name__)
 
 INBOX_MAX = 256
-"""Messages of peers that may wait; each is asked again if it matters, so more are dropped and counted."""
+"""The most messages from peers that may be queued. Further ones are dropped and counted; the protocol retries."""
 
 CHANGES_KEPT = 32
-"""Changes of the plan that the status can show."""
+"""Number of recent plan changes that are kept for the status."""
 
 OBSERVE_S = 1.0
-"""How often demand is taken in and told."""
+"""Interval at which demand is collected and published."""
 
 VIEW_S = 0.2
-"""How often the planner hears of a changing view at most."""
+"""The shortest interval at which a change of the gossip state wakes the planner."""
 
 LOOK_S = 10.0
-"""How often it hears of links and demand, which change without a word."""
+"""Interval at which the planner gets fresh link and demand figures, which change without a notification."""
 
 
 class PlacementDriver:
-    """See the module's text.
+    """Connects a `Planner` to the network and to custody.
 
     Attributes:
-        peers: Of this node.
-        model: What is served.
-        planner: Decides.
-        keeper: What this node is used for.
-        changes: Of this node's plan, the last ones; their times are of the monotonic clock.
-        thought_s: Longest time that one event has taken the planner.
+        peers: This node's peers.
+        model: The sizes of the model's weights.
+        planner: The state machine that makes the decisions.
+        keeper: Tracks how often this node's requests use each expert.
+        changes: The most recent changes of this node's plan, with times from the monotonic clock.
+        thought_s: The longest time that the planner has taken for one event.
     """
 
     def __init__(
@@ -73,12 +72,12 @@ class PlacementDriver:
         """Start without a plan.
 
         Args:
-            settings: Of the node.
-            network: Its way to peers.
-            model: What is served.
-            life: Of the node.
-            take_routed: Which experts its requests have called since this was asked last.
-            follow: Moves weights to where plans say.
+            settings: The node's settings.
+            network: The connection to peers.
+            model: The sizes of the model's weights.
+            life: Identifies the current run of the node.
+            take_routed: Returns the experts that this node's requests have used since it was last called.
+            follow: Moves weights according to the plans.
         """
         self._messenger, self._gossip, self.peers = network.messenger, network.gossip, network.peers
         self._emulated, self._take_routed, self._follow = settings.links, take_routed, follow
@@ -103,7 +102,7 @@ class PlacementDriver:
             await self._work()
 
     def sight(self) -> PlannerView:
-        """What this node sees of its mesh now."""
+        """Return a snapshot of the mesh for the planner."""
         views = dict(self._gossip.view.nodes)
         return planner_view_of(self.peers.node, self.model, views, self._link, self.keeper.use(time.monotonic()))
 
@@ -112,7 +111,7 @@ class PlacementDriver:
         return None if rtt_s is None else (rtt_s, self._rate(peer))
 
     def _rate(self, peer: NodeId) -> float:
-        """Bytes a second to a peer: as emulated, else as transfers have shown."""
+        """Return the bandwidth to a peer in bytes/s: the emulated rate if there is one, else the measured rate."""
         if peer in self._emulated:
             return self._emulated[peer].rate_bytes_per_s
         return self.peers.rate_bytes_per_s(peer) or RATE_UNKNOWN_BYTES_PER_S
@@ -146,7 +145,7 @@ class PlacementDriver:
                 self._woken = trio.Event()
 
     def _news(self) -> list[PlannerView]:
-        """What is seen, if that is other than before: cheap to find out, unlike all of it."""
+        """Return a new snapshot if the mesh has changed. Checking for a change is much cheaper than a snapshot."""
         seen = [
             (name, view.generation, view.info, view.plan and view.plan.version)
             for name, view in self._gossip.view.nodes.items()
@@ -158,7 +157,7 @@ class PlacementDriver:
         return [self.sight()]
 
     async def _observe(self) -> None:
-        """Take in demand, and tell it to the mesh."""
+        """Collect demand from the engine and publish it to the mesh."""
         while True:
             await next_beat(OBSERVE_S)
             for routed in self._take_routed():
@@ -180,12 +179,12 @@ class PlacementDriver:
         self._woken.set()
 
     def _note(self, change: Changed) -> None:
-        """Keep for the status why experts move."""
+        """Log a plan change and keep it for the status."""
         moved_bytes = sum(int(self.model.expert_bytes[expert]) for expert in change.adds)
         rate = self._rate(change.proposer) if change.proposer is not None else RATE_UNKNOWN_BYTES_PER_S
         logger.log(
             logging.INFO if change.proposer is not None or change.gain_s else logging.DEBUG,
-            "plan %d%s: %d experts more and %d less here, %.3g ms a token saved",
+            "plan %d%s: this node adds %d experts and drops %d, saving %.3g ms/token",
             change.version,
             f" by {change.proposer}" if change.proposer is not None else "",
             len(change.adds),

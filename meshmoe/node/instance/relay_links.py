@@ -1,5 +1,5 @@
-"""The connections over which the C library hears and answers peers (`meshmoe.engine.backends.native.relay`):
-to whom, and from whom.
+"""Manages the connections of the C relay (`meshmoe.engine.backends.native.relay`), which exchanges decode steps with
+peers without Python.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from meshmoe.remote.direct import DirectCalls
 from meshmoe.transport.base import RelayConnection, ThreadedTransport
 
 LOOK_S = 1.0
-"""How often connections are looked after while one is missing."""
+"""Interval at which missing connections are retried."""
 
 PAUSE_S = 0.05
-"""Between two looks at what has changed: while a node loads, thousands of experts come one after the other."""
+"""Pause between two checks for changes. While a node loads, thousands of experts arrive one after another."""
 
 logger = logging.getLogger(__name__)
 
 
 class RelayLinks:
-    """See the module. On the trio thread."""
+    """Keeps the relay's connections and its list of admitted peers up to date. Use it only on the trio thread."""
 
     def __init__(self, network: Network, transport: ThreadedTransport, relay: Relay, engine: Engine) -> None:
         self._network, self._transport, self._relay, self._compute = network, transport, relay, engine.compute
@@ -40,7 +40,7 @@ class RelayLinks:
         self._sockets: dict[NodeId, RelayConnection] = {}
         self._keyring = transport.keyring
         self._banned = False
-        """Whether somebody was left out when members were last told."""
+        """Whether a banned member was left out of the last list of admitted peers."""
 
     async def run(self) -> None:
         """Connect to peers that relay, until cancelled."""
@@ -63,7 +63,7 @@ class RelayLinks:
                 self._drop(peer)
 
     def _follow(self) -> bool:
-        """Connect to whom it is possible now; returns whether that is everybody."""
+        """Connect to all peers that relay, and return whether every connection is open."""
         serving = self._network.peers.serving()
         wanted = {name for name, view in serving.items() if view.info is not None and view.info.relays}
         for peer, socket in list(self._sockets.items()):
@@ -82,7 +82,7 @@ class RelayLinks:
         self._sockets.pop(peer).close()
 
     def _admit(self) -> None:
-        """Listen to members alone."""
+        """Let the relay accept only members that are not banned."""
         if self._keyring is None:
             return
         now_s, keys = trio.current_time(), {node: self._keyring.key_of(node) for node in self._keyring.members}
@@ -93,12 +93,12 @@ class RelayLinks:
 
 
 def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks | None:
-    """Let plain questions of decode steps come and go without Python, where this node can do so.
+    """Start the relay, so that plain decode steps bypass Python. Returns None if this node cannot use it.
 
     Args:
-        network: Of the node.
-        engine: Computes.
-        client: Asks peers.
+        network: The connection to peers.
+        engine: Computes the steps.
+        client: Sends calls to peers.
     """
     transport, backend = network.messenger.threaded, engine.backend
     if transport is None or not isinstance(backend, NativeBackend) or network.basis is None:
@@ -109,7 +109,7 @@ def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks |
     try:
         relay = Relay(network.peers.node, network.basis.digest, hub)
     except OSError as error:
-        logger.info("steps go through Python: %s", error)
+        logger.info("the C relay is unavailable, so decode steps go through Python: %s", error)
         return None
 
     def answered(answer: RelayAnswer) -> None:

@@ -1,4 +1,4 @@
-"""This node's own requests: whether they can be served, their way to the engine, what they take, how it went lately."""
+"""Serves this node's own requests: checks that the model is complete, runs them on the engine, and keeps statistics."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ from meshmoe.node.status import CoverageStatus, LatencyStatus, ServingStatus
 from meshmoe.remote.client import Client
 
 BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
-"""Upper bounds: a compiled step of a small model takes 0.4 ms, a prompt's answer over a slow link a minute."""
+"""Histogram bounds. A decode step of a small model takes 0.4 ms, and a prefill over a slow link can take a minute."""
 
 RECENT = 1024
-"""Durations that percentiles are taken over."""
+"""Number of recent durations from which percentiles are computed."""
 
 
 class LatencyMeter:
-    """One kind of duration. Costs a microsecond a measurement.
+    """A histogram and recent percentiles of one kind of duration. A measurement costs about a microsecond.
 
     Attributes:
-        counts: For each of `BUCKETS_S`, and for what is longer than all: durations in that bucket alone.
+        counts: Non-cumulative counts for each of `BUCKETS_S`, plus one for longer durations.
         total_s: Sum of all durations.
     """
 
@@ -46,13 +46,13 @@ class LatencyMeter:
         self._recent: deque[float] = deque(maxlen=RECENT)
 
     def observe(self, took_s: float) -> None:
-        """Take in a duration."""
+        """Record a duration."""
         self.counts[bisect_left(BUCKETS_S, took_s)] += 1
         self.total_s += took_s
         self._recent.append(took_s)
 
     def percentiles_s(self, *shares: float) -> list[float | None]:
-        """Percentiles of the recent ones by nearest rank, for shares from 0 to 1; None where there was none yet."""
+        """Return nearest-rank percentiles of the recent durations, for shares from 0 to 1; None if there are none."""
         ordered = sorted(self._recent)
         if not ordered:
             return [None for _ in shares]
@@ -61,12 +61,12 @@ class LatencyMeter:
 
 @dataclass
 class Meters:
-    """What a node's own requests took since its start.
+    """Cumulative statistics of a node's own requests since it started.
 
     Attributes:
         totals: Sums over the requests that have finished.
-        first_token: From the arrival of a request to its first token.
-        between_tokens: From one token of a request to its next.
+        first_token: Time from the arrival of a request to its first token.
+        between_tokens: Time between two tokens of a request.
     """
 
     totals: GenerationStats = field(default_factory=GenerationStats)
@@ -74,24 +74,24 @@ class Meters:
     between_tokens: LatencyMeter = field(default_factory=LatencyMeter)
 
     def add(self, stats: GenerationStats) -> None:
-        """Sum up a request that has finished."""
+        """Add a finished request to the totals."""
         for name in GenerationStats.__struct_fields__:
             setattr(self.totals, name, getattr(self.totals, name) + getattr(stats, name))
 
 
 SAMPLE_INTERVAL_S = 5.0
 SAMPLES_MAX = 720
-"""An hour."""
+"""One hour of samples."""
 
 
 class HistorySample(msgspec.Struct, frozen=True, kw_only=True):
-    """What happened since the sample before.
+    """Statistics for the interval since the previous sample.
 
     Attributes:
-        at_s: Its end, seconds since 1970 by the clock of the node's start: it only rises, whatever the clock is set to.
-        tokens_per_s: Tokens a second written by all requests.
-        hit_ratio: Share of expert calls served locally, of requests that finished; None if none did.
-        rounds_per_token: Rounds a decoded token of these; None likewise.
+        at_s: Unix time at the end of the interval, by the clock as it was at startup, so that it never goes backward.
+        tokens_per_s: Throughput of all requests together.
+        hit_ratio: Fraction of expert calls computed locally, for the requests that finished; None if none did.
+        rounds_per_token: Round trips per decoded token of those requests; None if none finished.
     """
 
     at_s: float
@@ -101,7 +101,7 @@ class HistorySample(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class History:
-    """The last hour."""
+    """The samples of the last hour."""
 
     def __init__(self) -> None:
         self.samples: deque[HistorySample] = deque(maxlen=SAMPLES_MAX)
@@ -115,12 +115,12 @@ class History:
 
         Args:
             totals: Sums over all requests that have finished since the node's start.
-            tokens_written: By all requests since then, those under way included.
+            tokens_written: Tokens generated since then, including those of running requests.
         """
         now_s = time.monotonic()
         local = totals.expert_calls_local - self._before.expert_calls_local
         calls = local + totals.expert_calls_remote - self._before.expert_calls_remote
-        told = totals.decode_tokens - self._before.decode_tokens
+        decoded = totals.decode_tokens - self._before.decode_tokens
         rounds = totals.decode_rounds - self._before.decode_rounds
         written = max(0, tokens_written - self._written_before)
         self.samples.append(
@@ -128,24 +128,24 @@ class History:
                 at_s=round(self._epoch_s + now_s, 1),
                 tokens_per_s=round(written / max(now_s - self._at_s, 1e-3), 2),
                 hit_ratio=round(local / calls, 4) if calls else None,
-                rounds_per_token=round(rounds / told, 3) if told else None,
+                rounds_per_token=round(rounds / decoded, 3) if decoded else None,
             )
         )
         self._before, self._written_before, self._at_s = msgspec.structs.replace(totals), tokens_written, now_s
 
 
 REQUESTS_RECENT = 64
-"""Finished requests that the rates are taken over."""
+"""Number of recently finished requests from which rates are computed."""
 
 CALLS_RECENT_S = 10.0
-"""Over which the status tells what expert calls took."""
+"""The window over which the status reports the latency of expert calls."""
 
 
 class Serving:
-    """Counts requests by how they ended, and sums what they took.
+    """Runs requests on the engine, counts them by outcome, and accumulates their statistics.
 
     Attributes:
-        eyes: Read their pictures.
+        vision: Encodes the requests' images.
     """
 
     def __init__(self, engine: Engine, vision: VisionService) -> None:
@@ -171,7 +171,7 @@ class Serving:
         self._open += 1
         try:
             await self.vision.read(request.images)
-            pictures_s = perf_counter() - arrived_s if request.images else 0.0
+            images_s = perf_counter() - arrived_s if request.images else 0.0
             async with self._engine.generate(request) as events:
 
                 async def watched() -> AsyncIterator[GenerationEvent]:
@@ -180,7 +180,7 @@ class Serving:
                     async for event in events:
                         if isinstance(event, FinishEvent):
                             outcome = "finished"
-                            event.stats.pictures_s = pictures_s
+                            event.stats.pictures_s = images_s
                             self._recent.append(event.stats)
                             self.completion_tokens += event.stats.completion_tokens
                             self.meters.add(event.stats)
@@ -201,10 +201,10 @@ class Serving:
                 self._idle.set()
 
     def status(self, problem: MeshmoeError | None, calls_served: int, client: Client) -> ServingStatus:
-        """The figures now; ``problem`` is what stands against serving."""
+        """Return the current statistics. ``problem`` is why the node cannot serve, if any."""
         recent = list(self._recent)
         calls = sum(s.expert_calls_local + s.expert_calls_remote for s in recent)
-        told = sum(s.decode_tokens for s in recent)
+        decoded = sum(s.decode_tokens for s in recent)
         drafted = sum(s.drafted_tokens for s in recent)
         passes = sum(s.decode_steps for s in recent)
         busy_s = sum(s.prefill_s + s.decode_s for s in recent)
@@ -221,8 +221,8 @@ class Serving:
             completion_tokens=self.completion_tokens,
             tokens_per_s=sum(s.completion_tokens for s in recent) / busy_s if busy_s > 0 else 0.0,
             hit_ratio=sum(s.expert_calls_local for s in recent) / calls if calls else None,
-            rounds_per_token=sum(s.decode_rounds for s in recent) / told if told else None,
-            tokens_per_pass=told / passes if passes else None,
+            rounds_per_token=sum(s.decode_rounds for s in recent) / decoded if decoded else None,
+            tokens_per_pass=decoded / passes if passes else None,
             drafted_per_pass=drafted / passes if passes else None,
             acceptance=sum(s.accepted_tokens for s in recent) / drafted if drafted else None,
             expert_calls_served=calls_served,
@@ -252,20 +252,20 @@ class Serving:
             self.history.sample(self.meters.totals, self._engine.stats().tokens_written)
 
     async def drain(self, timeout_s: float) -> None:
-        """Wait until no request of this node is active, or time is up."""
+        """Wait until none of this node's requests is active, or until the timeout."""
         with trio.move_on_after(timeout_s):
             await self._idle.wait()
 
 
 class Coverage:
-    """Looks anew only when holders, residents or members have changed.
+    """Tracks whether every expert has a holder, and recomputes that only when holders or members have changed.
 
-    Every request asks twice, and whoever watches asks once a second; for a model of 6,144 experts a look takes
-    milliseconds of the event loop.
+    Every request checks twice and every watcher once per second, while recomputing blocks the event loop for
+    milliseconds with a model of 6,144 experts.
     """
 
     def __init__(self, peers: Peers, experts: Sequence[ExpertId], part: str = "expert") -> None:
-        """Make one; ``experts`` are the model's, and people call each a ``part``."""
+        """Track the model's ``experts``. ``part`` is the noun that messages use for one of them."""
         self._peers, self._experts, self._part = peers, experts, part
         self._lacking: tuple[object, list[ExpertId]] = None, []
         self._status: tuple[object, CoverageStatus] | None = None
@@ -273,49 +273,49 @@ class Coverage:
         self._layers: dict[int, tuple[object, list[list[int]]]] = {}
 
     def lacking(self) -> list[ExpertId]:
-        """Experts without a holder."""
-        key = self._peers.view.holders_version  # residents are told at once, so that it tells of them, too
+        """Return the experts that have no holder."""
+        key = self._peers.view.holders_version  # covers this node's own experts too, which are published at once
         if self._lacking[0] != key:
             held = self._peers.view.holder_map()
             self._lacking = key, [each for each in self._experts if each not in held]
         return self._lacking[1]
 
     def problem(self, missing: Callable[[], int]) -> MeshmoeError | None:
-        """What stands against serving a request now; None when nothing does.
+        """Return the reason why a request cannot be served now, or None if it can.
 
         Args:
-            missing: Tells the bytes that the mesh lacks to hold every expert once.
+            missing: Returns the additional bytes of capacity that the mesh needs to hold every expert once.
         """
         lacking = self.lacking()
-        # What is lost for good must not keep the rest from being served: requests that need it get an error naming it.
+        # Permanently lost experts must not block all requests. Those that need one get an error that names it.
         if not lacking or self._peers.lost.issuperset(lacking):
             return None
         missing_bytes = missing()
         if missing_bytes:
             return CapacityError(
                 f"the mesh cannot hold the whole model: {format_size(missing_bytes)} ({missing_bytes} bytes) of "
-                f"capacity are missing, {len(lacking)} {self._part}s have no place; start another node, or give the "
-                "nodes more with --capacity"
+                f"capacity are missing, and no node holds {len(lacking)} {self._part}s; start another node, or raise "
+                "--capacity"
             )
         return NotReadyError(
             f"{len(lacking)} of {len(self._experts)} {self._part}s are still being loaded: try again in a moment"
         )
 
     def status(self, missing_bytes: int) -> CoverageStatus:
-        """Who holds what; ``missing_bytes`` is what the mesh lacks to hold every expert once."""
+        """Report the holders of every expert. ``missing_bytes`` is the additional capacity that the mesh needs."""
         names = self._peers.node, *sorted(self._peers.membership.members)
         key = self._peers.view.holders_version, names
         if self._status is None or self._status[0] != key:
-            self._status = key, self._look(names)
+            self._status = key, self._compute(names)
         return replace(self._status[1], missing_bytes=missing_bytes)
 
-    def _look(self, names: tuple[NodeId, ...]) -> CoverageStatus:
+    def _compute(self, names: tuple[NodeId, ...]) -> CoverageStatus:
         view = self._peers.view
         shown = [(place, view.nodes[name].holdings) for place, name in enumerate(names) if name in view.nodes]
         by_layer = []
         for layer in range(1 + max(self._sizes)):
             resident = [(place, holdings.get(layer, b"")) for place, holdings in shown]
-            if layer not in self._layers or self._layers[layer][0] != resident:  # of thousands of experts few change
+            if layer not in self._layers or self._layers[layer][0] != resident:  # usually few layers have changed
                 holders: list[list[int]] = [[] for _ in range(self._sizes[layer])]
                 for place, bitmap in resident:
                     for index in unpack_bitmap(bitmap):

@@ -1,10 +1,10 @@
-"""Prepares cards before a node says that it serves, so that the first request does not wait for that.
+"""Warms up the GPUs before a node reports that it is ready, so that the first request does not wait.
 
-Experts come to the cards, kernels are compiled or taken from the cache, and passes of few rows are recorded. A first
-start takes compilers seconds; later ones take none.
+Experts are uploaded, kernels are compiled or loaded from the cache, and CUDA graphs are captured for small batches.
+Compiling takes seconds, but only on the first start.
 
-A recording (a CUDA graph) is of one number of rows, and is void once the card's buffers grow. So the longest pass comes
-first, and then every number of rows that a decode step can have, the largest first.
+A CUDA graph is specific to one number of rows, and becomes invalid when the GPU's buffers grow. So the longest pass
+runs first, followed by every number of rows that a decode step can have, from the largest down.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from meshmoe.node.instance.calibration import whole_run
 _log = logging.getLogger(__name__)
 
 PROMPT_ROWS = 100
-"""Of a first pass, which has the kernels of prompts made, and tells how many rows the card has room for."""
+"""Rows of the first pass, which compiles the prefill kernels and reveals how many rows fit in GPU memory."""
 
 STEP_ROWS_MAX = 24
-"""Rows of decode steps that are recorded: one for each text that a node writes at once."""
+"""The largest decode batch that is captured, with one row per concurrent request."""
 
 WARM_UP_S = 180.0
-"""Longer it does not keep a node from serving."""
+"""After this time the node serves even if the warm-up has not finished."""
 
 
 async def warm_up(engine: Engine) -> None:
-    """Return when the engine's cards are ready; at once without any."""
+    """Return when the engine's GPUs are ready, or at once if it has none."""
     with trio.move_on_after(WARM_UP_S):
         try:
             before = -1
@@ -47,43 +47,46 @@ async def warm_up(engine: Engine) -> None:
                 await engine.compute.run(Priority.PREFILL, _passes, engine, [PROMPT_ROWS])
                 await _record(engine, whole=gpu.experts >= len(engine.pool.experts()))
         except (MeshmoeError, NoBlocksError, MemoryError, PipelineError) as error:
-            _log.info("the card was not warmed up: %s", error)  # texts go on all the same, as after any such failure
+            _log.info("the GPU was not warmed up: %s", error)  # requests still work, as after any such failure
 
 
 async def _record(engine: Engine, *, whole: bool) -> None:
-    """Run the steps that texts will need; ``whole`` says whether all experts are on cards."""
+    """Run the step shapes that requests will need. ``whole`` says whether all experts are on GPUs."""
     backend, counts = engine.backend, [16, 8, 4, 2, 1]
-    if whole:  # else nothing is recorded, and a long pass takes seconds
-        behind = [STEP_ROWS_MAX, *counts]  # attention has other kernels and buffers in long texts
-        room = min(engine.model.context_length, backend.tokens_max - BLOCK_TOKENS) - sum(behind)
-        if room > 0:
-            await engine.compute.run(Priority.PREFILL, _passes, engine, [min(backend.rows_max, room), *behind])
+    if whole:  # otherwise no graphs are captured, and a long pass takes seconds
+        behind = [STEP_ROWS_MAX, *counts]  # attention uses different kernels and buffers for long sequences
+        free = min(engine.model.context_length, backend.tokens_max - BLOCK_TOKENS) - sum(behind)
+        if free > 0:
+            await engine.compute.run(Priority.PREFILL, _passes, engine, [min(backend.rows_max, free), *behind])
         counts = [STEP_ROWS_MAX, *range(STEP_ROWS_MAX, 0, -1)]
     for count in counts:
-        texts = min(pool.available for pool in (backend.blocks, backend.blocks.states) if pool is not None)
-        if count <= texts:  # a pass is recorded the second time that its shape is seen
+        sequences = min(pool.available for pool in (backend.blocks, backend.blocks.states) if pool is not None)
+        if count <= sequences:  # a pass is captured the second time that its shape is seen
             await engine.compute.run(Priority.PREFILL, _passes, engine, [1] * (1 + whole), count)
     for rows in range(min(1 + backend.drafts.length, STEP_ROWS_MAX), 1, -1) if whole else ():  # a token and its drafts
         await engine.compute.run(Priority.PREFILL, _passes, engine, [rows, rows])
 
 
 def _passes(job: Job, engine: Engine, lengths: Sequence[int], count: int = 1) -> None:
-    """Read ``count`` texts, in passes of so many tokens of each, with the layers that are whole here."""
+    """Run one pass per entry of ``lengths``, with that many tokens of each of ``count`` sequences.
+
+    Only layers that are fully resident are computed.
+    """
     backend, run, stats = engine.backend, whole_run(engine), GenerationStats()
     if not run:
         return
     batch, sizes = backend.batch(job), backend.sizes
-    texts = [backend.sequence() for _ in range(count)]
+    sequences = [backend.sequence() for _ in range(count)]
     try:
         for length in lengths:
             rows = [
-                Row(text, (number + at) % sizes.vocabulary, stats, logits=length - at <= STEP_ROWS_MAX)
-                for number, text in enumerate(texts)
+                Row(sequence, (number + at) % sizes.vocabulary, stats, logits=length - at <= STEP_ROWS_MAX)
+                for number, sequence in enumerate(sequences)
                 for at in range(length)
             ]
             hidden = [torch.randn(len(rows), sizes.hidden).to(sizes.dtype)] if run.start else []
             batch.compute_layers(rows, run.start, run.stop, hidden)
     finally:
         batch.close()
-        for text in texts:
-            text.close()
+        for sequence in sequences:
+            sequence.close()

@@ -46,28 +46,28 @@ from meshmoe.remote.peer_times import SpotChecks
 from meshmoe.remote.server import Server
 
 DISK_FREE_BYTES = 10 << 30
-"""Bytes of the disk that stay free beside packed weights."""
+"""Disk space that must remain free after the packed weights are written."""
 
 
 @dataclass(slots=True)
 class Worker:
-    """Made by `open_worker`.
+    """The components of a node that has loaded its model. `open_worker` creates it.
 
     Attributes:
-        model: The trunk.
-        pool: Experts that are resident here.
-        engine: Computes.
-        serving: This node's own requests.
-        coverage: Whether they can be served.
-        client: Has peers compute.
-        server: Computes for them.
-        custody: Keeps every expert.
-        placement: Decides who should hold what.
-        routes: Which layers peers compute; None where all are computed here.
-        relay_links: Where questions to peers pass without Python; None where they do not.
-        maps_experts: Whether it may hold more than its memory.
-        times: How fast this box computes; None until it is measured.
-        warm: Whether its cards are ready for requests.
+        model: The loaded trunk.
+        pool: The experts that are resident here.
+        engine: Runs the computation.
+        serving: Runs this node's own requests.
+        coverage: Tracks whether every expert has a holder.
+        client: Sends calls to peers.
+        server: Answers calls from peers.
+        custody: Makes sure that no expert is lost.
+        placement: Decides which node should hold which experts.
+        routes: Chooses the layers that peers compute; None if this node computes all layers itself.
+        relay_links: The connections of the C relay; None if all calls go through Python.
+        maps_experts: Whether experts are mapped from files, so that the node can hold more than fits in memory.
+        times: How fast this machine computes; None until it is measured.
+        warm: Whether the GPU warm-up has finished.
     """
 
     model: LoadedModel
@@ -106,17 +106,17 @@ class Worker:
         self.warm = True
 
     def problem(self) -> MeshmoeError | None:
-        """The reason why the mesh cannot serve a request; None when it can."""
+        """Return the reason why the mesh cannot serve a request, or None if it can."""
         return self.coverage.problem(lambda: self.custody.machine.missing_bytes)
 
     @property
     def shares_layers(self) -> bool:
-        """Whether it computes runs of layers for peers."""
+        """Whether this node computes ranges of layers for peers."""
         return self.server.ranges
 
     @property
     def read_bytes_per_s(self) -> int:
-        """Weights that this box computes with for one token, on its card if it has one; 0 until it is measured."""
+        """The rate at which this node reads weights when decoding, on its GPU if it has one; 0 until measured."""
         if self.times is None:
             return 0
         model = self.placement.model
@@ -125,12 +125,12 @@ class Worker:
 
     @property
     def memory_bytes_per_s(self) -> int:
-        """The same beside a card: with experts that only the box's memory has; 0 until it is measured."""
+        """On a node with a GPU, the rate at which the CPU reads experts that are only in RAM; 0 until measured."""
         return 0 if self.times is None or self.engine.backend.gpu is None else round(1 / self.times.byte_s)
 
     @property
     def expert_rows_per_s(self) -> int:
-        """Rows of a prompt that one expert takes; 0 until it is measured."""
+        """Prefill throughput of one expert, in rows/s; 0 until measured."""
         if self.times is None:
             return 0
         share = self.times.row_byte_s / min(self.times.byte_s, self.times.gpu_byte_s)
@@ -147,19 +147,19 @@ async def open_worker(
     life: NodeRun,
     nursery: trio.Nursery,
 ) -> AsyncIterator[Worker]:
-    """Compute for as long as the block lasts.
+    """Create the components and keep the engine running for the duration of the block.
 
     Args:
-        settings: Of the node.
-        network: Its way to peers.
-        source: Where its weights come from.
-        model: The trunk, loaded.
-        file: What it has promised in earlier lives.
-        life: The present one.
-        nursery: For tasks that nobody waits for.
+        settings: The node's settings.
+        network: The connection to peers.
+        source: The source of the weights.
+        model: The loaded trunk.
+        file: The claims that earlier runs of this node have made.
+        life: Identifies the current run.
+        nursery: Runs background tasks.
 
     Raises:
-        CapacityError: There is no room for a single expert.
+        CapacityError: The capacity is too small for a single expert.
     """
     network.gossip.view.limit([layer.n_experts for layer in model.layers])
     maps = await trio.to_thread.run_sync(maps_experts, model, settings.cache_dir / PACKED, source.manifest.model_digest)
@@ -184,7 +184,7 @@ async def open_worker(
     home = Home(pool.__contains__, compute_here)
     client = Client(network.messenger, network.calls, network.peers, home=home, model=model, checks=checks)
     shares_layers = settings.spans and model.divisible
-    # Spot checks are about single experts, so a node with them passes no layers on.
+    # Spot checks compare single experts, so a node that makes them does not send layers to peers.
     passes_on = shares_layers and not settings.spot_check
     async with open_engine(model, pool, client, limits, remote_layers=client if passes_on else None) as engine:
         server = Server(network.messenger, network.peers, engine, ranges=shares_layers, basis=network.calls.basis)
@@ -212,17 +212,17 @@ async def open_worker(
 def make_pool(
     settings: NodeSettings, source: ModelSource, model: LoadedModel, limits: EngineLimits, *, maps: bool
 ) -> ExpertPool:
-    """Room for experts, as much as the settings say or the box can spare.
+    """Create the expert pool, with the configured capacity or as much memory as the machine can spare.
 
     Args:
-        settings: Of the node.
+        settings: The node's settings.
         source: The model's files.
-        model: Loaded.
-        limits: Of the engine to come.
-        maps: Whether experts are mapped from files: those on a card need no memory of the box then.
+        model: The loaded trunk.
+        limits: The limits of the engine that will use the pool.
+        maps: Whether experts are mapped from files, in which case those on a GPU need no RAM.
 
     Raises:
-        CapacityError: It is too little for one expert.
+        CapacityError: The capacity is too small for a single expert.
     """
     sizes = [model.expert_bytes[expert.layer] for expert in model.experts]
     if settings.capacity is not None:
@@ -230,7 +230,7 @@ def make_pool(
     else:
         capacity_bytes = auto_capacity_bytes(source.source.trunk_bytes - source.source.table_bytes)
         if maps and model.gpus:
-            with contextlib.suppress(GpuError):  # then the engine does without, or ends the node
+            with contextlib.suppress(GpuError):  # the engine will then run without the GPU, or stop the node
                 capacity_bytes += gpu_shares(model, limits).expert_bytes
     if capacity_bytes < min(sizes):
         raise CapacityError(
@@ -241,25 +241,25 @@ def make_pool(
 
 
 def maps_experts(model: LoadedModel, packed: Path, digest: str) -> bool:
-    """Whether experts are mapped from files, for which there is room: then a node may hold more than its memory.
+    """Return whether experts can be mapped from files on disk, which lets a node hold more than fits in memory.
 
     Args:
-        model: Loaded.
-        packed: Where packed weights of all models lie.
-        digest: Of this one.
+        model: The loaded trunk.
+        packed: The directory with the packed weights of all models.
+        digest: This model's digest.
     """
     if model.files is None or min(model.expert_bytes) < SIZE_BYTES_MIN:
         return False
     total_bytes = sum(model.expert_bytes[expert.layer] for expert in model.experts)
     there_bytes = 0
     for path in packed.glob(f"*{digest[:16]}*/*"):
-        with contextlib.suppress(FileNotFoundError):  # another node of this box has just finished it
+        with contextlib.suppress(FileNotFoundError):  # another node on this machine has just finished and renamed it
             there_bytes += path.stat().st_size
     return shutil.disk_usage(packed).free + there_bytes > total_bytes + DISK_FREE_BYTES
 
 
 def model_bytes(model: LoadedModel, source: WeightSource) -> ModelBytes:
-    """The sizes of a model, for placement."""
+    """Return the sizes of the model's weights, for placement."""
     sizes = np.zeros((len(model.layers), max(layer.n_experts for layer in model.layers)), np.int64)
     for expert in model.experts:
         sizes[expert.layer, expert.index] = model.expert_bytes[expert.layer]
