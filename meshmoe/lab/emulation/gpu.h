@@ -1,5 +1,6 @@
-/* A card on a processor, for tests without one: kernels (native/card) compiled as C++, each thread of a block with a stack of its
- * own, one after the other from barrier to barrier. It is slow, and computes what a card does. */
+/* A GPU emulator, for tests on machines without one. The kernels in meshmoe/native/kernels are compiled as C++. Each
+ * thread of a block is a fiber with its own stack, and the fibers run in turn from barrier to barrier. It is slow, but
+ * computes the same results as a GPU. */
 #pragma once
 #define GPU
 #include <smmintrin.h>
@@ -63,9 +64,9 @@ static inline uint32_t __byte_perm(uint32_t a, uint32_t b, uint32_t s) {
     return r;
 }
 
-/* -- threads ----------------------------------------------------------------------------------------------------------- */
+/* -- threads ------------------------------------------------------------------------------------------------------- */
 
-enum { FIBER_STACK = (1 << 16) + 576, FIBERS = 1024 }; /* stacks lie in different sets of the caches */
+enum { FIBER_STACK = (1 << 16) + 576, FIBERS = 1024 }; /* offsets the stacks into different cache sets */
 enum { READY, AT_BLOCK, AT_WARP, ENDED };
 struct Fiber {
     void *sp;
@@ -129,12 +130,13 @@ static uint32_t __ballot_sync(unsigned, bool yes) {
     return reduced((uint32_t)yes << fiber_now % 32, std::bit_or<uint32_t>());
 }
 
-/* With SHIM_ORDER=1, the last warp and its last thread run first. Where a barrier is missing, results differ. */
+/* With SHIM_ORDER=1, warps and threads run in reverse order. A missing barrier then changes the results. */
 static int whose_turn(int turn, int count) {
     static const int backwards = getenv("SHIM_ORDER") && atoi(getenv("SHIM_ORDER"));
     return backwards ? count - 1 - turn : turn;
 }
-/* Run a warp as far ahead of the others as a card may: to the block's next barrier. Returns how many threads wait there. */
+/* Run a warp as far ahead of the others as a GPU could, which is to the block's next barrier. Returns the number of
+ * threads waiting there. */
 static int run_warp(int first, int threads) {
     for (;;) {
         int counts[ENDED + 1] = {0};
@@ -179,7 +181,8 @@ static inline int atomicAdd(int32_t *to, int32_t n) {
     *to += n;
     return was;
 }
-/* Shared memory begins with NaNs, and ends where the launch says: a kernel that touches more is stopped by the system. */
+/* Shared memory starts out as NaNs, and ends at a guard page. A kernel that uses more than its launch asked for
+ * crashes. */
 enum { SMEM_BYTES_MAX = 228 << 10 };
 static uint8_t *dynamic_smem;
 static void run_grid(dim3 grid, dim3 block, unsigned smem_bytes, const std::function<void()> &work) {
@@ -261,14 +264,14 @@ template <bool PLAIN> static inline void mma_s8_from(int32_t from, int32_t *c, c
 }
 #define DYNAMIC_SMEM(name) uint8_t *const name = dynamic_smem
 
-/* -- the few functions of a driver that meshmoe uses, by CUDA's names --------------------------------------------------------- */
+/* -- the driver functions that meshmoe uses, under their CUDA names ------------------------------------------------ */
 
 static std::mutex one_at_a_time;
 extern "C" {
-int64_t emulated_bytes_max = INT64_MAX, emulated_bytes; /* memory of the card, and what of it is taken */
-int emulated_failure;                                   /* what every call says from now on, 0 for success */
-int64_t emulated_launches;                              /* of kernels */
-int64_t emulated_sent; /* transfers to the card with what `emulated_watched` begins with */
+int64_t emulated_bytes_max = INT64_MAX, emulated_bytes; /* total and allocated GPU memory */
+int emulated_failure;                                   /* the error code that calls return; 0 for success */
+int64_t emulated_launches;                              /* number of kernel launches */
+int64_t emulated_sent; /* uploads that contained the first bytes of `emulated_watched` */
 const void *emulated_watched;
 enum { WATCHED_BYTES = 64 };
 int cuLaunchKernel(void *kernel, unsigned x, unsigned y, unsigned z, unsigned bx, unsigned by, unsigned bz,
@@ -319,7 +322,8 @@ int cuMemAlloc_v2(uint64_t *at, size_t size) {
         return 2;
     }
     emulated_bytes += malloc_usable_size(p);
-    /* What nobody has written must show: a huge number does in a maximum, NaN in a product with 0. */
+    /* Poison the memory to expose uninitialized reads: a huge value shows in a maximum, and a NaN in a product with
+     * 0. */
     memset(p, getenv("SHIM_NAN") ? 0xff : 0x7f, size);
     *at = (uint64_t)p;
     return 0;

@@ -1,19 +1,20 @@
-/* Attention on a card: heads before they meet, and kernels for all forms of keys and values. Their steps are those of
- * ../source/attention/attention.h. The usual forms have faster kernels in decode_attention.h and prefill_attention.h. */
+/* Attention on a GPU: the preparation of Q, K and V, and general kernels for every KV cache format. They mirror
+ * ../source/attention/attention.h. The common cases have faster kernels in decode_attention.h and
+ * prefill_attention.h. */
 #pragma once
 #include "layer.h"
 
-/* The dtype of the KV cache. Whoever compiles this defines it, as a model has only one. */
+/* The KV cache's dtype. It is defined at compile time, because a model has only one. */
 #if !defined(NUMBER)
 #define NUMBER F32
 #endif
-#define NEAR (NUMBER == Q8_0 ? F32 : NUMBER) /* in a block's own memory */
+#define NEAR (NUMBER == Q8_0 ? F32 : NUMBER) /* the KV dtype in shared memory */
 INLINE_FN float number_at(const uint8_t *p, int64_t at) {
     return NEAR == F32    ? ((const float *)(const void *)p)[at]
            : NEAR == BF16 ? float_of((uint32_t)((const uint16_t *)(const void *)p)[at] << 16)
                           : half_to_float(((const uint16_t *)(const void *)p)[at]);
 }
-/* Four numbers behind each other, which begin at a multiple of four. */
+/* Load four consecutive elements, aligned to a multiple of four. */
 INLINE_FN void numbers_at(const uint8_t *p, float *x) {
     if (NEAR == F32) {
         const float4 four = *(const float4 *)(const void *)p;
@@ -39,13 +40,13 @@ INLINE_FN void numbers_at(const uint8_t *p, float *x) {
 INLINE_FN uint8_t *page_of(const GpuAttention &a, const GpuRow &row, int position) {
     return (uint8_t *)row.pages[position / PAGE] + a.cache_at;
 }
-/* Where a layer's keys or values of a head begin in a page. */
+/* Return the byte offset of a KV head's keys (or values, if `values` is set) within a layer's part of a page. */
 INLINE_FN int64_t part_of(const GpuAttention &a, int values, int head) {
     const int64_t before = values ? a.kv_heads * a.head_dim + head * a.value_dim : head * a.head_dim;
     return a.latent ? 0 : kept_bytes(NUMBER, before);
 }
 
-/* exp_of() of what is not above 0. */
+/* exp_of() for x <= 0. */
 INLINE_FN float exp_negative(float x) {
     const float found = exp_inside(x < -87.f ? -87.f : x);
     return x < -87.f ? 0.f : found;
@@ -62,7 +63,7 @@ INLINE_FN void store_number(uint8_t *to, int at, float x) {
     ((uint16_t *)(void *)to)[at] = half;
 }
 
-/* -- heads before they meet: a warp has one in shared memory ------------------------------------------------------------------ */
+/* -- preparing Q, K and V: a warp holds one head in shared memory -------------------------------------------------- */
 
 enum { QUERY, KEY, VALUE };
 struct HeadTables {
@@ -72,7 +73,7 @@ struct HeadTables {
     const float *sin;
     float query_scale;
 
-    /* The same in shared memory, by 256 threads. */
+    /* Copy the tables to shared memory. Called by 256 threads. */
     HERE_IN HeadTables staged(const GpuAttention &a, float (*to)[CHUNK]) const {
         const int i = (int)threadIdx.x;
         const float found[4] = {q_norm && i < a.head_dim ? q_norm[i] : 1.f, k_norm && i < a.head_dim ? k_norm[i] : 1.f,
@@ -101,7 +102,7 @@ INLINE_FN void load_head(const GpuAttention &a, int row, int part, int head, flo
     }
     __syncwarp();
 }
-/* x = x factor weight; without weights x factor. */
+/* x = x * factor * weight, where `weight` may be null. */
 INLINE_FN void scale_head(float *x, int d, float factor, const float *weight) {
     FOR_EACH_LANE (i, 0, d / 4) {
         const float4 v = load_four(x + 4 * i);
@@ -111,7 +112,7 @@ INLINE_FN void scale_head(float *x, int d, float factor, const float *weight) {
     }
     __syncwarp();
 }
-/* Clip, norm, RoPE, and the scale of queries. */
+/* Apply clipping, the QK norm and RoPE to a head, and the attention scale to a query. */
 INLINE_FN void prepare_head(const GpuAttention &a, const HeadTables &tables, int part, float *x) {
     const int d = dim_of(a, part);
     auto norm = [&]() {
@@ -139,7 +140,7 @@ INLINE_FN void prepare_head(const GpuAttention &a, const HeadTables &tables, int
         scale_head(x, d, tables.query_scale, 0);
     }
 }
-/* A key or a value goes to the page of its position. */
+/* Store a key or a value in the KV cache. */
 INLINE_FN void store_head(const GpuAttention &a, uint8_t *page, int position, int part, int head, const float *x) {
     uint8_t *to = page + part_of(a, part == VALUE, head);
     const int d = dim_of(a, part);
@@ -152,7 +153,7 @@ INLINE_FN void store_head(const GpuAttention &a, uint8_t *page, int position, in
         }
     }
 }
-/* All of that for eight heads (x) of a row (y). */
+/* Prepare and store eight heads (x) of a row (y). */
 INLINE_FN void place_head(GpuAttention a) {
     KNOWN_ATTENTION(a);
     DYNAMIC_SMEM(smem);
@@ -178,8 +179,9 @@ INLINE_FN void place_head(GpuAttention a) {
         store_four(head_of(a, row, part, head) + 4 * i, x + 4 * i);
     }
 }
-/* Latent attention: a row's latent and shared key go to its page (block 0), and beside a query's latent part comes the one that
- * meets the shared key. q is [rows][heads][key_inputs + shared], v [rows][heads][head dim]. */
+/* Latent attention. Block 0 stores a row's latent and shared key in the KV cache. Each other block appends a query's
+ * RoPE part to its projection into the latent space. q is [rows][heads][key_inputs + shared], and v is
+ * [rows][heads][head dim]. */
 INLINE_FN void place_latent(const GpuAttention &a) {
     DYNAMIC_SMEM(room);
     grid_dependency_wait();
@@ -193,7 +195,7 @@ INLINE_FN void place_latent(const GpuAttention &a) {
     const GpuRow &place = a.rows[row];
     const float *cos = place.rotations[2 * a.rotary];
     const float *sin = place.rotations[2 * a.rotary + 1];
-    const int shared = a.kv_heads; /* numbers of the shared key */
+    const int shared = a.kv_heads; /* size of the shared key */
     float *x = (float *)(void *)room;
     if (h < 0) {
         for (int i = thread; i < latent + shared; i += threads) {
@@ -239,11 +241,12 @@ INLINE_FN void place_latent(const GpuAttention &a) {
     }
 }
 
-/* -- attention ------------------------------------------------------------------------------------------------------------
+/* The general attention kernel.
  *
- * A block of 256 threads has up to Q queries that share keys and values: heads of one group, and rows that follow each other. Keys
- * and values of some pages at a time are brought near; then each thread has a position for the scores, and a number of the
- * mixtures. Positions are taken in chunks and in their order, as everywhere. */
+ * A block of 256 threads takes up to Q queries that share a KV head: heads of one group, and consecutive rows. A few
+ * pages of the KV cache at a time are copied to shared memory (`near`). Each thread then takes one position for the
+ * scores, and one column for the weighted sum of values. As on the CPU, positions are processed in order, chunk by
+ * chunk. */
 
 template <int Q> struct QueryTile {
     int row;
@@ -251,7 +254,7 @@ template <int Q> struct QueryTile {
     int kv;
     int head;
     int heads;
-    int count; /* `count` of both together; 0 if another block has these */
+    int count; /* rows times heads; 0 if another block handles these queries */
     const GpuRow *table;
     HERE_IN QueryTile(const GpuAttention &a) {
         const int group = a.latent ? a.heads : a.heads / a.kv_heads;
@@ -267,16 +270,16 @@ template <int Q> struct QueryTile {
         count = (row - first.first) % (Q / most) ? 0 : heads * rows;
     }
 };
-/* A page there; two of them lie in different banks. */
+/* Return the size of a page in shared memory, padded to avoid bank conflicts. */
 INLINE_FN int near_bytes(const GpuAttention &a) {
     return PAGE * (a.head_dim > a.value_dim ? a.head_dim : a.value_dim) * float_bytes(NEAR) + 64;
 }
-/* Keys or values of a head, from `begin` on, to the block's own memory. */
+/* Copy a head's keys or values to shared memory, for `pages` pages from position `begin` on. */
 INLINE_FN void bring_pages(const GpuAttention &a, const GpuRow &row, int values, int head, int begin, int pages,
                            uint8_t *to) {
     const int each = PAGE * (values ? a.value_stride : a.head_dim) * float_bytes(NUMBER) / 16;
     const int64_t part = part_of(a, values, head);
-    if (row.topk_indices) { /* latents, one by one */
+    if (row.topk_indices) { /* gather the selected latents one by one */
         const int size = each / PAGE;
         for (int i = (int)threadIdx.x; i < pages * each; i += 256) {
             const int near = i / size;
@@ -290,7 +293,7 @@ INLINE_FN void bring_pages(const GpuAttention &a, const GpuRow &row, int values,
     }
     if (NUMBER == Q8_0) {
         for (int i = (int)threadIdx.x; i < pages * each * 4; i += 256) {
-            /* four numbers, of one position or of one dimension */
+            /* four elements, of one position or of one dimension */
             const int page = i / (each * 4);
             const int at = i % (each * 4) * 4;
             const uint8_t *from = page_of(a, row, begin + page * PAGE) + part;
@@ -311,12 +314,12 @@ INLINE_FN void bring_pages(const GpuAttention &a, const GpuRow &row, int values,
     }
     cp_async_commit();
 }
-/* The scores of n positions, whose keys are near, into share[Q][CHUNK]. */
+/* Write the scores of n positions, whose keys are in shared memory, to share[Q][CHUNK]. */
 template <int Q> INLINE_FN void score(const GpuAttention &a, int n, const uint8_t *keys, const float *q, float *share) {
     const int thread = (int)threadIdx.x;
     const int d = a.head_dim;
     float sum[Q];
-    if (a.latent) { /* a position's numbers lie together: 16 side by side, by as many threads */
+    if (a.latent) { /* a latent is contiguous, so 16 threads accumulate its 16 lanes */
         for (int t = thread / PANEL; t < (n + 15) / 16 * 16; t += 256 / PANEL) {
             const int lane = thread % PANEL;
             const int at = min_int(t, n - 1);
@@ -335,7 +338,7 @@ template <int Q> INLINE_FN void score(const GpuAttention &a, int n, const uint8_
             for (int i = 0; i < Q; i++) {
                 UNROLL
                 for (int away = 8; away; away /= 2) {
-                    sum[i] += __shfl_xor_sync(0xffffffffu, sum[i], away); /* as sum_of() */
+                    sum[i] += __shfl_xor_sync(0xffffffffu, sum[i], away); /* the order of sum_of() */
                 }
                 if (lane == 0 && t < n) {
                     share[i * CHUNK + t] = sum[i];
@@ -344,7 +347,7 @@ template <int Q> INLINE_FN void score(const GpuAttention &a, int n, const uint8_
         }
         return;
     }
-    if (Q == 16) { /* four positions and four queries a thread */
+    if (Q == 16) { /* each thread takes four positions and four queries */
         const int t = thread % 64 * 4;
         const int first = thread / 64 * 4;
         if (t >= n) {
@@ -397,8 +400,8 @@ template <int Q> INLINE_FN void score(const GpuAttention &a, int n, const uint8_
         share[i * CHUNK + thread] = sum[i];
     }
 }
-/* Turn a query's scores of a chunk into weights of the softmax, by a warp; returns their sum. `row_max` is the highest score so far,
- * before and with this chunk. */
+/* Turn a query's scores for a chunk into softmax weights, and return their sum. Called by a whole warp. `row_max` is
+ * the running maximum, which this updates. */
 INLINE_FN float online_softmax(const GpuAttention &a, int position, int begin, int n, float *share, float *row_max,
                                float *lanes) {
     const int side = (int)threadIdx.x % 32;
@@ -414,7 +417,7 @@ INLINE_FN float online_softmax(const GpuAttention &a, int position, int begin, i
         highest = s > highest ? s : highest;
     }
     highest = warp_max_float(highest);
-    if (highest == -INFINITY) { /* the window begins later */
+    if (highest == -INFINITY) { /* the sliding window starts in a later chunk */
         for (int t = side; t < CHUNK; t += 32) {
             share[t] = 0;
         }
@@ -437,7 +440,7 @@ INLINE_FN float online_softmax(const GpuAttention &a, int position, int begin, i
     *row_max = now;
     return sum_of(lanes);
 }
-/* sum += share[t] values[t][column] for n positions of one query, whose values are near. */
+/* sum += share[t] values[t][column] over n positions, for one query. The values are in shared memory. */
 INLINE_FN float mix(const GpuAttention &a, int n, const uint8_t *values, const float *share, int column, float sum) {
     for (int at = 0; at < n; at += PAGE, values += near_bytes(a)) {
         const int some = min_int(n - at, PAGE);
@@ -448,14 +451,14 @@ INLINE_FN float mix(const GpuAttention &a, int n, const uint8_t *values, const f
     }
     return sum;
 }
-/* The same for 16 queries: a thread has four columns (from `column` on) and COUNT queries (from `first` on). */
+/* mix() for 16 queries: a thread takes four columns (from `column` on) and COUNT queries (from `first` on). */
 template <int COUNT>
 INLINE_FN void mix_four(const GpuAttention &a, int n, const uint8_t *values, const float *share, int column, int first,
                         float (*sum)[4]) {
     for (int at = 0; at < n; at += PAGE, values += near_bytes(a)) {
         const int some = min_int(n - at, PAGE);
 #pragma unroll 2
-        for (int t = 0; t < some; t += 4) { /* shares behind the last position are 0 */
+        for (int t = 0; t < some; t += 4) { /* weights past the last position are 0 */
             float4 y[COUNT];
             UNROLL
             for (int i = 0; i < COUNT; i++) {
@@ -464,7 +467,7 @@ INLINE_FN void mix_four(const GpuAttention &a, int n, const uint8_t *values, con
             UNROLL
             for (int k = 0; k < 4; k++) {
                 if (t + k >= some) {
-                    break; /* nobody has written there */
+                    break; /* those values are uninitialized */
                 }
                 float x[4];
                 numbers_at(values + ((t + k) * a.value_stride + column) * float_bytes(NEAR), x);
@@ -480,7 +483,8 @@ INLINE_FN void mix_four(const GpuAttention &a, int n, const uint8_t *values, con
         }
     }
 }
-/* End the softmax of N columns behind the last chunk: add sinks, divide by the sum, apply the gate, and store. */
+/* Finish N columns after the last chunk: add the attention sink, divide by the softmax sum, apply the gate, and
+ * store. */
 template <int N>
 INLINE_FN void end_mixture(const GpuAttention &a, int row, int head, int column, float *y, float row_max, float total) {
     float less = 1;
@@ -508,7 +512,7 @@ INLINE_FN void end_mixture(const GpuAttention &a, int row, int head, int column,
 
 template <int Q> INLINE_FN void attend(const GpuAttention &a) {
     DYNAMIC_SMEM(room);
-    enum { MOST = 8 }; /* queries of a thread that has four columns */
+    enum { MOST = 8 }; /* the most queries per thread, each with four columns */
     __shared__ float lanes[8][PANEL];
     __shared__ float row_max[Q];
     __shared__ float total[Q];
@@ -542,7 +546,7 @@ template <int Q> INLINE_FN void attend(const GpuAttention &a) {
         row_max[thread] = -INFINITY;
         total[thread] = 0;
     }
-    /* Of 16 queries, as many threads as there are fours of columns share the queries between them. */
+    /* With 16 queries, each set of threads covers all columns, four per thread, and the sets split the queries. */
     const int fours = (wide + 3) / 4;
     const int sets = fours <= 32 ? 8 : fours <= 64 ? 4 : 2;
     const int each = 16 / sets;
@@ -631,7 +635,7 @@ template <int Q> INLINE_FN void attend(const GpuAttention &a) {
         end_mixture<1>(a, of.row + at / of.heads, of.head + at % of.heads, i % wide, out + i, row_max[at], total[at]);
     }
     if (!a.q8) {
-        return; /* heads are whole blocks */
+        return; /* `q8` is set only if heads are whole blocks of 32 */
     }
     __syncthreads();
     for (int b = thread / 32; b < of.count * wide / BLOCK; b += 8) {
@@ -643,8 +647,10 @@ template <int Q> INLINE_FN void attend(const GpuAttention &a) {
     }
 }
 
-/* The same for one row of a long text, by a block for each chunk: first all scores, then mixtures, which need the highest score before
- * the end of their chunk, then their sum. `parts` has for each [row][head][chunk] the scores, or what is mixed, and two numbers. */
+/* Split-KV attention for one row with a long context, with one thread block per chunk. score_chunk() computes the
+ * scores. mix_chunk() computes the weighted values, which need the maximum score up to the end of their chunk.
+ * combine_splits() adds the chunks. For each [row][head][chunk], `parts` holds the scores and later the weighted
+ * values, followed by the chunk's maximum and sum. */
 INLINE_FN float *part_at(const GpuAttention &a, int row, int head, int chunk) {
     return a.parts + (((int64_t)row * a.heads + head) * a.chunks + chunk) * a.part_stride;
 }

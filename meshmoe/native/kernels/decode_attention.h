@@ -1,16 +1,17 @@
-/* Attention of few rows, in one launch for texts of any length.
+/* Decode attention: few rows, in a single launch for any context length.
  *
- * A block of 256 threads has 2 Q heads that share keys and values (x), one chunk of positions (y) and one row (z). Even warps have
- * the first Q heads, odd warps the others. Keys, then values pass through two buffers in pieces; the first pieces come while the
- * kernel before still runs.
+ * A block of 256 threads takes 2 Q heads that share a KV head (x), one chunk of positions (y) and one row (z). Even
+ * warps take the first Q heads, and odd warps the rest. Keys and then values stream through two shared memory buffers
+ * in pieces, and the first pieces load while the previous kernel is still running.
  *
- * The softmax of a chunk needs the highest score of the chunks before it, and the last chunk's block adds all up in order. So a
- * block waits for words of blocks with lower numbers, which a card starts first (as in Merrill and Garland's decoupled look-back).
- * A word holds the complement of a float's bits, and 0 until it is written; the last block clears them for the next launch. */
+ * A chunk's softmax needs the maximum score of the earlier chunks, and the last chunk's block combines all chunks in
+ * order. So a block spins on words that lower-numbered blocks publish, relying on the GPU starting those blocks first
+ * (as in Merrill and Garland's decoupled look-back). A word holds the complement of a float's bits, and is 0 until
+ * written. The last block clears the words for the next launch. */
 #pragma once
 #include "attention.h"
 
-/* The words of a head and a chunk: these, then the mixture of values. */
+/* The words that a head publishes for a chunk: these, followed by the weighted sum of values. */
 enum { WORD_HIGHEST, WORD_RESCALE, WORD_TOTAL };
 INLINE_FN uint32_t *words_of(const GpuAttention &a, int head, int chunk) {
     return (uint32_t *)(void *)a.parts + (((int64_t)blockIdx.z * a.heads + head) * gridDim.y + chunk) * a.part_stride;
@@ -24,7 +25,7 @@ INLINE_FN float receive(const uint32_t *word) {
     return float_of(~found);
 }
 
-/* sum[q][c] += factors[q][i] kv[i][c] for Q heads and two columns, for i from 0 to before 4 `fours`, in order. */
+/* sum[q][c] += factors[q][i] kv[i][c] for Q heads and two columns, for i in [0, 4 * fours), in order. */
 template <int Q>
 INLINE_FN void add_products(const float *factors, const uint8_t *kv, int kv_stride, int fours, float (*sum)[2]) {
     struct Terms {
@@ -62,18 +63,18 @@ INLINE_FN void add_products(const float *factors, const uint8_t *kv, int kv_stri
     });
 }
 
-/* The keys and values that a block of threads reads. Each warp copies those of one page. A piece of keys has some dimensions of
- * all pages, a piece of values some whole pages. */
+/* The part of the KV cache that a thread block reads. Each warp copies one page. A piece of keys has some dimensions of
+ * all pages, and a piece of values has some whole pages. */
 struct KvPieces {
     enum { SIZE = float_bytes(NEAR) };
     const GpuAttention &a;
     uint8_t *buffers;
-    uint8_t *keys; /* of this warp's page; or none */
+    uint8_t *keys; /* of this warp's page; null if it has none */
     uint8_t *values;
-    int begin; /* the first position, at the beginning of a page */
-    int count; /* of positions */
-    int dims;  /* of a piece of keys */
-    int pages; /* of a piece of values */
+    int begin; /* the first position, at the start of a page */
+    int count; /* number of positions */
+    int dims;  /* dimensions per piece of keys */
+    int pages; /* pages per piece of values */
     int key_pieces;
     int pieces;
 
@@ -93,7 +94,7 @@ struct KvPieces {
     HERE_IN uint8_t *keys_in(int piece, int page) const { return buffer(piece) + page * (dims * PAGE * SIZE + 64); }
     HERE_IN int dims_of(int piece) const { return min_int(dims, a.head_dim - piece * dims); }
     HERE_IN int first_page(int piece) const { return (piece - key_pieces) * pages; }
-    /* Where this warp's page lies in a piece; or none. */
+    /* Return the address of this warp's page in a piece, or null if the piece does not contain it. */
     HERE_IN uint8_t *own(int piece) const {
         const int page = warp_index() - first_page(piece);
         return !keys                       ? 0
@@ -111,7 +112,7 @@ struct KvPieces {
         }
     }
     HERE_IN void prefetch_values() const { prefetch_l2(values, keys && pieces > 2 ? a.value_dim * PAGE * SIZE : 0); }
-    /* Put the row's own key or value into a piece that has come, and 0 behind the last value. */
+    /* Insert the row's own key or value into a loaded piece, and zero the padding after the last value. */
     HERE_IN void complete(int piece, bool of_keys, const float *x) const {
         uint8_t *to = own(piece);
         const int at = (count - 1) % PAGE;
@@ -140,8 +141,9 @@ struct KvPieces {
     }
 };
 
-/* Turn a head's scores into weights, by a warp, as online_softmax() does. The first `hidden` of `count` lie before the window.
- * `numbers` gets the highest score up to here, the factor of all before, and the weights' sum. */
+/* Turn a head's scores into softmax weights, like online_softmax(). Called by a whole warp. The first `hidden` of the
+ * `count` scores are outside the sliding window. `numbers` receives the running maximum, the rescale factor for earlier
+ * chunks, and the sum of the weights. */
 INLINE_FN void softmax_chunk(const GpuAttention &a, int head, bool last, int hidden, int count, float *scores,
                              float *numbers) {
     const int lane = warp_lane();
@@ -187,7 +189,7 @@ INLINE_FN void softmax_chunk(const GpuAttention &a, int head, bool last, int hid
     }
 }
 
-/* Add four columns of the chunks before this one in order, and return the sum of their weights. */
+/* Accumulate four columns of the earlier chunks in order, and return the sum of their weights. */
 INLINE_FN float add_earlier_chunks(const GpuAttention &a, int head, int column, float *y) {
     enum { AT_ONCE = 8 };
     const int chunks = (int)blockIdx.y;
@@ -220,7 +222,7 @@ INLINE_FN float add_earlier_chunks(const GpuAttention &a, int head, int column, 
     }
     return total;
 }
-/* The last chunk's block: add its own mixtures to the others', and end the softmax. */
+/* In the last chunk's block, add this chunk's weighted values to those of the others, and finish the softmax. */
 INLINE_FN void combine_chunks(const GpuAttention &a, int head, int heads, const float *mixed, const float *numbers) {
     const int row = (int)blockIdx.z;
     const int all = heads * a.value_dim;
@@ -252,7 +254,7 @@ INLINE_FN void combine_chunks(const GpuAttention &a, int head, int heads, const 
 }
 
 template <int Q> struct __align__(16) DecodeSmem {
-    float heads[2 * Q + 2][CHUNK]; /* the row's key and value, then queries; in the end mixtures */
+    float heads[2 * Q + 2][CHUNK]; /* the row's key and value, then the queries; finally the weighted values */
     float scores[2 * Q][CHUNK];
     float tables[4][CHUNK]; /* norms of queries and keys, cosines, sines */
     float numbers[2 * Q][CHUNK_WORDS];
@@ -281,7 +283,7 @@ template <int Q> INLINE_FN void attend_decode(GpuAttention a) {
     const HeadTables tables = head_tables(a, row).staged(a, own.tables);
     uint8_t *last_page = page_of(a, row, position);
     if (a.placed && (chunk + 1) * CHUNK > a.rows[row.first].position) {
-        grid_dependency_wait(); /* the kernel before writes to these pages */
+        grid_dependency_wait(); /* the previous kernel writes to these pages */
     }
     NO_UNROLL
     for (int piece = 0; piece < 2; piece++) {
@@ -303,8 +305,8 @@ template <int Q> INLINE_FN void attend_decode(GpuAttention a) {
     }
     __syncthreads();
 
-    const int first = warp % 2 * Q;                     /* of this thread's heads */
-    const int pair = 2 * (warp / 2 * 32 + warp_lane()); /* of positions, then of columns */
+    const int first = warp % 2 * Q;                     /* this thread's first head */
+    const int pair = 2 * (warp / 2 * 32 + warp_lane()); /* its first of two positions, and later of two columns */
     float sum[Q][2] = {};
     auto arrive = [&](int piece, bool of_keys) {
         cp_async_wait<1>();
@@ -334,7 +336,7 @@ template <int Q> INLINE_FN void attend_decode(GpuAttention a) {
         }
         leave(piece, own.scores);
     }
-    if (7 - warp < heads) { /* the first warps have the pages of a short text */
+    if (7 - warp < heads) { /* uses the last warps, because the first ones load the pages of a short context */
         softmax_chunk(a, head + 7 - warp, last, seen - pieces.begin, pieces.count, own.scores[7 - warp],
                       own.numbers[7 - warp]);
     }

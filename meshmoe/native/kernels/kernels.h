@@ -1,5 +1,19 @@
-/* All kernels by name; each is told one structure. They are compiled in parts, side by side, and only those that a model needs:
- * meshmoe.native.gpu defines a part's name before this, or writes a line QUANTIZED(kind) or PLAIN(kind) behind it. */
+/* The entry points of all GPU kernels. Each takes one argument struct from ../source/gpu_host/args.h.
+ *
+ *     attention.h           RoPE, KV cache writes, and the general attention kernels
+ *     decode_attention.h    fast attention for decode
+ *     prefill_attention.h   fast attention for prefill
+ *     sparse.h              top-k indexers for sparse attention
+ *     recurrent.h           linear attention and state space models
+ *     matmul.h              quantized matrix multiplication for few rows
+ *     prefill.h             matrix multiplication for many rows
+ *     products.h            code common to those two, and float weights with few rows
+ *     routing.h, top_k.h    the MoE router, and the fast path for a single row's experts
+ *     layer.h               norms, activations, and the sum of the experts' outputs
+ *     warp.h, platform.h    warp-level helpers, and the differences between CUDA and HIP
+ *
+ * The kernels are compiled in parallel parts, and only those that a model needs. To select a part, meshmoe.native.gpu
+ * defines its macro before this file, or appends a line QUANTIZED(kind) or PLAIN(kind). */
 #pragma once
 #include "prefill.h"
 #include "top_k.h"
@@ -76,7 +90,7 @@ KERNEL(32, recur_, GpuRecurrence, recur)
 KERNEL(128, end_recurrence_, GpuRecurrence, end_recurrence)
 #endif
 
-/* Kernels for matrices of several kinds in one launch, as Q4_K_M needs them; KINDS has a bit for each. */
+/* Kernels that handle matrices of several formats in one launch, as Q4_K_M needs. KINDS has a bit for each format. */
 #define FEW_ROWS(name, KINDS)                                                                                          \
     KERNEL_OF(MATVEC_THREADS, 2, matvec_##name, GpuProducts, (matvec<KINDS>))                                          \
     KERNEL_OF(32 * MATMUL_WARPS, 5, matmul_4_##name, GpuProducts, (matmul<KINDS, 4>))                                  \

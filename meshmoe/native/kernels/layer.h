@@ -1,10 +1,11 @@
-/* The steps of a layer between its matrix products, on a card: norms, activations, and the sum of the experts'
- * outputs. They are those of ../source/blocks/experts.h. */
+/* The kernels between a layer's matrix multiplications: norms, activations, and the sum of the experts' outputs. They
+ * mirror ../source/blocks/experts.h. */
 #pragma once
 #include "products.h"
 
-/* Kernels of decode steps are compiled for one model, so that they lack what it does not need: code that runs once costs several
- * cycles an instruction. These macros write what all its layers have in common into a copy of the arguments. */
+/* Decode kernels are specialized for one model, because code that runs only once costs several cycles per instruction.
+ * These macros write the values common to all layers into a copy of the arguments, so that unused branches are compiled
+ * out. */
 #if !defined(KNOWN_NORM)
 #define KNOWN_NORM(args)
 #define KNOWN_JOIN(args)
@@ -12,14 +13,14 @@
 #define KNOWN_ATTENTION(args)
 #endif
 
-/* -- norms, by all threads of a block. The row is in shared memory, and a thread has four numbers at a time. ------------------- */
+/* -- norms, by a whole thread block: the row is in shared memory, and each thread takes four elements at a time ---- */
 
 #define FOR_EACH_FOUR(i, n)                                                                                            \
     NO_UNROLL                                                                                                          \
     for (int from_ = 0; from_ < (n); from_ += 4 * (int)blockDim.x)                                                     \
         if (const int i = from_ + 4 * (int)threadIdx.x; i < (n))
 
-/* What the first warp computes, for all. */
+/* Run `work` on the first warp, and broadcast its result to the block. */
 template <class Work> INLINE_FN float by_first_warp(Work work) {
     __shared__ float shared;
     __syncthreads();
@@ -56,7 +57,7 @@ INLINE_FN void norm_own(const float *weight, float eps, float *x, int n) {
     __syncthreads();
 }
 
-/* Begin to copy a norm's weights to shared memory, and return where they will be; none for none. */
+/* Start copying a norm's weights to shared memory, and return their address there, or null if `from` is null. */
 INLINE_FN const float *stage_floats(const float *from, int n, float *to) {
     FOR_EACH_FOUR (i, from ? n : 0) {
         cp_async(to + i, from + i);
@@ -64,7 +65,7 @@ INLINE_FN const float *stage_floats(const float *from, int n, float *to) {
     cp_async_commit();
     return from ? to : 0;
 }
-/* x becomes a row with what is added to it. */
+/* Load a row into x, adding `of.sum` to it if there is one. */
 INLINE_FN void load_row(const GpuNorm &of, int row, float *x, bool keep) {
     const float *from = of.x + (of.from ? of.from[row] : row) * of.stride;
     const float *sum = of.sum + row * of.stride;
@@ -91,7 +92,7 @@ INLINE_FN void round_four(int dtype, float *x) {
         x[c] = rounded(dtype, x[c]);
     }
 }
-/* In place; `weight` is what stage_floats() has returned. */
+/* Normalize a row in place. `weight` is the result of stage_floats(). */
 INLINE_FN void normalise(const GpuNorm &of, const float *weight, float *x) {
     const float mean = of.kind == LAYER_NORM ? mean_of(x, of.n) : 0.f;
     const float factor = norm_factor(x, mean, of.n, of.eps);
@@ -115,7 +116,7 @@ INLINE_FN void normalise(const GpuNorm &of, const float *weight, float *x) {
         store_four(x + i, y);
     }
 }
-/* The normalised row becomes the input of what comes next. */
+/* Store a normalized row, and its 8-bit copy, as the input of the next kernel. */
 INLINE_FN void store_normed(const GpuNorm &to, int row, const float *x) {
     const int blocks = (to.n + BLOCK - 1) / BLOCK;
     FOR_EACH_FOUR (i, (to.n + 127) / 128 * 128) {
@@ -140,9 +141,9 @@ INLINE_FN void norm_row(const GpuNorm &to) {
     }
 }
 
-/* -- around the experts ------------------------------------------------------------------------------------------------------ */
+/* -- before and after the experts ---------------------------------------------------------------------------------- */
 
-/* up becomes the input of the projection down. */
+/* Apply the activation, turning `up` into the input of the down projection. */
 INLINE_FN void activate(const GpuActivation &a) {
     grid_dependency_wait();
     launch_dependents();
@@ -181,7 +182,7 @@ INLINE_FN void give_row(const GpuGiving &g) {
     }
 }
 
-/* A copy (y) of a few kilobytes is done sooner by a kernel than by the card's copy engine. */
+/* Perform one copy (y). For a few kilobytes, a kernel is faster than the GPU's copy engine. */
 INLINE_FN void copy_words(const GpuCopies &all) {
     const auto copy = all.of[blockIdx.y];
     const int at = (int)(blockIdx.x * 256 + threadIdx.x);
@@ -199,7 +200,7 @@ INLINE_FN void scatter_row(const GpuScatter &s) {
     }
 }
 
-/* Add four outputs of a row's experts, by ascending expert. */
+/* Accumulate four elements of a row's weighted expert outputs, in ascending expert order. */
 INLINE_FN void add_chosen(const GpuJoin &j, int64_t row, int i, float *sum) {
     enum { AT_ONCE = 8 };
     NO_UNROLL
@@ -236,7 +237,7 @@ INLINE_FN void add_narrow(const GpuJoin &j) {
     }
 }
 
-/* The end of a layer. */
+/* Finish a layer: add the dense and expert outputs to the residual, and apply the next layer's input norm. */
 INLINE_FN void join_row(GpuJoin j) {
     KNOWN_JOIN(j);
     KNOWN_NORM(j.to);
@@ -246,7 +247,7 @@ INLINE_FN void join_row(GpuJoin j) {
     const int n = to.n;
     const int row = (int)blockIdx.x;
     const int64_t at = row * to.stride;
-    const bool normed = j.experts_norm || j.out_norm; /* whether what the layer adds has norms of its own */
+    const bool normed = j.experts_norm || j.out_norm; /* whether the layer's output has its own norms */
     float *x = (float *)(void *)smem;
     float *dense = x + 2 * to.stride;
     const float *weight = stage_floats(to.weight, n, x + to.stride);

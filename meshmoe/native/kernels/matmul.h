@@ -1,13 +1,14 @@
-/* Quantised weights with few rows: decode steps, drafts and short prompts.
+/* Quantized matrix multiplication for few rows: decode steps, draft verification and short prompts.
  *
- * A decode step is a chain of short kernels, so each asks for its weights before it waits for the one before it. */
+ * A decode step is a chain of short kernels, so each one starts loading its weights before it waits for the previous
+ * one. */
 #pragma once
 #include "products.h"
 
 template <int K> struct KindTag {
     enum { KIND = K };
 };
-/* work(KindTag<kind>), for one of the kinds that have a bit in KINDS. */
+/* Call work(KindTag<kind>), turning a run-time format into a compile-time one. Its bit must be set in KINDS. */
 template <uint32_t KINDS, int K = 0, class Work> INLINE_FN void with_kind(int kind, Work work) {
     if constexpr (KINDS >> K == 1) {
         work(KindTag<K>());
@@ -21,12 +22,12 @@ template <uint32_t KINDS, int K = 0, class Work> INLINE_FN void with_kind(int ki
     }
 }
 
-/* -- one row ----------------------------------------------------------------------------------------------------------------
+/* Matrix-vector products, for matrices with too few panels to fill a GPU at one warp per panel.
  *
- * For matrices with too few panels to keep a card busy with a warp each. A block of threads has whole panels in shared memory. All
- * threads compute the terms of the sums, which overwrite the weights. Then one thread an output adds them in order. */
+ * A thread block holds whole panels in shared memory. All threads compute the terms of the sums, which overwrite the
+ * weights. Then one thread per output adds its terms in order. */
 
-/* What a block of 32 inputs adds to an output: x y, and for most kinds z w behind it. */
+/* Return the terms that a block of 32 inputs adds to an output: x y, and for most formats also z w. */
 template <int KIND> INLINE_FN float4 terms_of(const uint8_t *head, const uint8_t *block, const Q8Block &x) {
     constexpr int halves = scales_per_block(KIND);
     Bytes codes[8];
@@ -61,7 +62,7 @@ template <int KIND> INLINE_FN void matvec_panels(const GpuProduct &of, int first
                                      smem + r * Weights::BYTES);
     }
     const float bias = bias_of(of.m, output);
-    launch_dependents(); /* this kernel is too short for the next one's weights to come in its time */
+    launch_dependents(); /* early, because this kernel is too short to hide the next one's weight loads */
     grid_dependency_wait();
     NO_UNROLL
     for (int i = thread; i < 4 * blocks; i += (int)blockDim.x) {
@@ -71,7 +72,7 @@ template <int KIND> INLINE_FN void matvec_panels(const GpuProduct &of, int first
     cp_async_wait<0>();
     __syncthreads();
 
-    /* The halves of a warp have blocks that are two apart, which lie in different banks. */
+    /* The halves of a warp take blocks that are two apart, which avoids bank conflicts. */
     NO_UNROLL
     for (int b = thread / 64 * 4 + thread / 32 % 2 + thread / 16 % 2 * 2; b < runs * RUN_BLOCKS;
          b += (int)blockDim.x / PANEL) {
@@ -127,7 +128,7 @@ template <int KIND> INLINE_FN void matvec_panels(const GpuProduct &of, int first
     }
     of.y[blockIdx.y * of.y_stride + output] = with_bias(of.m, bias, sum);
 }
-/* Blocks of threads take a row (y) and `p.panels` panels (x), of one matrix after the other. */
+/* A thread block takes one row (y) and `p.panels` panels (x). The x index runs through the matrices in turn. */
 template <uint32_t KINDS> INLINE_FN void matvec(const GpuProducts &p) {
     int first = (int)blockIdx.x * p.panels;
     int which = 0;
@@ -143,25 +144,26 @@ template <uint32_t KINDS> INLINE_FN void matvec(const GpuProducts &p) {
     });
 }
 
-/* -- tiles of up to 16 rows -------------------------------------------------------------------------------------------------
+/* Tiles of up to 16 rows.
  *
- * A warp has a panel and goes through its blocks in order, while the next runs of them come. Tensor cores multiply the whole
- * numbers. Thread 4 g + t has outputs 2 g and 2 g + 1 of ROWS / 4 rows. */
+ * A warp takes one panel and processes its blocks in order, while the next runs of blocks are loading. Tensor cores
+ * compute the integer products. Thread 4 g + t accumulates outputs 2 g and 2 g + 1 for ROWS / 4 rows. */
 
-/* A block of threads has four panels (x) of a matrix (z). With `p.inner` it has two panels of UP and the same of GATE. */
+/* A thread block takes four panels (x) of a matrix (z). With `p.inner`, it takes two panels each of UP and GATE. */
 INLINE_FN int matrix_of_warp(const GpuProducts &p) { return p.inner ? uniform(warp_index() / 2) : matrix_of_block(p); }
 INLINE_FN int first_panel(const GpuProducts &p) { return (int)blockIdx.x * (p.inner ? 2 : MATMUL_WARPS); }
 INLINE_FN int panel_of_warp(const GpuProducts &p) {
     return first_panel(p) + warp_index() % (p.inner ? 2 : MATMUL_WARPS);
 }
 INLINE_FN int own_output(const GpuProducts &p) { return panel_of_warp(p) * PANEL + warp_lane() / 4 * 2; }
-/* Which row of a tile a thread's i-th is. Four rows stand in every second column of a product, so a thread has one of them. */
+/* Return the tile row of a thread's i-th row. A four-row tile uses every second MMA column, so each thread has one
+ * row. */
 template <int ROWS> INLINE_FN int own_row(int i) {
     const int t = (int)threadIdx.x % 4;
     return ROWS == 4 ? t : i / 2 * 8 + 2 * t + i % 2;
 }
 
-/* The scales and minima of a run as floats, [block][half][output][1 or 2], by a warp. */
+/* Unpack a run's scales and minima to floats, [block][half][output][1 or 2]. Called by a whole warp. */
 template <int KIND> INLINE_FN void unpack_scales(const uint8_t *run, float *to) {
     typedef Run<KIND, RUN_BLOCKS> Weights;
     constexpr int halves = scales_per_block(KIND);
@@ -192,7 +194,7 @@ template <int KIND> INLINE_FN void unpack_scales(const uint8_t *run, float *to) 
 template <int KIND, int ROWS>
 INLINE_FN void add_block(const uint8_t *run, int b, const float *scales, const uint8_t *inputs, float (*sum)[2]) {
     constexpr int halves = scales_per_block(KIND);
-    constexpr int whole = 0x4b400000; /* as a float 12582912, and one more is one more */
+    constexpr int whole = 0x4b400000; /* the float 12582912, to whose bits integers can be added exactly */
     const int g = warp_lane() / 4;
     const int t = warp_lane() % 4;
     const uint8_t *block = run + Run<KIND, RUN_BLOCKS>::block_at(b);
@@ -237,7 +239,7 @@ INLINE_FN void add_block(const uint8_t *run, int b, const float *scales, const u
         }
     }
 }
-/* The same for a run, of which `count` blocks at most are there. */
+/* Call add_block() for a run's blocks, but for at most `count` of them. */
 template <int KIND, int ROWS>
 INLINE_FN void add_run(const uint8_t *run, int count, float *scales, const uint8_t *inputs, float (*sum)[2]) {
     if (matmul_scales_bytes(KIND)) {
@@ -267,14 +269,14 @@ INLINE_FN void wait_for_stage(int stages) {
     }
 }
 
-/* A warp's panel on its way to shared memory, run after run. A stage there has a run for each warp, then the inputs. */
+/* Streams a warp's panel into shared memory, run by run. Each stage holds one run per warp, followed by the inputs. */
 template <int KIND> struct PanelStream {
     typedef Run<KIND, RUN_BLOCKS> Weights;
     const uint8_t *panel;
     const uint8_t *from; /* this thread's first bytes of the next run */
     uint8_t *run;        /* in the first stage */
     SmemPointer to;
-    int next; /* run */
+    int next; /* index of the next run */
 
     HERE_IN void begin(const Matrix &m, int index, uint8_t *stages) {
         panel = m.panels + min_int(index, (m.outputs - 1) / PANEL) * m.panel_bytes;
@@ -299,7 +301,7 @@ template <int KIND> struct PanelStream {
     }
 };
 
-/* Compute a thread's outputs `y`. `from` are the rows of the inputs that its warp copies. */
+/* Compute a thread's outputs `y`. `from` has the indices of the input rows that its warp copies. */
 template <int KIND, int ROWS>
 INLINE_FN void multiply_tile(const GpuProducts &p, const Job &job, PanelStream<KIND> &weights, const int *from,
                              float2 *y) {
@@ -320,7 +322,7 @@ INLINE_FN void multiply_tile(const GpuProducts &p, const Job &job, PanelStream<K
     for (int i = 0; i < ROWS / 4; i++) {
         inputs[i] = (const uint8_t *)(job.q8 + from[i] * job.stride) + 16 * lane;
     }
-    auto copy_inputs = [&](int stage_at) { /* whole runs: buffers have room behind their last row */
+    auto copy_inputs = [&](int stage_at) { /* copies whole runs; buffers are padded after their last row */
                                            UNROLL
                                            for (int i = 0; i < ROWS / 4; i++) {
                                                if (4 * i < copied_rows) {
@@ -358,7 +360,8 @@ INLINE_FN void multiply_tile(const GpuProducts &p, const Job &job, PanelStream<K
         y[i] = make_float2(with_bias(job.m, bias[0], sum[i][0]), with_bias(job.m, bias[1], sum[i][1]));
     }
 }
-/* Outputs go to their rows `to`; those of UP and GATE take the place of the weights, for activate_tile(). */
+/* Store outputs in the rows `to`. In a fused UP and GATE launch, they overwrite the weights in shared memory instead,
+ * for activate_tile(). */
 template <int ROWS> INLINE_FN void store_tile(const GpuProducts &p, const Job &job, const int *to, const float2 *y) {
     DYNAMIC_SMEM(smem);
     if (p.inner) {
@@ -385,7 +388,7 @@ INLINE_FN void matmul_tile(const GpuProducts &p, const Job &job, PanelStream<KIN
     store_tile<ROWS>(p, job, to, y);
 }
 
-/* The outputs of UP and GATE, which are in shared memory, become a block of the input of DOWN. */
+/* Apply the activation to the UP and GATE outputs in shared memory, giving one quantized block of the input of DOWN. */
 INLINE_FN void activate_tile(const GpuProducts &p, const Job &job) {
     DYNAMIC_SMEM(smem);
     __syncthreads();
@@ -397,7 +400,7 @@ INLINE_FN void activate_tile(const GpuProducts &p, const Job &job) {
                        (Q8Block *)(void *)p.inner + (int64_t)(job.begin + r) * gridDim.x + blockIdx.x);
     }
 }
-/* Fill the stages with weights, and ask the others into the L2 cache. */
+/* Fill the pipeline stages with weights, and prefetch further weights into the L2 cache. */
 template <int KIND> INLINE_FN void ask_early(const GpuProducts &p, const Job &job, PanelStream<KIND> &weights) {
     NO_UNROLL
     for (int r = 0; r < p.stages - 1; r++) {
@@ -407,10 +410,10 @@ template <int KIND> INLINE_FN void ask_early(const GpuProducts &p, const Job &jo
     prefetch_l2(weights.panel + asked_bytes, min_int(p.prefetch_bytes, (int)job.m.panel_bytes) - asked_bytes);
 }
 
-/* A tile (y) of MOST rows at most. */
+/* Multiply a tile (y) of at most MOST rows. */
 template <uint32_t KINDS, int MOST> INLINE_FN void matmul(const GpuProducts &p) {
     DYNAMIC_SMEM(smem);
-    /* The kernel before DOWN has waited for the tiles before it let this one begin. */
+    /* DOWN can read the tiles early, because the previous kernel waited for them before launching it. */
     const bool waits_for_tiles = p.tiles.tiles && p.first != DOWN;
     if (waits_for_tiles) {
         grid_dependency_wait();
@@ -425,7 +428,7 @@ template <uint32_t KINDS, int MOST> INLINE_FN void matmul(const GpuProducts &p) 
     job.rows = uniform(job.rows);
     if (!job.rows || first_panel(p) * PANEL >= job.m.outputs) {
         if (blockIdx.x + blockIdx.y == 0) {
-            grid_dependency_wait(); /* no kernel may end before the one before it */
+            grid_dependency_wait(); /* no kernel may finish before the previous one */
         }
         return;
     }

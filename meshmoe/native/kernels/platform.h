@@ -1,6 +1,6 @@
-/* Instructions that makers of cards have in different forms: asynchronous copies, products of matrices, barriers. */
+/* Instructions that differ between GPU vendors: asynchronous copies, tensor core products and barriers. */
 #pragma once
-#define HERE_IN __device__ __forceinline__ /* of a structure */
+#define HERE_IN __device__ __forceinline__ /* for member functions */
 #if defined(__CUDACC__)
 #include <stdint.h>
 #include <string.h>
@@ -14,11 +14,12 @@ static __device__ __forceinline__ uint32_t spread_signs(uint32_t a) {
     asm("prmt.b32 %0, %1, 0, 0xba98;" : "=r"(r) : "r"(a));
     return r;
 }
-/* Each byte of `at`, which is below 8, chooses one of eight. */
+/* Each byte of `at`, which must be below 8, selects one of the eight bytes of `low` and `high`. */
 static __device__ __forceinline__ uint32_t choose_bytes(uint32_t low, uint32_t high, uint32_t at) {
     return __byte_perm(low, high, __byte_perm(at | at >> 4, 0, 0x4420));
 }
-/* 16 bytes from the card's memory to a block's own, without waiting; then wait for all but the latest few groups of them. */
+/* Copy 16 bytes from global to shared memory asynchronously. cp_async_wait<N>() waits for all but the latest N
+ * committed groups. */
 static __device__ __forceinline__ void cp_async(void *to, const void *from) {
 #if __CUDA_ARCH__ >= 800
     asm volatile("cp.async.cg.shared.global.L2::128B [%0], [%1], 16;" ::"r"((uint32_t)__cvta_generic_to_shared(to)),
@@ -28,7 +29,7 @@ static __device__ __forceinline__ void cp_async(void *to, const void *from) {
     *(uint4 *)to = *(const uint4 *)from;
 #endif
 }
-/* Ask some bytes, a multiple of 16, into the L2 cache, by a warp. */
+/* Prefetch a multiple of 16 bytes into the L2 cache. Called by a whole warp. */
 static __device__ __forceinline__ void prefetch_l2(const uint8_t *p, int bytes) {
 #if __CUDA_ARCH__ >= 900
     if (threadIdx.x % 32 == 0 && bytes > 0) {
@@ -36,13 +37,14 @@ static __device__ __forceinline__ void prefetch_l2(const uint8_t *p, int bytes) 
     }
 #endif
 }
-/* Each of the lower four nibbles of `at` chooses one of eight bytes that are below 128; a nibble of 8 or more gives 0. */
+/* Each of the four low nibbles of `at` selects one of eight bytes, which must be below 128. A nibble of 8 or more gives
+ * 0. */
 static __device__ __forceinline__ uint32_t choose_or_zero(uint32_t low, uint32_t high, uint32_t at) {
     uint32_t r;
     asm("prmt.b32 %0, %1, %2, %3;" : "=r"(r) : "r"(low), "r"(high), "r"(at));
     return r;
 }
-/* 16 bytes as they are now, past the multiprocessor's own cache. */
+/* Load 16 bytes, bypassing the multiprocessor's L1 cache. */
 static __device__ __forceinline__ uint4 load_volatile(const void *p) {
     uint4 v;
     asm volatile("ld.relaxed.gpu.global.v4.u32 {%0,%1,%2,%3}, [%4];"
@@ -51,12 +53,12 @@ static __device__ __forceinline__ uint4 load_volatile(const void *p) {
                  : "memory");
     return v;
 }
-/* cp_async() where a thread knows places in the block's memory as numbers; and 4 bytes. */
+/* Variants of cp_async() take a shared memory address as an integer. */
 typedef uint32_t SmemPointer;
 static __device__ __forceinline__ SmemPointer smem_pointer(void *p) {
     uint32_t at = (uint32_t)__cvta_generic_to_shared(p);
     uint32_t same;
-    asm volatile("mov.u32 %0, %1;" : "=r"(same) : "r"(at)); /* else it is computed again and again */
+    asm volatile("mov.u32 %0, %1;" : "=r"(same) : "r"(at)); /* stops the compiler from recomputing it */
     return same;
 }
 static __device__ __forceinline__ void cp_async_to(SmemPointer to, const void *from) {
@@ -67,10 +69,11 @@ static __device__ __forceinline__ void cp_async_to(SmemPointer to, const void *f
     *(uint4 *)__cvta_shared_to_generic(to) = *(const uint4 *)from;
 #endif
 }
-/* The same for weights that are read once: they are the first to leave the L2 cache, so code and small tables stay there. */
+/* cp_async_to() for weights that are read only once. They are evicted from L2 first, so code and small tables stay
+ * cached. */
 static __device__ __forceinline__ void cp_async_streaming(SmemPointer to, int offset, const void *from) {
-    /* CUDA 13.0 makes an illegal instruction of this where `to` is a sum with a uniform register. threadIdx.y is 0, and hides the sum;
-     * `offset` must be a constant. */
+    /* CUDA 13.0 emits an illegal instruction here if `to` is a sum with a uniform register. threadIdx.y is 0, and hides
+     * the sum. `offset` must be a constant. */
     to = (to ^ threadIdx.y) + offset;
 #if __CUDA_ARCH__ >= 800
     uint64_t policy;
@@ -99,9 +102,10 @@ template <int LEFT> static __device__ __forceinline__ void cp_async_wait(void) {
     asm volatile("cp.async.wait_group %0;" ::"n"(LEFT) : "memory");
 #endif
 }
-/* Programmatic dependent launch: the next kernel may start, and fetch weights, while this one runs. It reads what earlier kernels
- * have computed only after grid_dependency_wait(). A kernel that waits before it launches its dependents tells them that all kernels
- * before it have ended; the few that read something earlier say so. In each kernel at least one thread waits. */
+/* Programmatic dependent launch: the next kernel may start, and load its weights, while this one runs. It may read the
+ * results of earlier kernels only after grid_dependency_wait(). A kernel that waits before launching its dependents
+ * guarantees to them that all kernels before it have finished. The few kernels that read something early say so. At
+ * least one thread of every kernel must wait. */
 static __device__ __forceinline__ void launch_dependents(void) {
 #if __CUDA_ARCH__ >= 900
     asm volatile("griddepcontrol.launch_dependents;" ::: "memory");
@@ -112,8 +116,9 @@ static __device__ __forceinline__ void grid_dependency_wait(void) {
     asm volatile("griddepcontrol.wait;" ::: "memory");
 #endif
 }
-/* Whole-number products of 16 x 32 weights (`plain` ones have no sign) with 32 x 8 inputs, by a warp. Thread 4 g + t has inputs
- * 4 t on, and 16 + 4 t on, of weight rows g and g + 8 and of column g; it gets rows g, g + 8 of columns 2 t, 2 t + 1. */
+/* A warp's integer product of 16 x 32 weights (unsigned if PLAIN) and 32 x 8 inputs. Thread 4 g + t supplies four
+ * inputs from 4 t and four from 16 + 4 t, for weight rows g and g + 8 and for column g. It receives rows g and g + 8 of
+ * columns 2 t and 2 t + 1. */
 template <bool PLAIN> static __device__ __forceinline__ void mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) {
 #if __CUDA_ARCH__ >= 800
     if (PLAIN) {
@@ -141,7 +146,7 @@ template <bool PLAIN> static __device__ __forceinline__ void mma_s8(int32_t *c, 
     }
 #endif
 }
-/* The same, upon `from` in each place. */
+/* Like mma_s8(), with every accumulator starting at `from`. */
 template <bool PLAIN>
 static __device__ __forceinline__ void mma_s8_from(int32_t from, int32_t *c, const uint32_t *a, const uint32_t *b) {
 #if __CUDA_ARCH__ >= 800
@@ -163,7 +168,7 @@ static __device__ __forceinline__ void mma_s8_from(int32_t from, int32_t *c, con
 }
 #define DYNAMIC_SMEM(name) extern __shared__ __align__(128) uint8_t name[]
 #elif defined(__HIP__)
-/* AMD: compiled by hiprtc or clang, of which nothing but its own words is used. */
+/* AMD, compiled by hiprtc or clang. Only compiler builtins are used, not the HIP headers. */
 #include <stdint.h>
 #include <string.h>
 #define __global__ __attribute__((global))
@@ -221,7 +226,7 @@ WORK(void) __syncwarp() {
     __builtin_amdgcn_wave_barrier();
     __builtin_amdgcn_fence(__ATOMIC_ACQUIRE, "wavefront");
 }
-/* Warps of 32: those of RDNA. */
+/* Warps have 32 threads, as on RDNA. */
 WORK(uint32_t) shuffled(uint32_t v, int from) { return (uint32_t)__builtin_amdgcn_ds_bpermute(4 * from, (int)v); }
 template <class T> WORK(T) __shfl_xor_sync(unsigned, T v, int with) {
     return __builtin_bit_cast(
@@ -259,7 +264,7 @@ WORK(void) launch_dependents(void) {}
 WORK(void) grid_dependency_wait(void) {}
 template <bool PLAIN>
 WORK(void)
-mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) { /* without the units for matrices */
+mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) { /* without the matrix cores */
     const int lane = (int)__builtin_amdgcn_mbcnt_lo(~0u, 0);
     const int g = lane / 4 * 4;
     const int t = lane % 4;
@@ -281,7 +286,7 @@ template <bool PLAIN> WORK(void) mma_s8_from(int32_t from, int32_t *c, const uin
     mma_s8<PLAIN>(c, a, b);
 }
 #define DYNAMIC_SMEM(name) extern __shared__ __align__(128) uint8_t name[]
-#endif /* else emulated: meshmoe/lab/emulation/gpu.h has all of this */
+#endif /* otherwise meshmoe/lab/emulation/gpu.h provides all of this */
 
 #if !defined(__CUDACC__)
 static HERE_IN void cp_async_streaming(SmemPointer to, int offset, const void *from) { cp_async_to(to + offset, from); }
@@ -292,7 +297,8 @@ static HERE_IN uint4 load_volatile(const void *p) {
 }
 #endif
 
-/* A number that all threads of a warp have. The compiler knows then that they take the same branches, and makes shorter code. */
+/* Mark a value as equal across a warp. The compiler then knows that branches on it do not diverge, and emits shorter
+ * code. */
 #if defined(__CUDACC__)
 static HERE_IN int uniform(int x) { return __shfl_sync(0xffffffffu, x, 0); }
 #else

@@ -1,20 +1,22 @@
-/* Matrix products of many rows: the sums of products.h, in tiles so large that weights are unpacked once for 64 rows. */
+/* Matrix multiplication for many rows. The sums are those of products.h, but the tiles are large enough that weights
+ * are unpacked only once per 64 rows. */
 #pragma once
 #include "products.h"
 
-/* -- products ---------------------------------------------------------------------------------------------------------------
+/* Quantized weights.
  *
- * A warp has P panels and 8 T rows. Of a block of 32 inputs an output takes three float instructions: the whole number becomes a
- * float, two scales are multiplied, and their product with it is added. */
+ * A warp takes P panels and 8 T rows. Each output needs three float instructions per block of 32 inputs: convert the
+ * integer sum, multiply the two scales, and accumulate the product. */
 
-/* The layout of quantised inputs: for 64 rows (a tile) and 32 inputs codes, then scales, then for some kinds sums, in the order in which
- * threads take them: thread 4 g + t has inputs 8 t to 8 t + 7 of rows 8 i + g, and scales of rows 8 i + 2 t and the next, two i at once. */
+/* The layout of quantized inputs. For each tile of 64 rows and each 32 inputs, it has the codes, then the scales, then
+ * for some formats the sums. They are stored in the order in which threads load them: thread 4 g + t takes inputs 8 t
+ * to 8 t + 7 of rows 8 i + g, and the scales of rows 8 i + 2 t and 8 i + 2 t + 1, for two values of i at once. */
 INLINE_FN int packed_q(int row, int octet) { return ((row / 16 * 8 + row % 8) * 4 + octet) * 16 + row / 8 % 2 * 8; }
 INLINE_FN int packed_scale(int row) {
     return PREFILL_ROWS * 32 + ((row / 16 * 4 + row % 8 / 2) * 4 + row / 8 % 2 * 2 + row % 2) * 4;
 }
 
-/* Rows to that order: a block of 256 threads has a tile (y) and 32 inputs (x). */
+/* Repack rows into that layout. A block of 256 threads takes one tile (y) and 32 inputs (x). */
 INLINE_FN void pack_rows(const GpuPacking &p) {
     grid_dependency_wait();
     launch_dependents();
@@ -44,11 +46,11 @@ INLINE_FN void pack_rows(const GpuPacking &p) {
     }
 }
 
-INLINE_FN Bytes less(int zero, Bytes a) { /* codes less `zero`, with a sign */
+INLINE_FN Bytes less(int zero, Bytes a) { /* codes minus `zero`, as signed bytes */
     return zero ? (a + (uint32_t)(128 - zero) * 0x01010101u) ^ 0x80808080u : a;
 }
 
-/* Sums of a tile are in the block's memory, [row][260]: whole rows leave together. */
+/* A tile's sums are staged in shared memory, [row][260], so that whole rows are stored with coalesced writes. */
 enum { OUTPUT_STRIDE = PREFILL_PANELS * PANEL + 4, INNER_STRIDE = PREFILL_PANELS / 2 * PANEL + 4 };
 INLINE_FN void store_rows(const Job &job, const float *out) {
     const int side = (int)threadIdx.x % 32;
@@ -73,7 +75,8 @@ INLINE_FN void store_rows(const Job &job, const float *out) {
         }
     }
 }
-/* Up and gate together, [row][132] each, are the input of the projection down: 128 numbers of each row, packed for it. */
+/* Apply the activation to the up and gate sums, each [row][132], and pack the resulting 128 elements per row as the
+ * input of the down projection. */
 INLINE_FN void store_activated(const GpuProducts &of, const Job &job, float *out) {
     const int thread = (int)threadIdx.x;
     const int r = thread % PREFILL_ROWS;
@@ -129,7 +132,7 @@ INLINE_FN void store_activated(const GpuProducts &of, const Job &job, float *out
     }
 }
 
-/* One block of 32 inputs: P panels with 8 T rows. */
+/* Accumulate one block of 32 inputs for P panels and 8 T rows. */
 template <int KIND, int P, int T>
 INLINE_FN void add_prefill_block(const uint8_t *runs, int b, const uint8_t *inputs, float (*sum)[T][4]) {
     typedef Run<KIND, PREFILL_BLOCKS> Weights;
@@ -259,7 +262,7 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
     }
     __syncthreads();
 }
-/* A block of threads has a tile of rows (y) with 16 panels (x) of a matrix (z), or with 8 panels of UP and the same of GATE. */
+/* A thread block takes a tile of rows (y) and 16 panels (x) of a matrix (z), or 8 panels each of UP and GATE. */
 template <int KIND> INLINE_FN void multiply_prefill(const GpuProducts &p) {
     if constexpr (has_prefill_kernel(KIND)) {
         DYNAMIC_SMEM(smem);
@@ -277,7 +280,7 @@ template <int KIND> INLINE_FN void multiply_prefill(const GpuProducts &p) {
         } else {
             multiply_prefill_tile<KIND, 2>(p, which);
         }
-        const Job job = take_job(p, which); /* again: registers had no room for it */
+        const Job job = take_job(p, which); /* recomputed, to save registers during the main loop */
         if (p.inner) {
             store_activated(p, job, (float *)(void *)smem);
         } else {
@@ -286,7 +289,7 @@ template <int KIND> INLINE_FN void multiply_prefill(const GpuProducts &p) {
     }
 }
 
-/* -- plain weights: a block of threads has 32 rows and 64 outputs, a thread 2 by 4 of them -------------------------------------------- */
+/* -- float weights: a thread block takes 32 rows and 64 outputs, and a thread takes 2 by 4 of them ----------------- */
 
 enum { PLAIN_SLICE = 32, PLAIN_STAGES = 3, PLAIN_ROWS = 32 };
 template <int KIND> struct PlainStage {
@@ -347,7 +350,7 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
             const uint8_t *w = stages[turn].w[place / 4] + place % 4 * 4 * float_bytes(KIND);
             const int count = min_int(n - begin, PLAIN_SLICE);
 #pragma unroll 4
-            for (int t = 0; t < count; t += 4) { /* inputs are so many */
+            for (int t = 0; t < count; t += 4) { /* the input width is a multiple of 4 */
                 float4 y[2];
                 UNROLL
                 for (int i = 0; i < 2; i++) {

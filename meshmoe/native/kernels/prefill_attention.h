@@ -1,14 +1,17 @@
-/* Attention of a prompt's rows, with the sums of attention.h in their order.
+/* Prefill attention, with the same sums in the same order as attention.h.
  *
- * A block of 256 threads has 64 queries that share keys and values. Of the scores of a chunk a thread has 8 by 8, then of what is
- * mixed 8 queries by 4 columns: queries `own` + 8 i. Two small kernels have laid out what is read, as floats: of a chunk and a head
- * keys [dimension][256] and values [tile][256][128], of a block's queries [dimension][64]. So it comes in pieces of 16 KiB (or 8), the next one
- * while one is used. `attn_out` keeps what chunks before have given. */
+ * A block of 256 threads takes 64 queries that share a KV head. For a chunk's scores, each thread takes 8 queries by 8
+ * positions. For the weighted values, it takes 8 queries by 4 columns. Its queries are `own` + 8 i.
+ *
+ * Two small kernels first unpack the inputs to floats: keys as [dimension][256] and values as [tile][256][128] per
+ * chunk and head, and queries as [dimension][64] per block. The data then loads in double-buffered pieces of 16 KiB (or
+ * 8). `attn_out` accumulates the result of the earlier chunks. */
 #pragma once
 #include "attention.h"
 
 #if !defined(SLICE)
-/* Dimensions at a time, and twice as many positions; 8 where a block of threads has less than 113 KiB. */
+/* Key dimensions per piece; a piece of values has twice as many positions. It is 8 on GPUs with less than 113 KiB of
+ * shared memory per block. */
 #define SLICE 16
 #endif
 enum { PROBS_STRIDE = CHUNK + 4 };
@@ -19,11 +22,12 @@ struct AttentionSmem {
     float row_max[QUERY_TILE];
     float row_sum[QUERY_TILE];
     float rescale[QUERY_TILE];
-    /* of each query; -1 behind the last one, and where it goes */
+    /* each query's position and output offset; -1 after the last query */
     int32_t position[QUERY_TILE];
     int32_t out[QUERY_TILE];
 };
-/* Which rows block `at` of a text after the other has, of `rows_per_block` rows each; `chunks` gets how many the texts before have. */
+/* Return the first row of block `at`, where each sequence in turn is split into blocks of `rows_per_block` rows. Adds
+ * the chunks of the preceding sequences to `chunks`. */
 INLINE_FN int find_rows(const GpuAttention &a, int at, int rows_per_block, int *chunks) {
     for (int row = 0;;) {
         const int run = a.rows[row].run;
@@ -36,11 +40,12 @@ INLINE_FN int find_rows(const GpuAttention &a, int at, int rows_per_block, int *
         row += run;
     }
 }
-/* Number `at` of a head's part of a page, which has d for each position. In Q8_0 its scale stands at `scale` behind them. */
+/* Return element `at` of a head's part of a page, which has d elements per position. In Q8_0, `scale` is the index of
+ * its scale, after the data. */
 INLINE_FN float unpacked(const uint8_t *part, int d, int at, int scale) {
     return NUMBER == Q8_0 ? f_mul(f_i8(part + at), f_bf16(part + PAGE * d + 2 * scale)) : number_at(part, at);
 }
-/* Keys and values of 32 positions (x, of all chunks of all texts) and a head (y). */
+/* Unpack the KV cache to floats for 32 positions (x, across all chunks of all sequences) and one head (y). */
 INLINE_FN void unpack_kv(const GpuAttention &a) {
     grid_dependency_wait();
     launch_dependents();
@@ -74,7 +79,7 @@ INLINE_FN void unpack_kv(const GpuAttention &a) {
             i / value_dim < n ? unpacked(values, value_dim, i, i / BLOCK) : 0.f;
     }
 }
-/* The queries of a block of attend_prefill(). */
+/* Transpose the queries for one block of attend_prefill(). */
 INLINE_FN void transpose_queries(const GpuAttention &a) {
     grid_dependency_wait();
     launch_dependents();
@@ -89,7 +94,7 @@ INLINE_FN void transpose_queries(const GpuAttention &a) {
     const int count = heads * min_int(rows_per_block, a.rows[row].first + a.rows[row].run - row);
     float *to = a.queries + ((int64_t)blockIdx.y * gridDim.x + blockIdx.x) * QUERY_TILE * a.head_dim;
     for (int i = (int)threadIdx.x; i < QUERY_TILE * a.head_dim / 4; i += 256) {
-        const int place = i % QUERY_TILE; /* `at` stands at `place` */
+        const int place = i % QUERY_TILE; /* query `at` is stored in slot `place` */
         const int at = place % 8 * 8 + place / 8;
         const int j = i / QUERY_TILE * 4;
         const float4 q = at < count ? load_four(a.q + (int64_t)(row + at / heads) * a.q_stride +
@@ -101,7 +106,7 @@ INLINE_FN void transpose_queries(const GpuAttention &a) {
         to[(j + 3) * QUERY_TILE + place] = q.w;
     }
 }
-/* 8 by 4 H sums more, with SLICE dimensions. */
+/* Accumulate SLICE more dimensions into 8 by 4 H scores. */
 template <int H> INLINE_FN void score_slice(const float *queries, const float *keys, float (*sum)[8]) {
     UNROLL
     for (int j = 0; j < SLICE; j++) {
@@ -119,7 +124,7 @@ template <int H> INLINE_FN void score_slice(const float *queries, const float *k
         }
     }
 }
-/* Scores of a query become shares, as in online_softmax(). */
+/* Turn a query's scores into softmax weights, like online_softmax(). ALL means that no position is masked. */
 template <bool ALL> INLINE_FN void softmax_row(const GpuAttention &a, AttentionSmem *w, int at, int begin, int n) {
     const int side = (int)threadIdx.x % 32;
     const int own = w->position[at];
@@ -145,7 +150,7 @@ template <bool ALL> INLINE_FN void softmax_row(const GpuAttention &a, AttentionS
     }
     if (!ALL && a.soft_cap > 0) {
 #pragma unroll 1
-        for (int k = 0; k < 8; k++) { /* in turn, so that this is there once */
+        for (int k = 0; k < 8; k++) { /* rotates the values, so that capped() is emitted only once */
             const float first = s[0];
             UNROLL
             for (int i = 0; i < 7; i++) {
@@ -184,7 +189,7 @@ INLINE_FN void attend_prefill(const GpuAttention &a) {
     const int rows_per_block = QUERY_TILE / heads_max;
     const int head = (int)blockIdx.x / parts * group + (int)blockIdx.x % parts * heads_max;
     const int heads = min_int(heads_max, ((int)blockIdx.x / parts + 1) * group - head);
-    const int block = (int)gridDim.y - 1 - (int)blockIdx.y; /* those that see the most begin */
+    const int block = (int)gridDim.y - 1 - (int)blockIdx.y; /* blocks with the longest context start first */
     int chunks = 0;
     const int row = find_rows(a, block, rows_per_block, &chunks);
     const int rows = min_int(rows_per_block, a.rows[row].first + a.rows[row].run - row);
@@ -195,7 +200,7 @@ INLINE_FN void attend_prefill(const GpuAttention &a) {
     const int side = thread % 32;
     const int warp = thread / 32;
     const int value_dim = a.value_dim;
-    /* A warp has 4 by 8 threads, so that neighbours read the same. */
+    /* A warp is arranged as 4 by 8 threads, so that neighbors read the same data. */
     const int own = warp % 2 * 4 + side / 16 * 2 + side % 2;
     const int place = warp / 2 * 8 + side % 16 / 2;
     const int from = warp / 2 * 32;
@@ -230,7 +235,7 @@ INLINE_FN void attend_prefill(const GpuAttention &a) {
     prefetch(keys, 0);
     prefetch_queries(0, 0);
     cp_async_commit();
-    int turn = 0; /* where the next piece is */
+    int turn = 0; /* the buffer that holds the next piece */
 #pragma unroll 1
     for (int begin = start; begin < end; begin += CHUNK, keys += stride) {
         const int n = min_int(end - begin, CHUNK);
@@ -280,7 +285,7 @@ INLINE_FN void attend_prefill(const GpuAttention &a) {
         }
         __syncwarp();
         UNROLL
-        for (int i = 0; i < 4; i++) { /* 16 side by side, then sum_of() */
+        for (int i = 0; i < 4; i++) { /* 16 lanes, then the order of sum_of() */
             const int at = warp * 8 + side / 16 * 4 + i;
             float s = 0;
             UNROLL
@@ -350,7 +355,7 @@ INLINE_FN void attend_prefill(const GpuAttention &a) {
             if (column >= value_dim) {
                 continue;
             }
-            float4 was[8]; /* what chunks before have given */
+            float4 was[8]; /* the result of the earlier chunks */
             UNROLL
             for (int i = 0; i < 8; i++) {
                 const int at = w->out[own + 8 * i];

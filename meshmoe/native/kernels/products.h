@@ -1,16 +1,17 @@
-/* What matrix products on a card share, and those of float weights with few rows. The sums are the library's, in the same order:
- * the whole numbers of a block of 32 inputs in any order, then block after block. */
+/* Code common to the GPU's matrix multiplications, and the kernel for float weights with few rows. Sums match the CPU's
+ * bit for bit: the integer products within a block of 32 inputs are added in any order, and the blocks in sequence. */
 #pragma once
 #include "warp.h"
 
-/* BLOCKS blocks of a panel in shared memory, behind the head that they share. Where groups may have any size (INT4 and the like),
- * each block has a copy of its head. */
+/* A run: BLOCKS consecutive blocks of a panel in shared memory, after their shared head. In formats with a variable
+ * group size (such as INT4), each block has its own copy of the head. */
 template <int KIND, int BLOCKS> struct Run {
     enum { HEAD = head_bytes(KIND), SIZE = block_bytes(KIND), BYTES = run_bytes(KIND, BLOCKS) };
     static HERE_IN int head_at(int b) { return is_int(KIND) ? b * (HEAD + SIZE) : 0; }
     static HERE_IN int block_at(int b) { return HEAD + b * (is_int(KIND) ? HEAD + SIZE : SIZE); }
 
-    /* Begin to copy those from block `begin` on, as far as there are any, by a warp. ONCE: nobody reads them again soon. */
+    /* Start copying the run that begins at block `begin`, stopping at the end of the panel. Called by a whole warp.
+     * ONCE means that the weights will not be read again soon. */
     template <bool ONCE> static HERE_IN void copy(const Matrix &m, const uint8_t *panel, int begin, uint8_t *to) {
         const unsigned each = (unsigned)group_blocks(KIND, m.group);
         const int count = has_super_blocks(KIND) ? BLOCKS : min_int(BLOCKS, (m.inputs + BLOCK - 1) / BLOCK - begin);
@@ -34,7 +35,8 @@ template <int KIND, int BLOCKS> struct Run {
         }
     }
 };
-/* The codes of a block as mma_s8() takes them: thread 4 g + t has inputs 8 t to 8 t + 7 of outputs 2 g and 2 g + 1. */
+/* Load a block's codes as an mma_s8() fragment: thread 4 g + t gets inputs 8 t to 8 t + 7 of outputs 2 g and 2 g +
+ * 1. */
 template <int KIND> INLINE_FN void load_fragment(const uint8_t *block, Bytes *fragment) {
     const uint8_t *codes = block + scale_bytes(KIND) + warp_lane() / 4 * 8;
     UNROLL
@@ -45,17 +47,17 @@ template <int KIND> INLINE_FN void load_fragment(const uint8_t *block, Bytes *fr
         fragment[2 + o] = both[1];
     }
 }
-INLINE_FN float load_half(int kind, const uint8_t *p, int at) { /* of 16 bits */
+INLINE_FN float load_half(int kind, const uint8_t *p, int at) { /* F16 or BF16 */
     const uint16_t u = ((const uint16_t *)(const void *)p)[at];
     return kind == BF16 ? float_of((uint32_t)u << 16) : half_to_float(u);
 }
 
-/* One matrix with a tile of rows, as the library's Product. */
+/* One matrix and one tile of rows, like the CPU's Product. */
 struct Job {
     Matrix m;
     const Q8Block *q8;
     const float *x;
-    /* which rows, and where they go; none for the first ones */
+    /* indices of the input rows and output rows; null for 0, 1, 2 ... */
     const int32_t *from;
     const int32_t *to;
     float *y;
@@ -64,14 +66,14 @@ struct Job {
     int32_t begin;
     int32_t rows; /* 0 if there is nothing to do */
 };
-/* A block of threads has some panels (x), a tile of rows (y), and a matrix or a head (z). */
+/* A thread block takes some panels (x), a tile of rows (y), and a matrix or a head (z). */
 INLINE_FN int matrix_of_block(const GpuProducts &p) { return p.heads ? 0 : p.first + (int)blockIdx.z; }
 INLINE_FN Job take_job(const GpuProducts &p, int which) {
     const GpuProduct &of = p.of[which];
     const int row = (int)blockIdx.y * p.tiles.rows;
     Job job = {of.m, of.q8, of.x, 0, 0, of.y, of.stride, of.y_stride, row, min_int(p.tiles.rows, p.rows - row)};
     if (p.tiles.tiles) {
-        const volatile GpuTile &tile = p.tiles.tiles[blockIdx.y]; /* some read it before grid_dependency_wait() */
+        const volatile GpuTile &tile = p.tiles.tiles[blockIdx.y]; /* may be read before grid_dependency_wait() */
         job.m.panels = tile.expert.panels[which];
         job.m.bias = tile.expert.bias[which];
         job.m.factor = tile.expert.factor[which];
@@ -99,9 +101,9 @@ INLINE_FN void finish(const Job &job, int row, int output, float sum) {
     job.y[(job.to ? job.to[row] : row) * job.y_stride + output] = scale_and_add_bias(job, output, sum);
 }
 
-/* Multiply weights that are numbers by themselves: a sum's inputs are added one after the other, by one thread. All 256 threads
- * copy weights to shared memory, some stages ahead. Of one row all inputs are there from the beginning; of several rows those
- * that come next. */
+/* Multiply by float weights. One thread accumulates each output, in input order. All 256 threads copy weights to shared
+ * memory, several stages ahead. A single row's inputs are loaded up front; with several rows, inputs are loaded stage
+ * by stage. */
 template <int KIND, int R> struct Plain {
     enum { INPUTS_AT_ONCE = R == 1 ? 256 : 128, TURNS = 4, BYTES = INPUTS_AT_ONCE * PANEL * float_bytes(KIND) };
 };
@@ -151,7 +153,7 @@ template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
         const int count = min_int(n - begin, INPUTS_AT_ONCE);
         if (R > 1) {
             if (begin) {
-                __syncthreads(); /* the last ones have been read */
+                __syncthreads(); /* the previous inputs have been read */
             }
             for (int i = thread; i < rows * INPUTS_AT_ONCE; i += 256) {
                 if (i % INPUTS_AT_ONCE < count) {
@@ -197,14 +199,14 @@ template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
     }
 }
 
-/* Rows in 8 bits: a warp for each block of 32. */
+/* Quantize rows to 8 bits, with one warp per block of 32. */
 INLINE_FN void round_all(const GpuRounding &r) {
     grid_dependency_wait();
     launch_dependents();
     const int blocks = (r.n + BLOCK - 1) / BLOCK;
     const int b = (int)(blockIdx.y * blockDim.x + threadIdx.x) / 32;
     const int at = b * BLOCK + (int)threadIdx.x % 32;
-    const int row = (int)blockIdx.x; /* with all heads there are more than y can count */
+    const int row = (int)blockIdx.x; /* in x, because rows times heads can exceed the limit of y */
     if (b >= blocks) {
         return;
     }

@@ -1,8 +1,9 @@
-/* Recurrent layers on a card. Their steps are those of ../source/attention/recurrence.h. */
+/* Recurrent layers on a GPU. They mirror ../source/attention/recurrence.h. */
 #pragma once
 #include "layer.h"
 
-/* What all recurrent layers of a model have in common: the numbers of a key, and whether each has a decay of its own. */
+/* Compile-time constants common to a model's recurrent layers: the key dim, and whether each key dimension has its own
+ * decay. */
 #if !defined(STATE_DIM)
 #define STATE_DIM 128
 #define EACH_KEY_DECAYS 0
@@ -29,8 +30,8 @@ INLINE_FN GpuState state_of(const GpuRecurrence &c, uint8_t *text) {
 
 INLINE_FN int channels_of(const GpuRecurrence &c) { return 2 * c.kv_heads * c.head_dim + c.heads * c.value_dim; }
 
-/* The convolution, with a thread for each channel (x) and TAPS_MAX rows (y). Only a text's first rows read its state, and their
- * thread writes it. */
+/* The causal convolution, with one thread per channel (x) and TAPS_MAX rows (y). Only the thread with a sequence's
+ * first rows reads and writes its state. */
 INLINE_FN void convolve(const GpuRecurrence &c) {
     const int wide = c.kv_heads * c.head_dim;
     const int before = c.tap_count - 1;
@@ -48,7 +49,7 @@ INLINE_FN void convolve(const GpuRecurrence &c) {
     const GpuState state = state_of(c, own.state);
     const float bias = c.taps_bias ? c.taps_bias[channel] : 0.f;
     auto input = [&](int r) { return wide ? x[r * stride] : x[r * stride] * c.q[at + r * stride]; };
-    /* [j]: of the row j before this one */
+    /* index j belongs to the row j before the current one */
     float taps[TAPS_MAX];
     float past[TAPS_MAX];
     const int64_t known = !begin && own.position ? own.position - *state.from + before : 0;
@@ -96,8 +97,8 @@ INLINE_FN void convolve(const GpuRecurrence &c) {
     }
 }
 
-/* Compute the decay of the state S for a row (y), and beta, its weight of v: the last block (x) does that. The others normalise
- * queries and keys of the delta rule, with a warp for each. */
+/* The last block (x) computes a row's (y) decay for the state S, and its beta, the weight of v. The other blocks
+ * normalize the delta rule's queries and keys, with one warp each. */
 INLINE_FN void weigh_row(const GpuRecurrence &c) {
     grid_dependency_wait();
     launch_dependents();
@@ -131,15 +132,15 @@ INLINE_FN void weigh_row(const GpuRecurrence &c) {
     }
 }
 
-/* The rows of one text (y) through 32 columns (x) of a head's S (z), by a warp. A thread has a column in registers.
- * Steps below 0 are those that the pass before has logged. */
+/* Scan the rows of one sequence (y) through 32 columns (x) of a head's S (z), with one warp. Each thread keeps one
+ * column in registers. Negative steps replay the changes that the previous pass logged. */
 INLINE_FN void recur(const GpuRecurrence &c) {
     enum { D = STATE_DIM, STEPS = 8 };
     struct __align__(16) Step {
         float decays[D];
         float key[D];
         float query[D];
-        float values[32]; /* of a logged step the changes */
+        float values[32]; /* for a logged step, the changes */
         uint8_t *snapshot;
         float beta;
     };
@@ -235,7 +236,7 @@ INLINE_FN void recur(const GpuRecurrence &c) {
             }
             const float change = r < 0 ? value : (value - (c.corrects ? known : 0.f)) * step->beta;
             float sum = 0;
-            __syncwarp(); /* so the key is read again, and needs no registers */
+            __syncwarp(); /* forces the key to be reloaded, which saves registers */
             UNROLL
             for (int i = 0; i < D; i++) {
                 s[i] = fma_one(step->key[i], change, s[i]);
@@ -254,7 +255,7 @@ INLINE_FN void recur(const GpuRecurrence &c) {
     }
 }
 
-/* A group (x) of a row's outputs (y) is normalised and gated; then what the next pass needs is logged. */
+/* Normalize and gate one group (x) of a row's (y) outputs, then log what the next pass needs. */
 INLINE_FN void end_recurrence(const GpuRecurrence &c) {
     DYNAMIC_SMEM(smem);
     const int row = (int)blockIdx.y;

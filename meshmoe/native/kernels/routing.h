@@ -1,13 +1,14 @@
-/* The router on a card: scores, the choice of experts, and the tiles of rows that each expert gets. */
+/* The MoE router on a GPU: scores, expert selection, and the sorting of rows into per-expert tiles. */
 #pragma once
 #include "layer.h"
 
-/* Tests define this so that guesses are wrong. */
+/* Tests define this to make the approximate scores wrong. */
 #if !defined(GUESS)
 #define GUESS(score) (score)
 #endif
 
-/* Choose a row's experts and their weights, by a warp, in route_floats() of `room`. Returns where it has the chosen ones. */
+/* Select a row's experts and their weights, using route_floats() of scratch space at `room`. Called by a whole warp.
+ * Returns the selected experts within that scratch space. */
 INLINE_FN const int32_t *route_row(const Routing &by, const float *scores, float *room, float *weights,
                                    int32_t *chosen) {
     float *own_weights = room + 3 * by.experts + PANEL;
@@ -24,7 +25,7 @@ INLINE_FN const int32_t *route_row(const Routing &by, const float *scores, float
     return own_chosen;
 }
 
-/* The weights of four outputs as four rows of floats. */
+/* Transpose the weights of four outputs into four rows of floats. */
 INLINE_FN void transpose_weights(const Matrix &m, int first, int n, float *to, int stride) {
     const uint8_t *panel = m.panels + first / PANEL * m.panel_bytes + first % PANEL * float_bytes(m.kind);
     FOR_EACH_FOUR (i, n) {
@@ -52,7 +53,7 @@ INLINE_FN void transpose_weights(const Matrix &m, int first, int n, float *to, i
         }
     }
 }
-/* The sum of x[i] weights[i] in order, for four times `fours` of them. */
+/* Return the sum of x[i] weights[i] over 4 * `fours` elements, in order. */
 INLINE_FN float dot_in_order(const float *x, const float *weights, int fours) {
     struct Terms {
         float4 x;
@@ -70,7 +71,8 @@ INLINE_FN float dot_in_order(const float *x, const float *weights, int fours) {
     return sum;
 }
 
-/* Whether a warp is the last of so many to come here, and so sees what all have written. `counter` is 0 before and after. */
+/* Return whether this is the last of `warps` warps to arrive, and so sees the writes of all of them. `counter` is 0
+ * before and after. */
 INLINE_FN bool is_last(int32_t *counter, int warps) {
     __threadfence();
     __syncwarp();
@@ -81,9 +83,10 @@ INLINE_FN bool is_last(int32_t *counter, int warps) {
     return __ballot_sync(ALL_LANES, last);
 }
 
-/* The norm before the experts, and the router's scores, for few rows and float weights. A score is one long sum in order, so a
- * block of threads has only four experts (x) and up to eight rows (y). It normalises a single row for itself, and one more block
- * stores that row. With `s.top_k`, the last block to end chooses the experts. */
+/* The norm before the experts, fused with the router's scores, for few rows and float weights. A score is one long
+ * sequential sum, so a thread block takes only four experts (x) and up to eight rows (y). With a single row per block,
+ * each block normalizes the row itself, and one extra block stores it. With `s.top_k`, the last block to finish selects
+ * the experts. */
 INLINE_FN void norm_and_score(const GpuScoring &s) {
     DYNAMIC_SMEM(smem);
     GpuNorm norm = s.norm;
@@ -92,7 +95,7 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
     const int warp = uniform(warp_index());
     const int row = (int)blockIdx.y * s.rows_per_block;
     const int rows = min_int(s.rows_per_block, s.rows - row);
-    const int stride = (int)norm.stride + 4; /* rows lie in different banks */
+    const int stride = (int)norm.stride + 4; /* padded to avoid bank conflicts */
     const bool routed = 4 * (int)blockIdx.x < s.of[0].m.outputs;
     const bool stores = s.rows_per_block == 1 && blockIdx.x + 1 == gridDim.x;
     const GpuProduct &of = s.of[!routed];
@@ -130,7 +133,7 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
         sum = sum_lanes(sum + __shfl_xor_sync(ALL_LANES, sum, 16));
         s.top_k.guesses[first + own] = GUESS(ranked(with_bias(of.m, bias, sum)));
     }
-    if (stores) { /* matmul_top_k() reads the row as soon as it may begin */
+    if (stores) { /* matmul_top_k() reads the row as soon as it is launched */
         store_normed(norm, row, x);
         __threadfence();
         __syncthreads();
@@ -151,11 +154,11 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
     }
 }
 
-/* Sorts pairs of a row and an expert into tiles, by one block of threads. The order of rows in a tile changes no bit. */
+/* Sorts (row, expert) pairs into tiles, within one thread block. The order of rows in a tile does not affect the
+ * results. */
 struct Tiling {
     enum { ELSEWHERE = -(1 << 30) };
-    int32_t next
-        [EXPERTS_MAX]; /* counts an expert's pairs; then where its next one goes. Negative if it is not on this card. */
+    int32_t next[EXPERTS_MAX]; /* an expert's pair count, then its next slot; negative if not on this GPU */
     int32_t tiles;
     int32_t pairs;
 
@@ -223,7 +226,8 @@ INLINE_FN void tile_pairs(const GpuTiling &g) {
     }
 }
 
-/* Choose experts and their weights, with a warp for each row. A block of threads that has all rows makes the tiles, too. */
+/* Select experts and their weights, with one warp per row. If a single thread block has all rows, it also builds the
+ * tiles. */
 INLINE_FN void route(GpuRouting r) {
     KNOWN_ROUTING(r.by);
     DYNAMIC_SMEM(smem);

@@ -1,9 +1,10 @@
-/* Sparse attention on a card: indexers that pick the tokens of a row. Their steps are those of ../source/attention/sparse.h, but keys and values
- * that were picked are not copied. Attention gets a table that tells where each position lies. */
+/* The indexers of sparse attention on a GPU, which select the tokens that a row attends to. They mirror
+ * ../source/attention/sparse.h, except that the selected KV entries are not gathered: attention gets a table of their
+ * positions instead. */
 #pragma once
 #include "attention.h"
 
-/* The indexer's key of a row goes to its page, [dim][32]; its queries are rotated. */
+/* Store a row's index key in its page, [dim][32], and apply RoPE to its index queries. */
 INLINE_FN void place_index(const GpuPicking &p) {
     grid_dependency_wait();
     launch_dependents();
@@ -36,7 +37,7 @@ INLINE_FN void place_index(const GpuPicking &p) {
 }
 
 INLINE_FN int sees_some(const GpuPicking &p, const GpuRow &row) { return (row.position + 1) / p.rate > p.picks; }
-/* Compute a row's index scores of a chunk of positions: a thread for each, some heads at once. */
+/* Compute a row's index scores for a chunk of positions, with one thread per position and several heads at once. */
 INLINE_FN void weigh_keys(const GpuPicking &p) {
     enum { TOGETHER = 16 };
     DYNAMIC_SMEM(room);
@@ -86,8 +87,8 @@ INLINE_FN void weigh_keys(const GpuPicking &p) {
     p.index_scores[blockIdx.y * p.worth_stride + at] = index_scores;
 }
 
-/* Where the highest of n numbers stand, ascending, by 1024 threads. Of level ones the earlier is taken. The lowest that is taken is
- * found by eight of its bits at a time. */
+/* Find the indices of the highest `picks` of n scores, in ascending order, with 1024 threads. Ties go to the earlier
+ * index. This is a radix select that finds the threshold eight bits at a time. */
 INLINE_FN void pick_best(const uint32_t *index_scores, int n, int picks, int32_t *to) {
     __shared__ int32_t counts[256];
     __shared__ int32_t above[1024];
@@ -99,7 +100,7 @@ INLINE_FN void pick_best(const uint32_t *index_scores, int n, int picks, int32_t
     const int begin = min_int(thread * each, n);
     const int end = min_int(begin + each, n);
     uint32_t least = 0;
-    int left = picks; /* that begin as `least` does */
+    int left = picks; /* still to select among the scores with the prefix `least` */
     for (int shift = 24; shift >= 0; shift -= 8) {
         if (thread < 256) {
             counts[thread] = 0;
@@ -135,7 +136,7 @@ INLINE_FN void pick_best(const uint32_t *index_scores, int n, int picks, int32_t
     above[thread] = own;
     level[thread] = same;
     __syncthreads();
-    for (int away = 1; away < 1024; away *= 2) { /* sums of all before, itself included */
+    for (int away = 1; away < 1024; away *= 2) { /* inclusive prefix sums */
         const int before = thread >= away ? above[thread - away] : 0;
         const int other = thread >= away ? level[thread - away] : 0;
         __syncthreads();
@@ -170,7 +171,7 @@ INLINE_FN void pick_keys(const GpuPicking &p) {
     }
     GpuRow own = p.rows[row];
     if (some) {
-        topk_indices[p.picks] = n / p.rate; /* those that are in no whole group yet */
+        topk_indices[p.picks] = n / p.rate; /* the tokens after the last full group */
         own.topk_indices = topk_indices;
         own.position = p.picks * p.rate + n % p.rate - 1;
         own.first = row;
@@ -181,9 +182,9 @@ INLINE_FN void pick_keys(const GpuPicking &p) {
     p.seen[row] = own;
 }
 
-/* -- where each group of heads picks blocks for itself: see ../source/attention/sparse_grouped.h -------------------------------------------------- */
+/* -- each group of heads selects its own blocks: see ../source/attention/sparse_grouped.h -------------------------- */
 
-/* The indexer's key of a row (block 0) goes to its page, [dim][32]; its queries are normalised and rotated. */
+/* Block 0 stores a row's index key in its page, [dim][32]. The other blocks normalize and rotate its index queries. */
 INLINE_FN void place_group_key(const GpuPicking &p) {
     DYNAMIC_SMEM(room);
     grid_dependency_wait();
@@ -215,7 +216,7 @@ INLINE_FN void place_group_key(const GpuPicking &p) {
     }
 }
 
-/* Compute the index scores of a block for each group of heads: the highest of its tokens'. */
+/* Compute a block's index score for each group of heads: the maximum over its tokens. */
 INLINE_FN void weigh_block(const GpuPicking &p) {
     enum { TOGETHER = 4 };
     DYNAMIC_SMEM(room);
@@ -292,7 +293,8 @@ INLINE_FN void weigh_block(const GpuPicking &p) {
         __syncthreads();
     }
 }
-/* Pick the blocks for a group of heads, and write them as a row that attention reads: a sequence of pages, its own block last. */
+/* Select the blocks for a group of heads, and write them as a row that attention reads: a table of pages that ends with
+ * the row's own block. */
 INLINE_FN void pick_blocks(const GpuPicking &p) {
     grid_dependency_wait();
     launch_dependents();

@@ -1,8 +1,9 @@
-/* The experts of a single row, found by each warp that computes them.
+/* The experts of a single row, where each warp finds its own expert.
  *
- * A router's sums are long and have an order, and choose() is slow, too: together a quarter of a layer's time, in which no weights
- * would be read. So norm_and_score() first writes guesses, which are the same sums in any order, and experts are computed by those
- * meanwhile. No output is stored before the true scores have confirmed its expert; else it is computed again. */
+ * The router's sums are long and sequential, and choose() is slow too. Together they would take a quarter of a layer's
+ * time, during which no weights are read. So norm_and_score() first writes approximate scores (`guesses`), which are
+ * the same sums in any order, and the experts start speculatively from those. An output is stored only after the exact
+ * scores confirm its expert. Otherwise it is recomputed. */
 #pragma once
 #include "matmul.h"
 
@@ -22,7 +23,7 @@ INLINE_FN void load_keys(const float *scores, int count, uint32_t *keys) {
     }
 }
 
-/* The expert that `rank` others are better than. */
+/* Return the expert with the given rank, where 0 is the best. */
 INLINE_FN int find_ranked(const float *scores, int count, int rank) {
     __shared__ int32_t best[MATMUL_WARPS][32];
     uint32_t keys[KEYS_PER_LANE];
@@ -32,7 +33,7 @@ INLINE_FN int find_ranked(const float *scores, int count, int rank) {
     __syncwarp();
     return max_int(0, best[warp_index()][rank]); /* -1 where scores are NaN */
 }
-/* How many experts are better than one, by the true scores. */
+/* Return an expert's rank by the exact scores. */
 INLINE_FN int rank_of(const GpuTopK &of, int expert) {
     const float own = of.scores[expert];
     int better = 0;
@@ -53,7 +54,7 @@ INLINE_FN bool all_warps(bool yes) {
     return said[0] & said[1] & said[2] & said[3];
 }
 
-/* The row with its y-th best expert: UP and GATE, or DOWN. */
+/* Multiply the row by its expert of rank blockIdx.y: either UP and GATE, or DOWN. */
 template <int KIND> INLINE_FN void matmul_top_k(const GpuProducts &p) {
     DYNAMIC_SMEM(smem);
     const GpuTopK &top = p.top_k;
@@ -88,7 +89,7 @@ template <int KIND> INLINE_FN void matmul_top_k(const GpuProducts &p) {
             break;
         }
     }
-    const int place = warp_sum(confirmed < expert + (warp_lane() < rank)); /* outputs stand by ascending expert */
+    const int place = warp_sum(confirmed < expert + (warp_lane() < rank)); /* outputs are ordered by expert index */
     store_tile<4>(p, job, &place, &y);
     if (p.inner && blockIdx.x + threadIdx.x == 0) {
         top.confirmed[rank] = expert;

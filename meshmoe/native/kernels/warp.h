@@ -1,4 +1,4 @@
-/* What all kernels are made of: sums in a written order, reductions over a warp, and quantising to 8 bits. */
+/* Building blocks of all kernels: sums in a fixed order, warp reductions, and quantization to 8 bits. */
 #pragma once
 #include "platform.h"
 #include "gpu_host/args.h"
@@ -22,8 +22,8 @@ INLINE_FN void load_four(const float *p, float *x) {
 }
 INLINE_FN void store_four(float *p, const float *x) { *(float4 *)(void *)p = float4{x[0], x[1], x[2], x[3]}; }
 
-/* add(load(i)) for i from 0 to before `count`, in this order. Each is loaded DEPTH steps early, and a turn of the loop has up to
- * STEPS, so that a step takes as long as its arithmetic. */
+/* Call add(load(i)) for i in [0, count), in order. Each load is issued DEPTH steps ahead and the loop is unrolled up to
+ * STEPS times, which hides memory latency behind the arithmetic. */
 template <int DEPTH, int STEPS, class Load, class Add> INLINE_FN void pipelined_loop(int count, Load load, Add add) {
     decltype(load(0)) ahead[DEPTH];
     int i = 0;
@@ -57,7 +57,7 @@ template <int DEPTH, int STEPS, class Load, class Add> INLINE_FN void pipelined_
     }
 }
 
-/* sum_of() for the numbers of 16 threads. */
+/* sum_of() across 16 threads. */
 INLINE_FN float sum_lanes(float s) {
     UNROLL
     for (int away = 8; away; away /= 2) {
@@ -69,7 +69,7 @@ INLINE_FN float warp_max_float(float x) {
     const uint32_t key = warp_max(in_order(bits_of(x)));
     return float_of(key >> 31 ? key & 0x7fffffffu : ~key);
 }
-/* The library's sum_of_squares(), by a warp. */
+/* The CPU's sum_of_squares(), computed by a warp. */
 template <int DEPTH, int STEPS = DEPTH> INLINE_FN float warp_sum_squares(const float *x, float mean, int n) {
     float s = 0;
     auto add = [&](float v) { s = fma_one(v - mean, v - mean, s); };
@@ -81,8 +81,8 @@ template <int DEPTH, int STEPS = DEPTH> INLINE_FN float warp_sum_squares(const f
     return sum_lanes(s);
 }
 
-/* Quantise a block of 32 numbers to 8 bits, of which each of eight threads has four. The whole warp calls this; threads without
- * `to` store nothing. */
+/* Quantize a block of 32 values to 8 bits, where each of eight threads holds four. The whole warp must call this.
+ * Threads with a null `to` store nothing. */
 INLINE_FN void quantize_fours(const float *v, Q8Block *to) {
     float most = fmaxf(fmaxf(fabsf(v[0]), fabsf(v[1])), fmaxf(fabsf(v[2]), fabsf(v[3])));
     UNROLL
@@ -106,7 +106,7 @@ INLINE_FN void quantize_fours(const float *v, Q8Block *to) {
         sum_q8(to, most, half, other);
     }
 }
-/* The same where each thread of a warp has one number. */
+/* Quantize a block of 32 values to 8 bits, where each thread of a warp holds one. */
 INLINE_FN void quantize_block(float v, Q8Block *to) {
     const float most = float_of(warp_max(bits_of(fmaxf(fabsf(v), 0.f))));
     const int8_t code = (int8_t)q8_of(v, back_of(most));

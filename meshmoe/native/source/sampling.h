@@ -1,7 +1,8 @@
-/* The next token of a row of logits: the winner of the race that meshmoe/engine/sampling/sampler.py defines, found without
- * sorting. One pass finds the maximum of each tile of logits; all else reads only tiles that can matter.
+/* Token sampling without sorting. This finds the winner of the Gumbel-max "race" that
+ * meshmoe/engine/sampling/sampler.py defines. One pass finds the maximum of each tile of logits, and later passes skip
+ * the tiles that cannot matter.
  *
- * A score is (logit - maximum) / temperature, and a weight is e to the score. */
+ * A token's score is (logit - maximum) / temperature, and its weight is exp(score). */
 #pragma once
 #include "thread_pool.h"
 #include <math.h>
@@ -12,11 +13,11 @@ typedef struct {
     uint64_t key;
     double top_p;
     double min_p;
-    float temperature; /* 0 takes the likeliest */
+    float temperature; /* 0 is greedy */
     int32_t top_k;
     const float *logits;
-    uint64_t place; /* in the text */
-    int32_t count;  /* of logits */
+    uint64_t place; /* the token's index in the output */
+    int32_t count;  /* number of logits */
     int32_t token;  /* the result */
 } Sampling;
 
@@ -31,7 +32,7 @@ typedef struct {
     int count;
     int tiles;
     float maximum;
-    float floor; /* tokens with a lower score do not run */
+    float floor; /* tokens with a lower score are excluded */
     Runner likeliest;
     Runner winners[RACE_PIECES];
     float maxima[LOGIT_TILES_MAX];
@@ -42,10 +43,10 @@ INLINE_FN int logit_tile_end(const Race *r, int tile) {
     return tile + 1 < r->tiles ? (tile + 1) * LOGIT_TILE : r->count;
 }
 
-/* Fill in the maxima. Returns the first of the likeliest tokens; UNDECIDED if logits may not be numbers. */
+/* Fill in the tile maxima. Returns the first token with the highest logit, or UNDECIDED if a logit may be NaN. */
 static int find_likeliest(Race *r) {
     float lanes[LANES];
-    Floats sums = f_set(0); /* a maximum loses what is not a number, a sum keeps it */
+    Floats sums = f_set(0); /* a maximum can drop a NaN, but a sum propagates it */
     const int full = r->count / LOGIT_TILE;
     for (int tile = 0; tile < full; tile++) {
         const float *x = r->logits + tile * LOGIT_TILE;
@@ -92,7 +93,7 @@ static int find_likeliest(Race *r) {
     return token;
 }
 
-/* Keep the k largest numbers in a heap that has the least of them first. */
+/* Keep the k largest values in a min-heap. */
 static void keep_largest(float *heap, int k, const float *x, int count, float least) {
     for (int i = 0; i < count; i++) {
         if (x[i] < least || x[i] <= heap[0]) {
@@ -110,7 +111,7 @@ static void keep_largest(float *heap, int k, const float *x, int count, float le
         heap[at] = x[i];
     }
 }
-/* The k-th largest logit, which is no less than the k-th largest maximum of a tile; not a number without memory. */
+/* Return the k-th largest logit, or NaN if memory runs out. The k-th largest tile maximum is a lower bound for it. */
 static float kth_logit(const Race *r, int k) {
     float *heaps = malloc(2 * sizeof(float) * (size_t)k);
     if (!heaps) {
@@ -131,7 +132,7 @@ static float kth_logit(const Race *r, int k) {
     return found;
 }
 
-/* The weight of all tokens with at least this score. */
+/* Return the total weight of the tokens whose score is at least `least`. */
 static double weight_from(const Race *r, float least) {
     double total = 0;
     for (int tile = 0; tile < r->tiles; tile++) {
@@ -164,7 +165,8 @@ static double weight_from(const Race *r, float least) {
     return total;
 }
 
-/* 53 random bits for each of four neighbouring tokens: Philox 4x64-10 (Salmon et al. 2011), counted as numpy does. */
+/* Draw 53 random bits for each of four adjacent tokens, with Philox 4x64-10 (Salmon et al. 2011) and numpy's
+ * counter. */
 INLINE_FN void draw_four(const Race *r, int token, uint64_t *to) {
     uint64_t c[4] = {(uint64_t)token / 4 + 1, r->how->place, 0, 0};
 #pragma GCC unroll 10
@@ -191,7 +193,7 @@ static Runner race_tile(const Race *r, int tile, Runner best) {
     if (most < r->floor) {
         return best;
     }
-    /* A delay is longer than its uniform number, so most tokens lose by their bits alone. */
+    /* A delay always exceeds its uniform sample, so most tokens are ruled out by their random bits alone. */
     const double bound = 1.001 * exp_of(most) / best.speed;
     const uint64_t bits_max = bound < 1 ? (uint64_t)(bound * 0x1p53) : UINT64_MAX;
     const int end = bound < 0x1p-54 ? 0 : logit_tile_end(r, tile);
@@ -226,7 +228,7 @@ static void race_pieces(void *what, int begin, int end) {
     }
 }
 static int race_winner(ThreadPool *threads, Race *r) {
-    /* Waking threads pays only where a large vocabulary runs as a whole. */
+    /* Waking other threads pays off only for a large, unfiltered vocabulary. */
     parallel_for(r->floor == -INFINITY && r->tiles >= 256 ? threads : 0, race_pieces, r, RACE_PIECES);
     Runner best = r->likeliest;
     for (int piece = 0; piece < RACE_PIECES; piece++) {
@@ -235,13 +237,13 @@ static int race_winner(ThreadPool *threads, Race *r) {
     return best.token;
 }
 
-/* The token at a place of a text. UNDECIDED where the winner is so near the edge of top-p or min-p that rounding, or
- * the order of equal tokens, says whether it may run; and for logits that are not numbers. */
+/* Sample one token. Returns UNDECIDED for NaN logits, and if the winner is so close to the top-p or min-p boundary that
+ * rounding or tie-breaking decides whether it qualifies. */
 int meshmoe_sample(ThreadPool *threads, const Sampling *how) {
     const float *logits = how->logits;
     const int count = how->count;
     const float near = 2e-5f;
-    Race r; /* its tables are written before they are read */
+    Race r; /* its arrays are written before they are read */
     r.how = how;
     r.logits = logits;
     r.count = count;
@@ -259,13 +261,14 @@ int meshmoe_sample(ThreadPool *threads, const Sampling *how) {
         return UNDECIDED;
     }
     const float min_p_floor = how->min_p > 0 ? (float)log(how->min_p) : -INFINITY;
-    const double doubt = near + left * 0x1p-26; /* what a float32 sum in four lanes can lose */
+    const double doubt = near + left * 0x1p-26; /* the rounding error of a four-lane float32 sum */
     const double beyond = 1 - how->top_p - doubt;
-    /* All tokens below 2^-40 together weigh less than the doubt. */
+    /* All tokens with a weight below 2^-40 together weigh less than `doubt`. */
     const double total = how->top_p < 1 ? weight_from(&r, fmaxf(top_k_floor, -28)) : 0;
     const float top_p_floor = beyond > 0 ? (float)log(beyond * total / count) - near : -INFINITY;
     r.floor = fmaxf(fmaxf(top_k_floor, top_p_floor), min_p_floor - near);
-    /* A winner is within top-p if likelier tokens weigh less than that. If it is not, those run again. */
+    /* The winner is within top-p if the likelier tokens weigh less than top-p. If it is not, rerun the race with only
+     * those tokens. */
     for (;;) {
         const int token = race_winner(threads, &r);
         const float score = token_score(&r, logits[token]);
@@ -289,7 +292,7 @@ static void sample_some(void *what, int begin, int end) {
         rows[i]->token = meshmoe_sample(0, rows[i]);
     }
 }
-/* The same for several texts, which the threads share: their logits are more than a core's cache holds. */
+/* Sample for several requests in parallel, since their logits do not fit in one core's cache. */
 void meshmoe_sample_rows(ThreadPool *threads, Sampling **rows, int count) {
     parallel_for(threads, sample_some, rows, count);
 }

@@ -1,46 +1,45 @@
-/* The working memory of one batch: its buffers, and how much each layer needs of them. */
+/* The working memory of one batch: its buffers, and the sizes that each layer needs. */
 #pragma once
 #include "model.h"
 
-/* Buffers of floats have a row for each row of the batch, padded to whole panels of 16. */
+/* Float buffers have one row per row of the batch, padded to a multiple of 16 (a panel). */
 typedef struct {
     Row *rows;
     float *x;        /* [rows][hidden]: the hidden states between layers (the residual stream) */
     float *normed;   /* [rows][hidden]: inputs of a mixer, then of the experts */
-    float *outputs;  /* [rows][top k][hidden]: of the chosen experts */
-    float *weights;  /* [rows][top k]: of the chosen experts */
+    float *outputs;  /* [rows][top k][hidden]: outputs of the chosen experts */
+    float *weights;  /* [rows][top k]: routing weights of the chosen experts */
     int32_t *chosen; /* [MoE layers][rows][top k]: the chosen experts, ascending; -1 for none */
     float *logits;   /* [rows that want them][vocabulary] */
     int32_t count;   /* rows */
     int32_t moe_layers;
-    const volatile int32_t *stop; /* not 0: come back after this layer */
+    const volatile int32_t *stop; /* if nonzero, return after the current layer */
     ThreadPool *threads;
-    /* Python does not read what follows. */
+    /* Python does not read the remaining fields. */
     float *q;
     float *k;
     float *v;
     float *attn_out; /* [rows][heads][value dim] */
     float *sum;      /* [rows][hidden]: outputs of the mixer, then of the dense network and the experts */
-    float *scores;   /* [rows][experts]: the router's */
-    float *gate;     /* [row and expert][width]: gate x and up x, the latter then with the activation */
+    float *scores;   /* [rows][experts]: the router's logits */
+    float *gate;     /* [row and expert][width]: gate x and up x; `up` then gets the activation */
     float *up;
-    float *low_rank; /* between two matrices of low rank */
-    float *gates;    /* of the mixer's outputs */
+    float *low_rank; /* the result of the first of two low-rank matrices */
+    float *gates;    /* gates for the mixer's outputs */
     float *decay;
     float *beta;
-    float *latent_q;       /* [rows][heads][head dim]: queries that meet latents */
-    Q8Block *q8;           /* `normed`, or another input, in 8 bits */
-    Q8Block *activated_q8; /* `up` in 8 bits */
+    float *latent_q;       /* [rows][heads][head dim]: queries projected into the latent space */
+    Q8Block *q8;           /* `normed`, or another input, quantized to 8 bits */
+    Q8Block *activated_q8; /* `up` quantized to 8 bits */
     int32_t *expert_rows;  /* the rows of each expert: see meshmoe_experts() */
-    /* Sparse attention: [rows][picks] positions, ascending; the indexer's scores; copies of the keys and values
-     * picked. */
+    /* Sparse attention: the selected positions, [rows][picks] ascending; the indexer's scores; and gathered copies of
+     * the selected KV entries. */
     int32_t *topk_indices;
     float *index_scores;
     uint8_t *gathered_kv;
-    float *spare;        /* [rows][hidden]: changes places with `normed` where experts have inputs of their own */
+    float *spare;        /* [rows][hidden]: swapped with `normed` if the experts have their own input */
     float *layer_inputs; /* per-layer embeddings: see blocks/embeddings.h */
-    float *
-        streams; /* [rows][streams][hidden]: in the place of x; behind them their weights. See blocks/hyper_connections.h */
+    float *streams;      /* [rows][streams][hidden]: replaces x for hyper-connections; then their weights */
     int32_t picks_known; /* whether an indexer has run in this batch */
     int32_t room;        /* padding */
     int64_t sizes[32];   /* bytes of each buffer, in the order of BUFFERS */
@@ -61,7 +60,7 @@ static int64_t padded(int64_t outputs) { return (outputs + PANEL - 1) / PANEL * 
 static int64_t blocks_of(int n) { return (n + BLOCK - 1) / BLOCK; }
 static void update_max(int64_t *most, int64_t size) { *most = size > *most ? size : *most; }
 
-/* Make a buffer at least so large; what was in a smaller one is lost. Returns whether there was memory. */
+/* Grow a buffer to at least `bytes`, discarding its contents if it grows. Returns 0 if memory runs out. */
 static int reserve(Workspace *b, int buffer, void **place, int64_t bytes) {
     if (bytes <= b->sizes[buffer]) {
         return 1;
@@ -73,7 +72,7 @@ static int reserve(Workspace *b, int buffer, void **place, int64_t bytes) {
     if (posix_memalign(&found, 64, (size_t)(bytes + bytes / 4 + 4096))) {
         return 0;
     }
-    /* More than 32 MiB come as new pages, which are zeros: most of them are never touched where a card computes. */
+    /* Allocations above 32 MiB come as fresh zero pages, most of which are never touched when a GPU computes. */
     if (bytes + bytes / 4 < 33 << 20) {
         memset(found, 0, (size_t)(bytes + bytes / 4 + 4096));
     }
@@ -90,7 +89,7 @@ void meshmoe_clear(Workspace *b) {
     memset(b, 0, sizeof *b);
 }
 
-/* How many numbers a row needs in each buffer for one layer; of `q8` blocks of 32. Where `most` has more it stays. */
+/* Raise `most` to the number of elements per row that a layer needs in each buffer. `q8` counts blocks of 32. */
 static void measure_layer(const Model *m, const Layer *l, int64_t *most) {
 #define NEEDS(name, numbers) update_max(&most[BUFFER_##name], numbers)
     NEEDS(scores, 3 * padded(l->expert_count) + PANEL);
@@ -153,7 +152,7 @@ static void measure_layer(const Model *m, const Layer *l, int64_t *most) {
 #undef NEEDS
 }
 
-/* Reserve buffers for a batch of so many rows, of which `logits` want logits. Returns whether there was memory. */
+/* Allocate the buffers for a batch of `rows` rows, of which `logits` need logits. Returns 0 if memory runs out. */
 int meshmoe_fit(Workspace *b, const Model *m, int rows, int logits) {
     const int64_t r = rows;
     const int64_t hidden = padded(m->hidden);

@@ -1,16 +1,16 @@
-/* Attention over a paged KV cache: softmax attention with grouped heads, and multi-head latent attention (MLA).
+/* Attention over a paged KV cache: grouped-query attention, and multi-head latent attention (MLA).
  *
- * A tile of queries reads CHUNK positions at a time, counted from the beginning of the sequence. What comes of the
- * chunks is added in that order, by the online softmax of FlashAttention (Dao et al. 2022, arXiv 2205.14135). So a
- * row's bits depend neither on how a prompt was cut into batches nor on the rows beside it. */
+ * A tile of queries processes CHUNK positions at a time, counted from the start of the sequence. The chunks are
+ * combined in order with FlashAttention's online softmax (Dao et al. 2022, arXiv 2205.14135). A row's result therefore
+ * depends neither on how the prompt was chunked nor on the rest of the batch. */
 #pragma once
 #include "attention/context.h"
 
-enum { TILE_QUERIES = 48, HEAD_MAX = 512 }; /* queries of a tile, and values of a head, at most */
-/* Queries, and panels of 16 positions or values, whose sums have room in registers. */
+enum { TILE_QUERIES = 48, HEAD_MAX = 512 }; /* the most queries per tile, and the largest value dim */
+/* The number of queries, and of panels of 16 positions or values, whose accumulators fit in registers. */
 enum { QUERIES_AT_ONCE = LANES == 8 ? 6 : ROWS, PANELS_AT_ONCE = LANES == 16 ? 2 : 1 };
 
-/* Where the keys or values of a KV head begin in a page, in bytes. */
+/* Return the byte offset of a KV head's keys (or values, if `values` is set) in a page. */
 INLINE_FN int64_t page_offset(const Model *m, const Layer *l, int values, int head) {
     const int64_t before = values ? l->kv_heads * l->head_dim + head * l->value_dim : head * l->head_dim;
     return l->cache_at + kept_bytes(m->kv_dtype, before);
@@ -18,8 +18,7 @@ INLINE_FN int64_t page_offset(const Model *m, const Layer *l, int values, int he
 
 /* -- pages as floats ----------------------------------------------------------------------------------------------- */
 
-/* Convert a head's keys or values of one page to float32. The memory `ahead` bytes further is read next: prefetch
- * it. */
+/* Convert one head's keys or values in a page to float32, while prefetching the data `ahead` bytes further on. */
 INLINE_FN void dequantize_page(const int dtype, const int keys, const uint8_t *from, ptrdiff_t ahead, int d,
                                float *to) {
     const int bytes = PAGE * float_bytes(dtype);
@@ -59,13 +58,13 @@ static void read_values(int dtype, const uint8_t *from, ptrdiff_t ahead, int d, 
     if (dtype == Q8_0) {
         dequantize_page(Q8_0, 0, from, ahead, d, to);
     } else {
-        read_keys(dtype, from, ahead, d, to); /* without scales both are converted alike */
+        read_keys(dtype, from, ahead, d, to); /* without scales, both convert the same way */
     }
 }
 
 /* -- scores -------------------------------------------------------------------------------------------------------- */
 
-/* Multiply Q queries with a page's keys, [d][32]: the scores of 32 positions, T panels of 16 at once. */
+/* Multiply Q queries by a page's keys, [d][32], giving the scores of 32 positions, T panels of 16 at a time. */
 INLINE_FN void score_page(const int Q, const int T, const float *keys, int d, const float *const *q, float *const *to) {
     UNROLL
     for (int t = 0; t < PAGE / PANEL; t += T) {
@@ -94,7 +93,7 @@ static void score_queries(const float *keys, int d, const float *const *q, float
     }
 }
 
-/* Multiply Q queries with a page's latents, [32][d]. The products of a position are summed in 16 lanes side by side. */
+/* Multiply Q queries by a page's latents, [32][d]. Each position's dot product is accumulated in 16 lanes. */
 INLINE_FN void score_latents(const int dtype, const int Q, const uint8_t *keys, int d, const float *const *q,
                              float *const *to) {
     const int size = float_bytes(dtype);
@@ -147,8 +146,7 @@ static void score_latent_queries(int dtype, const uint8_t *keys, int d, const fl
 
 /* -- values -------------------------------------------------------------------------------------------------------- */
 
-/* Add the values of n positions to the outputs of Q queries, each value times its weight: 16 T numbers from `column`
- * on. */
+/* Add the weighted values of n positions to the outputs of Q queries, for the 16 T dimensions from `column` on. */
 INLINE_FN void add_values(const int Q, const int T, const float *values, int d, int n, const float *const *weights,
                           float (*to)[HEAD_MAX], int column) {
     Floats sum[QUERIES_AT_ONCE][ACROSS];
@@ -168,8 +166,7 @@ INLINE_FN void add_values(const int Q, const int T, const float *values, int d, 
         }
     }
 }
-/* The same for all panels. Where there are few sums they would wait for each other: then twice as many panels at
- * once. */
+/* Call add_values() for all panels. With few accumulators, twice as many panels run at once to hide FMA latency. */
 INLINE_FN void add_panels(const int Q, const int T, const float *values, int d, int n, const float *const *weights,
                           float (*to)[HEAD_MAX], int panels) {
     enum { FEW = 8 };
@@ -198,26 +195,26 @@ static void add_values_to_queries(const float *values, int d, int n, const float
 
 /* -- a tile -------------------------------------------------------------------------------------------------------- */
 
-/* A tile of queries while attention is computed. Query i is of row i / heads and of head i % heads. */
+/* The working state of one query tile. Query i belongs to row i / heads and head i % heads. */
 typedef struct {
     QueryTile of;
     int count;       /* queries */
-    int panels;      /* of 16 values of a head */
+    int panels;      /* the value dim, in panels of 16 */
     const Row *rows; /* the tile's first row */
-    int64_t keys;    /* where keys begin in a page, in bytes */
-    int64_t values;  /* the same for values; those of latent attention are the keys */
-    int end;         /* of what its rows see */
+    int64_t keys;    /* byte offset of the keys in a page */
+    int64_t values;  /* byte offset of the values; in latent attention, equal to `keys` */
+    int end;         /* one past the last position that its rows attend to */
     const float *q[TILE_QUERIES];
-    _Alignas(64) float scores[TILE_QUERIES][CHUNK]; /* of the present chunk, then its softmax weights */
-    float chunk_out[TILE_QUERIES][HEAD_MAX];        /* the present chunk's values, weighted and summed */
-    float out[TILE_QUERIES][HEAD_MAX];              /* of all chunks so far */
+    _Alignas(64) float scores[TILE_QUERIES][CHUNK]; /* the current chunk's scores, then its softmax weights */
+    float chunk_out[TILE_QUERIES][HEAD_MAX];        /* the current chunk's weighted sum of values */
+    float out[TILE_QUERIES][HEAD_MAX];              /* the weighted sum over all chunks so far */
     float row_max[TILE_QUERIES];                    /* the highest score so far */
     float exp_sum[TILE_QUERIES];                    /* sum of exp(score - row_max) */
-    float rescale[TILE_QUERIES]; /* exp(row_max before this chunk - row_max): of all that was summed before */
+    float rescale[TILE_QUERIES]; /* exp(previous row_max - row_max), which rescales the earlier sums */
     _Alignas(64) float page[PAGE * (HEAD_MAX + 256) + PANEL]; /* keys or values as floats */
 } AttentionTile;
 
-/* Behind the last position that a row sees. */
+/* Return one past the last position that a row attends to. */
 static int end_of(const Layer *l, const Row *row) { return row->position + 1 + (l->window > 0 ? row->ahead : 0); }
 static void load_queries(const Model *m, const Layer *l, const Workspace *b, QueryTile of, AttentionTile *t) {
     const int latent = l->mixer == LATENT;
@@ -259,7 +256,7 @@ static void compute_scores(const Model *m, const Layer *l, AttentionTile *t, int
     }
 }
 
-/* The highest of a row of scores, whose length is a multiple of 16. */
+/* Return the maximum of a row of scores, whose length is a multiple of 16. */
 static float max_of(const float *s, int length) {
     float lanes[PANEL];
     float highest = -INFINITY;
@@ -276,7 +273,7 @@ static float max_of(const float *s, int length) {
     }
     return highest;
 }
-/* Scores become exp(score - row_max), 0 for positions that the query's row does not see. */
+/* Replace scores by exp(score - row_max), or by 0 at masked positions, and update the running maximum and sum. */
 static void online_softmax(const Model *m, const Layer *l, AttentionTile *t, int begin, int n) {
     const int length = (n + PANEL - 1) / PANEL * PANEL;
     for (int i = 0; i < t->count; i++) {
@@ -381,8 +378,8 @@ static void attend_tiles(void *what, int begin, int end) {
         attend_tile(s->m, s->l, s->b, s->queries[i]);
     }
 }
-/* Cut a batch into tiles: rows of one sequence that follow each other, with heads that share keys and values.
- * Returns how many there are. */
+/* Split a batch into tiles, each with consecutive rows of one sequence and heads that share a KV head. Returns the
+ * number of tiles. */
 static int make_query_tiles(const Layer *l, const Workspace *b, QueryTile *to) {
     const int group = l->heads / l->kv_heads;
     const int heads = group < TILE_QUERIES ? group : TILE_QUERIES;
@@ -404,12 +401,12 @@ static int make_query_tiles(const Layer *l, const Workspace *b, QueryTile *to) {
     return count;
 }
 
-/* Compute attention for a batch whose queries, keys and values are ready. */
+/* Compute attention for a batch whose queries are ready and whose KV cache is up to date. */
 static void attend(const Model *m, const Layer *l, Workspace *b, QueryTile *queries) {
     const LayerContext s = {m, l, b, queries, 0};
     parallel_for(b->threads, attend_tiles, (void *)&s, make_query_tiles(l, b, queries));
 }
-/* Some rows of a batch as a batch of their own for attend(). */
+/* Return a view of some rows of a batch, for attend(). */
 static Workspace slice_rows(const Workspace *b, const Layer *l, int row, int count) {
     Workspace part = *b;
     const int64_t before = (int64_t)row * l->heads;
@@ -424,9 +421,9 @@ static Workspace slice_rows(const Workspace *b, const Layer *l, int row, int cou
     return part;
 }
 
-/* -- queries, keys and values -------------------------------------------------------------------------------------- */
+/* -- preparing Q, K and V ------------------------------------------------------------------------------------------ */
 
-/* Normalise a head of queries or keys where the family does, and apply RoPE. */
+/* Apply RoPE to one query or key head, and the QK norm if the model has one. */
 static void norm_and_rope_head(const Model *m, const float *weight, float *x, const float *cos, const float *sin, int d,
                                int rotary_dim) {
     if (m->qk_norm == EACH_HEAD && weight) {
@@ -442,8 +439,7 @@ static void clip(float *x, int n, float limit) {
         x[i] = fminf(fmaxf(x[i], -limit), limit);
     }
 }
-/* Prepare queries and keys, apply RoPE to them, and store keys and values in the KV cache: in the page of their
- * position. */
+/* Normalize, scale and rotate queries and keys, and store each row's key and value in the KV cache. */
 static void rope_and_store_kv(void *what, int begin, int end) {
     const LayerContext *s = what;
     const Model *m = s->m;
@@ -514,10 +510,10 @@ static void gate_attention(void *what, int begin, int end) {
 
 /* -- multi-head latent attention ----------------------------------------------------------------------------------- */
 
-/* MLA (DeepSeek-V2, arXiv 2405.04434). The KV cache has one short vector of each token, the latent, and a key with RoPE
- * that all heads share. A head's keys and values are products of the latent with matrices, W_UK and W_UV. They are not
- * computed for every position: the query is multiplied with W_UK instead, and the weighted sum of latents with W_UV.
- * These are the same sums in another order. */
+/* MLA (DeepSeek-V2, arXiv 2405.04434). For each token, the KV cache holds one short vector (the latent) and a RoPE key
+ * that all heads share. A head's key and value are the latent times the matrices W_UK and W_UV. Instead of computing
+ * those for every position, the matrices are absorbed: the query is multiplied by W_UK, and the weighted sum of latents
+ * by W_UV. This gives the same sums in another order. */
 
 static void norm_low_rank(void *what, int begin, int end) {
     const LayerContext *s = what;
@@ -526,7 +522,7 @@ static void norm_low_rank(void *what, int begin, int end) {
         norm(RMS, F32, s->l->q_in_norm, 0, s->m->qk_norm_eps, x, x, s->l->q_in.outputs);
     }
 }
-/* Normalise a row's latent, apply RoPE to the shared key behind it, and store both in the row's page. */
+/* Normalize a row's latent, apply RoPE to the shared key that follows it, and store both in the KV cache. */
 static void rope_and_store_latents(void *what, int begin, int end) {
     const LayerContext *s = what;
     const Layer *l = s->l;
@@ -548,7 +544,7 @@ static void rope_and_store_latents(void *what, int begin, int end) {
         }
     }
 }
-/* Apply RoPE to the part of each query that meets the shared key, and put it behind the part that meets the latent. */
+/* Apply RoPE to the part of each query that matches the shared key, and append it to the projected query. */
 static void rope_latent_queries(void *what, int begin, int end) {
     const LayerContext *s = what;
     const Layer *l = s->l;

@@ -1,17 +1,17 @@
-/* Compressed attention (DeepSeek-V4): a token sees the `window` tokens before it, and of all others one entry for
+/* Compressed attention (DeepSeek-V4): a token attends to the last `window` tokens, and to one compressed entry for
  * every `rate` tokens.
  *
- * An entry is the weighted mean of its tokens' vectors, with softmax weights of its own for each number. Where a
- * token's vector is twice as wide as an entry, its first half belongs to the next entry, so entries overlap. An
- * entry is stored in the page of its last token, behind the vectors of single tokens. An indexer picks entries as in
- * attention/sparse.h, by shorter entries of its own. All that a token sees is copied side by side, and serves as keys and
- * values both.
+ * An entry is a weighted mean of its tokens' vectors, with separate softmax weights for each dimension. If a token's
+ * vector is twice as wide as an entry, its first half belongs to the next entry, so entries overlap. An entry is stored
+ * in the page of its last token, after the per-token vectors. An indexer selects entries as in sparse.h, using shorter
+ * entries of its own. Everything that a token attends to is gathered into a contiguous buffer, where each vector is
+ * both key and value.
  *
- * The next entries need the vectors of the last tokens. The sequence's state has them, in a ring buffer. */
+ * The recent vectors that later entries need are kept in a ring buffer in the sequence's state. */
 #pragma once
 #include "attention/sparse.h"
 
-/* Rows from `row` on; `seen` gets how many vectors each of them sees, and `table` the addresses of their pages. */
+/* Gathers for the rows from `row` on. `seen` receives each row's number of vectors, and `table` the page addresses. */
 typedef struct {
     const LayerContext *of;
     int row;
@@ -21,8 +21,8 @@ typedef struct {
     int32_t *seen;
 } GatherTask;
 
-/* A token contributes four parts to entries: vectors and their weights, for entries and for the indexer's entries.
- * Returns where a part begins. */
+/* Return the offset of one of a token's four parts: its vector and weights for the entries, then for the indexer's
+ * entries. */
 static int64_t raw_at(const Compressed *f, int part) {
     const int64_t own = padded(f->own.kv.outputs);
     const int64_t index = padded(f->index.kv.outputs);
@@ -39,7 +39,7 @@ static float *raw(const LayerContext *s, int part, int row) {
 }
 static int index_dim(const Layer *l) { return l->gate.outputs / l->beta.outputs; }
 
-/* The address of entry e of a sequence, or of the indexer's. */
+/* Return the address of a sequence's entry e, or of the indexer's entry e if `index` is set. */
 static uint8_t *entry_at(const Model *m, const Layer *l, const Row *row, int64_t e, int index) {
     const Compressed *f = l->compressed;
     const int64_t last = e * f->rate + f->rate - 1;
@@ -55,7 +55,7 @@ static void put_numbers(int dtype, uint8_t *to, const float *x, int n) {
     }
 }
 
-/* Normalise queries and keys, apply RoPE to the last numbers of each head, and store each token's vector in its
+/* Normalize queries and keys, apply RoPE to each head's trailing dimensions, and store each token's vector in its
  * page. */
 static void rope_and_store_compressed(void *what, int begin, int end) {
     const LayerContext *s = what;
@@ -144,8 +144,8 @@ static void compress_entries(void *what, int begin, int end) {
         if (c->norm) {
             norm(RMS, F32, c->norm, 0, s->m->norm_eps, y, y, d);
         }
-        /* RoPE takes an entry for its first token. The tables of 256 positions lie together, so that one can be
-         * reached from here. */
+        /* An entry has the RoPE position of its first token. The tables are contiguous for 256 positions, so that
+         * position can be reached from this row's. */
         const int64_t back = (int64_t)(f->rate - 1) * l->rotary_dim;
         apply_rope(y + d - l->rotary_dim, rows[r].rotations[2 * l->rotary] - back,
                    rows[r].rotations[2 * l->rotary + 1] - back, l->rotary_dim);
@@ -161,7 +161,7 @@ static void store_raw(const LayerContext *s) {
         for (next = first + 1; next < s->b->count && rows[next].state == rows[first].state;) {
             next++;
         }
-        for (int r = first; r <= next; r++) { /* the sequence's own comes last, as snapshots begin as its copies */
+        for (int r = first; r <= next; r++) { /* snapshots first, because they start as copies of the old state */
             uint8_t *to = r < next ? rows[r].snapshot : rows[first].state;
             const int till = r < next ? r + 1 : next;
             if (!to) {
@@ -180,7 +180,7 @@ static void store_raw(const LayerContext *s) {
     }
 }
 
-/* Index scores of 32 keys that lie one after the other; `weights` has the weight of each head. */
+/* Compute the index scores of 32 contiguous keys. `weights` has the weight of each head. */
 static void score_gathered_keys(const Model *m, const uint8_t *keys, int d, const float *queries, const float *weights,
                                 int heads, float *index_scores) {
     float scores[TILE_QUERIES][PAGE];
@@ -223,7 +223,7 @@ static void score_entries(void *what, int begin, int end) {
     }
 }
 
-/* Copy side by side what a row sees: the last tokens, then entries. */
+/* Gather what a row attends to: the recent tokens, then the entries. */
 static void gather_entries(void *what, int begin, int end) {
     const GatherTask *g = what;
     const Model *m = g->of->m;
@@ -249,8 +249,7 @@ static void gather_entries(void *what, int begin, int end) {
         g->seen[i] = (int32_t)((to - from) / bytes);
     }
 }
-/* Values are the keys, with RoPE. Undo it by the opposite rotation, and put the two numbers of a pair beside each
- * other again. */
+/* The values are the keys, so they carry RoPE. Undo it with the inverse rotation, and interleave the pairs again. */
 static void unrope_values(void *what, int begin, int end) {
     const LayerContext *s = what;
     const Layer *l = s->l;
@@ -270,7 +269,7 @@ static void unrope_values(void *what, int begin, int end) {
     }
 }
 
-/* Reserve memory for what rows pick and gather; returns whether there was any. */
+/* Allocate the buffers for selecting and gathering entries. Returns 0 if memory runs out. */
 static int reserve_compressed(const Model *m, Workspace *b) {
     const int64_t last = last_position(b);
     int64_t picks = 0;

@@ -1,42 +1,41 @@
 /* Recurrent layers: linear attention (Gated DeltaNet, Kimi Delta Attention), state space models (Mamba 2) and short
  * convolutions.
  *
- * A sequence has one matrix S a head, [head dim][value dim], in the place of keys and values. Each token changes S
- * and reads it:
+ * Instead of a KV cache, a sequence has one matrix S per head, [head dim][value dim]. Each token updates and reads it:
  *
  *     S = decay S,  change = beta (v - S' k),  S = S + k change',  out = S' q
  *
- * This is the gated delta rule (arXiv 2412.06464). Kimi Delta Attention (arXiv 2510.26692) has a decay for each row
- * of S. Mamba 2 (arXiv 2405.21060) lacks the term S' k; its B, C, x and dt are k, q, v and beta here. Before that q,
- * k and v go through a causal convolution over the last few tokens. Tokens are computed one after the other, so
- * their bits do not depend on how a prompt was cut.
+ * This is the gated delta rule (arXiv 2412.06464). Kimi Delta Attention (arXiv 2510.26692) has a separate decay for
+ * each row of S. Mamba 2 (arXiv 2405.21060) lacks the term S' k; its B, C, x and dt are k, q, v and beta here. First,
+ * q, k and v go through a causal convolution over the last few tokens. Tokens are processed sequentially, so results do
+ * not depend on how the prompt was chunked.
  *
- * A short convolution alone (LFM2) has no S and a head dim of 0: the convolution reads q v, and its outputs are
+ * A pure short convolution (LFM2) has no S, and a head dim of 0. Its input is the product q v, and its output is
  * multiplied by k.
  *
- * Speculative decoding needs steps that can be undone. After a step of up to TAKEN_BACK rows of a sequence, the
- * state has S from before the step and the change of each row; the next step applies the changes of those rows that
- * were accepted. */
+ * Speculative decoding must be able to roll a step back. After a step with at most TAKEN_BACK rows of a sequence, the
+ * state holds S from before the step, plus each row's change. The next step applies the changes of the accepted
+ * rows. */
 #pragma once
 #include "attention/context.h"
 
-enum { TAKEN_BACK = 17 }; /* rows of a sequence in a step, at most, that can be undone: a token and 16 drafts */
+enum { TAKEN_BACK = 17 }; /* the longest step that can be rolled back: one token and 16 draft tokens */
 enum { TAPS_MAX = 8, KEYS_MAX = 256, CHANNELS = 64 };
-enum { STATE_PANELS = LANES == 16 ? 4 : 2 }; /* panels of S that have room in registers */
+enum { STATE_PANELS = LANES == 16 ? 4 : 2 }; /* panels of S that fit in registers */
 
 /* The state of one sequence for one layer. */
 typedef struct {
     int64_t *from; /* number of tokens that S contains */
     float *inputs; /* [taps - 1 + TAKEN_BACK][channels]: inputs of the convolution, from token `from` - (taps - 1) on */
     float *s;      /* [heads][value dim / 16][head dim][16] */
-    /* of the rows that can be undone, from token `from` on: [TAKEN_BACK][...] */
+    /* for the rows that can be rolled back, from token `from` on: [TAKEN_BACK][...] */
     float *decays;
     float *keys;
     float *changes;
     int64_t bytes;
 } State;
 
-/* Channels of the convolution: those of q, k and v, one after the other. */
+/* Return the number of convolution channels: those of q, k and v, concatenated. */
 static int channels_of(const Layer *l) { return 2 * l->kv_heads * l->head_dim + l->heads * l->value_dim; }
 static State state_of(const Layer *l, uint8_t *sequence) {
     State s;
@@ -53,20 +52,19 @@ static State state_of(const Layer *l, uint8_t *sequence) {
 
 /* -- the convolution ----------------------------------------------------------------------------------------------- */
 
-/* Some channels of all rows that a sequence has in a batch. */
+/* A range of channels, for all of one sequence's rows in a batch. */
 typedef struct {
     const Layer *l;
     const Row *rows;
-    int count;      /* rows */
-    int channel;    /* the first one, counted through q, k and v */
-    int n;          /* channels */
-    int64_t stride; /* numbers from row to row */
-    float *x;       /* inputs, which the outputs replace */
-    float past[TAPS_MAX]
-              [CHANNELS]; /* inputs of the taps - 1 tokens before the first row; 0 before the sequence begins */
+    int count;                      /* rows */
+    int channel;                    /* the first one, counted through q, k and v */
+    int n;                          /* channels */
+    int64_t stride;                 /* floats between rows */
+    float *x;                       /* inputs, which the outputs replace */
+    float past[TAPS_MAX][CHANNELS]; /* inputs of the previous taps - 1 tokens; 0 before the sequence starts */
 } ConvSlice;
 
-/* The input of a row, counted from the slice's first; negative ones are past. */
+/* Return the input of a row, counted from the slice's first. Negative rows come from `past`. */
 static const float *conv_input(const ConvSlice *c, int row) {
     return row < 0 ? c->past[row + c->l->tap_count - 1] : c->x + row * c->stride;
 }
@@ -81,7 +79,7 @@ static void load_past(ConvSlice *c) {
         }
     }
 }
-/* Store the inputs that the next step needs in a state, from row `begin` - (taps - 1) to before row `end`. */
+/* Save the inputs of rows [begin - (taps - 1), end) in a state, for the next step. */
 static void store_inputs(const ConvSlice *c, uint8_t *sequence, int begin, int end) {
     const int before = c->l->tap_count - 1;
     float *to = state_of(c->l, sequence).inputs + c->channel;
@@ -89,8 +87,8 @@ static void store_inputs(const ConvSlice *c, uint8_t *sequence, int begin, int e
         memcpy(to, conv_input(c, r), 4 * (size_t)c->n);
     }
 }
-/* out = SiLU(bias + sum over taps: weight x), the newest input last. The last row comes first, as outputs replace
- * inputs. Of a short convolution alone the sum is multiplied by `factor` instead. */
+/* out = SiLU(bias + sum over taps of weight x), with the newest input last. Rows run in reverse, because outputs
+ * overwrite inputs. A pure short convolution multiplies the sum by `factor` instead of applying SiLU. */
 static void convolve(const ConvSlice *c, const float *factor) {
     const int n = c->n;
     const int taps = c->l->tap_count;
@@ -156,9 +154,8 @@ static void causal_conv1d(void *what, int begin, int end) {
 
 /* -- the state ----------------------------------------------------------------------------------------------------- */
 
-/* Compute each row's decay and beta from the projections, as transformers' Qwen3NextGatedDeltaNet and Mamba2Mixer
- * do. For the delta rule queries and keys are normalised to a length of 1, and queries divided by the root of the
- * head dim. */
+/* Compute each row's decay and beta from the projections, as in transformers' Qwen3NextGatedDeltaNet and Mamba2Mixer.
+ * The delta rule also L2-normalizes queries and keys, and divides queries by the square root of the head dim. */
 static void compute_decays(void *what, int begin, int end) {
     const LayerContext *s = what;
     const Layer *l = s->l;
@@ -192,7 +189,7 @@ static void compute_decays(void *what, int begin, int end) {
     }
 }
 
-/* A row's inputs of one head, and where the head's change of S and its outputs go. */
+/* One row's inputs for one head, and the destinations of its change to S and of its output. */
 typedef struct {
     const float *decay;
     const float *k;
@@ -203,8 +200,8 @@ typedef struct {
     float *out;
 } Token;
 
-/* S = decay S + k change', for T panels of S: apply the stored change of an accepted row. `per_row` is 1 where each
- * row of S has a decay of its own, else 0. */
+/* Apply the stored change of an accepted row to T panels of S: S = decay S + k change'. `per_row` is 1 if each row of S
+ * has its own decay, and 0 otherwise. */
 INLINE_FN void apply_change(const int T, float *s, int d, const float *decay, const int per_row, const float *k,
                             const float *change) {
     Floats v[ACROSS];
@@ -220,7 +217,7 @@ INLINE_FN void apply_change(const int T, float *s, int d, const float *decay, co
         }
     }
 }
-/* Compute one token: its change of S, the new S, which goes from `s` to `to`, and what the token reads from it. */
+/* Process one token: compute its change, write the updated S from `s` to `to`, and compute the output. */
 INLINE_FN void update_state(const int T, const float *s, float *to, int d, const int per_row, int corrects, Token of) {
     Floats sum[ACROSS];
     Floats change[ACROSS];
@@ -267,7 +264,7 @@ INLINE_FN void scan_head(const int T, const LayerContext *s, SequenceRows run, i
     const int v_size = l->heads * l->value_dim;
     const int decays = l->decay.outputs;
     const int per_row = decays > l->heads;
-    /* where the head begins in a row's keys, values and decays, and in S */
+    /* the head's offsets in a row's k, v and decay, and in S */
     const int k_at = head / (l->heads / l->kv_heads) * d;
     const int v_at = head * l->value_dim + panel * PANEL;
     const int decay_at = per_row ? head * d : head;
@@ -276,7 +273,7 @@ INLINE_FN void scan_head(const int T, const LayerContext *s, SequenceRows run, i
     const int undoable = run.rows <= TAKEN_BACK;
     float scratch[STATE_PANELS * KEYS_MAX * PANEL];
     float *from = state.s + s_at;
-    float *to = undoable ? scratch : from; /* S itself stays as it was before rows that can be undone */
+    float *to = undoable ? scratch : from; /* if the step can be rolled back, the stored S stays unchanged */
     float change[STATE_PANELS * PANEL];
     if (!rows->position) {
         memset(from, 0, (size_t)bytes);
@@ -331,7 +328,7 @@ static void multiply_by_silu(float *x, const float *z, int n) {
         x[i] *= z[i] * sigmoid_of(z[i]);
     }
 }
-/* Normalise outputs in groups of `norm_group`, and multiply them by the gate z: transformers' ...RMSNormGated. */
+/* Normalize outputs in groups of `norm_group`, and multiply them by the gate z: transformers' ...RMSNormGated. */
 static void norm_and_gate(void *what, int begin, int end) {
     const LayerContext *s = what;
     const Layer *l = s->l;
@@ -354,7 +351,7 @@ static void norm_and_gate(void *what, int begin, int end) {
     }
 }
 
-/* Note how many tokens S contains now, and what applying the changes of this step will need. */
+/* Record how many tokens S now covers, and save the decays and keys needed to apply this step's changes later. */
 static void store_run(const LayerContext *s, SequenceRows run) {
     const Layer *l = s->l;
     const Row *rows = s->b->rows + run.row;
@@ -375,7 +372,7 @@ static void store_run(const LayerContext *s, SequenceRows run) {
     }
 }
 
-/* Which rows of a batch are of one sequence; returns how many sequences there are. */
+/* Split a batch's rows by sequence, and return the number of sequences. */
 static int find_sequences(const Workspace *b, SequenceRows *runs) {
     int count = 0;
     for (int row = 0; row < b->count; row += runs[count++].rows) {
@@ -386,7 +383,7 @@ static int find_sequences(const Workspace *b, SequenceRows *runs) {
     }
     return count;
 }
-/* Project q, k, v, beta, the gate and the decay; the last two perhaps through a matrix of low rank. */
+/* Project q, k, v, beta, the gate and the decay. The last two may go through a low-rank matrix. */
 static void project_recurrent_inputs(const LayerContext *s) {
     const Layer *l = s->l;
     Workspace *b = s->b;

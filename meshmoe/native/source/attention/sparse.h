@@ -1,26 +1,25 @@
-/* DeepSeek Sparse Attention (DeepSeek-V3.2, arXiv 2512.02556): latent attention to the top-k tokens alone.
+/* DeepSeek Sparse Attention (DeepSeek-V3.2, arXiv 2512.02556): latent attention over only the top-k tokens.
  *
- * An indexer picks them. The KV cache has a short key k of each token for it, behind the latents of a page, and each
- * row has a few queries q. The index score of token s for token t is
+ * An indexer selects them. The KV cache holds a short index key k for each token, after the latents of a page, and each
+ * row has a few index queries q. The index score of token s for token t is
  *
  *     sum over heads h:  mix[t][h] max(0, q[t][h] k[s])
  *
- * Of equal scores the earlier token is taken. A layer without an indexer takes the tokens that the layer before it
- * took. The latents that were picked are copied side by side, as pages of their own, which attend_tile() reads like
- * any others.
+ * Ties go to the earlier token. A layer without an indexer reuses the previous layer's selection. The selected latents
+ * are gathered into temporary pages, which attend_tile() reads like any others.
  *
- * GLM-5.3-Flash picks groups of tokens, by entries that attention/compressed.h makes of their keys. Tokens behind the last
- * whole group are always seen.
+ * GLM-5.3-Flash selects groups of tokens, using entries that compressed.h builds from their keys. Tokens after the last
+ * full group are always included.
  *
- * Of a latent layer `window` is the number of tokens that are picked. `gate`, `decay` and `beta` project the
- * indexer's queries, its key and `mix`; `mixed_norm` has weights and biases of the key's LayerNorm. */
+ * In these layers, `window` is the number of selected tokens. `gate`, `decay` and `beta` project the indexer's queries,
+ * its key and `mix`, and `mixed_norm` holds the weights and biases of the key's LayerNorm. */
 #pragma once
 #include "attention/mixers.h"
 
-enum { GATHER_ROWS = 16 }; /* rows whose index scores and gathered latents have room at the same time */
+enum { GATHER_ROWS = 16 }; /* rows that the buffers for index scores and gathered latents hold at once */
 
-/* Rows from `row` on that pick. `pages` counts the chunks or pages that each row has to go through, `table` gets the
- * addresses of gathered pages, and `rate` is the number of tokens that are picked together. */
+/* Top-k selection for the rows from `row` on. `pages` is the number of chunks or pages per row, `table` receives the
+ * addresses of the gathered pages, and `rate` is the number of tokens that are selected together. */
 typedef struct {
     const LayerContext *of;
     int row;
@@ -31,7 +30,7 @@ typedef struct {
 } TopkTask;
 
 static int tokens_per_pick(const Layer *l) { return l->compressed ? l->compressed->rate : 1; }
-/* Tokens that a row sees at most, where it picks. */
+/* Return the most tokens that a sparse row attends to. */
 static int keys_max(const Layer *l) { return l->window + tokens_per_pick(l) - 1; }
 static int is_sparse(const Layer *l, const Workspace *b, int row) {
     return b->picks_known && (b->rows[row].position + 1) / tokens_per_pick(l) > l->window / tokens_per_pick(l);
@@ -46,8 +45,7 @@ static int64_t last_position(const Workspace *b) {
     }
     return last;
 }
-/* Reserve memory for picks of so many, index scores of so many positions, and so many bytes gathered for each row;
- * returns whether there was any. */
+/* Allocate the buffers for sparse attention. Each size is per row. Returns 0 if memory runs out. */
 static int reserve_sparse(Workspace *b, int64_t picks, int64_t index_scores, int64_t gathered_bytes) {
     return RESERVE(b, topk_indices, 4 * b->count * picks) && RESERVE(b, index_scores, 4 * GATHER_ROWS * index_scores) &&
            RESERVE(b, gathered_kv, GATHER_ROWS * gathered_bytes);
@@ -136,8 +134,8 @@ static void score_index_keys(void *what, int begin, int end) {
     }
 }
 
-/* The indices of the highest of n scores, ascending. The lowest score that is picked is found bit by bit, among
- * integers that have the floats' order. The scores are overwritten. */
+/* Find the indices of the highest `picks` of n scores, in ascending order. The threshold is found bit by bit, on
+ * integers with the same ordering as the floats. This overwrites the scores. */
 static void topk_ascending(uint32_t *scores, int n, int picks, int32_t *to) {
     uint32_t lowest = 0;
     for (int i = 0; i < n; i++) {
@@ -152,7 +150,7 @@ static void topk_ascending(uint32_t *scores, int n, int picks, int32_t *to) {
             lowest |= bit;
         }
     }
-    int equal = picks; /* how many of those with the lowest score are picked */
+    int equal = picks; /* how many scores equal to the threshold are selected */
     for (int i = 0; i < n; i++) {
         equal -= scores[i] > lowest;
     }
@@ -172,7 +170,7 @@ static void select_topk(void *what, int begin, int end) {
     }
 }
 
-/* Copy the picked latents side by side, a page at a time. In Q8_0 a page has its scales behind all numbers. */
+/* Gather the selected latents, one page at a time. In Q8_0, a page's scales follow its data. */
 static void gather_latents(void *what, int begin, int end) {
     const TopkTask *p = what;
     const Layer *l = p->of->l;

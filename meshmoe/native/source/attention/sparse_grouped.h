@@ -1,9 +1,9 @@
-/* Block-sparse attention where each group of heads picks for itself (MiniMax-M3): a token sees the top `picks` of
- * the blocks of `rate` tokens. The last `near` of them, its own included, are always picked.
+/* Block-sparse attention in which each group of heads selects its own blocks (MiniMax-M3). A token attends to the top
+ * `picks` blocks of `rate` tokens. The last `near` blocks, including its own, are always selected.
  *
- * An indexer has a query for each group, and one key of each token, behind the keys and values of a page. The index
- * score of a block is the highest of its tokens. Blocks are whole pages, so nothing is copied: attention gets a
- * table of the pages that were picked. */
+ * The indexer has one query per group, and one key per token, which is stored after a page's KV data. A block's index
+ * score is the maximum over its tokens. Blocks are whole pages, so nothing is copied: attention gets a table of the
+ * selected pages. */
 #pragma once
 #include "attention/sparse_qsa.h"
 
@@ -76,7 +76,7 @@ static void score_blocks_for_groups(void *what, int begin, int end) {
     }
 }
 
-/* Pick blocks for one group of a row after the other, and compute its attention to them. */
+/* For each (row, group), select its blocks and attend to them. */
 static void attend_for_groups(void *what, int begin, int end) {
     const TopkTask *p = what;
     const Layer *l = p->of->l;
@@ -111,7 +111,7 @@ static void attend_for_groups(void *what, int begin, int end) {
     }
 }
 
-/* Reserve memory for what rows pick; returns whether there was any. */
+/* Allocate the buffers for selecting blocks. Returns 0 if memory runs out. */
 static int reserve_groups(const Model *m, Workspace *b) {
     const int64_t last = last_position(b);
     int64_t picks = 0;

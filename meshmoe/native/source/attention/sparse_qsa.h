@@ -1,10 +1,9 @@
-/* Block-sparse attention (Qwen4's QSA): a token sees the top `picks` of the blocks of `rate` tokens before it, and
- * the tokens behind the last whole block.
+/* Block-sparse attention (Qwen4's QSA). A token attends to the top `picks` of the earlier blocks of `rate` tokens, and
+ * to the tokens after the last full block.
  *
- * An indexer picks them as in attention/sparse.h, with equal weights for its heads. Its key of a block is the mean of its keys
- * of the tokens, normalised, with RoPE for the block's first token. Pages have the keys of tokens and of blocks
- * behind keys and values. The picked blocks are copied side by side, as pages of their own, which attend_tile()
- * reads like any others. */
+ * An indexer selects the blocks as in sparse.h, with equal weights for its heads. A block's index key is the normalized
+ * mean of its tokens' index keys, with RoPE at the block's first token. A page stores both kinds of index keys after
+ * its KV data. The selected blocks are gathered into temporary pages, which attend_tile() reads like any others. */
 #pragma once
 #include "attention/compressed.h"
 #include "quant/pack.h"
@@ -18,8 +17,8 @@ static int64_t gathered_pages(const Layer *l) {
 static int64_t page_bytes(const Model *m, const Layer *l) { return page_offset(m, l, 1, l->kv_heads) - l->cache_at; }
 static int block_key_dim(const Layer *l) { return l->blocks->k.outputs; }
 
-/* The address of one of the indexer's keys in the page of a position. A page has those of its tokens, then those of
- * its blocks. */
+/* Return the address of an index key in the page of a position. A page holds its tokens' keys, then its blocks'
+ * keys. */
 static uint8_t *index_at(const Model *m, const Layer *l, const Row *row, int position, int key) {
     return (uint8_t *)row->pages[position / PAGE] + l->cache_at + page_bytes(m, l) +
            (int64_t)key * block_key_dim(l) * float_bytes(m->dtype);
@@ -58,7 +57,7 @@ static void pool_block_keys(void *what, int begin, int end) {
     const int dtype = s->m->dtype;
     for (int r = begin; r < end; r++) {
         const Row *row = s->b->rows + r;
-        const int64_t back = (int64_t)(rate - 1) * l->rotary_dim; /* tables of 256 positions lie together */
+        const int64_t back = (int64_t)(rate - 1) * l->rotary_dim; /* the tables are contiguous for 256 positions */
         float key[HEAD_MAX] = {0};
         if ((row->position + 1) % rate) {
             continue;
@@ -105,7 +104,7 @@ static void score_blocks(void *what, int begin, int end) {
     }
 }
 
-/* Copy the picked keys and values side by side, a page at a time. */
+/* Gather the selected blocks of the KV cache, one page at a time. */
 static void gather_blocks(void *what, int begin, int end) {
     const TopkTask *p = what;
     const Model *m = p->of->m;
@@ -149,7 +148,7 @@ static void gather_blocks(void *what, int begin, int end) {
     }
 }
 
-/* Reserve memory for what rows pick and gather; returns whether there was any. */
+/* Allocate the buffers for selecting and gathering blocks. Returns 0 if memory runs out. */
 static int reserve_blocks(const Model *m, Workspace *b) {
     const int64_t last = last_position(b);
     int64_t picks = 0;
@@ -174,7 +173,7 @@ static void block_sparse_attention(const LayerContext *s, QueryTile *queries) {
     const int rate = l->blocks->rate;
     const int picks = l->blocks->picks;
     int64_t *table =
-        (int64_t *)(void *)(b->gathered_kv + GATHER_ROWS * pages * page_bytes(s->m, l)); /* behind keys and values */
+        (int64_t *)(void *)(b->gathered_kv + GATHER_ROWS * pages * page_bytes(s->m, l)); /* after the gathered pages */
     Row rows[GATHER_ROWS];
     parallel_for(b->threads, store_block_keys, (void *)s, b->count);
     parallel_for(b->threads, pool_block_keys, (void *)s, b->count);

@@ -1,12 +1,12 @@
-/* The feed-forward part of a layer: norms, the router's choice, the chosen experts, a dense network beside them, and
- * their sum. */
+/* The feed-forward half of a layer: norms, routing, the selected experts, the dense MLP or shared expert, and the sum
+ * of their outputs. */
 #pragma once
 #include "attention/context.h"
 #include "blocks/embeddings.h"
 #include "blocks/router.h"
 #include "blocks/hyper_connections.h"
 
-/* -- norms before and behind --------------------------------------------------------------------------------------- */
+/* -- input and output norms ---------------------------------------------------------------------------------------- */
 
 typedef struct {
     const Model *m;
@@ -24,11 +24,11 @@ static void norm_and_quantize(void *what, int begin, int end) {
         quantize_row(y, n->m->hidden, 0, n->b->q8 + r * blocks_of(n->m->hidden));
     }
 }
-/* normed = norm(x), rounded to a dtype, and q8 the same in 8 bits. */
+/* normed = norm(x), rounded to a dtype. `q8` receives the same rows in 8 bits. */
 static void norm_rows(const Model *m, Workspace *b, const float *weight, const float *bias, int dtype) {
     parallel_for(b->threads, norm_and_quantize, &(NormTask){m, b, weight, bias, dtype}, b->count);
 }
-/* Normalise what a layer adds to a row, in families that do so. */
+/* Normalize a sublayer's output, in the models that have such a norm. */
 static void norm_output(const Model *m, const float *weight, float *x) {
     if (weight) {
         norm(m->norm_kind, F32, weight, 0, m->out_norm_eps, x, x, m->hidden);
@@ -58,8 +58,8 @@ static void route_rows(void *what, int begin, int end) {
     }
 }
 
-/* Whether experts read something else than the dense network beside them: a projection of the hidden state to fewer
- * numbers (Nemotron 3), or the hidden state times the router's weight (Llama 4). */
+/* Whether the experts have a different input than the dense MLP: a narrower projection of the hidden state (Nemotron
+ * 3), or the hidden state times the routing weight (Llama 4). */
 static int reads_own(const Model *m, const Layer *l) {
     return l->moe >= 0 && (m->router == SIGMOID_OF_INPUT || l->experts_in.outputs);
 }
@@ -82,7 +82,7 @@ static void prepare_expert_input(void *what, int begin, int end) {
         }
     }
 }
-/* Swap `normed` and `spare`. The new `normed` has rows of n numbers, and is quantised again. */
+/* Swap `normed` and `spare`, and quantize the new `normed`, whose rows have n elements. */
 static void swap_normed(Workspace *b, int n) {
     float *now = b->spare;
     b->spare = b->normed;
@@ -90,7 +90,7 @@ static void swap_normed(Workspace *b, int n) {
     parallel_for(b->threads, round_some, &(Rounding){now, padded(n), n, 0, b->q8}, b->count);
 }
 
-/* Normalise the hidden states for the experts, and choose experts for each row. */
+/* Normalize the hidden states for the experts, and route each row. */
 static void route(LayerContext *s) {
     const Model *m = s->m;
     const Layer *l = s->l;
@@ -119,7 +119,7 @@ static void route(LayerContext *s) {
         swap_normed(b, expert_hidden(m, l));
     }
 }
-/* Whether a row has chosen an expert that is not on this node. */
+/* Whether any row was routed to an expert that is not resident. */
 static int lacks_experts(const LayerContext *s) {
     const int64_t pairs = (int64_t)s->b->count * s->m->top_k;
     const int32_t *chosen = s->b->chosen + s->l->moe * pairs;
@@ -142,7 +142,7 @@ typedef struct {
     int64_t stride;
     int width;
 } ActivationTask;
-/* up = activation(gate, up), and the same in 8 bits, for the projection down. */
+/* up = activation(gate, up), also quantized to 8 bits for the down projection. */
 static void activate_rows(void *what, int begin, int end) {
     const ActivationTask *g = what;
     for (int r = begin; r < end; r++) {
@@ -160,17 +160,17 @@ static void activate_rows(void *what, int begin, int end) {
     }
 }
 
-/* Pairs of a row and an expert, sorted by expert: expert e has those from starts[e] to before starts[e + 1]. */
+/* (row, expert) pairs, sorted by expert. Expert e has the pairs in [starts[e], starts[e + 1]). */
 typedef struct {
     const Expert *const *experts;
     const int32_t *starts;
     int count;
-    /* Which row of the inputs a pair reads, and which row of the outputs it writes; 0: the row with its own number. */
+    /* Each pair's input row and output row. Null means that pair i uses row i. */
     const int32_t *from;
     const int32_t *to;
 } Pairs;
 
-/* y[to[i]] = expert(x[from[i]]) for all pairs. Returns whether there was memory. */
+/* y[to[i]] = expert(x[from[i]]) for all pairs. Returns 0 if memory runs out. */
 static int feed_forward(Workspace *b, const Model *m, Pairs of, const float *x, const Q8Block *q8, float *y) {
     const Expert *const *experts = of.experts;
     const int32_t *starts = of.starts;
@@ -215,8 +215,8 @@ static int feed_forward(Workspace *b, const Model *m, Pairs of, const float *x, 
     return 1;
 }
 
-/* Compute the chosen experts of a layer that are on this node: outputs[row][place] = expert(normed[row]). Returns
- * how many pairs of a row and an expert are left to other nodes; -1 if there is no memory. */
+/* Compute a layer's selected experts that are resident: outputs[row][slot] = expert(normed[row]). Returns the number of
+ * (row, expert) pairs left for other nodes, or -1 if memory runs out. */
 int meshmoe_experts(const Model *m, Workspace *b, int at) {
     const Layer *l = m->layers + at;
     const int k = m->top_k;
@@ -226,7 +226,7 @@ int meshmoe_experts(const Model *m, Workspace *b, int at) {
     if (!RESERVE(b, expert_rows, 4 * (2 * (int64_t)pairs + 3 * experts + 4) + 8 * (int64_t)experts)) {
         return -1;
     }
-    /* Sort the pairs by expert, by counting: `next` has the rows of each expert, then the place of its next pair. */
+    /* Counting sort by expert. `next` first holds each expert's row count, then the index of its next pair. */
     const Expert **called = (const Expert **)(void *)b->expert_rows;
     int32_t *starts = b->expert_rows + 2 * experts;
     int32_t *next = starts + experts + 1;
@@ -263,8 +263,8 @@ int meshmoe_experts(const Model *m, Workspace *b, int at) {
     return away;
 }
 
-/* Compute experts of this node for other nodes' rows, of which there are `b->count`: y[i] = expert(x[from[i]]), in
- * the order of the pairs. Returns whether there was memory. */
+/* Compute resident experts for `b->count` rows from another node: y[i] = expert(x[from[i]]), in the order of the pairs.
+ * Returns 0 if memory runs out. */
 int meshmoe_serve(const Model *m, Workspace *b, const Expert *const *experts, const int32_t *starts, int count,
                   const int32_t *from, const float *x, float *y) {
     const int n = experts[0]->up.inputs;
@@ -275,9 +275,9 @@ int meshmoe_serve(const Model *m, Workspace *b, const Expert *const *experts, co
     return feed_forward(b, m, (Pairs){experts, starts, count, from, 0}, x, b->q8, y);
 }
 
-/* -- the sum ------------------------------------------------------------------------------------------------------- */
+/* -- combining the outputs ----------------------------------------------------------------------------------------- */
 
-/* to += weight * output for the chosen experts of a row, in ascending order, n numbers of each. */
+/* to += weight * output for a row's selected experts, in ascending order. Each output has n elements. */
 static void add_experts(const LayerContext *s, int row, int n, float *to) {
     const int k = s->m->top_k;
     const int32_t *chosen = s->b->chosen + (int64_t)s->l->moe * s->b->count * k;
@@ -292,7 +292,7 @@ static void add_experts(const LayerContext *s, int row, int n, float *to) {
         }
     }
 }
-/* The same into `spare`, where experts are narrower than the model. */
+/* Sum the experts' outputs into `spare`, for experts that are narrower than the model. */
 static void sum_narrow_experts(void *what, int begin, int end) {
     const LayerContext *s = what;
     const int n = s->l->experts_in.outputs;
@@ -318,7 +318,7 @@ static void join_rows(void *what, int begin, int end) {
             sum[i] = s->l->dense.up.outputs ? sum[i] * share : 0.f;
         }
         float *experts = sum;
-        if (s->l->experts_out_norm) { /* summed apart, in `normed`, which nobody reads any more */
+        if (s->l->experts_out_norm) { /* summed separately in `normed`, which is no longer needed */
             norm_output(m, s->l->dense_out_norm, sum);
             experts = s->b->normed + r * stride;
             memset(experts, 0, 4 * (size_t)m->hidden);
@@ -347,8 +347,8 @@ static void join_rows(void *what, int begin, int end) {
     }
 }
 
-/* End a layer whose experts' outputs are all there: compute the dense network, and add everything to the hidden
- * states. Returns whether there was memory. */
+/* Finish a layer once all expert outputs are in place: run the dense MLP, and add everything to the hidden states.
+ * Returns 0 if memory runs out. */
 int meshmoe_join(const Model *m, Workspace *b, int at) {
     const Layer *l = m->layers + at;
     LayerContext s = {m, l, b, 0, 0};

@@ -1,8 +1,8 @@
-/* Hyper-connections (arXiv 2409.19606, 2512.24880): between layers a token has several hidden states, its streams.
+/* Hyper-connections (arXiv 2409.19606, 2512.24880), which give each token several residual streams.
  *
- * A mixer, and the experts, read a weighted sum of the streams. Afterwards each stream becomes a mixture of all
- * streams, plus a share of what was computed. A small matrix computes all of these weights from the streams.
- * Sinkhorn's normalisation makes the rows and columns of the mixing matrix add up to 1. */
+ * Each sublayer (the mixer, or the experts) reads a weighted sum of the streams. Afterwards each stream becomes a mix
+ * of all streams, plus a share of the sublayer's output. A small matrix computes all of these weights from the streams.
+ * Sinkhorn normalization makes the rows and columns of the mixing matrix sum to 1. */
 #pragma once
 #include "math/products.h"
 
@@ -14,7 +14,8 @@ typedef struct {
 } StreamsTask;
 
 static int64_t connection_size(const Streams *f) { return padded(f->count * (f->count + 2)); }
-/* A row's weights, which lie behind all streams: [streams] to read, [streams] to write, [streams][streams] to mix. */
+/* Return a row's weights, which are stored after all streams: [streams] to read, [streams] to write, and
+ * [streams][streams] to mix. */
 static float *connection_weights(const Model *m, const Streams *f, const Workspace *b, int64_t row) {
     return b->streams + padded((int64_t)b->count * f->count * m->hidden) + row * connection_size(f);
 }
@@ -80,9 +81,9 @@ static void read_streams_of_rows(void *what, int begin, int end) {
     }
 }
 
-/* Gated hyper-connections (Qwen4): a layer reads the mean of the normalised streams, where each number has a gate of
- * its own. A stream takes in a share of what was computed, and stays as it is otherwise. */
-enum { GATED_AT_ONCE = 256 }; /* numbers of x that a thread computes at once */
+/* Gated hyper-connections (Qwen4): a sublayer reads the mean of the normalized streams, with an elementwise gate. Each
+ * stream then adds a share of the output, and the streams are not mixed. */
+enum { GATED_AT_ONCE = 256 }; /* elements of x per work item */
 static void norm_streams(void *what, int begin, int end) {
     const StreamsTask *c = what;
     const int wide = c->m->hidden;
@@ -135,7 +136,7 @@ static void read_gated_streams(const Model *m, const Layer *l, Workspace *b, con
     parallel_for(b->threads, gate_streams, (void *)&c, b->count * ((m->hidden + GATED_AT_ONCE - 1) / GATED_AT_ONCE));
 }
 
-/* Compute x, the weighted sum of the streams, and keep the weights for write_streams(). Without a matrix x is the
+/* Compute x, the weighted sum of the streams, and keep the weights for write_streams(). Without a matrix, x is the
  * mean. */
 static void read_streams(const Model *m, const Layer *l, Workspace *b, const HyperConnection *of) {
     const int64_t wide = (int64_t)l->streams->count * m->hidden;
@@ -147,7 +148,7 @@ static void read_streams(const Model *m, const Layer *l, Workspace *b, const Hyp
            connection_size(l->streams));
     parallel_for(b->threads, read_streams_of_rows, &(StreamsTask){m, l, b, of}, b->count);
 }
-/* Mix the streams of a row, add to each its share of what was computed, and round them to a dtype. */
+/* Mix a row's streams, add each one's share of the sublayer's output, and round them to a dtype. */
 static void write_streams(const Model *m, const Layer *l, const Workspace *b, int r, const float *computed, int dtype) {
     enum { SOME = 64 };
     const int n = l->streams->count;
@@ -181,7 +182,7 @@ static void write_streams(const Model *m, const Layer *l, const Workspace *b, in
         to[i] = rounded(dtype, to[i]);
     }
 }
-/* All streams begin as the embedding, and end as one hidden state for the head. */
+/* All streams start as the embedding. After the last layer, they are merged into one hidden state for the head. */
 static void begin_streams(const Model *m, Workspace *b) {
     const Streams *f = m->layer_count ? m->layers->streams : 0;
     for (int r = 0; f && r < b->count; r++) {

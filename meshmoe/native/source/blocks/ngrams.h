@@ -1,12 +1,12 @@
-/* N-gram embeddings (Qwen4): the last tokens name rows of a large table, and these are added to a token's streams.
+/* N-gram embeddings (Qwen4): the last tokens select rows of a large table, which are added to a token's streams.
  *
- * The last two tokens, the last three and so on are hashed, several times each, and every hash names a row. These
- * rows, side by side, are the token's embedding. Matrices compute a key for each stream and one value from it. The
- * product of a stream and its key is the gate of the value, and a short convolution adds what the tokens before
- * took. Tokens before the end of a text are not seen.
+ * The last two tokens, the last three and so on are each hashed several times, and every hash selects a row. The
+ * concatenated rows are the token's embedding, from which matrices compute one key per stream and one value. The dot
+ * product of a stream and its key gates the value, and a short convolution adds the gated values of earlier tokens.
+ * N-grams do not reach across an end-of-text token.
  *
- * The table stays as it was published, because a token reads only a few kilobytes of it. The next tokens need inputs
- * of the last ones. The sequence's state has them, in a ring buffer behind the state of the layer's mixer. */
+ * The table stays in its checkpoint format, because a token reads only a few kilobytes of it. The recent inputs that
+ * later tokens need are kept in a ring buffer, which follows the mixer's state in the sequence's state. */
 #pragma once
 #include "blocks/hyper_connections.h"
 #include "attention/mixers.h"
@@ -15,12 +15,12 @@
 typedef struct {
     Matrix as;
     Published from;
-} NgramRows; /* some rows of the table as published, and as unpack_row() reads them */
+} NgramRows; /* a part of the table: its packed description for unpack_row(), and its stored data */
 
-enum { LOOKED_UP_MAX = 512 }; /* numbers of a row of the table */
+enum { LOOKED_UP_MAX = 512 }; /* the maximum width of the table */
 
 static const Ngrams *ngrams_of(const Layer *l) { return l->streams ? l->streams->ngrams : 0; }
-/* Numbers of a token in the ring buffer: inputs of the convolution, and the token itself. */
+/* Floats per token in the ring buffer: the convolution's inputs, and the token id. */
 static int64_t past_numbers(const Ngrams *g) { return padded(g->key.outputs + 1); }
 static int past_tokens(const Ngrams *g) { return (g->tap_count - 1) * g->size + TAKEN_BACK; }
 static int64_t past_bytes(const Layer *l) {
@@ -80,7 +80,7 @@ static void look_up_some(void *what, int begin, int end) {
     }
 }
 
-/* The dot product of two rows, summed in 16 lanes side by side. */
+/* The dot product of two rows, accumulated in 16 lanes. */
 static float product_of_rows(const float *x, const float *y, int n) {
     float lanes[PANEL] = {0};
     for (int i = 0; i < n; i++) {
@@ -88,8 +88,8 @@ static float product_of_rows(const float *x, const float *y, int n) {
     }
     return sum_of(lanes);
 }
-/* Compute each stream's gate of the value, which is kept where the weights of hyper-connections are, and the inputs
- * of the convolution, which replace the keys. */
+/* Compute each stream's gate for the value, and the convolution's inputs. The gates reuse the space of the
+ * hyper-connection weights, and the inputs overwrite the keys. */
 static void gate_value(void *what, int begin, int end) {
     const LayerContext *s = what;
     const Ngrams *g = ngrams_of(s->l);
@@ -154,7 +154,7 @@ static void store_past(const LayerContext *s) {
         for (next = first + 1; next < s->b->count && rows[next].state == rows[first].state;) {
             next++;
         }
-        for (int r = first; r <= next; r++) { /* the sequence's own comes last, as snapshots begin as its copies */
+        for (int r = first; r <= next; r++) { /* snapshots first, because they start as copies of the old state */
             uint8_t *to = r < next ? rows[r].snapshot : rows[first].state;
             const int till = r < next ? r + 1 : next;
             if (!to) {

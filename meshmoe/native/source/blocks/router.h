@@ -1,7 +1,7 @@
-/* The router: choose the top-k experts of each token, and their weights. Of two equal scores the lower index wins.
+/* The router, which selects each token's top-k experts and their weights. Ties go to the lower index.
  *
- * On a card the 32 threads of a warp do this for a row together. FOR_EACH_LANE divides loops without an order among
- * them; every thread does all else by itself. */
+ * On a GPU, the 32 threads of a warp route one row together. FOR_EACH_LANE splits order-independent loops among them,
+ * and every thread runs the remaining code redundantly. */
 #pragma once
 #include "math/numbers.h"
 
@@ -12,7 +12,7 @@ typedef struct {
     int32_t router;
     int32_t experts;
     int32_t top_k;
-    int32_t most; /* top_k of the model: places for chosen experts in a row */
+    int32_t most; /* the model's top_k: the number of expert slots per row */
     int32_t normalise;
     int32_t groups;
     int32_t top_groups;
@@ -66,7 +66,7 @@ INLINE_FN int best_of(const float *scores, int begin, int end) {
 
 #if defined(ON_GPU)
 INLINE_FN uint32_t key_of(float score) { return score > -INFINITY ? in_order(bits_of(score)) : 0; }
-/* best_ones() where each thread has the keys of EACH scores that follow each other. */
+/* best_ones() for a warp in which each thread holds the keys of EACH consecutive scores. */
 template <int EACH> INLINE_FN void best_of_keys(uint32_t *keys, int k, int32_t *best) {
     const int lane = (int)threadIdx.x % 32;
 #pragma unroll 1
@@ -102,7 +102,7 @@ template <int EACH> INLINE_FN void best_of_lanes(const float *scores, int n, int
 }
 #endif
 
-/* The top k of n scores, best first; -1 where only -INFINITY is left. */
+/* Find the indices of the top k of n scores, best first. Fills with -1 once only -INFINITY is left. */
 INLINE_FN void best_ones(const float *scores, int n, int k, int32_t *best) {
     FOR_EACH_LANE (i, 0, k) {
         best[i] = -1;
@@ -131,8 +131,8 @@ INLINE_FN void best_ones(const float *scores, int n, int k, int32_t *best) {
     SYNC_WARP;
 }
 
-/* Leave out all experts but those of the best groups (DeepSeek's node-limited routing). A group ranks by its best
- * expert, or by the sum of its best two (`group_best`). */
+/* Mask all experts outside the best groups (DeepSeek's node-limited routing). A group is ranked by its best expert, or
+ * by the sum of its best two (`group_best`). */
 INLINE_FN void keep_groups(const Routing *m, float *ranked, float *ranks) {
     const int size = m->experts / m->groups;
     for (int g = 0; g < m->groups; g++) {
@@ -154,7 +154,7 @@ INLINE_FN void keep_groups(const Routing *m, float *ranked, float *ranks) {
             }
         }
         SYNC_WARP;
-        ranks[worst] = INFINITY; /* left out; of equal ones the last goes */
+        ranks[worst] = INFINITY; /* marks it as dropped; on a tie, the last group is dropped */
         FOR_EACH_LANE (e, worst * size, (worst + 1) * size) {
             ranked[e] = -INFINITY;
         }
@@ -207,8 +207,8 @@ INLINE_FN int by_softmax(const Routing *m, float *scores, float *weights, int32_
     return m->top_k;
 }
 
-/* The top k by softmax, sigmoid or the root of softplus, plus a correction, within the best groups (DeepSeek-V3,
- * arXiv 2412.19437). */
+/* The top k by softmax, sigmoid or the square root of softplus, plus a correction bias, within the best groups
+ * (DeepSeek-V3, arXiv 2412.19437). */
 INLINE_FN int by_score(const Routing *m, float *scores, float *weights, int32_t *chosen) {
     const int experts = m->experts;
     const float highest = m->router == SOFTMAX ? scores[best_of(scores, 0, experts)] : 0.f;
@@ -255,9 +255,9 @@ INLINE_FN int by_score(const Routing *m, float *scores, float *weights, int32_t 
     return found;
 }
 
-/* SparseMixer (arXiv 2409.12136), as transformers' Phi-3.5-MoE has it: take the best expert, top_k times. Each is
- * weighted by a softmax over the experts whose scores come near its own. The threshold is measured on all scores,
- * but the softmax leaves out those taken before. */
+/* SparseMixer (arXiv 2409.12136), as in transformers' Phi-3.5-MoE: take the best remaining expert, top_k times. Each is
+ * weighted by a softmax over the experts that score near it. The threshold uses all scores, but the softmax excludes
+ * the experts already taken. */
 INLINE_FN int by_sparsemixer(const Routing *m, const float *scores, float *weights, int32_t *chosen) {
     float *left = (float *)scores + m->experts;
     FOR_EACH_LANE (e, 0, m->experts) {
@@ -293,8 +293,8 @@ INLINE_FN int all_of(const Routing *m, float *weights, int32_t *chosen) {
     return m->top_k;
 }
 
-/* Choose the experts of one row. `scores` are the router's outputs, in an array three times as long as there are
- * experts. The chosen ones are in ascending order, with -1 behind. */
+/* Select the experts of one row. `scores` holds the router's logits, and must have space for three times as many
+ * values. The result is in ascending order, padded with -1. */
 INLINE_FN void choose(const Routing *m, float *scores, float *weights, int32_t *chosen) {
     int found = m->router == NO_ROUTER     ? all_of(m, weights, chosen)
                 : m->router == SPARSEMIXER ? by_sparsemixer(m, scores, weights, chosen)
@@ -305,7 +305,7 @@ INLINE_FN void choose(const Routing *m, float *scores, float *weights, int32_t *
     for (int i = 0; i < found; i++) {
         total += weights[i];
     }
-    /* `scores` is free now, and takes them in ascending order. */
+    /* `scores` is no longer needed, and serves as scratch for sorting by index. */
     FOR_EACH_LANE (i, 0, found) {
         const float weight = (m->normalise ? weights[i] / total : weights[i]) * m->routed_scale;
         int place = 0;

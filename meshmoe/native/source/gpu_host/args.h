@@ -1,19 +1,19 @@
-/* Arguments of kernels, passed by value: the host writes them (gpu_host/layer.h), the card reads them (../card). All addresses are the
- * card's. */
+/* The kernels' arguments, passed by value. The host code in this directory fills them in, and the kernels in
+ * ../../kernels read them. All pointers are GPU addresses unless noted. */
 #pragma once
 #include "blocks/router.h"
 
-/* -- sizes that host and kernels agree on ------------------------------------------------------------------------------------ */
+/* -- sizes that the host and the kernels share --------------------------------------------------------------------- */
 
 CONSTEXPR_FN int has_super_blocks(int kind) { return head_bytes(kind) && !is_int(kind); }
-/* Bytes in shared memory of a run: up to 8 blocks of a panel, with their heads. */
+/* Return the shared memory for a run, which is up to 8 consecutive blocks of a panel with their heads. */
 CONSTEXPR_FN int run_bytes(int kind, int blocks) {
     return blocks * block_bytes(kind) + (is_int(kind) ? blocks : 1) * head_bytes(kind);
 }
-/* Products that a block of 32 inputs adds to an output. */
+/* Return the number of float products that a block of 32 inputs adds to an output. */
 CONSTEXPR_FN int terms_per_block(int kind) { return scales_per_block(kind) * (1 + has_min(kind)); }
 
-/* ../kernels/matmul.h. It reads the first Q8_BYTES of a Q8Block; the rows of a tile lie in different banks. */
+/* For kernels/matmul.h. It reads the first Q8_BYTES of a Q8Block, and pads a tile's rows to avoid bank conflicts. */
 enum {
     RUN_BLOCKS = 8,
     MATVEC_THREADS = 512,
@@ -22,7 +22,7 @@ enum {
     RUN_ROW_BYTES = RUN_BLOCKS * Q8_BYTES + 32
 };
 CONSTEXPR_FN int has_matvec_kernel(int kind) { return 8 * PANEL * terms_per_block(kind) <= block_bytes(kind); }
-/* Scales that take long to unpack are unpacked once for a warp. */
+/* Scales that are slow to unpack are unpacked once per warp, into shared memory. */
 CONSTEXPR_FN int matmul_scales_bytes(int kind) {
     return head_bytes(kind) || terms_per_block(kind) > 1 ? MATMUL_WARPS * RUN_BLOCKS * PANEL * 4 * terms_per_block(kind)
                                                          : 0;
@@ -31,39 +31,39 @@ CONSTEXPR_FN int matmul_stage_bytes(int kind, int rows) {
     return MATMUL_WARPS * run_bytes(kind, RUN_BLOCKS) + rows * RUN_ROW_BYTES;
 }
 
-/* ../kernels/prefill.h */
+/* For kernels/prefill.h. */
 enum { PREFILL_PANELS = 16, PREFILL_ROWS = 64, PREFILL_BLOCKS = 4 };
 CONSTEXPR_FN int has_prefill_kernel(int kind) { return !is_float(kind) && terms_per_block(kind) <= 2; }
-/* Bytes of 32 inputs of PREFILL_ROWS rows. */
+/* Return the packed size of 32 inputs for PREFILL_ROWS rows. */
 CONSTEXPR_FN int packed_bytes(int kind) { return PREFILL_ROWS * (has_min(kind) ? 40 : 36); }
 CONSTEXPR_FN int prefill_stage_bytes(int kind) {
     return PREFILL_PANELS * run_bytes(kind, PREFILL_BLOCKS) + PREFILL_BLOCKS * packed_bytes(kind);
 }
 CONSTEXPR_FN int prefill_stages(int kind) { return 3 * prefill_stage_bytes(kind) <= 99 << 10 ? 3 : 2; }
 
-/* ../kernels/prefill_attention.h: floats of the keys and values of a chunk and a head. */
+/* For kernels/prefill_attention.h. unpacked_floats() is the size of one KV head's cache for one chunk. */
 enum { QUERY_TILE = 64, VALUE_TILE = 128 };
 CONSTEXPR_FN int unpacked_floats(int head_dim, int value_dim) {
     return CHUNK * (head_dim + (value_dim + VALUE_TILE - 1) / VALUE_TILE * VALUE_TILE);
 }
 
-/* ../kernels/decode_attention.h */
+/* For kernels/decode_attention.h. */
 enum { CHUNK_WORDS = 4, PIECE_PADDING = CHUNK / PAGE * 64 };
 CONSTEXPR_FN int decode_smem_bytes(int heads) { return 4 * ((2 * heads + 6) * CHUNK + heads * CHUNK_WORDS); }
 
-/* ../kernels/routing.h: what choose() works in. */
+/* For kernels/routing.h: the scratch space of choose(), in floats. */
 CONSTEXPR_FN int route_floats(int experts, int top_k) { return (3 * experts + PANEL + 2 * top_k + 3) / 4 * 4; }
 
-/* -- arguments --------------------------------------------------------------------------------------------------------------- */
+/* -- arguments ----------------------------------------------------------------------------------------------------- */
 
 typedef struct {          /* a row of the batch */
-    const int64_t *pages; /* addresses of the text's blocks */
+    const int64_t *pages; /* the sequence's block table */
     uint8_t *state;
     uint8_t *snapshot;
     const float *rotations[4];
-    const int32_t *topk_indices; /* which positions it sees, counted by `picked_every`; 0 for all up to its own */
+    const int32_t *topk_indices; /* the visible positions, in units of `picked_every`; null for all */
     int32_t position;
-    int32_t first; /* `first` of `run` rows of its text that follow each other */
+    int32_t first; /* its sequence has `run` consecutive rows, starting at row `first` */
     int32_t run;
     float scale;
 } GpuRow;
@@ -83,17 +83,17 @@ typedef struct {
     int32_t room;
 } GpuCap;
 
-/* x [+ norm(sum)]; then normalised, and rounded to 8 bits. */
+/* Add norm(sum) to x if there is a sum, then normalize the result and quantize it to 8 bits. */
 typedef struct {
-    float *x;              /* [rows][apart] */
-    const float *sum;      /* what is added to it; or none */
-    const float *sum_norm; /* what that is normalised with before; or none */
-    float *kept;           /* gets the two together; or none */
-    float *normed;         /* or none */
-    Q8Block *q8;           /* or none */
+    float *x;              /* [rows][stride] */
+    const float *sum;      /* added to x; may be null */
+    const float *sum_norm; /* the norm applied to `sum` first; may be null */
+    float *kept;           /* receives x plus sum; may be null */
+    float *normed;         /* may be null */
+    Q8Block *q8;           /* may be null */
     const float *weight;
     const float *bias;
-    const int32_t *from; /* which rows of x; none for the first ones */
+    const int32_t *from; /* indices of the rows of x; null for 0, 1, 2 ... */
     int64_t stride;
     int32_t n;
     int32_t kind;
@@ -103,19 +103,19 @@ typedef struct {
     int32_t room;
 } GpuNorm;
 
-/* Rows with a matrix. */
+/* The product of some rows and one matrix. */
 typedef struct {
     Matrix m;
-    const Q8Block *q8; /* the rows, in the form that the matrix takes */
+    const Q8Block *q8; /* the quantized rows, if the matrix needs them */
     const float *x;
     float *y;
-    /* from row to row, in blocks or floats; in floats */
+    /* row strides: of the input in blocks or floats, and of the output in floats */
     int64_t stride;
     int64_t y_stride;
-    const uint8_t *packed; /* the rows as passes of many take them: see ../kernels/prefill.h */
+    const uint8_t *packed; /* the rows in the prefill layout: see kernels/prefill.h */
 } GpuProduct;
 
-/* An expert's weights; without panels it is elsewhere. */
+/* An expert's weights. The panels are null if it is not on this GPU. */
 enum { UP, GATE, DOWN, PARTS_OF_EXPERT };
 typedef struct {
     const uint8_t *panels[PARTS_OF_EXPERT];
@@ -123,27 +123,27 @@ typedef struct {
     float factor[PARTS_OF_EXPERT];
     int32_t room;
 } GpuExpert;
-/* Some of the rows that have chosen an expert. Between UP and DOWN they lie behind each other, from `begin` on. */
+/* Some of the rows routed to one expert. Between UP and DOWN they are stored contiguously, from row `begin` on. */
 typedef struct __attribute__((aligned(16))) {
     GpuExpert expert;
     int32_t begin;
-    int32_t rows; /* 0 for a tile that is not needed */
+    int32_t rows; /* 0 for an unused tile */
 } GpuTile;
-/* The rows of a product, in `count` tiles of `rows` at most. */
+/* The rows of a product, as `count` tiles of at most `rows` rows. */
 typedef struct {
-    GpuTile *tiles; /* of experts; none for the rows of the batch in their order */
-    /* [count][rows]: row of the inputs, and place among the outputs */
+    GpuTile *tiles; /* for experts; null for the batch's rows in order */
+    /* [count][rows]: each row's input index and output index */
     int32_t *from;
     int32_t *to;
     int32_t count;
     int32_t rows;
 } GpuTiles;
 
-/* In place of tiles for a single row: see ../kernels/top_k.h. */
+/* Replaces the tiles when the batch has a single row: see kernels/top_k.h. */
 enum { TOP_K_EXPERTS = 256 };
 typedef struct {
-    const GpuExpert *experts; /* or none */
-    float *scores;            /* what experts are ranked by */
+    const GpuExpert *experts; /* null if this path is not used */
+    float *scores;            /* the scores by which experts are ranked */
     float *guesses;
     int32_t *confirmed; /* [top_k]: experts by rank */
     int32_t expert_count;
@@ -152,20 +152,20 @@ typedef struct {
 
 enum { PRODUCTS = 6 };
 typedef struct {
-    GpuProduct of[PRODUCTS]; /* of experts: UP, GATE, DOWN, whose panels the tiles tell */
+    GpuProduct of[PRODUCTS]; /* for experts: UP, GATE and DOWN, with the panels in the tiles */
     GpuTiles tiles;
     GpuTopK top_k;
-    /* of `heads` matrices behind each other, as of[0] */
+    /* strides between `heads` consecutive matrices like of[0] */
     int64_t panels_stride;
     int64_t x_stride;
     int64_t y_next;
     int32_t rows;
     int32_t heads;
-    int32_t first;          /* of the products that this launch computes */
-    int32_t panels;         /* of a block of threads: see matvec() */
-    int32_t stages;         /* in shared memory: see matmul() */
-    int32_t prefetch_bytes; /* of a panel that are asked for at once */
-    /* Where UP and GATE make `inner`, the input of DOWN, in the same launch: */
+    int32_t first;          /* the first product that this launch computes */
+    int32_t panels;         /* per thread block: see matvec() */
+    int32_t stages;         /* pipeline stages in shared memory: see matmul() */
+    int32_t prefetch_bytes; /* per panel, prefetched into the L2 cache */
+    /* For a fused launch of UP and GATE that also produces `inner`, the input of DOWN: */
     int32_t activation;
     float limit;
     float alpha;
@@ -173,20 +173,20 @@ typedef struct {
     int64_t inner_bytes;
 } GpuProducts;
 
-/* Rows in the order in which passes of many rows take them. */
+/* Repacks rows into the layout of the prefill kernels. */
 typedef struct {
     const Q8Block *from;
     uint8_t *to;
     GpuTiles tiles;
-    int64_t bytes; /* of 32 inputs of a tile */
+    int64_t bytes; /* for 32 inputs of a tile */
     int32_t blocks;
     int32_t rows;
 } GpuPacking;
 
-typedef struct { /* up becomes the input of the projection down */
+typedef struct { /* turns `up` into the input of the down projection */
     float *up;
     const float *gate;
-    Q8Block *inner; /* or none */
+    Q8Block *inner; /* may be null */
     int64_t stride;
     int32_t width;
     int32_t activation;
@@ -195,13 +195,13 @@ typedef struct { /* up becomes the input of the projection down */
 } GpuActivation;
 
 typedef struct {
-    /* [rows][..._apart] */
+    /* [rows][..._stride] */
     float *q;
     float *k;
     float *v;
     float *attn_out;    /* [rows][heads][value dim] */
-    Q8Block *q8;        /* the same in 8 bits; or none */
-    const float *gates; /* [rows][gates apart]; or none */
+    Q8Block *q8;        /* `attn_out` in 8 bits; may be null */
+    const float *gates; /* [rows][gates_stride]; may be null */
     const GpuRow *rows;
     const float *q_norm;
     const float *k_norm;
@@ -224,7 +224,7 @@ typedef struct {
     int32_t key_inputs;
     int32_t piece_bytes; /* see KvPieces */
     int32_t placed;      /* whether place_head() has run */
-    int32_t near;        /* pages that a block of threads has near at once */
+    int32_t near;        /* pages that a thread block holds in shared memory at once */
     float eps;
     float scale;
     float clip;
@@ -233,29 +233,28 @@ typedef struct {
     float *queries; /* see transpose_queries() */
     int64_t part_stride;
     int32_t chunks;
-    int32_t value_stride; /* numbers between the values of two positions */
-    int32_t gate_each;    /* values of a head that have a gate together */
+    int32_t value_stride; /* elements between the values of two positions */
+    int32_t gate_each;    /* values of a head that share a gate */
     int32_t softplus_gate;
-    int32_t shares_kv; /* whether an earlier layer has stored the keys and values */
+    int32_t shares_kv; /* whether an earlier layer has stored the KV entries */
     int32_t tempered;
     int32_t picked_every;
-    int32_t
-        sights; /* sets of heads of which each sees something else: `rows` has the batch for each; 0 where all see the same */
+    int32_t sights; /* head groups with their own `rows` table; 0 if all heads share one */
 } GpuAttention;
 
-typedef struct { /* what tells which tokens are seen */
+typedef struct { /* the indexer's top-k selection for sparse attention */
     const GpuRow *rows;
-    GpuRow *seen;          /* the same as attention reads them */
-    float *index_scores;   /* [rows from `row` on][worth apart] */
+    GpuRow *seen;          /* receives the rows as attention reads them */
+    float *index_scores;   /* [rows from `row` on][worth_stride] */
     int32_t *topk_indices; /* [rows][picks + 1] */
-    /* [rows][..._apart] */
+    /* [rows][..._stride] */
     float *k;
     float *q;
     const float *mix;
     const float *norm;
     const float *q_norm;
-    int64_t *pages; /* [heads][rows][pages of what is picked]: where each head picks blocks for itself */
-    /* the last in a page, in bytes */
+    int64_t *pages; /* [heads][rows][selected pages], if each head selects its own blocks */
+    /* row strides, then the byte offset of the index keys in a page */
     int64_t k_stride;
     int64_t q_stride;
     int64_t mix_stride;
@@ -269,8 +268,8 @@ typedef struct { /* what tells which tokens are seen */
     int32_t rate;
     int32_t row;
     int32_t known;     /* whether `topk_indices` is ready */
-    int32_t near;      /* blocks that are always seen */
-    int32_t row_count; /* of the batch */
+    int32_t near;      /* recent blocks that are always selected */
+    int32_t row_count; /* rows in the batch */
     float eps;
 } GpuPicking;
 
@@ -278,18 +277,18 @@ typedef struct {
     GpuNorm norm;
     GpuProduct of[2]; /* the router, and perhaps the gate of a shared expert */
     GpuTopK top_k;
-    /* With `top_k`: how experts are chosen, where they go, and a counter of blocks. */
+    /* Used with `top_k`: the routing parameters, the routing outputs, and a counter of finished blocks. */
     Routing by;
     float *weights;
     int32_t *chosen;
     int32_t *finished;
     int32_t rows;
-    int32_t rows_per_block; /* where that is more than 1, they have been normalised */
+    int32_t rows_per_block; /* if more than 1, the rows are already normalized */
 } GpuScoring;
 typedef struct {
     const GpuExpert *experts;
     int32_t *chosen;     /* [pairs]; -1 for none */
-    const int32_t *rows; /* [pairs]; none where each row has `top_k` */
+    const int32_t *rows; /* [pairs]; null if each row has `top_k` pairs */
     GpuTiles to;
     int32_t expert_count;
     int32_t pairs;
@@ -304,7 +303,7 @@ typedef struct {
     int32_t rows;
 } GpuRouting;
 
-/* Copies between the card and the host's pinned memory. */
+/* Copies between GPU memory and pinned host memory. */
 enum { COPIES = 3 };
 typedef struct {
     struct {
@@ -313,7 +312,7 @@ typedef struct {
         int64_t bytes;
     } of[COPIES];
 } GpuCopies;
-/* Outputs of experts that the processor has computed. `from` and `places` are in the host's pinned memory. */
+/* Scatters the outputs of experts that ran on the CPU. `from` and `places` are in pinned host memory. */
 typedef struct {
     const float *from;
     const int32_t *places;
@@ -321,30 +320,31 @@ typedef struct {
     int64_t stride;
 } GpuScatter;
 
-/* Prepares the experts' input where it is not the normalised hidden state: a narrower one, or one multiplied by router weights. */
+/* Prepares the experts' input if it is not the normalized hidden state, but a narrower projection of it, or the hidden
+ * state times the routing weight. */
 typedef struct {
     const float *x;
-    float *to; /* [rows][apart] */
+    float *to; /* [rows][stride] */
     Q8Block *q8;
-    float *weights; /* [rows], which become 1; or none */
+    float *weights; /* [rows], reset to 1; may be null */
     int64_t stride;
     int32_t n;
     int32_t dtype;
 } GpuGiving;
 
-/* The end of a layer, and what the next one reads. */
+/* The sum that ends a layer, fused with the next layer's first norm. */
 typedef struct {
     GpuNorm to;
-    const float *residual; /* [rows][apart] */
-    const float *outputs;  /* [rows][most][apart] */
+    const float *residual; /* [rows][to.stride] */
+    const float *outputs;  /* [rows][most][stride] */
     const float *weights;
-    const int32_t *chosen; /* or none: a dense layer */
-    int64_t stride;        /* of those outputs */
-    float *added;          /* [rows][apart]: what experts that are narrower than the model give together; or none */
-    /* [rows][apart], [rows][PANEL]; or none */
+    const int32_t *chosen; /* null in a dense layer */
+    int64_t stride;        /* of `outputs` */
+    float *added;          /* [rows][stride]: the summed output of narrow experts; may be null */
+    /* [rows][to.stride] and [rows][PANEL]; each may be null */
     const float *dense;
     const float *share;
-    /* or none */
+    /* each may be null */
     const float *dense_norm;
     const float *experts_norm;
     const float *out_norm;
@@ -358,11 +358,11 @@ typedef struct {
     float *q;
     float *k;
     float *v;
-    float *convolved; /* [rows][channels]: q, k and v behind the convolution */
+    float *convolved; /* [rows][channels]: q, k and v after the convolution */
     float *decay;
     float *beta;
     float *attn_out;
-    Q8Block *q8; /* the same in 8 bits; or none */
+    Q8Block *q8; /* `attn_out` in 8 bits; may be null */
     const float *gates;
     const GpuRow *rows;
     const float *conv_weight;
@@ -375,7 +375,7 @@ typedef struct {
     int64_t v_stride;
     int64_t decay_stride;
     int64_t beta_stride;
-    /* of a text's state, in bytes */
+    /* byte offsets in a sequence's state */
     int64_t state_at;
     int64_t inputs_at;
     int64_t s_at;

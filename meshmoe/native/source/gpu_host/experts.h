@@ -1,4 +1,4 @@
-/* The experts that lie on a card. meshmoe.engine.backends.native.gpu decides which. */
+/* Storage of experts in GPU memory. meshmoe.engine.backends.native.gpu decides which experts go there. */
 #pragma once
 #include "gpu_host/memory.h"
 
@@ -29,7 +29,7 @@ static void least_time(double *least, double began_s, double bytes) {
     }
 }
 static int64_t in_lines(int64_t bytes) { return (bytes + 255) / 256 * 256; }
-/* Where an expert's weights lie in the card's memory, from `room` on; `size` gets the bytes that they take. */
+/* Lay out an expert's weights in GPU memory, starting at address `room`. `size` receives the bytes that they take. */
 static GpuExpert expert_at(const Expert *e, uint64_t room, int64_t *size) {
     const Matrix *of[] = {&e->up, &e->gate, &e->down};
     const uint64_t begin = room;
@@ -72,7 +72,7 @@ static void send_table_entry(Gpu *c, int at, int number) {
                        c->driver.stream));
 }
 
-/* Returns the address of a free slot; 0 if there is no memory. */
+/* Allocate a slot and return its address, or 0 if memory runs out. */
 static uint64_t take_slot(Gpu *c, int at, int number, int64_t bytes) {
     enum { SLAB_BYTES = 64 << 20, SLOTS_MAX = 32 };
     Slabs *slabs = c->slabs;
@@ -95,7 +95,7 @@ static uint64_t take_slot(Gpu *c, int at, int number, int64_t bytes) {
     slabs->used++;
     return slot->address;
 }
-/* The expert of the last slot moves into one that has become free. */
+/* Free a slot by moving the last slot's expert into it. */
 static void free_slot(Gpu *c, Slabs *slabs, Slot *slot) {
     const Slot last = slabs->slots[--slabs->used];
     const int64_t distance = (int64_t)(slot->address - last.address);
@@ -125,7 +125,7 @@ static void drop_expert(Gpu *c, int at, int number) {
     c->experts[at][number] = (GpuExpert){0};
     c->there[at]--;
 }
-/* Bytes of free slots, which the driver counts as taken. */
+/* Return the bytes of unused slots, which the driver counts as allocated. */
 int64_t meshmoe_gpu_spare_bytes(const Gpu *c) {
     int64_t found = 0;
     for (const Slabs *slabs = c->slabs; slabs; slabs = slabs->next) {
@@ -135,8 +135,8 @@ int64_t meshmoe_gpu_spare_bytes(const Gpu *c) {
     return found;
 }
 
-/* Have an expert on the card, too, or (without `expert`) no longer. Returns the bytes it takes there; 0 if there is no room, or
- * it is not like the others. */
+/* Copy an expert to the GPU, or remove it if `expert` is null. Returns the bytes that it takes there, or 0 if it does
+ * not fit or its format differs from the layer's other experts. */
 int64_t meshmoe_gpu_place(Gpu *c, int at, int number, const Expert *expert) {
     GpuExpert *own = c->experts[at] + number;
     TRY(c->driver.enter(c->driver.context));

@@ -1,11 +1,21 @@
-/* A model on a card: the host's side. It walks through the layers as meshmoe_run does, and has kernels (../card) compute them.
+/* The host side of a forward pass on a GPU. It walks through the layers like meshmoe_run, and launches the kernels in
+ * ../../kernels.
  *
- * The host's memory has the whole truth between two calls, so batches may take turns, and whatever the card cannot do the
- * processor does with the same bits: experts that have no room there are computed here, at the same time. */
+ *     args.h      the kernels' argument structs, and the sizes that host and kernels share
+ *     memory.h    the driver interface, the model's trunk in GPU memory, and working buffers
+ *     products.h  launches matrix multiplications and norms
+ *     mixers.h    launches attention and recurrent layers
+ *     layer.h     launches the router, the experts and their sum
+ *     experts.h   stores experts in GPU memory
+ *     offload.h   computes the experts that are only in host memory
+ *
+ * Between calls, a batch's activations are all in host memory. Batches can therefore take turns, and the CPU can take
+ * over any part of the work with bit-identical results. Experts that do not fit on the GPU run on the CPU,
+ * concurrently. */
 #pragma once
 #include "gpu_host/offload.h"
 
-/* Room for a pass of so many rows, as meshmoe_fit() has it. */
+/* Allocate the GPU buffers for a pass of `rows` rows, like meshmoe_fit(). */
 static void reserve_gpu(Gpu *c, int rows) {
     const Model *m = c->model;
     int64_t r = rows;
@@ -96,7 +106,8 @@ static void reserve_gpu(Gpu *c, int rows) {
         room_for_use(c, (int)sizes[i][0], sizes[i][1]);
     }
 }
-/* The rows of a batch, with all that they point to, in one piece, and their inputs. Returns which want logits. */
+/* Upload the batch's rows, with their block tables and RoPE tables in one piece, and the hidden states. Returns the GPU
+ * address of the list of rows that need logits. */
 static const int32_t *send_rows(Gpu *c, const Workspace *b) {
     const int rows = b->count;
     int dims[2] = {0, 0}; /* of the model's two RoPE tables */
@@ -159,7 +170,7 @@ static const int32_t *send_rows(Gpu *c, const Workspace *b) {
     transfer(c, 1, (GpuCopies){{{AT(void, IN_ROWS), staged, next}, {AT(void, IN_X), staged + x_at, x_bytes}}});
     return (const int32_t *)(uintptr_t)(there + (uint64_t)wanted_at);
 }
-/* The logits of the rows that want them. */
+/* Compute the logits of the rows that ask for them. */
 static void compute_logits_gpu(Gpu *c, const int32_t *wanted, int count) {
     const Model *m = c->model;
     room_for_use(c, LOGITS, 4 * count * padded(m->head.outputs));
@@ -174,8 +185,9 @@ static void compute_logits_gpu(Gpu *c, const int32_t *wanted, int count) {
     }
 }
 
-/* Choose experts. The card computes those that it has, and the processor the others meanwhile. Returns whether some are neither
- * here nor there; `layer_back` is where the processor finds the rows. */
+/* Route the rows and compute their experts: those in GPU memory on the GPU, and the rest concurrently on the CPU.
+ * Returns whether some experts are not on this node at all. `layer_back` is the pinned buffer through which the CPU
+ * gets its inputs. */
 static int experts_gpu(Gpu *c, Workspace *b, int at, uint8_t *layer_back) {
     const Model *m = c->model;
     const Layer *l = m->layers + at;
@@ -198,7 +210,7 @@ static int experts_gpu(Gpu *c, Workspace *b, int at, uint8_t *layer_back) {
     return !whole && compute_cpu_experts(c, b, at, layer_back);
 }
 
-/* Layers for rows that are there; what meshmoe_run returns. */
+/* Run layers for rows that have been uploaded. The return value is that of meshmoe_run. */
 static int forward_layers(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
                           uint8_t *layer_back, int recorded) {
     const Model *m = c->model;
@@ -229,7 +241,7 @@ static int forward_layers(Gpu *c, Workspace *b, int begin, int end, const int32_
     return at;
 }
 static int same(const Shape *a, const Shape *b) { return !memcmp(a, b, sizeof *a); }
-/* The same, as one launch where a pass of this shape has been made before. */
+/* Like forward_layers(), but replays a CUDA graph if a pass of the same shape has run before. */
 static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const int32_t *wanted, int count,
                               uint8_t *layer_back) {
     int whole = c->driver.capture && b->count <= FEW_ROWS && !c->error;
@@ -244,7 +256,7 @@ static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const in
     while (place < c->graphs + GRAPHS && !same(&place->of, &shape)) {
         place++;
     }
-    if (place == c->graphs + GRAPHS) { /* the first pass of a shape takes memory, which a recording must not */
+    if (place == c->graphs + GRAPHS) { /* a shape's first pass allocates memory, which capture does not allow */
         const int found = forward_layers(c, b, begin, end, wanted, count, layer_back, 1);
         place = c->graphs + c->graph_at++ % GRAPHS;
         if (place->graph) {
@@ -269,7 +281,7 @@ static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const in
     if (recording) {
         c->driver.drop_recording(recording);
     }
-    if (c->error || !graph) { /* this driver cannot */
+    if (c->error || !graph) { /* this driver cannot capture graphs */
         c->error = 0;
         c->driver.capture = 0;
         return forward_layers(c, b, begin, end, wanted, count, layer_back, 0);
@@ -279,7 +291,8 @@ static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const in
     return end;
 }
 
-/* Where layer `at` sees what the one before has picked, and a call ends between the two, the host keeps that. Returns its bytes. */
+/* If layer `at` reuses the previous layer's top-k selection and a call ends between the two, the host must keep the
+ * selection. Returns its size in bytes, or 0 if it is not needed. */
 static int64_t picks_between(const Model *m, Workspace *b, int at) {
     if (!at || at == m->layer_count) {
         return 0;
@@ -292,7 +305,7 @@ static int64_t picks_between(const Model *m, Workspace *b, int at) {
                : 0;
 }
 
-/* As meshmoe_run, on the card. */
+/* The GPU version of meshmoe_run. */
 int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     enum { NO_MEMORY = -1000000 };
     const Model *m = c->model;
@@ -351,7 +364,7 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
         return NO_MEMORY;
     }
     parallel_copy(b->threads, b->x, x_back, x_bytes);
-    for (int i = begin; i < end && i <= at; i++) { /* others' layers keep what they have */
+    for (int i = begin; i < end && i <= at; i++) { /* leave the routing of other layers unchanged */
         if (m->layers[i].moe >= 0 && (i < at || found < 0)) {
             memcpy(b->chosen + m->layers[i].moe * picks, chosen_back + 4 * m->layers[i].moe * picks, 4 * (size_t)picks);
         }
@@ -365,10 +378,11 @@ int meshmoe_gpu_run(Gpu *c, Workspace *b, int begin, int end) {
     return found;
 }
 
-/* As meshmoe_serve, for layer `at`: experts that are on the card are computed there, the others here at the same time. */
+/* The GPU version of meshmoe_serve, for layer `at`. Experts in GPU memory run on the GPU, and the rest concurrently on
+ * the CPU. */
 int meshmoe_gpu_serve(Gpu *c, Workspace *b, int at, const Expert *const *experts, const int32_t *starts, int count,
                       const int32_t *from, const float *x, float *y) {
-    enum { PAIRS_MAX = 1024 }; /* of more, working memory would take the experts' */
+    enum { PAIRS_MAX = 1024 }; /* the buffers for larger calls would displace experts */
     const Model *m = c->model;
     const Layer *l = m->layers + at;
     const Given in = given_to(m, at);

@@ -1,8 +1,8 @@
-/* The feed-forward part of a layer on a card: which kernels compute router, experts and their sum, and what these are told. */
+/* Launches the feed-forward half of a layer on a GPU: the router, the experts and their sum. */
 #pragma once
 #include "gpu_host/mixers.h"
 
-/* The input of a layer's experts: the buffers that have it, and its size in numbers. */
+/* The input of a layer's experts: the buffers that hold it, and its width. */
 typedef struct {
     int x;
     int q8;
@@ -30,17 +30,17 @@ static void give_gpu(Gpu *c, int at, int rows) {
     launch_kernel(c, GIVE, rows, 1, 1, 1024, 0, &giving);
 }
 
-/* -- the router --------------------------------------------------------------------------------------------------------------- */
+/* -- the router ---------------------------------------------------------------------------------------------------- */
 
-/* The gate of a shared expert is computed with the router's scores where it reads the same. */
+/* The shared expert's gate is computed together with the router's scores if both have the same input. */
 static int gate_with_router(const Layer *t) { return !t->router_norm && !t->dense_norm; }
 static int has_plain_floats(const Matrix *m) { return m->kind < FP8 && m->inputs % 4 == 0; }
-/* Whether one launch can compute UP and GATE, the activation, and the quantised input of DOWN. */
+/* Whether one launch can compute UP, GATE, the activation and the quantized input of DOWN. */
 static int activates_at_once(const Expert *e) {
     return e->gate.outputs && e->gate.kind == e->up.kind && takes_q8(&e->up) && takes_q8(&e->gate) &&
            takes_q8(&e->down);
 }
-/* Shared memory of norm_and_score() for so many rows a block; 0 where it cannot compute a layer. */
+/* Return the shared memory that norm_and_score() needs for `rows` rows per block, or 0 if it cannot run this layer. */
 static int64_t scoring_smem(const Gpu *c, const Layer *t, int rows) {
     const int64_t smem = 4 * ((4 + greater_of(2, rows)) * (padded(c->model->hidden) + 4) +
                               route_floats(t->expert_count, c->model->top_k));
@@ -49,7 +49,8 @@ static int64_t scoring_smem(const Gpu *c, const Layer *t, int rows) {
                ? smem
                : 0;
 }
-/* Where a single row's experts are found by the kernels that compute them; else without `experts`. */
+/* Set up the single-row path, in which the expert kernels find their own experts. `experts` is null if that path does
+ * not apply. */
 static GpuTopK top_k_of(Gpu *c, int at, int rows) {
     const Model *m = c->model;
     const Layer *t = c->layers + at;
@@ -63,13 +64,14 @@ static GpuTopK top_k_of(Gpu *c, int at, int rows) {
     return (GpuTopK){(const GpuExpert *)(uintptr_t)c->tables[at], AT(float, RANKED), AT(float, RANKED) + TOP_K_EXPERTS,
                      AT(int32_t, RANKED) + 2 * TOP_K_EXPERTS,     t->expert_count,   t->top_k};
 }
-/* Another norm of the hidden states behind the mixer. */
+/* Apply another norm to the residual stream after the mixer. */
 static void norm_residual_gpu(Gpu *c, const float *weight, const float *bias, int dtype, int rows) {
     GpuNorm norm = norm_of(c, weight, bias, dtype);
     norm.x = AT(float, RESIDUAL);
     launch_norm(c, &norm, rows);
 }
-/* Add the mixer's outputs to the hidden states, into RESIDUAL, and normalise them for the experts; the router's scores go to SCORES. */
+/* Add the mixer's output to the hidden states in RESIDUAL, normalize them for the experts, and write the router's
+ * scores to SCORES. */
 static void router_gpu(Gpu *c, int at, int rows) {
     const Layer *t = c->layers + at;
     const Model *m = c->model;
@@ -120,12 +122,13 @@ static void router_gpu(Gpu *c, int at, int rows) {
     }
 }
 
-/* How the choices of so many rows become tiles, where `pairs` of them at most are with `experts` at most. */
+/* Plan the tiles for `rows` routed rows, given upper bounds on the number of (row, expert) pairs and of distinct
+ * experts. */
 static GpuTiling tiling_of(Gpu *c, int at, int rows, int pairs, int experts) {
     const Layer *l = c->model->layers + at;
     const Expert *e = c->forms + at;
     const int top_k = c->model->top_k;
-    const int each = least_of_two(rows, divide_up(2 * pairs, experts)); /* rows that few experts exceed */
+    const int each = least_of_two(rows, divide_up(2 * pairs, experts)); /* few experts get more rows than this */
     const int64_t panels = (int64_t)experts * panels_of(e->down.outputs);
     const int up = tile_rows(c, &e->up, each, panels);
     const int down = tile_rows(c, &e->down, each, panels);
@@ -141,7 +144,7 @@ static GpuTiling tiling_of(Gpu *c, int at, int rows, int pairs, int experts) {
                        .pairs = rows * top_k,
                        .top_k = top_k};
 }
-/* Choose each row's experts by the router's scores, and sort the rows into tiles for the experts on the card. */
+/* Select each row's experts from the router's scores, and sort the rows into tiles for the experts on this GPU. */
 static GpuTiles choose_experts_gpu(Gpu *c, int at, int rows) {
     const Model *m = c->model;
     const Layer *l = m->layers + at;
@@ -167,9 +170,9 @@ static GpuTiles choose_experts_gpu(Gpu *c, int at, int rows) {
     return routing.tiling.to;
 }
 
-/* -- experts ------------------------------------------------------------------------------------------------------------------ */
+/* -- experts ------------------------------------------------------------------------------------------------------- */
 
-/* The products of a feed-forward network, from `in` to the buffer `out`. */
+/* Describe the three products of an MLP, from `in` to the buffer `out`. */
 static GpuProducts products_of(Gpu *c, const Expert *e, Given in, int out) {
     const Model *m = c->model;
     return (GpuProducts){
@@ -192,7 +195,7 @@ static void activate_gpu(Gpu *c, const GpuProducts *p, int rows) {
                              p->alpha};
     launch_kernel(c, ACTIVATE, rows, divide_up(width, 256), 1, 256, 0, &a);
 }
-/* Compute the experts of some tiles, into OUTPUTS: so many pairs at most. */
+/* Compute the experts of some tiles into OUTPUTS. `pairs` is an upper bound on the number of (row, expert) pairs. */
 static void feed_gpu(Gpu *c, int at, GpuTiles tiles, int pairs) {
     const Expert *e = c->forms + at;
     GpuProducts all = products_of(c, e, given_to(c->model, at), OUTPUTS);
@@ -271,7 +274,7 @@ static void per_layer_gpu(Gpu *c, int at, int rows) {
     activate_gpu(c, &all, rows);
     multiply_gpu(c, all.of + DOWN, 1, rows);
 }
-/* End a layer; the next one's first norm comes with it. */
+/* Finish a layer. The next layer's first norm is fused into the same kernel. */
 static void join_gpu(Gpu *c, int at, int next, int rows) {
     const Model *m = c->model;
     const Layer *t = c->layers + at;

@@ -1,10 +1,10 @@
-/* The memory of a card: a model's trunk, and buffers to work in. */
+/* The GPU driver interface and GPU memory: the model's trunk, and the working buffers. */
 #pragma once
 #include "gpu_host/args.h"
 #include "attention/mixers.h"
 #include <time.h>
 
-/* The maker's functions, which CUDA and HIP have alike; 0 is success. */
+/* The vendor's driver functions, which have the same signatures in CUDA and HIP. They return 0 on success. */
 typedef struct {
     int (*launch)(void *, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, void *, void **,
                   void **);
@@ -21,8 +21,8 @@ typedef struct {
     int (*copy)(uint64_t, uint64_t, size_t, void *);
     int (*fill)(uint64_t, unsigned char, size_t, void *);
     int (*launch_early)(const void *, void *, void **,
-                        void **); /* of cards where a kernel may begin while the one before ends; or none */
-    /* Launches that are recorded once and then repeated as one; or none */
+                        void **); /* programmatic dependent launch; null if unsupported */
+    /* Graph capture and replay. Null if unsupported. */
     int (*capture)(void *, int);
     int (*captured)(void *, void **);
     int (*make_graph)(void **, void *, unsigned long long);
@@ -32,11 +32,11 @@ typedef struct {
     void *context;
     void *stream;
     void *event;
-    int64_t shared_bytes; /* that a block of threads may have */
+    int64_t shared_bytes; /* the most shared memory per thread block */
     int64_t multiprocessors;
 } Driver;
 
-/* Kernels by name, in the order of meshmoe.native.gpu; those of a kind of weights follow. */
+/* Kernel indices, in the same order as in meshmoe.native.gpu. The kernels for each weight format follow GENERAL. */
 enum {
     ROUND,
     NORM,
@@ -77,9 +77,9 @@ enum {
     GENERAL
 };
 enum { MATVEC, MATMUL_4, MATMUL_16, MATMUL_TOP_K, TILES_PREFILL, PLAIN_1, PLAIN_16, PLAIN_PREFILL, OF_KIND };
-enum { MIXED_KINDS = 32 }; /* behind all kinds: kernels that know every quantised kind of the model's layers */
+enum { MIXED_KINDS = 32 }; /* after all formats: kernels that handle every quantized format of the model */
 
-/* Memory on the card by use. */
+/* The working buffers in GPU memory. */
 enum {
     IN_ROWS,
     IN_X,
@@ -130,10 +130,10 @@ enum {
     USES = PACKED + PRODUCTS
 };
 
-/* Pinned memory of the host by use. */
+/* The staging buffers in pinned host memory. */
 enum { STAGED_ROWS, STAGED_BACK, STAGED_GUESTS, STAGED_OUTPUTS, STAGED_USES };
 
-/* A pass that was recorded: which rows, layers and memory it was for. */
+/* The key of a captured graph: the rows, layers and buffer generation of its pass. */
 typedef struct {
     int32_t rows;
     int32_t begin;
@@ -146,20 +146,21 @@ typedef struct {
 } Shape;
 typedef struct {
     Shape of;
-    void *graph; /* none until the second pass of this shape */
+    void *graph; /* null until the second pass of this shape */
 } Graph;
 enum { GRAPHS = 128 };
 
-/* Blocks of keys and values, or states, as the host counts them, and where this card has its layers' part of each. */
+/* Maps the host's addresses of KV blocks or recurrent states to this GPU's part of each, which holds its layers. */
 typedef struct {
     uint64_t from;
-    uint64_t from_bytes; /* of a block; 0 where they lie as the host says */
+    uint64_t from_bytes; /* size of a block; 0 if the host's addresses are used unchanged */
     uint64_t to;
     uint64_t to_bytes;
 } GpuBlocks;
 
-/* Experts of one size lie in slabs of several slots, since the driver rounds each allocation up to 2 MiB. The first `used` slots
- * are taken, so all memory but a part of the last slab can go back to other programs. */
+/* Experts of one size are stored in slabs of several slots, because the driver rounds each allocation up to 2 MiB. The
+ * used slots are always the first `used` ones, so everything except part of the last slab can be released to other
+ * programs. */
 typedef struct {
     uint64_t address;
     int32_t layer;
@@ -176,18 +177,18 @@ typedef struct Slabs {
 typedef struct {
     Driver driver;
     Graph graphs[GRAPHS];
-    /* which comes next; how often memory was taken */
+    /* the next graph to replace; a generation number that grows with each allocation */
     int32_t graph_at;
     int32_t memory;
-    void *const *kernels; /* GENERAL, then OF_KIND for each kind; 0 for kinds that the model has not */
-    const Model *model;   /* the host's */
-    Model rest;           /* the same, with only those experts that are not on the card */
-    /* of the card's addresses; of `rest` */
+    void *const *kernels; /* GENERAL, then OF_KIND per format; null for formats that the model lacks */
+    const Model *model;   /* with host addresses */
+    Model rest;           /* the same model, with only the experts that are not on this GPU */
+    /* the layers with GPU addresses; the layers of `rest` */
     Layer *layers;
     Layer *rest_layers;
-    GpuExpert **experts; /* [layers][experts]: the host's copy */
-    uint64_t *tables;    /* [layers]: the card's */
-    Expert *forms;       /* [layers]: what experts there have in common */
+    GpuExpert **experts; /* [layers][experts]: the host's copy of `tables` */
+    uint64_t *tables;    /* [layers]: the expert tables in GPU memory */
+    Expert *forms;       /* [layers]: the shapes and formats common to a layer's experts */
     GpuBlocks pages;
     GpuBlocks states;
     float norms_eps;
@@ -196,20 +197,21 @@ typedef struct {
     Matrix head;
     uint64_t buffers[USES];
     int64_t sizes[USES];
-    uint64_t *kept; /* all that lasts as long as this */
+    uint64_t *kept; /* allocations that live as long as this struct */
     int64_t kept_count;
     int64_t used_bytes;
     uint8_t *staged[STAGED_USES];
     int64_t staged_sizes[STAGED_USES];
-    Slabs *slabs;   /* a list: for each size of experts */
-    int32_t *there; /* [layers]: how many experts are on the card */
-    int picks_gpu;  /* whether a layer of this pass has told what the next one sees */
-    /* least seconds so far for a byte of an expert: to send it there, to compute with it here for one row; 0 before */
+    Slabs *slabs;   /* a linked list with one entry per expert size */
+    int32_t *there; /* [layers]: the number of experts on this GPU */
+    int picks_gpu;  /* whether a layer of this pass has made a top-k selection for the next one */
+    /* The best seconds per byte of an expert so far: for uploading it, and for computing one row on the CPU. 0 until
+     * measured. */
     double send_s;
     double read_s;
-    int32_t streamed; /* layers whose guests have been timed, up to STREAM_TRIALS */
-    uint32_t kinds;   /* of the layers' matrices in the trunk, a bit for each */
-    int error;        /* the driver's, of the first call that failed */
+    int32_t streamed; /* layers whose expert streaming has been timed, up to STREAM_TRIALS */
+    uint32_t kinds;   /* a bit for each weight format in the layers of the trunk */
+    int error;        /* the driver's error code for the first call that failed */
 } Gpu;
 
 #define TRY(call)                                                                                                      \
@@ -223,7 +225,7 @@ typedef struct {
 #define FETCH(to, use, from, bytes)                                                                                    \
     TRY(c->driver.fetch(to, c->buffers[use] + (uint64_t)(from), (size_t)(bytes), c->driver.stream))
 
-static uint64_t upload(Gpu *c, const void *what, int64_t bytes) { /* for good */
+static uint64_t upload(Gpu *c, const void *what, int64_t bytes) { /* freed only by meshmoe_gpu_free() */
     uint64_t at = 0;
     if (!what || bytes <= 0 || c->error) {
         return 0;
@@ -256,7 +258,7 @@ static Matrix keep_matrix(Gpu *c, const Matrix *m) {
     there.perm = (const int32_t *)(uintptr_t)upload(c, m->perm, 4 * (int64_t)m->inputs);
     return there;
 }
-/* Matrices of all heads behind each other; they are alike, as one matrix of the model was cut into them. */
+/* Upload the matrices of all heads contiguously. They have the same format, because they are slices of one matrix. */
 static const Matrix *keep_heads(Gpu *c, const Matrix *m, int heads) {
     if (!m) {
         return 0;
@@ -349,8 +351,8 @@ void meshmoe_gpu_free(Gpu *c) {
     }
     free(c);
 }
-/* Take some layers of a model's trunk to a card, with the head if the last is among them; `kernels` and `m` must last as long.
- * Returns 0 if there is no memory; `error` gets what the driver said. */
+/* Upload layers [begin, end) of a model's trunk to a GPU, with the head if they include the last layer. `kernels` and
+ * `m` must outlive the result. Returns null on failure, and stores the driver's error code in `error`. */
 Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m, int begin, int end, int *error) {
     Gpu *c = calloc(1, sizeof *c);
     const size_t layers = (size_t)m->layer_count;
@@ -458,14 +460,14 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
     meshmoe_gpu_free(c);
     return 0;
 }
-/* Tell where the card has its part of blocks, or of `states`: see GpuBlocks. */
+/* Set this GPU's address mapping for KV blocks, or for recurrent states if `states` is set: see GpuBlocks. */
 void meshmoe_gpu_keep_blocks(Gpu *c, int states, const GpuBlocks *there) {
     *(states ? &c->states : &c->pages) = *there;
 }
 static uint64_t block_gpu(const GpuBlocks *b, uint64_t at) {
     return at && b->from_bytes ? b->to + (at - b->from) / b->from_bytes * b->to_bytes : at;
 }
-/* Bytes of the buffers that steps have needed so far. */
+/* Return the total size of the working buffers allocated so far. */
 int64_t meshmoe_gpu_working_bytes(const Gpu *c) {
     int64_t found = 0;
     for (int i = 0; i < USES; i++) {
@@ -480,7 +482,7 @@ int meshmoe_gpu_error(Gpu *c) {
     return error;
 }
 
-/* -- a pass ----------------------------------------------------------------------------------------------------------------- */
+/* -- launches and buffers ------------------------------------------------------------------------------------------ */
 
 static void launch_kernel(Gpu *c, int kernel, int x, int y, int z, int threads, int64_t room, const void *args) {
     void *arguments[] = {(void *)args};
@@ -496,7 +498,7 @@ static void launch_kernel(Gpu *c, int kernel, int x, int y, int z, int threads, 
                              (unsigned)room, c->driver.stream, arguments, 0));
         return;
     }
-    /* CUlaunchConfig, with the attribute that says so */
+    /* a CUlaunchConfig with the attribute for programmatic dependent launch */
     struct {
         int32_t id;
         int32_t room;
@@ -533,10 +535,10 @@ static void room_for_use(Gpu *c, int use, int64_t bytes) {
         c->sizes[use] = bytes + bytes / 4;
     }
 }
-/* The same for memory that kernels find full of zeros, and leave so. */
+/* Like room_for_use(), for a buffer that kernels expect to be zeroed, and leave zeroed. */
 static void room_of_zeros(Gpu *c, int use, int64_t bytes) {
     if (bytes > c->sizes[use]) {
-        room_for_use(c, use, 2 * bytes); /* texts grow, and new memory makes recordings useless */
+        room_for_use(c, use, 2 * bytes); /* sequences grow, and reallocating invalidates graphs */
         TRY(c->driver.fill(c->buffers[use], 0, (size_t)c->sizes[use], c->driver.stream));
     }
 }
@@ -554,7 +556,7 @@ static uint8_t *pinned(Gpu *c, int use, int64_t bytes) {
     return c->staged[use];
 }
 static int divide_up(int a, int b) { return (a + b - 1) / b; }
-/* Copies from or to pinned memory. */
+/* Copy to or from pinned memory: large copies through the driver, and small ones in a single kernel. */
 static void transfer(Gpu *c, int to_gpu, GpuCopies copies) {
     enum { KERNEL_BYTES_MAX = 1 << 20 };
     int64_t most = 0;

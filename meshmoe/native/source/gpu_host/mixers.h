@@ -1,10 +1,11 @@
-/* Mixers on a card: which kernels compute them, and what these are told. Each reads NORMED and leaves its outputs in SUM. */
+/* Launches attention and recurrent layers on a GPU. Each mixer reads NORMED and writes its output to SUM. */
 #pragma once
 #include "gpu_host/products.h"
 
-enum { SHORT_TEXT = 2 * CHUNK }; /* for more positions it is worth while to take all chunks at once */
+enum { SHORT_TEXT = 2 * CHUNK }; /* beyond this length, it pays to process all chunks in parallel */
 
-/* The highest position of a batch, as far as launches may depend on it: see forward_with_graph(). */
+/* Return the batch's highest position, rounded up to the end of its chunk. Launches may depend only on this rounded
+ * value, so that graphs can be reused: see forward_with_graph(). */
 static int last_of(const Workspace *b) {
     int last = 0;
     for (int r = 0; r < b->count; r++) {
@@ -12,7 +13,7 @@ static int last_of(const Workspace *b) {
     }
     return last;
 }
-/* How many rows of one text follow each other, from row r on. */
+/* Count the consecutive rows of one sequence, starting at row r. */
 static int run_at(const Workspace *b, int r) {
     const Row *first = b->rows + r;
     int run = 1;
@@ -21,7 +22,7 @@ static int run_at(const Workspace *b, int r) {
     }
     return run;
 }
-/* Whether a text has several rows. */
+/* Whether any sequence has more than one row. */
 static int has_runs(const Workspace *b) {
     int r = 0;
     while (r < b->count && run_at(b, r) == 1) {
@@ -32,11 +33,11 @@ static int has_runs(const Workspace *b) {
 
 /* See attend_prefill(). */
 static int64_t prefill_smem_bytes(const Gpu *c) {
-    const int slice = c->driver.shared_bytes >= 113 << 10 ? 16 : 8; /* as meshmoe.native.gpu has it */
+    const int slice = c->driver.shared_bytes >= 113 << 10 ? 16 : 8; /* must match meshmoe.native.gpu */
     return 4 * (2 * slice * (CHUNK + 64) + 64 * (CHUNK + 4) + 5 * 64);
 }
-enum { UNPACKED_BYTES_MAX = 1 << 30 }; /* that unpack_kv() writes */
-/* How many blocks of so many rows that follow each other; `chunks` gets those of all texts. */
+enum { UNPACKED_BYTES_MAX = 1 << 30 }; /* the limit on the output of unpack_kv() */
+/* Return the number of blocks of `rows_per_block` consecutive rows, and add the chunks of all sequences to `chunks`. */
 static int query_blocks(const Workspace *b, int rows_per_block, int *chunks) {
     int found = 0;
     for (int r = 0, run; r < b->count; r += run) {
@@ -47,13 +48,13 @@ static int query_blocks(const Workspace *b, int rows_per_block, int *chunks) {
     }
     return found;
 }
-/* How a block of threads attends: for how many heads, and what it keeps in shared memory. */
+/* The launch configuration of the general attention kernel: its heads, and its use of shared memory. */
 typedef struct {
-    int rows;              /* queries of one head at once, 1 or 16 */
-    int blocks;            /* of threads, for a row or 16 */
+    int rows;              /* queries per thread block, 1 or 16 */
+    int blocks;            /* thread blocks per row, or per 16 rows */
     int64_t queries_bytes; /* queries, their scores and outputs */
     int64_t page_bytes;    /* keys or values of 32 positions */
-    int pages;             /* that have room beside the queries; less than 1 where a head is too large */
+    int pages;             /* that fit beside the queries; less than 1 if a head is too large */
 } AttentionPlan;
 static AttentionPlan plan_attention(const Gpu *c, const Layer *t, const GpuAttention *a, int rows) {
     const int kv_bytes = (int)float_bytes(c->model->kv_dtype == Q8_0 ? F32 : c->model->kv_dtype);
@@ -69,7 +70,8 @@ static AttentionPlan plan_attention(const Gpu *c, const Layer *t, const GpuAtten
     plan.pages = pages > CHUNK / PAGE ? CHUNK / PAGE : (int)pages;
     return plan;
 }
-/* Attention of a prompt's rows: 64 queries a block, with keys and values that are unpacked once. Returns whether it can do that. */
+/* Prefill attention, with 64 queries per block and a KV cache that is unpacked once. Returns 0 if this path does not
+ * apply. */
 static int attend_prompt_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a) {
     if (b->count <= FEW_ROWS || a->latent || a->sights || a->head_dim % 16 || a->value_dim % BLOCK ||
         a->value_stride != a->value_dim || prefill_smem_bytes(c) > c->driver.shared_bytes) {
@@ -93,7 +95,7 @@ static int attend_prompt_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAtte
     launch_kernel(c, ATTEND_PREFILL, parts, blocks, 1, 256, prefill_smem_bytes(c), a);
     return 1;
 }
-/* Attention of few rows behind a long text: all chunks at once, then their softmax is put together. */
+/* Attention for a few rows with a long context: all chunks run in parallel, and then their softmaxes are combined. */
 static void attend_long_text_gpu(Gpu *c, const Layer *t, int rows, GpuAttention *a, AttentionPlan plan, int last) {
     const int64_t smem_bytes = plan.queries_bytes + plan.pages * plan.page_bytes;
     a->chunks = last / CHUNK + 1;
@@ -104,7 +106,7 @@ static void attend_long_text_gpu(Gpu *c, const Layer *t, int rows, GpuAttention 
     launch_kernel(c, MIX, plan.blocks, rows, a->chunks, 256, smem_bytes, a);
     launch_kernel(c, END_CHUNKS, plan.blocks, rows, 1, 256, plan.queries_bytes, a);
 }
-/* Attention of all rows to positions up to `last`. */
+/* Attention for all rows, whose positions are at most `last`. */
 static void attend_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a, int last) {
     const int rows = b->count;
     const AttentionPlan plan = plan_attention(c, t, a, rows);
@@ -159,7 +161,8 @@ static GpuAttention attention_of(Gpu *c, const Layer *t) {
                           .tempered = t->tempered,
                           .gate_each = t->gate.outputs ? t->heads * t->value_dim / t->gate.outputs : 1};
 }
-/* The same where each group of heads picks blocks for itself. */
+/* Select blocks for each group of heads, and point `a` at them. Returns the highest position that attention then
+ * reads. */
 static int pick_blocks_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a) {
     enum { WORTH_BYTES = 64 << 20 };
     const Blocks *f = t->blocks;
@@ -214,7 +217,7 @@ static void place_heads_gpu(Gpu *c, GpuAttention *a, int rows) {
                   4 * 8 * greater_of(a->head_dim, a->value_dim), a);
     a->placed = 1;
 }
-/* Attention of few rows by attend_decode(). Returns whether it can do that. */
+/* Decode attention with attend_decode(). Returns 0 if this path does not apply. */
 static int attend_decode_gpu(Gpu *c, const Workspace *b, GpuAttention *a) {
     enum { EXCHANGE_BYTES_MAX = 128 << 20 };
     const int rows = b->count;
@@ -225,7 +228,7 @@ static int attend_decode_gpu(Gpu *c, const Workspace *b, GpuAttention *a) {
     if (rows > FEW_ROWS || c->model->kv_dtype == Q8_0 || widest > CHUNK || exchange_bytes > EXCHANGE_BYTES_MAX) {
         return 0;
     }
-    /* A block of threads has 2, 4 or 8 heads: fewer are done sooner, more share what they read. */
+    /* A thread block has 2, 4 or 8 heads. Fewer heads finish sooner, and more heads share their KV reads. */
     const int group = a->heads / a->kv_heads;
     int heads = 1;
     int blocks;
@@ -244,7 +247,7 @@ static int attend_decode_gpu(Gpu *c, const Workspace *b, GpuAttention *a) {
         return 0;
     }
     room_of_zeros(c, EXCHANGE, exchange_bytes);
-    if (has_runs(b) || a->shares_kv) { /* the keys and values come from other rows, or from another layer */
+    if (has_runs(b) || a->shares_kv) { /* the KV entries come from other rows, or from another layer */
         place_heads_gpu(c, a, rows);
     }
     a->parts = AT(float, EXCHANGE);
@@ -280,9 +283,9 @@ static void attention_gpu(Gpu *c, const Layer *t, const Workspace *b) {
     GpuProduct o = product_gpu(&t->o, a.attn_out, (int64_t)t->heads * t->value_dim, a.q8, AT(float, SUM));
     multiply_gpu(c, &o, 1, rows);
 }
-/* Which latents rows see: attention gets rows that tell so, and how far they reach at most is returned. */
+/* Select each row's top-k latents, and point `a` at them. Returns the highest position that attention then reads. */
 static int pick_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a) {
-    enum { WORTH_BYTES = 64 << 20 }; /* for so many rows at a time */
+    enum { WORTH_BYTES = 64 << 20 }; /* limits how many rows are scored at a time */
     const int rows = b->count;
     const int last = last_of(b);
     const int d = t->decay.outputs;
@@ -350,7 +353,7 @@ static void latent_attention_gpu(Gpu *c, const Layer *t, const Workspace *b) {
                            product_gpu(&t->gate, AT(float, LOW), padded(t->q_in.outputs), 0, AT(float, GATES_OF))};
         multiply_gpu(c, on, t->gate.outputs ? 2 : 1, rows);
     }
-    /* The places of latents come first: queries need only their own parts of q. */
+    /* The projection into the latent space can come first, because it reads only the non-RoPE part of each query. */
     multiply_heads_gpu(c, t->w_uk, t->heads, a.q, t->q.outputs / t->heads, rows, a.v, t->head_dim);
     launch_kernel(c, PLACE_LATENT, 1 + t->heads, rows, 1, 128, 4 * padded(t->head_dim), &a);
     attend_gpu(c, t, b, &a, t->window ? pick_gpu(c, t, b, &a) : last_of(b));
@@ -359,7 +362,7 @@ static void latent_attention_gpu(Gpu *c, const Layer *t, const Workspace *b) {
     multiply_gpu(c, &o, 1, rows);
 }
 static void recurrence_gpu(Gpu *c, const Layer *t, int rows) {
-    const State at = state_of(t, 0); /* as distances from the text's state */
+    const State at = state_of(t, 0); /* offsets from the start of a sequence's state */
     const int wide = t->kv_heads * t->head_dim;
     const int values = t->heads * t->value_dim;
     float *low = AT(float, LOW);
@@ -430,7 +433,8 @@ static void recurrence_gpu(Gpu *c, const Layer *t, int rows) {
     multiply_gpu(c, &o, 1, rows);
 }
 
-/* A layer's mixer, whose outputs go to SUM; `normed` if the layer before has normalised for it. */
+/* Run a layer's mixer, with its output in SUM. `normed` says that the previous layer has already applied the input
+ * norm. */
 static void mixer_gpu(Gpu *c, const Layer *t, const Workspace *b, int normed) {
     const GpuNorm norm = norm_of(c, t->in_norm, t->in_norm_bias, F32);
     if (!normed) {

@@ -1,10 +1,10 @@
-/* Experts that only the box's memory has: the processor computes them while the card computes its own, or they travel to the card
- * for one layer of a prompt. */
+/* Experts that are only in host memory. Either the CPU computes them while the GPU computes its own, or, during
+ * prefill, they are streamed to the GPU for one layer. Streamed experts are called guests here. */
 #pragma once
 #include "gpu_host/experts.h"
 #include "gpu_host/layer.h"
 
-/* What the host does for many rows takes long enough to be shared. */
+/* Host copies for many rows take long enough to be worth parallelizing. */
 typedef struct {
     uint8_t *to;
     const uint8_t *from;
@@ -21,9 +21,11 @@ static void parallel_copy(ThreadPool *threads, void *to, const void *from, int64
 }
 
 enum { STREAM_SLOTS = 16, MANY_ROWS = 16 };
-/* Guests travel several times as fast as single experts that are placed. So the first layers of a long pass send all, and time that. */
+/* Streaming is several times as fast as placing single experts, so it is timed separately: the first layers of a long
+ * pass stream every expert as a trial. */
 enum { STREAM_TRIALS = 8, TRIAL_ROWS = 256 };
-/* What an expert takes for some rows, of what it takes for one: eight at once are computed about as fast as weights are read. */
+/* Return an expert's CPU time for `rows` rows, relative to one row. Computing eight rows takes about as long as reading
+ * the weights. */
 static double work_for(int rows) { return (7 + rows) / 8.; }
 typedef struct {
     CopyTask of[STREAM_SLOTS * 2 * PARTS_OF_EXPERT];
@@ -35,7 +37,7 @@ static void copy_experts_some(void *what, int begin, int end) {
         memcpy(m->of[i].to, m->of[i].from, (size_t)m->of[i].bytes);
     }
 }
-/* An expert's weights to the host's own memory, where they lie as they will on the card. */
+/* Queue the copies of an expert's weights to a staging buffer, in the layout that they will have on the GPU. */
 static void add_expert_copies(ExpertCopies *m, const Expert *e, uint8_t *to) {
     const Matrix *of[] = {&e->up, &e->gate, &e->down};
     int64_t size;
@@ -50,8 +52,8 @@ static void add_expert_copies(ExpertCopies *m, const Expert *e, uint8_t *to) {
         }
     }
 }
-/* Send up to STREAM_SLOTS experts to the card and compute them. They come from `staged`, which the card reads by itself while the
- * next ones are copied: a table of all experts, in which only these have weights, then the weights. */
+/* Upload up to STREAM_SLOTS experts and compute them. The GPU reads `staged` asynchronously while the next group is
+ * copied. It holds a table of all experts, in which only these have weights, followed by the weights. */
 static void feed_guests(Gpu *c, const Workspace *b, int at, const int32_t *guests, int count, const int32_t *called,
                         uint8_t *staged) {
     const Layer *l = c->model->layers + at;
@@ -69,15 +71,16 @@ static void feed_guests(Gpu *c, const Workspace *b, int at, const int32_t *guest
     }
     parallel_for(b->threads, copy_experts_some, &copies, copies.count);
     SEND(GUESTS, staged, bytes);
-    TRY(c->driver.await(c->driver.event)); /* the guests before have left the memory that the next ones will lie in */
+    TRY(c->driver.await(c->driver.event)); /* the previous upload must be done before its buffer is reused */
     TRY(c->driver.record(c->driver.event, c->driver.stream));
     GpuTiling tiling = tiling_of(c, at, b->count, pairs, count);
     tiling.experts = AT(const GpuExpert, GUESTS);
     launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &tiling);
     feed_gpu(c, at, tiling.to, pairs);
 }
-/* For a prompt, some experts are guests on the card for one layer: those that so many rows have chosen that to send them takes less
- * than to compute them here. `called` are rows by expert; `left` loses the guests. Returns their pairs. */
+/* During prefill, stream the experts that have so many rows that uploading is faster than computing them on the CPU.
+ * `called` has each expert's row count, and streamed experts are removed from `left`. Returns their number of (row,
+ * expert) pairs. */
 static int stream_experts(Gpu *c, const Workspace *b, int at, const int32_t *called, const Expert **left) {
     const Layer *l = c->model->layers + at;
     if (b->count < MANY_ROWS || !c->forms[at].up.outputs || c->send_s == 0 || c->read_s == 0) {
@@ -113,7 +116,7 @@ static int stream_experts(Gpu *c, const Workspace *b, int at, const int32_t *cal
     return pairs;
 }
 
-/* Bring the outputs of `count` pairs, whose experts are `left` to the processor, to those of the card. */
+/* Merge the CPU's outputs into OUTPUTS on the GPU. They are the `count` pairs whose experts are in `left`. */
 static void send_outputs(Gpu *c, const Workspace *b, const int32_t *chosen, const Expert *const *left, int count,
                          int64_t stride) {
     float *outputs = (float *)(void *)pinned(c, STAGED_OUTPUTS, 4 * count * (stride + 1));
@@ -126,8 +129,8 @@ static void send_outputs(Gpu *c, const Workspace *b, const int32_t *chosen, cons
     }
     launch_kernel(c, SCATTER, count, 1, 1, 512, 0, &(GpuScatter){outputs, places, AT(float, OUTPUTS), stride});
 }
-/* Experts of a layer that the processor has to compute, while the card computes its own. `back` gets what they are
- * and read. Returns whether some are neither here nor there. */
+/* Compute a layer's experts that are not on the GPU, while the GPU computes its own. The routing and the experts' input
+ * arrive in `back`. Returns whether some experts are not on this node at all. */
 static int compute_cpu_experts(Gpu *c, Workspace *b, int at, const uint8_t *back) {
     const Model *m = c->model;
     const Layer *l = m->layers + at;

@@ -1,10 +1,11 @@
-/* Matrix products and norms on a card: which kernel computes them, and how its work is divided. */
+/* Launches matrix multiplications and norms on a GPU: picks the kernel, and sizes its grid and shared memory. */
 #pragma once
 #include "gpu_host/memory.h"
 
-enum { FEW_ROWS = 32 }; /* up to here a pass is a chain of short kernels, and each launch counts */
+enum { FEW_ROWS = 32 }; /* up to this size, a pass is a chain of short kernels and launch overhead matters */
 
-/* Shared memory for each of so many blocks of threads, if the card is to have all at once, `most` a multiprocessor. */
+/* Return the shared memory per thread block if all `blocks` are to be resident at once, with at most `most` per
+ * multiprocessor. */
 static int64_t smem_share(const Gpu *c, int64_t blocks, int most) {
     const int64_t each = (blocks + c->driver.multiprocessors - 1) / c->driver.multiprocessors;
     return (c->driver.shared_bytes + 1024) / (each < most ? each : most) - 1024;
@@ -14,7 +15,8 @@ static int64_t prefill_smem(int kind) {
     return greater_of(prefill_stages(kind) * prefill_stage_bytes(kind), outputs_bytes);
 }
 
-/* The rows of a tile, which also tell the kernel: for matrices like `m` with so many rows each, and `panels` in all. */
+/* Return the rows per tile, which also selects the kernel, for matrices like `m` with `rows` rows each and `panels`
+ * panels in total. */
 static int tile_rows(const Gpu *c, const Matrix *m, int rows, int64_t panels) {
     const int multiprocessors = (int)c->driver.multiprocessors;
     if (is_float(m->kind)) {
@@ -24,7 +26,7 @@ static int tile_rows(const Gpu *c, const Matrix *m, int rows, int64_t panels) {
         2 * panels * divide_up(rows, PREFILL_ROWS) >= PREFILL_PANELS * multiprocessors) {
         return PREFILL_ROWS;
     }
-    /* Smaller tiles are done sooner, as long as multiprocessors are idle. */
+    /* Smaller tiles finish sooner, as long as multiprocessors are idle. */
     int size = 4;
     while (size < 16 && size < rows && panels * divide_up(rows, size) > 8 * multiprocessors) {
         size *= 2;
@@ -32,7 +34,7 @@ static int tile_rows(const Gpu *c, const Matrix *m, int rows, int64_t panels) {
     return size;
 }
 
-/* Rows in the order in which multiply_prefill() takes them. */
+/* Repack rows into the layout that multiply_prefill() reads. */
 static const uint8_t *pack_gpu(Gpu *c, int use, const GpuProducts *all, const GpuProduct *of) {
     const int blocks = blocks_of(of->m.inputs);
     const int64_t bytes = packed_bytes(of->m.kind);
@@ -48,9 +50,9 @@ static int kernel_for(const GpuProduct *of, int count, int kernel) {
     }
     return GENERAL + kind * OF_KIND + kernel;
 }
-/* Returns whether the matrices are small enough for matvec(). */
+/* Launch matvec(). Returns 0 if the matrices are too large for it. */
 static int launch_matvec(Gpu *c, GpuProducts *all, int count, int panels) {
-    enum { PANELS_MAX = 6 }; /* for a multiprocessor, times rows */
+    enum { PANELS_MAX = 6 }; /* panels times rows per multiprocessor */
     int blocks = 0;
     int64_t smem = 0;
     all->panels = divide_up(panels, (int)c->driver.multiprocessors);
@@ -65,7 +67,7 @@ static int launch_matvec(Gpu *c, GpuProducts *all, int count, int panels) {
     if (all->panels * all->rows > PANELS_MAX || smem * all->rows > c->driver.shared_bytes) {
         return 0;
     }
-    if (all->panels == 1) { /* so much that no multiprocessor takes more blocks than its share */
+    if (all->panels == 1) { /* reserve enough that no multiprocessor takes more than its share of blocks */
         update_max(&smem, c->driver.shared_bytes / (all->rows + 1));
     }
     launch_kernel(c, kernel_for(all->of, count, MATVEC), blocks, all->rows, 1, MATVEC_THREADS / (all->rows > 2 ? 2 : 1),
@@ -84,10 +86,10 @@ static void launch_matmul(Gpu *c, GpuProducts *all, int count, int widest, int p
         at_least_int(&scales_bytes, matmul_scales_bytes(of[i].m.kind));
         at_least_int(&runs, divide_up(of[i].m.inputs, RUN_BLOCKS * BLOCK));
     }
-    /* One stage is being filled at any time, unless all runs have room. 512 bytes are the kernels' own. */
+    /* One stage is always being filled, unless all runs fit at once. The kernels use 512 bytes themselves. */
     const int fit = (int)((smem_share(c, blocks, all->tiles.rows == 4 ? 5 : 4) - 512 - scales_bytes) / stage_bytes);
     all->stages = fit >= runs ? runs + 1 : greater_of(2, least_of_two(fit, all->tiles.tiles ? 4 : 8));
-    if (all->top_k.experts) { /* UP and DOWN are on the card together */
+    if (all->top_k.experts) { /* the UP and DOWN kernels are resident at the same time */
         all->stages = least_of_two(all->stages, greater_of(4, runs - 4));
     }
     all->prefetch_bytes =
@@ -123,7 +125,7 @@ static void launch_plain(Gpu *c, const GpuProducts *all, int count, int widest) 
                       all);
     }
 }
-/* One launch for `count` products with as many inputs, from all->first on. Experts bring their tiles. */
+/* Launch `count` products with the same input width together, starting at all->first. Experts come with their tiles. */
 static void launch_products(Gpu *c, GpuProducts *all, int count) {
     const GpuProduct *of = all->of + all->first;
     int widest = 0;
@@ -150,12 +152,12 @@ static void launch_products(Gpu *c, GpuProducts *all, int count) {
 static GpuProduct product_gpu(const Matrix *m, const float *x, int64_t stride, const Q8Block *q8, float *y) {
     return (GpuProduct){*m, q8, x, y, stride, padded(m->outputs)};
 }
-/* The same with the normalised hidden states. */
+/* Describe a product whose input is the normalized hidden states. */
 static GpuProduct of_normed(Gpu *c, const Matrix *m, float *y) {
     return product_gpu(m, AT(float, NORMED), padded(c->model->hidden), AT(Q8Block, Q8), y);
 }
 static int takes_q8(const Matrix *m) { return !is_float(m->kind) && !m->perm; }
-/* Give the i-th product of a launch its rows in the form that it takes: `q8` are those that somebody has quantised already. */
+/* Prepare the input of a launch's i-th product, quantizing it unless `q8` already holds a suitable copy. */
 static GpuProduct with_inputs(Gpu *c, GpuProduct of, int i, int rows) {
     const int blocks = blocks_of(of.m.inputs);
     if (is_float(of.m.kind)) {
@@ -170,7 +172,8 @@ static GpuProduct with_inputs(Gpu *c, GpuProduct of, int i, int rows) {
     of.stride = blocks;
     return of;
 }
-/* The same rows with some matrices: a launch for each kind, and for few rows one for all quantised kinds. */
+/* Multiply the same rows by several matrices. Each weight format takes one launch, except that with few rows all
+ * quantized formats share one. */
 static void multiply_gpu(Gpu *c, const GpuProduct *of, int count, int rows) {
     for (int kind = 0; kind <= MIXED_KINDS; kind++) {
         GpuProducts all;
@@ -190,7 +193,7 @@ static void multiply_gpu(Gpu *c, const GpuProduct *of, int count, int rows) {
         }
     }
 }
-/* Rows of `heads` parts, each part with a matrix of its own. */
+/* Multiply each of a row's `heads` parts by its own matrix. */
 static void multiply_heads_gpu(Gpu *c, const Matrix *m, int heads, const float *x, int64_t stride, int rows, float *y,
                                int64_t y_stride) {
     const int64_t blocks = blocks_of(m->inputs);
@@ -207,9 +210,10 @@ static void multiply_heads_gpu(Gpu *c, const Matrix *m, int heads, const float *
     launch_products(c, &all, 1);
 }
 
-/* -- norms -------------------------------------------------------------------------------------------------------------------- */
+/* -- norms --------------------------------------------------------------------------------------------------------- */
 
-/* A thread has four numbers of a row. Of many rows, several have room on a multiprocessor. */
+/* A thread handles four elements of a row. With many rows, blocks are smaller so that several fit on a
+ * multiprocessor. */
 static int row_threads(int n, int rows) { return least_of_two(divide_up(n, 128) * 32, rows > FEW_ROWS ? 256 : 768); }
 static void launch_norm(Gpu *c, const GpuNorm *norm, int rows) {
     launch_kernel(c, NORM, rows, 1, 1, row_threads(norm->n, rows), 8 * norm->stride, norm);
@@ -228,7 +232,7 @@ static GpuNorm norm_of(Gpu *c, const float *weight, const float *bias, int dtype
                      .eps = m->norm_eps,
                      .sum_eps = m->out_norm_eps};
 }
-/* Rows of another width, normalised in place. */
+/* Normalize rows of any width in place. */
 static void norm_gpu(Gpu *c, float *x, int64_t stride, int n, const float *weight, int rows) {
     const GpuNorm norm = {.x = x,
                           .normed = x,

@@ -1,8 +1,8 @@
-/* Matrix products on a processor: some rows with some panels of a matrix at a time. */
+/* The CPU's matrix multiplication kernels. Each call handles a tile of a few rows and a few panels of weights. */
 #pragma once
 #include "quant/weights.h"
 
-/* Multiply R rows with one panel of quantised weights. Codes are unpacked in registers; inputs are in 8 bits. */
+/* Multiply R rows by one panel of quantized weights. Weights are unpacked in registers, and inputs are 8-bit. */
 INLINE_FN void matmul_quantized(const int kind, const int R, const Matrix *m, const uint8_t *w, const Q8Block *const *x,
                                 float *const *y) {
     const int form = form_of(kind);
@@ -23,7 +23,7 @@ INLINE_FN void matmul_quantized(const int kind, const int R, const Matrix *m, co
         const uint8_t *head = w;
         w += head_bytes(kind);
         for (int end = b + each < blocks ? b + each : blocks; b < end; b++, w += block_bytes(kind)) {
-            if (R <= 2) { /* few rows wait for memory: prefetch what comes next, also across pages */
+            if (R <= 2) { /* memory-bound with few rows, so prefetch, even across pages */
                 UNROLL
                 for (int i = 0; i < block_bytes(kind); i += 64) {
                     __builtin_prefetch(w + AHEAD + i);
@@ -33,7 +33,7 @@ INLINE_FN void matmul_quantized(const int kind, const int R, const Matrix *m, co
             for (int p = 0; p < PARTS; p++) {
                 Bytes code[8];
                 codes_of(form, w + scale_bytes(kind), p, code);
-                /* Else the compiler keeps inputs in registers from part to part, and there are too few. */
+                /* Stops the compiler from keeping inputs in registers across parts, which would spill. */
                 __asm__ volatile("" ::: "memory");
                 UNROLL
                 for (int h = 0; h < halves; h++) {
@@ -66,10 +66,9 @@ INLINE_FN void matmul_quantized(const int kind, const int R, const Matrix *m, co
     }
 }
 
-enum { ACROSS = 4 * PARTS }; /* vectors of outputs that are summed at once, at most */
+enum { ACROSS = 4 * PARTS }; /* the most output vectors that are accumulated at once */
 
-/* Panels of 16 outputs: where the first begins, and the strides from panel to panel and from input to input, in
- * bytes. */
+/* Panels of 16 outputs: the address of the first, and the byte strides between panels and between inputs. */
 typedef struct {
     const uint8_t *at;
     ptrdiff_t panel;
@@ -108,8 +107,8 @@ INLINE_FN void set_0(const int R, const int V, Floats sum[ROWS][ACROSS]) {
     }
 }
 
-/* Multiply R rows with T panels of float weights. With one row the sums of one panel would wait for each other,
- * hence several. */
+/* Multiply R rows by T panels of float weights. With a single row, several panels are needed to hide the latency of
+ * dependent additions. */
 INLINE_FN void matmul_float(const int kind, const int R, const int T, const Matrix *m, const uint8_t *w,
                             const float *const *x, float *const *y) {
     const int group = m->group;
@@ -153,8 +152,8 @@ INLINE_FN void matmul_float(const int kind, const int R, const int T, const Matr
     }
 }
 
-/* Quantise a row of n floats to 8 bits, as ggml's quantize_row_q8_0: each block of 32 has the scale max(abs(x)) /
- * 127. `perm` permutes the inputs first. */
+/* Quantize a row of n floats to 8 bits, like ggml's quantize_row_q8_0: each block of 32 has the scale max(abs(x)) /
+ * 127. If `perm` is set, the inputs are permuted first. */
 static void quantize_row(const float *x, int n, const int32_t *perm, Q8Block *to) {
     for (int b = 0; b * BLOCK < n; b++, to++) {
         float v[BLOCK];
@@ -200,12 +199,12 @@ static void quantize_row(const float *x, int n, const int32_t *perm, Q8Block *to
 /* A matrix product y = W x for some rows. */
 typedef struct {
     const Matrix *m;
-    const Q8Block *q8; /* the rows, for quantised weights */
+    const Q8Block *q8; /* the 8-bit rows, for quantized weights */
     const float *floats;
-    const int32_t *from; /* which rows of x; 0 for the first ones */
-    const int32_t *to;   /* which rows of y they go to; 0 for the first ones */
+    const int32_t *from; /* indices of the input rows; null for 0, 1, 2 ... */
+    const int32_t *to;   /* indices of the output rows; null for 0, 1, 2 ... */
     float *y;
-    /* from row to row, in floats or blocks */
+    /* row strides, in floats or blocks */
     int64_t stride;
     int64_t y_stride;
     int32_t rows;
@@ -247,7 +246,7 @@ typedef struct {
         }                                                                                                              \
         return 1;
 
-/* Multiply all rows with up to `panels` panels from panel `at` on; returns how many were computed. */
+/* Multiply all rows by up to `panels` panels, starting at panel `at`. Returns the number of panels computed. */
 static int multiply(const Product *p, int at, int panels) {
     const Matrix *m = p->m;
     const uint8_t *w = m->panels + at * m->panel_bytes;
@@ -272,11 +271,11 @@ static int multiply(const Product *p, int at, int panels) {
         QUANTIZED(IQ3_XXS);
         QUANTIZED(IQ3_S);
         QUANTIZED(IQ2_XXS);
-    case IQ2_S: /* packed as the next one */
+    case IQ2_S: /* same packed format as the next */
         QUANTIZED(IQ2_XS);
         QUANTIZED(IQ1_S);
         QUANTIZED(IQ1_M);
-    case TQ1_0: /* packed as the next one */
+    case TQ1_0: /* same packed format as the next */
         QUANTIZED(TQ2_0);
         QUANTIZED(AFFINE4);
         QUANTIZED(AFFINE6);

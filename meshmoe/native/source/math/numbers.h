@@ -1,5 +1,4 @@
-/* Formulas that processors and cards share: rounding, activations, RoPE, and how a page of the KV cache stores its
- * numbers. */
+/* Scalar code that CPUs and GPUs share: rounding, activations, RoPE, and the layout of a KV cache page. */
 #pragma once
 #include "quant/weights.h"
 
@@ -8,12 +7,12 @@ enum { RMS, LAYER_NORM, NO_NORM };
 enum { SOFTMAX, SOFTMAX_OF_CHOSEN, SIGMOID, SPARSEMIXER, SIGMOID_OF_INPUT, ROOT_SOFTPLUS, NO_ROUTER };
 enum { NORM_SILU, NORM_SIGMOID, SILU_NORM }; /* library.py's Gating: the order of norm and gate in a recurrent layer */
 
-/* The KV cache has pages of 32 positions. For a layer a page has [2][kv heads]: keys [dim][32], then values
- * [32][dim]. Latent attention has [32][dim] alone, which serves as both. Attention takes 256 positions at a time,
- * counted from the beginning of the sequence. */
+/* The KV cache has pages (called blocks in Python) of 32 positions. Each layer's part of a page is [2][kv heads]: keys
+ * [dim][32], then values [32][dim]. Latent attention stores only [32][dim], which serves as both. Attention processes
+ * chunks of 256 positions, counted from the start of the sequence. */
 enum { PAGE = 32, CHUNK = 256 };
 
-/* Round to the nearest number of a dtype. */
+/* Round to the nearest value of a dtype. */
 INLINE_FN float rounded(int dtype, float x) {
     uint32_t u = bits_of(x);
     if (dtype == F32) {
@@ -38,7 +37,7 @@ INLINE_FN float rounded(int dtype, float x) {
     }
     return float_of(bits_of(size) | (u & 0x80000000u));
 }
-/* Store an x that rounded() has rounded. */
+/* Store a value that has already been through rounded(). */
 INLINE_FN void put_number(int dtype, uint8_t *to, int64_t at, float x) {
     uint32_t u = bits_of(x);
     if (dtype == F32) {
@@ -56,12 +55,12 @@ INLINE_FN void put_number(int dtype, uint8_t *to, int64_t at, float x) {
     memcpy(to + 2 * at, &v, 2);
 }
 
-/* Bytes of a page for d numbers of its 32 positions. In Q8_0, 32 numbers of a position share a scale; the scales
- * follow behind all numbers, in BF16: of keys [d / 32][32], of values [32][d / 32]. */
+/* Return the bytes that d dimensions of a page's 32 positions take. In Q8_0, 32 dimensions of a position share a BF16
+ * scale. The scales follow all the data, as [d / 32][32] for keys and [32][d / 32] for values. */
 CONSTEXPR_FN int64_t kept_bytes(int dtype, int64_t d) {
     return dtype == Q8_0 ? (PAGE + 2) * d : PAGE * d * float_bytes(dtype);
 }
-/* Store numbers 32 b to 32 b + 31 of a key (`keys` is 1) or a value, at a position's place in the page. */
+/* Store dimensions 32 b to 32 b + 31 of a key (if `keys` is 1) or a value, at slot `place` of a page. */
 INLINE_FN void store_kv(const int dtype, const int keys, uint8_t *to, int place, int d, int b, const float *x) {
     const int from = b * BLOCK;
     const int till = from + BLOCK < d ? from + BLOCK : d;
@@ -71,7 +70,7 @@ INLINE_FN void store_kv(const int dtype, const int keys, uint8_t *to, int place,
         for (int i = from; i < till; i++) {
             most = fabsf(x[i]) > most ? fabsf(x[i]) : most;
         }
-        const uint32_t scale = (bits_of(most / 127.f) + 0xffff) >> 16; /* upwards: no number is above 127 */
+        const uint32_t scale = (bits_of(most / 127.f) + 0xffff) >> 16; /* rounded up, so no code exceeds 127 */
         const uint16_t half = (uint16_t)scale;
         back = most > 1e-30f ? 1.f / float_of(scale << 16) : 0.f;
         memcpy(to + PAGE * d + 2 * (keys ? b * PAGE + place : place * (d / BLOCK) + b), &half, 2);
@@ -86,7 +85,7 @@ INLINE_FN void store_kv(const int dtype, const int keys, uint8_t *to, int place,
     }
 }
 
-/* The activation between an expert's projections. GELU is the approximation by tanh, written as a sigmoid. */
+/* The activation between an expert's projections. GELU is the tanh approximation, written as a sigmoid. */
 INLINE_FN float apply_activation(const int activation, float gate, float up, float limit, float alpha) {
     if (activation == CLAMPED_SWIGLU) {
         float v = gate < limit ? gate : limit;
@@ -110,22 +109,23 @@ INLINE_FN float apply_activation(const int activation, float gate, float up, flo
     }
     return opened * up;
 }
-/* Apply RoPE (arXiv 2104.09864) to one pair of a head's numbers, i and half + i. */
+/* Apply RoPE (arXiv 2104.09864) to one pair of a head's dimensions, i and half + i. */
 INLINE_FN void rope_pair(float *head, const float *cos, const float *sin, int half, int i) {
     float low = head[i];
     float high = head[half + i];
     head[i] = fma_one(low, cos[i], -(high * sin[i]));
     head[half + i] = fma_one(high, cos[half + i], low * sin[half + i]);
 }
-/* The first position that a token sees. A positive window is a sliding one, which counts the token itself. A
- * negative one, -n, means chunks of n positions (Llama 4): a token sees those of its chunk. 0 means all. */
+/* Return the first position that a token attends to. A positive window is a sliding window that includes the token
+ * itself. A negative one, -n, means chunked attention within chunks of n positions (Llama 4). 0 means full
+ * attention. */
 INLINE_FN int first_seen(int window, int position) {
     if (window < 0) {
         return position / -window * -window;
     }
     return window && position >= window ? position - window + 1 : 0;
 }
-/* Integers that have the order of floats, from a float's bits; -0 is 0. */
+/* Map a float's bits to an integer with the same ordering. -0 maps to the same integer as 0. */
 INLINE_FN uint32_t in_order(uint32_t u) { return u == 1u << 31 ? u : u >> 31 ? ~u : u | 1u << 31; }
 /* Soft-capping: cap tanh(x / cap). */
 INLINE_FN float capped(float x, float cap) { return cap * (2.f * sigmoid_of(2.f * x / cap) - 1.f); }

@@ -1,4 +1,4 @@
-/* Matrix products of a batch's rows on all threads, and norms. */
+/* Multithreaded matrix multiplication over a batch's rows, and norms. */
 #pragma once
 #include "workspace.h"
 #include "math/multiply.h"
@@ -33,7 +33,7 @@ typedef struct {
     const int32_t *perm;
     Q8Block *to;
 } Rounding;
-/* Quantise rows to 8 bits. */
+/* Quantize rows to 8 bits. */
 static void round_some(void *what, int begin, int end) {
     const Rounding *r = what;
     for (int i = begin; i < end; i++) {
@@ -41,8 +41,7 @@ static void round_some(void *what, int begin, int end) {
     }
 }
 
-/* Describe the product of some rows with a matrix, y = W x. `q8` are the same rows in 8 bits, which few-bit weights
- * need. */
+/* Describe the product y = W x for some rows. `q8` holds the same rows in 8 bits, which quantized weights need. */
 static Product product_of(const Matrix *m, const float *x, int64_t stride, const Q8Block *q8, int rows, float *y,
                           int64_t y_stride) {
     Product p = {m, q8, x, 0, 0, y, stride, y_stride, rows, (m->outputs + PANEL - 1) / PANEL};
@@ -52,7 +51,7 @@ static Product product_of(const Matrix *m, const float *x, int64_t stride, const
     return p;
 }
 
-/* A matrix with a permutation (GPTQ's act-order) needs its inputs permuted before they are quantised. `made` keeps
+/* A matrix with a permutation (GPTQ's act-order) needs its inputs permuted before they are quantized. `made` keeps
  * these copies until free_scratch(). */
 typedef struct {
     void *made[8192];
@@ -83,7 +82,7 @@ static void free_scratch(ScratchList *kept) {
     }
 }
 
-/* A linear layer: quantise rows if the weights need that, and multiply. `q8` is overwritten. */
+/* A linear layer: quantize the rows if the weights require it, then multiply. This overwrites `q8`. */
 static void linear(Workspace *b, const Matrix *m, const float *x, int64_t stride, int rows, float *y,
                    int64_t y_stride) {
     if (!is_float(m->kind)) {
@@ -113,7 +112,7 @@ static void multiply_heads(Workspace *b, const Matrix *m, int heads, const float
 
 /* -- norms --------------------------------------------------------------------------------------------------------- */
 
-/* sum((x - mean)^2), in 16 lanes side by side. */
+/* sum((x - mean)^2), accumulated in 16 lanes. */
 static float sum_of_squares(const float *x, float mean, int n) {
     float lanes[PANEL] = {0};
     int i = 0;
@@ -127,7 +126,7 @@ static float sum_of_squares(const float *x, float mean, int n) {
     }
     return sum_of(lanes);
 }
-/* RMSNorm or LayerNorm of n numbers, rounded to a dtype. Without weights it only normalises. */
+/* RMSNorm or LayerNorm of n values, rounded to a dtype. `weight` and `bias` may be null. */
 static void norm(int kind, int dtype, const float *weight, const float *bias, float eps, const float *x, float *y,
                  int n) {
     float mean = 0;

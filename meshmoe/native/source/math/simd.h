@@ -1,12 +1,10 @@
-/* Vector operations (SIMD), written once for each kind of processor. All other arithmetic here is made of them.
+/* SIMD primitives, implemented once per instruction set. All other arithmetic is built from them.
  *
- * A lane has one output (or position), and its inputs are added one after the other. So a sum has one order, whatever the
- * width of a processor's vectors, and the same bits everywhere. Products are fused into
- * sums (one rounding) on every processor; the compiler must neither fuse nor reorder by itself: -ffp-contract=off, and
- * never -ffast-math.
+ * Each lane holds one output (or position), and accumulates its inputs sequentially. The order of a sum therefore does
+ * not depend on the vector width, and results are bit-identical everywhere. Multiply-adds are explicitly fused on every
+ * CPU. The compiler must not fuse or reorder on its own: use -ffp-contract=off, and never -ffast-math.
  *
- * Floats: LANES numbers. Ints: LANES whole numbers. Bytes: 4 bytes a lane.
- */
+ * Floats holds LANES floats, Ints holds LANES integers, and Bytes holds 4 bytes per lane. */
 #pragma once
 #include <stdint.h>
 #include <string.h>
@@ -15,7 +13,7 @@
 #define ON_GPU
 #define INLINE_FN static __device__ __forceinline__
 #define TABLE static __constant__ const __align__(16)
-#define CONSTEXPR_FN static constexpr __host__ __device__ /* known while compiling */
+#define CONSTEXPR_FN static constexpr __host__ __device__ /* evaluated at compile time */
 #else
 #define INLINE_FN static inline __attribute__((always_inline, unused))
 #define TABLE static const
@@ -25,7 +23,7 @@
 #if defined(__clang__) || defined(__CUDACC__)
 #define UNROLL _Pragma("unroll")
 #define UNROLL_SOME _Pragma("unroll 16")
-#elif defined(ON_GPU) /* emulated, and compiled sooner so */
+#elif defined(ON_GPU) /* the GPU emulator, which compiles faster without unrolling */
 #define UNROLL
 #define UNROLL_SOME
 #else
@@ -51,14 +49,14 @@ INLINE_FN int32_t four_bytes(const void *p) {
 }
 #endif
 
-/* A number in memory times a constant, by shifts: multiplying vectors takes longer. */
+/* Broadcast an integer times a constant, using shifts because vector multiplication is slower. */
 #define TIMES(P, times, at)                                                                                            \
     ((times) == 0    ? P##set1_epi32(0)                                                                                \
      : (times) == 12 ? P##add_epi32(P##slli_epi32(P##set1_epi32(*(at)), 3), P##slli_epi32(P##set1_epi32(*(at)), 2))    \
                      : P##slli_epi32(P##set1_epi32(*(at)), __builtin_ctz((times) | 256)))
 
-/* Integer dot products for processors that cannot add four products at once: products are added in 16 bits while they have
- * room there, then in 32. 8-bit weights are signed, and their sign moves to the input. */
+/* Integer dot products for CPUs without a 4-way dot product instruction. Products are accumulated in 16 bits while they
+ * cannot overflow, then in 32. For 8-bit weights, which are signed, the sign moves to the input. */
 #define SHORT_DOT(P, T, S)                                                                                             \
     const T ones = P##set1_epi16(1);                                                                                   \
     T all = P##set1_epi32(0);                                                                                          \
@@ -81,7 +79,7 @@ INLINE_FN int32_t four_bytes(const void *p) {
     }                                                                                                                  \
     return (Ints)P##add_epi32(all, TIMES(P, 128 - zero, sum));
 
-#if defined(ON_GPU) /* a card: a thread has one lane of a vector, and gives the address of its own */
+#if defined(ON_GPU) /* on a GPU, each thread holds one lane and passes that lane's address */
 #define KIND_OF_PROCESSOR "gpu"
 enum { LANES = 16, ROWS = 8 };
 typedef float Floats;
@@ -102,14 +100,14 @@ INLINE_FN Floats f_bf16(const void *p) { return float_of((uint32_t)*(const uint1
 INLINE_FN Floats f_u8(const void *p) { return (float)*(const uint8_t *)p; }
 INLINE_FN Floats f_i8(const void *p) { return (float)*(const int8_t *)p; }
 INLINE_FN Floats f_e8m0(const void *p) { return float_of((uint32_t)*(const uint8_t *)p << 23); }
-INLINE_FN Floats f_e4m3(const void *p) { /* as a half: 1/256 of it */
+INLINE_FN Floats f_e4m3(const void *p) { /* read as a half, giving 1/256 of the value */
     const uint32_t u = *(const uint8_t *)p;
     return half_to_float((uint16_t)((u & 0x7f) << 7 | (u & 0x80) << 8));
 }
 INLINE_FN Bytes b_load(const uint8_t *p) { return *(const uint32_t *)p; }
 INLINE_FN Bytes b_and(Bytes a, int m) { return a & (uint32_t)m * 0x01010101u; }
 INLINE_FN Bytes b_or(Bytes a, Bytes b) { return a | b; }
-INLINE_FN Bytes b_left(Bytes a, int n) { return a << n; } /* what comes from the neighbour is masked out after it */
+INLINE_FN Bytes b_left(Bytes a, int n) { return a << n; } /* callers mask out bits from the next byte */
 INLINE_FN Bytes b_right(Bytes a, int n) { return a >> n; }
 INLINE_FN Bytes b_look(const uint8_t *table, Bytes a) {
     /* 255 where the fourth bit is set */
@@ -156,7 +154,7 @@ INLINE_FN Floats f_i8(const void *p) { return _mm512_cvtepi32_ps(_mm512_cvtepi8_
 INLINE_FN Floats f_e8m0(const void *p) {
     return _mm512_castsi512_ps(_mm512_slli_epi32(_mm512_cvtepu8_epi32(_mm_loadu_si128(p)), 23));
 }
-INLINE_FN Floats f_e4m3(const void *p) { /* as a half: 1/256 of it */
+INLINE_FN Floats f_e4m3(const void *p) { /* read as a half, giving 1/256 of the value */
     __m256i x = _mm256_cvtepu8_epi16(_mm_loadu_si128(p));
     __m256i h = _mm256_or_si256(_mm256_slli_epi16(_mm256_and_si256(x, _mm256_set1_epi16(0x7f)), 7),
                                 _mm256_slli_epi16(_mm256_and_si256(x, _mm256_set1_epi16(0x80)), 8));
@@ -210,7 +208,7 @@ INLINE_FN Floats f_i8(const void *p) { return _mm256_cvtepi32_ps(_mm256_cvtepi8_
 INLINE_FN Floats f_e8m0(const void *p) {
     return _mm256_castsi256_ps(_mm256_slli_epi32(_mm256_cvtepu8_epi32(_mm_loadl_epi64(p)), 23));
 }
-INLINE_FN Floats f_e4m3(const void *p) { /* as a half: 1/256 of it */
+INLINE_FN Floats f_e4m3(const void *p) { /* read as a half, giving 1/256 of the value */
     __m128i x = _mm_cvtepu8_epi16(_mm_loadl_epi64(p));
     __m128i h = _mm_or_si128(_mm_slli_epi16(_mm_and_si128(x, _mm_set1_epi16(0x7f)), 7),
                              _mm_slli_epi16(_mm_and_si128(x, _mm_set1_epi16(0x80)), 8));
@@ -293,8 +291,8 @@ INLINE_FN Ints dot(const int most, const int zero, const Bytes *w, const int n, 
 #else
 #include <tmmintrin.h>
 #define KIND_OF_PROCESSOR "ssse3"
-/* Without an instruction for it: the product is exact in 53 bits, and the sum is rounded to odd there, so that rounding
- * it again to 24 bits gives what rounding once would (Boldo and Melquiond 2008, "Emulation of a FMA"). */
+/* Software FMA. The product is exact in 53 bits and the sum is rounded to odd, so rounding again to 24 bits gives the
+ * correctly rounded result (Boldo and Melquiond 2008, "Emulation of a FMA"). */
 INLINE_FN float fma_of(float a, float b, float c) {
     double p = (double)a * b;
     double s = p + c;
@@ -323,7 +321,7 @@ INLINE_FN Bytes b_look(const uint8_t *table, Bytes a) {
 INLINE_FN Ints dot(const int most, const int zero, const Bytes *w, const int n, const int8_t *a,
                    const int32_t *sum){SHORT_DOT(_mm_, __m128i, si128)}
 #endif
-INLINE_FN Floats f_e4m3(const uint8_t *p) { /* as a half: 1/256 of it */
+INLINE_FN Floats f_e4m3(const uint8_t *p) { /* read as a half, giving 1/256 of the value */
     uint16_t h[4];
     for (int i = 0; i < 4; i++) {
         h[i] = (uint16_t)((p[i] & 0x7f) << 7 | (p[i] & 0x80) << 8);
@@ -332,9 +330,9 @@ INLINE_FN Floats f_e4m3(const uint8_t *p) { /* as a half: 1/256 of it */
 }
 #endif
 
-enum { PANEL = 16, PARTS = PANEL / LANES }; /* outputs side by side, and vectors for them */
+enum { PANEL = 16, PARTS = PANEL / LANES }; /* outputs per panel, and vectors per panel */
 
-/* Single numbers, with the same roundings. */
+/* Scalar operations, with the same rounding. */
 #if defined(ON_GPU)
 INLINE_FN float fma_one(float a, float b, float c) { return __fmaf_rn(a, b, c); }
 #elif defined(__FMA__) || defined(__ARM_NEON)
@@ -343,7 +341,7 @@ INLINE_FN float fma_one(float a, float b, float c) { return __builtin_fmaf(a, b,
 INLINE_FN float fma_one(float a, float b, float c) { return fma_of(a, b, c); }
 #endif
 
-/* e to the x, from -87 to 88: 2^n times a polynomial (Cephes' expf), good to 2 units in the last place. */
+/* e^x for x from -87 to 88: 2^n times a polynomial (Cephes' expf), accurate to 2 ulp. */
 INLINE_FN float exp_inside(float inside) {
     float shifted = fma_one(inside, 1.44269504f, 12582912.f);
     float n = shifted - 12582912.f;
@@ -358,7 +356,7 @@ INLINE_FN float exp_inside(float inside) {
     p = fma_one(p, r * r, r) + 1.f;
     return p * float_of((bits_of(shifted) - 0x4b400000u + 127u) << 23);
 }
-/* The same for any x; 0 below -87. */
+/* e^x for any x. Returns 0 below -87. */
 INLINE_FN float exp_of(float x) {
     const float found = exp_inside(x < -87.f ? -87.f : x > 88.f ? 88.f : x);
     return x < -87.f ? 0.f : found;
@@ -383,14 +381,14 @@ INLINE_FN float log_of(float x) {
     p = fma_one(n, -2.12194440e-4f, p * r * z) - 0.5f * z;
     return fma_one(n, 0.693359375f, r + p);
 }
-/* log(1 + e^x), also where that is next to nothing (Kahan's correction for what 1 + e^x has lost). */
+/* log(1 + e^x), accurate even for tiny results thanks to Kahan's correction for the rounding of 1 + e^x. */
 INLINE_FN float softplus_of(float x) {
     const float e = exp_of(x);
     const float sum = 1.f + e;
     return x > 20.f ? x : sum == 1.f ? e : log_of(sum) * (e / (sum - 1.f));
 }
 
-/* The sum of 16 numbers in one order. */
+/* Add 16 values in a fixed tree order. */
 INLINE_FN float sum_of(const float *v) {
     float s[8];
     for (int i = 0; i < 8; i++) {

@@ -1,6 +1,6 @@
-/* Codebooks of GGUF's types of one to three bits: each number names 8 weights in two bits each (IQ3: 4 weights in four),
- * the first one lowest. The codebooks are ggml's (MIT licence), as the Python package gguf has them; what the codes mean is in
- * quant/weights.h. */
+/* Codebooks of GGUF's 1-bit to 3-bit types. Each entry holds 8 weights of two bits (IQ3: 4 weights of four bits), with
+ * the first weight in the lowest bits. The codebooks are ggml's (MIT license), taken from the Python package gguf.
+ * quant/weights.h defines what the codes mean. */
 #pragma once
 #include "math/simd.h"
 

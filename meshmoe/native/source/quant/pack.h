@@ -1,10 +1,10 @@
-/* Pack published weights into panels, and unpack rows of them to float32. No weight changes on the way, except where
- * somebody asked for plain weights to be quantised to Q4_0 or Q8_0. Block formats are those of GGUF (ggml-common.h). */
+/* Packs checkpoint weights into panels, and unpacks rows to float32. Packing is lossless, unless the user asked to
+ * quantize float weights to Q4_0 or Q8_0. The block formats are GGUF's (ggml-common.h). */
 #pragma once
 #include "quant/codebooks.h"
 #include "quant/weights.h"
 
-/* The published format of rows: meshmoe.native.matrix.Scheme. The numbers are those of `Kind`, with one more. */
+/* The storage format in the checkpoint: meshmoe.native.matrix.Scheme. The values match `Kind`, plus one extra. */
 typedef enum {
     FROM_F32,
     FROM_F16,
@@ -43,15 +43,15 @@ typedef enum {
 
 typedef struct {
     const uint8_t *codes;  /* [outputs][row_bytes] */
-    const uint8_t *scales; /* [outputs][scales_row_bytes]; float32, or what the scheme has */
-    const uint8_t *zeros;  /* zero points, [outputs][groups]; or 0; of AFFINE float32 minima */
+    const uint8_t *scales; /* [outputs][scales_row_bytes]: float32, or the scheme's own format */
+    const uint8_t *zeros;  /* [outputs][groups]: zero points, or float32 minima for AFFINE; may be null */
     int64_t row_bytes;
     int64_t scales_row_bytes;
     int32_t scheme;
     int32_t room;
 } Published;
 
-/* A block of 32 inputs of one row, unpacked: a code in each byte. */
+/* An unpacked block of 32 inputs of one row, with one code per byte. */
 typedef struct {
     uint8_t codes[BLOCK];
     uint8_t scales[4]; /* as the panel stores them: one or two halves, or bytes */
@@ -81,8 +81,7 @@ static uint16_t half_of(float x) {
     return (uint16_t)(sign | ((u >> 13) - (112 << 10)));
 }
 
-/* Quantise 32 plain weights: to Q8_0 as ggml does, to Q4_0 with the scale that has the least squared error of seven
- * candidates. */
+/* Quantize 32 float weights. Q8_0 follows ggml. Q4_0 uses the best of seven candidate scales by squared error. */
 static void round_block(int kind, const float *v, Block *b) {
     float most = 0;
     float extreme = 0;
@@ -146,14 +145,14 @@ INLINE_FN void fifth_bits(const uint8_t *q, uint8_t *codes) {
     }
 }
 
-/* 8 inputs from a codebook entry, with a sign bit each. Where files have 7 sign bits, the eighth makes the number of
- * set bits even. */
+/* Decode 8 weights from a codebook entry and their sign bits. If a file stores only 7 sign bits, the eighth is their
+ * even parity. */
 INLINE_FN void from_grid(int low, uint8_t signs, uint8_t *codes) {
     for (int i = 0; i < 8; i++) {
         codes[i] = (uint8_t)((low >> 2 * i & 3) | (signs >> i & 1) << 2);
     }
 }
-/* 8 inputs from two entries of 4 inputs each. */
+/* Decode 8 weights from two entries of 4 weights each. */
 INLINE_FN void from_grids(int low, int high, uint8_t signs, uint8_t *codes) {
     for (int i = 0; i < 8; i++) {
         codes[i] = (uint8_t)(((i < 4 ? low : high) >> 4 * (i % 4) & 7) | (signs >> i & 1) << 3);
@@ -164,8 +163,8 @@ INLINE_FN uint8_t eight_signs(uint32_t seven) {
 }
 INLINE_FN uint8_t odd_scale(int bits) { return (uint8_t)(2 * bits + 1); }
 
-/* Unpack block b of a row from its published format. The schemes that end in _K, and most that begin with IQ, have
- * super-blocks of 8 blocks (256 inputs): `in` is the super-block, and `at` the block's place in it. */
+/* Unpack block b of a row from its checkpoint format. The schemes that end in _K, and most that begin with IQ, have
+ * super-blocks of 8 blocks (256 inputs): `in` is the super-block, and `at` is the block's index in it. */
 INLINE_FN void read_block(const int scheme, const Published *p, const int kind, int row, int b, int inputs, int group,
                           Block *to) {
     const uint8_t *q = p->codes + row * p->row_bytes;
@@ -299,7 +298,7 @@ INLINE_FN void read_block(const int scheme, const Published *p, const int kind, 
             const int high = in[32 + 2 * at + j / 2] >> 4 * (j % 2);
             from_grid(IQ1_GRID[in[4 * at + j] | (high & 7) << 8], high & 8 ? 255 : 0, to->codes + 8 * j);
         }
-        const uint8_t *k = in + 48; /* four numbers of 16 bits: four scales each, and a quarter of the common one */
+        const uint8_t *k = in + 48; /* four 16-bit words, each with four scales and 4 bits of the shared one */
         const int scales = (k[at / 2 * 2] | k[at / 2 * 2 + 1] << 8) >> 6 * (at % 2);
         to->scales[0] = odd_scale(scales & 7);
         to->scales[1] = odd_scale(scales >> 3 & 7);
@@ -310,8 +309,7 @@ INLINE_FN void read_block(const int scheme, const Published *p, const int kind, 
     case FROM_TQ1_0: {
         static const uint8_t POWERS[] = {1, 3, 9, 27, 81};
         in = q + 54 * (b / 8);
-        for (int i = 0; i < BLOCK;
-             i++) { /* 5 numbers of 0 to 2 in a byte, of which there are 32 and 16; 4 in the last 4 */
+        for (int i = 0; i < BLOCK; i++) { /* base-3 digits: 5 per byte in 32 + 16 bytes, then 4 per byte in 4 bytes */
             const int n = at < 5 ? at : at < 7 || i < 16 ? 2 * at - 10 + i / 16 : i / 4 - 4;
             const int from = at < 5 ? i : at < 7 || i < 16 ? 32 + i % 16 : 48 + i % 4;
             to->codes[i] = (uint8_t)((uint8_t)(in[from] * POWERS[n]) * 3 >> 8);
@@ -423,7 +421,7 @@ INLINE_FN void read_block(const int scheme, const Published *p, const int kind, 
     }
 }
 
-/* Store the block of one output, a panel's `lane`, in the panel. */
+/* Store one output's block in lane `lane` of a panel. */
 INLINE_FN void put_block(const int kind, const Block *b, int lane, uint8_t *head, uint8_t *to) {
     const int form = form_of(kind);
     if (is_affine(kind)) {
@@ -527,7 +525,7 @@ static int64_t panel_bytes_of(int kind, int inputs, int group) {
     return (int64_t)(blocks + each - 1) / each * head_bytes(kind) + (int64_t)blocks * block_bytes(kind);
 }
 
-/* Fill a panel with quantised rows. Each scheme is compiled by itself, which is ten times as fast. */
+/* Fill a panel with quantized rows. This is specialized for each scheme, which makes it 10x as fast. */
 INLINE_FN void pack_panel(const int scheme, const int kind, const Published *p, const Matrix *m, int first, int lanes,
                           uint8_t *to) {
     const int inputs = m->inputs;
@@ -546,7 +544,7 @@ INLINE_FN void pack_panel(const int scheme, const int kind, const Published *p, 
     }
 }
 
-/* Fill the panels of a matrix. Outputs behind the last are 0. */
+/* Fill the panels of a matrix. The last panel is padded with zeros. */
 static void pack(const Published *p, const Matrix *m, uint8_t *to) {
     const int inputs = m->inputs;
     const int size = is_float(m->kind) ? float_bytes(m->kind) : 0;
@@ -614,13 +612,13 @@ static void pack(const Published *p, const Matrix *m, uint8_t *to) {
             FROM(FROM_AFFINE6, AFFINE6);
             FROM(FROM_AFFINE8, AFFINE8);
         default:
-            pack_panel(p->scheme, m->kind, p, m, first, lanes, to); /* plain weights, which are quantised */
+            pack_panel(p->scheme, m->kind, p, m, first, lanes, to); /* float weights to be quantized */
         }
 #undef FROM
     }
 }
 
-/* Unpack (dequantise) the weights of one output to float32: embeddings are read so. */
+/* Dequantize one output row to float32. Embedding lookup uses this. */
 static void unpack_row(const Matrix *m, int row, float *to) {
     const uint8_t *w = m->panels + row / PANEL * m->panel_bytes;
     const int kind = m->kind;

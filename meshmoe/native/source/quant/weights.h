@@ -1,19 +1,18 @@
-/* The packed format of weights, and how codes of Q4_K, MXFP4 and others are unpacked (dequantised).
+/* The packed weight layout, and the dequantization of Q4_K, MXFP4 and the other formats.
  *
- * A *panel* has the weights of 16 outputs side by side, one input after the other. Quantised weights are multiplied
- * with inputs in 8 bits, 32 at a time: these products are integers, so the order of their sum does not matter. The
- * sum of each block of 32 (of 16, where scales change that often) is then scaled and added in float32. Float weights
- * are multiplied with floats, one input after the other. So a row's bits depend neither on the rows beside it nor on
- * how many there are. */
+ * A *panel* interleaves the weights of 16 outputs, input by input. Quantized weights are multiplied by 8-bit inputs, 32
+ * at a time. These products are integers, so the order of their sum does not matter. Each block's sum (or each half
+ * block's, if it has two scales) is then scaled and accumulated in float32. Float weights are multiplied by float
+ * inputs, in input order. Either way, a row's result does not depend on the size or contents of its batch. */
 #pragma once
 #include "math/simd.h"
 #include <math.h>
 #include <stddef.h>
 
-/* The kinds of weights, named as they are published. A panel of a quantised kind is a sequence of groups. A group
- * has a head, with the scales that all of its blocks share (those of Q4_K's super-blocks), then blocks of 32 inputs,
- * each with scales and codes. 64 bytes of codes have 4 inputs of 16 outputs in 8 bits, 8 inputs in 4 bits, or 16 in
- * 2 bits. */
+/* The weight formats, by their usual names. A quantized panel is a sequence of groups. A group starts with a head that
+ * holds the scales common to its blocks (such as Q4_K's super-block scales), followed by blocks of 32 inputs, each with
+ * its own scales and codes. For the 16 outputs, 64 bytes of codes hold 4 inputs at 8 bits, 8 inputs at 4 bits, or 16
+ * inputs at 2 bits. */
 typedef enum {
     F32,
     F16,
@@ -51,15 +50,15 @@ typedef enum {
 
 typedef struct {
     const uint8_t *panels;
-    const float *bias;   /* [outputs], or 0 */
-    const int32_t *perm; /* [inputs]: which input each column belongs to (GPTQ's act-order); 0 where it is its own */
+    const float *bias;   /* [outputs], or null */
+    const int32_t *perm; /* [inputs]: the input of each column (GPTQ's act-order); null for the identity */
     int64_t panel_bytes;
     int32_t kind;
     int32_t outputs;
     int32_t inputs;
     int32_t group; /* inputs that share a scale, for INT4, INT8 and FP8 */
-    float factor;  /* of all weights */
-    float limit;   /* of an expert's `up`, for LIMITED_SILU */
+    float factor;  /* scales all weights */
+    float limit;   /* the clamp of LIMITED_SILU, stored in an expert's `up` */
 } Matrix;
 
 /* 32 inputs of one row in 8 bits: x = scale q. `scaled_sum` is scale * sum[2], which the minima of weights are
@@ -67,26 +66,26 @@ typedef struct {
 typedef struct {
     int8_t q[32];
     float scale;
-    int32_t sum[3]; /* of q: of each half, and of all */
+    int32_t sum[3]; /* sums of q: of each half, and of the whole block */
     float scaled_sum;
     int32_t room[3];
 } Q8Block;
 
 enum { BLOCK = 32 };
 enum { AHEAD = 2048 }; /* how far ahead weights are prefetched, in bytes */
-/* How the codes of a block are stored. PAIRS have 2 bits and NIBBLES 4; _1 and _2 have 1 or 2 high bits more, behind
- * the others. BYTES have 8 bits. Codes of the other forms are places in a row of NUMBERS, with the sign as their
- * highest bit. */
+/* How a block's codes are stored. PAIRS have 2 bits, NIBBLES have 4, and BYTES have 8. The suffixes _1 and _2 add 1 or
+ * 2 high bits, stored after the low ones. In the other forms, a code is an index into a row of NUMBERS, and its highest
+ * bit is the sign. */
 enum { PAIRS, PAIRS_1, NIBBLES, NIBBLES_1, NIBBLES_2, BYTES, IQ1, IQ2, E2M1, IQ4, IQ3, IQ3_X };
 
 /* The values of the codes of IQ1, IQ2 and so on, plus `zero_point`, so that all are positive. */
 TABLE uint8_t NUMBERS[][16] = {
-    {9, 17, 25, 0, 7, 15, 23}, /* in eighths: -1, 0 and 1, an eighth more or less */
+    {9, 17, 25, 0, 7, 15, 23}, /* in eighths: -1, 0 and 1, plus or minus an eighth */
     {72, 89, 107, 0, 56, 39, 21},
-    {12, 13, 14, 15, 16, 18, 20, 24, 12, 11, 10, 9, 8, 6, 4, 0}, /* halves */
+    {12, 13, 14, 15, 16, 18, 20, 24, 12, 11, 10, 9, 8, 6, 4, 0}, /* in units of 0.5 */
     {1, 24, 45, 63, 79, 93, 106, 118, 129, 141, 153, 166, 181, 197, 217, 241},
     {17, 19, 21, 23, 25, 27, 29, 31, 15, 13, 11, 9, 7, 5, 3, 1},
-    {34, 38, 42, 46, 50, 54, 58, 63, 30, 26, 22, 18, 14, 10, 6, 1}, /* halves */
+    {34, 38, 42, 46, 50, 54, 58, 63, 30, 26, 22, 18, 14, 10, 6, 1}, /* in units of 0.5 */
 };
 
 CONSTEXPR_FN int is_float(int kind) { return kind <= FP8; }
@@ -201,7 +200,7 @@ CONSTEXPR_FN int most_of(int form) {
            : form == BYTES || form == IQ4       ? 255
                                                 : 31;
 }
-CONSTEXPR_FN int zero_point(int kind) { /* what was added to codes to make them positive */
+CONSTEXPR_FN int zero_point(int kind) { /* the offset that makes all codes non-negative */
     switch (kind) {
     case TQ1_0:
     case TQ2_0:
@@ -267,7 +266,7 @@ INLINE_FN void codes_at(const int form, const uint8_t *q, const int j, Bytes w[2
     }
     Bytes v = b_load(q + 64 * j);
 #if defined(ON_GPU) && !defined(__HIP__)
-    if (form >= E2M1 && most_of(form) < 128) { /* nibbles are looked up where they stand, in half of the instructions */
+    if (form >= E2M1 && most_of(form) < 128) { /* look up nibbles in place, in half the instructions */
         const uint32_t *t = (const uint32_t *)NUMBERS[form - IQ1];
         const uint32_t flipped = v ^ 0x88888888u;
         const uint32_t low = choose_or_zero(t[0], t[1], v) + choose_or_zero(t[2], t[3], flipped);
@@ -301,8 +300,8 @@ INLINE_FN void codes_of(const int form, const uint8_t *q, const int part, Bytes 
         codes_at(form, q + 4 * LANES * part, j, w + 2 * j);
     }
 }
-/* Q2_K has a scale and a minimum of 4 bits each in a byte. This is the higher one: the byte less 7.5, divided by 16
- * and rounded. */
+/* Q2_K packs a 4-bit scale and a 4-bit minimum into a byte. This extracts the high nibble in floating point, as
+ * round((byte - 7.5) / 16). */
 INLINE_FN Floats high_of(Floats both) {
     const Floats whole = f_set(12582912.f);
     return f_sub(f_add(f_mul(f_sub(both, f_set(7.5f)), f_set(.0625f)), whole), whole);
@@ -340,7 +339,7 @@ INLINE_FN Floats scale_of(const int kind, const uint8_t *head, const uint8_t *bl
         return f_mul(f_e8m0((const void *)(block + at)), f_set(.5f));
     case NVFP4:
         return f_mul(f_e4m3((const void *)(block + 16 * half + at)),
-                     f_set(128.f)); /* f_e4m3 gives 1/256 of it, and codes are in halves */
+                     f_set(128.f)); /* f_e4m3 returns 1/256 of the value, and codes are in units of 0.5 */
     case INT4:
     case INT8:
     case AFFINE4:
@@ -359,7 +358,7 @@ INLINE_FN Floats block_min(const int kind, const uint8_t *head, const uint8_t *b
     case Q4_K:
     case Q5_K:
         return f_mul(f_half((const void *)(head + 32 + 2 * at)), f_u8((const void *)(block + 16 + at)));
-    case IQ1_S: /* -1, and an eighth more or less by the sign of the scale */
+    case IQ1_S: /* -1, plus or minus an eighth depending on the scale's sign */
         return f_sub(
             f_mul(f_mul(f_half((const void *)(head + 2 * at)), f_i8((const void *)(block + at))), f_set(.125f)), scale);
     case INT4:
@@ -374,7 +373,7 @@ INLINE_FN Floats block_min(const int kind, const uint8_t *head, const uint8_t *b
     }
 }
 
-/* A vector of float weights, or of keys and values, as float32; of Q8_0 without its scale. */
+/* Load a vector of float weights or KV cache entries as float32. For Q8_0, the scale is not applied. */
 INLINE_FN Floats floats_of(const int kind, const uint8_t *p) {
     return kind == F32    ? f_load((const void *)p)
            : kind == BF16 ? f_bf16((const void *)p)
@@ -383,7 +382,7 @@ INLINE_FN Floats floats_of(const int kind, const uint8_t *p) {
                           : f_e4m3((const void *)p);
 }
 
-/* Quantise a number to 8 bits: q = round(v * 127 / max). */
+/* Quantize a value to 8 bits: q = round(v * 127 / max). */
 INLINE_FN float back_of(float most) { return most > 1e-30f ? 127.f / most : 0.f; }
 INLINE_FN int q8_of(float v, float back) { return (int)(bits_of(v * back + 12582912.f) - 0x4b400000u); }
 INLINE_FN void sum_q8(Q8Block *to, float most, int low, int high) {

@@ -1,9 +1,10 @@
-/* Ask other nodes: see relay/relay.h. Questions are made of a batch's workspace, and answers are checked and put there, so that no row
- * passes through the interpreter. Python says whom to ask, and waits. All on the compute thread. */
+/* The calling side of the relay: see relay.h. Calls are built straight from a batch's workspace, and replies are
+ * validated and stored there, so no row passes through Python. Python only chooses the peer and waits. All of this runs
+ * on the compute thread. */
 #pragma once
 #include "relay/compute.h"
 
-/* Whether none of n numbers, as they travel, is infinite or not a number. */
+/* Return whether all n values, in the wire dtype, are finite. */
 static int all_finite(int dtype, const uint8_t *from, int64_t n) {
     const uint16_t *halves = (const uint16_t *)(const void *)from;
     const uint16_t exponent = dtype == F16 ? 0x7c00 : 0x7f80;
@@ -17,9 +18,10 @@ static int all_finite(int dtype, const uint8_t *from, int64_t n) {
     return !wrong;
 }
 
-/* -- layers of a decode step ----------------------------------------------------------------------------------------- */
+/* -- layers of a decode step --------------------------------------------------------------------------------------- */
 
-/* Send a batch's rows to the first of some nodes. Returns the bytes that its connection has taken: all, or 0. */
+/* Send a batch's rows to the first node of a pipeline. Returns the bytes sent, or 0 if the connection did not accept
+ * them. */
 int64_t meshmoe_relay_ask_layers(Relay *r, const Workspace *b, const RelayHop *hops, int hop_count,
                                  const RelayText *texts, int text_count, uint64_t call) {
     const Model *m = r->model;
@@ -49,8 +51,9 @@ int64_t meshmoe_relay_ask_layers(Relay *r, const Workspace *b, const RelayHop *h
     return sent;
 }
 
-/* Take the hidden states and the chosen experts of what stands behind the answer's head; `pairs` gets for each node how many pairs
- * of a row and an expert it has computed. Returns whether it answers the question; if not, the hidden states are as they were. */
+/* Copy the hidden states and selected experts from a reply's body into the workspace. `pairs` receives the number of
+ * (row, expert) pairs that each node computed. Returns 0, leaving the hidden states unchanged, if the reply does not
+ * match the call. */
 int meshmoe_relay_take_layers(const Relay *r, Workspace *b, const RelayHop *hops, int hop_count, const uint8_t *answer,
                               int64_t size, int32_t *pairs) {
     const Model *m = r->model;
@@ -80,9 +83,9 @@ int meshmoe_relay_take_layers(const Relay *r, Workspace *b, const RelayHop *hops
     return 1;
 }
 
-/* -- single experts -------------------------------------------------------------------------------------------------- */
+/* -- single experts ------------------------------------------------------------------------------------------------ */
 
-/* Write the expert of each pair of a row and an expert that is not on this node. Returns how many there are. */
+/* List the expert of each (row, expert) pair whose expert is not resident, and return the count. */
 int meshmoe_relay_lacking(const Relay *r, const Workspace *b, int moe, int32_t *to) {
     const Layer *l = r->model->layers + layer_with_experts(r->model, moe);
     const int picks = b->count * r->model->top_k;
@@ -96,11 +99,11 @@ int meshmoe_relay_lacking(const Relay *r, const Workspace *b, int moe, int32_t *
     return count;
 }
 
-/* The pairs of a row and one of some experts, in the order of a question and of its answer. */
+/* The (row, expert) pairs of a call, in the order that both the call and its reply use. */
 typedef struct {
     int count;
-    int32_t starts[RELAY_ROWS * CHOSEN_MAX + 1]; /* where those of each expert begin */
-    int32_t places[RELAY_ROWS * CHOSEN_MAX];     /* in [rows][top k] */
+    int32_t starts[RELAY_ROWS * CHOSEN_MAX + 1]; /* the first pair of each expert */
+    int32_t places[RELAY_ROWS * CHOSEN_MAX];     /* indices into [rows][top k] */
 } AskedPairs;
 
 static void find_pairs(const Model *m, const Workspace *b, int moe, const int32_t *experts, int count, AskedPairs *p) {
@@ -117,7 +120,7 @@ static void find_pairs(const Model *m, const Workspace *b, int moe, const int32_
     }
 }
 
-/* Ask a node for some of the experts that a batch of RELAY_ROWS at most has chosen. Returns as meshmoe_relay_ask_layers. */
+/* Call a node for some of the experts selected by a batch of at most RELAY_ROWS rows. Returns the bytes sent, or 0. */
 int64_t meshmoe_relay_ask_experts(Relay *r, const Workspace *b, int moe, const int32_t *experts, int count,
                                   const char *node, uint64_t call) {
     const Model *m = r->model;
@@ -136,7 +139,7 @@ int64_t meshmoe_relay_ask_experts(Relay *r, const Workspace *b, int moe, const i
     uint8_t *next = (uint8_t *)(from + p.count);
     memcpy(numbers, experts, 4 * (size_t)count);
     memcpy(numbers + count, p.starts, 4 * (size_t)(count + 1));
-    int32_t sent_as[RELAY_ROWS]; /* each row travels once */
+    int32_t sent_as[RELAY_ROWS]; /* each row is sent only once */
     memset(sent_as, -1, sizeof sent_as);
     for (int i = 0; i < p.count; i++) {
         const int row = p.places[i] / m->top_k;
@@ -152,8 +155,8 @@ int64_t meshmoe_relay_ask_experts(Relay *r, const Workspace *b, int moe, const i
     return sent;
 }
 
-/* Put the outputs of these experts in their places. Returns the nanoseconds for which the peer has computed; a negative number if
- * this does not answer the question. */
+/* Copy the experts' outputs from a reply into the workspace. Returns the peer's compute time in nanoseconds, or a
+ * negative number if the reply does not match the call. */
 int64_t meshmoe_relay_take_experts(const Relay *r, Workspace *b, int moe, const int32_t *experts, int count,
                                    const uint8_t *answer, int64_t size) {
     const Model *m = r->model;

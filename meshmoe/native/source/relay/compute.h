@@ -1,7 +1,7 @@
-/* Compute what other nodes ask for: see relay/relay.h.
+/* The serving side of the relay: see relay.h.
  *
- * Python prepares each text once for a page of 32 positions: where its keys and values lie, and the rotations. Until that page is
- * full, a step of the text is computed and sent on to the next node here. */
+ * Python prepares each sequence once per page of 32 positions, with its block table and RoPE tables. Until that page is
+ * full, this code computes the sequence's steps and forwards them to the next node. */
 #pragma once
 #include "relay/relay.h"
 
@@ -10,7 +10,7 @@ static int serve_on_processor(const void *of, Workspace *b, int at, const Expert
     (void)at;
     return meshmoe_serve(of, b, experts, starts, count, from, x, y);
 }
-/* What computes from now on: `run` with `of` as its first argument; without `run` everything is refused. */
+/* Set the function that runs layers, and its first argument `of`. If `run` is null, all calls are refused. */
 void meshmoe_relay_compute(Relay *r, const Model *model, void *run, const void *of, ThreadPool *threads) {
     r->model = model;
     r->run = (RunLayers)run;
@@ -19,9 +19,9 @@ void meshmoe_relay_compute(Relay *r, const Model *model, void *run, const void *
     r->b.threads = threads;
 }
 
-/* -- layers of a decode step ----------------------------------------------------------------------------------------- */
+/* -- layers of a decode step --------------------------------------------------------------------------------------- */
 
-/* The parts of a step. */
+/* A parsed step. */
 typedef struct {
     RelayMessage *message;
     RelayHead head;
@@ -32,7 +32,7 @@ typedef struct {
     PreparedText *known[RELAY_ROWS];
 } RelayStep;
 
-static int width_of(const Model *m) { /* of what is between two layers */
+static int width_of(const Model *m) { /* floats per row between two layers */
     return m->hidden * (m->layer_count && m->layers->streams ? m->layers->streams->count : 1);
 }
 static float *between_layers(const Model *m, const Workspace *b, int row) {
@@ -45,7 +45,7 @@ static int moe_between(const Model *m, int begin, int end) {
     }
     return count;
 }
-/* Returns whether a message is a step at all. */
+/* Parse a step. Returns 0 if the message is malformed. */
 static int read_step(const Relay *r, RelayMessage *message, RelayStep *s) {
     const int64_t size = message->size;
     const uint8_t *next = message->data;
@@ -79,7 +79,7 @@ static int read_step(const Relay *r, RelayMessage *message, RelayStep *s) {
     return rows == h->rows && size == before + h->rows * (row_bytes + 2LL * h->moe_layers * r->model->top_k) &&
            !s->hops->node[NAME_BYTES - 1];
 }
-/* Returns whether Python has prepared all texts of a step, for these very positions. */
+/* Look up a step's sequences. Returns 0 unless Python has prepared all of them for exactly these positions. */
 static int find_texts(Relay *r, RelayStep *s) {
     for (int i = 0; i < s->head.texts; i++) {
         const RelayText *t = s->texts + i;
@@ -124,7 +124,7 @@ static void take_row(int dtype, const uint8_t *from, int n, float *to) {
     }
 }
 
-/* Send the results of one step on: its rows are those from `first` on among all that were computed. */
+/* Forward one step's results to the next node, or back to its home node. Its rows start at row `first` of the batch. */
 static void send_on(Relay *r, const RelayStep *s, int first) {
     const Model *m = r->model;
     const Workspace *b = &r->b;
@@ -175,7 +175,7 @@ static void send_on(Relay *r, const RelayStep *s, int first) {
     free(made);
 }
 
-/* Compute some steps of the same layers together. Returns whether it could. */
+/* Run several steps for the same layer range as one batch. Returns 0 on failure. */
 static int compute_steps(Relay *r, RelayStep *steps, int count, int rows) {
     const Model *m = r->model;
     Workspace *b = &r->b;
@@ -210,7 +210,7 @@ static int compute_steps(Relay *r, RelayStep *steps, int count, int rows) {
 
 static int same_layers(const RelayHop *a, const RelayHop *b) { return a->begin == b->begin && a->end == b->end; }
 
-/* Take steps that have arrived and want the same layers, and refuse those that are not plain. Returns how many there are. */
+/* Dequeue steps for one layer range, refusing those that the relay cannot handle. Returns the number of steps taken. */
 static int gather_steps(Relay *r, RelayStep *steps, int *rows) {
     int count = 0;
     *rows = 0;
@@ -220,16 +220,16 @@ static int gather_steps(Relay *r, RelayStep *steps, int *rows) {
         RelayMessage *m = r->arrived.first;
         const int is_one = m && read_step(r, m, s);
         if (m && asks_for(m) == RELAY_EXPERTS) {
-            m = 0; /* its turn comes when these have been computed */
+            m = 0; /* handled after these steps */
         }
         if (is_one && count && (*rows + s->head.rows > RELAY_ROWS || !same_layers(s->hops, steps->hops))) {
-            m = 0; /* the next time */
+            m = 0; /* left for the next batch */
         }
         if (m) {
             take_first(&r->arrived);
             r->steps_waiting = r->arrived.count;
         }
-        if (m && !is_one) { /* for Python, which tells whose fault it is */
+        if (m && !is_one) { /* malformed: Python reports the sender */
             append(&r->answers, m);
             r->answers_waiting = r->answers.count;
         }
@@ -255,7 +255,7 @@ static int gather_steps(Relay *r, RelayStep *steps, int *rows) {
     return count;
 }
 
-/* Keep what the rows of these layers have chosen: a card holds the experts that are called most. */
+/* Record the experts that these layers selected, so that the most used ones can be kept on the GPU. */
 static void note_chosen(Relay *r, const RelayHop *layers) {
     const int64_t k = r->model->top_k;
     for (int row = 0; row < r->b.count; row++, r->chosen_rows++) {
@@ -269,7 +269,7 @@ static void note_chosen(Relay *r, const RelayHop *layers) {
     }
 }
 
-/* Compute steps that have arrived, and send them on. Returns whether there were any. */
+/* Compute and forward one batch of queued steps. Returns whether there were any. */
 static int run_steps(Relay *r) {
     RelayStep steps[RELAY_STEPS];
     int rows;
@@ -298,7 +298,7 @@ static int run_steps(Relay *r) {
     return count > 0;
 }
 
-/* -- single experts -------------------------------------------------------------------------------------------------- */
+/* -- single experts ------------------------------------------------------------------------------------------------ */
 
 static int layer_with_experts(const Model *m, int moe) {
     int at = 0;
@@ -308,7 +308,7 @@ static int layer_with_experts(const Model *m, int moe) {
     return at < m->layer_count && moe >= 0 ? at : -1;
 }
 
-/* Compute the experts that a message asks for, and send their outputs. Returns whether it asks for any at all. */
+/* Compute the experts that a message asks for, and reply. Returns 0 if the message is malformed. */
 static int serve_experts(Relay *r, const RelayMessage *message) {
     const Model *m = r->model;
     const ExpertsHead *h = (const ExpertsHead *)(const void *)message->data;
@@ -368,18 +368,18 @@ static int serve_experts(Relay *r, const RelayMessage *message) {
     memcpy(made + sizeof head, &took, 8);
     r->computed_ns += took;
     r->pairs += h->pairs;
-    relay_send(r, message->sender, made, size); /* if it does not get there, home asks again */
+    relay_send(r, message->sender, made, size); /* if this is lost, the home node retries */
     free(made);
     return 1;
 }
-/* The same for the message whose turn it is. Returns whether it was one of these. */
+/* Serve the next queued message if it is an expert call. Returns whether it was. */
 static int run_experts(Relay *r) {
     pthread_mutex_lock(&r->lock);
     RelayMessage *m = r->arrived.first;
     m = m && asks_for(m) == RELAY_EXPERTS ? take_first(&r->arrived) : 0;
     r->steps_waiting = r->arrived.count;
     pthread_mutex_unlock(&r->lock);
-    if (m && !serve_experts(r, m)) { /* for Python, which tells whose fault it is */
+    if (m && !serve_experts(r, m)) { /* malformed: Python reports the sender */
         pthread_mutex_lock(&r->lock);
         append(&r->answers, m);
         r->answers_waiting = r->answers.count;
@@ -390,15 +390,16 @@ static int run_experts(Relay *r) {
     return m != 0;
 }
 
-/* -- turns ----------------------------------------------------------------------------------------------------------- */
+/* -- entry points -------------------------------------------------------------------------------------------------- */
 
-/* Compute all that has arrived. On the compute thread, while Python is at none of these texts. */
+/* Serve all queued calls. This runs on the compute thread, while Python is not using any of the prepared sequences. */
 void meshmoe_relay_run(Relay *r) {
     while (r->model && (run_experts(r) || run_steps(r))) {
     }
 }
 
-/* Compute what arrives, until an answer has come or somebody rouses this. On the compute thread, when it has nothing else to do. */
+/* Serve calls as they arrive, until a reply arrives or meshmoe_relay_rouse is called. The compute thread runs this
+ * while it is idle. */
 void meshmoe_relay_wait(Relay *r) {
     for (int over = 0; !over;) {
         pthread_mutex_lock(&r->lock);
@@ -413,7 +414,7 @@ void meshmoe_relay_wait(Relay *r) {
         }
     }
 }
-/* The next message that is Python's, or 0; free it with meshmoe_relay_forget. */
+/* Return the next message that Python must handle, or null. Free it with meshmoe_relay_forget. */
 RelayMessage *meshmoe_relay_take(Relay *r) {
     pthread_mutex_lock(&r->lock);
     RelayMessage *m = take_first(&r->answers);

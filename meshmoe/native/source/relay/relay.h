@@ -1,10 +1,12 @@
-/* What nodes ask of each other for every token, without an interpreter: what passes between them. relay/ask.h asks it,
- * relay/compute.h computes it.
+/* The relay, which handles the per-token calls between nodes without Python. This file has its messages, queues and
+ * sockets. ask.h makes calls, and compute.h serves them.
  *
- * Two things are asked for: layers of a decode step (pipeline parallelism), and single experts of a layer (expert parallelism).
- * Whatever is not plain (an unknown text, a missing expert, another version) is refused, and home asks again by Python's way.
+ * There are two kinds of call: a layer range of a decode step (pipeline parallelism), and individual experts of one
+ * layer (expert parallelism). Anything unusual, such as an unknown sequence, a missing expert or another version, is
+ * refused. The request's home node then repeats the call through Python.
  *
- * Two threads take part. The receiving one (meshmoe_relay_receive) only puts messages aside; the compute thread does all else. */
+ * Two threads are involved. The receiving thread (meshmoe_relay_receive) only queues messages, and the compute thread
+ * does everything else. In names, a "text" is a sequence. */
 #pragma once
 #include "math/products.h"
 #include <errno.h>
@@ -13,18 +15,18 @@ enum {
     RELAY_MAGIC = 0x31594c52,
     RELAY_TEXTS = 128,
     RELAY_PEERS = 256,
-    RELAY_ROWS = 64,      /* of a step, and of steps that are computed together */
-    RELAY_STEPS = 16,     /* that are computed together */
-    RELAY_WAITING = 1024, /* messages; more are dropped, and home asks again */
-    RELAY_NODES = 64,     /* of one pipeline */
-    NAME_BYTES = 64,      /* of a node, with a 0 behind it */
+    RELAY_ROWS = 64,      /* the most rows per step, and per batch of steps */
+    RELAY_STEPS = 16,     /* the most steps per batch */
+    RELAY_WAITING = 1024, /* the most queued messages; further ones are dropped, and the home node retries */
+    RELAY_NODES = 64,     /* the most nodes per pipeline */
+    NAME_BYTES = 64,      /* a node's name, including the terminating 0 */
     KEY_BYTES = 65,       /* 64 hex digits and a 0 */
     ZMQ_MESSAGE_BYTES = 64,
     ZMQ_DO_NOT_WAIT = 1,
 };
 enum { RELAY_STEP, RELAY_DONE, RELAY_REFUSED, RELAY_EXPERTS };
 
-typedef struct { /* of the libzmq that pyzmq has loaded */
+typedef struct { /* functions of the libzmq that pyzmq has loaded */
     int (*msg_init)(void *message);
     int (*msg_recv)(void *message, void *socket, int flags);
     void *(*msg_data)(void *message);
@@ -35,14 +37,14 @@ typedef struct { /* of the libzmq that pyzmq has loaded */
     int (*send)(void *socket, const void *from, size_t size, int flags);
 } Zmq;
 
-/* A step is this; for each node that has yet to compute a RelayHop, and for each text a RelayText; the rows' tokens (int32) where
- * the next layer is the first, else their hidden states; the experts chosen so far, int16 [MoE layers][rows][top k]. An answer is
- * this, and what was asked for. */
+/* The header of a step. It is followed by a RelayHop for each remaining node, a RelayText for each sequence, the rows'
+ * hidden states (or int32 token ids, if the next layer is the first), and the experts selected so far as int16 [MoE
+ * layers][rows][top k]. A reply is this header followed by the result. */
 typedef struct {
     uint32_t magic;
     int32_t kind;
-    uint64_t version; /* digest of weights and arithmetic: both ends must have the same */
-    uint64_t call;    /* home's number; those of a text only grow */
+    uint64_t version; /* digest of the weights and arithmetic; both ends must match */
+    uint64_t call;    /* the home node's call id, which increases within a sequence */
     int32_t rows;
     int32_t texts;
     int32_t hops;
@@ -60,31 +62,32 @@ typedef struct {
     int32_t rows;
 } RelayText;
 
-/* Asks for experts: this; their numbers, int32 [experts]; where the rows of each begin, int32 [experts + 1]; which rows those are,
- * int32 [pairs]; the rows' hidden states. The answer has the nanoseconds that it took (int64), and the output for each pair. */
+/* The header of an expert call. It is followed by the expert indices, int32 [experts]; the start of each expert's
+ * pairs, int32 [experts + 1]; each pair's row, int32 [pairs]; and the rows' hidden states. The reply has the compute
+ * time in nanoseconds (int64), then the output of each pair. */
 typedef struct {
     uint32_t magic;
     int32_t kind;
     uint64_t version;
     uint64_t call;
-    int32_t layer; /* counted among those with experts */
+    int32_t layer; /* index among the MoE layers */
     int32_t rows;
     int32_t experts;
     int32_t pairs;
     char home[NAME_BYTES];
 } ExpertsHead;
 
-/* A text that Python has prepared. */
+/* A peer's sequence that Python has handed to the relay. */
 typedef struct {
     char home[NAME_BYTES];
     uint64_t name;
-    uint64_t call; /* the last one */
+    uint64_t call; /* the id of its latest call */
     int32_t begin;
     int32_t end;
-    int32_t known;  /* 0: this place is free */
-    int32_t length; /* tokens whose keys and values are there */
+    int32_t known;  /* 0 if this slot is free */
+    int32_t length; /* tokens in the KV cache */
     int32_t first;  /* position of rows[0] */
-    int32_t least;  /* a recurrent state does not go back further */
+    int32_t least;  /* the smallest length that its recurrent state can be rolled back to */
     Row rows[PAGE];
 } PreparedText;
 
@@ -103,7 +106,7 @@ typedef struct {
 
 typedef struct {
     char node[NAME_BYTES];
-    void *socket; /* 0: this place is free */
+    void *socket; /* null if this slot is free */
     int64_t sent_bytes;
     int64_t received_bytes;
 } RelayPeer;
@@ -114,35 +117,36 @@ typedef int (*ServeExperts)(const void *of, Workspace *b, int at, const Expert *
 typedef struct {
     PreparedText texts[RELAY_TEXTS];
     volatile int32_t steps_waiting;
-    volatile int32_t answers_waiting; /* and whatever else Python has to look at */
-    int64_t steps;                    /* computed for others */
+    volatile int32_t answers_waiting; /* replies, and other messages that Python must handle */
+    int64_t steps;                    /* steps computed for peers */
     int64_t refused;
     int64_t computed_ns;
-    int64_t pairs; /* of a row and an expert, computed for others */
-    /* What the last rows of peers' steps have chosen, [MoE layers][RELAY_ROWS][top k]; Python's memory. */
+    int64_t pairs; /* (row, expert) pairs computed for peers */
+    /* The experts selected by the latest rows of peers' steps, [MoE layers][RELAY_ROWS][top k]. Python owns this
+     * memory. */
     int32_t *chosen;
-    int64_t chosen_rows; /* ever */
-    /* from here on known here alone */
+    int64_t chosen_rows; /* total rows recorded in `chosen` */
+    /* Python does not read the remaining fields. */
     Zmq zmq;
     char node[NAME_BYTES];
     uint64_t version;
-    volatile int32_t *stop; /* set to have the compute thread look */
+    volatile int32_t *stop; /* the stop flag, set to get the compute thread's attention */
     const Model *model;
     RunLayers run;
     ServeExperts serve;
-    const void *run_of; /* the model, or the card that has it */
+    const void *run_of; /* the Model, or the Gpu that holds it */
     Workspace b;
-    pthread_mutex_t lock; /* for all below */
+    pthread_mutex_t lock; /* protects the fields below */
     pthread_cond_t there;
     int roused;
-    RelayQueue arrived; /* what others ask for */
+    RelayQueue arrived; /* calls from peers */
     RelayQueue answers;
     RelayPeer peers[RELAY_PEERS];
     struct {
         char key[KEY_BYTES];
         char node[NAME_BYTES];
     } *members;
-    int member_count; /* -1 where connections have no keys */
+    int member_count; /* -1 if connections are not authenticated */
 } Relay;
 
 static int64_t relay_now_ns(void) {
@@ -179,9 +183,10 @@ void meshmoe_relay_free(Relay *r) {
     free(r->members);
     free(r);
 }
-/* -- who is there: on any thread ------------------------------------------------------------------------------------- */
+/* -- peers; safe on any thread ------------------------------------------------------------------------------------- */
 
-/* Send to a node by this socket from now on, or by none (0). Afterwards nobody uses the old one. Returns whether there was a place. */
+/* Set the socket for sending to a node, or remove it if `socket` is null. The old socket is not used after this
+ * returns. Returns 0 if the peer table is full. */
 int meshmoe_relay_peer(Relay *r, const char *node, void *socket) {
     int free_at = -1;
     int at = 0;
@@ -199,7 +204,7 @@ int meshmoe_relay_peer(Relay *r, const char *node, void *socket) {
     pthread_mutex_unlock(&r->lock);
     return at >= 0;
 }
-/* With the lock; 0 for a node to which there is no socket. */
+/* Find a peer, or return null if it has no socket. The caller must hold the lock. */
 static RelayPeer *find_peer(Relay *r, const char *node) {
     for (RelayPeer *p = r->peers; p < r->peers + RELAY_PEERS; p++) {
         if (p->socket && !strcmp(p->node, node)) {
@@ -208,7 +213,7 @@ static RelayPeer *find_peer(Relay *r, const char *node) {
     }
     return 0;
 }
-/* Add the bytes that were sent to a node, and received from it, since this was last asked. */
+/* Add the bytes sent to a node and received from it since the last call of this function. */
 void meshmoe_relay_traffic(Relay *r, const char *node, int64_t *sent_and_received) {
     pthread_mutex_lock(&r->lock);
     RelayPeer *p = find_peer(r, node);
@@ -219,7 +224,7 @@ void meshmoe_relay_traffic(Relay *r, const char *node, int64_t *sent_and_receive
     }
     pthread_mutex_unlock(&r->lock);
 }
-/* Listen to these alone: keys and names, each `count` times, as in `members`. Returns whether there was the memory. */
+/* Accept messages only from these `count` members, laid out as in `members`. Returns 0 if memory runs out. */
 int meshmoe_relay_members(Relay *r, const char *keys_and_nodes, int count) {
     const size_t size = (KEY_BYTES + NAME_BYTES) * (size_t)(count > 0 ? count : 0);
     void *members = malloc(size + 1);
@@ -235,7 +240,7 @@ int meshmoe_relay_members(Relay *r, const char *keys_and_nodes, int count) {
     free(old);
     return 1;
 }
-/* Have meshmoe_relay_wait come back. */
+/* Make meshmoe_relay_wait return. */
 void meshmoe_relay_rouse(Relay *r) {
     pthread_mutex_lock(&r->lock);
     r->roused = 1;
@@ -243,7 +248,7 @@ void meshmoe_relay_rouse(Relay *r) {
     pthread_mutex_unlock(&r->lock);
 }
 
-/* -- receiving ------------------------------------------------------------------------------------------------------- */
+/* -- receiving ----------------------------------------------------------------------------------------------------- */
 
 static void append(RelayQueue *queue, RelayMessage *m) {
     m->next = 0;
@@ -264,13 +269,14 @@ static RelayMessage *take_first(RelayQueue *queue) {
     }
     return m;
 }
-/* What a message asks for: RELAY_STEP, RELAY_EXPERTS, or -1 for nothing. */
+/* Return RELAY_STEP or RELAY_EXPERTS if the message is a call, and -1 otherwise. */
 static int asks_for(const RelayMessage *m) {
     const RelayHead *h = (const RelayHead *)(const void *)m->data;
     const int whole = m->size >= (int64_t)sizeof *h && h->magic == RELAY_MAGIC;
     return whole && (h->kind == RELAY_STEP || h->kind == RELAY_EXPERTS) ? h->kind : -1;
 }
-/* Who has sent it, by the key of its connection, or by the connection's name where there are no keys; an empty name for nobody. */
+/* Identify the sender by its connection's key, or by the connection's name if there are no keys. An unknown sender gets
+ * an empty name. */
 static void name_sender(Relay *r, const void *message, const char *connection, char *to) {
     memset(to, 0, NAME_BYTES);
     if (r->member_count < 0) {
@@ -310,12 +316,12 @@ static void put_aside(Relay *r, const char *connection, void *message) {
         m = 0;
     }
     pthread_mutex_unlock(&r->lock);
-    pthread_cond_signal(&r->there); /* without the lock, for which the compute thread would go to sleep again */
+    pthread_cond_signal(&r->there); /* after unlocking, so the woken thread does not block on the lock */
     free(m);
 }
-/* Receive on the data lane's socket. Connections whose name begins with r are for the relay, and what they bring is put aside. Returns
- * when another one has brought something: the size of its name, which is in `connection` (256 bytes); the other frames of that
- * message are the caller's. -1 if the socket fails. */
+/* Receive on the data lane's socket, queueing messages from relay connections (those whose name begins with r). Returns
+ * when a message arrives on any other connection. Its name is then in `connection` (256 bytes), the return value is the
+ * name's length, and the caller must read the message's remaining frames. Returns -1 if the socket fails. */
 int meshmoe_relay_receive(Relay *r, void *socket, char *connection) {
     for (;;) {
         uint64_t message[ZMQ_MESSAGE_BYTES / 8];
@@ -347,9 +353,9 @@ int meshmoe_relay_receive(Relay *r, void *socket, char *connection) {
     }
 }
 
-/* -- sending --------------------------------------------------------------------------------------------------------- */
+/* -- sending ------------------------------------------------------------------------------------------------------- */
 
-/* Returns the bytes that a connection to that node has taken: all, or 0. */
+/* Send a message without blocking. Returns its size if the connection accepted it, and 0 otherwise. */
 static int64_t relay_send(Relay *r, const char *node, const void *from, int64_t size) {
     pthread_mutex_lock(&r->lock);
     RelayPeer *p = find_peer(r, node);
@@ -366,5 +372,5 @@ static void refuse(Relay *r, const RelayHead *h) {
     answer.rows = answer.texts = answer.hops = answer.moe_layers = 0;
     r->refused++;
     relay_send(r, answer.home, &answer,
-               sizeof answer); /* if it does not get there, home waits no longer than for a dead node */
+               sizeof answer); /* if this is lost, the home node times out as it would for a dead node */
 }
