@@ -11,7 +11,7 @@ import torch
 import trio
 import trio.lowlevel
 
-from meshmoe.core.errors import WireError
+from meshmoe.core.errors import RequestError, WireError
 from meshmoe.engine.generation import PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import load_model
@@ -32,9 +32,9 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Checkpoint:
     return Checkpoint.open(directory)
 
 
-def _image() -> bytes:
+def _image(seed: int = 1, *size: int) -> bytes:
     out = io.BytesIO()
-    noise(1).save(out, "PNG")
+    noise(seed, *size).save(out, "PNG")
     return out.getvalue()
 
 
@@ -46,6 +46,28 @@ async def _read(vision: VisionService) -> PreparedImage:
     look = await vision.look(_image())
     await vision.read([PromptImage(look=look, places=())])
     return look
+
+
+def test_only_the_latest_image_keeps_its_pixel_tensors(whole: Checkpoint) -> None:
+    model = load_model(whole, torch.float32)
+
+    async def main() -> None:
+        vision = VisionService(whole, model, _unasked)
+        looks = [await vision.look(_image(seed)) for seed in (1, 2, 3)]
+        assert [bool(look.inputs) for look in looks] == [False, False, True]
+        await vision.read([PromptImage(look=looks[0], places=())])
+        assert torch.equal(looks[0].rows, (await _read(VisionService(whole, model, _unasked))).rows)
+
+    trio.run(main)
+
+
+def test_odd_image_sizes_are_read_or_refused(tmp_path: Path) -> None:
+    seeing(tmp_path, "mistral3")
+    encoder = VisionEncoder(tmp_path, Checkpoint.open(tmp_path).files, "cpu")
+    dot = encoder.look(_image(1, 1, 1))
+    assert len(encoder.read(dot)) == dot.row_count == 4
+    with pytest.raises(RequestError, match="cannot take an image of 5000 x 2 pixels"):
+        encoder.look(_image(1, 5000, 2))
 
 
 def test_a_encoder_from_a_peer(whole: Checkpoint, tmp_path: Path) -> None:

@@ -7,16 +7,18 @@ that the processor writes, of which one token, again and again, has no embedding
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 import torch
+from PIL.Image import Image
 from torch import Tensor, nn
 from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
 
-from meshmoe.core.errors import CheckpointError
+from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.model.architecture import BUILD_LOCK, quiet_transformers
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import brief, load_config
@@ -61,9 +63,15 @@ class PreparedImage:
         grid: int64 ``[1, 3]``: frames, and patches down and across, for families that tell positions by these.
         rows: What the tower makes of it, one for each of its tokens: ``[n, H]``, and beside that as many more as are
             added behind the first layers; None as long as nobody has asked.
+        inputs: The image processor's output, about 50 MB for a screenshot. It may be emptied at any time to save
+            memory, because `VisionEncoder.read` can compute it again from ``file``.
+        file: The image file, until ``rows`` are computed.
     """
 
-    def __init__(self, digest: bytes, text: str, row_count: int, inputs: Mapping[str, Tensor]) -> None:
+    def __init__(
+        self, digest: bytes, text: str, row_count: int, inputs: Mapping[str, Tensor], file: bytes = b""
+    ) -> None:
+        self.file = file
         self.digest, self.text, self.row_count = digest, text, row_count
         self.inputs, self.grid = inputs, inputs.get("image_grid_thw")
         self.rows: Tensor | None = None
@@ -71,7 +79,8 @@ class PreparedImage:
     @property
     def size_bytes(self) -> int:
         """What it takes of memory."""
-        return sum(one.nbytes for one in self.inputs.values()) + (0 if self.rows is None else self.rows.nbytes)
+        inputs_bytes = sum(one.nbytes for one in self.inputs.values())
+        return len(self.file) + len(self.text) + inputs_bytes + (0 if self.rows is None else self.rows.nbytes)
 
 
 class VisionEncoder:
@@ -95,6 +104,8 @@ class VisionEncoder:
             CheckpointError: Its files are damaged or incomplete.
         """
         self._device = device
+        self._processing = threading.Lock()
+        """Held while an image is decoded and processed: that takes much memory, and processors are not thread-safe."""
         try:
             self._config = config = load_config(directory)
             self._module = _load(files, config, str(directory)).to(device)
@@ -117,19 +128,35 @@ class VisionEncoder:
         """Decode a picture and cut it as the model wants it.
 
         Raises:
-            RequestError: It is none, or too large.
+            RequestError: It is not an image, is too large, or has a shape that the model cannot take.
         """
-        image, digest = open_image(data), sha256(data).digest()
+        with self._processing:
+            image = open_image(data)
+            try:
+                prepared = self._process(image, data)
+                if not prepared.row_count:
+                    raise ValueError("it is too small")
+            except Exception as error:  # processors raise all kinds of errors, for example for extreme aspect ratios
+                size = f"{image.width} x {image.height}"
+                raise RequestError(f"this model cannot take an image of {size} pixels: {brief(error)}") from error
+        return prepared
+
+    def _process(self, image: Image, data: bytes) -> PreparedImage:
+        digest = sha256(data).digest()
+        if self._squares and max(image.size) <= (side := self._squares["patch_size"]["width"]):
+            # transformers' Mistral 3 fails on an image of a single token, so scale it to two along its longer side.
+            scale = 2 * side / max(image.size)
+            image = image.resize((round(image.width * scale), round(image.height * scale)))
         if self._by_patches:
             inputs = dict(self._processor([image], return_tensors="pt", **self._squares))
             text = self._text_of(inputs)
-            return PreparedImage(digest, text, text.count(self.mark), inputs)
+            return PreparedImage(digest, text, text.count(self.mark), inputs, data)
         found = self._processor(
             images=[image], text=[self.mark], return_tensors="pt", return_text_replacement_offsets=True
         )
         ((place,),) = found.pop("text_replacement_offsets")
         inputs = {name: value for name, value in found.items() if name not in ("input_ids", "attention_mask")}
-        return PreparedImage(digest, place["replacement"], int((found["input_ids"] == self.token).sum()), inputs)
+        return PreparedImage(digest, place["replacement"], int((found["input_ids"] == self.token).sum()), inputs, data)
 
     def _text_of(self, inputs: dict[str, Tensor]) -> str:
         """What stands for a picture where the processor that would write it wants torchvision."""
@@ -146,10 +173,12 @@ class VisionEncoder:
     def read(self, look: PreparedImage) -> Tensor:
         """What the text model reads of a picture; see `PreparedImage.rows`."""
         if look.rows is None:
-            inputs = {name: value.to(self._device) for name, value in look.inputs.items()}
+            processed = look.inputs or self.look(look.file).inputs
+            inputs = {name: value.to(self._device) for name, value in processed.items()}
             found = self._module.get_image_features(**inputs, return_dict=True)
             parts = [found.pooler_output, *(getattr(found, "deepstack_features", None) or ())]
             look.rows, look.inputs = torch.cat([torch.cat(list(part)) for part in parts], 1).cpu(), {}
+            look.file = b""
         return look.rows
 
     def positions(

@@ -82,6 +82,7 @@ class VisionService:
         self._encoder: VisionEncoder | None = None
         self._looks: OrderedDict[bytes, PreparedImage] = OrderedDict()
         """The longest unused first."""
+        self._latest: PreparedImage | None = None
         self._looking, self._reading = trio.CapacityLimiter(1), trio.CapacityLimiter(1)
 
     async def mark(self) -> str:
@@ -103,6 +104,10 @@ class VisionService:
             found = await trio.to_thread.run_sync(
                 vision_encoder.look, data, limiter=self._looking, abandon_on_cancel=True
             )
+            # A request holds all its images until they are encoded, so only the latest keeps its large pixel tensors.
+            if self._latest is not None:
+                self._latest.inputs = {}
+            self._latest = found
         self._looks[digest] = found
         held_bytes = sum(look.size_bytes for look in self._looks.values())
         while held_bytes > REMEMBERED_BYTES and len(self._looks) > 1:
@@ -146,7 +151,7 @@ class VisionService:
         with suppress(OSError, SafetensorError, KeyError):
             rows = load(file.read_bytes())["rows"]
             if len(rows) == look.row_count:
-                look.rows, look.inputs = rows, {}
+                look.rows, look.inputs, look.file = rows, {}, b""
                 file.touch()
                 return
         rows = vision_encoder.read(look)
