@@ -2,7 +2,7 @@
 # Both make .venv and install pinned dependencies first; nothing else is needed but Python 3.11 or newer.
 PYTHON ?= python3
 BIN := .venv/bin
-# Where an environment forbids it, every process of a test would compile this checkout's modules again.
+# Allow bytecode caching even if the environment disables it; otherwise every test process recompiles the modules.
 export PYTHONDONTWRITEBYTECODE :=
 ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
 # A test that hangs prints its threads' stacks and fails.
@@ -13,46 +13,46 @@ DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --m
 help:           ## Show this list
 	@grep -E '^[a-z]+: .*## ' Makefile | sed -E 's/^([a-z]+):.*## /\1\t/' | sort
 
-demo: .venv/runtime  ## A mesh of three processes on this box answers prompts; every token is compared with one node's
+demo: .venv/runtime  ## Run a mesh of three processes on this machine, and compare every token with a single node's
 	@$(BIN)/meshmoe demo
 
-test: .venv/dev  ## The default test suite, on all cores
+test: .venv/dev  ## Run the default test suite on all cores
 	@$(BIN)/python -m pytest $(ALL_CORES) $(DEADLINE)
 
-slow: .venv/dev  ## Tests that take many seconds each, mostly to show more of what others show; CI runs them, too
+slow: .venv/dev  ## Run the tests that take many seconds each; CI runs them too
 	@$(BIN)/python -m pytest -m slow $(ALL_CORES) $(DEADLINE)
 
-lint: .venv/dev  ## Style, import directions
+lint: .venv/dev  ## Check formatting, style and import layers
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports
 	@git ls-files '*.c' '*.h' | xargs $(BIN)/clang-format --dry-run -Werror
 
-types: .venv/dev  ## Strict types
+types: .venv/dev  ## Check types with mypy in strict mode
 	@$(BIN)/mypy
 
-check: lint types test slow  ## What CI runs
+check: lint types test slow  ## Run everything that CI runs
 
-journeys: .venv/dev  ## The files that a token and a moving expert lead through, in order
+journeys: .venv/dev  ## List, in order, the source files that a token and a migrating expert pass through
 	@$(BIN)/python -m meshmoe.lab.journeys
 
-soak: .venv/dev  ## Ten minutes of transport under cancels and restarts (MINUTES=10 SEED=1)
+soak: .venv/dev  ## Stress the transport with cancellations and restarts for ten minutes (MINUTES=10 SEED=1)
 	@$(BIN)/python -m tests.transport.soak --minutes $(or $(MINUTES),10) --seed $(or $(SEED),1)
 
-load: .venv/runtime  ## An hour of requests of all kinds on three real processes; what they hold is told every minute (DURATION=3600s)
+load: .venv/runtime  ## Send all kinds of requests to three real processes for an hour, and report their resource use every minute (DURATION=3600s)
 	@$(BIN)/meshmoe chaos --only none --nodes 3 --clients 1 --tokens 16 --join "--kv-cache 192MiB" --duration $(or $(DURATION),3600s)
 
-sim: .venv/dev  ## Simulated meshes with faults, thousands of seeds (COUNT=10000 SEED=0 JOBS=1)
+sim: .venv/dev  ## Simulate thousands of meshes with faults (COUNT=10000 SEED=0 JOBS=1)
 	@$(BIN)/meshmoe sim --seed $(or $(SEED),0) --count $(or $(COUNT),10000) --jobs $(or $(JOBS),1)
 
-failover: .venv/dev  ## Kill, also while drafts are checked, stop, leave, join, last holder: ten streams each on real processes, tokens and pauses
+failover: .venv/dev  ## Kill, pause, remove and add real nodes under ten concurrent requests, and report tokens and pauses
 	@$(BIN)/python -m tests.mesh.failover
 
-audit: .venv/dev  ## Known weaknesses of the pinned dependencies (asks pypi.org)
+audit: .venv/dev  ## Check the pinned dependencies for known vulnerabilities (queries pypi.org)
 	@$(BIN)/pip install -q -c constraints.txt pip-audit && $(BIN)/python -m pip_audit -r constraints.txt --no-deps --disable-pip
 
 fuzz: .venv/dev  ## Fuzz one target with atheris (TARGET=wire SECONDS=60)
 	@$(BIN)/pip install -q -c constraints.txt atheris && $(BIN)/python -m tests.fuzz $(or $(TARGET),wire) --seconds $(or $(SECONDS),60)
 
-sanitize: .venv/dev  ## The cards' kernels on the emulated card, under AddressSanitizer and with their threads in reverse order
+sanitize: .venv/dev  ## Run the GPU kernels on the emulated GPU, under AddressSanitizer and with their threads in reverse order
 	@LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libstdc++.so)" ASAN_OPTIONS=detect_leaks=0 \
 	SHIM_ORDER=1 SHIM_NAN=1 SHIM_FLAGS="-fsanitize=address --param asan-stack=0" \
 	$(BIN)/python -m pytest -m "" --capture=sys -n 2 tests/engine/test_gpu_kernels.py tests/engine/test_gpu_backend.py
@@ -62,16 +62,16 @@ SANITIZER := compute-sanitizer --error-exitcode 1 --tool
 
 card: gpu
 
-gpu: .venv/dev  ## On an NVIDIA card that nobody else uses: it is lost and filled in mid-text; bits under compute-sanitizer
+gpu: .venv/dev  ## On an otherwise idle NVIDIA GPU, test failures and full memory during a request, and run compute-sanitizer
 	@$(ON_GPU) -k "not bits"
 	@$(SANITIZER) memcheck $(ON_GPU) -n auto -k bits
 	@$(SANITIZER) synccheck $(ON_GPU) -n auto -k bits
 	@$(SANITIZER) racecheck $(ON_GPU) -n auto -k "bits and not published"
 
-chaos: .venv/runtime  ## Ten minutes of faults on five real processes, every promise checked (DURATION=600s SEED=1)
+chaos: .venv/runtime  ## Inject faults into five real processes for ten minutes, and check every guarantee (DURATION=600s SEED=1)
 	@$(BIN)/meshmoe chaos --duration $(or $(DURATION),600s) --seed $(or $(SEED),1)
 
-wheels: .venv/cross-compiler  ## Wheels for x86-64 and 64-bit Arm, for any Linux, into dist/
+wheels: .venv/cross-compiler  ## Build Linux wheels for x86-64 and 64-bit Arm into dist/
 	@for machine in x86_64 aarch64; do MESHMOE_WHEEL=$$machine $(BIN)/python -m hatchling build -t wheel || exit 1; done
 
 clean:          ## Remove the virtual environment and caches

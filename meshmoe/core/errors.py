@@ -31,7 +31,7 @@ class ConfigError(MeshmoeError):
 
 
 class CheckpointError(MeshmoeError):
-    """A model directory that is missing, damaged, or not a Mixture of Experts."""
+    """The checkpoint is missing, damaged or unsupported."""
 
     exit_code = 3
 

@@ -1,4 +1,4 @@
-"""``meshmoe bench kernels``, ``decode``, ``calls`` and ``make-model``: the engine's benches."""
+"""The engine's benchmarks: ``meshmoe bench kernels``, ``decode``, ``llama``, ``gpu``, ``calls`` and others."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import at_home, gguf_files
 from meshmoe.lab.topology import LINK_PRESETS
 
-# What measures is imported by the commands, because it needs torch, which takes seconds to import.
+# Each command imports its implementation when it runs, because importing torch takes seconds.
 
 
 def _progress(words: str) -> None:
@@ -36,21 +36,39 @@ def _write(figures: Sequence[msgspec.Struct], table: str, as_json: bool) -> None
         click.echo(f"\nload of this machine: {', '.join(f'{load:.1f}' for load in psutil.getloadavg())}")
 
 
-_turns = click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help="Medians of this many.")
-_json = click.option("--json", "as_json", is_flag=True, help="All numbers, for programs.")
-
-
+_turns = click.option(
+    "--turns",
+    type=click.IntRange(1),
+    default=5,
+    show_default=True,
+    help="Number of repetitions. The median is reported.",
+)
+_json = click.option("--json", "as_json", is_flag=True, help="Print all results as JSON.")
 _device = click.option(
-    "--device", type=click.Choice(["auto", "cpu", "cuda"]), default="cpu", show_default=True, help="As of join."
+    "--device",
+    type=click.Choice(["auto", "cpu", "cuda"]),
+    default="cpu",
+    show_default=True,
+    help="Where to compute, as in `meshmoe join`.",
+)
+_draft_modes = click.option(
+    "--drafts",
+    "modes",
+    multiple=True,
+    default=("off", "2", "4", "6", "lookup", "auto"),
+    show_default=True,
+    help="A speculative decoding mode to measure, as in `meshmoe join`. Can be repeated.",
 )
 
 
 @click.command()
 @_turns
-@click.option("--pool-mib", type=click.IntRange(1), default=512, show_default=True, help="Weights to go through.")
+@click.option(
+    "--pool-mib", type=click.IntRange(1), default=512, show_default=True, help="MiB of weights to cycle through."
+)
 @_json
 def kernels(turns: int, pool_mib: int, as_json: bool) -> None:
-    """Compare one expert's kernels with torch and with the speed of memory, one thread, in turns."""
+    """Compare the expert kernels with torch and with memory bandwidth, on one thread."""
     import torch
 
     from meshmoe.lab.bench.kernels import SHAPES, kernel_table, measure_kernels
@@ -68,20 +86,24 @@ def kernels(turns: int, pool_mib: int, as_json: bool) -> None:
     multiple=True,
     type=click.Path(exists=True, path_type=Path),
     metavar="DIR",
-    help="Checkpoint; may be repeated.  [default: the bundled one]",
+    help="The model to measure. Can be repeated.  [default: the bundled one]",
 )
 @click.option(
-    "--dtype", type=click.Choice(["auto", "bfloat16", "float16", "float32"]), default="auto", show_default=True
+    "--dtype",
+    type=click.Choice(["auto", "bfloat16", "float16", "float32"]),
+    default="auto",
+    show_default=True,
+    help="The dtype for computation. auto is the checkpoint's own.",
 )
-@click.option("--tokens", type=click.IntRange(8), default=256, show_default=True, help="To write in a turn.")
-@click.option("--context", type=click.IntRange(1), default=16, show_default=True, help="Tokens of the prompt.")
+@click.option("--tokens", type=click.IntRange(8), default=256, show_default=True, help="Tokens to generate per run.")
+@click.option("--context", type=click.IntRange(1), default=16, show_default=True, help="Prompt length in tokens.")
 @_device
 @_turns
 @_json
 def decode(
     models: tuple[Path, ...], dtype: str, tokens: int, context: int, device: str, turns: int, as_json: bool
 ) -> None:
-    """Compare the C library's decoding with transformers' modules and with the speed of memory, one thread."""
+    """Compare the native backend's decoding with transformers and with memory bandwidth, on one thread."""
     import torch
 
     import meshmoe.model.bundled
@@ -121,7 +143,9 @@ class _Program(click.ParamType[Path]):
 
 @click.command()
 @click.argument("models", nargs=-1, required=True, type=MODEL_OR_NAME, metavar="FILE.gguf|NAME...")
-@click.option("--program", type=_Program(), default="llama-bench", show_default=True, help="llama.cpp's llama-bench.")
+@click.option(
+    "--program", type=_Program(), default="llama-bench", show_default=True, help="The path of llama.cpp's llama-bench."
+)
 @click.option(
     "--type",
     "kinds",
@@ -129,17 +153,25 @@ class _Program(click.ParamType[Path]):
     default=("Q8_0", "Q4_0"),
     show_default=True,
     metavar="TYPE",
-    help="Of the files that are made of models without one; may be repeated.",
+    help="The quantization type to convert a non-GGUF model to. Can be repeated.",
 )
 @click.option(
     "--converter",
     type=PATH,
     default=Path("convert_hf_to_gguf.py"),
     show_default=True,
-    help="Makes them, with the llama-quantize beside --program; in llama.cpp's sources.",
+    help="llama.cpp's conversion script. Its output is quantized with the llama-quantize next to --program.",
 )
-@click.option("--threads", type=click.IntRange(1, 256), default=1, show_default=True, help="Of either.")
-@click.option("--length", "lengths", multiple=True, type=click.IntRange(1), default=(512, 4096), show_default=True)
+@click.option("--threads", type=click.IntRange(1, 256), default=1, show_default=True, help="Threads for each program.")
+@click.option(
+    "--length",
+    "lengths",
+    multiple=True,
+    type=click.IntRange(1),
+    default=(512, 4096),
+    show_default=True,
+    help="Prompt length in tokens. Can be repeated.",
+)
 @_device
 @_turns
 @_json
@@ -154,9 +186,9 @@ def llama(
     turns: int,
     as_json: bool,
 ) -> None:
-    """Compare one box with llama.cpp on the same files: reading prompts, and writing behind them, in turns.
+    """Compare prefill and decode speed with llama.cpp, on one machine and the same files.
 
-    Of a model of the hub, or a checkpoint's directory, GGUF files are made first:
+    A Hugging Face model or a checkpoint directory is converted to GGUF first:
 
     \b
       meshmoe bench llama HuggingFaceTB/SmolLM2-135M-Instruct --program llama.cpp/build/bin/llama-bench \\
@@ -187,39 +219,54 @@ def llama(
     multiple=True,
     type=click.Path(exists=True, path_type=Path),
     metavar="FILE",
-    help="Measure with it; may be repeated.  [default: random ones of --shape]",
+    help="The model to measure. Can be repeated.  [default: random weights in the architecture of --shape]",
 )
 @click.option(
-    "--shape", type=click.Choice(["qwen3-30b", "qwen3.6-35b", "gpt-oss-20b"]), default="qwen3-30b", show_default=True
+    "--shape",
+    type=click.Choice(["qwen3-30b", "qwen3.6-35b", "gpt-oss-20b"]),
+    default="qwen3-30b",
+    show_default=True,
+    help="The architecture of the random models.",
 )
 @click.option(
     "--type",
     "kinds",
     multiple=True,
     metavar="TYPE",
-    help="Of random models; may be repeated.  [default: all of --shape]",
+    help="The quantization type of the random models. Can be repeated.  [default: all types of --shape]",
 )
 @click.option(
     "--program",
     type=PATH,
-    help="llama.cpp's directory with llama-bench and llama-batched-bench, or one of them: its figures beside ours.",
+    help="Also measure llama.cpp. Give the directory with llama-bench and llama-batched-bench, or one of the two.",
 )
 @click.option(
     "--skip",
     multiple=True,
     type=click.Choice(["bits", "whole", "api", "half"]),
-    help="Leave out bits, all rows with all experts on the card, those over the API, or with half; may be repeated.",
+    help="Skip a part: the comparison with the CPU (bits), or the measurements with all experts on the GPU (whole), "
+    "over the API (api) or with half of the experts on the GPU (half). Can be repeated.",
 )
-@click.option("--layers", type=click.IntRange(1), help="Of random models.  [default: all that there is memory for]")
+@click.option(
+    "--layers", type=click.IntRange(1), help="Number of layers of the random models.  [default: all that fit in memory]"
+)
 @click.option(
     "--family",
     "families",
     multiple=True,
     metavar="NAME",
-    help="Compare tiny models of these only; may be repeated, or none.  [default: all]",
+    help="Compare tiny models of this family only, or of no family with `none`. Can be repeated.  [default: all]",
 )
-@click.option("--threads", type=click.IntRange(1, 1024), metavar="N", help="Of the processor.  [default: as join]")
-@click.option("--turns", type=click.IntRange(1), default=3, show_default=True, help="Medians of this many.")
+@click.option(
+    "--threads", type=click.IntRange(1, 1024), metavar="N", help="Number of CPU threads.  [default: as in meshmoe join]"
+)
+@click.option(
+    "--turns",
+    type=click.IntRange(1),
+    default=3,
+    show_default=True,
+    help="Number of repetitions. The median is reported.",
+)
 @_json
 def gpu(
     models: tuple[Path, ...],
@@ -233,10 +280,11 @@ def gpu(
     turns: int,
     as_json: bool,
 ) -> None:
-    """Try this box's card: are all bits the processor's, and how fast is it?
+    """Check that this machine's GPU matches the CPU bit for bit, and measure its speed.
 
-    Compares tiny models of every family, and all sizes of passes with models as people use them; measures these with
-    all experts on the card, also over the API, and with half of them there. Exit code 1 if any bits differ.
+    The check uses tiny models of every family, and full-size models at all batch sizes. The full-size models are then
+    timed with all experts on the GPU, over the API, and with half of the experts on the GPU. The exit code is 1 if any
+    bits differ.
     """
     from meshmoe.lab.bench.gpu import GPU_FAMILIES, GpuTrial, try_gpus
     from meshmoe.lab.bench.gpu_llama import llama_directory
@@ -246,10 +294,10 @@ def gpu(
 
     chosen = () if families == ("none",) else families or GPU_FAMILIES
     if unknown := sorted(set(chosen) - set(GPU_FAMILIES)):
-        raise ConfigError(f"--family: cards do not compute {unknown[0]}: give one of {', '.join(GPU_FAMILIES)}")
+        raise ConfigError(f"--family: GPUs do not support {unknown[0]}: give one of {', '.join(GPU_FAMILIES)}")
     known = GGUF_SHAPES[shape].kinds
     if unknown := sorted(set(kinds) - set(known)):
-        raise ConfigError(f"--type: {shape} is not made in {unknown[0]}: give {' or '.join(known)}")
+        raise ConfigError(f"--type: {shape} is not available in {unknown[0]}: give {' or '.join(known)}")
     random = None if models else replace(GGUF_SHAPES[shape], kinds=kinds or known)
     directory = None if program is None else llama_directory(program)
     trial = GpuTrial(chosen, models, random, layers or 0, threads or auto_threads(), turns, directory, skip)
@@ -271,16 +319,16 @@ cuda = click.Command(
     callback=_cuda,
     params=[*gpu.params, click.Option(["--streams"], type=int, multiple=True)],
     hidden=True,
-    help="Another name of `gpu`; --streams means nothing any more.",
+    help="An alias of `gpu`. --streams is accepted and ignored.",
 )
 
 
 @click.command()
 @_turns
-@click.option("--rounds", type=click.IntRange(100), default=1000, show_default=True, help="Round trips in a turn.")
+@click.option("--rounds", type=click.IntRange(100), default=1000, show_default=True, help="Round trips per repetition.")
 @_json
 def calls(turns: int, rounds: int, as_json: bool) -> None:
-    """Time an expert call of 8 KiB on loopback, from raw ZeroMQ up to two whole nodes, in turns."""
+    """Time an 8 KiB expert call on loopback, at each level from raw ZeroMQ up to two full nodes."""
     import torch
 
     from meshmoe.lab.bench.calls import call_table, measure_calls
@@ -295,12 +343,26 @@ def calls(turns: int, rounds: int, as_json: bool) -> None:
     "--model",
     type=click.Path(exists=True, path_type=Path),
     metavar="DIR",
-    help="Checkpoint.  [default: the bundled one]",
+    help="Use this model instead of the bundled one.",
 )
-@click.option("--share", type=click.FloatRange(0.0, 1.0), default=0.4, show_default=True, help="Of experts held.")
-@click.option("--rtt-ms", "rtts_ms", type=float, multiple=True, default=(0.3, 1.2, 5.0, 20.0), show_default=True)
-@click.option("--drafts", "modes", multiple=True, default=("off", "2", "4", "6", "lookup", "auto"), show_default=True)
-@click.option("--tokens", type=click.IntRange(8), default=128, show_default=True, help="To write for each prompt.")
+@click.option(
+    "--share",
+    type=click.FloatRange(0.0, 1.0),
+    default=0.4,
+    show_default=True,
+    help="The fraction of the experts that the node holds.",
+)
+@click.option(
+    "--rtt-ms",
+    "rtts_ms",
+    type=float,
+    multiple=True,
+    default=(0.3, 1.2, 5.0, 20.0),
+    show_default=True,
+    help="A round-trip time to measure, in milliseconds. Can be repeated.",
+)
+@_draft_modes
+@click.option("--tokens", type=click.IntRange(8), default=128, show_default=True, help="Tokens to generate per prompt.")
 @_turns
 @_json
 def drafts(
@@ -312,7 +374,10 @@ def drafts(
     turns: int,
     as_json: bool,
 ) -> None:
-    """Compare drafts with none on links of several round trips, for two ways to hold the same share of experts."""
+    """Measure speculative decoding at several round-trip times.
+
+    Each mode is compared with plain decoding, for two placements that give the node the same share of the experts.
+    """
     import torch
 
     import meshmoe.model.bundled
@@ -327,12 +392,32 @@ def drafts(
 
 
 @click.command("draft-cells")
-@click.option("--link", "links", multiple=True, type=click.Choice(list(LINK_PRESETS)), help="[default: all]")
-@click.option("--redundancy", "redundancies", multiple=True, type=click.FloatRange(1.0, 3.0), default=(1.2, 1.5))
-@click.option("--drafts", "modes", multiple=True, default=("off", "2", "4", "6", "lookup", "auto"), show_default=True)
-@click.option("--policy", "policies", multiple=True, default=("meshmoe",), show_default=True, help="Of placement.")
-@click.option("--texts", type=click.IntRange(1), default=8, show_default=True, help="Of each of three nodes.")
-@click.option("--tokens", type=click.IntRange(8), default=64, show_default=True, help="Of each text.")
+@click.option(
+    "--link",
+    "links",
+    multiple=True,
+    type=click.Choice(list(LINK_PRESETS)),
+    help="A kind of link to measure. Can be repeated.  [default: all]",
+)
+@click.option(
+    "--redundancy",
+    "redundancies",
+    multiple=True,
+    type=click.FloatRange(1.0, 3.0),
+    default=(1.2, 1.5),
+    help="The nodes' total capacity, as a multiple of the size of all experts. Can be repeated.",
+)
+@_draft_modes
+@click.option(
+    "--policy",
+    "policies",
+    multiple=True,
+    default=("meshmoe",),
+    show_default=True,
+    help="A placement policy to measure. Can be repeated.",
+)
+@click.option("--texts", type=click.IntRange(1), default=8, show_default=True, help="Requests on each of three nodes.")
+@click.option("--tokens", type=click.IntRange(8), default=64, show_default=True, help="Tokens to generate per request.")
 @_json
 def draft_cells(
     links: tuple[str, ...],
@@ -343,9 +428,10 @@ def draft_cells(
     tokens: int,
     as_json: bool,
 ) -> None:
-    """Compare ways to draft over links and redundancies, with the bundled model's experts where the planner puts them.
+    """Compare speculative decoding modes across links and redundancies.
 
-    Links are reckoned, not waited for, and computing counts in processor time: other work hardly disturbs the figures.
+    The bundled model's experts are placed by the planner. Link delays are calculated instead of waited for, and
+    computation is measured in CPU time, so other load on the machine hardly affects the results.
     """
     import torch
 
@@ -354,7 +440,7 @@ def draft_cells(
     from meshmoe.lab.placement.policies import all_policies
     from meshmoe.model.bundled import bundled_model_dir
 
-    policies = tuple(OURS if name == "for drafts" else name for name in policies)  # there was such a plan once
+    policies = tuple(OURS if name == "for drafts" else name for name in policies)  # a released name of this policy
     known = [*(policy.name for policy in all_policies()), OURS]
     if unknown := sorted(set(policies) - set(known)):
         raise ConfigError(f"--policy: there is no {unknown[0]}: give one of {', '.join(known)}")
@@ -372,17 +458,17 @@ def draft_cells(
     type=click.Choice(["bench-1.7b", "qwen3-30b", "qwen3.6-35b", "glm-4.7-flash"]),
     default="bench-1.7b",
     show_default=True,
-    help="3.1 GiB, or a published model's 56 to 65 GiB.",
+    help="The architecture. bench-1.7b takes 3.1 GiB, and the others take 56 to 65 GiB.",
 )
-@click.option("--experts", type=click.IntRange(8), help="In each layer.  [default: as many as the model has]")
+@click.option("--experts", type=click.IntRange(8), help="Experts per layer.  [default: as in the architecture]")
 @click.option(
     "--tokenizer",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     metavar="DIR",
-    help="Checkpoint whose tokenizer it gets.  [default: the bundled one]",
+    help="Copy the tokenizer from this checkpoint.  [default: the bundled one]",
 )
 def make_model(directory: Path, name: str, experts: int | None, tokenizer: Path | None) -> None:
-    """Write a random model for benches to DIRECTORY."""
+    """Write a model with random weights to DIRECTORY, for benchmarks."""
     from meshmoe.lab.models.random_checkpoint import BENCH_SHAPES, make_bench_checkpoint
     from meshmoe.model.bundled import bundled_model_dir
 

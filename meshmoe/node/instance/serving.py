@@ -287,7 +287,7 @@ class Coverage:
             missing: Returns the additional bytes of capacity that the mesh needs to hold every expert once.
         """
         lacking = self.lacking()
-        # Permanently lost experts must not block all requests. Those that need one get an error that names it.
+        # Permanently lost experts must not block all requests. A request that needs one fails and names it.
         if not lacking or self._peers.lost.issuperset(lacking):
             return None
         missing_bytes = missing()
