@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import shlex
 import shutil
 import time
 from collections.abc import Callable, Collection
@@ -26,7 +27,15 @@ from meshmoe.core.config import Capacity, parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, WireError
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.units import format_size
-from meshmoe.node.paths import is_unfinished, place_for, read_data_file, remember, repository_of
+from meshmoe.node.paths import (
+    fetched_into,
+    is_unfinished,
+    needs_download,
+    place_for,
+    read_data_file,
+    remember,
+    repository_of,
+)
 from meshmoe.node.settings import capacity_of, default_node_name
 
 if TYPE_CHECKING:
@@ -99,9 +108,9 @@ def fetch(
         directory.mkdir(parents=True, exist_ok=True)
         progress = _Bars(console)
         lock_directory(directory, progress)
-        _fetch_whole(name, revision, directory, progress)
-        console.print("begin a mesh with it:")
-        click.echo(f"meshmoe join --model {directory}")
+        path = _fetch_whole(name, revision, directory, progress)
+        console.print("start a mesh with it:")
+        click.echo(f"meshmoe join --model {shlex.quote(str(path))}")
 
 
 def _choice(
@@ -134,20 +143,23 @@ def _room(capacity: str | None, profile: str | None) -> Capacity:
     return room
 
 
-def _fetch_whole(name: str, revision: str | None, directory: Path, progress: _Bars) -> None:
-    """Fetch what is missing of a model, into a directory that is locked."""
+def _fetch_whole(name: str, revision: str | None, directory: Path, progress: _Bars) -> Path:
+    """Download or update a model in a directory that the caller has locked. Returns the path to serve."""
     with progress.console.status(f"asking the hub for {name}"):  # also while modules are imported
         import meshmoe.model.quick_imports  # noqa: F401 - before what it imports
         from meshmoe.model.hub.download import fetch, look_up
 
         wanted = look_up(name, revision, directory)
-    remember(name, directory)
+    if is_unfinished(directory) and needs_download(name):  # to resume here; a complete model keeps its name until then
+        remember(name, directory)
     skipped = f", {format_size(wanted.skipped_bytes)} of other files left out" if wanted.skipped_bytes else ""
-    progress.say(f"{_told(name, wanted)}: {len(wanted.files)} files, {format_size(wanted.size_bytes)}{skipped}")
+    progress.say(f"{_told(name, wanted)}: {len(wanted.all_files)} files, {format_size(wanted.size_bytes)}{skipped}")
     with progress:
         found = fetch(wanted, directory, progress)
+    remember(name, directory)
     part = "slices" if found.architecture.dense else "experts"
     progress.say(f"complete: {len(found.layout.experts())} {part} in {len(found.layers)} layers")
+    return fetched_into(directory, name) or directory
 
 
 def fetched(model: Path | str | None, console: Console) -> Path | None:
@@ -164,9 +176,7 @@ def fetched(model: Path | str | None, console: Console) -> Path | None:
     directory.mkdir(parents=True, exist_ok=True)
     progress = _Bars(console)
     lock_directory(directory, progress, lambda: progress.say(f"another process fetches {model}: waiting for it"))
-    if is_unfinished(directory):
-        _fetch_whole(model, None, directory, progress)
-    return directory
+    return fetched_into(directory, model) or _fetch_whole(model, None, directory, progress)
 
 
 def _fetch_parts(
@@ -174,12 +184,12 @@ def _fetch_parts(
 ) -> None:
     from meshmoe.core.files import lock_directory
     from meshmoe.model.checkpoint import Checkpoint
-    from meshmoe.model.formats.tensors import INDEX_FILE, SINGLE_FILE
     from meshmoe.model.hub.download import look_up
+    from meshmoe.model.hub.local import has_safetensors
     from meshmoe.model.hub.parts import fetch_headers, fetch_parts, work_dir
     from meshmoe.model.store.partial import PartialStore, is_store
 
-    if any((directory / file).exists() for file in (SINGLE_FILE, INDEX_FILE)):
+    if has_safetensors(directory) or not (is_store(directory) or is_unfinished(directory)):
         Checkpoint.open(directory)
         raise CheckpointError(f"{directory} has the whole model already: give another place with --to")
     directory.mkdir(parents=True, exist_ok=True)
@@ -208,7 +218,7 @@ def _fetch_parts(
     here = len(store.stored_experts())
     rest = "" if here == experts else f", of {experts}: other boxes or a later fetch must bring the rest"
     console.print(f"model {store.model_digest}: here are trunk and {here} {part}{rest}")
-    click.echo(f"meshmoe join --model {directory}")
+    click.echo(f"meshmoe join --model {shlex.quote(str(directory))}")
 
 
 def _told(name: str, found: HubModel) -> str:

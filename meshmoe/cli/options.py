@@ -80,8 +80,8 @@ class _ModelOrName(click.ParamType[Path | str]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path | str:
         """A path, or a name of the hub; also where the address of its page was copied."""
-        name = repository_of(value) if isinstance(value, str) else ""
-        return name if needs_download(name) else MODEL.convert(name or value, param, ctx)
+        name = value.strip() if isinstance(value, str) else ""
+        return repository_of(name) if needs_download(name) else MODEL.convert(name or value, param, ctx)
 
 
 MODEL_OR_NAME = _ModelOrName()

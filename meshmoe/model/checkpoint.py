@@ -22,7 +22,6 @@ from meshmoe.model.formats.mlx import MlxFiles
 from meshmoe.model.formats.quantization import check_old_gptq
 from meshmoe.model.formats.tensors import (
     INDEX_FILE,
-    SINGLE_FILE,
     Excerpt,
     Runs,
     TensorFiles,
@@ -36,6 +35,7 @@ from meshmoe.model.formats.tensors import (
     view_as,
 )
 from meshmoe.model.gguf.files import GgufFiles, find_gguf, small_files_of
+from meshmoe.model.hub.local import finish_commit, has_safetensors
 from meshmoe.model.layout import Layout, plan_layout
 from meshmoe.model.store.manifest import Manifest, compute_manifest, fingerprint, recall, remember, small_files
 from meshmoe.model.store.source import Progress, WeightSource
@@ -70,8 +70,8 @@ class Checkpoint(WeightSource):
         Raises:
             CheckpointError: It is not a usable Mixture-of-Experts checkpoint; the message says why.
         """
-        whole = any((directory / name).exists() for name in (SINGLE_FILE, INDEX_FILE))
-        if not whole and (gguf := find_gguf(directory)):
+        finish_commit(directory)
+        if not has_safetensors(directory) and (gguf := find_gguf(directory)):
             return cls._open_gguf(GgufFiles(gguf), cache_dir)
         if not directory.is_dir():
             raise CheckpointError(

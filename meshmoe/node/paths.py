@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
-import json
 import os
 import re
 import socket
@@ -13,9 +12,13 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from urllib.parse import quote
 
 from meshmoe.core.errors import CheckpointError, ConfigError
 from meshmoe.core.files import PACKED, at_home, base_dir, cache_dir, decode_text, is_usable
+from meshmoe.model.hub import local
+from meshmoe.model.hub.local import is_unfinished
+from meshmoe.model.hub.names import HubName, parse_hub_name, stem_of
 from meshmoe.node.settings import default_node_name
 
 __all__ = [
@@ -23,6 +26,7 @@ __all__ = [
     "PACKED",
     "cache_dir",
     "data_dir",
+    "is_unfinished",
     "own_state",
     "settle",
     "state_before_renaming",
@@ -221,95 +225,115 @@ def _shipped(kind: str) -> list[Path]:
     return sorted(shipped_folder(kind).glob("*.toml"))
 
 
-# -- models, by the names that people know them by ---------------------------------------------------------------------
+# -- models by name ----------------------------------------------------------------------------------------------------
 
 
-_HUB_NAME = re.compile(r"(\w[\w.-]*/[\w.-]+)(?::([\w.-]+))?")
-_PAGE = re.compile(r"(?:https?://[^/]+/|(?:huggingface\.co|hf\.co)/)([^/]+/[^/?#]+)(?:[/?#].*)?")
 _CACHED = "models--"
-"""How the hub's own cache begins the names of its folders: ``models--Qwen--Qwen3-30B-A3B/snapshots/COMMIT``."""
+"""The prefix of folders in the hub's cache, as in ``models--Qwen--Qwen3-30B-A3B/snapshots/COMMIT``."""
 
 
 def repository_of(named: str) -> str:
-    """The name of a model on the hub, also where its page's address was copied."""
-    page = _PAGE.fullmatch(named.strip())
-    return page[1] if page is not None else named.strip()
+    """Convert a hub URL to the form ``owner/name[:tag][@revision]``. Any other text is only stripped."""
+    return str(parse_hub_name(named) or named.strip())
 
 
 def find_model(named: str) -> Path:
-    """What ``--model`` means: a directory, a folder of the hub's cache, or a model of the hub that was fetched.
+    """Resolve ``--model`` to a path on this machine.
+
+    The argument is tried as a path, as ``DIRECTORY:TAG``, as the name or URL of a downloaded model, and as that of a
+    model in the hub's cache, in this order. A complete model is preferred to a partial download.
 
     Raises:
-        CheckpointError: It has the form of a hub's name, and no such model is here; or it is a path that is no text.
+        CheckpointError: The name is ambiguous, no such model is on this machine, or the path is not valid UTF-8.
     """
     if "\N{REPLACEMENT CHARACTER}" in os.fsencode(named).decode("utf-8", "replace"):
         raise CheckpointError(
             f"{ascii(os.fsencode(named))[1:]} is not UTF-8 text, as the path of a model must be: rename it"
         )
-    path = at_home(named)
-    if path.exists():
-        return _snapshot(path) or path
-    match = _HUB_NAME.fullmatch(named)
-    if match is None:
-        return path  # whoever opens it says what it lacks
-    fetched = _link(named)
-    if fetched.exists():
-        return fetched.resolve()
-    from huggingface_hub import constants
-
-    cached = _snapshot(Path(constants.HF_HUB_CACHE) / (_CACHED + match[1].replace("/", "--")))
-    if cached is not None and match[2] is not None:
-        cached = next(iter(sorted(cached.rglob(f"*{match[2]}*.gguf"))), None)
-    if cached is None:
+    if (on_disk := _split_path(named)) is not None:
+        return _model_at(*on_disk)
+    name = parse_hub_name(named)
+    if name is None:
+        return at_home(named)  # opening it reports what is missing
+    if (found := _complete_model(name)) is not None:
+        return found
+    begun = [] if name.tag else local.snapshots(_cache_folder(name), name.revision)
+    if _link(name).exists() and is_unfinished(_link(name)):
+        begun.insert(0, _link(name).resolve())
+    if not begun:
         raise CheckpointError(
             f"there is no directory {named}, and no such model was fetched: `meshmoe model fetch {named}` gets it"
         )
-    return cached
+    return begun[0]
 
 
-def is_unfinished(directory: Path) -> bool:
-    """Whether weights of a model are still to be fetched into its directory."""
-    if any(directory.glob("manifest.msgpack")):
-        return False  # with a part of the experts; others bring the rest
-    index = directory / "model.safetensors.index.json"
-    if any(directory.glob(".*.part")) or not any(any(directory.glob(f"*.{kind}")) for kind in ("safetensors", "gguf")):
-        return True
-    if not index.is_file():
-        return False
-    try:
-        return not all(
-            (directory / name).exists() for name in set(json.loads(index.read_bytes())["weight_map"].values())
-        )
-    except (ValueError, KeyError, AttributeError, TypeError):
-        return False  # damaged: whoever opens it says how
+def _split_path(named: str) -> tuple[Path, str] | None:
+    """Split ``PATH`` or ``DIRECTORY:TAG`` into path and tag. Returns None if the path does not exist."""
+    directory, _, tag = named.rpartition(":")
+    with suppress(OSError):  # a URL may be longer than a file name can be
+        if at_home(named).exists():
+            return at_home(named), ""
+        if directory and tag and not tag.startswith(("/", "\\")) and at_home(directory).is_dir():
+            return at_home(directory), tag
+    return None
+
+
+def _model_at(path: Path, tag: str) -> Path:
+    """Select the model at a path, which may be a folder of the hub's cache."""
+    local.finish_commit(path)
+    snapshots = [] if (path / "config.json").exists() else local.snapshots(path)
+    if snapshots and (found := local.cached_model(path, HubName(str(path), tag))) is not None:
+        return found
+    place = snapshots[0] if snapshots else path
+    return local.gguf_in(place, tag, str(path)) if tag else place
+
+
+def _complete_model(name: HubName) -> Path | None:
+    found = local.fetched_model(_link(name).resolve(), name) if _link(name).exists() else None
+    return found or local.cached_model(_cache_folder(name), name)
+
+
+def _cache_folder(name: HubName) -> Path:
+    from huggingface_hub import constants
+
+    return Path(constants.HF_HUB_CACHE) / (_CACHED + name.repository.replace("/", "--"))
 
 
 def needs_download(named: str) -> bool:
-    """Whether ``--model`` is the name of a model on a hub that is not here yet, or not whole."""
-    if _HUB_NAME.fullmatch(named) is None or Path(named).exists():
-        return False
-    try:
-        here = find_model(named)
-    except CheckpointError:
-        return True
-    return here.is_dir() and is_unfinished(here)
+    """Return whether ``--model`` names a model on the hub that is not complete on this machine.
+
+    Raises:
+        CheckpointError: The name fits several models on this machine.
+    """
+    name = parse_hub_name(named) if _split_path(named) is None else None
+    return name is not None and _complete_model(name) is None
 
 
 def place_for(named: str) -> Path:
-    """Where `meshmoe model fetch` puts a model of the hub: where it is already, else a directory of its own."""
-    models, link = data_dir() / "models", _link(named)
-    if link.exists():
-        return link.resolve()
-    name = link.name
-    taken = {other.resolve() for other in models.glob(f"*/{name}") if other.is_symlink()}
-    place = models / name.replace(":", "-")
-    return place if place not in taken else models / re.sub("[/:]", "-", named)
+    """Return the directory for a model from the hub: the one that it is already in, or one that no other model uses."""
+    models, name = data_dir() / "models", _hub_name(named)
+    if _link(name).exists():
+        return _link(name).resolve()
+    owner, _, short = name.repository.rpartition("/")
+    words = [stem_of(name.tag)] if name.tag.lower().endswith(".gguf") else [short, name.tag]
+    plain = re.sub(r"[^\w.-]+", "-", "-".join(filter(None, [*words, name.revision])))
+    taken = {link.resolve() for link in models.glob("*/*") if link.is_symlink()}
+    for place in (models / plain, models / f"{owner}-{plain}"):
+        origin = local.origin_of(place)
+        if place.resolve() not in taken and (origin is None or origin.repository == name.repository):
+            return place
+    return models / f"{owner}-{plain}-{hashlib.sha256(str(name).encode()).hexdigest()[:8]}"
+
+
+def fetched_into(directory: Path, named: str) -> Path | None:
+    """Return the complete model that was downloaded into a directory under a name, or None."""
+    return local.fetched_model(directory, _hub_name(named))
 
 
 def remember(named: str, directory: Path) -> None:
-    """Have `find_model` find a model of the hub by its name, where this user's data can be written."""
-    link = _link(named)
+    """Let `find_model` find a downloaded model by its name. Does nothing if the data directory is not writable."""
     with suppress(OSError, ConfigError):
+        link = _link(_hub_name(named))
         if link.is_symlink():
             link.unlink()
         link.parent.mkdir(parents=True, exist_ok=True)
@@ -317,9 +341,9 @@ def remember(named: str, directory: Path) -> None:
 
 
 def model_name(directory: Path) -> str:
-    """The name under which a checkpoint is listed: its file's, directory's, or repository's in the hub's cache."""
+    """Return the name under which a model is listed: that of its file, its directory, or its cached repository."""
     if directory.suffix == ".gguf" or directory.is_file():
-        from meshmoe.model.gguf.files import gguf_name  # needs torch, which finding a model does not
+        from meshmoe.model.gguf.files import gguf_name  # imports torch, which finding a model does not need
 
         return gguf_name(directory)
     place = directory.resolve()
@@ -328,17 +352,11 @@ def model_name(directory: Path) -> str:
     return place.name
 
 
-def _link(named: str) -> Path:
-    return data_dir() / "models" / named
+def _hub_name(named: str) -> HubName:
+    return parse_hub_name(named) or HubName(named)
 
 
-def _snapshot(folder: Path) -> Path | None:
-    """The files of the main branch in a folder of the hub's cache, else the latest that there are; None for others."""
-    found = [path for path in folder.glob("snapshots/*") if path.is_dir()]
-    if (folder / "config.json").exists() or not found:
-        return None
-    try:
-        main = folder / "snapshots" / (folder / "refs" / "main").read_text().strip()
-    except OSError:
-        main = folder
-    return main if main in found else max(found, key=lambda path: path.stat().st_mtime)
+def _link(name: HubName) -> Path:
+    """Return the symbolic link from a model's name to the directory that it was downloaded into."""
+    owner, _, rest = str(name).partition("/")
+    return data_dir() / "models" / owner / quote(rest, safe=":@")

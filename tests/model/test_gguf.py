@@ -309,7 +309,7 @@ def test_files_that_are_of_no_use(tensors, tmp_path):
     assert "architecture 'qwen9moe' are not supported (supported: qwen3moe, " in message_of(bad)
     bad.write_bytes(content.replace(b"qwen3moe.expert_count", b"qwen3moe.expert_cOUNT"))
     assert "without experts of the architecture 'qwen3moe' are not supported (supported: llama, " in message_of(bad)
-    assert "has 2 GGUF models (bad.gguf and whole.gguf...)" in message_of(tmp_path)
+    assert "has 2 GGUF models (bad.gguf, whole.gguf)" in message_of(tmp_path)
 
 
 def test_blocks_that_are_not_computed_are_named(tensors, tmp_path):

@@ -29,7 +29,9 @@ def test_which_of_several() -> None:
     assert choose_gguf("a/b", FILES, "q8_0") == FILES[1:3]
     assert choose_gguf("a/b", FILES, "UD-Q4_K_XL") == choose_gguf("a/b", FILES, "Q4_K_XL") == [FILES[3]]
     assert choose_gguf("a/b", ["only-IQ4_XS.gguf"], "") == ["only-IQ4_XS.gguf"]
-    with pytest.raises(CheckpointError, match="say which one, like a/b:TAG with a TAG of Q4_K_M, Q4_K_XL, Q8_0"):
+    with pytest.raises(
+        CheckpointError, match="no GGUF model Q2_K: write a/b:TAG with a TAG of Q4_K_M, Q8_0, UD-Q4_K_XL"
+    ):
         choose_gguf("a/b", FILES, "Q2_K")
     with pytest.raises(CheckpointError, match="has no weights in safetensors or GGUF"):
         choose_gguf("a/b", ["pytorch_model.bin", "mmproj-F16.gguf"], "")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.node.paths import find_model, model_name, place_for, remember, repository_of
+from meshmoe.node.paths import find_model, model_name, needs_download, place_for, remember, repository_of
 
 NAME = "Qwen/Tiny-A1B"
 
@@ -68,6 +68,55 @@ def test_a_directory_stays_what_it_is(tmp_path: Path, monkeypatch: pytest.Monkey
 )
 def test_the_address_of_a_page(copied: str) -> None:
     assert repository_of(copied) == NAME
+
+
+def touch(directory: Path, *names: str) -> None:
+    for name in names:
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).touch()
+
+
+def test_a_tag_selects_the_same_file_in_the_cache_and_in_a_directory(tmp_path: Path) -> None:
+    snapshot = cached(tmp_path, "a" * 40)
+    touch(snapshot, "T-BF16.gguf", "T-F16.gguf", "A-mmproj-F16.gguf", "T-Q2_K.gguf", "T-Q2_K_L.gguf", "T-Q4_K_M.gguf")
+    for where in (NAME, snapshot, snapshot.parents[1]):
+        assert find_model(f"{where}:f16") == snapshot / "T-F16.gguf"
+        assert find_model(f"{where}:Q2_K") == snapshot / "T-Q2_K.gguf"
+    assert find_model(NAME) == snapshot / "T-Q4_K_M.gguf"
+    assert find_model(f"https://huggingface.co/{NAME}/blob/main/T-Q2_K_L.gguf") == snapshot / "T-Q2_K_L.gguf"
+    assert needs_download(f"{NAME}:Q4")
+    assert needs_download(f"{NAME}@other-branch")
+    touch(snapshot, "U-Q2_K.gguf")
+    with pytest.raises(CheckpointError, match="several GGUF models that match Q2_K: .* TAG of T-Q2_K, U-Q2_K"):
+        needs_download(f"{NAME}:Q2_K")
+
+
+def test_a_complete_snapshot_is_preferred_to_a_newer_partial_download(tmp_path: Path, data: Path) -> None:
+    old, main = cached(tmp_path, "a" * 40), cached(tmp_path, "b" * 40)
+    touch(main.parents[1], "refs/main")
+    (main.parents[1] / "refs" / "main").write_text("b" * 40)
+    touch(old, "config.json", "tokenizer.json", "model.safetensors", "T-Q8_0.gguf")
+    touch(main, "config.json", "model-00001-of-00002.safetensors", "T-Q8_0-00001-of-00002.gguf")
+    touch(data / "Tiny-A1B", "config.json", ".model.safetensors.0123.part")
+    remember(NAME, data / "Tiny-A1B")
+    assert not needs_download(NAME)
+    assert find_model(NAME) == find_model(str(old.parents[1])) == old
+    assert find_model(f"{NAME}:Q8_0") == old / "T-Q8_0.gguf"
+    touch(main, "model-00002-of-00002.safetensors", "tokenizer.json")
+    assert find_model(NAME) == main
+    assert find_model(f"{NAME}@aaaaaaa") == old
+    touch(data / "Tiny-A1B", "model.safetensors")
+    assert find_model(NAME) == data / "Tiny-A1B"
+
+
+def test_two_names_never_share_a_directory(data: Path) -> None:
+    places = []
+    for name in ("a/m:Q8_0", "a/m-Q8_0", "b/m-Q8_0", "a/m@Q8_0", "a/m:Q8_0/m-Q8_0.gguf"):
+        places.append(place_for(name))
+        places[-1].mkdir(parents=True)
+        remember(name, places[-1])
+        assert place_for(name) == places[-1]
+    assert {place.parent for place in places} == {data}
 
 
 def test_a_path_that_is_not_utf_8_is_refused_for_what_it_is(tmp_path: Path) -> None:

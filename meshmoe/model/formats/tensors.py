@@ -15,7 +15,6 @@ stops reading ahead. Linux has pages of 2 MiB for whoever asks; we ask for as ma
 from __future__ import annotations
 
 import contextlib
-import json
 import math
 import mmap
 import os
@@ -31,6 +30,8 @@ from safetensors import SafetensorError, safe_open
 from meshmoe.core.errors import CapacityError, CheckpointError
 from meshmoe.core.files import close_with, require_whole
 from meshmoe.core.units import format_size
+from meshmoe.model.hub import names
+from meshmoe.model.hub.local import read_index, require_one_revision, safetensors_in
 from meshmoe.native.matrix import GGUF_BLOCKS
 
 ALIGNMENT_BYTES = 64
@@ -205,8 +206,8 @@ def read_range(path: Path, offset_bytes: int, length_bytes: int) -> memoryview:
     return out
 
 
-SINGLE_FILE = "model.safetensors"
-INDEX_FILE = "model.safetensors.index.json"
+SINGLE_FILE = names.SINGLE_FILE
+INDEX_FILE = names.INDEX_FILE
 
 _POINTER = b"version https://git-lfs"
 
@@ -380,26 +381,15 @@ def refuse_pointer(path: Path) -> None:
 
 def _find_files(directory: Path) -> tuple[list[Path], dict[str, str]]:
     """The safetensors files of a checkpoint, and which tensor the index expects in which."""
-    if (directory / SINGLE_FILE).is_file():
-        return [directory / SINGLE_FILE], {}
-    index = directory / INDEX_FILE
-    if not index.is_file():
+    require_one_revision(directory)
+    weights = safetensors_in(directory)
+    if not weights:
         others = sorted(p.name for p in directory.glob("*.bin"))
         hint = f"it has {others[0]}: save it again as safetensors" if others else "download the weights"
         raise CheckpointError(f"{directory} has neither {SINGLE_FILE} nor {INDEX_FILE}; {hint}")
-    try:
-        content: Any = json.loads(index.read_bytes())
-        weight_map: dict[str, str] = content["weight_map"]
-        names = sorted(set(weight_map.values()))
-        if not names or any(not isinstance(name, str) or Path(name).name != name for name in names):
-            raise ValueError("weight_map must map tensors to plain file names")
-    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        raise CheckpointError(f"{index} is not a valid index ({error}); download it again") from error
-    missing = [name for name in names if not (directory / name).is_file()]
-    if missing:
-        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
-        raise CheckpointError(f"{directory} lacks {missing[0]}{more}, named in {INDEX_FILE}; download the rest")
-    return [directory / name for name in names], weight_map
+    index = directory / INDEX_FILE
+    weight_map = read_index(index) if index.is_file() and not (directory / SINGLE_FILE).is_file() else {}
+    return [directory / name for name in weights], weight_map if set(weight_map.values()) == set(weights) else {}
 
 
 def _scan(path: Path, descriptor: int) -> Iterator[tuple[str, TensorPlace]]:

@@ -1,9 +1,9 @@
-"""GGUF files: which belong to a model, their metadata, and their tensors, as `TensorFiles` has those of safetensors.
+"""Reads GGUF files: finds the files of a model, and parses their metadata and tensor locations.
 
-A GGUF model's configuration and tokenizer are written once as the ordinary files that other checkpoints have
-(`small_files_of`). The rest of the program finds them there, and peers get them from there.
+`small_files_of` converts a model's metadata once into the configuration and tokenizer files that a Hugging Face
+checkpoint has. The rest of the program, and peers, read them from there.
 
-The header is read here and not by the library gguf, which takes seconds for a vocabulary of 150,000 tokens.
+Headers are parsed here because the gguf library takes seconds for a vocabulary of 150,000 tokens.
 """
 
 from __future__ import annotations
@@ -36,17 +36,22 @@ from meshmoe.model.formats.tensors import (
     refuse_pointer,
     view_as,
 )
+from meshmoe.model.gguf import ollama
 from meshmoe.model.gguf.config import config_of
 from meshmoe.model.gguf.families import Metadata
 from meshmoe.model.gguf.tokenizer import end_tokens, tokenizer_of
+from meshmoe.model.hub.names import (
+    NO_MODEL,
+    AmbiguousModelError,
+    gguf_models,
+    listed,
+    require_shards,
+    shards_of,
+    stem_of,
+)
 from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import digest_of
 from meshmoe.native.matrix import GGUF_BLOCKS
-
-_SPLIT = re.compile(r"(.+)-(\d{5})-of-(\d{5})(\.gguf)\Z", re.IGNORECASE)
-
-NO_MODEL = re.compile(r"mmproj|imatrix|(?:^|[/._-])(?:draft|lora|mtp-only)(?:[/._-]|\Z)|(?:^|/)mtp-", re.IGNORECASE)
-"""Files that lie beside models and are none: image projectors, importance matrices, adapters, and draft models."""
 
 _SCALARS = {0: "B", 1: "b", 2: "H", 3: "h", 4: "I", 5: "i", 6: "f", 7: "?", 10: "Q", 11: "q", 12: "d"}
 _STRING, _ARRAY = 8, 9
@@ -78,71 +83,67 @@ _DTYPES = {
     35: "TQ2_0",
     39: "GGUF_MXFP4",
 }
-"""By ggml's numbers."""
+"""Maps ggml's type numbers to dtypes."""
 
 _BLOB = re.compile(r"sha256-[0-9a-f]+\Z")
 
 _FORMAT = 3
-"""The version of the small files that are written here; files of an older one are written anew."""
+"""The version of the generated configuration and tokenizer files. Raising it regenerates cached ones."""
 
 _FREQUENCIES = "rope_freqs.weight"
 
 _NOTHING = ("rope_scaling", "q_lora_rank")
-"""Entries that mean something when they are null."""
+"""Configuration keys for which null differs from absent."""
 
 
 def find_gguf(path: Path) -> tuple[Path, ...]:
-    """The GGUF files that a path names: one, all parts of a split model, or those of a directory.
+    """Find the files of the GGUF model at a path, which is one of its files or a directory with only that model.
 
     Returns:
-        In the order of the parts; nothing if the path is something else.
+        The files in the order of the shards. Empty if the path is not a GGUF model.
 
     Raises:
-        CheckpointError: Parts are missing, or a directory has several models.
+        CheckpointError: Shards are missing, or a directory has several models.
     """
     if path.is_dir():
-        found = gguf_files(path)
-        found = [file for file in found if not NO_MODEL.search(file.name)] or found
-        models = {_model_of(file): file for file in reversed(found)}
+        names = [file.name for file in gguf_files(path)]
+        models = list(gguf_models([name for name in names if not NO_MODEL.search(name)] or names).values())
         if len(models) > 1:
-            models = {name: file for name, file in models.items() if _is_model(file)} or models
+            models = [shards for shards in models if _is_model(path / shards[0])] or models
         if len(models) > 1:
-            names = " and ".join(sorted(file.name for file in models.values())[:2])
-            raise CheckpointError(f"{path} has {len(models)} GGUF models ({names}...): name the file that you want")
+            models = [shards for shards in models if set(shards).issubset(names)] or models
+        if len(models) > 1:
+            candidates = listed(shards[0] for shards in models)
+            raise AmbiguousModelError(f"{path} has {len(models)} GGUF models ({candidates}): name one of the files")
         if not models:
             return ()
-        path = next(iter(models.values()))
+        path = path / models[0][0]
     elif not path.is_file() or (path.suffix.lower() != ".gguf" and not is_gguf(path)):
         return ()
-    match = _SPLIT.match(path.name)
-    if match is None:
-        return (path,)
-    count = int(match[3])
-    parts = tuple(path.with_name(f"{match[1]}-{number:05d}-of-{count:05d}{match[4]}") for number in range(1, count + 1))
-    missing = [part.name for part in parts if not part.is_file()]
-    if missing:
-        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
-        raise CheckpointError(f"{path.parent} lacks {missing[0]}{more}: all parts of a split model are needed")
-    return parts
+    shards = shards_of(path.name)
+    present = [name for name in shards if path.with_name(name).is_file()]
+    require_shards(str(path.parent), shards, present, ": all parts of a split model are needed")
+    return tuple(map(path.with_name, shards))
 
 
 def gguf_name(path: Path) -> str:
-    """A model's name: that of its file, without ending and part number; in Ollama's store the name in the metadata."""
+    """Return a model's name: its file name without shard number and extension, or an Ollama blob's ``general.name``."""
     if _BLOB.match(path.name):
-        with suppress(OSError, struct.error, ValueError, KeyError), path.open("rb") as file:
-            named = _Header(file, path.stat().st_size).metadata().get("general.name")
-            if isinstance(named, str) and named.strip():
-                return re.sub(r"[^\w.:+-]+", "-", named.strip())[:100]
-    return re.sub(r"\.gguf\Z", "", _model_of(path), flags=re.IGNORECASE)
+        named = read_metadata(path).get("general.name")
+        if isinstance(named, str) and named.strip():
+            return re.sub(r"[^\w.:+-]+", "-", named.strip())[:100]
+    return stem_of(path.name)
 
 
-def _model_of(path: Path) -> str:
-    match = _SPLIT.match(path.name)
-    return match[1] if match else path.name
+def read_metadata(path: Path) -> dict[str, Any]:
+    """Read a GGUF file's metadata. Returns an empty dict if the file is unreadable."""
+    with suppress(OSError, struct.error, ValueError, KeyError), path.open("rb") as file:
+        return _Header(file, path.stat().st_size).metadata()
+    return {}
 
 
 def _is_model(path: Path) -> bool:
-    """Whether a file has a model's first layer, or is the first part of one; true of a damaged one, which is told."""
+    """Return whether a file starts a model. A damaged file counts as one, so that its damage is reported."""
     try:
         with path.open("rb") as file:
             header = _Header(file, path.stat().st_size)
@@ -150,7 +151,7 @@ def _is_model(path: Path) -> bool:
             names = [header.tensor()[0] for _ in range(header.tensor_count)]
     except (OSError, struct.error, ValueError, KeyError):
         return True
-    return kind == "model" and (_SPLIT.match(path.name) is not None or any(name.startswith("blk.0.") for name in names))
+    return kind == "model" and (len(shards_of(path.name)) > 1 or any(name.startswith("blk.0.") for name in names))
 
 
 class GgufFiles(TensorFiles):
@@ -159,18 +160,25 @@ class GgufFiles(TensorFiles):
     Attributes:
         paths: Its files.
         tensors: Dtype and shape of every tensor, by its name in the files.
-        metadata: Of the first file, by key: numbers, strings, and lists of them.
+        metadata: The first file's metadata. Values are numbers, strings, and lists of them.
+        from_ollama: Whether Ollama's converter wrote the file. Tensors and metadata are translated in that case.
     """
 
     def __init__(self, paths: tuple[Path, ...]) -> None:
         """Open all files and read their headers.
 
         Raises:
-            CheckpointError: One is truncated, damaged, or holds blocks that cannot be computed.
+            CheckpointError: A file is truncated or damaged, or uses an unsupported quantization.
         """
         self.paths = paths
         self.metadata: dict[str, Any] = {}
+        self.from_ollama = False
         self._open(paths, self._scan_gguf)
+
+    @property
+    def config_places(self) -> list[TensorPlace]:
+        """The small tensors that `small_files_of` reads. They can be anywhere in the files."""
+        return [place for name, place in self.places.items() if name.startswith(("rope_freqs.", "rope_factors_"))]
 
     def _scan_gguf(self, path: Path, descriptor: int) -> Iterator[tuple[str, TensorPlace]]:
         size_bytes = os.fstat(descriptor).st_size
@@ -185,6 +193,15 @@ class GgufFiles(TensorFiles):
             raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
         except (struct.error, ValueError, KeyError, TypeError, ZeroDivisionError, OverflowError) as error:
             raise CheckpointError(_damage(path, error)) from error
+        if not self.metadata and ollama.is_ollama_file(metadata, [name for name, *_ in tensors]):
+            self.from_ollama = True
+            metadata = ollama.translate_metadata(metadata, str(path))
+        if self.from_ollama:
+            tensors = [
+                (ours, kind, shape, offset_bytes)
+                for name, kind, shape, offset_bytes in tensors
+                if (ours := ollama.tensor_name(name)) is not None
+            ]
         self.metadata = self.metadata or metadata
         for name, kind, shape, offset_bytes in tensors:
             dtype = _DTYPES.get(kind)
@@ -206,7 +223,7 @@ class GgufFiles(TensorFiles):
 
 
 class _Header:
-    """Reads a header from its beginning on. ValueError and struct.error mean that there is none."""
+    """Reads a GGUF header sequentially. Raises ValueError or struct.error if it is invalid."""
 
     def __init__(self, file: BinaryIO, size_bytes: int) -> None:
         self._file, self._size_bytes = file, size_bytes
@@ -221,7 +238,7 @@ class _Header:
         return {self._text(): self._value(self._take("I")[0]) for _ in range(self._entry_count)}
 
     def tensor(self) -> tuple[str, int, tuple[int, ...], int]:
-        """Name, ggml's number of the dtype, shape (slowest axis first), and offset in bytes."""
+        """Read a tensor's name, ggml type number, shape (slowest axis first) and offset in bytes."""
         name = self._text()
         (axes,) = self._take("I")
         shape = self._take(f"{axes}Q") if axes <= 8 else ()
@@ -235,7 +252,7 @@ class _Header:
     def _text(self) -> str:
         (size_bytes,) = self._take("Q")
         if size_bytes > self._size_bytes:
-            raise ValueError("a text is longer than the file")
+            raise ValueError("a string is longer than the file")
         return self._file.read(size_bytes).decode("utf-8", "replace")
 
     def _value(self, kind: int) -> Any:
@@ -265,11 +282,11 @@ def _damage(path: Path, error: Exception) -> str:
 
 
 def small_files_of(files: GgufFiles, cache_dir: Path) -> Path:
-    """The directory with config.json and the tokenizer's files, written unless it is there.
+    """Return a directory with the model's config.json and tokenizer files, generating it on first use.
 
     Args:
         files: The model.
-        cache_dir: Where such directories lie.
+        cache_dir: The parent of such directories.
 
     Raises:
         CheckpointError: The family is not known, or its tokenizer cannot be used.
@@ -304,7 +321,7 @@ def _write(files: GgufFiles, directory: Path) -> None:
         tokenizer_of(data, first).save_pretrained(directory)
     except CheckpointError:
         raise
-    except Exception as error:  # whatever the libraries make of a damaged vocabulary
+    except Exception as error:  # the libraries raise many kinds of errors for a damaged vocabulary
         raise CheckpointError(f"{first}: its tokenizer cannot be used: {brief(error)}") from error
 
 
@@ -315,15 +332,15 @@ def _factors(files: GgufFiles, name: str) -> list[float]:
     factors = aligned_buffer(spec.size_bytes)
     files.read_into(name, 0, bytes_of(factors))
     numbers = [float(f"{number:.9g}") for number in view_as(factors, spec).tolist()]
-    if not all(numbers):  # a hole, where only the file's head was fetched
+    if not all(numbers):  # a hole in an incomplete download
         raise CheckpointError(f"{files.paths[0]}: {name} is not here yet; download the whole file")
     return numbers
 
 
 def _scale_frequencies(files: GgufFiles, config: dict[str, Any]) -> None:
-    """Write what llama.cpp divides rotary frequencies by, which are tensors, as config.json has it."""
+    """Convert llama.cpp's tensors of RoPE frequency factors into ``rope_scaling`` entries of the configuration."""
     scaling = config.get("rope_scaling")
-    if "full_attention" in (scaling or {}):  # Gemma's, which say again what share of a head is rotated
+    if "full_attention" in (scaling or {}):  # Gemma's factors only repeat which share of a head is rotated
         return
     of_layers = config.get("rope_parameters", {}).get("full_attention", {})
     for length in ("short", "long"):
@@ -357,7 +374,7 @@ def _put(path: Path, content: dict[str, Any]) -> None:
 
 
 def _generation(data: Metadata, config: dict[str, Any]) -> dict[str, Any]:
-    """How to generate: what ends a text, and what the model's authors recommend, if the file tells."""
+    """Build generation_config.json from the end tokens and any recommended sampling settings."""
     ends = end_tokens(data)
     sampling = {
         theirs: float(f"{data.entries[key]:.6g}") if isinstance(data.entries[key], float) else data.entries[key]

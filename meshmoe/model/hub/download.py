@@ -1,89 +1,110 @@
-"""Getting a whole checkpoint from a hub.
+"""Downloads a whole model from a hub.
 
-The configuration comes first, so that a model which cannot be served is refused before gigabytes are read. Of the rest
-only what a node uses is fetched: configuration, tokenizer, and the safetensors files that the index names;
-repositories often hold the same weights again in other formats. What was begun is resumed: unfinished files stay
-beside the finished ones, under names with the digest of their content, and the missing range is asked for. A finished
-file is known by its digest, too: another revision, or another owner's model of the same name, has files of equal sizes.
+The configuration comes first, so that an unsupported model is refused before gigabytes are transferred. After that,
+only the files that a node uses are downloaded, since repositories often hold the same weights in several formats.
+
+Downloads resume. A partial file is named after the digest of its content, and only its missing range is requested. A
+finished file is recognized by its digest too, because files of other revisions often have the same size. An update
+replaces the previous revision only when it is complete: see `meshmoe.model.hub.local`.
 """
 
 from __future__ import annotations
 
 import hashlib
 import io
-import json
-import re
+import logging
+import shutil
 import tempfile
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from huggingface_hub import HfApi
 
-from meshmoe.core.errors import CheckpointError
+from meshmoe.core.errors import CheckpointError, ConfigError
 from meshmoe.core.units import format_size
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import load_config
-from meshmoe.model.formats.tensors import INDEX_FILE, SINGLE_FILE
-from meshmoe.model.gguf.files import NO_MODEL, gguf_name
+from meshmoe.model.gguf.files import GgufFiles
+from meshmoe.model.hub import local
 from meshmoe.model.hub.client import RangeReader, translate_errors, use_patient_client
+from meshmoe.model.hub.names import (
+    INDEX_FILE,
+    NO_MODEL,
+    SINGLE_FILE,
+    AmbiguousModelError,
+    HubName,
+    choose_gguf,
+    choose_mmproj,
+    choose_safetensors,
+    is_mmproj,
+    parse_hub_name,
+    stem_of,
+)
+from meshmoe.model.hub.names import USUAL as USUAL
 from meshmoe.model.store.unit_names import MODEL_FILES, ORIGIN_FILE, PROCESSOR_FILES
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.native.packed_files import free_disk_space
 
+logger = logging.getLogger(__name__)
+
 Progress = Callable[[str, int, int], None]
-"""Told what is being done, bytes done, and bytes in all; on any thread."""
+"""Receives the current activity, the bytes done and the total bytes. May be called on any thread."""
+
+ReadRange = Callable[[str, int, memoryview], None]
+"""Fills a buffer from a model's file, given the file's local name and an offset in bytes."""
 
 SPARE_BYTES = 256 << 20
-"""Left free on the disk, so that fetching a model does not stop the box."""
+"""Disk space that is left free, so that a download does not bring the machine to a halt."""
 
 HEAD_BYTES = 32 << 20
-"""Bytes of each GGUF file that are read first: more than any header has, most of which is the vocabulary."""
+"""How much of each GGUF file is downloaded first. That is more than any header, most of which is the vocabulary."""
 
 ASKED_MAX = 8
-"""Questions for sizes at once."""
+"""The number of concurrent requests for file sizes."""
 
 _SMALL_FILES = MODEL_FILES.union(PROCESSOR_FILES)
-
-USUAL = ("Q4_K_M", "MXFP4", "Q4_0")
-"""GGUF models taken where nobody says which, as others do."""
 
 
 @dataclass(frozen=True)
 class HubFile:
-    """A file to fetch.
+    """A file to download.
 
     Attributes:
-        name: In the repository.
-        size_bytes: As the hub's list says, which may leave it out; `look_up` then asks for it.
-        digest: SHA-256 of a large one, git's SHA-1 of a small one, in hex digits; empty where a hub tells none.
+        name: Its path in the repository.
+        size_bytes: Its size. If the hub's listing omits it, `look_up` requests it separately.
+        digest: In hex, the SHA-256 of a large file or git's SHA-1 of a small one. Empty if the hub reports none.
+        saved_as: Its local name, if that has to differ from its name on the hub.
     """
 
     name: str
     size_bytes: int
     digest: str
+    saved_as: str = ""
 
     @property
     def local(self) -> str:
-        """Its name on this box: without directories."""
-        return self.name.rsplit("/", 1)[-1]
+        """Its name on this machine, without directories."""
+        return self.saved_as or self.name.rsplit("/", 1)[-1]
 
 
 @dataclass(frozen=True)
 class HubModel:
-    """The files of a repository that are to be fetched.
+    """The files to download from a repository.
 
     Attributes:
-        name: ``owner/name``, the present one where it was renamed.
-        commit: Its revision, fixed once, so that all files are of the same.
-        files: Without ``config.json``, which is there already.
-        skipped_bytes: What the repository holds beside them.
-        tag: Which of several GGUF models was asked for.
+        name: ``owner/name``. For a renamed repository, its current name.
+        commit: The revision, resolved once so that all files come from the same one.
+        files: The model's files, except for ``config.json``, which `look_up` has downloaded.
+        skipped_bytes: The size of the repository's other files.
+        tag: Selects one of several GGUF models.
+        mmproj: The vision encoder of a GGUF model.
+        requested: The name that the user gave, in the form of `HubName`.
     """
 
     name: str
@@ -91,59 +112,102 @@ class HubModel:
     files: tuple[HubFile, ...]
     skipped_bytes: int
     tag: str = ""
+    mmproj: HubFile | None = None
+    requested: str = ""
 
     @property
     def origin(self) -> str:
-        """The name that always means the same files: ``owner/name[:tag]@commit``."""
-        return f"{self.name}{self.tag and f':{self.tag}'}@{self.commit}"
+        """A name that always means the same files: ``owner/name[:tag]@commit``."""
+        return str(HubName(self.name, self.tag, self.commit))
+
+    @property
+    def all_files(self) -> tuple[HubFile, ...]:
+        """The model's files and its vision encoder."""
+        return self.files if self.mmproj is None else (*self.files, self.mmproj)
 
     @property
     def size_bytes(self) -> int:
-        """Size of all files together."""
-        return sum(file.size_bytes for file in self.files)
+        """The total size of the download."""
+        return sum(file.size_bytes for file in self.all_files)
 
     @property
     def is_gguf(self) -> bool:
-        """Whether it has its configuration and tokenizer within its weights."""
-        return self.files[0].name.endswith(".gguf")
+        """Whether the model is in GGUF format."""
+        return self.files[0].name.lower().endswith(".gguf")
 
 
 def look_up(name: str, revision: str | None, directory: Path) -> HubModel:
-    """Fetch the configuration, and find out what else is needed.
+    """Download a model's configuration and determine which other files it needs.
 
     Args:
-        name: ``owner/name`` on the hub; with ``:TAG`` one of several GGUF models.
-        revision: Branch, tag or commit; None for the main branch.
-        directory: Where the checkpoint is to be.
+        name: A name or URL that `parse_hub_name` accepts.
+        revision: A branch, git tag or commit. None for the one in the name, or else the main branch.
+        directory: Where the model will be stored.
 
     Raises:
-        CheckpointError: There is no such model, or it is not one that can be served; the message says why.
+        CheckpointError: The model does not exist or is not supported, or the name is ambiguous.
+        ConfigError: The name specifies a different revision.
     """
     use_patient_client(threading.Event())
-    name, _, tag = name.partition(":")
-    with translate_errors(name):
-        info = HfApi().model_info(name, revision=revision, files_metadata=True)
-        name, commit = str(info.id), str(info.sha)
+    wanted = parse_hub_name(name) or HubName(name)
+    if revision and wanted.revision not in ("", revision):
+        raise ConfigError(f"--revision {revision} contradicts the revision in {name}: give only one")
+    with translate_errors(wanted.repository):
+        info = HfApi().model_info(wanted.repository, revision=revision or wanted.revision or None, files_metadata=True)
         files = {
             file.rfilename: HubFile(
                 file.rfilename, file.size or 0, str(file.lfs.sha256 if file.lfs is not None else file.blob_id or "")
             )
             for file in info.siblings or ()
         }
-        reader = RangeReader(name, commit)
-        if tag or not {INDEX_FILE, SINGLE_FILE} & files.keys():
-            return replace(_chosen(reader, files, choose_gguf(name, files, tag)), tag=tag)
-        if "config.json" not in files:
-            raise CheckpointError(f"{name} has no config.json: it is not a checkpoint in Hugging Face's layout")
-        fetch_one(reader, files["config.json"], directory)
-        Architecture(load_config(directory), name)  # refuses what could not be served
-        weights = _weight_files(name, reader, files, directory)
-        small = [file for file in files if file in _SMALL_FILES and file != "config.json"]
-        return _chosen(reader, files, small + weights)
+        reader = RangeReader(str(info.id), str(info.sha))
+        has_shards = any(file.startswith("model-") and file.endswith(".safetensors") for file in files)
+        has_index = INDEX_FILE in files and not any(file.lower().endswith(".gguf") for file in files)
+        if wanted.tag or not (SINGLE_FILE in files or has_shards or has_index):
+            found = _gguf_model(reader, files, wanted.tag)
+        else:
+            found = _safetensors_model(reader, files, local.download_dir(directory))
+        return replace(found, requested=str(wanted))
+
+
+def _safetensors_model(reader: RangeReader, files: dict[str, HubFile], work: Path) -> HubModel:
+    if "config.json" not in files:
+        raise CheckpointError(f"{reader.name} has no config.json: it is not a checkpoint in Hugging Face's layout")
+    fetch_one(reader, files["config.json"], work)
+    Architecture(load_config(work), reader.name)  # raises for an unsupported model
+    wanted = [file for file in files if file in _SMALL_FILES and file != "config.json"]
+    indexed = set[str]()
+    if INDEX_FILE in files and SINGLE_FILE not in files:
+        fetch_one(reader, files[INDEX_FILE], work)
+        wanted.append(INDEX_FILE)
+        indexed = set(local.read_index(work / INDEX_FILE).values())
+    weights = choose_safetensors(reader.name, [file for file in files if file.endswith(".safetensors")], indexed)
+    if not weights:
+        raise CheckpointError(f"{reader.name} has neither {INDEX_FILE} nor a complete set of shards")
+    return _chosen(reader, files, wanted + weights)
+
+
+def _gguf_model(reader: RangeReader, files: dict[str, HubFile], tag: str) -> HubModel:
+    shards = choose_gguf(reader.name, files, tag)
+    if "/" in tag or tag.lower().endswith(".gguf"):
+        tag = stem_of(shards[0])  # the form that nodes of release 8900a2f understand in an origin
+    ggufs = [file for file in files if file.lower().endswith(".gguf")]
+    beside = [file for file in ggufs if PurePosixPath(file).parent == PurePosixPath(shards[0]).parent]
+    nearby = beside if any(map(is_mmproj, beside)) else ggufs
+    others = [file for file in nearby if not NO_MODEL.search(file)]
+    try:
+        mmproj = choose_mmproj(shards[0], others, list(filter(is_mmproj, nearby)), published=True)
+    except AmbiguousModelError as error:
+        logger.warning("%s: no vision encoder is downloaded: %s", reader.name, error)
+        mmproj = None
+    if mmproj is None:
+        return replace(_chosen(reader, files, shards), tag=tag)
+    found = _chosen(reader, files, [*shards, mmproj])
+    return replace(found, files=found.files[:-1], tag=tag, mmproj=found.files[-1])
 
 
 def _chosen(reader: RangeReader, files: dict[str, HubFile], wanted: Sequence[str]) -> HubModel:
-    """The files to fetch, with their sizes, which some hubs leave out of their lists."""
+    """Describe the wanted files, and request their sizes if the hub's listing omits them."""
 
     def sized(name: str) -> HubFile:
         file = files[name]
@@ -156,61 +220,111 @@ def _chosen(reader: RangeReader, files: dict[str, HubFile], wanted: Sequence[str
 
 
 def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint:
-    """Fetch what is missing.
+    """Download the files that are missing, and replace any earlier revision in the directory.
 
     Raises:
-        CheckpointError: The disk is too small, the hub cannot be reached, or what came is not a checkpoint.
+        CheckpointError: The disk is too small, the hub is unreachable, or the files are not a usable checkpoint.
     """
+    name = model.requested or str(HubName(model.name, model.tag))
     with translate_errors(model.name):
-        _forget_other_revision(model, directory)
-        missing = _missing(model, directory, progress)
-        begun = {
-            path: path.stat().st_size for file in missing if (path := _part(file, directory, model.commit)).exists()
-        }
-        missing_bytes = sum(file.size_bytes for file in missing) - sum(begun.values())
-        require_disk_space(model.name, directory, missing_bytes)
-        reader = RangeReader(model.name, model.commit)
-        with summed("fetching", model.size_bytes, progress) as advance:
-            advance(model.size_bytes - missing_bytes)
-            small = [file for file in missing if file.name in _SMALL_FILES]
-            for file in small:
-                fetch_one(reader, file, directory, advance)
-            if len(small) < len(missing):
-                _require_usable(model, reader, directory, advance)
-            for file in missing:
-                if file not in small:
-                    fetch_one(reader, file, directory, advance)
-    for path in directory.glob(".*.part"):  # of revisions that nobody has finished
-        path.unlink()
-    return Checkpoint.open(directory)
+        work = local.download_dir(directory)
+        model = _keep_other_mmproj(model, name, directory)
+        names = [file.local for file in model.all_files] + ([] if model.is_gguf else ["config.json"])
+        stale = local.stale_files(directory, name, names, is_gguf=model.is_gguf)
+        missing = _missing(model, directory, work, progress)
+        # Nothing of another revision may stay where it could look like a finished file of this one.
+        outdated = [file.local for file in missing]
+        outdated += stale if work == directory else [path.name for path in work.glob("[!.]*") if path.name not in names]
+        for file_name in outdated:
+            (work / file_name).unlink(missing_ok=True)
+        (work / ORIGIN_FILE).write_text(model.origin, "utf-8")
+        _download(model, missing, directory, work, progress)
+        if work != directory and (missing or stale):
+            _check_staged(model, names, directory, work)
+        local.commit(directory, name, names, model.origin, stale)
+        for path in directory.glob(".*.part"):  # left by revisions that were never finished
+            path.unlink()
+    return Checkpoint.open(directory / names[0] if model.is_gguf else directory)
 
 
-def _missing(model: HubModel, directory: Path, progress: Progress) -> list[HubFile]:
-    """The files that are not finished. Large ones take seconds to look at."""
+def _keep_other_mmproj(model: HubModel, name: str, directory: Path) -> HubModel:
+    """Save the vision encoder under the model's name if its own name is taken by another model's file."""
+    mmproj = model.mmproj
+    if mmproj is None or not (directory / mmproj.local).exists():
+        return model
+    owners = [other for other, files in local.read_record(directory).items() if mmproj.local in files]
+    if owners == [name] or (mmproj.digest and _is_there(mmproj, directory, model.commit)):
+        return model
+    return replace(model, mmproj=replace(mmproj, saved_as=f"mmproj-{stem_of(model.files[0].name)}.gguf"))
+
+
+def _missing(model: HubModel, directory: Path, work: Path, progress: Progress) -> list[HubFile]:
+    """Return the files that are not finished yet. Checking the digest of a large file takes seconds."""
     missing = []
-    here_bytes = sum(path.stat().st_size for file in model.files if (path := directory / file.local).is_file())
-    with summed("checking what is there", here_bytes, progress) as advance:
-        for file in model.files:
-            if _is_there(file, directory):
+    paths = {file: _current(file.local, directory, work) for file in model.all_files}
+    here_bytes = sum(path.stat().st_size for path in paths.values() if path.is_file())
+    with summed("checking existing files", here_bytes, progress) as advance:
+        for file, path in paths.items():
+            is_there = _is_there(file, path.parent, model.commit)
+            if not is_there and path.parent != directory:  # staged for another revision
+                path.unlink()
+                is_there = _is_there(file, directory, model.commit)
+            if is_there:
                 advance(file.size_bytes)
             else:
                 missing.append(file)
     return missing
 
 
-def _forget_other_revision(model: HubModel, directory: Path) -> None:
-    """Where a hub tells no digests, files of another revision would look finished: begin again."""
-    note = directory / ORIGIN_FILE
-    if note.is_file() and not note.read_text("utf-8", "replace").endswith(f"@{model.commit}"):
-        for file in model.files:
-            if not file.digest:
-                (directory / file.local).unlink(missing_ok=True)
-    note.write_text(model.origin, "utf-8")
+def _current(name: str, directory: Path, work: Path) -> Path:
+    """Return the path of a file: the staged one if there is one."""
+    return work / name if (work / name).is_file() else directory / name
+
+
+def _download(model: HubModel, missing: list[HubFile], directory: Path, work: Path, progress: Progress) -> None:
+    """Download files into ``work``. The weights come last, so complete weights imply a complete model."""
+    begun_bytes = sum(path.stat().st_size for file in missing if (path := _part(file, work, model.commit)).exists())
+    missing_bytes = sum(file.size_bytes for file in missing) - begun_bytes
+    instead = "" if work == directory else ", or delete the old revision, which is kept until the new one is complete"
+    require_disk_space(model.name, directory, missing_bytes, instead)
+    reader = RangeReader(model.name, model.commit)
+    small = [file for file in missing if file.name in _SMALL_FILES]
+    large = sorted((file for file in missing if file not in small), key=lambda file: file != model.mmproj)
+    with summed("fetching", model.size_bytes, progress) as advance:
+        advance(model.size_bytes - missing_bytes)
+        for file in small:
+            fetch_one(reader, file, work, advance)
+        if model.is_gguf and any(file in missing for file in model.files):
+            _check_gguf_heads(model, missing, reader, directory, work, advance)
+        elif large and not model.is_gguf:
+            _link_unchanged([file.local for file in model.files if file.name in _SMALL_FILES], directory, work)
+            load_tokenizer(work)
+        for file in large:
+            fetch_one(reader, file, work, advance)
+
+
+def _link_unchanged(names: Sequence[str], directory: Path, work: Path) -> None:
+    """Make the files that an update does not change visible in the staging directory."""
+    for name in names:
+        if not (work / name).exists():
+            try:
+                (work / name).symlink_to((directory / name).resolve())
+            except OSError:  # a file system without symbolic links
+                shutil.copyfile(directory / name, work / name)
+
+
+def _check_staged(model: HubModel, names: Sequence[str], directory: Path, work: Path) -> None:
+    """Open a new revision before it replaces one that works."""
+    _link_unchanged(names, directory, work)
+    try:
+        Checkpoint.open(work / names[0] if model.is_gguf else work)
+    except CheckpointError as error:
+        raise CheckpointError(f"{model.origin} cannot be served, so {directory} is unchanged: {error}") from None
 
 
 @contextmanager
 def summed(what: str, total_bytes: int, progress: Progress) -> Iterator[Callable[[int], None]]:
-    """Adds up what is told on any thread."""
+    """Yield a thread-safe function that adds bytes to a running total and reports it to ``progress``."""
     lock, done_bytes = threading.Lock(), 0
 
     def advance(more_bytes: int) -> None:
@@ -222,44 +336,55 @@ def summed(what: str, total_bytes: int, progress: Progress) -> Iterator[Callable
     yield advance
 
 
-def _require_usable(model: HubModel, reader: RangeReader, directory: Path, advance: Callable[[int], None]) -> None:
-    """Refuse a model for what the small files lack, or the headers of large ones tell."""
-    if not model.is_gguf:
-        load_tokenizer(directory)
-        return
-    heads = []
+def _check_gguf_heads(
+    model: HubModel,
+    missing: list[HubFile],
+    reader: RangeReader,
+    directory: Path,
+    work: Path,
+    advance: Callable[[int], None],
+) -> None:
+    """Download the headers of a GGUF model, and refuse it if they show that it is not supported."""
+    heads = {}
     for file in model.files:
-        head = directory / file.local
-        if not head.is_file():
-            head = _part(file, directory, reader.commit)
+        head = _current(file.local, directory, work)
+        if file in missing:
+            head = _part(file, work, reader.commit)
             with head.open("ab") as out:
                 reader.append_to(out, file.name, advance, HEAD_BYTES)
-        heads.append((head, file.local, file.size_bytes))
-    check_heads(heads, directory)
+        heads[file.local] = head, file
+
+    def read(name: str, offset_bytes: int, out: memoryview) -> None:
+        head, file = heads[name]
+        if offset_bytes + len(out) > head.stat().st_size:
+            reader.read_into(file.name, offset_bytes, out)
+            return
+        with head.open("rb") as begun:
+            begun.seek(offset_bytes)
+            begun.readinto(out)
+
+    check_heads([(head, name, file.size_bytes) for name, (head, file) in heads.items()], work, read)
 
 
-def _weight_files(name: str, reader: RangeReader, files: dict[str, HubFile], directory: Path) -> list[str]:
-    if INDEX_FILE in files:
-        fetch_one(reader, files[INDEX_FILE], directory)
-        try:
-            named: dict[str, Any] = json.loads((directory / INDEX_FILE).read_text(encoding="utf-8"))["weight_map"]
-            shards = sorted(set(map(str, named.values())))
-        except (ValueError, KeyError, AttributeError):
-            raise CheckpointError(f"{name}: {INDEX_FILE} is not an index of weights") from None
-    else:
-        return [SINGLE_FILE]
-    missing = [shard for shard in shards if shard not in files or "/" in shard or not shard.endswith(".safetensors")]
-    if missing:
-        raise CheckpointError(f"{name}: its index names {missing[0]!r}, which is not there")
-    return [INDEX_FILE, *shards]
+def fill_config_tensors(heads: GgufFiles, read: ReadRange) -> None:
+    """Write the tensors that a GGUF model's configuration depends on into sparse files that hold only headers."""
+    for place in heads.config_places:
+        content = bytearray(place.spec.size_bytes)
+        with place.path.open("r+b") as file:
+            file.seek(place.begin)
+            present = file.read(len(content))
+            read(place.path.name, place.begin, memoryview(content))
+            if content != present:  # a write changes the file's fingerprint, on which resuming depends
+                file.seek(place.begin)
+                file.write(content)
 
 
 def fetch_one(
     reader: RangeReader, file: HubFile, directory: Path, advance: Callable[[int], None] = lambda _: None
 ) -> None:
-    """Fetch one file, going on where an earlier process ended; it gets its name when its content is certain.
+    """Download one file, resuming an earlier attempt. The file gets its name only after its digest is verified.
 
-    ``advance`` is told of what comes, not of what was there.
+    ``advance`` receives the newly downloaded bytes, not those that were already on disk.
     """
     part = _part(file, directory, reader.commit)
     with _Growing(part) as out:
@@ -275,7 +400,7 @@ def fetch_one(
 
 
 class _Growing(io.FileIO):
-    """A file that is appended to, and digested meanwhile: a large one would have to be read from the disk again."""
+    """A file that is hashed while it is appended to, which saves reading it back from the disk."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, "a+")
@@ -283,90 +408,68 @@ class _Growing(io.FileIO):
         self.sha256 = hashlib.file_digest(self, "sha256")
 
     def write(self, data: Any) -> int:
-        """Append; a full disk takes a part of ``data``, and refuses the next piece."""
+        """Append data. A full disk accepts part of it and fails on the next write."""
         written = super().write(data)
         self.sha256.update(memoryview(data)[:written])
         return written
 
     def truncate(self, size: int | None = None) -> int:
-        """Begin again from the start: nobody asks for anything else."""
+        """Start over. Callers only ever truncate to zero."""
         self.sha256 = hashlib.sha256()
         return super().truncate(size)
 
 
 def _part(file: HubFile, directory: Path, commit: str) -> Path:
-    """Where a file grows. Another revision has another name, so that two never mix."""
+    """Return the path of a partial download. It depends on the content, so that revisions never mix."""
     return directory / f".{file.local}.{hashlib.sha256((file.digest or commit).encode()).hexdigest()[:16]}.part"
 
 
-def _is_there(file: HubFile, directory: Path) -> bool:
-    """Whether a file is finished, and of this revision."""
+def _is_there(file: HubFile, directory: Path, commit: str) -> bool:
+    """Return whether a directory has the finished file of this revision."""
     path = directory / file.local
     if not path.is_file() or path.stat().st_size != file.size_bytes:
         return False
+    if not file.digest:  # only the commit can tell revisions apart
+        with suppress(FileNotFoundError):
+            return (directory / ORIGIN_FILE).read_text("utf-8", "replace").endswith(f"@{commit}")
+        return True
     with path.open("rb") as whole:
-        return not file.digest or _digest(whole, file) == file.digest
+        return _digest(whole, file) == file.digest
 
 
 def _digest(whole: io.BufferedReader | io.FileIO, file: HubFile) -> str:
-    """The digest of a file in the hub's way."""
+    """Compute a file's digest as the hub does."""
     if len(file.digest) == 64:
         return hashlib.file_digest(whole, "sha256").hexdigest()
-    head = f"blob {file.size_bytes}\0".encode()  # git's name of a file
+    head = f"blob {file.size_bytes}\0".encode()  # git's header for a blob
     return hashlib.sha1(head + whole.read(), usedforsecurity=False).hexdigest()
 
 
 def require_disk_space(name: str, directory: Path, needed_bytes: int, instead: str = "") -> None:
-    """Make sure that a disk has room for what is fetched.
+    """Check that a disk has enough free space for a download.
 
     Raises:
-        CheckpointError: It has not; ``instead`` says what else helps.
+        CheckpointError: It does not. ``instead`` is appended to the advice in the message.
     """
     free_bytes = free_disk_space(directory, needed_bytes + SPARE_BYTES)
     if needed_bytes + SPARE_BYTES > free_bytes:
         raise CheckpointError(
             f"{name} needs {format_size(max(0, needed_bytes))} more, the disk of {directory} has "
-            f"{format_size(free_bytes)} free: make room, or fetch it with `meshmoe model fetch --to` another place"
+            f"{format_size(free_bytes)} free: free some space, or choose another disk with `meshmoe model fetch --to`"
             f"{instead}"
         )
 
 
-def choose_gguf(repository: str, files: Iterable[str], tag: str) -> list[str]:
-    """The files of one model, in the order of its parts.
+def check_heads(heads: Sequence[tuple[Path, str, int]], directory: Path, read: ReadRange | None = None) -> None:
+    """Check a GGUF model by its headers, before its weights are downloaded.
 
     Args:
-        repository: For messages.
-        files: Of the repository.
-        tag: How the model's name ends, such as ``Q4_K_M``; empty for the usual one.
+        heads: For each shard in order, a file with its first bytes, its name, and its full size.
+        directory: Where to create temporary sparse files.
+        read: Reads the small tensors that the configuration depends on, which may come after the first bytes.
 
     Raises:
-        CheckpointError: There is none, or several; they are named.
-    """
-    models: dict[str, list[str]] = {}
-    for file in sorted(files):
-        if file.endswith(".gguf") and not NO_MODEL.search(file):
-            models.setdefault(gguf_name(Path(file)), []).append(file)
-    for wanted in (tag,) if tag else USUAL:
-        found = [name for name in models if re.search(rf"(^|[-._]){re.escape(wanted)}$", name, re.IGNORECASE)]
-        if found:
-            return models[min(found, key=len)]
-    if len(models) == 1 and not tag:
-        return next(iter(models.values()))
-    if not models:
-        raise CheckpointError(f"{repository} has no weights in safetensors or GGUF: other formats are not read")
-    tags = ", ".join(sorted({re.split(r"[-.]", name)[-1] for name in models}))
-    raise CheckpointError(f"{repository} has several models: say which one, like {repository}:TAG with a TAG of {tags}")
-
-
-def check_heads(heads: Sequence[tuple[Path, str, int]], directory: Path) -> None:
-    """Refuse a model by what its files begin with.
-
-    Args:
-        heads: For each file its beginning, its name, and its whole size.
-        directory: For files that only look whole.
-
-    Raises:
-        CheckpointError: It could not be served.
+        CheckpointError: The model is not supported.
     """
     with tempfile.TemporaryDirectory(dir=directory, prefix=".heads-") as made:
         for begun, name, size_bytes in heads:
@@ -374,6 +477,9 @@ def check_heads(heads: Sequence[tuple[Path, str, int]], directory: Path) -> None
                 out.write(file.read(HEAD_BYTES))
                 out.truncate(size_bytes)
         try:
-            Checkpoint.open(Path(made))
+            paths = tuple(Path(made) / name for _, name, _ in heads)
+            if read is not None:
+                fill_config_tensors(GgufFiles(paths), read)
+            Checkpoint.open(paths[0])
         except CheckpointError as error:
             raise CheckpointError(str(error).replace(f"{made}/", "")) from None

@@ -34,7 +34,16 @@ from meshmoe.model.formats.mlx import MlxFiles
 from meshmoe.model.formats.tensors import TensorFiles, aligned_buffer, bytes_of
 from meshmoe.model.gguf.files import GgufFiles, small_files_of
 from meshmoe.model.hub.client import RangeReader, translate_errors, use_patient_client
-from meshmoe.model.hub.download import HEAD_BYTES, HubFile, HubModel, Progress, fetch_one, require_disk_space, summed
+from meshmoe.model.hub.download import (
+    HEAD_BYTES,
+    HubFile,
+    HubModel,
+    Progress,
+    fetch_one,
+    fill_config_tensors,
+    require_disk_space,
+    summed,
+)
 from meshmoe.model.layout import Layout
 from meshmoe.model.store.manifest import Manifest, check_layout, make_manifest
 from meshmoe.model.store.partial import PartialStore
@@ -111,7 +120,7 @@ def fetch_headers(model: HubModel, work: Path, choose: Callable[[Layout], Collec
     stop = threading.Event()
     use_patient_client(stop)
     reader = RangeReader(model.name, model.commit, stop)
-    heads = [file for file in model.files if file.name.endswith((".safetensors", ".gguf"))]
+    heads = [file for file in model.files if model.is_gguf or file.name.endswith(".safetensors")]
     with translate_errors(model.name):
         for file in model.files:
             if file not in heads and not (work / file.name).is_file():
@@ -119,7 +128,8 @@ def fetch_headers(model: HubModel, work: Path, choose: Callable[[Layout], Collec
         with ThreadPoolExecutor(WORKERS) as pool:
             list(pool.map(lambda file: _fetch_head(reader, file, work), heads))
     try:
-        remote = _open_remote(model, reader, work)
+        with translate_errors(model.name):
+            remote = _open_remote(model, reader, work)
     except CheckpointError as error:
         raise CheckpointError(str(error).replace(f"{work}/", "")) from None
     return WantedParts(remote, frozenset(choose(remote.layout)), work, stop)
@@ -153,8 +163,12 @@ def _fetch_head(reader: RangeReader, file: HubFile, work: Path) -> None:
 def _open_remote(model: HubModel, reader: RangeReader, work: Path) -> Checkpoint:
     """Open a model whose headers are in ``work`` and whose weights stay on the hub."""
     heads = GgufFiles(tuple(work / file.local for file in model.files)) if model.is_gguf else MlxFiles(work)
-    directory = small_files_of(heads, work) if isinstance(heads, GgufFiles) else work
-    files = HubTensors(heads, reader, {file.local: file.name for file in model.files})
+    names = {file.local: file.name for file in model.files}
+    directory = work
+    if isinstance(heads, GgufFiles):
+        fill_config_tensors(heads, lambda name, offset_bytes, out: reader.read_into(names[name], offset_bytes, out))
+        directory = small_files_of(heads, work)
+    files = HubTensors(heads, reader, names)
     architecture = Architecture(load_config(directory), model.name)
     if isinstance(heads, MlxFiles):
         architecture.quantization.check_mlx(architecture.family, model.name, turned=heads.turned)

@@ -7,6 +7,7 @@ file does not say is the same for all models of a family, and mostly transformer
 from __future__ import annotations
 
 import json
+import math
 import re
 import shutil
 import tempfile
@@ -23,11 +24,18 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import gguf_files
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.formats.tensors import SINGLE_FILE, aligned_buffer, bytes_of, view_as
-from meshmoe.model.gguf.files import GgufFiles
+from meshmoe.model.gguf.files import GgufFiles, read_metadata
+from meshmoe.model.hub.local import read_record
+from meshmoe.model.hub.names import NO_MODEL, base_name, choose_mmproj, gguf_models, is_mmproj
 from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES, digest_of
+from meshmoe.native.matrix import Scheme, StoredMatrix, dequantize
 
 _FLOATS = ("F32", "F16", "BF16")
+
+_UNUSED = re.compile(r"\Aa\.|\Amm\.a\.|\.weight\.1\Z|\Av\.token_embd\.img_break\Z")
+"""Matches tensors that are not converted: the audio encoder, the convolution for a second frame (which is merged into
+the first), and Mistral's copy of the embedding of ``[IMG_BREAK]`` (which the text model has)."""
 
 
 class Mmproj:
@@ -70,13 +78,25 @@ class Mmproj:
         return self.files.tensors[name].shape
 
     def tensor(self, name: str) -> Tensor:
-        """A copy of a tensor. Raises `CheckpointError`."""
+        """Read a tensor, and dequantize it if necessary. Raises `CheckpointError`."""
         spec = self.files.tensors[name]
-        if spec.dtype not in _FLOATS:
-            raise CheckpointError(f"{self.path}: what sees pictures is stored in {spec.dtype}: take the file in F16")
         memory = aligned_buffer(spec.size_bytes)
         self.files.read_into(name, 0, bytes_of(memory))
-        return view_as(memory, spec)
+        stored = view_as(memory, spec)
+        if spec.dtype in _FLOATS:
+            return stored
+        rows = math.prod(spec.shape[:-1])
+        matrix = StoredMatrix(Scheme(spec.dtype), rows, spec.shape[-1], stored.reshape(rows, -1))
+        return torch.from_numpy(dequantize(matrix)).view(spec.shape)
+
+    def standard_name(self, name: str) -> str:
+        """Return a tensor's name as current converters write it. Early ones swapped ``ffn_up`` and ``ffn_down``."""
+        match = re.fullmatch(r"(v\.blk\.\d+\.ffn_)(up|down)(\.\w+)", name)
+        if match is None:
+            return name
+        outputs, inputs = self.shape(f"{match[1]}down.weight")
+        is_swapped = inputs == self.get("embedding_length") != outputs
+        return match[1] + {"up": "down", "down": "up"}[match[2]] + match[3] if is_swapped else name
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,15 +322,20 @@ _PIXTRAL = _Kind(
 
 
 def _idefics_config(file: Mmproj) -> dict[str, Any]:
-    names = "hidden_size intermediate_size num_hidden_layers num_attention_heads patch_size image_size"
-    return {"vision_config": file.numbers(names), "scale_factor": int(file.get("projector.scale_factor"))}
+    names = "hidden_size num_hidden_layers num_attention_heads patch_size image_size"
+    # Early files have a wrong feed_forward_length, so the width comes from a tensor.
+    width = file.shape(file.standard_name("v.blk.0.ffn_up.weight"))[0]
+    sizes = file.numbers(names) | {"intermediate_size": width}
+    return {"vision_config": sizes, "scale_factor": int(file.get("projector.scale_factor"))}
 
 
 def _idefics_processor(file: Mmproj) -> dict[str, Any]:
     across = int(file.get("image_size")) // int(file.get("patch_size")) // int(file.get("projector.scale_factor"))
+    longest_edge = file.get("preproc_image_size")
     return {
         "image_processor_type": "Idefics3ImageProcessor",
-        "size": {"longest_edge": int(file.get("preproc_image_size"))},
+        "do_image_splitting": bool(longest_edge),  # without that size, llama.cpp encodes the image as one tile
+        "size": {"longest_edge": int(longest_edge or file.get("image_size"))},
         "max_image_size": {"longest_edge": int(file.get("image_size"))},
         "image_seq_len": across**2,
     }
@@ -348,24 +373,50 @@ _KINDS = {"qwen3vl_merger": _QWEN, "gemma4v": _GEMMA, "pixtral": _PIXTRAL, "idef
 
 
 def find_mmproj(source: Checkpoint) -> Mmproj | None:
-    """The file beside a GGUF model with which it sees; None if it has none.
+    """Find the vision encoder of a GGUF model. Returns None if there is none of the right width.
 
     Raises:
-        CheckpointError: It has one that is damaged, or of a kind that is not read.
+        CheckpointError: The file is damaged or of an unsupported type, or it is unclear which file is the model's.
     """
     if not isinstance(source.files, GgufFiles):
         return None
     text = _read(source.directory / "config.json")
-    for path in gguf_files(source.files.paths[0].parent):
-        if "mmproj" in path.name.lower():
-            found = Mmproj(path)
-            kind = _KINDS.get(found.kind)
-            if found.get("projection_dim") != text["hidden_size"]:
-                continue  # another model's
-            if kind is None or text["model_type"] not in kind.families:
-                raise CheckpointError(f"this model's eyes are not supported: {path.name} is of the kind {found.kind}")
-            return found
-    return None
+    path = _mmproj_path(source.files.paths[0], text["hidden_size"])
+    if path is None:
+        return None
+    found = Mmproj(path)
+    kind = _KINDS.get(found.kind)
+    if kind is None or text["model_type"] not in kind.families:
+        raise CheckpointError(f"this model's vision encoder is not supported: {path.name} is of the type {found.kind}")
+    return found
+
+
+def _mmproj_path(model: Path, hidden_size: int) -> Path | None:
+    """Select the mmproj file that was downloaded with a model, or else the one that `choose_mmproj` picks."""
+    for names in read_record(model.parent).values():
+        paths = [model.with_name(name) for name in names if is_mmproj(name)]
+        if model.name in names and paths and paths[0].is_file():
+            return paths[0]
+    files = gguf_files(model.parent)
+    # Repositories keep split models in a directory named after the quantization, and the mmproj file one level up.
+    if not any(is_mmproj(file.name) for file in files) and not base_name(model.absolute().parent.name):
+        files += gguf_files(model.absolute().parents[1]) if len(model.absolute().parents) > 1 else []
+    paths_of = {file.name: file for file in files}
+    mmprojs = [name for name, path in paths_of.items() if is_mmproj(name) and _has_width(path, hidden_size)]
+    if not mmprojs:
+        return None
+    models = gguf_models([name for name in paths_of if not NO_MODEL.search(name)]).values()
+    others = {base_name(shards[0]): shards[0] for shards in models if base_name(shards[0]) != base_name(model.name)}
+    rivals = [name for name in others.values() if name in paths_of and _has_width(paths_of[name], hidden_size)]
+    chosen = choose_mmproj(model.name, rivals, mmprojs)
+    return None if chosen is None else paths_of[chosen]
+
+
+def _has_width(path: Path, hidden_size: int) -> bool:
+    """Return whether a text model or a projector has this hidden size. An unreadable file might, so it counts."""
+    metadata = read_metadata(path)
+    own = metadata.get(f"{metadata.get('general.architecture')}.embedding_length")
+    return not metadata or metadata.get("clip.vision.projection_dim", own) == hidden_size
 
 
 def encoder_directory(file: Mmproj, source: Checkpoint) -> Path:
@@ -409,9 +460,9 @@ def _write(file: Mmproj, small: Path, directory: Path) -> None:
         colours = {"image_mean": file.get("image_mean"), "image_std": file.get("image_std")}
         processor = kind.processor(file) | colours
         tensors = {
-            _key_of(name, kind.keys, config): kind.ordered(file, name, file.tensor(name)).contiguous()
+            _key_of(file.standard_name(name), kind.keys, config): kind.ordered(file, name, file.tensor(name))
             for name in file.files.tensors
-            if not name.startswith(("a.", "mm.a.")) and not name.endswith(".weight.1")  # of hearing; of a second frame
+            if not _UNUSED.search(name)
         }
     except (KeyError, TypeError, ValueError) as error:
         raise CheckpointError(f"{file.path}: {error} is missing or unknown; download it again") from error
@@ -420,7 +471,7 @@ def _write(file: Mmproj, small: Path, directory: Path) -> None:
     if (count := processor.pop("image_seq_len", None)) is not None:
         whole = {"processor_class": "Idefics3Processor", "image_processor": processor, "image_seq_len": count}
         (directory / PROCESSOR_FILES[1]).write_text(json.dumps(whole), encoding="utf-8")
-    save_file(tensors, directory / SINGLE_FILE, {"format": "pt"})
+    save_file({key: one.contiguous() for key, one in tensors.items()}, directory / SINGLE_FILE, {"format": "pt"})
 
 
 def _key_of(name: str, keys: Mapping[str, str], config: dict[str, Any]) -> str:

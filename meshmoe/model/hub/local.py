@@ -1,0 +1,315 @@
+"""Downloaded models on disk: whether one is complete, which files a name stands for, and how an update is committed.
+
+A directory that already holds a complete model is updated through `STAGING`, so the old revision can be served until
+the new one is complete. The switch is journaled: if a process dies in the middle, the next one to look finishes it.
+This module does not import torch.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.core.files import gguf_files, sync_directory, write_whole
+from meshmoe.model.hub.names import (
+    INDEX_FILE,
+    NO_MODEL,
+    SINGLE_FILE,
+    AmbiguousModelError,
+    HubName,
+    choose_gguf,
+    choose_safetensors,
+    gguf_models,
+    parse_hub_name,
+    shards_of,
+)
+from meshmoe.model.store.unit_names import MANIFEST_NAME, MODEL_FILES, ORIGIN_FILE, PROCESSOR_FILES
+
+STAGING = ".update"
+"""The subdirectory into which a new revision is downloaded."""
+
+RECORD_FILE = ".fetched"
+"""Lists the files that were downloaded for each name, since several GGUF models may share a directory."""
+
+_JOURNAL_FILE = ".commit"
+_TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model", "tiktoken.model")
+
+
+class _Index(msgspec.Struct):
+    weight_map: dict[str, str]
+
+
+class _Journal(msgspec.Struct):
+    """The files to move out of the staging directory, and the files to delete."""
+
+    moved: list[str]
+    deleted: list[str]
+
+
+def read_index(path: Path) -> dict[str, str]:
+    """Read a safetensors index. Returns the shard of each tensor.
+
+    Raises:
+        CheckpointError: The index is invalid.
+    """
+    try:
+        text = path.read_bytes()
+        weight_map = msgspec.convert(json.loads(text), _Index).weight_map
+        if not weight_map or any(Path(name).name != name for name in weight_map.values()):
+            raise ValueError("weight_map must map tensors to plain file names")
+    except (OSError, ValueError) as error:
+        raise CheckpointError(f"{path} is not a valid index ({error}); download it again") from error
+    return weight_map
+
+
+def safetensors_in(directory: Path) -> list[str]:
+    """Return the names of a checkpoint's weight files, or an empty list. Raises as `choose_safetensors`."""
+    files = {path.name for path in directory.glob("*") if path.is_file()}
+    is_indexed = INDEX_FILE in files and SINGLE_FILE not in files
+    indexed = set(read_index(directory / INDEX_FILE).values()) if is_indexed else set()
+    return choose_safetensors(str(directory), files, indexed)
+
+
+def has_safetensors(directory: Path) -> bool:
+    """Return whether a directory is a safetensors checkpoint, complete or not."""
+    named = any((directory / name).exists() for name in (SINGLE_FILE, INDEX_FILE))
+    return named or any(directory.glob("model-*-of-*.safetensors"))
+
+
+def require_one_revision(directory: Path) -> None:
+    """Refuse a downloaded checkpoint whose ``model.safetensors`` was left behind by an update to sharded weights.
+
+    Raises:
+        AmbiguousModelError: The directory has both, and the shards are newer.
+    """
+    single, index = directory / SINGLE_FILE, directory / INDEX_FILE
+    if not (single.is_file() and index.is_file() and (directory / ORIGIN_FILE).is_file()):
+        return
+    shards = [directory / name for name in sorted(set(read_index(index).values()))]
+    if all(shard.is_file() and shard.stat().st_mtime > single.stat().st_mtime for shard in shards):
+        raise AmbiguousModelError(
+            f"{directory} has the weights of two revisions, {SINGLE_FILE} and the newer {shards[0].name}: delete "
+            f"{SINGLE_FILE}, or run `meshmoe model fetch` again"
+        )
+
+
+def is_unfinished(directory: Path) -> bool:
+    """Return whether a directory lacks a complete model. Partial downloads beside a complete one do not count."""
+    if (directory / MANIFEST_NAME).exists():
+        return False  # a store with some of the experts, whose peers supply the rest
+    if _has_checkpoint(directory):
+        return False
+    names = {path.name for path in directory.glob("*") if path.suffix.lower() == ".gguf" and path.is_file()}
+    models = gguf_models({name for name in names if "mmproj" not in name.lower()})
+    return not any(names.issuperset(shards) for shards in models.values())
+
+
+def _has_checkpoint(directory: Path) -> bool:
+    try:
+        weights = safetensors_in(directory)
+    except AmbiguousModelError:
+        return True  # opening it reports the candidates
+    except CheckpointError:
+        return False
+    # Release 8900a2f replaced shards in place, so a partial file for one of several may mean mixed revisions.
+    is_mixed = len(weights) > 1 and any(any(directory.glob(f".{name}.*.part")) for name in weights)
+    return bool(weights) and not is_mixed and (directory / "config.json").is_file()
+
+
+def model_in(directory: Path, tag: str, where: str) -> Path | None:
+    """Find the complete model that a tag selects in a copy of a repository, by the rules that apply on the hub.
+
+    Returns:
+        The directory for a safetensors checkpoint, the first file of a GGUF model, or None if it is not there.
+
+    Raises:
+        AmbiguousModelError: Several models fit. The message calls the directory ``where``.
+    """
+    if not tag and _has_checkpoint(directory):
+        return directory
+    try:
+        return gguf_in(directory, tag, where)
+    except AmbiguousModelError:
+        raise
+    except CheckpointError:
+        return None
+
+
+def gguf_in(directory: Path, tag: str, where: str) -> Path:
+    """Return the first file of the GGUF model that a tag selects below a directory. Raises as `choose_gguf`."""
+    files = [path.relative_to(directory) for path in directory.rglob("*") if path.is_file()]
+    visible = [path.as_posix() for path in files if not any(part.startswith(".") for part in path.parts)]
+    return directory / choose_gguf(where, visible, tag)[0]
+
+
+def cached_model(folder: Path, name: HubName) -> Path | None:
+    """Find a complete model in a repository's folder of the hub's cache. Returns and raises as `model_in`."""
+    for snapshot in snapshots(folder, name.revision):
+        found = model_in(snapshot, name.tag, name.repository)
+        if found is not None and (found.is_file() or any((found / file).is_file() for file in _TOKENIZER_FILES)):
+            return found if name.tag else as_directory(snapshot, found)
+    return None
+
+
+def as_directory(directory: Path, model: Path) -> Path:
+    """Return the directory instead of a GGUF file if that is its only model. A model is listed under this name."""
+    if model == directory or model.parent != directory:
+        return model
+    others = {path.name for path in gguf_files(directory) if not NO_MODEL.search(path.name)} - {*shards_of(model.name)}
+    return model if others or has_safetensors(directory) or (directory / MANIFEST_NAME).exists() else directory
+
+
+def snapshots(folder: Path, revision: str = "") -> list[Path]:
+    """Return the cached snapshots of a revision. Without a revision, return all: the main branch, then the newest."""
+    found = [path for path in folder.glob("snapshots/*") if path.is_dir()]
+    commit = revision
+    with suppress(OSError, ValueError):
+        commit = (folder / "refs" / (revision or "main")).read_text("utf-8-sig").strip()
+    if revision:
+        return [path for path in found if len(commit) >= 7 and path.name.startswith(commit)]
+    return sorted(found, key=lambda path: (path.name != commit, -path.stat().st_mtime))
+
+
+def origin_of(directory: Path) -> HubName | None:
+    """Return the model that was last downloaded into a directory, with its commit as the revision."""
+    with suppress(OSError, ValueError, CheckpointError):
+        return parse_hub_name((directory / ORIGIN_FILE).read_text("utf-8"))
+    return None
+
+
+def read_record(directory: Path) -> dict[str, list[str]]:
+    """Return the downloaded files by model name. Empty for a directory without a readable `RECORD_FILE`."""
+    with suppress(OSError, msgspec.MsgspecError):
+        record = msgspec.json.decode((directory / RECORD_FILE).read_bytes(), type=dict[str, list[str]])
+        return {name: files for name, files in record.items() if files and _are_plain(files)}
+    return {}
+
+
+def _are_plain(names: Iterable[str]) -> bool:
+    return all(Path(name).name == name and name not in ("", "..") for name in names)
+
+
+def fetched_model(directory: Path, name: HubName) -> Path | None:
+    """Find the complete model that was downloaded into a directory under a name.
+
+    Returns:
+        The directory if the model is the only one in it, else the model's first GGUF file. None if it is not there.
+
+    Raises:
+        AmbiguousModelError: The directory has no record, and several of its models fit.
+    """
+    finish_commit(directory)
+    record, origin = read_record(directory), origin_of(directory)
+    if files := record.get(str(name)):
+        if not all((directory / file).is_file() for file in files if "mmproj" not in file.lower()):
+            return None
+        found = directory / files[0] if files[0].lower().endswith(".gguf") else directory
+    elif (directory / MANIFEST_NAME).exists():
+        return directory
+    elif record and (origin is None or origin.repository != name.repository or name.revision or not name.tag):
+        return None  # another model has replaced it
+    elif (chosen := model_in(directory, name.tag, name.repository)) is None:
+        return None
+    else:
+        found = chosen
+    return as_directory(directory, found)
+
+
+def download_dir(directory: Path) -> Path:
+    """Return where to download a model: its directory, or the staging directory if a complete model is there."""
+    finish_commit(directory)
+    if is_unfinished(directory):
+        return directory
+    (directory / STAGING).mkdir(exist_ok=True)
+    for link in filter(Path.is_symlink, (directory / STAGING).iterdir()):  # to files that an earlier attempt reused
+        link.unlink()
+    return directory / STAGING
+
+
+def stale_files(directory: Path, name: str, files: Collection[str], *, is_gguf: bool) -> list[str]:
+    """Return the files of an earlier download that must go when a new revision is committed.
+
+    Args:
+        directory: Where the model is stored. It may also hold the user's own files, which are never listed.
+        name: The model's name, as in the record.
+        files: The files of the new revision.
+        is_gguf: Whether the new revision is a GGUF model.
+
+    Raises:
+        CheckpointError: Files that were not downloaded by meshmoe would be loaded as part of the model.
+    """
+    record, origin = read_record(directory), origin_of(directory)
+    present = {path.name for path in directory.glob("*") if path.is_file()}
+    loaded = {INDEX_FILE, SINGLE_FILE, *MODEL_FILES, *PROCESSOR_FILES}
+    loaded |= {path.name for path in directory.glob("model-*-of-*.safetensors")}
+    earlier = set(record.get(name, ()))
+    if not record and origin is not None and str(HubName(origin.repository, origin.tag)) == name:
+        models = gguf_models({file for file in present if file.endswith(".gguf") and not NO_MODEL.search(file)})
+        earlier = set(*models.values()) if len(models) == 1 else set()
+        earlier |= loaded if has_safetensors(directory) else set()
+    earlier -= {file for other, theirs in record.items() if other != name for file in theirs}
+    if not is_gguf:
+        foreign = (loaded & present) - set(files)
+        if foreign and origin is None:
+            raise CheckpointError(
+                f"{directory} has {min(foreign)}, which is not part of {name} but would be loaded with it: remove the "
+                "file, or choose another directory with --to"
+            )
+        earlier |= foreign
+    return sorted((earlier & present) - set(files))
+
+
+def commit(directory: Path, name: str, files: list[str], origin: str, stale: list[str]) -> None:
+    """Make a downloaded revision the current one, by moving the staged files into place and deleting stale ones.
+
+    Args:
+        directory: Where the model is stored.
+        name: The model's name, for the record.
+        files: The files of the revision, with the first GGUF file first. Each is either staged or in place already.
+        origin: ``owner/name[:tag]@commit``.
+        stale: The result of `stale_files`.
+    """
+    staging = directory / STAGING
+    moved = [file for file in files if (staging / file).is_file() and not (staging / file).is_symlink()]
+    changed = {*moved, *stale}
+    record = {
+        other: theirs
+        for other, theirs in read_record(directory).items()
+        if not any(file in changed and "mmproj" not in file.lower() for file in theirs)
+    }
+    write_whole(staging / RECORD_FILE, msgspec.json.encode(record | {name: files}))
+    write_whole(staging / ORIGIN_FILE, origin.encode())
+    write_whole(staging / _JOURNAL_FILE, msgspec.json.encode(_Journal([*moved, RECORD_FILE, ORIGIN_FILE], stale)))
+    finish_commit(directory)
+
+
+def finish_commit(directory: Path) -> None:
+    """Carry out a journaled commit, if there is one. Safe to repeat.
+
+    Raises:
+        CheckpointError: The directory cannot be written.
+    """
+    staging = directory / STAGING
+    try:
+        journal = msgspec.json.decode((staging / _JOURNAL_FILE).read_bytes(), type=_Journal)
+    except (OSError, msgspec.MsgspecError):
+        return
+    if not _are_plain([*journal.moved, *journal.deleted]):
+        return
+    try:
+        for file in journal.deleted:
+            (directory / file).unlink(missing_ok=True)
+        for file in journal.moved:
+            with suppress(FileNotFoundError):  # moved before the interruption
+                (staging / file).replace(directory / file)
+        sync_directory(directory)
+        (staging / _JOURNAL_FILE).unlink(missing_ok=True)
+    except OSError as error:
+        raise CheckpointError(f"cannot finish the update of {directory}: {error.strerror}") from error
+    shutil.rmtree(staging, ignore_errors=True)
