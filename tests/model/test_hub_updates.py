@@ -73,12 +73,13 @@ def test_a_failed_update_leaves_the_old_revision_and_resumes(hub: Hub, revisions
     hub.directory = revisions["sharded"]
     run(REPO)
     hub.directory = revisions["retrained"]
-    first, *_, hub.damaged = sorted(path.name for path in hub.directory.glob("*.safetensors"))
+    first, *_, last = sorted(path.name for path in hub.directory.glob("*.safetensors"))
+    hub.spoiled = last, -2
     with pytest.raises(CheckpointError, match="arrived damaged"):
         run(REPO)
     assert not needs_download(REPO)
     assert visible(find_model(REPO)) == visible(revisions["sharded"])
-    hub.damaged = ""
+    hub.spoiled = "", -1
     run(REPO)
     assert visible(find_model(REPO)) == visible(revisions["retrained"])
     assert len(hub.gets(first)) == 2, "once for each revision"

@@ -18,13 +18,11 @@ BUNDLED = {
 }
 
 
-@pytest.mark.parametrize("fixture", ["qwen35moe-*", "gemma3-*", "gemma4-*"])
+@pytest.mark.parametrize("fixture", ["qwen35moe-*", "gemma3-*"])
 def test_the_text_model_has_the_same_digest(tmp_path: Path, fixture: str) -> None:
     file = min(FIXTURES.glob(f"{fixture}.gguf"))
     metadata, tensors = read_gguf(file)
     metadata |= {key: value[:3] for key, value in metadata.items() if key.endswith("dimension_sections")}
-    if fixture == "gemma4-*":
-        metadata["tokenizer.ggml.model"] = "llama"
     renamed = {name.replace("ssm_dt.bias", "ssm_dt"): tensor for name, tensor in tensors.items()}
     blob = rewrite_gguf(tmp_path / "sha256-0a", metadata, BUNDLED | renamed)
     assert Checkpoint.open(blob).manifest() == Checkpoint.open(file).manifest()

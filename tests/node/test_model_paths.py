@@ -87,7 +87,7 @@ def test_a_tag_selects_the_same_file_in_the_cache_and_in_a_directory(tmp_path: P
     assert needs_download(f"{NAME}:Q4")
     assert needs_download(f"{NAME}@other-branch")
     touch(snapshot, "U-Q2_K.gguf")
-    with pytest.raises(CheckpointError, match="several GGUF models that match Q2_K: .* TAG of T-Q2_K, U-Q2_K"):
+    with pytest.raises(CheckpointError, match=r"several GGUF models that match Q2_K: .* TAG of T-Q2_K, U-Q2_K"):
         needs_download(f"{NAME}:Q2_K")
 
 
