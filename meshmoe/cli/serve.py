@@ -32,9 +32,10 @@ from meshmoe.core.files import default_socket_path
 from meshmoe.core.messages import Endpoints
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.core.units import format_size
-from meshmoe.node.cluster.addresses import endpoints_now, has_network, is_of_link, local_addresses
+from meshmoe.node.cluster.addresses import WILDCARDS, endpoints_now, has_network, is_of_link, local_addresses
 from meshmoe.node.cluster.discovery import Beacon, open_beacon, places_now
 from meshmoe.node.cluster.reachability import check_peers, name_taken
+from meshmoe.node.cluster.returning import is_returning
 from meshmoe.node.paths import was_member
 from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
 
@@ -73,8 +74,11 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
             await wait_for_network(console)
         host, port = settings.listen
         own = {(own, port or DEFAULT_PORT) for own in (host, *(one.host for one in local_addresses()))}
-        with waiting(console, "looking for the mesh"):
-            await check_peers(settings.node, settings.peers, own, member=known)
+        if not is_returning(settings):
+            with waiting(console, "looking for the mesh"):
+                await check_peers(settings.node, settings.peers, own, member=known)
+    elif known and settings.listen[0] not in WILDCARDS and not is_loopback_name(settings.listen[0]):
+        await wait_for_network(console)  # an address that the machine does not have yet cannot be bound
     with waiting(console, "starting"), interruptible():  # the imports take seconds; discovery listens in threads
         gc.disable()
         import meshmoe.transport.zmq_transport  # a short import, but long enough to discover a node with our name
