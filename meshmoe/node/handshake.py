@@ -1,12 +1,12 @@
-"""How a newcomer and a mesh meet: `Hello`, and `Welcome` or `Refusal`, on the control lane.
+"""The join handshake: a newcomer sends `Hello` on the control lane, and a member answers `Welcome` or `Refusal`.
 
-A newcomer knows an address, not a name, so it speaks through a connection under a placeholder name (`@HOST:PORT`, which
-no node can have) until the answer says who is there. A member answers through a connection of its own to the
-endpoints in the `Hello`: every pair of nodes must be able to reach each other in both directions.
+A newcomer has only an address, not a name. It therefore connects under a placeholder name (`@HOST:PORT`, which no node
+can have) until the answer names the member. The member answers through its own connection to the endpoints in the
+`Hello`, so every pair of nodes must be able to reach each other in both directions.
 
-In a secured mesh the newcomer must know the key of whom it speaks to (its token has it, or an earlier life has met that
-node), and shows a proof made with its token. Until it is admitted it is a guest, who is heard on the control lane and
-with these messages only; so is, for the newcomer, the member that answers.
+In a secured mesh the newcomer needs the member's key, from its token or from an earlier run, and sends a proof made
+with its token. Until it is admitted it is a *guest*, which may send only these messages and only on the control lane.
+The newcomer likewise treats the answering member as a guest.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ ANSWER_TIMEOUT_S = 10.0
 REPEAT_S = 0.5
 
 BACK_TIMEOUT_S = 5.0
-"""How long a member that has its model waits for an answer of those who were with it, before it goes on alone."""
+"""How long a returning member that has its model waits for a former peer to answer, before it continues alone."""
 
 Reason = Literal["other_model", "name_taken", "not_admitted"]
 
 
 class RefusedError(JoinError):
-    """A member has answered, and does not let this node in; ``reason`` is that of its `Refusal`."""
+    """A member has refused to admit this node. ``reason`` comes from its `Refusal`."""
 
     def __init__(self, message: str, reason: str) -> None:
         super().__init__(message)
@@ -58,18 +58,18 @@ class NoAnswerError(JoinError):
 
 
 REFUSING_MAX = 8
-"""Refusals that are on their way at once; each holds a connection for two seconds."""
+"""Maximum number of refusals in flight. Each holds a connection for two seconds."""
 
 
 class JoinClient:
-    """The newcomer's side."""
+    """The newcomer's side of the handshake."""
 
     def __init__(self, messenger: Messenger, admission: AdmissionDriver | None = None) -> None:
-        """Make one.
+        """Create a client and register its message handlers.
 
         Args:
-            messenger: To speak and hear.
-            admission: Of a secured mesh.
+            messenger: Sends and receives the messages.
+            admission: The admission driver; None in an insecure mesh.
         """
         self._messenger = messenger
         self._admission = admission
@@ -81,7 +81,7 @@ class JoinClient:
         messenger.on_version_error = lambda parcel, error: self._set(error) if self._is_asked(parcel) else None
 
     def _is_asked(self, parcel: Parcel) -> bool:
-        """Whether a parcel comes from a member, or from whom this node has asked to let it in."""
+        """Return whether a parcel comes from a member, or from the node that this one has asked for admission."""
         return not parcel.guest or (self._asked_key is not None and parcel.guest == self._asked_key.hex())
 
     def _keep(self, parcel: Parcel, decoded: Decoded) -> None:
@@ -95,7 +95,7 @@ class JoinClient:
             if isinstance(answer, Welcome):
                 if answer.admission is None or answer.admission[1].node != answer.node:
                     raise PeerError(f"welcome of {answer.node} without its admission")
-                # Before anything else of the same connection is read: who is admitted here decides what of it counts.
+                # This must precede the connection's next message, which is accepted only if the sender is admitted.
                 self._admission.adopt(answer)
         self._set(answer)
 
@@ -105,7 +105,7 @@ class JoinClient:
             self._answered.set()
 
     def yields(self, node: NodeId, generation: int) -> bool:
-        """Whether another living node has this one's name or key, and keeps it; of two that stand alone the earlier."""
+        """Return whether this node must give up its name or key to another. If both are alone, the older keeps it."""
         match self._answer:
             case Refusal(node=other, generation=since, reason="name_taken"):
                 return other != node or since < generation
@@ -118,9 +118,9 @@ class JoinClient:
         """Introduce this node to the first peer that answers.
 
         Args:
-            peers: Whom to try.
-            hello: Who we are.
-            answer_timeout_s: For each that takes connections; None for `ANSWER_TIMEOUT_S`.
+            peers: The peers to try, in order.
+            hello: This node's join request.
+            answer_timeout_s: How long to wait for each peer that accepts connections; None for `ANSWER_TIMEOUT_S`.
 
         Raises:
             RefusedError: A member refused.
@@ -155,7 +155,7 @@ class JoinClient:
         hello: Hello,
         timeout_s: float,
     ) -> str | None:
-        """Say hello until answered, wherever the contact is; returns what went wrong ``there``, or None."""
+        """Repeat the hello until it is answered. Returns a description of the failure at ``there``, or None."""
         host, port = there
         placeholder = NodeId(f"@{host}:{port}")
         if self._admission is not None:
@@ -209,19 +209,19 @@ async def rejoin(
     hello: Callable[[ModelSource | None], Hello],
     own: ModelSource | None,
 ) -> Welcome | None:
-    """Find those again with whom this node was in a mesh.
+    """Try once to rejoin this node's former mesh.
 
     Args:
-        greeter: Says hello.
-        former: Where they were met last.
-        hello: What it says, with the model that it brings.
-        own: That model; None to take theirs.
+        greeter: Performs the handshake.
+        former: The last known addresses of its members.
+        hello: Builds the join request for a given model.
+        own: The model that this node brings; None to take the mesh's.
 
     Returns:
-        The answer; None if nobody is there yet.
+        A member's welcome, or None if no member answers.
 
     Raises:
-        RefusedError: They do not let it in.
+        RefusedError: A member refused this node.
     """
     open_now: list[Contact] = []
 
@@ -244,7 +244,7 @@ async def rejoin(
 
 
 class JoinServer:
-    """The member's side: answers every `Hello`."""
+    """The member's side of the handshake, which answers every `Hello`."""
 
     def __init__(
         self,
@@ -254,14 +254,14 @@ class JoinServer:
         spawn: Callable[[Callable[[], Awaitable[None]]], None],
         admission: AdmissionDriver | None = None,
     ) -> None:
-        """Make one.
+        """Create a server and register its message handler.
 
         Args:
-            messenger: To hear and answer.
-            membership: Learns who was welcomed.
-            welcome: This node's own introduction, told who asks and whether that is a member; None for no answer.
+            messenger: Receives and sends the messages.
+            membership: Is informed of each welcomed node.
+            welcome: Builds the reply from the hello and from whether its sender is a member; None means no reply.
             spawn: Starts an async function as a task of the node.
-            admission: Of a secured mesh.
+            admission: The admission driver; None in an insecure mesh.
         """
         self._admission = admission
         self._refusing = 0
@@ -277,15 +277,15 @@ class JoinServer:
         if (hello.node, hello.generation) != (parcel.sender, parcel.generation):
             raise PeerError(f"hello of {hello.node} came from {parcel.sender}")
         if (hello.node, hello.generation) == (self._membership.node, self._membership.generation):
-            return  # its own: one of its --peer addresses leads back here
+            return  # this node's own hello: one of its --peer addresses leads back here
         welcome = self._welcome(hello, not parcel.guest)
-        if welcome is not None:  # else it asks again in a moment
+        if welcome is not None:  # otherwise the newcomer asks again in a moment
             self._spawn(lambda: self._answer(hello, welcome, parcel.guest))
 
     async def _answer(self, hello: Hello, welcome: Welcome, guest: str) -> None:
         try:
             await self._welcome_or_refuse(hello, welcome, guest)
-        except PeerError as error:  # an address that is none, for one: whoever sent it gets no answer
+        except PeerError as error:  # an invalid address, for example, to which no answer can be sent
             self._messenger.faults["bad_message"] += 1
             logger.info("hello of %s cannot be answered: %s", hello.node, error)
 
@@ -299,7 +299,7 @@ class JoinServer:
             welcome = msgspec.structs.replace(
                 welcome, admission=(self._admission.member_list.secret, self._admission.own_record())
             )
-        # The welcome goes first: until it has come, the newcomer takes nothing else from this node.
+        # The welcome goes first, because until it arrives the newcomer accepts nothing else from this node.
         self._messenger.transport.connect(newcomer, hello.endpoints)
         self._messenger.try_post(newcomer, Lane.CONTROL, welcome)
         if self._admission is not None:
@@ -308,7 +308,7 @@ class JoinServer:
         self._membership.feed(Learned(newcomer, hello.generation, hello.endpoints))
 
     async def _refuse(self, hello: Hello, refusal: Refusal, guest: str) -> None:
-        """Tell the reason at the address that the newcomer has given; bounded, since anybody can give any address."""
+        """Send a refusal to the newcomer's address. Their number is bounded, because anybody can give any address."""
         logger.warning("refused %s at %s: %s", hello.node, hello.endpoints.address(), refusal.text)
         if self._refusing >= REFUSING_MAX:
             return
@@ -329,7 +329,7 @@ class JoinServer:
                 self._admission.security.keyring.forget(placeholder)
 
     async def _objection(self, hello: Hello, welcome: Welcome, guest: str) -> tuple[Reason, str] | None:
-        """What keeps a newcomer out, of which kind and in words."""
+        """Return the kind and the text of the reason to refuse a newcomer, or None if there is none."""
         if hello.model_digest is not None and hello.model_digest != welcome.model_digest:
             return "other_model", (
                 f"this mesh serves {welcome.model_name[:80]} ({welcome.model_digest[:12]}), you brought "
@@ -348,21 +348,21 @@ class JoinServer:
         return None if problem is None else ("not_admitted", f"{hello.node} is not let in: {problem}")
 
     async def _rival(self, hello: Hello, guest: str) -> str | None:
-        """Who lives under the newcomer's key or name, in words; a restarted node takes its place, and has no rival."""
+        """Describe the running node that has the newcomer's key or name. A node that has restarted has no rival."""
         name, owner = NodeId(hello.node), None
         if self._admission is not None:
             owner = self._admission.security.keyring.node_of(guest) if guest else name
         if owner is not None and await self._lives(owner, hello):
             return (
-                f"{owner} lives already, and has this node's key: the state directory was copied, or the whole box; to "
-                "be a node of its own, join with a token and another --name (and another --state, if you give one)"
+                f"{owner} is already running with this node's key: the state directory or the whole machine was "
+                "copied; to run a separate node, join with a token and another --name (and --state, if you give one)"
             )
         if name != owner and await self._lives(name, hello):
             return name_taken(name)
         return None
 
     async def _lives(self, node: NodeId, hello: Hello) -> bool:
-        """Whether another life of a node than that of the newcomer goes on."""
+        """Return whether ``node`` is running as a different process than the newcomer."""
         if node == self._membership.node:
             return True
         known = self._membership.machine.members.get(node)
@@ -375,17 +375,17 @@ class JoinServer:
 
 # -- finding each other again ----------------------------------------------------------------------------------------
 #
-# Who moves tells the others, so one box that gets another address is back in a moment (`Moved` in `membership.events`).
-# That needs somebody who is still where he was. Where all have moved, as behind a new router, discovery hears where
-# members are now. And where everybody who remembered a mesh has gone or been wiped, newcomers would be a mesh apart
-# for ever: so a node looks now and then who lives at its ``--peer`` addresses, and where members that it has
-# forgotten were last.
+# A node that changes its address notifies the others, so it is back in a moment (`Moved` in `membership.events`). That
+# needs at least one node whose address has not changed. If all have moved, as behind a new router, discovery finds
+# their new addresses. And if every node that remembered a mesh has gone or been wiped, new nodes would stay a separate
+# mesh forever. So a node also periodically greets its ``--peer`` addresses, and the last known addresses of members
+# that membership has forgotten.
 
 LOOK_S = 1.0
-"""How often a node looks whether discovery has heard a member that it cannot reach."""
+"""Interval between checks whether discovery has found a member that this node cannot reach."""
 
 GREET_AGAIN_S = 20.0
-"""How often it says hello at the same address, as long as that does not bring anybody back."""
+"""Interval between hellos to the same address, for as long as they bring no member back."""
 
 
 async def keep_reconnecting(
@@ -395,14 +395,14 @@ async def keep_reconnecting(
     hello: Callable[[], Hello],
     heard: Callable[[], Iterable[Contact]],
 ) -> None:
-    """Say hello wherever a member of this mesh may be that this node has no connection to; until cancelled.
+    """Greet every address at which a disconnected member of this mesh may be, until cancelled.
 
     Args:
-        network: Of this node.
-        greeter: Says hello.
-        peers: Its ``--peer``.
-        hello: What it says of itself now.
-        heard: Whom discovery hears, with their names.
+        network: This node's network.
+        greeter: Performs the handshake.
+        peers: This node's ``--peer`` values.
+        hello: Builds the current join request.
+        heard: Returns the nodes that discovery has found, with their names.
     """
     told_s: dict[Contact, float] = {}
     start_s = trio.current_time()
@@ -411,30 +411,30 @@ async def keep_reconnecting(
         now_s = trio.current_time()
         lasting = [*_apart(network, peers), *_forgotten(network)]
         due = [one for one in _moved(network, heard()) if now_s - told_s.get(one, -GREET_AGAIN_S) >= GREET_AGAIN_S]
-        # One at a time: an address where nobody is takes seconds, in which somebody else may be heard.
+        # One at a time, because a dead address takes seconds, and discovery may find a member meanwhile.
         due = due or [one for one in lasting if now_s - told_s.get(one, start_s) >= GREET_AGAIN_S][:1]
         told_s = {one: at_s for one, at_s in told_s.items() if now_s - at_s < GREET_AGAIN_S}
         for contact in due:
-            network.follow_addresses()  # discovery may have seen a move first, and the answer goes where the hello says
+            network.follow_addresses()  # discovery may notice a move first, and the hello must have the new address
             try:
                 welcome = await greeter.greet([contact], hello())
             except JoinError as error:
                 logger.debug("greeting again: %s", error)
                 me = network.membership
                 if not me.present() and greeter.yields(me.node, me.generation):
-                    network.stop(error)  # a copy that was started where nobody could tell it so
+                    network.stop(error)  # this node is a copy, started while it could not reach the original
             else:
                 network.membership.feed(Learned(NodeId(welcome.node), welcome.generation, welcome.endpoints))
             told_s[contact] = trio.current_time()
 
 
 def former_members(network: Network) -> list[Contact]:
-    """Where those were met last with whom this node was in a mesh, as far as they are not here."""
+    """Return the last known addresses of the mesh's members that membership is not tracking."""
     return _forgotten(network)
 
 
 def _apart(network: Network, peers: Sequence[Contact]) -> list[Contact]:
-    """Those of ``--peer`` where no present member lives."""
+    """Return the ``--peer`` contacts that match no present member."""
     members = [member for member in network.membership.machine.members.values() if member.state.present]
     known = {(host, member.endpoints.control_port) for member in members for host in member.endpoints.hosts}
     keys = {_key_of(network, member.node) for member in members} - {None}
@@ -442,7 +442,7 @@ def _apart(network: Network, peers: Sequence[Contact]) -> list[Contact]:
 
 
 def _forgotten(network: Network) -> list[Contact]:
-    """Members of this mesh that have been gone for so long that nobody probes them any more."""
+    """Return the members of this mesh that have been gone for so long that they are no longer probed."""
     member_list = network.admission.security.member_list if network.admission is not None else None
     if member_list is None:
         return []
@@ -455,7 +455,7 @@ def _forgotten(network: Network) -> list[Contact]:
 
 
 def _moved(network: Network, heard: Iterable[Contact]) -> list[Contact]:
-    """Members that discovery hears where this node does not look for them."""
+    """Return the disconnected members that discovery has found at new addresses."""
     found = []
     for contact in heard:
         node = contact.node

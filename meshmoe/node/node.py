@@ -1,7 +1,7 @@
-"""A node's life: listen, join, get the model, serve, leave.
+"""A node's lifecycle: listen, join, fetch the model, serve, leave.
 
-Order matters for people: what can fail fails early (ports, socket, peers, model files), before gigabytes are read. What
-peers need of a newcomer is up before its model is, so that it takes part in membership while it loads.
+The steps are ordered so that likely failures (ports, socket, peers, model files) come before gigabytes are read. The
+network starts before the model, so that a new node takes part in membership while it is still loading.
 """
 
 from __future__ import annotations
@@ -66,35 +66,35 @@ from meshmoe.transport.messages import Hello, Welcome
 logger = logging.getLogger(__name__)
 
 ANNOUNCE_INTERVAL_S = 1.0
-"""How often load and holdings are told at least; holdings are told at once when they change."""
+"""Maximum interval between announcements of load and holdings. Changed holdings are announced at once."""
 
 SWITCH_S = 0.0005
-"""How long a thread may keep the interpreter from another: the event loop and calls go on beside one that thinks."""
+"""The GIL switch interval. It is short so that the event loop and calls stay responsive while the planner runs."""
 
 HANDOVER_TIMEOUT_S = 600.0
-"""How long a leaving node hands over at most: 30 GiB at a gigabit. Custody itself gives up much earlier if nobody takes
-anything any more."""
+"""Maximum time for a leaving node to hand over its experts: 30 GiB at 1 Gbit/s. Custody gives up much earlier if no
+other node accepts any."""
 
 DRAIN_TIMEOUT_S = 30.0
 """How long a leaving node's own requests may go on."""
 
 COME_BACK_EVERY_S = 2.0
-"""How often a node that needs its mesh for its model looks whether somebody of it is there."""
+"""Interval at which a node that needs its mesh for the model checks whether a member is reachable."""
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 
 
 class Node:
-    """One node; `run` is its life. Clients see it through the API. All methods belong to the trio thread.
+    """One node of a mesh; `run` is its main task. Clients use it through the API. All methods need the trio thread.
 
     Attributes:
-        started_s: When, seconds since 1970.
+        started_s: Its start time, in seconds since 1970.
         phase: ``starting``, ``joining``, ``fetching``, ``loading``, ``serving`` or ``leaving``.
         ready: Set once it serves.
-        network: What joins it to its mesh; None until it listens.
-        model_source: Where its weights come from; None until that is known.
-        unit_server: Gives weights to peers; None likewise.
-        worker: What computes, and keeps experts; None until the model is loaded.
+        network: Its connection to the mesh; None until it listens.
+        model_source: The source of its weights; None until the model is known.
+        unit_server: Sends weights to peers; None until the model is known.
+        worker: The engine, custody and placement; None until the model is loaded.
     """
 
     def __init__(
@@ -104,12 +104,12 @@ class Node:
         heard: Callable[[], Iterable[Contact]] = tuple,
         before_stop: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> None:
-        """Make one.
+        """Create a node that is not running yet.
 
         Args:
-            settings: What it was told.
-            heard: Nodes that discovery hears, by name.
-            before_stop: Ends what uses the node, such as the API.
+            settings: Its configuration.
+            heard: Returns the nodes that discovery has found, with their names.
+            before_stop: Shuts down the node's users, such as the API.
         """
         self.settings, self._heard, self._before_stop = settings, heard, before_stop
         self.custody_file = CustodyFile(settings.state_dir)
@@ -125,23 +125,23 @@ class Node:
         self.started_s, self._began_s = int(time.time()), time.monotonic()
         self._reading: TransferStatus | None = None
         self._own: ModelSource | None = None
-        """What it would serve alone."""
+        """The model that this node would serve without a mesh."""
         self._waits_for = ""
         self._stop = trio.Event()
         self._failure: MeshmoeError | None = None
 
-    # -- the life ----------------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Live until `stop` or `leave`.
+        """Run the node until `stop` or `leave`.
 
         Raises:
-            MeshmoeError: The node cannot start, or cannot go on; one line for people.
+            MeshmoeError: The node cannot start or continue. The message is one line for the user.
         """
         settings, rng = self.settings, Random(self.settings.seed)
         sys.setswitchinterval(SWITCH_S)
         if settings.insecure:
-            logger.warning("INSECURE: nothing is encrypted, and whoever reaches a port is believed (--insecure)")
+            logger.warning("INSECURE: nothing is encrypted, and anyone who reaches a port is trusted (--insecure)")
         else:
             self.security = await trio.to_thread.run_sync(Security, settings.node, settings.state_dir, self._hears)
             if not settings.peers:
@@ -185,24 +185,24 @@ class Node:
                     hello = partial(self._hello, network, source)
                     working.start_soon(keep_reconnecting, network, greeter, settings.peers, hello, self._heard)
                     await self._stop.wait()
-                    await self._before_stop()  # clients of open streams are told before the engine goes away under them
+                    await self._before_stop()  # notify the clients of open streams before the engine stops
                     working.cancel_scope.cancel()
             nursery.cancel_scope.cancel()
         if self._failure is not None:
             raise self._failure
 
     def stop(self, failure: MeshmoeError | None = None) -> None:
-        """End the node's life at once, without handing anything over."""
+        """Stop the node at once, without handing over its experts."""
         self._failure = self._failure or failure
         self._stop.set()
 
     @property
     def is_stopping(self) -> bool:
-        """Whether its life is about to end, for whatever reason."""
+        """Whether the node is about to stop, for any reason."""
         return self._stop.is_set()
 
     async def _open_own(self) -> ModelSource | None:
-        """What this node serves without a mesh: what it was told, else what it served last, else the bundled model."""
+        """Open the model to serve without a mesh: the configured one, else the last one, else the bundled one."""
         settings, last = self.settings, self.custody_file.state
         if settings.model is None and last is not None:
             found = await open_last_model(settings, last.model_digest)
@@ -213,7 +213,7 @@ class Node:
     async def _join(
         self, greeter: JoinClient, network: Network, nursery: trio.Nursery
     ) -> tuple[ModelSource, Welcome | None]:
-        """Come into the mesh, or back into it; returns its model, or this node's own where it begins alone."""
+        """Join or rejoin the mesh and return its model. A node that starts alone returns its own, and no welcome."""
         self.phase = "joining"
         welcome = await self._greet_peers(greeter, network) if self.settings.peers else None
         welcome = welcome or await self._come_back(greeter, network)
@@ -241,7 +241,7 @@ class Node:
         return welcome
 
     async def _come_back(self, greeter: JoinClient, network: Network) -> Welcome | None:
-        """Find those again with whom this node was in a mesh; who needs them for its model waits for them."""
+        """Rejoin the node's former mesh. A node that needs the mesh for its model waits until a member answers."""
         own, hello = self._own, partial(self._hello, network)
         while former := [*former_members(network), *self.settings.peers]:
             try:
@@ -249,7 +249,7 @@ class Node:
             except RefusedError as error:
                 if error.reason != "other_model" or self.settings.model is not None or own is None:
                     raise
-                own = None  # the mesh has another model than in this node's last life
+                own = None  # the mesh has changed its model since this node last ran
                 continue
             if welcome is not None or self._own is not None:
                 return welcome
@@ -260,7 +260,7 @@ class Node:
                 )
                 self._waits_for = f"its mesh, of which nobody answers yet ({where})"
                 logger.warning(
-                    "waiting for %s: this node has no files of the model; to begin a mesh of its own, start it with "
+                    "waiting for %s: this node has no files of the model; to start a new mesh instead, restart it with "
                     "--model or another --state",
                     self._waits_for,
                 )
@@ -284,14 +284,14 @@ class Node:
         return await trio.to_thread.run_sync(load)
 
     async def _stop_on_compute_failure(self, worker: Worker) -> None:
-        """A node that cannot compute must not go on promising experts: it ends, and the others take over."""
+        """Stop the node if its compute thread fails, so that other nodes take over its experts."""
         error = await worker.engine.compute.wait_failed()
         what = f"{type(error).__name__}: {error}".rstrip(": ")
         self.stop(ComputeError(f"this node cannot compute any more ({what}): start it again"))
 
     @asynccontextmanager
     async def leave(self) -> AsyncIterator[AsyncIterator[LeaveProgress]]:
-        """Hand over everything in this node's custody, say farewell, and stop; yields progress."""
+        """Hand over the experts in this node's custody, announce the departure, and stop. Yields the progress."""
         yield self._leave()
 
     async def _leave(self) -> AsyncIterator[LeaveProgress]:
@@ -309,7 +309,7 @@ class Node:
         self.stop()
 
     async def _hand_over(self, network: Network, worker: Worker) -> AsyncIterator[LeaveProgress]:
-        """Give every expert in custody to another node; ends when that is done, or nobody takes any more."""
+        """Give every expert in custody to another node. Ends when that is done, or when no node accepts any more."""
         custody = worker.custody
         custody.leave()
         deadline_s = trio.current_time() + HANDOVER_TIMEOUT_S
@@ -327,10 +327,10 @@ class Node:
             text = f"{len(kept)} {self.status().part}s could not be handed over ({why})"
             yield LeaveProgress(len(kept), custody.leave_progress.total, text)
 
-    # -- what others hear of it --------------------------------------------------------------------------------------
+    # -- messages to other nodes -------------------------------------------------------------------------------------
 
     def _hello(self, network: Network, model: ModelSource | None) -> Hello:
-        """A newcomer's first word."""
+        """Build this node's join request."""
         return Hello(
             node=self.settings.node,
             generation=self.generation,
@@ -341,7 +341,7 @@ class Node:
         )
 
     def _welcome(self, hello: Hello, member: bool) -> Welcome | None:
-        """A member's answer to it; None from one that cannot say what is served."""
+        """Build the reply to a join request. Returns None while this node has no model."""
         source = self.model_source
         if source is None and self._own is not None and hello.model_digest == self._own.manifest.model_digest:
             source = self._own  # both come back at once
@@ -367,8 +367,8 @@ class Node:
         )
 
     def _adopt_peer_model(self, node: NodeId) -> bool:
-        """Take the model of a member that brings another one, if nobody has told this node to serve its own, and it
-        has too little of that to answer anybody."""
+        """Restart to adopt another member's model, and return whether that happens. It does if this node was not given
+        ``--model``, no other peer serves, and the mesh holds too little of the current model to answer a request."""
         assert self.network is not None
         others = [view for view in self.network.peers.serving().values() if view.info and view.info.state == "serving"]
         gives_way = (
@@ -379,7 +379,7 @@ class Node:
         )
         if gives_way:
             if self.security is not None:
-                self.security.write()  # where that member is
+                self.security.write()  # keep that member's address for the restart
             self.stop(StartAgainError(f"{node} brings another model: this node starts again, to take that one"))
         return gives_way
 
@@ -399,7 +399,7 @@ class Node:
         self._reading = TransferStatus(what=what, source="disk", done_bytes=done_bytes, total_bytes=total_bytes)
 
     def reshape_links(self, links: Mapping[NodeId, LinkShape]) -> None:
-        """Give emulated links other values; those that are missing are blocked until they are there again."""
+        """Change the shapes of the emulated links. A link that is missing from ``links`` is blocked."""
         if self._emulated is None:
             return
         for peer in self.settings.links:
@@ -419,13 +419,13 @@ class Node:
 
     @property
     def fingerprint(self) -> str:
-        """Names the program and what it rounds, on which the bits of an answer depend."""
+        """Identifies the software version and the rounding options, which determine the bits of an answer."""
         rounded = self.settings.weights, self.settings.kv_cache_type
         return "-".join([f"meshmoe-{__version__}", *(word for word in rounded if word not in ("published", "auto"))])
 
     @property
     def model_aliases(self) -> Sequence[str]:
-        """Its other names."""
+        """Other names under which the model is served."""
         return self.settings.served_model_names
 
     @property
@@ -435,7 +435,7 @@ class Node:
 
     @property
     def vision(self) -> VisionService | None:
-        """What reads pictures; None while the model is not loaded."""
+        """The service that encodes images; None while the model is not loaded."""
         return self.worker.serving.vision if self.worker is not None else None
 
     @property
@@ -450,7 +450,7 @@ class Node:
 
     @property
     def sampling(self) -> Mapping[str, float]:
-        """How the model wants to be sampled; raises while the model is not loaded."""
+        """The model's default sampling parameters; raises while the model is not loaded."""
         return self._ready_worker().model.sampling
 
     def require_ready(self) -> None:
@@ -465,7 +465,7 @@ class Node:
             raise problem
 
     def _problem(self) -> MeshmoeError | None:
-        """What stands against serving a request now; None when nothing does."""
+        """Return the reason why a request cannot be served now, or None if it can."""
         if self.phase == "leaving":
             return NotReadyError(f"node {self.settings.node} is leaving the mesh: ask another node")
         if self.worker is None:
@@ -473,7 +473,7 @@ class Node:
             return NotReadyError(f"node {self.settings.node} is {self.phase}{waits}: try again in a moment")
         problem = self.worker.problem()
         if problem is None and not self.worker.warm and self.worker.engine.backend.gpu is not None:
-            return NotReadyError(f"node {self.settings.node} is preparing its card: try again in a moment")
+            return NotReadyError(f"node {self.settings.node} is preparing its GPU: try again in a moment")
         return problem
 
     def _ready_worker(self) -> Worker:
@@ -487,7 +487,7 @@ class Node:
         return self._ready_worker().serving.generate(request)
 
     def status(self) -> NodeStatus:
-        """A snapshot."""
+        """Return a snapshot of the node's status."""
         problem, source, security, word = self._problem(), self.model_source, self.security, self.join_token()
         known = security.member_list if security is not None else None
         status = NodeStatus(
@@ -515,7 +515,7 @@ class Node:
         return status
 
     def join_token(self) -> str:
-        """What ``--peer`` on another box takes: a token, or an insecure mesh's address; empty before there is one."""
+        """Return the ``--peer`` value for other nodes: a token, or an address if insecure. Empty until there is one."""
         admission = self.network.admission if self.network is not None else None
         if self.network is None or (admission is not None and admission.security.member_list is None):
             return ""
@@ -524,7 +524,7 @@ class Node:
         return admission.word(admission.standing_ticket())
 
     def keeper(self) -> AdmissionDriver:
-        """Decides who belongs to the mesh.
+        """Return the admission driver, which manages the mesh's tokens and members.
 
         Raises:
             RequestError: The mesh is insecure, or this node belongs to none yet.
@@ -537,15 +537,15 @@ class Node:
         return admission
 
     def meters(self) -> Meters:
-        """What this node's requests took since its start; grows."""
+        """Return the cumulative statistics of this node's requests since it started."""
         return self.worker.serving.meters if self.worker is not None else Meters()
 
     def history(self) -> Sequence[HistorySample]:
-        """How it went lately, oldest first."""
+        """Return the recent throughput samples, oldest first."""
         return self.worker.serving.history.samples if self.worker is not None else ()
 
     def routing(self, tokens: int) -> NDArray[np.int16]:
-        """Routing sets of tokens written lately: ``[windows, tokens, MoE layers, top_k]``."""
+        """Return the experts chosen for recently generated tokens: ``[windows, tokens, MoE layers, top_k]``."""
         if self.worker is None:
             return np.zeros((0, tokens, 1, 1), np.int16)
         return self.worker.placement.keeper.windows(tokens)

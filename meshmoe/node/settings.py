@@ -1,4 +1,4 @@
-"""Everything that ``meshmoe join`` was told, checked and with defaults filled in."""
+"""The options of ``meshmoe join``, validated and with defaults filled in."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from meshmoe.core.resources import cores, memory
 from meshmoe.core.token import Contact
 from meshmoe.engine.speculative import AUTO, DraftMode
 
-if TYPE_CHECKING:  # it takes time to import, which whoever only asks for help should not wait for
+if TYPE_CHECKING:  # these are slow to import, which ``--help`` should not wait for
     from meshmoe.native.gpu import Device
     from meshmoe.transport.base import Emulation
 
@@ -30,40 +30,40 @@ class NodeSettings:
     """The settings that a node is started with.
 
     Attributes:
-        node: Its name.
-        peers: For each ``--peer`` whom to join through.
-        listen: Host and control port; port 0 takes three free ones, None the default port, or free ones if it is taken.
-        advertise: Host under which peers reach this node; None finds it out.
+        node: The node's name.
+        peers: The nodes to join through, one per ``--peer``.
+        listen: Host and control port. Port 0 picks three free ports; None prefers the default port.
+        advertise: The host at which peers reach this node; None detects it.
         model: Checkpoint directory; None takes the mesh's model, or the bundled one to start a mesh.
-        capacity: For experts; None measures what the box can spare.
+        capacity: Memory for experts; None uses what the machine can spare.
         threads: Compute threads.
-        kv_cache_bytes: Room for the keys and values of all requests; None for the engine's default.
-        kv_disk_bytes: What of them may be kept on disk, to go on from after a restart; 0 for nothing.
-        decode: ``auto``, ``lean`` or ``generic``: how the model is computed (`load_model`).
-        drafts: How tokens are guessed ahead.
-        weights: What plain weights are rounded to (`load_model`).
-        kv_cache_type: What keys and values are rounded to (`load_model`).
-        device: Where to compute (`load_model`): ``auto``, ``cpu``, ``cuda`` or an opened card.
+        kv_cache_bytes: Size of the KV cache for all requests; None for the engine's default.
+        kv_disk_bytes: Disk space for cached prefixes, which survive a restart; 0 turns that off.
+        decode: The backend (`load_model`): ``auto``, ``lean`` (native) or ``generic`` (transformers).
+        drafts: The mode of speculative decoding.
+        weights: The format that unquantized weights are rounded to (`load_model`).
+        kv_cache_type: The format that the KV cache is rounded to (`load_model`).
+        device: Where to compute (`load_model`): ``auto``, ``cpu``, ``cuda`` or an opened GPU.
         dtype: ``auto`` (the checkpoint's own), ``float32``, ``bfloat16`` or ``float16``.
         socket_path: The local socket.
         http: Host and port of the API; None for the socket alone.
-        api_key: What requests over TCP must bring; None asks for none, and then the port is loopback's.
-        cors_origins: Of web pages that may use the API.
-        images_from: Below which addresses requests may name pictures; see
+        api_key: The key that requests over TCP must send. With None, none is required and the API is on loopback.
+        cors_origins: Origins of the web pages that may use the API.
+        images_from: The locations from which requests may load images; see
             `meshmoe.api.prompt.image_files.parse_image_source`.
-        served_model_names: What programs may call the model, beside its own name.
-        state_dir: What outlives the node.
-        cache_dir: What can be computed again.
+        served_model_names: Further names under which the model is served.
+        state_dir: Directory for data that must survive a restart.
+        cache_dir: Directory for data that can be recomputed.
         membership: Preset of the failure detector: ``lan`` or ``wan``.
         links: Links to emulate, by peer; empty for real ones.
-        emulate: Makes them; needed where there are some.
-        links_file: Where they came from, to be read again on demand.
-        spans: Whether runs of layers are passed on to peers, and computed for them.
-        insecure: Send in the clear, and believe everybody who connects.
-        demand_half_life_s: Of what this node remembers of its own use: shorter follows a change of use sooner, and
-            moves weights more often.
-        spot_check: Share of the experts computed by peers that is computed once more by another one, and compared.
-        seed: Of the node's own chance (probe order, jitter of emulated links); None draws one.
+        emulate: Creates the emulated links; required if there are any.
+        links_file: The topology file that the links came from, which is reread on SIGHUP.
+        spans: Whether to use pipeline parallelism, both sending layer ranges to peers and computing theirs.
+        insecure: Whether to send without encryption and trust every node that connects.
+        demand_half_life_s: Half-life of the node's expert usage counts. A shorter one adapts to a new workload sooner,
+            but moves weights more often.
+        spot_check: The fraction of the peers' expert outputs that is recomputed by another peer and compared.
+        seed: Random seed for probe order and emulated jitter; None picks one.
     """
 
     node: NodeId
@@ -101,38 +101,38 @@ class NodeSettings:
 
     @property
     def rounding(self) -> str:
-        """What a mesh has in common beside its model, as options of ``join`` say it behind ``--weights``."""
+        """The rounding options that all nodes of a mesh must share, written as they follow ``--weights``."""
         return self.weights if self.kv_cache_type == "auto" else f"{self.weights} --kv-cache-type {self.kv_cache_type}"
 
 
 def default_node_name(host: str | None = None) -> NodeId:
-    """A host name, by default this box's, made usable."""
+    """Turn a host name, by default this machine's, into a valid node name."""
     name = re.sub(r"[^a-z0-9._-]", "-", (host or socket.gethostname()).split(".")[0].lower()).lstrip("._-")[:63]
     return node_id(name or "node")
 
 
 def capacity_of(flag: Capacity | None, profile: Profile | None) -> Capacity | None:
-    """The flag's, else the profile's."""
+    """Return the capacity given by the flag, or else by the profile."""
     if flag is not None or profile is None:
         return flag
     return profile.parsed_capacity()
 
 
-# -- what this box can offer -------------------------------------------------------------------------------------------
+# -- this machine's resources ------------------------------------------------------------------------------------------
 
 
 MEMORY_SHARE = 0.8
-"""The part of the memory that is free at start that experts may take: the rest is for KV caches, activations and the
-box's other work."""
+"""The fraction of the memory available at startup that experts may use. The rest is for the KV cache, activations and
+other programs."""
 
 
 def auto_capacity_bytes(trunk_bytes: int) -> int:
-    """Memory that experts may take on this box, once the trunk is in it."""
+    """Return the memory that experts may use on this machine once the trunk is loaded."""
     return max(0, int(memory().available_bytes * MEMORY_SHARE) - trunk_bytes)
 
 
 def auto_threads() -> int:
-    """Compute threads: one a physical core, but one core is left to everything else where there are several."""
+    """Return the default number of compute threads: the physical cores less one, but at least one."""
     allowed = cores()
     return max(1, min(psutil.cpu_count(logical=False) or allowed, allowed) - 1)
 

@@ -1,1 +1,1 @@
-"""Nodes working for each other: one client and one server, for single experts and for runs of layers."""
+"""Remote computation: the client and server through which nodes run experts and layer ranges for each other."""

@@ -1,13 +1,13 @@
-"""Calls to peers as they travel: hidden states as frames, and the answers that are waited for.
+"""Calls to peers: converting hidden states to and from frames, and tracking the calls in flight.
 
-Tensors are raw frames. Out: the frame of a large one is a view of its own memory; whoever packs a tensor must not write
-to it until the transport has let go of the frame (in practice: never again). Small ones are copied: making a view goes
-through so much code that it takes longer. In: a received frame starts wherever the network code put it, and kernels
-choose their path by alignment, so a tensor computed on such a view could differ in its last bits from the same tensor
-computed elsewhere. So bytes are always copied into fresh memory aligned to 64 bytes before anybody computes on them.
+Tensors travel as raw frames. The frame of a large outgoing tensor is a view of its memory, so the caller must not write
+to the tensor until the transport has released the frame (in practice, never again). Small tensors are copied, which is
+faster than making a view. A received frame can have any alignment, and kernels choose their code path by alignment, so
+computing on it directly could change the last bits of a result. Received bytes are therefore always copied into fresh
+memory aligned to 64 bytes.
 
-An answer counts only if it comes from the peer that was asked. When a peer dies, everything asked of it fails at once,
-so that nobody waits for a deadline in vain.
+An answer is accepted only from a peer that was asked. When a peer dies, all calls to it fail at once, without waiting
+for their deadlines.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ REPLY_HEADER_BYTES = 48
 
 
 def row_bytes(hidden: Tensor) -> int:
-    """Bytes that a row moves, there and back."""
+    """Return the bytes that one row moves, counting both directions."""
     return 2 * hidden.shape[1] * hidden.element_size()
 
 
 def rows_to_send(hidden: Tensor, rows: Mapping[int, Sequence[int]]) -> tuple[TensorFrame, list[ExpertRows]]:
-    """The rows that some expert needs, each once, and every expert's rows renumbered to them.
+    """Select the distinct rows that the experts need, and renumber each expert's rows to match.
 
     Args:
         hidden: ``[T, H]`` contiguous.
         rows: For each expert its rows of ``hidden``, ascending.
 
     Returns:
-        ``[U, H]`` as it travels, and what goes into the message.
+        The ``[U, H]`` frame, and the experts with their rows for the message.
     """
     experts = sorted(rows)
     distinct = sorted({row for numbers in rows.values() for row in numbers})
@@ -72,13 +72,13 @@ def rows_to_send(hidden: Tensor, rows: Mapping[int, Sequence[int]]) -> tuple[Ten
 
 
 def read_outputs(decoded: Decoded, peer: NodeId, counts: Sequence[int], hidden: Tensor) -> list[Tensor]:
-    """The outputs in a reply, expert by expert.
+    """Validate a reply and split its tensor into one output per expert.
 
     Args:
         decoded: An `ExpertReply`.
-        peer: Who sent it.
-        counts: Rows of each expert, in the order of the call.
-        hidden: ``[T, H]``, what the call was about.
+        peer: Its sender.
+        counts: The number of rows of each expert, in the order of the call.
+        hidden: ``[T, H]``, the call's input.
 
     Raises:
         WireError: The reply does not answer the call.
@@ -89,7 +89,7 @@ def read_outputs(decoded: Decoded, peer: NodeId, counts: Sequence[int], hidden: 
     if outputs.shape != (sum(counts), hidden.shape[1]) or outputs.dtype != hidden.dtype:
         raise WireError(f"reply from {peer} is {list(outputs.shape)} {outputs.dtype}, not what was asked for")
     if not is_finite(outputs):
-        raise WireError(f"reply from {peer} has values that are no numbers, or infinite")
+        raise WireError(f"reply from {peer} contains NaN or infinite values")
     if len(counts) == 1:
         return [outputs]
     return list(outputs.split_with_sizes(list(counts)))
@@ -156,12 +156,12 @@ def unpack_tensor(frame: TensorFrame) -> torch.Tensor:
 
 
 def is_finite(tensor: torch.Tensor) -> bool:
-    """Whether no value is infinite, or no number; both show in the extremes, which take a tenth of `torch.isfinite`."""
+    """Return whether no value is NaN or infinite. Checking the extremes is ten times faster than `torch.isfinite`."""
     return all(map(math.isfinite, torch.aminmax(tensor)))
 
 
 def is_of(header: TensorHeader, dtype: torch.dtype) -> bool:
-    """Whether a frame that is so described has values of ``dtype``."""
+    """Return whether a tensor header describes values of ``dtype``."""
     return _DTYPE_OF_CODE[header.dtype] is dtype
 
 
@@ -170,27 +170,27 @@ def _size_bytes(data: Frame) -> int:
 
 
 class MeshKnowledge(Protocol):
-    """What client and server need to know of the mesh."""
+    """The view of the mesh that the client and the server need."""
 
     @property
     def node(self) -> NodeId:
-        """This one."""
+        """This node's name."""
         ...
 
     def holders(self, expert: ExpertId) -> Sequence[NodeId]:
-        """Reachable peers that hold ``expert``, this node not among them."""
+        """Return the reachable peers that hold ``expert``, excluding this node."""
         ...
 
     def is_lost(self, expert: ExpertId) -> bool:
-        """Whether nobody has ``expert`` any more."""
+        """Return whether no node has ``expert`` any more."""
         ...
 
     def call_time_s(self, peer: NodeId, payload_bytes: int) -> float:
-        """Expected time for ``peer`` to answer a call that moves so many bytes in all."""
+        """Estimate how long ``peer`` takes to answer a call that moves ``payload_bytes`` in total."""
         ...
 
     def observe_call(self, peer: NodeId, took_s: float) -> None:
-        """Take in what a peer's answer has taken, its computing left out."""
+        """Record how long a peer's answer took, excluding its compute time."""
         ...
 
     async def wait_changed(self) -> None:
@@ -199,7 +199,7 @@ class MeshKnowledge(Protocol):
 
 
 class Home(NamedTuple):
-    """This node's own experts, which may have come since a call began.
+    """Access to this node's own experts, which may include some that were loaded after a call began.
 
     Attributes:
         has: Whether an expert is resident.
@@ -212,16 +212,16 @@ class Home(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CallTimeouts:
-    """How long to wait for what.
+    """Timeouts for expert calls.
 
     Attributes:
-        attempt_s: One holder's answer to a decode call, or four times the expected time if that is more. Well above the
-            pause of a busy but healthy box. Where another holder could be asked, what was measured of the peer sets a
-            shorter one (`meshmoe.remote.peer_times`); calls to a peer that dies fail at once with its connection.
-        prefill_attempt_s: The same for a chunk of a prompt, which has hundreds of rows to compute.
-        total_s: What one request may lose, over all its layers, to calls that had to be asked again and to experts that
-            nobody held. Covers the detection of a death plus the repair that follows.
-        backoff_s: After every holder has been tried, before they are tried again.
+        attempt_s: How long to wait for one holder to answer a decode call, or four times the expected time if that is
+            more. It is well above the pauses of a busy but healthy machine. If another holder exists, the peer's
+            measured times give a shorter deadline (`meshmoe.remote.peer_times`). Calls to a dead peer fail at once.
+        prefill_attempt_s: The same for a prefill chunk, which has hundreds of rows.
+        total_s: How long one request may spend, over all its layers, on retries and on waiting for experts without a
+            holder. It covers detecting a failure and the repair that follows.
+        backoff_s: The pause after every holder has failed, before they are tried again.
     """
 
     attempt_s: float = 2.0
@@ -231,7 +231,7 @@ class CallTimeouts:
 
 
 Holders = Mapping[int, Sequence[NodeId]]
-"""For each expert that a layer lacks, those who may be asked for it; at least one."""
+"""For each expert that this node lacks in a layer, the peers that may be asked for it; at least one."""
 
 
 def plan_calls(
@@ -245,13 +245,13 @@ def plan_calls(
     *,
     decode: bool,
 ) -> tuple[dict[NodeId, list[int]], float]:
-    """Choose who computes which experts of a layer, as a set, and how many seconds to wait for them.
+    """Assign a layer's missing experts to peers, and return the assignment with its timeout in seconds.
 
-    ``counts`` has the rows of each expert, and each row moves ``size_bytes``.
+    ``counts`` has the number of rows of each expert, and each row moves ``size_bytes``.
     """
     chosen = choose_holders(counts, holders, lambda peer, rows: mesh.call_time_s(peer, rows * size_bytes))
     budget_s = patience.attempt_s if decode else patience.prefill_attempt_s
-    # Without anybody else to turn to, nothing is gained by giving a peer up early.
+    # Giving up on a peer early helps only if another one can take over.
     if decode and all(len(mesh.holders(ExpertId(layer, expert))) > 1 for expert in holders):
         budget_s = max(times.deadline_s(peer, budget_s) for peer in chosen)
     for peer, experts in chosen.items():
@@ -268,12 +268,12 @@ class LateError(PeerError):
 
 
 class Question(NamedTuple):
-    """What a peer was asked for.
+    """A call in flight.
 
     Attributes:
-        peers: Who may answer, and must live.
-        expires_s: ``trio.current_time()`` after which it is late.
-        settle: Hears the outcome and from whom, or who is to blame; once, on any thread. It must not raise.
+        peers: The nodes that may answer. The call fails if any of them dies.
+        expires_s: The deadline, on trio's clock.
+        settle: Called once, on any thread, with the node that answered or failed and the outcome. It must not raise.
         what: What was asked for, as the status shows it.
         sent_s: ``trio.current_time()`` when it was sent.
     """
@@ -286,7 +286,7 @@ class Question(NamedTuple):
 
 
 class PendingCall:
-    """A question for whose outcome a task waits with `answer`."""
+    """A call whose outcome a trio task waits for with `answer`."""
 
     def __init__(self, calls: CallTable, peer: NodeId, what: str = "experts") -> None:
         self._trio, self._clock = trio.lowlevel.current_trio_token(), trio.lowlevel.current_clock()
@@ -316,10 +316,10 @@ PENDING_MAX = 4096
 
 
 class CallTable:
-    """All questions under way, by id. On any thread, but for `open` and `expire`.
+    """All calls in flight, by id. Thread-safe, except for `open` and `expire`, which need the trio thread.
 
     Attributes:
-        basis: What this node computes with, in bytes that go with every question; empty as long as that is not known.
+        basis: The digest of this node's weights and arithmetic, sent with every call; empty until the model is loaded.
     """
 
     def __init__(self, first_id: int = 1) -> None:
@@ -327,7 +327,7 @@ class CallTable:
         self._questions: dict[int, Question] = {}
         self._ids = count(first_id)
         self._begun: Callable[[], None] | None = None
-        """Ends the pause of `expire`."""
+        """Wakes `expire` while it is idle."""
 
     def __len__(self) -> int:
         return len(self._questions)
@@ -340,14 +340,14 @@ class CallTable:
         return list(self._questions.copy().values())
 
     def open(self, peer: NodeId, what: str = "experts") -> PendingCall:
-        """Begin a question to ``peer``; `end` it, whatever happens. Raises as `begin`."""
+        """Register a call to ``peer`` that a task can wait for. Always `end` it. Raises like `begin`."""
         return PendingCall(self, peer, what)
 
     def begin(self, question: Question) -> int:
-        """Give a question its number.
+        """Register a call and return its id.
 
         Raises:
-            OverloadedError: Too many are under way.
+            OverloadedError: Too many calls are in flight.
         """
         if len(self._questions) >= PENDING_MAX:
             raise OverloadedError(f"{PENDING_MAX} calls to peers are under way already: try again in a moment")
@@ -358,14 +358,14 @@ class CallTable:
         return number
 
     def end(self, number: int) -> bool:
-        """Forget a question, if it is not settled; returns whether that was so. A late answer is then ignored."""
+        """Remove a call, and return whether it was still pending. A late answer to it is then ignored."""
         return self._questions.pop(number, None) is not None
 
     def settle(self, number: int, sender: NodeId, outcome: Decoded | RelayAnswer | PeerError) -> bool:
-        """Hand an answer to whoever waits for it.
+        """Deliver the outcome of a call.
 
         Returns:
-            False when nobody waits for this answer from this sender: late, repeated, or made up.
+            False if no call waits for this answer from this sender: it is late, a duplicate, or forged.
         """
         question = self._questions.get(number)
         if question is None or sender not in question.peers or not self.end(number):
@@ -376,12 +376,12 @@ class CallTable:
     def message(
         self, number: int, call: LayerCall, experts: Sequence[int], budget_s: float
     ) -> tuple[ExpertCall, TensorFrame]:
-        """What asks a peer for some of a layer's experts, and their rows."""
+        """Build the message and the tensor frame that ask a peer for some of a layer's experts."""
         frame, wanted = rows_to_send(call.hidden, {expert: call.rows[expert] for expert in experts})
         return ExpertCall(number, call.layer, wanted, max(1, int(budget_s * 1000)), call.decode, self.basis), frame
 
     async def expire(self, on_trio: Callable[[Callable[[], None]], None]) -> None:
-        """Settle questions that are late, until cancelled; ``on_trio`` has something run there."""
+        """Fail calls that pass their deadline, until cancelled. ``on_trio`` runs a function on the trio thread."""
         while True:
             begun = trio.Event()
             self._begun = partial(on_trio, begun.set)
@@ -396,23 +396,23 @@ class CallTable:
                     else:
                         peer = question.peers[0]
                         self.settle(number, peer, LateError(f"{peer} did not answer in time"))
-                await trio.sleep(min(first_s - now_s, DEADLINE_S_MIN))  # who begins meanwhile is not late before
+                await trio.sleep(min(first_s - now_s, DEADLINE_S_MIN))  # no new call can expire sooner
 
     def fail_peer(self, peer: NodeId, reason: str) -> None:
-        """Everything asked of ``peer`` fails now."""
+        """Fail every call that involves ``peer``."""
         for number in list(self._questions):
             self.settle(number, peer, PeerGoneError(f"{peer} {reason}"))
 
 
 CALLS_MIN = 10
-"""Fewer calls in a second have no 99th percentile to speak of."""
+"""With fewer calls than this, a 99th percentile means nothing."""
 
 _CALLS_KEPT = 1024
 _RECENT_KEPT = 8192
 
 
 class CallTimes(NamedTuple):
-    """Decode calls of a while: how many, and their median and 99th percentile in seconds (0 if there were none)."""
+    """The number of recent decode calls, and their median and 99th percentile in seconds (0 if there were none)."""
 
     calls: int
     p50_s: float
@@ -420,26 +420,26 @@ class CallTimes(NamedTuple):
 
 
 class CallLatency:
-    """What decode calls took: since whoever paces other traffic asked last, and lately for the status."""
+    """Records the latency of decode calls, for pacing weight transfers and for the status."""
 
     def __init__(self) -> None:
         self._took_s: deque[float] = deque(maxlen=_CALLS_KEPT)
         self._recent: deque[tuple[float, float]] = deque(maxlen=_RECENT_KEPT)
 
     def note(self, took_s: float, now_s: float) -> None:
-        """A call was answered; on any thread."""
+        """Record an answered call. Thread-safe."""
         self._took_s.append(took_s)
         self._recent.append((now_s, took_s))
 
     def since(self, begin_s: float) -> CallTimes:
-        """Calls answered since then, as far as the last 8,192 reach."""
+        """Summarize the calls answered since ``begin_s``, limited to the last 8,192."""
         took_s = sorted(took_s for at_s, took_s in list(self._recent) if at_s >= begin_s)
         if not took_s:
             return CallTimes(0, 0.0, 0.0)
         return CallTimes(len(took_s), took_s[len(took_s) // 2], took_s[int(0.99 * (len(took_s) - 1))])
 
     def take_p99_s(self) -> float:
-        """The 99th percentile since this was asked last; 0 when there were fewer than `CALLS_MIN` calls."""
+        """Return the 99th percentile since the previous take, or 0 if there were fewer than `CALLS_MIN` calls."""
         took_s = sorted(self._took_s)
         self._took_s.clear()
         return took_s[int(0.99 * (len(took_s) - 1))] if len(took_s) >= CALLS_MIN else 0.0

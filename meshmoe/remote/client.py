@@ -1,17 +1,17 @@
-"""Having peers compute, single experts and layer ranges: what the engine asks of the mesh.
+"""The client through which the engine has peers compute single experts and layer ranges.
 
-*Single experts* (`Client.compute`): for one layer of one step, holders are chosen for the missing experts as a set, so
-that the slowest of them is soonest done; every message leaves before any answer is waited for. What fails (a dead or
-silent peer, a busy one, one that no longer holds the expert) is asked of another holder; an expert that nobody holds at
-the moment is waited for, since a guardian will load it; only when the request's patience ends does it fail, with an
-error that names the expert.
+*Single experts* (`Client.compute`, expert parallelism): for one layer of one step, the missing experts are assigned to
+holders so that the slowest holder finishes as early as possible. All messages are sent before any answer is awaited. If
+a peer is dead, silent or busy, or no longer holds the expert, another holder is asked. If an expert has no holder at
+the moment, the call waits, because a guardian will load it. When the request's time budget runs out, the call fails
+with an error that names the expert.
 
-*Layer ranges* (`Client.run_pipeline`): a call goes to the first node of a pipeline, from there to the next, and the
-last one answers. Who is dead, cut off or stopped is found out by membership and by connections that break, not by
-deadlines: how long a box takes is its own affair, and a prompt on a small one takes long. A node that has failed is
-left out for a while, and the sequences are prefilled again by another way.
+*Layer ranges* (`Client.run_pipeline`, pipeline parallelism): a call goes to the first node of a pipeline, which passes
+it to the next, and the last node replies. The call fails when one of the nodes dies, when this node's connection to one
+breaks, or when none reports progress on it (`meshmoe.remote.progress`). A slow node alone does not fail it. After a
+failure the node is avoided for a while, and the sequences are prefilled again on another route.
 
-Plain decode steps do not come here: see `meshmoe.remote.direct`. What is computed does not depend on who computed it.
+Ordinary decode steps bypass this module; see `meshmoe.remote.direct`. Results never depend on which node computed them.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ from meshmoe.transport.messenger import Messenger
 logger = logging.getLogger(__name__)
 
 PIPELINE_BUDGET_S = 600.0
-"""After which nobody waits for a pipeline any more: a bound, and no measure of anything."""
+"""The hard deadline of a pipeline call, which applies even while its nodes keep reporting progress."""
 
 TRANSIT_FACTOR = 8
 """Multiplies the expected time of a pipeline call on the links: it may be queued there behind three other chunks, and
@@ -79,7 +79,7 @@ the bandwidth is an estimate."""
 
 @dataclass(slots=True)
 class _Search:
-    """The state of one layer call: what is still missing, and who has disappointed."""
+    """The state of one layer's expert call: the experts that are still missing, and the peers that have failed."""
 
     waiting: dict[int, list[int]]
     outputs: dict[int, Tensor] = field(default_factory=dict)
@@ -89,12 +89,12 @@ class _Search:
 
 
 class Client:
-    """See the module. On the trio thread, but for what is about layer ranges.
+    """Calls peers for experts and layer ranges. The expert methods need the trio thread; the pipeline methods do not.
 
     Attributes:
-        checks: Of a sample of answers, if any.
-        pipeline_calls: How many were sent, answered and failed, and how many of them were relayed.
-        times: How long peers take, and who is passed over.
+        checks: Spot checks on a sample of the answers; None if they are off.
+        pipeline_calls: Counts of pipeline calls that were sent, answered, failed and relayed.
+        times: The peers' measured response times, and which peers are being avoided.
     """
 
     def __init__(
@@ -108,16 +108,16 @@ class Client:
         model: LoadedModel | None = None,
         checks: SpotChecks | None = None,
     ) -> None:
-        """Make one.
+        """Create a client and register its message handlers.
 
         Args:
-            messenger: To ask and hear.
-            calls: Under way.
-            mesh: Knows whom to ask.
-            patience: How long to wait.
-            home: What this node can compute itself; None for nothing.
-            model: Needed for pipelines.
-            checks: Of a sample of answers.
+            messenger: Sends calls and receives answers.
+            calls: The table of calls in flight.
+            mesh: The view of which peers hold which experts.
+            patience: Timeouts for expert calls.
+            home: This node's own experts; None if it has none.
+            model: The loaded model, which is needed for pipelines.
+            checks: Spot checks on a sample of the answers.
         """
         self._messenger = messenger
         self._calls = calls
@@ -159,7 +159,7 @@ class Client:
             For each expert ``[its rows, H]`` in the dtype of ``call.hidden``.
 
         Raises:
-            ExpertUnavailableError: An expert could not be had from anybody in time; the message names it.
+            ExpertUnavailableError: No node computed an expert in time; the message names it.
         """
         search = _Search(waiting=dict(call.rows))
         began_s = trio.current_time()
@@ -195,7 +195,7 @@ class Client:
         return found
 
     async def _attempt(self, call: LayerCall, search: _Search) -> None:
-        """One round of asking: everything that has a holder is asked for, at once."""
+        """Make one attempt: request every missing expert that has a holder, all at once."""
         home = self._home
         arrived = {e: rows for e, rows in search.waiting.items() if home and home.has(ExpertId(call.layer, e))}
         if home is not None and arrived:  # loaded here since the step began
@@ -222,7 +222,7 @@ class Client:
         return trusted or candidates
 
     async def _await_change(self, call: LayerCall, search: _Search) -> None:
-        """Nobody is left to ask: wait for news of the mesh (or a moment), then everybody is asked again."""
+        """No holder is left to try: wait briefly or until the mesh changes, then allow all peers again."""
         gone = [expert for index in search.waiting if self._mesh.is_lost(expert := ExpertId(call.layer, index))]
         if gone:
             names = ", ".join(map(str, gone))
@@ -281,7 +281,7 @@ class Client:
             _disappointed(search, asked.peer, experts, problem)
 
     async def _use(self, asked: PendingCall, experts: list[int], call: LayerCall, search: _Search) -> str:
-        """Use the outcome of a call; returns what was wrong with it, or an empty text."""
+        """Wait for a call's answer and apply it. Returns a description of the problem, or an empty string."""
         try:
             decoded = await asked.answer()
             if call.decode:
@@ -297,10 +297,10 @@ class Client:
             self._mesh.observe_call(asked.peer, asked.answered_s - asked.sent_s - decoded.message.compute_us / 1e6)
 
     def _take(self, decoded: Decoded, peer: NodeId, experts: list[int], call: LayerCall, search: _Search) -> str:
-        """Use an answer; returns what was wrong with it, or an empty text."""
+        """Apply an answer. Returns a description of the problem, or an empty string."""
         message = decoded.message
         if isinstance(message, CallFailed):
-            return f"{peer} says {message.reason}{': ' + message.text if message.text else ''}"
+            return f"{peer} answered {message.reason}{': ' + message.text if message.text else ''}"
         if isinstance(message, ExpertMoved):
             for index, holder in message.lacking:
                 if holder is not None and index in search.waiting:
@@ -354,7 +354,7 @@ class Client:
         return [one for one in self._pipelines if self._left_out.isdisjoint(layers.node for layers in one)]
 
     def take_pipelines(self, pipelines: tuple[Pipeline, ...]) -> None:
-        """Have these compute from now on."""
+        """Use these pipelines from now on."""
         self._pipelines = pipelines
 
     def run_pipeline(
@@ -393,7 +393,7 @@ class Client:
         try:
             self._messenger.post_in_order(nodes[0], message, b"", tensor=tensor, later=later)
             self.pipeline_calls["sent"] += 1
-        except WireError as error:  # so many texts that no message holds them
+        except WireError as error:  # too many sequences for one message
             self._calls.settle(number, nodes[0], PeerError(str(error)))
         return partial(self._calls.end, number)
 
@@ -433,7 +433,7 @@ class Client:
         return done(found)
 
     def _read_reply(self, pipeline: Pipeline, rows: StepRows, decoded: Decoded, peer: NodeId) -> LayerOutput:
-        """What came back, if it is what was asked for. Raises `PipelineError` or `WireError`."""
+        """Validate a pipeline's reply and return its output. Raises `PipelineError` or `WireError`."""
         assert self._model is not None
         message, tensor, sizes = decoded.message, decoded.tensor, self._model.sizes
         if isinstance(message, PipelineFailed):
@@ -446,31 +446,31 @@ class Client:
         count = rows.size
         data = decoded.payload[0] if len(decoded.payload) == 1 else b""
         if len(data) != 2 * layers * count * sizes.top_k:
-            raise WireError(f"{pipeline[-1].node} has sent other experts than there are")
+            raise WireError(f"{pipeline[-1].node} sent a routing table of the wrong size")
         chosen = np.frombuffer(data, np.int16).reshape(layers, count, sizes.top_k)
         if chosen.size and not -1 <= chosen.min() <= chosen.max() < max(
             layer.n_experts for layer in self._model.layers
         ):
-            raise WireError(f"{pipeline[-1].node} names experts that there are not")
+            raise WireError(f"{pipeline[-1].node} sent an expert index that is out of range")
         if tensor is None and not rows.wanted:
             return LayerOutput(torch.empty(0, sizes.hidden, dtype=sizes.dtype), chosen)
         if tensor is None or (tensor.header.rows, tensor.header.columns) != (len(rows.wanted), sizes.hidden):
-            raise WireError(f"{pipeline[-1].node} has sent other hidden states than were asked for")
+            raise WireError(f"{pipeline[-1].node} sent hidden states of the wrong shape")
         if not is_of(tensor.header, sizes.dtype):
-            raise WireError(f"{pipeline[-1].node} has sent hidden states of another dtype")
+            raise WireError(f"{pipeline[-1].node} sent hidden states of the wrong dtype")
         found = unpack_tensor(tensor)
         if not is_finite(found):
-            raise WireError(f"{pipeline[-1].node} has sent values that are no numbers")
+            raise WireError(f"{pipeline[-1].node} sent NaN or infinite values")
         return LayerOutput(found, chosen)
 
     def leave_out(self, peer: NodeId) -> None:
-        """Ask a node for no layer ranges for a while, which doubles each time."""
+        """Avoid pipelines through a node for a while. The time doubles with each failure."""
         self.times.missed(peer, self._clock.current_time())
-        logger.info("%s computes no layers for this node for a while", peer)
+        logger.info("avoiding pipelines through %s for a while", peer)
         self._left_out.add(peer)
 
     async def run(self) -> None:
-        """Look after calls that are late, until cancelled."""
+        """Fail calls that are overdue or lost, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch.run)
             await self._calls.expire(self._messenger.on_trio)

@@ -1,11 +1,10 @@
-"""Calls of decode steps, from the compute thread straight to the network and back: the usual case of a token.
+"""The fast path for decode steps: calls go from the compute thread straight to the network and back.
 
-A token waits for every such call, and turns of trio's loop or of torch's dispatcher would take longer than the network
-does. So the C library makes the question of a batch's workspace, computes it at the peer, and puts the answer into the
-workspace (`meshmoe.engine.backends.native.relay`). What is left for this module is whom to ask, and how long
-to wait. Where anything is
-out of the ordinary, from an expert that nobody holds to a peer that is late, nothing comes of it, and the batch turns
-to `meshmoe.remote.client.Client`.
+A token waits for each of these calls, and trio's loop or torch's dispatcher would add more latency than the network. So
+the C library builds the call from the batch's workspace, computes it on the peer, and writes the answer into the
+workspace (`meshmoe.engine.backends.native.relay`). This module only decides which peer to ask and how long to wait. In
+any unusual case, from an expert without a holder to a late peer, it gives up, and the batch falls back to
+`meshmoe.remote.client.Client`.
 """
 
 from __future__ import annotations
@@ -33,39 +32,39 @@ if TYPE_CHECKING:
     from meshmoe.remote.client import Client
 
 STEP_BUDGET_S = 5.0
-"""How long a row may take through a pipeline until such steps have been timed, and at most."""
+"""The longest timeout per row of a pipeline step, and the one used until the pipeline has been timed."""
 
 BATCH_BUDGET_S = 10.0
 """Longest wait for a relayed step, however many rows it has. The step is then repeated through Python, where nodes
 report their progress."""
 
 PAUSE_STEPS_MIN, PAUSE_STEPS_MAX = 32, 1024
-"""Steps that go by Python before a pipeline that has failed is tried again."""
+"""After a relayed step fails, this many steps go through Python before the relay is tried again."""
 
 _KEPT_MAX = 1024
-"""Pipelines that are remembered, and texts of each."""
+"""Maximum number of pipelines to remember, and of sequences per pipeline."""
 
 Outcome = tuple[NodeId, RelayAnswer | PeerError]
-"""An answer and who gave it; or why there is none, and who is to blame."""
+"""An answer and its sender, or an error and the node that caused it."""
 
 
 class Chain:
-    """What home knows of a pipeline. A step that fails may be computed twice, so those that would are not tried.
+    """The home node's state for one pipeline. It predicts refusals, because a refused step may be computed twice.
 
     Attributes:
-        nodes: In their order.
-        hops: The pipeline as it travels.
-        times: Of its steps, under the name of its first node.
+        nodes: The pipeline's nodes, in order.
+        hops: The pipeline in wire form.
+        times: Measured step times, stored under the name of the first node.
     """
 
     def __init__(self, pipeline: Pipeline) -> None:
         self.nodes, self.hops, self.times = [layers.node for layers in pipeline], pack_hops(pipeline), PeerTimes()
         self._pages: dict[int, int] = {}
-        """For each text, the page that the nodes have prepared."""
+        """For each sequence, the KV block that the nodes have prepared."""
         self._pause = self._pause_left = 0
 
     def takes(self, rows: StepRows) -> bool:
-        """Whether a step needs nothing that Python would have to decide at these nodes."""
+        """Return whether a step can be relayed, that is, whether the nodes can run it without involving Python."""
         if self._pause_left or not rows.decode or not len(rows.wanted) == rows.size <= ROWS_MAX:
             return False
         for one in rows.sequences:
@@ -77,24 +76,24 @@ class Chain:
         return len(self.nodes) <= NODES_MAX
 
     def by_python(self, rows: StepRows) -> None:
-        """A step goes by Python, which prepares the pages in which its texts end."""
+        """Record a step that goes through Python, which prepares the KV blocks in which its sequences end."""
         if len(self._pages) > _KEPT_MAX:
             self._pages.clear()
         self._pages.update((one.name, (one.length + one.rows) // BLOCK_TOKENS) for one in rows.sequences)
         self._pause_left = max(0, self._pause_left - 1)
 
     def answered(self, took_s: float) -> None:
-        """A step has come back."""
+        """Record an answered step."""
         self.times.answered(self.nodes[0], took_s)
         self._pause = max(0, self._pause - 1)
 
     def failed(self) -> None:
-        """A step was refused, or late. If that goes on, as where a node lacks a busy expert, pauses grow."""
+        """Record a refused or late step. Repeated failures, as when a node lacks a hot expert, lengthen the pause."""
         self._pause = self._pause_left = min(PAUSE_STEPS_MAX, 4 * self._pause + PAUSE_STEPS_MIN)
 
 
 class DirectCalls:
-    """See the module, and `meshmoe.engine.backends.peer_calls.Direct`. Belongs to the compute thread."""
+    """Implements `meshmoe.engine.backends.peer_calls.DirectCaller` with the C relay. Runs on the compute thread."""
 
     def __init__(
         self, relay: Relay, client: Client, messenger: Messenger, calls: CallTable, mesh: MeshKnowledge
@@ -106,18 +105,18 @@ class DirectCalls:
     def _ask(
         self, nodes: Sequence[NodeId], budget_s: float, send: Callable[[int], int], done: Callable[[Outcome], None]
     ) -> Callable[[], bool]:
-        """Have ``send`` ask under a new number; for `meshmoe.engine.runtime.job.Job.call`."""
+        """Register a call and send it with ``send``, as `meshmoe.engine.runtime.job.Job.call` expects."""
         now_s = self._clock.current_time()
         question = Question(nodes, now_s + budget_s, lambda peer, answer: done((peer, answer)), "decode step", now_s)
         number = self._calls.begin(question)
         if not send(number):
-            self._calls.settle(number, nodes[0], PeerError(f"the connection to {nodes[0]} takes nothing now"))
+            self._calls.settle(number, nodes[0], PeerError(f"the connection to {nodes[0]} is down or full"))
         return partial(self._calls.end, number)
 
     # -- layer ranges ------------------------------------------------------------------------------------------------
 
     def layers(self, batch: PeerCalls, pipeline: Pipeline, rows: StepRows) -> bool:
-        """See `Direct.layers`."""
+        """See `DirectCaller.layers`."""
         chain = self._chains.get(pipeline)
         if chain is None:
             if len(self._chains) > _KEPT_MAX:
@@ -138,7 +137,7 @@ class DirectCalls:
         if isinstance(answer, PeerGoneError):
             client.leave_out(peer)
             raise PipelineError(str(answer))
-        if isinstance(answer, LateError):  # it has taken so long at least, and the next one may
+        if isinstance(answer, LateError):  # the step took at least this long, so allow the next one more time
             chain.times.answered(chain.nodes[0], budget_s)
         if isinstance(answer, PeerError) or answer.content is None:
             return False
@@ -155,7 +154,7 @@ class DirectCalls:
     # -- single experts ----------------------------------------------------------------------------------------------
 
     def experts(self, batch: PeerCalls, layer: int, meanwhile: Callable[[], None]) -> bool:
-        """See `Direct.experts`."""
+        """See `DirectCaller.experts`."""
         relay, client, now_s = self._relay, self._client, self._clock.current_time()
         trusted = {peer for peer in relay.reached if not client.times.distrusted(peer, now_s)}
         # Spot checks look at every answer.
@@ -198,7 +197,7 @@ class DirectCalls:
         peer: NodeId,
         answer: RelayAnswer | PeerError,
     ) -> bool:
-        """Returns whether the outputs are in their places."""
+        """Copy an answer's outputs into the workspace, and return whether that succeeded."""
         client, now_s = self._client, self._clock.current_time()
         if isinstance(answer, LateError):
             self._messenger.on_trio(self._messenger.faults.update, ["call_timeouts"])
@@ -207,7 +206,7 @@ class DirectCalls:
             return False
         computed_s = self._relay.take_experts(batch.workspace, layer, experts, answer.content)
         if computed_s is None:
-            self._messenger.on_trio(self._messenger.blame, peer, "bad_reply", "outputs of experts that are none")
+            self._messenger.on_trio(self._messenger.blame, peer, "bad_reply", "invalid expert outputs")
             return False
         took_s, batch.served_s = answer.arrived_s - sent_s, computed_s
         client.times.answered(peer, took_s)

@@ -1,4 +1,4 @@
-"""How long peers take, and what to do about one that is late or computes wrongly: ask another one, too."""
+"""Adaptive deadlines for calls to peers, and spot checks that detect a peer that computes wrong results."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from meshmoe.core.ids import ExpertId, NodeId
 logger = logging.getLogger(__name__)
 
 DEADLINE_S_MIN = 0.3
-"""A healthy box may pause so long: garbage collection, a prompt's chunk before the call, a scheduler's slice."""
+"""A healthy machine may pause this long, for garbage collection, a prefill chunk, or another process's time slice."""
 
 DISTRUST_S_MIN = 1.0
 DISTRUST_S_MAX = 8.0
@@ -33,20 +33,20 @@ class _Times:
 
 
 class PeerTimes:
-    """How long each peer takes to answer a decode call, and whom not to trust for a while.
+    """Tracks how long each peer takes to answer a decode call, and which peers to avoid for a while.
 
-    A fixed deadline is either too long for a LAN or too short for a busy box. TCP's answer to the same question serves
-    here: a smoothed mean and deviation of what was measured, and a deadline well beyond them (Jacobson 1988; RFC 6298,
-    with the gains of section 2). A peer that misses its deadline is passed over where another one has the expert, for a
-    time that doubles with every miss: until membership has made up its mind, every layer of every token would run into
-    it again.
+    A fixed deadline is either too long for a LAN or too short for a busy machine. So this does what TCP does: it keeps
+    a smoothed mean and deviation of the measured times, and sets the deadline well beyond them (Jacobson 1988; RFC
+    6298, with the gains of section 2). A peer that misses its deadline is skipped whenever another one has the expert,
+    for a time that doubles with every miss. Otherwise every layer of every token would wait for that peer until
+    membership declares it dead.
     """
 
     def __init__(self) -> None:
         self._times: dict[NodeId, _Times] = {}
 
     def answered(self, peer: NodeId, took_s: float) -> None:
-        """A decode call was answered."""
+        """Record an answered decode call."""
         times = self._times.get(peer)
         if times is None:
             self._times[peer] = _Times(took_s, took_s / 2)
@@ -57,10 +57,10 @@ class PeerTimes:
         times.distrusted_until_s = 0.0
 
     def missed(self, peer: NodeId, now_s: float) -> None:
-        """A deadline has passed without an answer.
+        """Record a missed deadline.
 
-        Where nothing was measured yet, nothing is known of the peer but this, so it gets the shortest deadline: what it
-        missed may have been a call of another kind, and a dead peer is asked again until membership knows.
+        A peer without measurements gets the shortest deadline from now on. The missed call may have been of another
+        kind, and a dead peer keeps being asked until membership detects the failure.
         """
         times = self._times.setdefault(peer, _Times(DEADLINE_S_MIN / 2, 0.0))
         if now_s < times.distrusted_until_s:
@@ -69,16 +69,16 @@ class PeerTimes:
         times.misses += 1
 
     def distrusted(self, peer: NodeId, now_s: float) -> bool:
-        """Whether to pass over a peer where another one can do it."""
+        """Return whether to skip a peer if another one can do the work."""
         times = self._times.get(peer)
         return times is not None and now_s < times.distrusted_until_s
 
     def deadline_s(self, peer: NodeId, longest_s: float) -> float:
-        """How long to wait for a decode call where another peer could be asked instead.
+        """Return the timeout for a decode call that another peer could take over.
 
         Args:
-            peer: Who is asked.
-            longest_s: Never more than this; also where nothing was measured yet.
+            peer: The peer to call.
+            longest_s: The upper limit, which is also the timeout for a peer without measurements.
         """
         times = self._times.get(peer)
         if times is None:
@@ -89,24 +89,24 @@ class PeerTimes:
 SPOT_CHECK_S_MAX = 10.0
 
 CLOSE = 0.02
-"""Of the largest value: what other kernels or another dtype's rounding may make of the same numbers."""
+"""The difference, relative to the largest value, that other kernels or another dtype's rounding can explain."""
 
 Recompute = Callable[[NodeId, ExpertId, Tensor], Awaitable[Tensor]]
 """Ask a peer for one expert's outputs of some rows."""
 
 
 class SpotChecks:
-    """A sample of what peers compute is computed once more by another holder, and compared. On the trio thread.
+    """Recomputes a sample of the peers' answers on another holder and compares them. Runs on the trio thread.
 
-    A peer that answers wrong numbers of the right shape cannot be told from an honest one by looking at them. With
-    ``meshmoe join --spot-check RATE`` that share of the answers is asked for again elsewhere, beside the work, one at a
-    time. A difference says that one of the two is wrong, not which: both are named in the log and counted; who appears
-    in several pairs is the one to expel. Honest nodes agree to the last bit where they run the same kernels, so a
-    difference in the last bits alone is counted apart.
+    Wrong values of the right shape cannot be recognized by looking at them. With ``meshmoe join --spot-check RATE``,
+    that fraction of the answers is requested again from another node, in the background and one at a time. A difference
+    shows that one of the two nodes is wrong, but not which, so the log names both. A node that appears in several pairs
+    is the one to expel. Correct nodes with the same kernels agree bit for bit, so a difference in only the last bits is
+    counted separately.
     """
 
     def __init__(self, rate: float, rng: Random, spawn: Callable[[Callable[[], Awaitable[None]]], object]) -> None:
-        """Check that share of all answers, in tasks that ``spawn`` starts."""
+        """Check the fraction ``rate`` of all answers, in tasks that ``spawn`` starts."""
         self._rate = rate
         self._rng = rng
         self._busy = False
@@ -124,15 +124,15 @@ class SpotChecks:
         peer: NodeId,
         others: Sequence[NodeId],
     ) -> None:
-        """Perhaps have an answer checked.
+        """Start a check of this answer, if it is sampled and no other check is running.
 
         Args:
-            recompute: Asks another one.
-            expert: Whose outputs they are.
-            rows: ``[n, H]``, what it was given.
-            answer: ``[n, H]``, what ``peer`` made of it.
-            peer: Who computed it.
-            others: Other holders.
+            recompute: Calls another holder.
+            expert: The expert that was computed.
+            rows: ``[n, H]``, its input.
+            answer: ``[n, H]``, the output that ``peer`` returned.
+            peer: The node that computed it.
+            others: The expert's other holders.
         """
         if self._busy or not others or self._rng.random() >= self._rate:
             return
@@ -143,7 +143,7 @@ class SpotChecks:
         async def check() -> None:
             try:
                 with trio.move_on_after(SPOT_CHECK_S_MAX), suppress(PeerError):
-                    # No answer is no disagreement; dispatch finds out about such peers by itself.
+                    # A missing answer is not a disagreement; ordinary calls detect such peers.
                     self._compare(await recompute(other, expert, given), checked, f"{peer} and {other}", expert)
             finally:
                 self._busy = False

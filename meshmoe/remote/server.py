@@ -1,8 +1,8 @@
-"""Computing for peers, single experts and layer ranges: calls are checked, computed by the engine, and answered.
+"""The server that computes single experts and layer ranges for peers: it validates calls, runs them, and replies.
 
-What waits here is bounded. A call about experts is a job, which the caller may cancel. A call about a layer range
-names its home, whose sequences these are: the last node of the pipeline answers it, and whoever fails tells it. What is
-wrong with a call is the fault of who sent it.
+The number and size of waiting calls are bounded. An expert call runs as a job that the caller may cancel. A pipeline
+call names its *home*, the node that owns the requests. The last node of the pipeline replies to the home node, and any
+node that fails reports to it. An invalid call counts against its sender.
 """
 
 from __future__ import annotations
@@ -47,18 +47,18 @@ logger = logging.getLogger(__name__)
 OTHER_BASIS = "computes with other weights, or in another arithmetic"
 
 SEEN_MAX = 8
-"""Hidden states of a row of a picture: the first, and those that are added behind some of the first layers."""
+"""Maximum hidden states per image row: the initial one, plus those that are added after some of the first layers."""
 
 WAY_HOME_S = 20.0
-"""How long an answer waits for a connection to who has asked: membership needs some seconds to find a node again."""
+"""How long a reply waits for a connection to the home node. Membership needs some seconds to find a node again."""
 
 
 class Server:
-    """See the module.
+    """Serves the peers' expert calls and pipeline calls.
 
     Attributes:
-        engine: Computes.
-        ranges: Whether it computes layer ranges, too.
+        engine: The engine that computes them.
+        ranges: Whether pipeline calls are served too.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Server:
         basis: bytes = b"",
         concurrent_max: int = 256,
     ) -> None:
-        """Make one; ``basis`` names what it computes with, which callers must have in common with it."""
+        """Create a server. ``basis`` is the digest of its weights and arithmetic, which callers must match."""
         self._messenger = messenger
         self._mesh = mesh
         self._basis = basis
@@ -148,7 +148,7 @@ class Server:
         return None
 
     def _differs(self, call: ExpertCall | PipelineCall) -> bool:
-        """Whether the caller has other weights or another arithmetic, so that its text would be neither's."""
+        """Return whether the caller has other weights or arithmetic. Mixing them would match neither node's output."""
         return bool(call.basis and self._basis) and call.basis != self._basis
 
     def _cancel(self, parcel: Parcel, decoded: Decoded) -> None:
@@ -210,7 +210,7 @@ class Server:
             return self._messenger.on_trio(self._refuse, call, OverloadedError("no memory is left here"))
         size_bytes = 0 if hidden is None else hidden.nbytes
         if not self._room.enter(home, size_bytes):
-            return self._messenger.on_trio(self._refuse, call, OverloadedError("too much waits here"))
+            return self._messenger.on_trio(self._refuse, call, OverloadedError("too many calls are waiting"))
         before = bytes(decoded.payload[0])
         self._progress.hold(call)
 
@@ -220,7 +220,7 @@ class Server:
             try:
                 if isinstance(result, LayerOutput):
                     return self._send_on(call, before, result)
-            except Exception as error:  # the same
+            except Exception as error:  # out of memory: the caller must not be left waiting
                 result = error
             return self._messenger.on_trio(self._refuse, call, result)
 
@@ -229,8 +229,8 @@ class Server:
         return self.engine.compute_layers(step)
 
     def _send_on(self, call: PipelineCall, before: bytes, done: LayerOutput) -> None:
-        """To the next node on the way, or home; on the compute thread."""
-        # Experts stand layer by layer, so what each node appends belongs behind what came before.
+        """Send the output to the next node of the pipeline, or to the home node. Runs on the compute thread."""
+        # The chosen experts are ordered by layer, so each node appends its own to those of the nodes before it.
         chosen, further = before + done.chosen.tobytes(), call.ranges[1:]
         if further:
             onward = PipelineCall(
@@ -259,7 +259,7 @@ class Server:
     def _send_step(
         self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, *chosen: bytes
     ) -> None:
-        """Chunks of a sequence must arrive in their order, so they are sent here and now where that can be."""
+        """Post at once if possible, because the chunks of a sequence must arrive in order."""
         try:
             self._messenger.post(peer, Lane.DATA, message, *chosen, tensor=tensor)
         except PeerError as error:
@@ -271,7 +271,7 @@ class Server:
     async def _send_later(
         self, peer: NodeId, call: PipelineCall, message: Message, tensor: TensorFrame | None, *chosen: bytes
     ) -> None:
-        """Send when there is room, or a way home: who has slept can ask before it can be answered, and then waits."""
+        """Send once there is queue space and a connection. After a sleep, a node can call before it can be answered."""
         with trio.move_on_after(WAY_HOME_S):
             while peer == call.home and not self._messenger.transport.connected(peer, Lane.DATA):  # noqa: ASYNC110
                 await trio.sleep(0.05)
@@ -282,7 +282,7 @@ class Server:
             self._lost_way(peer, call, error)
 
     def _lost_way(self, peer: NodeId, call: PipelineCall, error: Exception) -> None:
-        logger.info("a pipeline's way to %s: %s", peer, error)
+        logger.info("cannot send a pipeline step to %s: %s", peer, error)
         if peer != call.home:
             self._refuse(call, error)
 
@@ -297,7 +297,7 @@ class Server:
         self._send_step(NodeId(call.home), call, PipelineFailed(id=call.id, reason=reason), None)
 
     def _check(self, call: PipelineCall, rows: StepRows, decoded: Decoded, engine: Engine) -> None:
-        """Raises `WireError` if the call is not one."""
+        """Validate a pipeline call against the model. Raises `WireError` if it is invalid."""
         here, tensor, count, sizes = call.ranges[0], decoded.tensor, rows.size, engine.backend.sizes
         tied = engine.model.native.tied if engine.model.native else ()
         if here.node != self._mesh.node or not 0 <= here.begin < here.end <= len(sizes.moe) or here.begin in tied:
@@ -310,12 +310,12 @@ class Server:
             len(one.turned) not in (0, 3, 3 * one.rows) or max(one.turned, default=0) >= engine.model.context_length
             for one in rows.sequences
         ):
-            raise WireError("a step whose rows have other positions than there can be")
+            raise WireError("a step with invalid rotary positions")
         if (
             len(call.tokens) != (count if here.begin == 0 else 0)
             or max(call.tokens, default=0) >= engine.model.vocabulary_size
         ):
-            raise WireError("a step with other tokens than there should be")
+            raise WireError("a step with the wrong number of tokens, or a token id out of range")
         if call.wanted != sorted(set(call.wanted)) or max(call.wanted, default=0) >= count:
             raise WireError("a step that wants rows which it does not have")
         told = count if here.begin > 0 else call.tokens.count(-1)
@@ -328,7 +328,7 @@ class Server:
         elif tensor is not None:
             raise WireError("a step with hidden states of rows that have tokens")
         if len(decoded.payload) != 1 or len(decoded.payload[0]) > 2 * len(sizes.moe) * count * sizes.top_k:
-            raise WireError("a step with other experts than there should be")
+            raise WireError("a step with a routing table of the wrong size")
 
 
 def _rows_of(call: PipelineCall) -> StepRows:
@@ -337,13 +337,13 @@ def _rows_of(call: PipelineCall) -> StepRows:
 
 
 WAITING_BYTES_MAX = 256 << 20
-"""Hidden states of calls that wait or are computed; what comes beyond is answered with busy."""
+"""Maximum size of the hidden states of all waiting and running calls. Further calls are answered with "busy"."""
 
 
 class CallLimiter:
-    """Bounds how many calls of peers wait here, and how much memory they take; one peer gets half of that at most.
+    """Bounds the number of waiting calls and their memory. A single peer gets at most half of each.
 
-    On any thread.
+    Thread-safe.
     """
 
     def __init__(self, calls_max: int, bytes_max: int = WAITING_BYTES_MAX) -> None:
@@ -354,7 +354,7 @@ class CallLimiter:
         self._lock = threading.Lock()
 
     def enter(self, peer: NodeId, size_bytes: int) -> bool:
-        """Let a call of so many bytes in if there is room; returns whether there was."""
+        """Admit a call of this size if it is within the limits, and return whether it was admitted."""
         with self._lock:
             held, held_of_peer = self._bytes.total(), self._bytes[peer]
             if self._calls.total() >= self._calls_max or 2 * self._calls[peer] >= self._calls_max:
@@ -366,7 +366,7 @@ class CallLimiter:
             return True
 
     def leave(self, peer: NodeId, size_bytes: int) -> None:
-        """A call that was let in has ended."""
+        """Record that an admitted call has ended."""
         with self._lock:
             self._bytes[peer] -= size_bytes
             self._calls[peer] -= 1

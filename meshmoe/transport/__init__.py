@@ -1,1 +1,1 @@
-"""How frames travel between nodes: ZeroMQ on trio, in memory, and impaired by an emulated link."""
+"""Messages between nodes: their types, their encoding, and their transport over ZeroMQ on trio."""

@@ -1,12 +1,12 @@
-"""The small interface that every transport fills, and that the runtime is written against.
+"""The interface that every transport implements and the rest of the node uses.
 
-A transport moves *parcels* (lists of byte frames) one way, from a node to a named peer, on one of three *lanes*. Each
-lane is its own connection, so that a 12 MB expert on ``BULK`` never stands in front of a probe on ``CONTROL``. Every
-connection carries frames in one direction only: a node sends through sockets that it opened itself and receives through
-sockets that it has bound. Requests, replies and deadlines are made of parcels one level up.
+A transport moves *parcels* (lists of byte frames) from a node to a named peer on one of three *lanes*. Each lane is a
+separate connection, so that a 12 MB expert on ``BULK`` never delays a probe on ``CONTROL``. Connections are one-way: a
+node sends through sockets that it has opened and receives through sockets that it has bound. Requests, replies and
+deadlines are built from parcels one layer up.
 
-Delivery is at most once and in order within a lane while a connection lives; a parcel handed over while a connection
-breaks may be lost. Whoever needs an answer sets a deadline.
+Delivery is at most once, and in order within a lane for as long as its connection lasts. A parcel that is in flight
+when the connection breaks may be lost, so a caller that needs an answer must set a deadline.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from meshmoe.transport.messages import CHUNK_BYTES
 
 
 class Parcel(NamedTuple):
-    """What came in.
+    """A received parcel.
 
     Attributes:
-        sender: The node whose key the connection has proved; of a guest, the name that it would like to have.
-        generation: Of the sender, by its own word.
+        sender: The node whose key authenticated the connection. For a guest, the name that it asks for.
+        generation: The sender's generation, as it declares it.
         frames: The content.
-        guest: The key of a sender that is not admitted, in hex digits; empty for members, and in an insecure mesh.
+        guest: The key, in hex, of a sender that is not admitted. Empty for members and in an insecure mesh.
     """
 
     sender: NodeId
@@ -45,16 +45,15 @@ class Parcel(NamedTuple):
 
 
 class LinkStats(msgspec.Struct):
-    """Counters of one peer, both directions, all lanes.
+    """Traffic counters for one peer, over both directions and all lanes.
 
     Attributes:
-        sent_bytes: Handed to the network.
-        received_bytes: Of parcels received.
-        sent_parcels: Handed to the network; lost all the same if the connection broke then.
-        received_parcels: Of this peer, from all of its connections.
-        dropped_parcels: Accepted from callers and never handed to the network.
-        lost_connections: How often an established connection towards the peer broke: what a caller must allow for when
-            a parcel is missing.
+        sent_bytes: Bytes handed to the network.
+        received_bytes: Bytes in received parcels.
+        sent_parcels: Parcels handed to the network. They can still be lost if the connection breaks.
+        received_parcels: Parcels received over any of the peer's connections.
+        dropped_parcels: Parcels that were accepted from callers but never handed to the network.
+        lost_connections: How often an established connection to the peer broke, which can explain a missing parcel.
     """
 
     sent_bytes: int = 0
@@ -66,27 +65,27 @@ class LinkStats(msgspec.Struct):
 
 
 class UnreachableError(PeerError):
-    """The peer is not connected, or did not take the parcel in time."""
+    """The peer is not connected, or did not accept the parcel in time."""
 
 
 class QueueFullError(PeerError):
-    """The bounded queue towards the peer is full: it takes parcels more slowly than they are made."""
+    """The bounded queue to the peer is full, because the peer reads more slowly than this node sends."""
 
 
 LossListener = Callable[[NodeId, Lane], None]
-"""Told peer and lane of a connection that has broken; runs on the trio thread and returns at once."""
+"""Called with the peer and lane of a broken connection. Runs on the trio thread and must return at once."""
 
 
 class Transport(Protocol):
-    """See the module's text. All methods belong to the trio thread."""
+    """Sends parcels to named peers and receives theirs. All methods must be called on the trio thread."""
 
     @property
     def endpoints(self) -> Endpoints:
-        """Where this node listens."""
+        """The host and ports on which this node listens."""
         ...
 
     def connect(self, peer: NodeId, endpoints: Endpoints) -> None:
-        """Open (or re-point) the outgoing connections to ``peer``; returns at once, connects in the background."""
+        """Open or redirect the outgoing connections to ``peer``. Returns at once and connects in the background."""
         ...
 
     def disconnect(self, peer: NodeId) -> None:
@@ -94,7 +93,7 @@ class Transport(Protocol):
         ...
 
     def post(self, peer: NodeId, lane: Lane, frames: Sequence[Frame]) -> None:
-        """Hand over a parcel without waiting.
+        """Queue a parcel for sending, without waiting.
 
         Raises:
             UnreachableError: ``peer`` was never connected with ``connect`` or has no such lane.
@@ -103,7 +102,7 @@ class Transport(Protocol):
         ...
 
     async def send(self, peer: NodeId, lane: Lane, frames: Sequence[Frame]) -> None:
-        """Hand over a parcel, waiting for room in the queue; the caller sets the deadline by a cancel scope.
+        """Queue a parcel, waiting for space in the queue. The caller sets the deadline with a cancel scope.
 
         Raises:
             UnreachableError: as for ``post``, or the peer is disconnected while waiting.
@@ -111,18 +110,18 @@ class Transport(Protocol):
         ...
 
     def reachable(self, peer: NodeId, lane: Lane) -> bool:
-        """Whether ``post`` would take a parcel as far as is known: connected, or still connecting for the first time.
+        """Return whether ``post`` should accept a parcel: the lane is connected, or connecting for the first time.
 
         False for a peer whose connection broke and is not back yet.
         """
         ...
 
     def connected(self, peer: NodeId, lane: Lane) -> bool:
-        """Whether a connection towards ``peer`` stands now."""
+        """Return whether a connection to ``peer`` is established now."""
         ...
 
     def address_of(self, peer: NodeId) -> str | None:
-        """Which of its addresses, as ``host:port`` of the control lane, ``peer`` answers at; None if it never has."""
+        """Return the ``host:port`` at which the control lane of ``peer`` answers, or None if it never has."""
         ...
 
     def on_lost(self, listener: LossListener) -> None:
@@ -130,11 +129,11 @@ class Transport(Protocol):
         ...
 
     async def receive(self, lane: Lane) -> Parcel:
-        """Wait for the next parcel of ``lane``. One task a lane."""
+        """Wait for the next parcel on ``lane``. Only one task may wait per lane."""
         ...
 
     def stats(self, peer: NodeId) -> LinkStats:
-        """Counters towards and from ``peer`` (zeros for an unknown one)."""
+        """Return the traffic counters for ``peer``; all zero for an unknown peer."""
         ...
 
 
@@ -148,35 +147,35 @@ class RelayConnection(Protocol):
 
     @property
     def current(self) -> bool:
-        """Whether the peer's data lane is still connected where this leads."""
+        """Whether the peer's data lane is still connected at the address that this connection uses."""
         ...
 
     def close(self) -> None:
-        """Close it, when the library uses it no more, and before the transport."""
+        """Close the connection. Call this after the library has stopped using it and before the transport closes."""
         ...
 
 
 @runtime_checkable
 class ThreadedTransport(Transport, Protocol):
-    """A transport with a thread for the data lane, and a way to send there without trio."""
+    """A transport that receives the data lane on a dedicated thread, and can send on that lane from any thread."""
 
     def hand_data(self, take: Callable[[Parcel], None]) -> None:
-        """Have ``take`` called with every parcel of the data lane, on a thread that does nothing else.
+        """Call ``take`` with every parcel of the data lane, on a dedicated thread.
 
-        Once, and `receive` is then for the other lanes. ``take`` must not raise.
+        Call this only once; `receive` then serves only the other lanes. ``take`` must not raise.
         """
         ...
 
     def post_data(self, peer: NodeId, frames: Sequence[Frame]) -> bool:
-        """Hand over a parcel on the data lane, on any thread, if the connection takes it now; returns whether it did.
+        """Send a parcel on the data lane if the connection accepts it now, and return whether it did. Thread-safe.
 
-        Who gets False posts on the trio thread, where parcels may wait, and errors have names.
+        On False, post the parcel on the trio thread instead, where it can be queued and failures raise errors.
         """
         ...
 
     @property
     def keyring(self) -> Keyring | None:
-        """Who may connect; None in the clear."""
+        """The keys that may connect; None if connections are not encrypted."""
         ...
 
     def open_relay(self, peer: NodeId) -> RelayConnection | None:
@@ -184,35 +183,35 @@ class ThreadedTransport(Transport, Protocol):
         ...
 
     def receive_by(self, receive: Callable[[int], bytes]) -> None:
-        """Let a relay take what is its own from the data lane, after `hand_data`; see `InboundLane.wait`."""
+        """Let a relay filter its messages out of the data lane. Call after `hand_data`; see `InboundLane.wait`."""
         ...
 
 
 class EmulatedTransport(Transport, Protocol):
-    """A transport whose links can be made worse while it is used."""
+    """A transport whose links can be degraded while it runs."""
 
     def reshape(self, peer: NodeId, shape: LinkShape) -> None:
         """Change the link to ``peer``, or begin to emulate one."""
         ...
 
     def block(self, peer: NodeId) -> None:
-        """Let nothing through to ``peer`` any more."""
+        """Stop all traffic to ``peer``."""
         ...
 
     def unblock(self, peer: NodeId) -> None:
-        """End that."""
+        """Undo `block`."""
         ...
 
 
 Emulation = Callable[[Transport, Mapping[NodeId, LinkShape], int], AbstractAsyncContextManager[EmulatedTransport]]
-"""Puts links of given shapes, with chance from a seed, before a transport."""
+"""Wraps a transport in emulated links of the given shapes; the integer seeds their jitter and loss."""
 
 
 class LaneLimits(NamedTuple):
-    """How much of a lane may wait towards one peer, and how long a frame may be; the same for every transport.
+    """Limits on one lane's send queue per peer and on the size of a frame; the same for every transport.
 
-    The first two, whichever is met first, bound what a frozen peer can cost. A parcel larger than ``bytes_max`` is
-    taken when the queue is empty, so that nothing is unsendable.
+    The queue is full at ``parcels_max`` or ``bytes_max``, which bounds the memory that a frozen peer can tie up. An
+    empty queue accepts a parcel larger than ``bytes_max``, so that every valid parcel can be sent.
     """
 
     parcels_max: int
@@ -221,16 +220,16 @@ class LaneLimits(NamedTuple):
 
     @property
     def parcel_bytes_max(self) -> int:
-        """Of all frames together: the longest one and a message frame."""
+        """Maximum size of a whole parcel: the longest frame plus a message frame."""
         return min(PARCEL_BYTES_MAX, self.frame_bytes_max + HEADER_BYTES_MAX)
 
 
 LANE_LIMITS: Mapping[Lane, LaneLimits] = {
-    # Many small messages, none of which may be in the way; a header is the largest thing that travels here.
+    # Many small messages, none of which may delay the others for long. Only message frames travel here.
     Lane.CONTROL: LaneLimits(512, 4 << 20, 2 * HEADER_BYTES_MAX),
-    # 8 KiB a call in decode, a few MiB in prefill; two parcels of the largest size may wait.
+    # About 8 KiB per call in decode and a few MiB in prefill. Two parcels of the maximum size may be queued.
     Lane.DATA: LaneLimits(256, 2 * PARCEL_BYTES_MAX, PARCEL_BYTES_MAX),
-    # Chunks of 1 MiB, each with a message of less than 1 KiB, and only as many as the asker's credit allows.
+    # Chunks of 1 MiB, each with a message of under 1 KiB. The requester limits how many are in flight.
     Lane.BULK: LaneLimits(16, 16 * (CHUNK_BYTES + 1024), 2 * CHUNK_BYTES),
 }
 
@@ -243,7 +242,7 @@ class QueuedParcel(NamedTuple):
 
 
 def checked_parcel(frames: Sequence[Frame], limits: LaneLimits) -> QueuedParcel:
-    """Frames that every receiver will take.
+    """Check frames against the limits that every receiver enforces, and return them with their size.
 
     Raises:
         ValueError: No frame, too many of them, or too many bytes (a mistake of the caller, not of a peer).
@@ -261,15 +260,15 @@ def checked_parcel(frames: Sequence[Frame], limits: LaneLimits) -> QueuedParcel:
 
 
 class Turns:
-    """Keeps a task in a hot loop from starving the others, without a loop turn for every operation.
+    """Keeps a task in a hot loop from starving the others, without yielding on every operation.
 
-    trio's custom is that every operation yields. A turn of the loop costs as much as the send or receive itself, so
-    here one in `PER_TURN` yields; all of them notice cancellation. The yield comes *before* the operation: what has
-    been taken from a queue can then not be lost to a cancellation.
+    By trio's convention every operation yields, but a pass through the event loop costs as much as the send or receive
+    itself. So only one operation in `PER_TURN` yields, although all of them check for cancellation. The yield comes
+    *before* the operation, so that an item taken from a queue cannot be lost to a cancellation.
     """
 
     PER_TURN = 16
-    """Operations that may finish at once before the loop gets one: at some 10 us each, others wait 0.2 ms at most."""
+    """Operations between two yields. At about 10 us each, other tasks wait at most 0.2 ms."""
 
     def __init__(self) -> None:
         self._left = self.PER_TURN
@@ -284,14 +283,14 @@ class Turns:
             await trio.lowlevel.checkpoint()
 
     def waited(self) -> None:
-        """Call when the operation had to wait: the loop had its turn."""
+        """Call when the operation had to wait, which counts as a yield."""
         self._left = self.PER_TURN
 
 
 class ParcelQueue:
-    """What waits for one peer on one lane: here back-pressure is made.
+    """The send queue for one peer and lane, which provides the back-pressure.
 
-    First in, first out, bounded in parcels and bytes; writers may wait for room, readers look and pop.
+    It is first in, first out, and bounded in parcels and bytes. Writers may wait for space; the reader peeks and pops.
     """
 
     def __init__(self, limits: LaneLimits) -> None:
@@ -300,7 +299,7 @@ class ParcelQueue:
         self._bytes = 0
         self.closed = False
         self._turns = Turns()
-        # Writers that wait do so in the order in which they came: the lock is fair, and only its owner waits for room.
+        # Waiting writers are served in order: the lock is fair, and only its owner waits for space.
         self._turnstile = trio.Lock()
         self._writers_waiting = 0
         self._room: trio.Event | None = None
@@ -309,13 +308,13 @@ class ParcelQueue:
         return len(self._parcels)
 
     def has_room(self, size_bytes: int) -> bool:
-        """Whether `offer` would take a parcel of this size."""
+        """Return whether `offer` would accept a parcel of this size."""
         if not self._parcels:
             return True
         return len(self._parcels) < self._limits.parcels_max and self._bytes + size_bytes <= self._limits.bytes_max
 
     def offer(self, parcel: QueuedParcel) -> bool:
-        """Append if there is room; returns whether it was."""
+        """Append the parcel if there is space, and return whether there was."""
         if self.closed:
             raise trio.ClosedResourceError("this queue is closed")
         if not self.has_room(parcel.size_bytes):
@@ -325,13 +324,13 @@ class ParcelQueue:
         return True
 
     def refusal(self) -> str:
-        """Why `offer` said no, in words."""
-        return f"takes no more: {len(self._parcels)} parcels, {self._bytes} bytes are waiting already"
+        """Describe why `offer` refused a parcel, for an error message."""
+        return f"has a full send queue: {len(self._parcels)} parcels ({self._bytes} bytes) are waiting"
 
     async def wait_for_room(self, size_bytes: int) -> None:
-        """Wait for a turn among the writers and for room, or until the queue is closed.
+        """Wait until it is this writer's turn and the queue has space, or until the queue is closed.
 
-        What comes next must follow without a checkpoint.
+        The caller must offer its parcel before the next checkpoint.
         """
         await self._turns.take()
         if not self._writers_waiting and (self.closed or self.has_room(size_bytes)):
@@ -358,7 +357,7 @@ class ParcelQueue:
         return parcel
 
     def clear(self) -> int:
-        """Drop everything; returns how many parcels that were."""
+        """Drop all parcels and return how many there were."""
         dropped = len(self._parcels)
         self._parcels.clear()
         self._bytes = 0
@@ -366,7 +365,7 @@ class ParcelQueue:
         return dropped
 
     def seal(self) -> None:
-        """Turn writers away, and those who wait; what is queued stays."""
+        """Refuse further parcels and wake the waiting writers. Queued parcels stay."""
         self.closed = True
         self._wake()
 
@@ -381,7 +380,7 @@ class ParcelQueue:
 
 
 class PeerStats:
-    """`LinkStats` by peer. Names come from the network, so only so many are kept; the rest share one entry."""
+    """`LinkStats` by peer. Names come from the network, so their number is capped; the rest share one entry."""
 
     def __init__(self, peers_max: int = 4096) -> None:
         self._peers_max = peers_max
@@ -389,7 +388,7 @@ class PeerStats:
         self._overflow = LinkStats()
 
     def of(self, peer: NodeId) -> LinkStats:
-        """The live counters of ``peer``, to be counted up."""
+        """Return the live counters of ``peer``, for the caller to increment."""
         stats = self._stats.get(peer)
         if stats is None:
             if len(self._stats) >= self._peers_max:
@@ -403,14 +402,14 @@ class PeerStats:
 
 
 async def next_beat(interval_s: float) -> None:
-    """Sleep until the clock is at a multiple of ``interval_s``: what is done now and then wakes the process once."""
+    """Sleep until the clock reaches a multiple of ``interval_s``, so that periodic tasks share one wake-up."""
     await trio.sleep_until((trio.current_time() // interval_s + 1) * interval_s)
 
 
 def run_soon(token: trio.lowlevel.TrioToken, fn: Callable[..., object], *args: object) -> None:
-    """Run ``fn(*args)`` on trio's thread, after what was handed over before; on any thread. It must not raise.
+    """Schedule ``fn(*args)`` on the trio thread, in order with earlier calls. Thread-safe; ``fn`` must not raise.
 
-    It does nothing where it finds the loop, a nursery or a connection closed: then all is ending.
+    A closed event loop, nursery or connection is ignored, because it means that the node is shutting down.
     """
     with suppress(trio.RunFinishedError):
         token.run_sync_soon(_run_unless_closed, fn, args)
@@ -419,7 +418,7 @@ def run_soon(token: trio.lowlevel.TrioToken, fn: Callable[..., object], *args: o
 def start_unless_closed(nursery: trio.Nursery, fn: Callable[..., Awaitable[object]], *args: object) -> None:
     """Start a task in another task's nursery; nothing happens if that has closed, as it does when a node stops.
 
-    No flag of the owner can tell this in time: a nursery closes a turn of the loop before its owner goes on.
+    The owner cannot signal this in time with a flag, because a nursery closes one loop pass before its owner resumes.
     """
     _run_unless_closed(nursery.start_soon, (fn, *args))
 
@@ -429,18 +428,18 @@ def _run_unless_closed(fn: Callable[..., object], args: tuple[object, ...]) -> N
         fn(*args)
     except trio.ClosedResourceError:
         pass
-    except RuntimeError as error:  # what a closed nursery says to a new task; trio would end the whole process
+    except RuntimeError as error:  # how a closed nursery refuses a new task; trio would end the whole process
         if "closed" not in str(error):
             raise
 
 
 @asynccontextmanager
 async def open_service_nursery() -> AsyncIterator[trio.Nursery]:
-    """A nursery for a context manager's own helpers, cancelled when the body ends, and not seen in what that raises.
+    """Open a nursery for a context manager's background tasks, which are cancelled when the body ends.
 
-    trio's nursery turns a body's ``ValueError`` into a group with a ``ValueError``. That is right for a nursery one
-    sees; behind ``open_zmq_transport`` it would surprise. A failure of a helper still comes as a group if the body
-    fails, too.
+    A plain nursery wraps the body's ``ValueError`` in an exception group, which would surprise a caller of
+    ``open_zmq_transport``, who sees no nursery. This one unwraps a single exception. If both the body and a background
+    task fail, it still raises a group.
     """
     try:
         async with trio.open_nursery() as nursery:

@@ -1,18 +1,16 @@
-"""Messages to frames and back: the one place that knows the bytes.
+"""Encodes messages as frames and decodes them; the only module that depends on the wire format.
 
 A parcel is a list of frames. The first is the message: a msgpack map with the struct's fields, its tag ``t``, the
-protocol version ``v``, and for a parcel with a tensor its description ``x``. Then comes the tensor's frame, if there is
-one, then whatever payload the message speaks of. This file knows no torch, so that whoever only routes or counts
-parcels need not load it.
+protocol version ``v``, and, if the parcel has a tensor, its description ``x``. The tensor's frame comes next, followed
+by any payload frames. This module does not import torch, so code that only routes or counts parcels need not load it.
 
-msgpack reads and writes the map under tight limits; msgspec turns the plain dict into a typed struct whose bounds have
-been checked. A struct is looked up by its tag here, rather than by msgspec through a Union, because msgspec rebuilds
-its tables for a Union at every call (25 us a message) but keeps those of a struct (1 us).
+msgpack reads and writes the map under tight limits, and msgspec converts the dict into a typed struct and checks its
+bounds. The struct type is looked up by tag here rather than through a Union, because msgspec rebuilds its tables for a
+Union on every call (25 us per message) but caches those of a struct (1 us).
 
-Whatever bytes come in, `Codec.decode` either returns a valid message or raises `WireError` with one line. What a
-hostile header can cost is bounded too: msgpack reserves a list as soon as it reads its length, so the worst case is a
-header nested as deep as msgpack allows (1024) in lists that each claim `_ITEMS_MAX` items: 64 MiB for a moment, not
-gigabytes.
+For any input, `Codec.decode` either returns a valid message or raises `WireError` with a one-line text. The memory that
+a hostile header can take is bounded too. msgpack allocates a list as soon as it reads its length, so the worst case is
+a header nested as deep as msgpack allows (1024) in lists that each declare `_ITEMS_MAX` items: briefly 64 MiB.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ _VERSION_KEY = "v"
 _TENSOR_KEY = "x"
 
 _ITEMS_MAX = ROWS_MAX
-"""Items of one list or map in a header: the rows of a call are the longest list that any message has."""
+"""Maximum items of one list or map in a header. The rows of a call are the longest list in any message."""
 
 # bytes stay bytes (msgspec would otherwise write base64), and keys of maps are always text.
 _BUILTIN_TYPES = (bytes,)
@@ -52,13 +50,13 @@ Frame = bytes | bytearray | memoryview
 """One contiguous run of bytes. A memoryview has format ``B`` and one dimension, so that its ``len`` is its size."""
 
 HEADER_BYTES_MAX = 256 << 10
-"""Bytes of the message frame: rows of a call dominate, 8192 rows x top-8 x 3 bytes an index = 196 KiB."""
+"""Maximum size of the message frame. A call's rows dominate: 8192 rows x top-8 x 3 bytes per index = 196 KiB."""
 
 FRAMES_MAX = 16
-"""Frames of a parcel, message included; today's messages need two."""
+"""Maximum number of frames in a parcel, including the message frame."""
 
 PARCEL_BYTES_MAX = (64 << 20) + HEADER_BYTES_MAX
-"""All frames of a parcel together: 8192 rows of 4096 bf16 values are 64 MiB; whoever needs more sends several."""
+"""Maximum size of a parcel: 8192 rows of 4096 bf16 values are 64 MiB. Larger data must be split."""
 
 TensorDtype = Literal["f32", "f16", "bf16"]
 
@@ -79,7 +77,7 @@ class TensorHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class TensorFrame(NamedTuple):
-    """A tensor as it travels: see `meshmoe.remote.calls` for the way from and to torch."""
+    """A tensor in wire form. `meshmoe.remote.calls` converts it from and to torch."""
 
     header: TensorHeader
     data: Frame
@@ -96,12 +94,12 @@ class VersionError(WireError):
 
 
 class Decoded(NamedTuple):
-    """A parcel taken apart.
+    """A decoded parcel.
 
     Attributes:
         message: The validated message.
         payload: The frames after the message (and after the tensor, if there is one), untouched.
-        tensor: The tensor's description and bytes, of matching size; `meshmoe.remote.calls` makes it one of torch's.
+        tensor: The tensor's description and its bytes, whose sizes match; None if the parcel has no tensor.
     """
 
     message: Message
@@ -134,14 +132,14 @@ class Codec:
 
     @property
     def message_types(self) -> tuple[type[Message], ...]:
-        """What this codec knows, in the order given."""
+        """The message types of this codec, in the order given."""
         return tuple(self._type_of_tag.values())
 
     def encode(self, message: Message, *payload: Frame, tensor: TensorFrame | None = None) -> list[Frame]:
         """Make the frames of a parcel.
 
         Args:
-            message: Of one of the codec's types.
+            message: An instance of one of the codec's types.
             payload: Frames that follow the message as they are.
             tensor: From `meshmoe.remote.calls.pack_tensor`; travels between the message and the payload.
 
@@ -165,7 +163,7 @@ class Codec:
         return frames
 
     def decode(self, frames: Sequence[Frame]) -> Decoded:
-        """Take a parcel apart and validate it.
+        """Decode and validate a parcel.
 
         Raises:
             VersionError: The sender speaks another version.
@@ -198,7 +196,7 @@ class Codec:
         try:
             return msgspec.convert(fields, message_type, builtin_types=_BUILTIN_TYPES, str_keys=True)
         except Exception as error:
-            # Any: messages may check themselves (``__post_init__``), and a peer's bytes must not choose our exception.
+            # Any exception: messages may validate themselves (``__post_init__``), and callers expect only WireError.
             raise WireError(f"invalid {message_type.__name__}: {_short(error)}") from None
 
 
@@ -248,7 +246,7 @@ def _tensor_frame(described: object, data: Frame) -> TensorFrame:
 
 
 def _short(value: object) -> str:
-    """At most 120 characters of what a peer sent: an error line is not a way to flood a log."""
+    """Format a value from a peer in at most 120 characters, so that a peer cannot flood the log through errors."""
     text = str(value) if isinstance(value, Exception) else repr(value)
     return text if len(text) <= 120 else text[:117] + "..."
 
@@ -263,7 +261,7 @@ CODEC = Codec(
         *PLAN_MESSAGES,
     )
 )
-"""Knows every message of a node."""
+"""The codec for all message types of a node."""
 
 
 ENVELOPE_BYTES_MAX = 1 + 4 * (FRAMES_MAX - 1)
@@ -271,19 +269,18 @@ ENVELOPE_BYTES_MAX = 1 + 4 * (FRAMES_MAX - 1)
 
 
 def seal(frames: Sequence[Frame]) -> bytes:
-    """Put frames into one ZeroMQ message of one frame: their lengths, then they themselves.
+    """Pack frames into a single-frame ZeroMQ message: their lengths, followed by their contents.
 
-    ZeroMQ has messages of several frames, but they are not safe to break off: when a socket is closed (a peer leaves or
-    comes back elsewhere) while libzmq's own thread is between two frames of a message, libzmq fails an assertion and
-    takes the whole process with it. A message of one frame cannot be halved. The price is one copy of the parcel on its
-    way out, about 0.1 ms a MiB.
+    ZeroMQ's multipart messages are not safe to interrupt. If a socket is closed (a peer leaves or moves) while libzmq's
+    I/O thread is between two frames, libzmq fails an assertion and aborts the process. A single frame cannot be
+    interrupted that way. The price is one copy of each outgoing parcel, about 0.1 ms per MiB.
     """
     sizes = [len(frame) for frame in frames[:-1]]
     return b"".join((struct.pack(f"<B{len(sizes)}I", len(frames), *sizes), *frames))
 
 
 def unseal(message: memoryview) -> list[memoryview] | None:
-    """Take the frames out again, as views; None when it is no envelope."""
+    """Undo `seal`, returning views of the frames. Returns None if the message is malformed."""
     if not len(message):
         return None
     count = message[0]

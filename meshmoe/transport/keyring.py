@@ -1,8 +1,8 @@
-"""Who is at the other end of a connection: by its own word, and by its key.
+"""Identifies the other end of a connection, by the name that it declares and by its key.
 
-CURVE proves which key is at the other end of a connection. The keyring says which node that is, and with which key a
-node is to be called. Whoever decides about admission (`meshmoe.node.cluster.admission_driver`) keeps it up to date; the
-transport reads it at every handshake and for every parcel, so that a key that is taken out is out at once.
+CURVE authenticates the key at the other end of a connection. The keyring maps keys to nodes and nodes to keys.
+`meshmoe.node.cluster.admission_driver` keeps it up to date. The transport reads it at every handshake and for every
+parcel, so removing a key takes effect at once.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ class KeyPair(NamedTuple):
 
 
 def new_key_pair() -> KeyPair:
-    """A fresh one from libzmq's random source."""
+    """Generate a key pair from libzmq's random source."""
     public, secret = zmq.curve_keypair()
     return KeyPair(z85.decode(public), z85.decode(secret))
 
 
 class Keyring:
-    """See the module's text. Belongs to the trio thread."""
+    """This node's key pair, the public keys of the members, and the current bans. Changed only on the trio thread."""
 
     def __init__(self, own: KeyPair) -> None:
         self.own = own
@@ -50,11 +50,11 @@ class Keyring:
         self._listeners: list[Callable[[NodeId], None]] = []
 
     def on_change(self, listener: Callable[[NodeId], None]) -> None:
-        """Call ``listener`` with each name whose key is another one now, or none, or is banned."""
+        """Call ``listener`` with a node's name whenever its key is changed, removed or banned."""
         self._listeners.append(listener)
 
     def assign(self, members: dict[NodeId, bytes]) -> None:
-        """These are all members from now on; placeholders stay (see `expect`)."""
+        """Replace the set of members. Placeholders are kept (see `expect`)."""
         before = {node: key for node, key in self._key_of.items() if not node.startswith("@")}
         waiting = {node: key for node, key in self._key_of.items() if node.startswith("@")}
         self._node_of = {key.hex(): node for node, key in members.items()}
@@ -64,7 +64,7 @@ class Keyring:
                 self._tell(node)
 
     def expect(self, placeholder: NodeId, key: bytes) -> None:
-        """Connections to ``placeholder`` (whose name starts with ``@``) shall find this key; it admits nobody."""
+        """Set the key to expect when connecting to ``placeholder`` (a name starting with ``@``); it admits nobody."""
         self._key_of[placeholder] = key
 
     def forget(self, placeholder: NodeId) -> None:
@@ -73,19 +73,19 @@ class Keyring:
 
     @property
     def members(self) -> list[NodeId]:
-        """Names that are admitted."""
+        """The names of the admitted nodes."""
         return list(self._node_of.values())
 
     def key_of(self, node: NodeId) -> bytes | None:
-        """The key that must answer for ``node``; None as long as none is known."""
+        """Return the public key of ``node``, or None if it is not known yet."""
         return self._key_of.get(node)
 
     def node_of(self, user: str) -> NodeId | None:
-        """Whose key it is (in hex digits); None for a key that is not admitted."""
+        """Return the node that owns a key (given in hex), or None if the key is not admitted."""
         return self._node_of.get(user)
 
     def ban(self, user: str, until_s: float) -> None:
-        """Refuse connections of this key until then (trio's clock), and drop what its present ones bring."""
+        """Refuse this key's connections and drop its messages until ``until_s`` on trio's clock."""
         if len(self._banned_until_s) >= 4096:
             self._banned_until_s.clear()
         self._banned_until_s[user] = until_s
@@ -93,7 +93,7 @@ class Keyring:
             self._tell(node)
 
     def is_banned(self, user: str, now_s: float) -> bool:
-        """Whether a ban is in force."""
+        """Return whether a key (given in hex) is banned now."""
         until_s = self._banned_until_s.get(user) if self._banned_until_s else None
         if until_s is None:
             return False
@@ -108,15 +108,15 @@ class Keyring:
 
 
 class GuestRateLimiter:
-    """Limits how often somebody who is not admitted may do something, for each of them and in all."""
+    """Rate-limits guests (senders that are not admitted), both individually and in total."""
 
     def __init__(self, burst: float, per_s: float, *, guests_max: int = 1024) -> None:
-        """Make one.
+        """Create a limiter.
 
         Args:
-            burst: So often at once for one guest; all together four times that.
-            per_s: So often a second for one; all together eight times that.
-            guests_max: How many are told apart; the one heard longest ago is forgotten first.
+            burst: Burst size for one guest. All guests together get four times as much.
+            per_s: Sustained rate per second for one guest. All guests together get eight times as much.
+            guests_max: Number of guests to track. The least recently seen is forgotten first.
         """
         self._burst, self._per_s = burst, per_s
         self._all = TokenBucket(8 * per_s, 4 * burst, now_s=0.0)
@@ -124,7 +124,7 @@ class GuestRateLimiter:
         self._by_guest: OrderedDict[bytes, TokenBucket] = OrderedDict()
 
     def admits(self, guest: bytes, now_s: float) -> bool:
-        """Whether once more is all right now."""
+        """Count one action of a guest, and return whether it is within the limits."""
         bucket = self._by_guest.pop(guest, None) or TokenBucket(self._per_s, self._burst, now_s)
         self._by_guest[guest] = bucket
         if len(self._by_guest) > self._guests_max:
@@ -138,7 +138,7 @@ def zap_domain(lane: Lane) -> bytes:
 
 
 class WarningLimiter:
-    """Logs one warning about bad traffic a period, however much of it there is, and how many were held back."""
+    """Logs at most one warning about bad traffic per period, with the number of suppressed ones."""
 
     PERIOD_S = 10.0
 
@@ -149,7 +149,7 @@ class WarningLimiter:
         self.count = 0
 
     def note(self, line: str) -> None:
-        """Count what is no reason to worry, such as a member of whose admission this node has not heard yet."""
+        """Count a harmless event, such as a connection from a member whose admission has not reached this node yet."""
         self.count += 1
         self._logger.debug("%s", line)
 
@@ -160,7 +160,7 @@ class WarningLimiter:
         if now_s < self._quiet_until_s:
             self._held_back += 1
             return
-        more = f" ({self._held_back} more in the last while)" if self._held_back else ""
+        more = f" ({self._held_back} more since the last warning)" if self._held_back else ""
         self._logger.warning("%s%s", line, more)
         self._quiet_until_s = now_s + self.PERIOD_S
         self._held_back = 0
@@ -172,13 +172,12 @@ _IDENTITY = re.compile(rb"([0-2])/(0|[1-9][0-9]{0,18})/(0|[1-9][0-9]{0,18})/([a-
 
 
 class Identity(NamedTuple):
-    """Who is at the other end of a connection, by its own word: ``lane/generation/connection/node``, its routing id.
+    """The identity that a connection declares as its routing id: ``lane/generation/connection/node``.
 
-    The lane is in it so that a connection to the wrong port is caught. The generation is in it so that a restarted node
-    is a new identity, heard at once while its former life's connections are still being noticed as dead. The
-    connection's number is in it for the same reason within a life: when a second connection of the same identity takes
-    over (see ROUTER_HANDOVER in `meshmoe.transport.zmq_options`), libzmq throws away what the first had delivered and
-    nobody had yet received.
+    The lane exposes a connection to the wrong port. The generation gives a restarted node a new identity, so that it is
+    accepted at once, before the connections of its previous process have timed out. The connection number does the same
+    within one process: when a second connection with the same identity takes over (see ROUTER_HANDOVER in
+    `meshmoe.transport.zmq_options`), libzmq discards the unread messages of the first.
     """
 
     lane: Lane

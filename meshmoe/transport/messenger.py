@@ -1,11 +1,10 @@
-"""Between the transport and everybody else on a node: parcels become validated messages, messages become parcels.
+"""Connects the transport to the rest of a node: it decodes parcels into validated messages, and encodes messages.
 
-One task a lane receives and decodes, and hands each message to the one handler registered for its type. Handlers are
-plain functions that must not wait: they resolve a pending call, feed a machine, or start a task. A parcel that cannot
-be decoded costs its sender a log line and a counter, and this node nothing.
+One task per lane receives and decodes parcels, and passes each message to the handler registered for its type. Handlers
+are plain functions that must not block: they resolve a pending call, feed a state machine, or start a task. A parcel
+that cannot be decoded is logged and counted against its sender, and has no other effect.
 
-A thread of the transport's receives the data lane, where it has one. What may be handled on any thread is handled
-there, and all else on trio.
+If the transport has a thread for the data lane, thread-safe handlers run on that thread, and all others on trio.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ from meshmoe.transport.codec import CODEC, Decoded, Frame, TensorFrame, VersionE
 logger = logging.getLogger(__name__)
 
 Handler = Callable[[Parcel, Decoded], None]
-"""Called with who sent it and the decoded message; runs on the trio thread if not told otherwise; returns at once."""
+"""Called with the parcel and its decoded message, by default on the trio thread. Must return at once."""
 
 _BATCH_MAX = 64
 """Messages handled before other tasks get a turn: a flood on one lane must not starve the node."""
 
 
 class Messenger:
-    """Sends and receives typed messages over a `Transport`; ``threaded`` is the same if it has a thread, else None."""
+    """Sends and receives typed messages over a `Transport`. ``threaded`` is that transport if it has a data thread."""
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
@@ -43,27 +42,27 @@ class Messenger:
         self._for_guests: set[type[Message]] = set()
         self._anywhere: set[type[Message]] = set()
         self._behind: Counter[NodeId] = Counter()
-        """What `post_in_order` has left to trio."""
+        """Number of messages per peer that `post_in_order` has deferred to the trio thread."""
         self._counting = threading.Lock()
         self._trio = trio.lowlevel.current_trio_token()
         self._clock = trio.lowlevel.current_clock()
         self.threaded = transport if isinstance(transport, ThreadedTransport) else None
         self.offences = Offences()
         self.parted: dict[NodeId, int] = {}
-        """Lives of nodes that may say what guests may, and nothing more."""
+        """For each node, the last generation that this node has parted from. Such a sender is treated as a guest."""
         self.on_ban: Callable[[NodeId, float], None] = lambda _peer, _for_s: None
         self.on_version_error: Callable[[Parcel, VersionError], None] | None = None
 
     def on(
         self, message_type: type[Message], handler: Handler, *, from_guests: bool = False, anywhere: bool = False
     ) -> None:
-        """Have a type of message handled, by this handler from now on.
+        """Register the handler for a message type, replacing any earlier one.
 
         Args:
             message_type: The type.
-            handler: What handles it.
-            from_guests: Also when it comes from who is not admitted.
-            anywhere: On any thread.
+            handler: The handler.
+            from_guests: Whether to accept the message from senders that are not admitted.
+            anywhere: Whether the handler is thread-safe and may run on the data lane's thread.
         """
         for kinds, is_one in ((self._for_guests, from_guests), (self._anywhere, anywhere)):
             kinds.discard(message_type)
@@ -81,17 +80,17 @@ class Messenger:
 
         Raises:
             UnreachableError: The peer is not connected.
-            QueueFullError: It takes messages more slowly than they are made.
+            QueueFullError: The send queue to the peer is full.
         """
         frames = CODEC.encode(message, *payload, tensor=tensor)
         self.transport.post(peer, lane, frames)
         return sum(map(len, frames))
 
     def post_at_once(self, peer: NodeId, message: Message, *payload: Frame, tensor: TensorFrame | None = None) -> int:
-        """Send on the data lane, on any thread, if the connection takes it now.
+        """Send on the data lane if the connection accepts the message now. Thread-safe.
 
         Returns:
-            Bytes handed over; 0 where it has to be posted on the trio thread.
+            The bytes sent, or 0 if the message must be posted on the trio thread instead.
         """
         if self.threaded is None:
             return 0
@@ -101,7 +100,7 @@ class Messenger:
     def post_in_order(
         self, peer: NodeId, message: Message, *payload: Frame, tensor: TensorFrame | None, later: Callable[[], None]
     ) -> None:
-        """Send as `post_at_once`, or have ``later`` do it on trio: none overtakes one before it that waits for trio."""
+        """Send like `post_at_once`, or else run ``later`` on trio to send. Messages to one peer keep their order."""
         if self._behind[peer] or not self.post_at_once(peer, message, *payload, tensor=tensor):
             with self._counting:
                 self._behind[peer] += 1
@@ -119,7 +118,7 @@ class Messenger:
         run_soon(self._trio, fn, *args)
 
     def try_post(self, peer: NodeId, lane: Lane, message: Message) -> bool:
-        """Send if it can be done at once; protocols that repeat themselves need no more."""
+        """Send if that is possible at once, and return whether it was. Enough for protocols that retransmit."""
         try:
             self.post(peer, lane, message)
         except QueueFullError:
@@ -133,7 +132,7 @@ class Messenger:
     async def send(
         self, peer: NodeId, lane: Lane, message: Message, *payload: Frame, tensor: TensorFrame | None = None
     ) -> int:
-        """Send, waiting for room in the peer's queue; the caller bounds the wait.
+        """Send, waiting for space in the peer's queue. The caller must bound the wait.
 
         Returns:
             Bytes handed over.
@@ -167,7 +166,7 @@ class Messenger:
             return None
         try:
             decoded = CODEC.decode(parcel.frames)
-        except WireError:  # there it fails again, and is told
+        except WireError:  # decoding fails again on the trio thread, which reports it
             return self.on_trio(self.deliver, parcel, Lane.DATA)
         if parcel.guest or type(decoded.message) not in self._anywhere:
             return self.on_trio(self._handle, parcel, decoded)
@@ -177,7 +176,7 @@ class Messenger:
             return self.on_trio(self._failed, parcel, decoded, error)
 
     def blame(self, peer: NodeId, kind: str, what: object) -> None:
-        """A member did something wrong: count it, log it now and then, and cut off who goes on and on."""
+        """Count a member's offence, log it occasionally, and ban a member that keeps offending."""
         self._count(peer, kind, what)
         ban_s = self.offences.note(peer, kind, trio.current_time())
         if ban_s is not None:
@@ -186,7 +185,7 @@ class Messenger:
             self.on_ban(peer, ban_s)
 
     def deliver(self, parcel: Parcel, lane: Lane) -> None:
-        """Decode a parcel and have it handled; never raises."""
+        """Decode a parcel and run its handler. Never raises."""
         if self.offences.is_banned(parcel.sender, trio.current_time()):
             return
         try:
@@ -220,15 +219,15 @@ class Messenger:
         return parcel.generation <= self.parted.get(parcel.sender, -1)
 
     def _failed(self, parcel: Parcel, decoded: Decoded, error: Exception) -> None:
-        if isinstance(error, PeerError):  # a handler's own checks: what the message says does not fit model or mesh
+        if isinstance(error, PeerError):  # the handler found that the message does not fit the model or the mesh
             self._fault("bad_message", parcel, error)
-        else:  # a fault of ours, which no message may turn into the end of the node
+        else:  # a bug in this node, which must not let a message crash it
             self.faults["handler_failed"] += 1
             what = f"{type(error).__name__}: {error}"
             logger.error("%s from %s could not be handled: %s", type(decoded.message).__name__, parcel.sender, what)
 
     def _fault(self, kind: str, parcel: Parcel, what: object) -> None:
-        if parcel.guest:  # who is not even what it says: the transport limits what a guest may say
+        if parcel.guest:  # a guest's name is not authenticated, and the transport already rate-limits it
             self.faults[kind] += 1
         elif kind == "other_version":  # nobody's fault
             self._count(parcel.sender, kind, what)
@@ -244,12 +243,12 @@ class Messenger:
 
 BURST = 20.0
 PER_S = 1.0
-"""Offences that are let pass: so many at once, then so many a second."""
+"""Offences that are tolerated: a burst of `BURST`, then `PER_S` per second."""
 
 FIRST_BAN_S = 30.0
 LONGEST_BAN_S = 600.0
 FORGIVEN_S = 3600.0
-"""After so long without a ban the next one is short again."""
+"""After this long without a ban, the next ban is short again."""
 
 PEERS_MAX = 1024
 
@@ -265,12 +264,11 @@ class _Peer:
 
 
 class Offences:
-    """What peers do wrong, by peer and kind, and for how long one that goes on is not listened to.
+    """Counts offences by peer and kind, and bans peers that keep offending.
 
-    One bad message may be chance: a bit that flipped, a version that differs. Twenty at once, or one a second for long,
-    are a broken or hostile peer. It is cut off for half a minute, twice as long each further time within the hour, and
-    ten minutes at most; to the rest of the node it is silent meanwhile, which membership and dispatch know how to live
-    with.
+    A single bad message may be a flipped bit or a version difference. Twenty at once, or a sustained one per second,
+    indicate a broken or hostile peer. The first ban lasts 30 s, and each further one within an hour lasts twice as
+    long, up to ten minutes. To the rest of the node a banned peer looks silent, which membership and failover handle.
     """
 
     def __init__(self) -> None:
@@ -281,7 +279,7 @@ class Offences:
         """Count an offence.
 
         Returns:
-            For how many seconds the peer is cut off because of it; None if it is let pass.
+            The length in seconds of the ban that this offence triggers, or None if it is tolerated.
         """
         record = self._peers.get(peer)
         if record is None:
@@ -299,7 +297,7 @@ class Offences:
         return record.ban_s
 
     def is_banned(self, peer: NodeId, now_s: float) -> bool:
-        """Whether the peer is cut off now."""
+        """Return whether the peer is banned now."""
         if not self.bans:
             return False
         record = self._peers.get(peer)

@@ -1,11 +1,11 @@
-"""Finding a peer that may be under several addresses: they are tried side by side, and what works is kept.
+"""Connects to a peer that has several addresses, by trying them concurrently and keeping the one that works.
 
-One attempt begins after the other without waiting for those before to fail (RFC 8305, Happy Eyeballs). The first whose
-handshake succeeds stays, the others are given up. With keys the handshake proves who is there, so that an address which
-on this network is somebody else's is not taken for the peer's.
+Attempts start one after the other, without waiting for earlier ones to fail (RFC 8305, Happy Eyeballs). The first
+successful handshake wins and the other attempts are dropped. With keys, the handshake authenticates the peer, so an
+address that belongs to another machine on this network is not mistaken for the peer's.
 
-libzmq goes on with every address that it was given until it is told to stop. So a connection that breaks is tried
-again where it was, and after a moment at the other addresses, too.
+libzmq retries every address that it was given until it is told to stop. A broken connection is therefore retried at
+the same address first, and shortly afterwards at the others too.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ from meshmoe.transport.zmq_options import zmq_address
 from meshmoe.transport.zmq_socket import ZmqSocket
 
 STAGGER_S = 0.25
-"""Between the beginnings of two attempts; RFC 8305, section 5."""
+"""Delay between the starts of two attempts; RFC 8305, section 5."""
 
 LOOK_UP_AGAIN_S = 5.0
-"""While nobody answers, so often: a name may mean another address by now."""
+"""While no address answers, names are resolved again at this interval, because they may have moved."""
 
 
 class Dialler:
     """Decides where one socket connects to."""
 
     def __init__(self, socket: ZmqSocket, hosts: Sequence[str], port: int) -> None:
-        """Begin with the first host, if it is an address.
+        """Start connecting to the first host that is an IP address.
 
         Args:
-            socket: A DEALER that is connected nowhere yet.
-            hosts: Names and addresses, best first.
-            port: The same for all.
+            socket: A DEALER that is not connected yet.
+            hosts: Names and IP addresses, best first.
+            port: The port, which is the same for all hosts.
 
         Raises:
-            UnreachableError: One of them is neither.
+            UnreachableError: A host is neither a valid name nor an address.
         """
         self._socket = socket
         self.port = port
@@ -53,7 +53,7 @@ class Dialler:
             self._try(self._literal[0])
 
     def follow(self, hosts: Sequence[str]) -> bool:
-        """Take other hosts into account, if that changes nothing for the connection that stands."""
+        """Switch to a new host list if the current connection can stay, and return whether it can."""
         stands = self._found.is_set() and self.kept in self._literal_of(hosts)
         if stands:
             self._assign(hosts)
@@ -71,7 +71,7 @@ class Dialler:
 
     @property
     def has_choice(self) -> bool:
-        """Whether there is anything that `search` could do."""
+        """Whether `search` has anything to try: a name to resolve, or more than one address."""
         return bool(self._names) or len(self._literal) > 1
 
     async def search(self) -> None:
@@ -87,7 +87,7 @@ class Dialler:
                 return
 
     def answers(self, address: str) -> bool:
-        """A handshake has succeeded; returns whether that is now the connection."""
+        """Record a successful handshake, and return whether its connection is the one that is kept."""
         address = self._as_tried(address)
         if self._found.is_set() or address not in self._tried:
             return address == self.kept
@@ -99,7 +99,7 @@ class Dialler:
         return True
 
     def breaks(self, address: str) -> bool:
-        """A connection has ended; returns whether it was the one that was kept."""
+        """Record that a connection has ended, and return whether it was the one that was kept."""
         if self._as_tried(address) != self.kept or not self._found.is_set():
             return False
         self._found = trio.Event()
@@ -115,7 +115,7 @@ class Dialler:
             self._tried.append(address)
 
     def _as_tried(self, address: str) -> str:
-        """libzmq may name an address otherwise than it was given."""
+        """Normalize an address, because libzmq may spell it differently from how it was given."""
         host, _, port = address.removeprefix("tcp://").rpartition(":")
         host = host.strip("[]")
         return address_of(host, int(port)) if port.isdigit() and is_address(host) else address
@@ -130,7 +130,7 @@ class Dialler:
 
 
 def address_of(host: str, port: int) -> str:
-    """An IP address as ZeroMQ writes it, one way for each."""
+    """Return the canonical ZeroMQ address for an IP address and port."""
     parsed = ipaddress.ip_address(host)
     mapped = parsed.ipv4_mapped if isinstance(parsed, ipaddress.IPv6Address) else None
     return zmq_address(str(mapped or parsed), port)

@@ -1,9 +1,8 @@
-"""Every ZeroMQ option that meshmoe sets, with its reason; nobody else calls ``setsockopt``.
+"""Every ZeroMQ option that meshmoe sets, with its reason. No other module calls ``setsockopt``.
 
-Three lanes are three TCP connections a direction, so that each has its own queues and its own congestion window.
-Queues are kept short on purpose: a parcel that waits in libzmq can neither be counted nor taken back, so most of the
-waiting is done in our own bounded queue (`meshmoe.transport.base.ParcelQueue`), and libzmq gets only what keeps its
-thread busy.
+The three lanes are three TCP connections per direction, so that each has its own queues and congestion window. libzmq's
+queues are kept short on purpose, because a parcel in them can be neither counted nor withdrawn. Most parcels wait in
+our own bounded queue (`meshmoe.transport.base.ParcelQueue`), and libzmq gets just enough to keep its thread busy.
 """
 
 from __future__ import annotations
@@ -24,49 +23,49 @@ from meshmoe.transport.base import LANE_LIMITS, UnreachableError
 from meshmoe.transport.codec import ENVELOPE_BYTES_MAX
 from meshmoe.transport.keyring import KeyPair, Keyring, zap_domain
 
-# Messages that libzmq holds towards one peer (ZMQ_SNDHWM) beyond what the kernel has taken. libzmq reports progress in
-# batches of half of it, so it must cover the time in which the loop comes round (some 0.2 ms) twice: 16 parcels of
-# 8 KiB last 1 ms at 1 Gbit/s, 4 chunks of 1 MiB 34 ms. What is in here is lost if the connection breaks.
+# Messages that libzmq queues for one peer (ZMQ_SNDHWM) beyond the kernel's buffer. libzmq reports progress in batches
+# of half this number, so it must cover two passes of the event loop (about 0.2 ms each): 16 parcels of 8 KiB last 1 ms
+# at 1 Gbit/s, and 4 chunks of 1 MiB last 34 ms. These messages are lost if the connection breaks.
 _SEND_HWM = {Lane.CONTROL: 64, Lane.DATA: 16, Lane.BULK: 4}
 
-# Messages held from one peer (ZMQ_RCVHWM) until somebody receives them; bursts of gossip are to be taken at once. Above
-# it TCP pushes back.
+# Unread messages that libzmq holds from one peer (ZMQ_RCVHWM), enough for a burst of gossip. Beyond this, TCP applies
+# back-pressure.
 _RECEIVE_HWM = {Lane.CONTROL: 256, Lane.DATA: 64, Lane.BULK: 8}
 
 
 @dataclass(frozen=True)
 class ZmqKnobs:
-    """All of a transport's numbers.
+    """The limits and timings of a transport.
 
     Attributes:
-        heartbeat_interval_ms: Who sends pings idle connections this often (ZMQ_HEARTBEAT_IVL). libzmq's own thread
-            answers, so a node whose Python is busy computing still does.
-        heartbeat_timeout_ms: A peer silent for this long after a ping is cut off (ZMQ_HEARTBEAT_TIMEOUT). A frozen
-            machine is noticed after interval + timeout = 2.0 s; three pings lost in a row are a second and a half.
-        heartbeat_ttl_ms: The same wish, sent to the peer for its end of the connection (ZMQ_HEARTBEAT_TTL): a side that
-            only receives notices as early as one that sends. Interval + timeout; libzmq rounds to 100 ms. It must not
-            ping itself: where messages wait to be received while a connection breaks, the next ping aborts the
+        heartbeat_interval_ms: Interval at which the sending side pings idle connections (ZMQ_HEARTBEAT_IVL). libzmq's
+            own thread answers, so a node answers even while its Python threads are busy.
+        heartbeat_timeout_ms: A peer that is silent this long after a ping is disconnected (ZMQ_HEARTBEAT_TIMEOUT).
+            This allows for three lost pings in a row, and detects a frozen machine after interval + timeout = 2.0 s.
+        heartbeat_ttl_ms: The timeout that the receiving side is asked to apply (ZMQ_HEARTBEAT_TTL), so that it notices
+            a failure as early as the sender. It is interval + timeout; libzmq rounds it to 100 ms. The receiver must
+            not send pings itself: if unread messages are waiting when a connection breaks, the next ping aborts the
             process (libzmq 4.3.5, https://github.com/zeromq/libzmq/issues/4841).
-        handshake_ms_max: A connection that has not greeted by then is closed (ZMQ_HANDSHAKE_IVL; libzmq's default is
-            30 s). The kernel of a frozen peer accepts TCP; only the greeting shows that nobody is behind it. Also
-            bounds how long a port scanner costs a descriptor. Ten round trips of a 200 ms link.
-        connect_ms_max: A TCP connect is given up after this (ZMQ_CONNECT_TIMEOUT; the kernel's own takes 127 s), so
-            that a peer that comes back is found within this plus the back-off.
-        reconnect_ms: First pause before connecting again (ZMQ_RECONNECT_IVL); libzmq adds chance to it. Short, because
-            a peer that restarts is back in a second.
-        reconnect_ms_max: The pause doubles up to here (ZMQ_RECONNECT_IVL_MAX): an address that is gone costs one SYN in
-            two seconds and lane.
-        tcp_keepalive_idle_s: Kernel keepalives start after this much silence (ZMQ_TCP_KEEPALIVE_IDLE). Heartbeats come
-            first; these keep NAT tables warm should heartbeats be switched off.
-        backlog: Connections waiting to be accepted (ZMQ_BACKLOG): a whole mesh reconnects at once.
-        sockets_max: ZeroMQ sockets of this transport (ZMQ_MAX_SOCKETS; the default of 1023 is enough for 110 peers): a
-            lane to a peer takes three, its connection and two for watching that. The process's limit of open files
-            (four a lane) is met earlier.
-        farewell_ms: How long the *control* lane may take to send what libzmq holds when the whole transport closes
-            (ZMQ_LINGER), so that a farewell gets out. Everywhere else LINGER is 0: nobody waits for the dead.
-        bulk_thread: Whether bulk has a thread of libzmq to itself: encrypting a chunk takes 2 to 3 ms, in which nothing
-            else would be sent.
-        strangers_max: Sender names that are kept in mind (identities, counters). A mesh has tens.
+        handshake_ms_max: A connection that has not completed its handshake by then is closed (ZMQ_HANDSHAKE_IVL;
+            libzmq's default is 30 s). The kernel of a frozen peer still accepts TCP connections, so only the handshake
+            reveals the freeze. It also bounds how long a port scanner holds a descriptor. Ten round trips of 200 ms.
+        connect_ms_max: Timeout of a TCP connect (ZMQ_CONNECT_TIMEOUT; the kernel's own is 127 s). A peer that comes
+            back is found within this time plus the back-off.
+        reconnect_ms: First pause before reconnecting (ZMQ_RECONNECT_IVL), to which libzmq adds random jitter. It is
+            short, because a restarting peer is back within a second.
+        reconnect_ms_max: The pause doubles up to this value (ZMQ_RECONNECT_IVL_MAX), so a dead address costs one SYN
+            per lane every two seconds.
+        tcp_keepalive_idle_s: Kernel keepalives start after this much silence (ZMQ_TCP_KEEPALIVE_IDLE). They matter only
+            if heartbeats are switched off, and then keep NAT mappings alive.
+        backlog: Connections that may wait to be accepted (ZMQ_BACKLOG). A whole mesh may reconnect at once.
+        sockets_max: Maximum number of ZeroMQ sockets (ZMQ_MAX_SOCKETS; the default of 1023 is enough for 110 peers).
+            Each lane to a peer takes three: its connection and two to monitor it. The process's limit on open files
+            (four per lane) is reached first.
+        farewell_ms: How long the *control* lane may keep sending when the transport closes (ZMQ_LINGER), so that the
+            leave message gets out. Everywhere else LINGER is 0, so that closing never waits for a dead peer.
+        bulk_thread: Whether the bulk lane gets its own libzmq I/O thread. Encrypting a chunk takes 2 to 3 ms, during
+            which a shared thread would send nothing else.
+        strangers_max: Maximum number of sender names to keep identities and counters for. A mesh has tens.
     """
 
     heartbeat_interval_ms: int = 500
@@ -84,7 +83,7 @@ class ZmqKnobs:
     strangers_max: int = 4096
 
     def apply_receiving(self, raw: zmq.Socket[bytes], lane: Lane, keyring: Keyring | None) -> None:
-        """Set the options of the ROUTER that is bound for ``lane``; without a keyring it listens in the clear."""
+        """Set the options of the ROUTER that listens on ``lane``. Without a keyring it is not encrypted."""
         self._apply_common(raw, lane)
         if keyring is not None:
             raw.set(zmq.CURVE_SERVER, 1)
@@ -92,18 +91,18 @@ class ZmqKnobs:
             raw.set(zmq.ZAP_DOMAIN, zap_domain(lane))
         raw.set(zmq.RCVHWM, _RECEIVE_HWM[lane])
         raw.set(zmq.BACKLOG, self.backlog)
-        # Without it a ROUTER drops what it cannot deliver and says nothing (17,900 of 20,000 arrived). We never send on
-        # it; if somebody ever does, that must be an error and not a mystery.
+        # Without this, a ROUTER silently drops messages that it cannot deliver (17,900 of 20,000 arrived). Nothing is
+        # sent on this socket, but if that ever changes, a dropped message must raise an error.
         raw.set(zmq.ROUTER_MANDATORY, 1)
-        # A socket that reconnects before its old connection is known to be dead has the same identity. Without handover
-        # the new connection is ignored, and everything it sends is lost. (With it, what the old connection had brought
-        # and nobody had received yet is lost: hence a new identity for every socket.)
+        # A socket that reconnects before its old connection has timed out has the same identity. Without handover the
+        # new connection is ignored, and everything it sends is lost. (With handover, the old connection's unread
+        # messages are lost, which is why every socket gets a new identity.)
         raw.set(zmq.ROUTER_HANDOVER, 1)
 
     def apply_sending(
         self, raw: zmq.Socket[bytes], lane: Lane, identity: bytes, own: KeyPair | None, peer_key: bytes | None
     ) -> None:
-        """Set the options of a DEALER towards one peer on ``lane``; with keys it talks to the owner of ``peer_key``."""
+        """Set the options of a DEALER to one peer on ``lane``. With keys, the peer must own ``peer_key``."""
         self._apply_common(raw, lane)
         if own is not None and peer_key is not None:
             raw.set(zmq.CURVE_PUBLICKEY, own.public)
@@ -114,14 +113,14 @@ class ZmqKnobs:
         raw.set(zmq.HEARTBEAT_IVL, self.heartbeat_interval_ms)
         raw.set(zmq.HEARTBEAT_TIMEOUT, self.heartbeat_timeout_ms)
         raw.set(zmq.HEARTBEAT_TTL, self.heartbeat_ttl_ms)
-        # A ping waits behind the message that a frozen peer does not take, so there the kernel has to give up.
+        # A ping queues behind any message that a frozen peer does not read, so in that case the kernel has to give up.
         raw.set(zmq.TCP_MAXRT, self.heartbeat_interval_ms + self.heartbeat_timeout_ms)
-        # Nobody answers on a sending socket, and the transport cuts off who does. Until then messages must not wait
-        # for room, see `heartbeat_ttl_ms`; so they may be no longer than what libzmq itself has to say.
+        # Peers must not write to a sending socket, and the transport disconnects one that does. Until then its messages
+        # must never wait for queue space (see `heartbeat_ttl_ms`), so they are limited to the size of libzmq's own.
         raw.set(zmq.RCVHWM, 0)
         raw.set(zmq.MAXMSGSIZE, 512)
-        # Queue only towards connections that exist: what waits for a connection waits in our queue, where it can be
-        # counted and dropped, and is not delivered to whoever turns up at that address an hour later.
+        # Queue only on established connections. Other parcels wait in our own queue, where they can be counted and
+        # dropped, instead of being delivered to any process that appears at that address an hour later.
         raw.set(zmq.IMMEDIATE, 1)
         raw.set(zmq.RECONNECT_IVL, self.reconnect_ms)
         raw.set(zmq.RECONNECT_IVL_MAX, self.reconnect_ms_max)
@@ -146,10 +145,10 @@ DEFAULT_KNOBS = ZmqKnobs()
 PORT_MAX = 65535
 
 SEGMENT_BYTES_MAX = 1220
-"""What peers may put into one packet for us: it passes wherever IPv6 does (1,280 bytes, less 60 of headers).
+"""Maximum TCP segment size for incoming connections: IPv6's minimum MTU of 1,280 bytes, less 60 bytes of headers.
 
-Tunnels take less than the 1,500 bytes of an Ethernet, and where a firewall swallows the message that says so, large
-packets get lost for ever: a node joins, and no request is served. On a network without such it costs 1 % of the rate.
+Tunnels have a smaller MTU than Ethernet's 1,500 bytes. If a firewall drops the ICMP message that reports this, large
+packets are lost forever: a node joins, but no request is served. On other networks the limit costs 1 % of throughput.
 """
 
 # Names, IPv4 and IPv6 addresses (with a zone). ZeroMQ gives meaning to other characters, such as ``;`` for the source
@@ -171,7 +170,7 @@ def zmq_address(host: str, port: int | str) -> str:
 def bind_lanes(
     context: zmq.Context[zmq.Socket[bytes]], host: str, port: int, knobs: ZmqKnobs, keyring: Keyring | None
 ) -> tuple[Endpoints, dict[Lane, zmq.Socket[bytes]]]:
-    """Bind a ROUTER a lane: control on ``port``, data and bulk on the next two; all on free ports if ``port`` is 0.
+    """Bind one ROUTER per lane: control on ``port``, data and bulk on the next two, or free ports if ``port`` is 0.
 
     Raises:
         ConfigError: One of them cannot be listened on; none is left open then.
@@ -191,7 +190,7 @@ def bind_lanes(
         for raw in bound.values():
             raw.close()
         raise
-    # The address, whatever was asked for: a name may have several, of which one is listened on.
+    # Report the bound address, not the requested host: a name may have several addresses, and only one is bound.
     return Endpoints(heard_at, control_port, data_port, bulk_port), bound
 
 
@@ -215,7 +214,7 @@ def _bind(raw: zmq.Socket[bytes], host: str, port: int, lane: Lane) -> None:
 
 
 def _keep_packets_small(descriptor: int) -> None:
-    """Have a listening socket tell `SEGMENT_BYTES_MAX` to whoever connects; ZeroMQ has no option for it."""
+    """Make a listening socket advertise `SEGMENT_BYTES_MAX` as its MSS; ZeroMQ has no option for that."""
     with socket.socket(fileno=os.dup(descriptor)) as listener:
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES_MAX)
 

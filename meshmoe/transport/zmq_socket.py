@@ -1,25 +1,24 @@
-"""ZeroMQ sockets on trio, those that listen among them, and who may connect to these.
+"""ZeroMQ sockets on trio: sending, receiving on a lane, and authenticating connections.
 
-pyzmq has no trio backend, so this file waits on the socket's file descriptor itself. What makes that hard:
+pyzmq has no trio backend, so this module waits on the socket's file descriptor itself. That has three pitfalls:
 
 - The descriptor is *edge-triggered*. It becomes readable when libzmq's I/O thread posts a command to the socket, and
-  any call into the socket (send, recv, reading EVENTS) may consume that signal. Nobody may therefore wait on the
-  descriptor without having read EVENTS since the last call, and a call made while another task waits must read EVENTS
-  on its behalf and wake it. Readable means "look again", never "there is a message": to wait for room to *send* one
-  waits for the descriptor to become readable, too.
-- A send that fails with EAGAIN may not have looked at its mailbox (libzmq throttles that to once in about a
-  millisecond); reading EVENTS always does.
-- A message of several frames goes out frame by frame. If the connection dies between two of them, libzmq either takes
-  the rest and throws it away, or answers EAGAIN in the middle and from then on throws away everything up to the next
-  last frame. In the second case the started message must be finished before it can be sent anew, or the new attempt
-  itself would be what is thrown away.
+  any call into the socket (send, recv, reading EVENTS) may consume that signal. A task may therefore wait on the
+  descriptor only if it has read EVENTS since the last call, and a call made while another task waits must read EVENTS
+  on its behalf and wake it. Readable means "check again", not "there is a message": a task that waits to *send* also
+  waits for the descriptor to become readable.
+- A send that fails with EAGAIN may not have processed the socket's pending commands (libzmq throttles that to about
+  once per millisecond). Reading EVENTS always processes them.
+- A multipart message goes out frame by frame. If the connection dies between two frames, libzmq either accepts the rest
+  and discards it, or returns EAGAIN and then discards everything up to the next final frame. In the second case the
+  interrupted message must be completed before it is sent again, or the retry itself would be discarded.
 
-Cancellation: `recv` takes a message and returns it without a checkpoint in between, and `send` does the same the other
-way round, so a cancelled call has had no effect. Each socket is used in one direction by one task at a time; a second
-one gets `trio.BusyResourceError`. `send_nowait` may be called at any time.
+Cancellation: `recv` and `send` have no checkpoint between moving the message and returning, so a cancelled call has had
+no effect. Each socket is used in one direction by one task at a time; a second task gets `trio.BusyResourceError`.
+`send_nowait` may be called at any time.
 
-Who waits for a peer's answer to go on with a token waits for every thread that the answer passes, and for a turn of
-trio's loop on each. So the data lane has a thread that waits in libzmq, decodes, and has most messages handled at once.
+Every thread hand-off and every pass of trio's loop on a reply's path adds to the latency of a token. The data lane
+therefore has a dedicated thread that blocks in libzmq, decodes, and handles most messages directly.
 """
 
 from __future__ import annotations
@@ -52,23 +51,23 @@ from meshmoe.transport.keyring import (
 logger = logging.getLogger(__name__)
 
 ZERO_COPY_BYTES_MIN = 64 << 10
-"""From this size on a frame is sent without copying it; below, telling Python that it was sent costs more."""
+"""Frames of at least this size are sent without copying. For smaller ones, the release callback costs more."""
 
 _IN, _OUT = int(zmq.POLLIN), int(zmq.POLLOUT)
 """Plain numbers: a comparison with pyzmq's own takes thirty times as long."""
 
 
 class ZmqSocket:
-    """Wraps and owns a ``zmq.Socket``. Belongs to the trio thread, but for `send_at_once`.
+    """Wraps and owns a ``zmq.Socket``. Only `send_at_once` may be called outside the trio thread.
 
     Attributes:
-        raw: The socket, for a thread to which all of it is left.
+        raw: The underlying socket, for a thread that uses it exclusively.
     """
 
     def __init__(self, raw: zmq.Socket[bytes]) -> None:
         self.raw = raw
         self._one_at_a_time = threading.RLock()
-        """libzmq lets several threads use a socket, but only one after the other."""
+        """libzmq lets several threads use a socket, but not at the same time."""
         self._fd = self._option(zmq.FD)
         self._closed = False
         self._busy = False
@@ -106,13 +105,13 @@ class ZmqSocket:
             return True
 
     def connect_to(self, address: str) -> None:
-        """Begin to connect, and go on trying; may be called for several addresses."""
+        """Start connecting, with retries in the background. May be called for several addresses."""
         with self._one_at_a_time:
             self.raw.connect(address)
         self._wake_parked()
 
     def disconnect_from(self, address: str) -> None:
-        """Connect there no more; what was on its way is lost."""
+        """Stop connecting to an address. Messages in flight to it are lost."""
         if not self._closed:
             with self._one_at_a_time:
                 self.raw.disconnect(address)
@@ -129,7 +128,7 @@ class ZmqSocket:
             self._busy = False
 
     def holds_message(self) -> bool:
-        """Whether one waits to be received."""
+        """Return whether a message is waiting to be received."""
         if self._closed:
             return False
         events = self._option(zmq.EVENTS)
@@ -150,10 +149,10 @@ class ZmqSocket:
             self._busy = False
 
     def stop_monitoring(self) -> None:
-        """Tell no more events of this socket. Must come before whoever listens to them is closed.
+        """Stop emitting monitor events. Call this before closing the monitor socket.
 
-        libzmq's I/O thread waits until an event is taken, so the first one that nobody can take stops all sockets of
-        the context for good.
+        libzmq's I/O thread blocks until an event is accepted, so a single event without a reader would freeze every
+        socket of the context permanently.
         """
         if not self._closed:
             with self._one_at_a_time:
@@ -163,7 +162,7 @@ class ZmqSocket:
         """Close at once; a waiting task gets `trio.ClosedResourceError`. Idempotent.
 
         Args:
-            linger_ms: How long libzmq may go on sending, in its own thread, what it has taken.
+            linger_ms: How long libzmq's own thread may keep sending the messages that it has accepted.
         """
         if not self._closed:
             self._closed = True
@@ -241,11 +240,10 @@ class ZmqSocket:
 
 
 def cut_off(frame: zmq.Frame, port: int) -> None:
-    """Shut down the connection that a message came from, if it still is a connection to ``port``.
+    """Shut down the connection that a message came from, if it is still a connection to ``port``.
 
-    ZeroMQ has no word for that, so it is done by the file descriptor. By the time a message is read its connection may
-    be gone and the number be that of another one; what is hit then is another connection from the same address to the
-    same port, and that comes back in a moment.
+    ZeroMQ has no API for this, so it uses the file descriptor. By the time a message is read, its connection may be
+    gone and the descriptor reused. At worst that closes another connection to the same port, which soon reconnects.
     """
     with suppress(OSError, zmq.ZMQError), socket.socket(fileno=os.dup(int(frame.get(zmq.SRCFD)))) as connection:
         if connection.getsockname()[1] == port:
@@ -253,7 +251,7 @@ def cut_off(frame: zmq.Frame, port: int) -> None:
 
 
 def announced_identity(frame: zmq.Frame) -> bytes:
-    """What the connection that a message came from calls itself; nothing where that cannot be told."""
+    """Return the routing id declared by the connection that a message came from; empty if it is not available."""
     try:
         announced = frame.get("Identity")
     except (zmq.ZMQError, UnicodeDecodeError):
@@ -262,16 +260,15 @@ def announced_identity(frame: zmq.Frame) -> bytes:
 
 
 class InboundLane:
-    """Receives the parcels of one lane from all peers, on a bound ROUTER; libzmq takes turns between them.
+    """Receives one lane's parcels from all peers on a bound ROUTER, which libzmq serves round-robin.
 
-    Nothing that arrives may raise: what is not a parcel of a node on this lane is dropped, counted, and mentioned in
-    the log now and then. With a keyring, every message carries the key that its connection has proved (its ZAP user
-    id), and counts as coming from the node that the key belongs to at this moment, whatever the connection calls
-    itself: one that calls itself otherwise is a guest on the control lane, who may say little, and is cut off on the
-    others.
+    No input may raise an exception: anything that is not a valid parcel for this lane is dropped, counted, and logged
+    occasionally. With a keyring, every message carries the key that authenticated its connection (the ZAP user id), and
+    is attributed to the node that currently owns that key. A connection that declares any other name is treated as a
+    rate-limited guest on the control lane, and is closed on the other lanes.
 
-    One thing libzmq does not bound is the number of frames in a message that never ends; it holds them until the last
-    one has come. Only admission (who may connect at all) helps against that.
+    libzmq does not bound the number of frames in a message that never ends; it buffers them until the last one arrives.
+    The only defense is admission, which restricts who may connect.
     """
 
     def __init__(
@@ -301,25 +298,25 @@ class InboundLane:
                 return parcel
 
     def bind_here(self, channel: str) -> None:
-        """Listen to this process, too: what comes from there is no parcel, but wakes whoever waits for one."""
+        """Also listen on an in-process channel, whose messages only serve to wake the receiving thread."""
         self._socket.raw.bind(channel)
 
     def wait(self, receive: Callable[[int], bytes] | None = None) -> tuple[bytes, list[zmq.Frame]]:
         """Wait for the next message, on a thread that has the lane to itself.
 
         Args:
-            receive: Gets the socket's address, and returns the name of the connection that has brought something: it
-                may keep to itself what some connections bring.
+            receive: Takes the socket's address and returns the routing id of the next message. It may consume the
+                messages of some connections itself.
 
         Returns:
-            That name, and the frames.
+            The routing id and the frames.
         """
         raw = self._socket.raw
         name = raw.recv() if receive is None else receive(raw.underlying)
         return name, raw.recv_multipart(copy=False)
 
     def accept(self, message: Sequence[zmq.Frame]) -> Parcel | None:
-        """Make a parcel of a message; None, counted, if it is none."""
+        """Convert a message into a parcel. An invalid message is counted, and None is returned."""
         routing_id, *frames = message
         return self.accept_from(routing_id.bytes, frames)
 
@@ -328,15 +325,15 @@ class InboundLane:
         self._socket.close()
 
     def accept_from(self, routing_id: bytes, frames: Sequence[zmq.Frame]) -> Parcel | None:
-        """Make a parcel of a message; None, counted, if it is none.
+        """Convert a message into a parcel. An invalid message is counted, and None is returned.
 
         Args:
-            routing_id: The connection's.
-            frames: What came from it; at least one.
+            routing_id: The routing id of the connection.
+            frames: The message's frames; at least one.
         """
         if routing_id[:1] == b"\0":
-            # The connection has been taken over by a newer one of its name, and libzmq has given it a name of its own
-            # for the rest; its real name is still in the metadata of what it brought. (Or it never had one.)
+            # A newer connection with the same identity has taken over, and libzmq has renamed this one. Its original
+            # identity, if it had one, is still in the message's metadata.
             routing_id = announced_identity(frames[-1])
         identity = self._identify(routing_id)
         if identity is None or identity.lane is not self._lane:
@@ -364,7 +361,7 @@ class InboundLane:
         return Parcel(identity.node, identity.generation, views, guest)
 
     def _check_key(self, keyring: Keyring, frame: zmq.Frame, node: NodeId) -> tuple[str, str]:
-        """What is wrong with the key of a connection that calls itself ``node``, and the key if it is a guest's."""
+        """Check the key of a connection that claims to be ``node``. Returns any problem, and the key of a guest."""
         try:
             user = str(frame.get("User-Id"))
         except zmq.ZMQError:
@@ -375,7 +372,7 @@ class InboundLane:
         if owner == node:
             return "", ""
         if self._lane is Lane.CONTROL:
-            return ("", user) if self._guests.admits(user.encode(), now_s) else ("more than a guest may say", "")
+            return ("", user) if self._guests.admits(user.encode(), now_s) else ("guest rate limit exceeded", "")
         return f"the key is that of {owner or 'nobody'}", ""
 
     def _identify(self, routing_id: bytes) -> Identity | None:
@@ -389,17 +386,17 @@ class InboundLane:
         return identity
 
     def _refuse(self, what: str) -> None:
-        """Count, and mention now and then, what was dropped."""
+        """Count a dropped message, and log it occasionally."""
         self._complaints.complain(f"{self._lane.name.lower()} lane: dropped what came from {what}")
 
 
 class InboundThread:
-    """Takes what comes on a ``lane``, which is left to it, on a thread of its own, until `stop`."""
+    """Receives the parcels of ``lane`` on a dedicated thread, until `stop`. Nothing else may use the lane."""
 
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], lane: InboundLane, take: Callable[[Parcel], None]
     ) -> None:
-        """Begin. ``take`` must not raise."""
+        """Start the thread. ``take`` must not raise."""
         self.lane, self._take = lane, take
         self._receive: Callable[[int], bytes] | None = None
         self._stopping = False
@@ -413,12 +410,12 @@ class InboundThread:
         self._thread.start()
 
     def receive_by(self, receive: Callable[[int], bytes]) -> None:
-        """Receive so from now on, see `InboundLane.wait`."""
+        """Use ``receive`` from now on; see `InboundLane.wait`."""
         self._receive = receive
         self._waker.send(b"")
 
     def stop(self) -> None:
-        """Have it end; `join` waits for that."""
+        """Ask the thread to stop; `join` waits for it."""
         if not self._stopping:
             self._stopping = True
             self._waker.send(b"")
@@ -429,7 +426,7 @@ class InboundThread:
         self._waker.close(0)
 
     async def watch(self) -> None:
-        """Raise what has ended the thread: peers would wait for a node that hears them no more."""
+        """Re-raise the exception that ended the thread. Otherwise peers would wait for a node that no longer reads."""
         await self._ended.wait()
         if self._failure is not None:
             raise self._failure
@@ -438,11 +435,11 @@ class InboundThread:
         try:
             while not self._stopping:
                 name, frames = self.lane.wait(self._receive)
-                if len(frames[0]):  # else it is this node that wakes the thread
+                if len(frames[0]):  # an empty message is this node's own wake-up call
                     parcel = self.lane.accept_from(name, frames)
                     if parcel is not None:
                         self._take(parcel)
-        except Exception as error:  # no memory is left, as a rule
+        except Exception as error:  # usually out of memory
             self._failure = error
         run_soon(self._trio, self._ended.set)
 
@@ -451,19 +448,19 @@ _ZAP_VERSION = b"1.0"
 
 
 class ZapHandler:
-    """Says who may connect: a handler of ZeroMQ's authentication protocol (ZAP, RFC 27) as a trio task.
+    """Decides which keys may connect: a handler for ZeroMQ's authentication protocol (ZAP, RFC 27), as a trio task.
 
-    libzmq asks it at every CURVE handshake of the transport's listening sockets, through ``inproc://zeromq.zap.01``;
-    pyzmq's own handlers know threads and asyncio only. The answer for a key is one of:
+    libzmq consults it through ``inproc://zeromq.zap.01`` at every CURVE handshake on the transport's listening sockets.
+    (pyzmq's own handlers support only threads and asyncio.) The answer depends on the key:
 
-    - admitted: yes, on every lane;
-    - not admitted: on the control lane yes, as a *guest*, who may introduce itself and nothing more, and only so many a
-      second from one address and in all; on the other lanes no;
-    - banned: no.
+    - An admitted key is accepted on every lane.
+    - An unknown key is accepted on the control lane only, as a *guest* that may do nothing but introduce itself. Guests
+      are rate-limited per address and in total.
+    - A banned key is refused.
 
-    "No" is ZAP's 300, which closes the connection without a word: the other end tries again, as it should when news of
-    its admission have not come round yet. The key goes along with every message of the connection as its user id, and
-    the receiving lane looks the key up again for every parcel (see `meshmoe.transport.zmq_transport`).
+    A refusal is ZAP status 300, which closes the connection silently. The other end then retries, which is right if its
+    admission has not reached this node yet. The key accompanies every message of the connection as its user id, and the
+    receiving lane looks it up again for every parcel (see `InboundLane`).
     """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], keyring: Keyring) -> None:
@@ -478,7 +475,7 @@ class ZapHandler:
 
     @property
     def refused(self) -> int:
-        """Handshakes answered with no."""
+        """The number of refused handshakes."""
         return self._complaints.count
 
     async def run(self) -> None:

@@ -1,9 +1,9 @@
-"""The transport of real meshes: a ROUTER to listen on for each lane, a DEALER for each peer and lane to send through.
+"""The ZeroMQ transport: one listening ROUTER per lane, and one sending DEALER per peer and lane.
 
-Why one-way sockets: a DEALER that only sends needs no task that waits on it, its queue is all of the traffic in it, and
-replies take the replier's own connection, whose state says something about the replier's view of us. With one direction
-and one task a socket, the edge-triggered descriptor of ZeroMQ (see `meshmoe.transport.zmq_socket`) loses most of its
-teeth, too. docs/decisions/transport-one-way-lanes.md has the measurements.
+Sockets are one-way for three reasons. A DEALER that only sends needs no task to read from it. Its queue holds all of
+its traffic. And a reply uses the replier's own connection, whose state reflects the replier's view of this node. With
+one direction and one task per socket, ZeroMQ's edge-triggered descriptor (see `meshmoe.transport.zmq_socket`) is also
+much easier to handle. docs/decisions/transport-one-way-lanes.md has the measurements.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ from meshmoe.transport.zmq_socket import InboundLane, InboundThread, ZapHandler,
 logger = logging.getLogger(__name__)
 
 LANE_ALONE_S = 2.5
-"""After so long a peer that has ended, or a cable that was pulled, has cost the control lane, too."""
+"""If a peer has exited or a cable was pulled, the control lane breaks within this time of the other lanes."""
 
 STANDSTILL_S = 1.0
-"""A loop that comes round so late was not busy: the process was stopped, or its box slept, and connections broke."""
+"""If the event loop is this late, the process was suspended rather than busy, which explains broken connections."""
 
 ANSWERS_LOOK_S = 0.25
-"""How often the transport looks who writes where he may only read."""
+"""Interval between checks for peers that write to one of this node's sending sockets."""
 
 
 @asynccontextmanager
@@ -67,15 +67,15 @@ async def open_zmq_transport(
     knobs: ZmqKnobs = DEFAULT_KNOBS,
     keyring: Keyring | None = None,
 ) -> AsyncIterator[ZmqTransport]:
-    """Listen, and give the transport; leaving the context closes all of it within a second, whatever peers do.
+    """Start listening and yield the transport. Leaving the context closes it within a second, whatever peers do.
 
     Args:
-        node: This node's name, told to every peer.
-        generation: This life's number.
+        node: This node's name, which is sent to every peer.
+        generation: The number that identifies this run of the node's process.
         listen_host: An address of this machine, or ``0.0.0.0`` / ``::`` for all of them.
         listen_port: Control listens here, data and bulk on the next two; 0 picks three free ports.
         knobs: Bounds and timings.
-        keyring: Encrypt every connection, and admit by these keys; None sends in the clear and believes every name.
+        keyring: The keys for encryption and admission. With None, nothing is encrypted and every name is trusted.
 
     Raises:
         ConfigError: The address or a port cannot be listened on.
@@ -93,8 +93,8 @@ async def open_zmq_transport(
                 transport.close()
                 thread = transport.thread
     finally:
-        # Waits for libzmq's threads, and for `farewell_ms` if the control lane has something left to say. Closes what
-        # an error may have left open, too: libzmq would wait for a forgotten socket for ever.
+        # Waits for libzmq's threads, and up to `farewell_ms` for unsent control messages. It also closes any socket
+        # that an error has left open, for which libzmq would otherwise wait forever.
         def end() -> None:
             if thread is not None:
                 thread.join()
@@ -108,7 +108,7 @@ class ZmqTransport:
     """Implements `meshmoe.transport.base.ThreadedTransport`; made by `open_zmq_transport`.
 
     Attributes:
-        thread: What takes the data lane's parcels; None while `receive` does.
+        thread: The thread that receives the data lane; None until `hand_data` is called.
     """
 
     def __init__(
@@ -144,7 +144,7 @@ class ZmqTransport:
         nursery.start_soon(self._cut_off_who_answers)
 
     def listen(self, host: str, port: int) -> None:
-        """Begin to receive; once, by `open_zmq_transport`."""
+        """Bind the listening sockets. Called once, by `open_zmq_transport`."""
         self._endpoints, bound = bind_lanes(self._context, host, port, self._knobs, self._keyring)
         self._inbound = {
             lane: InboundLane(raw, lane, self._stats, self._knobs.strangers_max, self._keyring)
@@ -153,7 +153,7 @@ class ZmqTransport:
 
     @property
     def keyring(self) -> Keyring | None:
-        """Who may connect; None in the clear."""
+        """The keys that may connect; None if connections are not encrypted."""
         return self._keyring
 
     @property
@@ -163,17 +163,17 @@ class ZmqTransport:
 
     @property
     def bad_messages(self) -> int:
-        """Messages dropped because their sender or shape was not that of a node."""
+        """The number of messages dropped for an invalid sender or format."""
         lanes = [*self._inbound.values(), *([self.thread.lane] if self.thread is not None else [])]
         return sum(lane.bad_messages for lane in lanes)
 
     def connect(self, peer: NodeId, endpoints: Endpoints) -> None:
-        """See `Transport.connect`. Lanes whose connection still leads there keep it, with its queue.
+        """See `Transport.connect`. A lane whose address is unchanged keeps its connection and its queue.
 
         With a keyring, a peer is connected as soon as its key is known.
 
         Raises:
-            UnreachableError: The host is not something one can connect to, or this process may open no more files.
+            UnreachableError: The host is invalid, or this process has reached its limit on open files.
         """
         self._check_open()
         self._wanted[peer] = endpoints
@@ -210,7 +210,7 @@ class ZmqTransport:
     def _key_changed(self, peer: NodeId) -> None:
         endpoints = self._wanted.get(peer)
         if endpoints is not None and not self._closed:
-            with suppress(UnreachableError):  # whoever posts to it is told
+            with suppress(UnreachableError):  # the next post to the peer raises it
                 self.connect(peer, endpoints)
 
     def post(self, peer: NodeId, lane: Lane, frames: Sequence[Frame]) -> None:
@@ -295,7 +295,7 @@ class ZmqTransport:
             self._zap.close()
 
     async def _cut_off_who_answers(self) -> None:
-        """Peers write on connections of their own; what one writes on ours would fill the memory."""
+        """Close sending sockets that a peer writes to. Nothing reads them, so the messages would fill the memory."""
         looked_s = trio.current_time()
         while not self._closed:
             await next_beat(ANSWERS_LOOK_S)
@@ -304,7 +304,7 @@ class ZmqTransport:
             looked_s = trio.current_time()
             for peer, lanes in list(self._outbound.items()):
                 for lane in [lane for lane, outbound in lanes.items() if outbound.answered]:
-                    logger.warning("%s writes where it may only read: its %s lane is cut off", peer, lane.name.lower())
+                    logger.warning("%s wrote to a send-only connection: closing its %s lane", peer, lane.name.lower())
                     lanes.pop(lane).close()
                     self._lost(peer, lane)
 
@@ -317,9 +317,9 @@ class ZmqTransport:
             self._nursery.start_soon(self._note_if_alone, peer, lane, trio.current_time())
 
     async def _note_if_alone(self, peer: NodeId, lane: Lane, lost_s: float) -> None:
-        """Say what it may mean when large messages break their connection, and small ones go on passing."""
+        """Warn if a lane for large messages keeps breaking while the control lane stays up, a sign of MTU trouble."""
         await trio.sleep(LANE_ALONE_S)
-        slept_s = max(self._awake_since_s, self._control_lost_s.get(peer, -math.inf))  # this box, or that one
+        slept_s = max(self._awake_since_s, self._control_lost_s.get(peer, -math.inf))  # this machine or the peer
         if lost_s - slept_s < LANE_ALONE_S or not self.connected(peer, Lane.CONTROL):
             return
         count = self._broke_alone[peer] = self._broke_alone[peer] + 1
@@ -342,18 +342,18 @@ class ZmqTransport:
             raise UnreachableError(f"{peer} cannot be reached: {why}")
         outbound = lanes.get(lane)
         if outbound is None:
-            raise UnreachableError(f"{peer} has told no address of its {lane.name.lower()} lane")
+            raise UnreachableError(f"{peer} has announced no address for its {lane.name.lower()} lane")
         return outbound
 
     def _open_outbound(self, peer: NodeId, lane: Lane, target: Target) -> OutboundLane:
-        # Nobody else can guess the number, so nobody can take this connection's place at the peer (ROUTER_HANDOVER).
+        # The number is unguessable, so nobody else can take over this connection at the peer (ROUTER_HANDOVER).
         identity = Identity(lane, self._generation, secrets.randbits(62), self._node)
         own = self._keyring.own if self._keyring is not None else None
         with ExitStack() as undo:
             raw = undo.enter_context(self._context.socket(zmq.DEALER))
             self._knobs.apply_sending(raw, lane, identity_bytes(identity), own, target.key)
-            # pyzmq's get_monitor_socket names the channel after the descriptor, which is given to a new socket before
-            # libzmq has let go of the old one's channel: then "address in use".
+            # pyzmq's get_monitor_socket names the channel after the descriptor. A new socket can get that descriptor
+            # before libzmq has released the old channel, which fails with "address in use".
             channel = f"inproc://monitor-{identity.connection}"
             raw.monitor(channel, zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED)
             monitor = undo.enter_context(self._context.socket(zmq.PAIR))
@@ -394,13 +394,13 @@ class RelaySocket(NamedTuple):
 
 
 class Target(NamedTuple):
-    """Where one lane of a peer is looked for.
+    """The destination of one lane of a peer.
 
     Attributes:
-        name: For error messages.
-        hosts: Where the peer may be, best first.
-        port: Of this lane, at each of them; 0 if it is not known.
-        key: The key that must answer there; None in the clear.
+        name: The peer and lane, for error messages.
+        hosts: The peer's candidate hosts, best first.
+        port: The lane's port on each host; 0 if it is not known.
+        key: The key that the peer must authenticate with; None if connections are not encrypted.
     """
 
     name: str
@@ -410,18 +410,17 @@ class Target(NamedTuple):
 
 
 class OutboundLane:
-    """Sends parcels to one peer on one lane, in order: a DEALER, our bounded queue before it, a writer when needed.
+    """Sends parcels to one peer on one lane, in order, through a bounded queue and a DEALER.
 
-    A parcel goes straight to libzmq if nothing waits and libzmq takes it; that is the usual case and costs no task
-    switch. Else it joins the queue, and a writer task drains the queue as libzmq takes parcels. Order holds because
-    nobody sends past a queue that is not empty; the writer takes a parcel off the queue only after libzmq has it.
+    Usually the queue is empty and libzmq accepts a parcel directly, without a task switch. Otherwise the parcel joins
+    the queue, which a writer task drains. Order is kept because no parcel bypasses a non-empty queue, and the writer
+    removes a parcel only after libzmq has accepted it.
 
-    libzmq reconnects by itself, and says nothing unless asked. We ask (a monitor socket), because what waits for a peer
-    that was there and is gone is worth nothing: it would be delivered, late, to whatever life of it comes back. So when
-    an established connection breaks, the queue is dropped and counted, waiting senders are told, and until the peer is
-    back posts are refused as unreachable at once rather than queued: the caller can turn to another node while it still
-    matters. Before the first connection is established parcels do wait: `connect` and `post` may follow each other
-    directly.
+    libzmq reconnects silently, so a monitor socket watches the connection. Parcels queued for a vanished peer are
+    worthless, because they would be delivered late, perhaps to a restarted process. So when an established connection
+    breaks, the queue is dropped and counted, and waiting senders fail. Until the peer is back, posts fail at once as
+    unreachable, which lets the caller turn to another node in time. Before the first connection is established, parcels
+    are queued, so `post` may directly follow `connect`.
     """
 
     def __init__(
@@ -438,11 +437,11 @@ class OutboundLane:
 
         Args:
             raw: A DEALER with all its options set; owned from here on.
-            monitor: Tells of handshakes and ends of connections of ``raw``; owned from here on.
-            target: Where to.
-            limits: Of the queue and of frames.
-            stats: Counted up here.
-            nursery: Where the writer runs.
+            monitor: Reports the handshakes and disconnects of ``raw``; owned from here on.
+            target: The destination.
+            limits: Limits on the queue and on frames.
+            stats: The counters to update.
+            nursery: The nursery for the writer task.
             on_lost: Called when an established connection breaks.
 
         Raises:
@@ -471,17 +470,17 @@ class OutboundLane:
 
     @property
     def answered(self) -> bool:
-        """Whether the peer has written where it may only read."""
+        """Whether the peer has written to this send-only socket."""
         return self._socket.holds_message()
 
     @property
     def address(self) -> str | None:
-        """Where the peer answers, or did last, as ``host:port``; None if it never has."""
+        """The ``host:port`` at which the peer answers or last answered; None if it never has."""
         kept = self._dialler.kept
         return kept.removeprefix("tcp://") if kept is not None else None
 
     def follow(self, target: Target) -> bool:
-        """Go on with a peer that is there now; False if that takes a new connection."""
+        """Update the target in place. Returns False if that requires a new connection."""
         same = (target.port, target.key) == (self._target.port, self._target.key)
         return same and self._dialler.follow(target.hosts)
 
@@ -494,7 +493,7 @@ class OutboundLane:
         if not len(self._queue) and self._socket.send_nowait(parcel.frames):
             self._count(parcel)
         elif self._lost:
-            raise UnreachableError(f"{self._target.name} has lost its connection, which is being tried again")
+            raise UnreachableError(f"{self._target.name} has lost its connection, and is being reconnected")
         elif self._queue.offer(parcel):
             self._start_writing()
         else:
@@ -515,7 +514,7 @@ class OutboundLane:
         self.post(frames)
 
     def close(self, *, linger_ms: int = 0) -> None:
-        """Close the connection and drop what waits; waiting senders get `UnreachableError`. Idempotent."""
+        """Close the connection and drop the queue; waiting senders get `UnreachableError`. Idempotent."""
         self._dialler.stop()
         self._stats.dropped_parcels += self._queue.close()
         self._socket.stop_monitoring()
@@ -538,14 +537,14 @@ class OutboundLane:
                     parcel = self._queue.head()
                     await self._socket.send(parcel.frames)
                     self._count(parcel)
-                    # It may have been dropped just as libzmq came to take it.
+                    # The queue may have been cleared just as libzmq accepted the parcel.
                     if len(self._queue) and self._queue.head() is parcel:
                         self._queue.pop()
         except trio.ClosedResourceError:
             pass  # Closed while waiting; `close` has dropped and counted the queue.
         finally:
             self._writing = False
-            # Cancelled by `_connection_lost`, and then something was queued before this task came round.
+            # `_connection_lost` cancelled this task, and a parcel was queued before the task resumed.
             if len(self._queue) and not self._socket.closed:
                 self._start_writing()
 

@@ -76,8 +76,8 @@ def test_a_copy_of_a_living_node_is_told_so_and_does_no_harm(tmp_path, model):
             for name in ("second", "third"):
                 for contact in (by_first, by_second, by_first._replace(ticket=None)):
                     told = await refused(mesh, name, model, contact, state_dir=copy)
-                    assert "refused: second lives already, and has this node's key" in told
-            assert "refused: first lives already" in await refused(
+                    assert "refused: second is already running with this node's key" in told
+            assert "refused: first is already running" in await refused(
                 mesh, "third", model, by_second, state_dir=tmp_path / "first"
             )
             assert (present(first), present(second)) == ({"second"}, {"first"})
@@ -117,7 +117,7 @@ def test_a_copy_that_was_started_alone_yields_when_it_meets_the_original(tmp_pat
                     mesh.nursery.start_soon(tell, node, heard[other])
             with trio.fail_after(READY_TIMEOUT_S):
                 told = await reason_of_end(copy)
-            assert "second lives already, and has this node's key" in told
+            assert "second is already running with this node's key" in told
             assert "join with a token and another --name" in told
             await trio.sleep(3)
             assert not original.is_stopping

@@ -55,7 +55,7 @@ def test_complaints_are_counted_and_seldom_logged(caplog):
 
     with caplog.at_level(logging.WARNING):
         trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert [record.getMessage() for record in caplog.records] == ["bad", "bad again (49 more in the last while)"]
+    assert [record.getMessage() for record in caplog.records] == ["bad", "bad again (49 more since the last warning)"]
 
 
 @given(st.lists(st.one_of(st.integers(0, 60), st.none()), max_size=60))

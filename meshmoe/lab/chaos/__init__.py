@@ -1,1 +1,1 @@
-"""``meshmoe chaos``: real nodes as processes, faults by a seeded plan, requests meanwhile, every promise checked."""
+"""``meshmoe chaos``: injects seeded faults into real node processes under load, and checks the mesh's guarantees."""

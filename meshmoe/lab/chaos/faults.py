@@ -1,8 +1,8 @@
-"""Carries a plan of faults out on real processes.
+"""Injects a plan's faults into real node processes.
 
-Some faults are peers that send garbage: without a key, with a key but without a token, and as an admitted member. To
-have a cable really pulled, every node gets a network namespace with an interface of its own, joined by a bridge at
-which the run itself stands; that needs root, Linux, and iproute2's ``ip``.
+Some faults are peers that send garbage: without a key, with a key but no token, or as an admitted member. For real
+partitions (``--netns``), every node gets its own network namespace and interface, and a bridge connects them to each
+other and to the run itself. That needs Linux, root, and iproute2's ``ip``.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ from meshmoe.transport.messages import CallCancel, ExpertCall, ExpertRows, Hello
 from meshmoe.transport.zmq_transport import ZmqTransport, open_zmq_transport
 
 LINK = {"rtt": "1.2ms", "rate": "500Mbit/s", "jitter": "0.2ms", "loss": "0%"}
-"""Every link when nothing is wrong with it: the paper's rate."""
+"""The shape of a healthy link."""
 
 LATE_S_MAX = 60.0
-"""A fault that takes something away waits so long for the one before to be over; then it is left out."""
+"""A fault that removes a resource waits at most this long for the previous one to end; after that it is skipped."""
 
 START_S_MAX = 400.0
-"""A box that runs five nodes on two cores takes minutes to start one."""
+"""Starting a node can take minutes on a machine that runs five of them on two cores."""
 
 
 class Faults:
-    """Does to the mesh what the plan says, and remembers when."""
+    """Injects the faults of a plan, and records when each one happened."""
 
     def __init__(
         self,
@@ -59,15 +59,15 @@ class Faults:
         rng: Random,
         spaces: Namespaces | None,
     ) -> None:
-        """Make one.
+        """Create the injector and write the initial links file.
 
         Args:
-            nodes: The mesh.
-            directory: Where the links file is.
-            word: What a node joins with.
+            nodes: The mesh's nodes, by name.
+            directory: The directory for the links file.
+            word: Returns the token that a restarted node joins with.
             now_s: The run's clock.
-            rng: Of the garbage.
-            spaces: The namespaces that the nodes are in; partitions are emulated without.
+            rng: The source of randomness for garbage messages.
+            spaces: The nodes' network namespaces. With None, partitions are emulated.
         """
         self._nodes = nodes
         self._word = word
@@ -80,14 +80,14 @@ class Faults:
         self.injected: Counter[str] = Counter()
         """Faults that happened, by kind."""
         self.left_out = 0
-        """Faults of the plan that did not happen: their node was gone, or the ones before took too long."""
+        """Planned faults that were skipped, because their node was down or earlier faults took too long."""
         self.spans: list[tuple[Fault, float, float]] = []
-        """Faults as they were, with the times of their begin and end."""
+        """The injected faults, with their actual start and end times."""
         self._down_since_s: dict[str, float] = {}
         self._down_until_s: dict[str, float] = {}
         self.garbage_parcels = 0
         self.failures: list[str] = []
-        """Nodes that did not come back, in words."""
+        """One message for each node that did not come back."""
         self._taking_away = trio.Lock()
         self.write_links()
 
@@ -111,7 +111,7 @@ class Faults:
         if not KINDS[fault.kind].takes_away:
             await self._one(fault)
             return
-        # A slow box may take longer to come back than the plan allows for.
+        # On a slow machine a node may take longer to come back than the plan allows.
         async with self._taking_away:
             if self._now_s() < fault.at_s + LATE_S_MAX:
                 await self._one(fault)
@@ -182,7 +182,7 @@ class Faults:
         try:
             status = await self._nodes[fault.node].status()
         except httpx.HTTPError:
-            return False  # it stands still or is gone: nobody to annoy
+            return False  # the node is frozen or down
         host, _, port = status["peers"][0]["address"].rpartition(":")
         endpoints = Endpoints(host, int(port), int(port) + 1, int(port) + 2)
         word = status["join_command"].split()[-1]
@@ -195,7 +195,7 @@ class Faults:
         return True
 
     def write_links(self) -> None:
-        """Write the links as they are to be now, and have the nodes read them."""
+        """Write the current links to the file, and signal the nodes to reread it."""
         names = list(self._nodes)
         lines = [f"[nodes.{name}]" for name in names]
         for i, a in enumerate(names):
@@ -208,7 +208,7 @@ class Faults:
                     link.update(change or {})
                 values = "".join(f'{key} = "{value}"\n' for key, value in link.items())
                 lines.append(f'[[links]]\nbetween = ["{a}", "{b}"]\n{values}')
-        # In one step: a node that starts, or still has an earlier SIGHUP to mind, must not read half of it.
+        # Replace the file atomically: a node that is starting, or handling an earlier SIGHUP, must not read half of it.
         written = self._links_path.with_suffix(".new")
         written.write_text("\n".join(lines), encoding="utf-8")
         written.replace(self._links_path)
@@ -217,7 +217,7 @@ class Faults:
 
 
 def _limit_files(node: LocalNode, size_bytes: int) -> None:
-    """Let no file of a process grow over this: to it, the disk is full."""
+    """Limit the size of a process's files, which looks like a full disk to it."""
     try:
         _, hard = resource.prlimit(node.pid, resource.RLIMIT_FSIZE)
         resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (size_bytes, hard))
@@ -231,7 +231,7 @@ _TARGET = NodeId("target")
 
 
 async def send_noise(endpoints: Endpoints, lasts_s: float, rng: Random) -> int:
-    """Random bytes to all three ports, some after a ZMTP greeting; returns bytes sent."""
+    """Send random bytes to all three ports, sometimes after a ZMTP greeting. Returns the number of bytes sent."""
     sent = 0
     with trio.move_on_after(lasts_s):
         while True:
@@ -250,7 +250,7 @@ async def send_noise(endpoints: Endpoints, lasts_s: float, rng: Random) -> int:
 
 
 async def send_as_stranger(word: str, endpoints: Endpoints, lasts_s: float, rng: Random) -> int:
-    """Garbage of somebody who knows a node's key and has one, but was never admitted; returns parcels sent."""
+    """Send garbage as a peer that has the node's public key but was never admitted. Returns the parcels sent."""
     return await _flood(parse_peer(word), endpoints, "stranger", new_key_pair(), lasts_s, rng)
 
 
@@ -329,7 +329,7 @@ class Namespaces:
         return f"{self._net}.{self._number[name]}"
 
     def command(self, name: str) -> list[str]:
-        """What a command is preceded by to run in a node's namespace."""
+        """Return the prefix that runs a command in a node's namespace."""
         return exec_prefix(self._space(name))
 
     def pull(self, name: str) -> None:
@@ -337,7 +337,7 @@ class Namespaces:
         _ip("link", "set", self._cable(name), "down")
 
     def plug(self, name: str) -> None:
-        """Put it back."""
+        """Reconnect a node to the network."""
         _ip("link", "set", self._cable(name), "up")
 
     def make(self) -> None:
@@ -356,7 +356,7 @@ class Namespaces:
             _ip("-n", space, "link", "set", "lo", "up")
 
     def remove(self) -> None:
-        """Take all of it away again, whatever of it is there."""
+        """Remove the namespaces, the cables and the bridge, as far as they exist."""
         for name in self._number:
             _ip("netns", "del", self._space(name), check=False)
             _ip("link", "del", self._cable(name), check=False)

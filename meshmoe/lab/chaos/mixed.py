@@ -1,4 +1,4 @@
-"""What programs send beside plain completions: of these only the end is checked, not the tokens."""
+"""Requests other than plain completions. A run checks only that they end, not their tokens."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import trio
 from meshmoe.lab.local_mesh import LocalNode, NodeFailedError
 
 SILENT_S = 40.0
-"""A connection that says nothing is kept for so long, if the node does not close it."""
+"""How long a silent connection is held open, unless the node closes it first."""
 
 Act = Callable[[LocalNode, Random], Awaitable[None]]
 
@@ -24,7 +24,7 @@ async def _post(node: LocalNode, path: str, body: dict[str, object]) -> None:
 
 
 async def call_a_tool(node: LocalNode, rng: Random) -> None:
-    """A chat that must end in a tool call, or as JSON where the model knows no tools, by a schema that is new."""
+    """Send a chat with a new schema that forces a tool call, or JSON output if the model has no chat template."""
     async with node.client() as client:
         (model,) = (await client.get("/v1/models")).json()["data"]
     number = rng.randrange(1 << 32)
@@ -40,18 +40,18 @@ async def call_a_tool(node: LocalNode, rng: Random) -> None:
 
 
 async def read_a_long_prompt(node: LocalNode, rng: Random) -> None:
-    """A prompt of some hundred tokens that no request had before."""
+    """Send a prompt of a few hundred tokens that is not in the prefix cache."""
     prompt = " ".join(str(rng.randrange(1000)) for _ in range(rng.randrange(50, 250)))
     await _post(node, "/v1/completions", {"prompt": prompt, "max_tokens": 4, "logprobs": 2})
 
 
 async def keep_a_conversation(node: LocalNode, rng: Random) -> None:
-    """A turn that the node remembers."""
+    """Send a Responses API request, which the node stores."""
     await _post(node, "/v1/responses", {"input": f"Note {rng.random()}.", "max_output_tokens": 8})
 
 
 async def give_up(node: LocalNode, rng: Random) -> None:
-    """A long text whose reader goes after some tokens."""
+    """Start a long generation and disconnect after a few tokens."""
     wanted = rng.randrange(1, 12)
     stream = node.stream({"model": "default", "prompt": "It", "max_tokens": 500, "temperature": 1, "ignore_eos": True})
     async for _ in stream:
@@ -62,7 +62,7 @@ async def give_up(node: LocalNode, rng: Random) -> None:
 
 
 async def say_nothing(node: LocalNode, rng: Random) -> None:
-    """A connection to the API, or to the port for peers, without a word."""
+    """Open a connection to the API or to the control port, and send nothing."""
     status = await node.status()
     host, _, port = status["peers"][0]["address"].rpartition(":")
     with suppress(OSError, trio.BrokenResourceError), trio.move_on_after(SILENT_S):

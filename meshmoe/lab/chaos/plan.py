@@ -1,7 +1,7 @@
-"""Which faults happen when: a pure function of a seed, so that a run can be repeated.
+"""Plans which faults happen when. The plan is a pure function of a seed, so that a run can be repeated.
 
-One fault at a time takes something away (a node, its links, its disk), since the mesh promises to bear one and the run
-must tell a broken promise from too many faults. Those that take nothing away (slow links, garbage) overlap with it.
+Only one fault at a time removes a resource (a node, its links, its disk). The mesh guarantees to survive one such
+fault, and a run must not mistake too many faults for a bug. Other faults (slow links, garbage) may overlap with it.
 """
 
 from __future__ import annotations
@@ -11,25 +11,25 @@ from random import Random
 from typing import NamedTuple
 
 CALM_S = 15.0
-"""Before the first fault."""
+"""The time before the first fault."""
 
 HEAL_S = 12.0
-"""After one that takes something away has ended, before the next: detection takes 5 s, repair some more."""
+"""The pause between two faults that remove a resource: detection takes 5 s, and repair some more."""
 
 
 RESTARTS = ("kill", "leave", "wipe")
 COMES_BACK_S = 20.0
-"""What a node may take on a busy box to serve again once it has been started."""
+"""How long a restarted node may take to serve again on a busy machine."""
 
 
 class FaultKind(NamedTuple):
     """A kind of fault.
 
     Attributes:
-        weight: How often, against the others.
-        lasts_s: Shortest and longest.
-        takes_away: Whether something of the mesh is missing meanwhile.
-        what: In words.
+        weight: Its frequency relative to the other kinds.
+        lasts_s: Its shortest and longest duration.
+        takes_away: Whether it removes a resource from the mesh.
+        what: A description for the report.
     """
 
     weight: float
@@ -41,7 +41,7 @@ class FaultKind(NamedTuple):
 KINDS: dict[str, FaultKind] = {
     "kill": FaultKind(2, (5, 15), True, "SIGKILL, started again later"),
     "stop": FaultKind(2, (1, 12), True, "SIGSTOP, then SIGCONT"),
-    "leave": FaultKind(1, (5, 10), True, "SIGTERM: leaves in good order, joins again later"),
+    "leave": FaultKind(1, (5, 10), True, "SIGTERM: leaves gracefully, joins again later"),
     "wipe": FaultKind(1, (5, 10), True, "SIGKILL and all weights deleted, started again later"),
     "partition": FaultKind(2, (2, 15), True, "all links of a node blocked"),
     "loss": FaultKind(1, (5, 15), False, "5 % of packets lost on all links of a node"),
@@ -63,13 +63,13 @@ class Fault(NamedTuple):
 
 
 def make_plan(seed: int, nodes: Sequence[str], duration_s: float, kinds: Sequence[str] = tuple(KINDS)) -> list[Fault]:
-    """Faults in the order in which they begin; all have ended `HEAL_S` before the end.
+    """Return the faults in order of their start. All of them end at least `HEAL_S` before the run does.
 
     Args:
-        seed: Decides everything.
-        nodes: Names; the first is where requests are always sent too, and is spared what would end them.
-        duration_s: Of the run.
-        kinds: Those to choose from.
+        seed: The random seed, which determines the whole plan.
+        nodes: The names of the nodes. The first gets no faults, so one node can always take requests.
+        duration_s: The length of the run.
+        kinds: The kinds of fault to choose from.
     """
     rng = Random(seed)
     plan: list[Fault] = []
@@ -77,7 +77,7 @@ def make_plan(seed: int, nodes: Sequence[str], duration_s: float, kinds: Sequenc
         some = [kind for kind in kinds if KINDS[kind].takes_away is takes_away]
         if not some:
             continue
-        # Every kind once before chance decides, so that a run of some minutes has them all.
+        # Use every kind once before choosing at random, so that a run of a few minutes includes them all.
         queue = rng.sample(some, len(some))
         now_s = CALM_S + rng.uniform(0, 5)
         while True:
@@ -92,7 +92,7 @@ def make_plan(seed: int, nodes: Sequence[str], duration_s: float, kinds: Sequenc
 
 
 def _there(plan: Sequence[Fault], nodes: Sequence[str], from_s: float, to_s: float) -> list[str]:
-    """Nodes that should be there all the time: a fault of one that has been killed would be no fault."""
+    """Return the nodes that should be running for the whole interval; a fault on a killed node would do nothing."""
     gone = {
         fault.node
         for fault in plan

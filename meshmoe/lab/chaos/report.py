@@ -1,4 +1,4 @@
-"""The requests of a chaos run, and what became of them and of the mesh: a table, and a timeline as SVG."""
+"""Generates the load of a chaos run, and reports the outcome as tables and as an SVG timeline."""
 
 from __future__ import annotations
 
@@ -32,8 +32,9 @@ DEADLINE_S = 100.0
 """A request gives up waiting for experts after 60 s (`CallTimeouts.total_s`); the rest is for computing."""
 
 OUTCOMES = ("finished", "refused", "failed", "cut", "wrong", "hung")
-"""What may become of a request: all its tokens; refused with a reason before it began; an error with a reason; its own
-node was killed or left under it; tokens that one node alone would not have written; nothing for `DEADLINE_S`."""
+"""The outcomes of a request. ``finished``: all tokens arrived. ``refused``: an error before the first token.
+``failed``: an error after it. ``cut``: its own node went down. ``wrong``: its tokens differ from a single node's.
+``hung``: it had not ended after `DEADLINE_S`."""
 
 
 @dataclass
@@ -63,7 +64,7 @@ def describe_waits(status: Mapping[str, Any]) -> str:
 
 
 class ChaosLoad:
-    """Keeps so many requests going, on nodes by chance."""
+    """Keeps a fixed number of requests running on randomly chosen nodes."""
 
     def __init__(
         self,
@@ -73,14 +74,14 @@ class ChaosLoad:
         rng: Random,
         gone: Callable[[str, float], bool],
     ) -> None:
-        """Make one.
+        """Create the load generator.
 
         Args:
-            nodes: To ask.
-            expected: For each prompt the tokens that one node alone writes.
+            nodes: The nodes to send requests to.
+            expected: For each prompt, the tokens that a single node generates.
             now_s: The run's clock.
-            rng: Chooses node and prompt.
-            gone: Whether a node was stopped or killed at some time since then.
+            rng: Chooses the node and the prompt.
+            gone: Returns whether a node was stopped or killed at any point since a given time.
         """
         self._nodes = nodes
         self._expected = expected
@@ -96,12 +97,11 @@ class ChaosLoad:
         return Counter(r.outcome for r in self.requests)
 
     async def run(self, clients: int, mixed: bool = False) -> None:
-        """Ask until `finish`, then wait for what is under way: a request that hangs must not escape the count.
+        """Send requests until `finish`, then wait for the running ones, so that a hung request is always counted.
 
         Args:
-            clients: At once.
-            mixed: Whether most requests are others than texts whose tokens are known, and one client more for each
-                says nothing.
+            clients: The number of concurrent clients.
+            mixed: Whether most requests come from `meshmoe.lab.chaos.mixed`, with one silent connection per client.
         """
         async with trio.open_nursery() as nursery:
             for _ in range(clients):
@@ -123,7 +123,7 @@ class ChaosLoad:
             await trio.sleep(self._rng.uniform(0, 0.5))
 
     async def ask(self, name: str, act: Act | None = None) -> ChaosRequest:
-        """One request to a node: what ``act`` does, or else a text whose tokens are known."""
+        """Send one request to a node: ``act``, or else a completion whose expected tokens are known."""
         prompt = self._rng.choice(list(self._expected))
         request = ChaosRequest(name, self._now_s())
         right = list(self._expected[prompt]) if act is None else []
@@ -145,7 +145,7 @@ class ChaosLoad:
         if request.tokens != right[: len(request.tokens)]:
             outcome = "wrong"
         elif outcome == "hung" and self._gone(name, began_s):
-            outcome, request.why = "cut", "its node stood still"
+            outcome, request.why = "cut", "its node was stopped"
         elif outcome == "cut" and not self._gone(name, began_s):
             outcome = "failed"
         request.outcome = outcome
@@ -168,19 +168,19 @@ class ChaosLoad:
 
 @dataclass
 class Findings:
-    """What was checked at the end.
+    """The results of a chaos run.
 
     Attributes:
-        seed, duration_s, nodes: Of the run.
-        injected: Faults that happened, by kind.
-        left_out: Faults of the plan that did not.
-        garbage_parcels: Handed over by peers that send garbage.
-        lost_experts: Of the model, that no node has; must be 0. None if the run broke before they could be counted.
-        agreed_after_s: From the last fault until all agreed on who holds what and nothing moved; None if never.
-        memory_growth: Resident memory at the end over that after the first minute, the largest of all nodes; None if
-            no process has lived for long enough.
-        descriptor_growth: Open descriptors at the end less those after the first minute, the largest of all nodes.
-        problems: In words; a run without any has kept every promise.
+        seed, duration_s, nodes: The run's parameters.
+        injected: The number of injected faults, by kind.
+        left_out: The number of planned faults that were skipped.
+        garbage_parcels: The number of garbage parcels sent.
+        lost_experts: Experts that no node has; must be 0. None if the run failed before they could be counted.
+        agreed_after_s: Time from the last fault until all nodes agreed on a stable placement; None if they never did.
+        memory_growth: The largest ratio, over all nodes, of final resident memory to that after the first minute. None
+            if no process ran for long enough.
+        descriptor_growth: The largest increase in open descriptors since the first minute, over all nodes.
+        problems: One message per violated guarantee; empty if the run passed.
     """
 
     seed: int
@@ -197,7 +197,7 @@ class Findings:
 
 
 def show(console: Console, findings: Findings, load: ChaosLoad) -> None:
-    """Print it."""
+    """Print the report of a run."""
     counts = load.counts
     table = Table(title="requests", title_justify="left", box=None, pad_edge=False)
     table.add_column("outcome")
@@ -243,7 +243,7 @@ def timeline(
     spans: Sequence[tuple[Fault, float, float]],
     requests: Sequence[ChaosRequest],
 ) -> str:
-    """Draw the run: a row a node with its faults above and its requests below, an axis of seconds."""
+    """Draw the run as SVG: one row per node, with its faults above its requests, over a time axis in seconds."""
     left, width, row, top = 70, 1100, 46, 40
     height = top + row * len(nodes) + 70
     total_s = max([findings.duration_s, *(end for _, _, end in spans), *(r.ended_s for r in requests)])

@@ -31,14 +31,14 @@ PROMPTS = ("The server process", "def read(", "#include <", "lantern, noun:", "1
 ALONE = "alone"
 SETTLE_S_MAX = 180.0
 WARM_S = 60.0
-"""Memory and descriptors are compared with those after a process has served for so long: its caches have filled."""
+"""The baseline for memory and descriptors is taken after a process has served this long and filled its caches."""
 
 MEMORY_GROWTH_MAX = 1.5
 DESCRIPTOR_GROWTH_MAX = 64
 
 
 class PromisesBrokenError(MeshmoeError):
-    """A chaos run has found something."""
+    """A chaos run has found a violated guarantee."""
 
 
 def run_chaos(
@@ -53,7 +53,7 @@ def run_chaos(
     netns: bool,
     image: Path | None,
 ) -> None:
-    """Do what ``meshmoe chaos`` does, whose help tells it."""
+    """Run ``meshmoe chaos``; its ``--help`` describes the arguments."""
     kinds = () if only == "none" else tuple(only.split(",")) if only else tuple(KINDS)
     unknown = [kind for kind in kinds if kind not in KINDS]
     if unknown:
@@ -62,7 +62,7 @@ def run_chaos(
         flags = shlex.split(join)
     except ValueError as error:
         raise click.UsageError(f"--join: {error}") from error
-    logging.getLogger("meshmoe").addHandler(logging.NullHandler())  # what the garbage's own transport complains of
+    logging.getLogger("meshmoe").addHandler(logging.NullHandler())  # silences the garbage sender's own transport
     findings = Findings(seed, parse_duration(duration), count)
     names = [f"n{number + 1}" for number in range(count)]
     with open_namespaces(names) if netns else nullcontext() as spaces:
@@ -87,7 +87,7 @@ async def _run(
     own = ["--model", str(model)] if model is not None else []
     with _run_directory(console, findings) as directory:
         async with open_local_mesh(directory) as mesh:
-            console.print("what one node alone writes ...")
+            console.print("generating the reference tokens on a single node ...")
             expected = await _tokens_alone(mesh, tokens, own)
             share = f"{round(100 * 2.2 / findings.nodes)}%"
             links = str(directory / "links.toml")
@@ -193,7 +193,7 @@ async def _tell_every_minute(console: Console, nodes: dict[str, LocalNode], load
 
 
 def _measure(nodes: dict[str, LocalNode]) -> dict[str, tuple[int, int, int]]:
-    """Of each node: process id, resident bytes, open descriptors."""
+    """Return the process id, resident bytes and open descriptors of each running node."""
     found = {}
     for name, node in nodes.items():
         if node.exit_code is None:
@@ -254,7 +254,7 @@ async def _check(
 
 
 def _bad_requests(load: ChaosLoad) -> list[str]:
-    """Promises about requests that were broken, in words."""
+    """Return one message for each violated guarantee about requests."""
     problems = []
     for outcome in ("wrong", "hung"):
         if load.counts[outcome]:

@@ -1,12 +1,12 @@
-"""A transport over an emulated network: each outgoing link gets delay, rate, jitter, loss and partitions.
+"""A transport wrapper that emulates a network: delay, rate, jitter, loss and partitions on each outgoing link.
 
-No root, no other machine: a decorator around any transport. A parcel waits here until the link model says that it has
-arrived, and is then posted to the inner transport, whose own 0.1 ms or so comes on top. Each node impairs what it
-sends, so a link is impaired both ways if both ends are, and a one-way partition is one end's `block`.
+It needs neither root nor other machines, and wraps any transport. A parcel waits here until its arrival time in the
+link model, and is then posted to the inner transport, which adds about 0.1 ms. Each node impairs only what it sends. A
+link is therefore impaired in both directions only if both ends emulate it, and `block` at one end is a one-way cut.
 
-A *partition* looks as it does with TCP underneath: what is sent waits, and goes on its way if the partition ends within
-`BREAK_AFTER_S`; after that the connection is taken for broken, what waits is dropped, and posts are refused as
-unreachable until `unblock`.
+A *partition* behaves as it does over TCP. Parcels wait, and are delivered if the partition ends within `BREAK_AFTER_S`.
+After that the connection counts as broken: waiting parcels are dropped, the loss listeners are called, and posts fail
+as unreachable until `unblock`.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ BREAK_AFTER_S = 2.0
 async def open_impaired_transport(
     inner: Transport, links: Mapping[NodeId, LinkShape], seed: int
 ) -> AsyncIterator[ImpairedTransport]:
-    """Put emulated links before ``inner``, which must outlive the context.
+    """Wrap ``inner``, which must outlive the context, in emulated links.
 
     Args:
-        inner: Carries the parcels in the end.
-        links: Shape of the link to each peer; peers not named are not impaired.
-        seed: Of jitter and loss; each link draws its own sequence from it.
+        inner: The transport that finally carries the parcels.
+        links: The shape of the link to each peer. Links to other peers are not impaired.
+        seed: Random seed for jitter and loss. Each link derives its own sequence from it.
     """
     timer = open_precise_timer()
     try:
@@ -76,13 +76,13 @@ async def open_impaired_transport(
 
 
 class _EmulatedLink:
-    """What this node has under way to one peer."""
+    """The parcels that this node has queued or in flight to one peer."""
 
     def __init__(self, peer: NodeId, shape: LinkShape, chance: random.Random) -> None:
         self.peer = peer
         self.queues = {lane: ParcelQueue(LANE_LIMITS[lane]) for lane in Lane}
         self.model = LinkModel(shape, self.queues, chance, trio.current_time())
-        # Arrived, but the inner transport's queue was full: a task per lane waits for room.
+        # Parcels that have arrived while the inner transport's queue was full. One task per lane waits for space.
         self.stalled: dict[Lane, deque[QueuedParcel]] = {lane: deque() for lane in Lane}
         self.breaks_s = math.inf
         self.broken = False
@@ -90,7 +90,7 @@ class _EmulatedLink:
         self.dropped_parcels = 0
 
     def forget_lane(self, lane: Lane) -> None:
-        """Drop everything on one lane, and wake those who wait for room there."""
+        """Drop everything on one lane, and wake the senders that wait for queue space."""
         self.dropped_parcels += self.queues[lane].clear() + self.model.forget_lane(lane) + len(self.stalled[lane])
         self.stalled[lane].clear()
 
@@ -116,7 +116,7 @@ class ImpairedTransport:
         self._timer_s = math.inf
         self._closed = False
         self._links = {peer: self._new_link(peer, shape) for peer, shape in links.items()}
-        # Which lanes of which peers were connected, and where to.
+        # The peers passed to `connect`, with their endpoints.
         self._connected: dict[NodeId, Endpoints] = {}
         self._listeners: list[LossListener] = []
 
@@ -249,14 +249,14 @@ class ImpairedTransport:
         if endpoints is None:
             raise UnreachableError(f"{link.peer} is not connected")
         if not endpoints.port(lane):
-            raise UnreachableError(f"{link.peer} has told no address of its {lane.name.lower()} lane")
+            raise UnreachableError(f"{link.peer} has announced no address for its {lane.name.lower()} lane")
         if link.broken:
             raise UnreachableError(f"{link.peer} is cut off (emulated partition)")
         if not self._inner.reachable(link.peer, lane):
             raise UnreachableError(f"{link.peer} ({lane.name.lower()} lane) has lost its connection")
 
     def _plan(self, link: _EmulatedLink) -> None:
-        """Work out when this link needs attention next, and see to it that the timer rings by then."""
+        """Compute the link's next event, and make sure that the timer fires by then."""
         link.due_s = link.next_event_s()
         if link.due_s < self._timer_s:
             self._timer_s = link.due_s
@@ -309,7 +309,7 @@ class ImpairedTransport:
             self._nursery.start_soon(self._deliver_stalled, link, lane)
 
     async def _deliver_stalled(self, link: _EmulatedLink, lane: Lane) -> None:
-        """The peer reads slowly: deliver as it does, and let nothing more onto the lane until it has caught up."""
+        """Deliver at the pace of a slow reader, and hold the lane until the reader has caught up."""
         stalled = link.stalled[lane]
         while stalled:
             parcel = stalled[0]
@@ -326,7 +326,7 @@ class ImpairedTransport:
 
 
 class ImpairedZmqTransport(ImpairedTransport):
-    """Implements `meshmoe.transport.base.ThreadedTransport`: what relays send passes the emulated links, too."""
+    """Implements `meshmoe.transport.base.ThreadedTransport`. Relayed messages also cross the emulated links."""
 
     _inner: ZmqTransport
 
@@ -376,7 +376,7 @@ class ImpairedZmqTransport(ImpairedTransport):
 
 
 class _Detour:
-    """A `RelayConnection` that ends in this process, at ``outlet``; the ``real`` one begins behind the link."""
+    """A `RelayConnection` that ends in this process, at ``outlet``. The ``real`` one follows the emulated link."""
 
     def __init__(self, real: RelaySocket) -> None:
         self._inlet, outlet = (real.raw.context.socket(zmq.PAIR) for _ in range(2))
@@ -403,11 +403,11 @@ class _Relayed(list[Frame]):
         self._real = real
 
     def deliver(self) -> None:
-        with suppress(zmq.ZMQError):  # lost with its connection: home asks again
+        with suppress(zmq.ZMQError):  # lost with its connection; the home node retries
             self._real.raw.send(self[0], zmq.NOBLOCK)
 
 
-# Bytes closer to zero than this are rounding.
+# Byte counts below this are rounding errors.
 _DUST_BYTES = 1e-6
 
 
@@ -422,32 +422,32 @@ class _LaneState:
     def __init__(self, queue: ParcelQueue) -> None:
         self.queue = queue
         self.held = False
-        # Of the queue's head; None while it has not begun to leave.
+        # Bytes of the queue's first parcel that are still to be sent; None until sending it has begun.
         self.unsent_bytes: float | None = None
         self.in_flight: deque[tuple[float, QueuedParcel]] = deque()
         self.last_arrival_s = -math.inf
 
 
 class LinkModel:
-    """One direction of an emulated link, as arithmetic: no clock, no tasks; times are given and returned.
+    """A pure model of one direction of a link. It has no clock and no tasks; times are passed in and returned.
 
-    - *Rate.* The three lanes are three TCP connections that share the link. It serves those which have something to
-      send equally and infinitely finely (processor sharing), which is what fair queueing approximates packet by packet
-      (RFC 8290's FQ-CoDel, the default of many systems; three TCP connections with equal round trips come close without
-      it). So a probe of 300 bytes beside a bulk transfer takes twice its own time on the wire, and never waits for a
-      chunk to end. Only parcels' bytes are counted; headers would take another 6 % on Ethernet.
-    - *Delay.* Half of the round trip, plus jitter drawn evenly from zero to ``jitter_s`` for every parcel.
-    - *Loss* costs time: see `retransmission_delay_s`.
-    - *Order.* A parcel never arrives before its predecessor on the lane; jitter and loss hold up what is behind them.
-    - *Back-pressure.* A lane that is held sends nothing. A blocked link sends nothing on any lane.
+    - *Rate.* The three lanes are three TCP connections that share the link. Lanes with data to send get equal shares at
+      every instant, as an ideal fair queue would give them. (RFC 8290's FQ-CoDel, the default on many systems,
+      approximates that per packet, and three TCP connections with equal round trips come close without it.) So a
+      300-byte probe during a bulk transfer takes twice its own wire time, and never waits for a chunk to finish. Only
+      payload bytes are counted; headers would add 6 % on Ethernet.
+    - *Delay.* Half the round trip, plus jitter drawn uniformly from zero to ``jitter_s`` for every parcel.
+    - *Loss* appears as delay; see `retransmission_delay_s`.
+    - *Order.* A parcel never arrives before its predecessor on the lane, so jitter and loss also delay later parcels.
+    - *Back-pressure.* A held lane sends nothing, and a blocked link sends nothing on any lane.
 
-    Departures are worked out late, when the first arrival that could follow from them is due: that halves the wake-ups.
-    Call `advance` before changing anything, so that the past is settled under the old rules.
+    Departures are computed lazily, when the first arrival that could follow from them is due, which halves the number
+    of wake-ups. Call `advance` before changing anything, so that the past is computed under the old settings.
 
     Attributes:
-        shape: How the link is.
-        blocked: Whether nothing gets through.
-        settled_s: The time that the link has come to.
+        shape: The link's delay, rate, jitter and loss.
+        blocked: Whether the link is partitioned.
+        settled_s: The time up to which the link has been simulated.
     """
 
     def __init__(
@@ -456,10 +456,10 @@ class LinkModel:
         """Make an idle link.
 
         Args:
-            shape: How it is.
-            queues: What each lane has to send; the model pops what has left. Whoever appends calls `advance` before.
-            chance: Where jitter and loss come from.
-            now_s: The time.
+            shape: The link's delay, rate, jitter and loss.
+            queues: Each lane's send queue, from which the model pops sent parcels. Call `advance` before appending.
+            chance: The source of randomness for jitter and loss.
+            now_s: The current time.
         """
         self.shape = shape
         self.blocked = False
@@ -472,7 +472,7 @@ class LinkModel:
         self._lanes[lane].held = held
 
     def forget_lane(self, lane: Lane) -> int:
-        """Drop what is under way on ``lane``, and start its queue's head anew; returns how many were dropped."""
+        """Drop the parcels in flight on ``lane`` and restart its first queued one. Returns the number dropped."""
         state = self._lanes[lane]
         dropped = len(state.in_flight)
         state.in_flight.clear()
@@ -491,7 +491,7 @@ class LinkModel:
         return [arrival for _, arrival in arrived]
 
     def next_event_s(self) -> float:
-        """When to call `advance` again, at the latest, if nothing else happens; infinity if nothing will."""
+        """Return the latest time at which `advance` must be called again, or infinity if the link is idle."""
         next_s = min((state.in_flight[0][0] for state in self._lanes.values() if state.in_flight), default=math.inf)
         active = self._active()
         if active:
@@ -525,7 +525,7 @@ class LinkModel:
                 self._send(active, sent_bytes)
                 return
             self.settled_s += step_s
-            # A link of infinite rate sends in no time at all; zero times infinity would be no number.
+            # A link with an infinite rate sends in zero time, and zero times infinity would be NaN.
             self._send(active, step_s * share if step_s else 0.0)
         self.settled_s = now_s
 
@@ -542,7 +542,7 @@ class LinkModel:
         state.in_flight.append((self._arrival_s(state, parcel.size_bytes), parcel))
 
     def _arrival_s(self, state: _LaneState, size_bytes: int) -> float:
-        """When a parcel arrives that has just left."""
+        """Return the arrival time of a parcel that has just been sent."""
         shape = self.shape
         arrival_s = self.settled_s + shape.rtt_s / 2 + self._chance.random() * shape.jitter_s
         if shape.loss:
@@ -570,29 +570,29 @@ RETRIES_MAX = 8
 def retransmission_delay_s(
     size_bytes: int, *, followed: bool, rtt_s: float, segment_s: float, loss: float, chance: random.Random
 ) -> float:
-    """What lost packets cost whoever reads a TCP stream: extra time until a parcel can be read whole.
+    """Return the extra time that packet loss adds before a parcel can be read completely from a TCP stream.
 
     The model, from RFC 8985 (RACK-TLP), RFC 6298 (RTO), and Linux, which has both:
 
     - A parcel is cut into segments of 1448 bytes (1500 less 40 of headers and 12 of timestamps), each lost with the
       link's probability, independently.
     - A lost segment that others follow is noticed by RACK one round trip later plus a reordering window of a quarter of
-      it, and is sent again at once: 1.25 RTT. What follows it has arrived by then, but cannot be read before it.
+      it, and is sent again at once: 1.25 RTT. Later segments have arrived by then, but must wait for it.
     - A lost last segment that nothing follows is probed for after 2 RTT (TLP; Linux adds 2 ms).
     - A segment all alone in flight is only sent again by the retransmission timer: RTT + 200 ms, Linux's minimum. (TLP
       would wait for 2 RTT + 200 ms, to allow for a delayed ACK.)
     - What is sent again can be lost again; from the second time on the retransmission timer does it, and doubles.
 
     The congestion window is not modelled: at loss ``p`` a long transfer of a real link is also bounded to about
-    ``1448 / RTT x 1.22 / sqrt(p)`` bytes a second (Mathis et al. 1997), which below 0.1 % at these presets is no bound.
+    ``1448 / RTT x 1.22 / sqrt(p)`` bytes/s (Mathis et al. 1997). With the presets, that is no limit below 0.1 % loss.
 
     Args:
-        size_bytes: Of the parcel.
+        size_bytes: The size of the parcel.
         followed: Whether more data of the same connection follows right behind it.
         rtt_s: Round trip of the link.
         segment_s: Time that one segment takes to leave.
         loss: Probability that a segment is lost.
-        chance: Where the dice come from.
+        chance: The source of randomness.
 
     Returns:
         Seconds, usually zero.
@@ -630,7 +630,7 @@ def _further_losses_s(rtt_s: float, loss: float, chance: random.Random) -> float
 
 
 def _segments_until_loss(loss: float, chance: random.Random) -> int:
-    """How many segments pass before one is lost: geometric, drawn in one go."""
+    """Draw the number of segments that pass before one is lost, from a geometric distribution."""
     if loss <= 0:
         return 1 << 62
     if loss >= 1:

@@ -1,9 +1,9 @@
-"""Waking up at a given time to some tens of microseconds.
+"""A timer that wakes a task within some tens of microseconds of its deadline.
 
-trio sleeps in ``epoll_wait``, whose timeout is in whole milliseconds and rounded up: too coarse to emulate a link of
-0.3 ms. Linux's timerfd is a file descriptor that becomes readable at a time given in nanoseconds, and a descriptor is
-something that trio waits for precisely. Python has it from 3.13 on; before that ctypes reaches the same three calls of
-libc. Elsewhere, and under a clock that tests move by hand, `trio.sleep_until` must do.
+trio sleeps in ``epoll_wait``, whose timeout is rounded up to whole milliseconds: too coarse to emulate a link of
+0.3 ms. Linux's timerfd is a file descriptor that becomes readable at a time given in nanoseconds, and trio wakes up for
+a descriptor without rounding. Python supports timerfd only from 3.13, so this module calls libc through ctypes. On
+other systems, and under the tests' mock clock, it falls back to trio's own timer.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class PreciseTimer(Protocol):
 
 
 def open_precise_timer() -> PreciseTimer:
-    """The best timer there is for this system and clock; must be called inside trio."""
+    """Return the most precise timer for this system and clock. Must be called inside trio."""
     if sys.platform == "linux" and not isinstance(trio.lowlevel.current_clock(), MockClock):
         try:
             return TimerFd()
@@ -110,7 +110,7 @@ class TimerFd:
     async def wait(self) -> None:
         """See `PreciseTimer.wait`."""
         await trio.lowlevel.wait_readable(self._fd)
-        # It may have been set anew between ringing and reading.
+        # The timer may have been reset between firing and this read.
         with contextlib.suppress(BlockingIOError):
             os.read(self._fd, 8)
 

@@ -1,6 +1,6 @@
-/* Packets from TUN device to TUN device, each as late as its link makes it.
+/* Forwards packets between TUN devices, delaying each one as its link prescribes.
  *
- * A line is one direction of a link. It sends one packet after the other at its rate; what has left it arrives after the
+ * A line is one direction of a link. It sends one packet after the other at its rate; a sent packet arrives after the
  * delay, and never before its predecessor:
  *
  *     begins  = max(now, free_ns)             dropped where that is more than QUEUE_NS_MAX away
@@ -16,7 +16,7 @@
 #include <unistd.h>
 
 enum {
-    QUEUE_NS_MAX = 50000000, /* a router that buffers more makes everything behind a transfer wait for it */
+    QUEUE_NS_MAX = 50000000, /* with a longer queue, a bulk transfer would delay all other traffic */
     IDLE_NS = 100000000,
     PACKET_BYTES = 9216,
     POOL_PACKETS = 8192,
@@ -50,7 +50,7 @@ static int64_t clock_ns(void) {
     return now.tv_sec * INT64_C(1000000000) + now.tv_nsec;
 }
 
-/* Put a packet on a line; returns when it arrives, or -1 where it finds too long a queue. */
+/* Put a packet on a line; returns its arrival time, or -1 if the queue is too long. */
 int64_t wires_enter(Line *line, int64_t now_ns, int64_t size_bytes, double chance) {
     int64_t begins_ns = line->free_ns > now_ns ? line->free_ns : now_ns;
     if (begins_ns - now_ns > QUEUE_NS_MAX) {
@@ -75,12 +75,12 @@ int wires_target(const unsigned char *data, int64_t size_bytes, int nodes) {
     return data[19] <= nodes ? data[19] - 1 : -1;
 }
 
-/* Forward until `tally->stop` is set; a tenth of a second later at most it returns. One call a process.
+/* Forward until `tally->stop` is set, then return within 0.1 s. Call it once per process.
  *
- * descriptors: of the TUN devices, that do not block
+ * descriptors: the non-blocking descriptors of the TUN devices
  * lines: the one from node i to node j is number i * nodes + j
- * tally: counted up, while others read it
- * seed: of jitter and loss */
+ * tally: the counters, which other processes read meanwhile
+ * seed: the random seed for jitter and loss */
 void wires_forward(const int *descriptors, int nodes, Line *lines, Tally *tally, uint32_t seed) {
     static unsigned char room[POOL_PACKETS][PACKET_BYTES];
     static Packet pool[POOL_PACKETS];
@@ -141,7 +141,7 @@ void wires_forward(const int *descriptors, int nodes, Line *lines, Tally *tally,
         now_ns = clock_ns();
         for (int one = 0; one < nodes * nodes; one++) {
             for (Packet *packet; (packet = lines[one].head) && packet->due_ns <= now_ns; now_ns = clock_ns()) {
-                /* A device that takes no more drops it, as a full receiver does. */
+                /* A full device drops the packet, like a real receiver. */
                 if (write(descriptors[one % nodes], packet->data, packet->size_bytes) < 0) {
                 }
                 int64_t late_us = (now_ns - packet->due_ns) / 1000;

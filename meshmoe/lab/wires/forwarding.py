@@ -1,6 +1,6 @@
-"""The C code that forwards packets (``forwarding.c``): what it is told, and what it says of how well it did.
+"""Bindings for the C packet forwarder (``forwarding.c``): its configuration and its statistics.
 
-It is compiled when it is first used, and kept in the user's cache. The links are only as good as its figures.
+It is compiled on first use and kept in the user's cache. Its statistics show how accurate the emulated links were.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshmoe.core.files import cache_dir
 from meshmoe.native.build import NativeError, build_file
 
 LATE_US_MAX = 4_000
-"""The last of `Tally.late` has all that were later."""
+"""The last bucket of `Tally.late` counts all packets that were at least this many microseconds late."""
 
 
 class Line(Structure):
@@ -34,7 +34,7 @@ class Line(Structure):
 
 
 class Tally(Structure):
-    """What others read while packets pass; ``late``: how many were so many microseconds late."""
+    """Counters shared with other processes. ``late[n]`` is the number of packets that were n microseconds late."""
 
     _fields_ = [
         *((name, c_int64) for name in ("stop", "packets", "bytes", "lost", "full")),
@@ -44,7 +44,7 @@ class Tally(Structure):
 
 @cache
 def library() -> ctypes.CDLL:
-    """The compiled functions, which run without the interpreter's lock.
+    """Compile and load the forwarder, whose functions run without the GIL.
 
     Raises:
         NativeError: They cannot be compiled or loaded.
@@ -65,17 +65,17 @@ def library() -> ctypes.CDLL:
 
 
 UP = "up"
-"""What the process says once packets pass."""
+"""The line that the forwarding process prints once packets pass."""
 
 
 class WiresPlan(msgspec.Struct, frozen=True):
-    """What to make.
+    """The network to create.
 
     Attributes:
-        nodes: How many.
+        nodes: The number of nodes.
         links: Pairs of nodes by number, with the link's shape.
-        tally_path: A file that is made and counted up in, for others to read: see `figures`.
-        seed: Of jitter and loss.
+        tally_path: The file to create for the counters; see `read_figures`.
+        seed: Random seed for jitter and loss.
     """
 
     nodes: int
@@ -85,16 +85,16 @@ class WiresPlan(msgspec.Struct, frozen=True):
 
 
 class WireFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """Until some moment.
+    """The forwarder's statistics so far.
 
     Attributes:
-        packets: That have arrived.
-        mebibytes: In them.
-        lost: By the links' loss.
-        full: Dropped by queues that were too long.
-        late_p50_us: By how much packets arrived later than their link would have had them.
-        late_p99_us: The same.
-        processor_us: That a packet took of the forwarding process.
+        packets: Packets delivered.
+        mebibytes: Their total size.
+        lost: Packets dropped by emulated loss.
+        full: Packets dropped because a queue was full.
+        late_p50_us: Median of how much later packets arrived than their link prescribes.
+        late_p99_us: 99th percentile of the same.
+        processor_us: CPU time of the forwarding process per packet.
     """
 
     packets: int
@@ -106,20 +106,20 @@ class WireFigures(msgspec.Struct, frozen=True, kw_only=True):
     processor_us: float
 
     def words(self) -> str:
-        """A line for people."""
+        """Format the statistics as one line."""
         return (
             f"links: {self.packets:,} packets, {self.mebibytes:,.1f} MiB, late by {self.late_p50_us} us "
-            f"(99 %: {self.late_p99_us}), {self.processor_us:.1f} us of a processor each; {self.lost} lost, "
+            f"(99 %: {self.late_p99_us}), {self.processor_us:.1f} us of CPU time each; {self.lost} lost, "
             f"{self.full} dropped by full queues"
         )
 
 
 def read_figures(path: Path, processor_s: float) -> WireFigures:
-    """Read a tally.
+    """Read the forwarder's counters.
 
     Args:
-        path: The file that is counted up in.
-        processor_s: What the process has taken.
+        path: The counter file.
+        processor_s: CPU time that the forwarding process has used.
     """
     tally = Tally.from_buffer_copy(path.read_bytes())
     passed = list(accumulate(tally.late))

@@ -1,8 +1,7 @@
-"""Network namespaces by name, and what has to be there for them: root, Linux, and iproute2's ``ip``.
+"""Named network namespaces. They need Linux, root, and iproute2's ``ip``.
 
-A run has one a node, named after the process that owns them, so that nobody's are left for ever: that process removes
-them when it ends, also when whoever started it was killed. What one leaves that was killed itself is removed when the
-next one starts: a name says whose it is.
+A run has one namespace per node, named after the process that owns it. That process removes them when it exits, even if
+its parent was killed. If the owner itself is killed, the next run recognizes the leftovers by name and removes them.
 """
 
 from __future__ import annotations
@@ -19,20 +18,20 @@ from pathlib import Path
 from meshmoe.core.errors import ConfigError
 
 DIRECTORY = Path("/run/netns")
-"""Where ``ip netns`` keeps them."""
+"""The directory in which ``ip netns`` keeps namespaces."""
 
 _CLONE_NEWNET = 0x40000000
 _LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 
 def require_namespaces(flag: str) -> None:
-    """Refuse where this user or this machine cannot make them.
+    """Check that this user can create namespaces on this machine.
 
     Args:
-        flag: What asked for them, for the message.
+        flag: The option that asked for namespaces, for the error message.
 
     Raises:
-        ConfigError: One line that says what is missing.
+        ConfigError: A requirement is missing; the message names it.
     """
     if _LIBC is None:
         raise ConfigError(f"{flag} needs Linux: without it, links are emulated by the nodes themselves")
@@ -42,15 +41,15 @@ def require_namespaces(flag: str) -> None:
 
 
 def ip(*words: str, check: bool = True, asked_by: str = "network namespaces") -> str:
-    """Run iproute2's ``ip``; returns what it says.
+    """Run iproute2's ``ip`` and return its output.
 
     Args:
         words: Its arguments.
-        check: Whether to raise where it fails.
-        asked_by: Who needs it, for the message.
+        check: Whether to raise if it fails.
+        asked_by: The option or feature that needs it, for the error message.
 
     Raises:
-        ConfigError: There is none, or it failed.
+        ConfigError: The command is not installed, or it failed.
     """
     try:
         done = subprocess.run(["ip", *words], capture_output=True, text=True, check=False)  # noqa: S607 - of the PATH
@@ -63,7 +62,7 @@ def ip(*words: str, check: bool = True, asked_by: str = "network namespaces") ->
 
 @contextmanager
 def inside(namespace: str) -> Iterator[None]:
-    """Put this thread into a namespace; what is opened in the block stays there for good, whoever uses it later.
+    """Move this thread into a namespace for the block. Sockets and devices opened there stay in that namespace.
 
     Nothing may be awaited in the block.
     """
@@ -84,7 +83,7 @@ def _enter(descriptor: int) -> None:
 
 
 def exec_prefix(namespace: str) -> list[str]:
-    """What a command is preceded by to run in a namespace."""
+    """Return the prefix that runs a command in a namespace."""
     return ["ip", "netns", "exec", namespace]
 
 
@@ -93,11 +92,11 @@ NODES_MAX = 250
 
 _NAME = re.compile(r"mmw(\d+)-(\d+)")
 _NETWORK = "10.77.0"
-"""The namespaces have no way out, so it does not matter who else uses these addresses."""
+"""The namespaces are isolated, so these addresses cannot conflict with any others."""
 
 
 def space_name(owner: int, number: int) -> str:
-    """Of the namespace of node ``number``, counted from 0; ``owner`` is a process id."""
+    """Return the name of the namespace of node ``number``, counted from 0. ``owner`` is a process id."""
     return f"mmw{owner}-{number}"
 
 
@@ -107,7 +106,7 @@ def host(number: int) -> str:
 
 
 def remove_spaces(owner: int) -> None:
-    """Remove all namespaces of a process, whatever of them is there."""
+    """Remove all existing namespaces of a process."""
     for name, whose in _present():
         if whose == owner:
             ip("netns", "del", name, check=False)
@@ -123,7 +122,7 @@ def remove_leftovers() -> list[str]:
 
 def _present() -> list[tuple[str, int]]:
     names: list[str] = []
-    with suppress(FileNotFoundError):  # nobody has made one yet
+    with suppress(FileNotFoundError):  # no namespace has been created yet
         names = sorted(path.name for path in DIRECTORY.iterdir())
     return [(name, int(match[1])) for name in names if (match := _NAME.fullmatch(name))]
 

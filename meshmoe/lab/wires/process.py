@@ -1,8 +1,8 @@
-"""The process that makes a run's namespaces, forwards their packets, and takes everything away again when it ends.
+"""The process that creates a run's namespaces, forwards their packets, and removes them when it exits.
 
-Started as ``python -m meshmoe.lab.wires.process PLAN``, with a `WiresPlan` as JSON. It says ``up`` once
-packets pass, and ends with whoever started it: the kernel sends it a SIGTERM then. Its compiled loop runs in a thread,
-so that the main one can wait for that.
+It is started as ``python -m meshmoe.lab.wires.process PLAN``, with a `WiresPlan` as JSON, and prints ``up`` once
+packets pass. When its parent exits, the kernel sends it SIGTERM. The C forwarding loop runs in a second thread, so that
+the main thread can wait for that signal.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from meshmoe.lab.wires.forwarding import UP, Line, Tally, WiresPlan, library
 from meshmoe.lab.wires.namespaces import host, inside, ip, remove_leftovers, remove_spaces, space_name
 
 MTU_BYTES = 9_000
-"""Jumbo frames: a sixth of the packets, and so of what forwarding takes from the processors that are measured."""
+"""Jumbo frames cut the packets to a sixth, and with them the CPU time that forwarding takes from a benchmark."""
 
 _INTERFACE = "mesh0"
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
@@ -49,7 +49,7 @@ def lines_of(plan: WiresPlan) -> ctypes.Array[Line]:
 
 
 def open_tun(namespace: str) -> int:
-    """Make a TUN device in a namespace; returns its descriptor, with which it goes away."""
+    """Create a TUN device in a namespace and return its descriptor. Closing the descriptor removes the device."""
     with inside(namespace):
         descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
         asked = struct.pack("16sH22x", _INTERFACE.encode(), _IFF_TUN | _IFF_NO_PI)
@@ -70,15 +70,15 @@ def _make(owner: int, nodes: int) -> list[int]:
 
 
 def _forward(forward: Any, *arguments: Any) -> None:
-    """In a thread of its own, woken to the nanosecond and before others where that is allowed."""
+    """Run the forwarding loop with 1 ns of timer slack and, if permitted, real-time priority."""
     ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, 1)
-    with suppress(PermissionError):  # a link does not wait for a processor, so its emulation should not have to either
+    with suppress(PermissionError):  # a real link does not wait for a CPU, so its emulation should not either
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     forward(*arguments)
 
 
 def run(plan: WiresPlan) -> None:
-    """Make, forward until a signal comes, and take away."""
+    """Create the namespaces, forward packets until a signal arrives, and remove the namespaces."""
     ended = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
     signal.pthread_sigmask(signal.SIG_BLOCK, ended)  # they wait for `sigwait`, also while namespaces are made
     parent = os.getppid()

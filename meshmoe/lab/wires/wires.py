@@ -1,7 +1,6 @@
-"""A topology's links as network namespaces, for whoever starts programs in them.
+"""Builds a topology's links between network namespaces, in which programs can then be started.
 
-`round_trips` tells what a round trip over them really takes: what the topology file says, and waking up and the kernel
-besides.
+`round_trips` measures their real round-trip times, which add kernel and wake-up latency to the topology file's values.
 """
 
 from __future__ import annotations
@@ -40,24 +39,24 @@ from meshmoe.lab.wires.namespaces import (
 from meshmoe.native.build import NativeError
 
 START_S_MAX = 120.0
-"""For a busy box and many nodes: each takes four runs of ``ip``."""
+"""Enough for many nodes on a busy machine: each node takes four runs of ``ip``."""
 
 _STOP_S_MAX = 10.0
 
 
 class WiresError(MeshmoeError):
-    """The process that forwards packets has failed; the message has its last words."""
+    """The forwarding process has failed. The message has the last line of its log."""
 
 
 @dataclass(frozen=True)
 class Wires:
-    """Made by `open_wires`.
+    """A set of linked namespaces, created by `open_wires`.
 
     Attributes:
-        owner: The forwarding process.
-        numbers: Of the nodes.
-        tally_path: What it counts up in.
-        started_s: Of a processor, that its start took.
+        owner: The id of the forwarding process.
+        numbers: The number of each node.
+        tally_path: The forwarder's counter file.
+        started_s: CPU time that the forwarding process used to start.
     """
 
     owner: int
@@ -74,11 +73,11 @@ class Wires:
         return space_name(self.owner, self.numbers[node])
 
     def prefix(self, node: NodeId) -> list[str]:
-        """What a command is preceded by to run in a node's namespace."""
+        """Return the prefix that runs a command in a node's namespace."""
         return exec_prefix(self.namespace(node))
 
     def figures(self) -> WireFigures:
-        """What has been forwarded until now, how late, and what it took.
+        """Return the forwarder's statistics so far.
 
         Raises:
             WiresError: Nothing is forwarded any more.
@@ -88,11 +87,11 @@ class Wires:
 
 @contextmanager
 def open_wires(topology: Topology, flag: str = "--links namespaces") -> Iterator[Wires]:
-    """Namespaces for a topology's nodes with its links between them, gone when the block ends.
+    """Create a namespace for each node of a topology, with its links between them, for the duration of the block.
 
     Args:
-        topology: Pairs without a link do not reach each other.
-        flag: What asked for them, for messages.
+        topology: The nodes and links. Nodes without a link cannot reach each other.
+        flag: The option that asked for namespaces, for error messages.
 
     Raises:
         ConfigError: This user or this machine cannot make them.
@@ -129,7 +128,7 @@ def open_wires(topology: Topology, flag: str = "--links namespaces") -> Iterator
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
-            remove_spaces(process.pid)  # where it was killed, itself or just now
+            remove_spaces(process.pid)  # in case it was killed before it could clean up
 
 
 def _processor_s(process: int) -> float:
@@ -159,7 +158,7 @@ _LAST = b"last"
 
 
 def round_trips(wires: Wires, topology: Topology) -> str:
-    """A line for people with all kinds of links: as the file has them, and as they are."""
+    """Measure each kind of link, and return one line that compares its round-trip time with the topology file's."""
     found_s: dict[LinkShape, list[float]] = {}
     for (a, b), shape in topology.links.items():
         took_s = round_trip_s(wires, a, b)
@@ -192,7 +191,7 @@ def round_trip_s(wires: Wires, a: NodeId, b: NodeId, times: int = _TIMES) -> flo
             except TimeoutError:
                 continue
             took_s.append(time.perf_counter() - began_s)
-        # From its own namespace, where nothing is lost.
+        # Stop the echo from its own namespace, where no packet can be lost.
         with inside(wires.namespace(b)), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as beside:
             beside.sendto(_LAST, there)
         echo.join(_LOST_S)

@@ -1,1 +1,1 @@
-"""A node's place in the mesh, with or without a model: addresses, keys, discovery, membership and gossip."""
+"""The parts of a node that need no model: addresses, keys, discovery, membership and gossip."""

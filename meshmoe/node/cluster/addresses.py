@@ -1,7 +1,7 @@
-"""Under which addresses other boxes can reach this one, as it is now.
+"""Finds the addresses at which other machines can currently reach this one.
 
-Addresses come and go: a laptop wakes up on another network, a lease ends, a tunnel is opened, or a node was started
-before its box had any. So nobody keeps them; whoever needs them asks here.
+Addresses change: a laptop wakes up on another network, a DHCP lease ends, a tunnel is opened, or a node starts before
+its machine has a network. Callers therefore ask this module each time instead of caching them.
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ _INTERFACES = Path("/sys/class/net")
 
 
 class InterfaceKind(IntEnum):
-    """Where an interface leads, the likeliest way to other boxes first."""
+    """The kind of a network interface, ordered by how likely it is to reach other machines."""
 
     NETWORK = 0
-    CABLE = 1  # an address that the box gave itself: a network without DHCP, or a cable between two boxes
+    CABLE = 1  # a self-assigned address: a network without DHCP, or a cable between two machines
     TUNNEL = 2  # WireGuard, Tailscale, a VPN: no multicast, and often a detour
-    INSIDE = 3  # a bridge to containers or virtual machines of this box
+    INSIDE = 3  # a bridge to this machine's containers or virtual machines
 
 
 class Address(NamedTuple):
-    """One of this box's addresses."""
+    """One of this machine's addresses."""
 
     way: InterfaceKind
     host: str
 
     @property
     def is_v4(self) -> bool:
-        """Its IP version."""
+        """Whether it is an IPv4 address."""
         return ":" not in self.host
 
 
 def local_addresses() -> list[Address]:
-    """All but loopback's; the likeliest way first, IPv4 before IPv6.
+    """Return all addresses except loopback, ordered by `InterfaceKind` and then IPv4 before IPv6.
 
-    IPv6 addresses that mean something on one link only, which every interface has, count where there are no others: two
-    boxes with a cable between them. They are given without the link, which peers call otherwise.
+    Every interface has a link-local IPv6 address. These count only if there are no others, as with a cable between two
+    machines. They are returned without their zone, because peers have their own names for the link.
     """
     stats, found, of_links = psutil.net_if_stats(), list[Address](), list[Address]()
     for name, addresses in psutil.net_if_addrs().items():
@@ -77,43 +77,43 @@ def local_addresses() -> list[Address]:
 
 
 def has_network() -> bool:
-    """Whether this box has an address that somebody gave it, or that it found to be free."""
+    """Return whether this machine has an address other than a link-local IPv6 one."""
     return any(not is_of_link(one.host) for one in local_addresses())
 
 
 def is_of_link(host: str) -> bool:
-    """Whether it is an IPv6 address that means something on one link only."""
+    """Return whether ``host`` is a link-local IPv6 address."""
     return is_address(host) and ":" in host and ipaddress.ip_address(host).is_link_local
 
 
 def is_here_only(host: str) -> bool:
-    """Whether an address or a name, which is looked up, means this box and no other one can reach it there."""
+    """Return whether an address or a name resolves only to loopback addresses."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # whoever listens there will say so
+    except (OSError, UnicodeError):  # reported later, when the node tries to listen there
         return False
     return all(ipaddress.ip_address(entry[4][0]).is_loopback for entry in found)
 
 
 def everywhere() -> str:
-    """What to listen on where the user says nothing: IPv6, too, where that is the likeliest way to other boxes."""
+    """Return the default wildcard to listen on. It includes IPv6 if this machine's best address is an IPv6 one."""
     found = local_addresses()
     return "::" if found and not found[0].is_v4 else "0.0.0.0"
 
 
 def endpoints_now(listening: Endpoints, advertise: str | None) -> Endpoints:
-    """Where peers reach a node.
+    """Return the endpoints at which peers can currently reach this node.
 
     Args:
-        listening: What it listens on; a wildcard stands for all addresses of its IP version, and ``::`` for both.
-        advertise: What its user says instead.
+        listening: The bound endpoints. ``0.0.0.0`` stands for all IPv4 addresses, and ``::`` for both versions.
+        advertise: The host given with ``--advertise``, which takes precedence.
     """
     if advertise is not None:
         return msgspec.structs.replace(listening, host=advertise.partition("%")[0])
     if listening.host not in WILDCARDS:
         return msgspec.structs.replace(listening, host=listening.host.partition("%")[0])
     found = [one for one in local_addresses() if one.is_v4 or listening.host == "::"]
-    # Every box with containers has the same few addresses for them: peers would meet themselves.
+    # Every machine uses the same few addresses for its container bridges, so a peer would connect to itself.
     outside = (
         [one.host for one in found if one.way is not InterfaceKind.INSIDE] or [one.host for one in found] or [LOOPBACK]
     )
@@ -121,7 +121,7 @@ def endpoints_now(listening: Endpoints, advertise: str | None) -> Endpoints:
 
 
 def _is_inside(name: str) -> bool:
-    """Whether an interface is a bridge that no cable or radio belongs to; one that has some is the way out."""
+    """Return whether an interface is a bridge without a physical port. A bridge with one leads to the network."""
     ports = _INTERFACES / name / "brif"
     if not ports.is_dir():
         return False

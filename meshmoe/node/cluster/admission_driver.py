@@ -1,4 +1,4 @@
-"""Keeps the member list: lets newcomers in, tells the others, makes and revokes tokens, expels."""
+"""Maintains the member list: admits new nodes, spreads changes, issues and revokes tokens, and expels members."""
 
 from __future__ import annotations
 
@@ -36,25 +36,25 @@ from meshmoe.transport.messenger import Messenger
 logger = logging.getLogger(__name__)
 
 DIGEST_INTERVAL_S = 3.0
-"""How often one member, by chance, is asked whether its list is the same: news that got lost come round in so many
-seconds times the logarithm of the number of members."""
+"""Interval at which the member list is compared with that of one random member. A lost update reaches everyone within
+this time multiplied by the logarithm of the number of members."""
 
 NEWS_INTERVAL_S = 0.3
-"""One member is told the whole member list at most this often, however often it asks."""
+"""Minimum interval between two sends of the whole member list to one member, however often it asks."""
 
 EXPELLED_FAREWELL_S = 0.2
-"""An expelled member is told why; then its connections are closed."""
+"""Time for the reason to reach an expelled member before its connections are closed."""
 
 OWN_LIFETIME_S = 24 * 3600
-"""Clocks of boxes that begin to run may differ."""
+"""Lifetime of the ticket that a member issues to itself. It is long, because the clocks of booting machines differ."""
 
 STANDING_LIFETIME_S = 24 * 3600
 STANDING_LABEL = "join command"
-"""The token in the join command that a node shows: good for a day, made anew when an hour is left."""
+"""Labels the token in the join command that a node prints. It lasts a day, and is replaced when an hour is left."""
 
 
 class AdmissionDriver:
-    """See the module's text."""
+    """Runs the member list's protocol over the network, and keeps the list on disk."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class AdmissionDriver:
         addresses: Callable[[], list[tuple[str, int]]],
         stop: Callable[[MeshmoeError], None],
     ) -> None:
-        """Make one; ``addresses`` are this node's now; ``stop`` ends the life of a node that was expelled."""
+        """Create the driver. ``addresses`` returns this node's addresses; ``stop`` is called if it is expelled."""
         self.security = security
         self._messenger = messenger
         self._membership = membership
@@ -83,7 +83,7 @@ class AdmissionDriver:
 
     @property
     def member_list(self) -> MemberList:
-        """Of this node's mesh."""
+        """The member list of this node's mesh."""
         member_list = self.security.member_list
         assert member_list is not None, "this node belongs to no mesh yet"
         return member_list
@@ -105,10 +105,10 @@ class AdmissionDriver:
     # -- newcomers ----------------------------------------------------------------------------------------------------
 
     def admit(self, hello: Hello, key: bytes) -> str | None:
-        """Let a newcomer in that has proved to own ``key``.
+        """Admit a new node that has authenticated with ``key``.
 
         Returns:
-            Why not, in words; None when it is a member now.
+            The reason for a refusal, or None if the node is now a member.
         """
         if self.member_list.is_expelled(key):
             return "it was expelled from the mesh"
@@ -122,7 +122,7 @@ class AdmissionDriver:
             token=hello.proof.token,
             expires_s=hello.proof.expires_s,
             epoch=self.member_list.secret.epoch,
-            # Later than whatever is known of the name, also by a clock that is behind.
+            # Later than any known record for this name, even if this node's clock is behind.
             admitted_ms=max(int(now_s * 1000), known.admitted_ms + 1 if known is not None else 0),
             proof=hello.proof.proof,
         )
@@ -133,12 +133,12 @@ class AdmissionDriver:
         return problem
 
     def welcome(self, peer: NodeId) -> None:
-        """Tell a member everything that newcomers need to know."""
+        """Send the whole member list to a member."""
         for news in self.member_list.news():
             self._messenger.try_post(peer, Lane.CONTROL, news)
 
     def adopt(self, welcome: Welcome) -> None:
-        """Belong to the mesh of the member that welcomes this node."""
+        """Join the mesh of the member that sent this welcome."""
         assert welcome.admission is not None
         secret, record = welcome.admission
         self.security.adopt(secret, record)
@@ -146,16 +146,16 @@ class AdmissionDriver:
         self._changed(tell=False)
 
     def met(self, node: NodeId, endpoints: Endpoints) -> None:
-        """Keep where a member is: either may be cut off the next moment, and has to come back to the other."""
+        """Store a member's address at once. Either node may be cut off any moment, and must find the other again."""
         self.member_list.contacts[node] = endpoints
         self._to_write.set()
 
     def own_record(self) -> AdmissionRecord:
-        """Of this node."""
+        """Return this node's admission record."""
         return self.member_list.records[self._membership.node]
 
     def own_ticket(self) -> Ticket | None:
-        """What lets a member in that has another name now, or was forgotten: it knows the secret of its mesh."""
+        """Issue this node a ticket from the mesh's secret, which readmits it if it was renamed or forgotten."""
         known = self.security.member_list
         expires_s = int(time.time()) + OWN_LIFETIME_S
         return None if known is None else ticket_of(known.secret, secrets.token_bytes(8), expires_s)
@@ -163,7 +163,7 @@ class AdmissionDriver:
     # -- tokens -------------------------------------------------------------------------------------------------------
 
     def new_ticket(self, lifetime_s: int, label: str) -> Ticket:
-        """Issue a token; 0 seconds are for ever."""
+        """Issue a ticket. A lifetime of 0 means that it never expires."""
         now_s = int(time.time())
         self.member_list.forget_expired_tokens(now_s)
         note = TokenNote(
@@ -179,7 +179,7 @@ class AdmissionDriver:
         return ticket_of(self.member_list.secret, note.token, note.expires_s)
 
     def standing_ticket(self) -> Ticket:
-        """That of the join command."""
+        """Return the ticket for the join command that this node prints."""
         soon_s = time.time() + 3600
         for note in self.member_list.tokens:
             own = note.by == self._membership.node and note.label == STANDING_LABEL
@@ -188,11 +188,11 @@ class AdmissionDriver:
         return self.new_ticket(STANDING_LIFETIME_S, STANDING_LABEL)
 
     def word(self, ticket: Ticket) -> str:
-        """The token as people copy it."""
+        """Encode a ticket as the token that users copy."""
         return JoinToken(self._addresses()[:4], self.security.key, ticket, self._membership.node).encode()
 
     def tokens(self) -> list[TokenStatus]:
-        """Those that this node has heard of, oldest first."""
+        """Return the tokens known to this node, oldest first."""
         return [
             TokenStatus(
                 id=note.token.hex(),
@@ -206,16 +206,16 @@ class AdmissionDriver:
         ]
 
     def new_token(self, lifetime_s: int, label: str) -> TokenStatus:
-        """Make one that lets people in for so long; 0 for ever."""
+        """Issue a token that is valid for ``lifetime_s`` seconds, or forever if that is 0."""
         ticket = self.new_ticket(lifetime_s, label)
         made = next(token for token in self.tokens() if token.id == ticket.token.hex())
         return msgspec.structs.replace(made, word=self.word(ticket))
 
     def revoke_token(self, token: str) -> None:
-        """Let nobody in by it any more; who is in stays in.
+        """Revoke the token whose id starts with ``token``. Nodes that have joined with it stay members.
 
         Raises:
-            RequestError: There is no such token, or several begin like this.
+            RequestError: No token matches, or several do.
         """
         found = [note for note in self.member_list.tokens if note.token.hex().startswith(token.lower())]
         if len(found) != 1:
@@ -227,13 +227,13 @@ class AdmissionDriver:
     # -- expelling ----------------------------------------------------------------------------------------------------
 
     def rotate_secret(self) -> None:
-        """Give the mesh a new secret; members stay, tokens of before admit nobody any more."""
+        """Replace the mesh's secret. Members stay, but earlier tokens become invalid."""
         self.member_list.rotate()
-        logger.warning("the mesh has a new secret: tokens of before are void")
+        logger.warning("the mesh has a new secret: earlier tokens are no longer valid")
         self._changed()
 
     async def expel(self, node: NodeId) -> None:
-        """Strike a member out, tell it, and tell the others.
+        """Remove a member from the list, and notify it and the other members.
 
         Raises:
             RequestError: There is no such member, or it is this node.
@@ -259,9 +259,9 @@ class AdmissionDriver:
         self._membership.feed(Doubted(node))
 
     def handle_refusal(self, refusal: Refusal) -> None:
-        """This node is told that it was expelled."""
+        """Handle the notice that this node was expelled: forget the mesh and stop."""
         self.security.forget_mesh()
-        self._stop(JoinError(f"{refusal.text}: join anew under another key (another --state) if that was wrong"))
+        self._stop(JoinError(f"{refusal.text}: if that was a mistake, join again with a new key (another --state)"))
 
     # -- inside -------------------------------------------------------------------------------------------------------
 

@@ -1,8 +1,7 @@
-"""The basis that two nodes must share so that one may compute for the other: the model, and the arithmetic.
+"""The model and the arithmetic, which two nodes must share before one may compute for the other.
 
-Who joins shows both. But a member may come back after a restart with other weights or other flags, past everybody who
-could refuse it, for it is known. So each life of a node tells what it computes in, each call says what its caller
-computes in, and nodes that differ go on apart.
+A new node presents both when it joins. But a known member can restart with other weights or flags without being checked
+again. So every node gossips its model and arithmetic, every call carries their digest, and nodes that differ separate.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from meshmoe.node.settings import NodeSettings
 
 @dataclass(frozen=True, slots=True)
 class ModelFingerprint:
-    """Of one node.
+    """A node's model and arithmetic.
 
     Attributes:
-        model_digest: Names every weight.
-        arithmetic: What they are rounded to and computed in, in words; empty where that is not known.
+        model_digest: The digest of all weights.
+        arithmetic: A description of the weight rounding and the compute dtype; empty if it is not known.
     """
 
     model_digest: str
@@ -34,7 +33,7 @@ class ModelFingerprint:
         return hashlib.blake2b(f"{self.model_digest} {self.arithmetic}".encode(), digest_size=8).digest()
 
     def difference(self, told: NodeInfo) -> str | None:
-        """How another node differs that tells this of itself, in words; None if it does not, or has no model yet."""
+        """Describe how another node differs from this one. Returns None if it does not, or has no model yet."""
         if told.model_digest is not None and told.model_digest != self.model_digest:
             return f"serves another model ({told.model_digest[:12]}, this one {self.model_digest[:12]})"
         if told.arithmetic and told.arithmetic != self.arithmetic:

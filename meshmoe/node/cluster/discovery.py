@@ -1,16 +1,17 @@
-"""Finding a mesh on the local network without being told an address: multicast DNS, by the library zeroconf.
+"""Finds a mesh on the local network through multicast DNS, using the zeroconf library.
 
-Every node announces one service, first as a *candidate* that looks for a mesh itself, then as a member of one. A
-newcomer looks for `LOOK_S`. If it sees a member it joins that member's mesh. If it sees candidates only, boxes were
-switched on together: the one that began to look first starts the mesh (ties by name), and the others wait for it. If it
-sees nobody, it starts one. Who has decided to start says so, and goes first whatever the clocks of others say.
+Every node announces one service: first as a *candidate* that is looking for a mesh, later as a member of one. A new
+node listens for `LOOK_S`. If it finds a member, it joins that member's mesh. If it finds only candidates, several
+machines were switched on together: the earliest candidate starts the mesh (ties go by name), and the others wait for
+it. If it finds nobody, it starts a mesh. A node that has decided to start one announces that, and then takes precedence
+regardless of the other nodes' clocks.
 
-What is heard is a hint from anybody on the network, never trusted: it names addresses to try, and admission decides
-there. A node goes on listening while it serves, and is announced wherever its box is by then: so members find each
-other again that have all moved. Where multicast does not work (another subnet, many container networks), ``--peer``
-does.
+Anybody on the network can send announcements, so they are never trusted: they only supply addresses to try, and
+admission decides the rest. A node keeps listening and announcing its current addresses while it serves, so members find
+each other again even if all of them have moved. Where multicast does not work (across subnets, in many container
+networks), use ``--peer``.
 
-zeroconf lives on an event loop and threads of its own; here it is only called from worker threads, with deadlines.
+zeroconf has its own event loop and threads. This module calls it only from worker threads, with deadlines.
 """
 
 from __future__ import annotations
@@ -41,14 +42,14 @@ logger = logging.getLogger(__name__)
 
 SERVICE = "_meshmoe._tcp.local."
 LOOK_S = 2.5
-"""A responder may hold an answer back for a second after it has multicast it for somebody else (RFC 6762, 6); the first
-question leaves within 0.12 s, the second a second later."""
+"""A responder may delay an answer by a second if it has just multicast it (RFC 6762, section 6). The first query leaves
+within 0.12 s, and the second a second later."""
 
 CANDIDATE_WAIT_S = 90.0
-"""For the candidate that began first to serve: a slow box imports torch and reads its model in that time."""
+"""How long to wait for the earliest candidate to serve; enough for a slow machine to import torch and load a model."""
 
 FOLLOW_S = 1.0
-"""How often this box's addresses are looked at."""
+"""Interval between checks of this machine's addresses."""
 
 INTERFACES_MAX = 16
 CALL_S_MAX = 5.0
@@ -60,16 +61,16 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True)
 class DiscoveredNode:
-    """A node that was heard.
+    """A node found through multicast DNS.
 
     Attributes:
-        node: Its name, as it says.
-        hosts, port: Of its control lane; port 0 for a candidate.
-        model: What its mesh serves; empty for a candidate.
-        mesh: Tells meshes apart; empty for a candidate.
+        node: The name that it announces.
+        hosts, port: The address of its control lane. The port is 0 for a candidate.
+        model: The name of the model that its mesh serves; empty for a candidate.
+        mesh: Identifies its mesh; empty for a candidate.
         software: Its version.
-        needs_token: Whether it admits nobody without one.
-        began_ms: Wall clock when it began to look.
+        needs_token: Whether joining requires a token.
+        began_ms: Wall-clock time at which it started looking for a mesh.
         begins: Whether it is about to start a mesh.
     """
 
@@ -85,17 +86,17 @@ class DiscoveredNode:
 
     @property
     def host(self) -> str:
-        """The first of several."""
+        """The first of its hosts."""
         return self.hosts[0]
 
     @property
     def address(self) -> str:
-        """As a person writes it."""
+        """Its address as ``host:port``, with brackets around IPv6."""
         return f"{self.host}:{self.port}" if ":" not in self.host else f"[{self.host}]:{self.port}"
 
     @property
     def contact(self) -> Contact:
-        """To join through it, or to meet it again."""
+        """The contact for joining through it or reconnecting to it."""
         return Contact(tuple((host, self.port) for host in self.hosts), node=self.node)
 
 
@@ -103,8 +104,8 @@ class Announcement(NamedTuple):
     """Where a node is announced.
 
     Attributes:
-        interfaces: IPv4 addresses of this box on whose networks that is done.
-        told: Addresses under which the node can be reached.
+        interfaces: This machine's IPv4 addresses on the networks to announce on.
+        told: The addresses to announce.
     """
 
     interfaces: list[str]
@@ -112,7 +113,7 @@ class Announcement(NamedTuple):
 
 
 class Beacon(ServiceListener):
-    """This node's voice and ear; made by `open_beacon`."""
+    """Announces this node and collects the announcements of others. Created by `open_beacon`."""
 
     def __init__(self, node: NodeId, places_now: Callable[[], Announcement]) -> None:
         self._node = node
@@ -133,17 +134,17 @@ class Beacon(ServiceListener):
     def _start(self) -> None:
         self._zeroconf = Zeroconf(interfaces=[*self._places.interfaces], ip_version=IPVersion.V4Only)
         ServiceBrowser(self._zeroconf, SERVICE, self)
-        # The name is one of a kind, so nobody has to be asked whether it is free.
+        # The name is unique, so there is no need to probe for conflicts.
         self._zeroconf.register_service(self._info(), cooperating_responders=True)
 
     async def follow(self) -> None:
-        """Be heard, and hear, wherever this box is; until cancelled."""
+        """Keep announcing and listening on this machine's current networks, until cancelled."""
         while True:
             await trio.sleep(FOLLOW_S)
             await self._move()
 
     async def _move(self) -> None:
-        """Begin anew if this box has other addresses now."""
+        """Restart discovery if this machine's addresses have changed."""
         async with self._moving:
             places = self._places_now()
             if places == self._places:
@@ -154,7 +155,7 @@ class Beacon(ServiceListener):
             await self.open()
 
     async def open(self) -> None:
-        """Begin to listen, and to announce this node as a candidate, if multicast can be used on this box."""
+        """Start listening and announce this node as a candidate. If multicast is unavailable, log a warning."""
         self._listens_since_s = time.monotonic()
         try:
             await _bounded(self._start)
@@ -162,7 +163,7 @@ class Beacon(ServiceListener):
             logger.warning("no discovery on this network (%s): use --peer", error or type(error).__name__)
 
     async def announce(self, port: int, model: str, mesh: str, *, needs_token: bool) -> None:
-        """Tell that this node can be joined through."""
+        """Announce this node as a member through which others can join."""
         name = model.encode("utf-8", "replace")[:TEXT_CHARS_MAX].decode("utf-8", "ignore")
         self._port, self._said = port, {"model": name, "mesh": mesh, "token": str(int(needs_token))}
         await self._update()
@@ -176,7 +177,7 @@ class Beacon(ServiceListener):
             logger.warning("cannot announce this node on the network: %s", error)
 
     async def close(self) -> None:
-        """Say goodbye."""
+        """Withdraw the announcement and stop listening."""
         zeroconf, self._zeroconf = self._zeroconf, None
         if zeroconf is not None:
             with trio.CancelScope(shield=True):
@@ -186,11 +187,11 @@ class Beacon(ServiceListener):
         """Look for a mesh; None if this node is the one to start it.
 
         Raises:
-            JoinError: There are several, or the one that was to start it did not.
+            JoinError: There are several meshes, or the node that should have started one did not.
         """
         await self._move()
         self._said = {}
-        # Counted from the beginning: time in which modules were imported was time to listen.
+        # Counted from the start of listening, which includes the time spent on imports.
         await trio.sleep(max(0.0, LOOK_S - (time.monotonic() - self._listens_since_s)))
         deadline = trio.current_time() + CANDIDATE_WAIT_S
         told = False
@@ -214,7 +215,7 @@ class Beacon(ServiceListener):
             await trio.sleep(0.1)
 
     def members(self) -> list[Contact]:
-        """Nodes that can be joined through now, of whatever mesh."""
+        """Return the discovered members of any mesh."""
         return [one.contact for one in list(self._heard.values()) if one.port]
 
     def namesake(self) -> DiscoveredNode | None:
@@ -224,7 +225,7 @@ class Beacon(ServiceListener):
     # zeroconf's listener interface, called on its thread.
 
     def add_service(self, zc: Zeroconf, type_: str, name: str) -> None:
-        """A service was heard."""
+        """Record a new announcement."""
         if name == self._instance or (len(self._heard) >= SIGHTINGS_MAX and name not in self._heard):
             return
         info = ServiceInfo(type_, name)
@@ -234,11 +235,11 @@ class Beacon(ServiceListener):
                 self._heard[name] = sighting
 
     def update_service(self, zc: Zeroconf, type_: str, name: str) -> None:
-        """A service has changed."""
+        """Record a changed announcement."""
         self.add_service(zc, type_, name)
 
     def remove_service(self, zc: Zeroconf, type_: str, name: str) -> None:
-        """A service says goodbye."""
+        """Forget a withdrawn announcement."""
         self._heard.pop(name, None)
 
     def _info(self) -> ServiceInfo:
@@ -251,10 +252,10 @@ class Beacon(ServiceListener):
 
 
 def read_sighting(info: ServiceInfo) -> DiscoveredNode | None:
-    """What an announcement says, if it makes sense: it may come from anybody."""
+    """Parse an untrusted announcement. Returns None if it is invalid."""
     try:
         said = {key.decode(): (value or b"").decode()[:TEXT_CHARS_MAX] for key, value in info.properties.items()}
-        # In the order in which they were told, but loopback's last: they are of use to nodes of the same box.
+        # Keep the announced order, but put loopback addresses last: they help only nodes on the same machine.
         hosts = sorted(info.parsed_addresses(), key=lambda host: ipaddress.ip_address(host).is_loopback)
         if not hosts or not all(map(str.isprintable, said.values())):
             return None
@@ -278,7 +279,7 @@ def _seniority(sighting: DiscoveredNode) -> tuple[bool, int, str]:
 
 
 def _only_mesh(members: list[DiscoveredNode]) -> DiscoveredNode:
-    """The eldest member, if all are of one mesh."""
+    """Return the earliest member. Raises `JoinError` if the members belong to different meshes."""
     by_mesh = {one.mesh: one for one in sorted(members, key=_seniority, reverse=True)}
     if len(by_mesh) > 1:
         found = "; ".join(f"{one.model} (--peer {one.address})" for one in by_mesh.values())
@@ -293,9 +294,9 @@ async def _bounded(call: Callable[[], Result]) -> Result:
 
 
 def places_now(listen_host: str, advertise: str | None) -> Announcement:
-    """Where a node that listens there is announced at this moment.
+    """Return where to announce a node that listens on ``listen_host``.
 
-    Networks with neighbours only: nobody is found through a tunnel, and on a bridge to containers nobody else's box is.
+    Tunnels and container bridges are left out, because multicast reaches no other machine through them.
     """
     found = [one for one in local_addresses() if one.is_v4 and one.way is not InterfaceKind.TUNNEL]
     outside = (

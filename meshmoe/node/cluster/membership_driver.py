@@ -1,4 +1,4 @@
-"""Runs the membership machine on sockets and time, and tells the rest of the node who comes and goes."""
+"""Runs the membership state machine on real sockets and time, and reports joins and failures to the node."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ from meshmoe.transport.messenger import Messenger
 logger = logging.getLogger(__name__)
 
 ANSWER_S = 2.0
-"""How long a member may take to show that it lives: some probes, one after the other."""
+"""How long a member may take to prove that it is alive; enough for several probes in a row."""
 
 TICKS_KEPT = 100
-"""Of which lateness is told: about half a minute."""
+"""Number of ticks over which the event loop's lateness is reported: about half a minute."""
 
 
 class MembershipDriver:
-    """Owns the machine; hand it events with `feed`."""
+    """Owns the membership state machine. Pass it events with `feed`."""
 
     def __init__(
         self,
@@ -75,12 +75,12 @@ class MembershipDriver:
             messenger.on(message_type, self._received)
 
     def feed(self, event: MembershipEvent) -> None:
-        """Hand an event to the machine and carry out what it asks for."""
+        """Pass an event to the state machine and carry out its effects."""
         self._carry_out(self.machine.handle(event, trio.current_time()))
         self._ticker.poke()
 
     def part(self, node: NodeId, generation: int) -> None:
-        """Go on without this life of a member; the caller tells people why."""
+        """Treat this generation of a member as dead. The caller logs the reason."""
         for effect in self.machine.handle(Parted(node, generation), trio.current_time()):
             if isinstance(effect, MemberDead):
                 self._on_change(effect)
@@ -98,9 +98,9 @@ class MembershipDriver:
         return late_s[int(0.99 * (len(late_s) - 1))] if late_s else 0.0
 
     async def answers(self, member: Member) -> bool:
-        """Whether that life of a node goes on: no other one answers a probe that is meant for it.
+        """Return whether this generation of a member is still running; no other generation answers its probes.
 
-        A process that has ended is known at once: its connection has broken.
+        A process that has exited is detected at once, because its connection has broken.
         """
         asked_s = trio.current_time()
         self.feed(Doubted(member.node))
@@ -116,7 +116,7 @@ class MembershipDriver:
         await self._ticker.run(self._tick)
 
     async def leave(self, timeout_s: float = 3.0) -> None:
-        """Tell everybody that this node goes, and wait until that is done."""
+        """Announce that this node is leaving, and wait until that is done or the timeout passes."""
         self.feed(Farewell())
         with trio.move_on_after(timeout_s):
             await self._left.wait()
@@ -133,7 +133,7 @@ class MembershipDriver:
         self._carry_out(self.machine.handle(event, trio.current_time()))
 
     def _connect(self, peer: NodeId, endpoints: Endpoints) -> None:
-        """Open connections; a member may have told an address that is none, and then is silent to this node."""
+        """Open connections to a member. If its address is invalid, it just appears silent to this node."""
         try:
             self._messenger.transport.connect(peer, endpoints)
         except PeerError as error:
@@ -173,10 +173,10 @@ def _tell(change: MemberChange) -> None:
 
 
 class Ticker:
-    """Gives a machine its time: sleeps until its next deadline, which may move meanwhile.
+    """Ticks a state machine at its next deadline, which may move during the sleep.
 
     Attributes:
-        late_s: How late the event loop came to the last deadlines.
+        late_s: How late the event loop was for the most recent deadlines.
     """
 
     def __init__(self, next_deadline: Callable[[], float]) -> None:
@@ -185,7 +185,7 @@ class Ticker:
         self.late_s: deque[float] = deque(maxlen=TICKS_KEPT)
 
     def poke(self) -> None:
-        """The deadline may have moved. Nobody wakes up for that: most events bring none that is earlier."""
+        """Reread the deadline. This does not wake the task, since most events do not bring it forward."""
         self._sleep.deadline = self._next_deadline()
 
     async def run(self, tick: Callable[[], None]) -> None:

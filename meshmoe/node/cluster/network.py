@@ -1,4 +1,4 @@
-"""The parts of a node that join it to its mesh, before it has a model: messages, membership, gossip."""
+"""The parts of a node that connect it to its mesh and need no model: messaging, membership and gossip."""
 
 from __future__ import annotations
 
@@ -54,26 +54,26 @@ LATER_MESSAGES = (
 """Messages that a node can answer only once it has a model."""
 
 ADDRESSES_EVERY_S = 2.0
-"""How often a node looks under which addresses it can be reached."""
+"""Interval between checks of the addresses at which this node can be reached."""
 
 
 @asynccontextmanager
 async def open_listening(
     settings: NodeSettings, generation: int, keyring: Keyring | None, seed: int
 ) -> AsyncIterator[tuple[Transport, EmulatedTransport | None]]:
-    """Listen for as long as the block lasts: on the port that was given, else on the usual one, else on free ones.
+    """Listen for the duration of the block: on the configured port, else on the default port, else on free ones.
 
     Args:
-        settings: Of the node.
-        generation: Of this life.
-        keyring: Of an encrypted mesh.
-        seed: Of emulated links.
+        settings: The node's settings.
+        generation: The number that identifies this run of the node's process.
+        keyring: The keys of a secured mesh; None for an insecure one.
+        seed: Random seed for emulated links.
 
     Yields:
-        The transport, and the same where links are emulated.
+        The transport, and the same object again if links are emulated, otherwise None.
 
     Raises:
-        MeshmoeError: The port that was asked for is taken, or no address is to be had.
+        MeshmoeError: The configured port is taken, or the address cannot be bound.
     """
     host, port = settings.listen
     async with AsyncExitStack() as stack:
@@ -96,20 +96,20 @@ async def open_listening(
 
 
 class Network:
-    """See the module's text.
+    """Wires messaging, membership, admission and gossip together on one transport.
 
     Attributes:
         endpoints: Where peers reach this node now.
-        messenger: Typed messages in and out.
-        calls: Questions to peers under way.
-        membership: Who is here.
-        admission: Who belongs to the mesh; None in an insecure one.
-        gossip: Who knows what.
-        peers: Both, put into questions.
+        messenger: Sends and receives typed messages.
+        calls: The calls to peers that are in flight.
+        membership: Detects which nodes are alive.
+        admission: Decides which nodes belong to the mesh; None in an insecure one.
+        gossip: Spreads each node's state.
+        peers: Answers queries about peers from membership and gossip.
         unit_client: Fetches weights.
-        basis: What this node computes with; None until that is known.
-        on_other_model: Told when a member has come back with another model.
-        stop: Ends the node's life, with the reason.
+        basis: This node's model and arithmetic; None until the model is loaded.
+        on_other_model: Called when a member has come back with another model.
+        stop: Stops the node with an error.
     """
 
     def __init__(
@@ -121,15 +121,15 @@ class Network:
         rng: Random,
         stop: Callable[[MeshmoeError], None],
     ) -> None:
-        """Make one.
+        """Create the parts and register their message handlers.
 
         Args:
-            settings: Of the node.
-            generation: Of this life.
-            transport: Open.
+            settings: The node's settings.
+            generation: The number that identifies this run of the node's process.
+            transport: An open transport.
             security: The node's keys; None for an insecure mesh.
-            rng: The node's chance.
-            stop: Ends the node's life, when it may not stay.
+            rng: The node's source of randomness.
+            stop: Stops the node if it may not stay in the mesh.
         """
         node, self._advertise, self.stop = settings.node, settings.advertise, stop
         self.endpoints = endpoints_now(transport.endpoints, settings.advertise)
@@ -162,7 +162,7 @@ class Network:
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
-        """Where other boxes may reach this node, best first."""
+        """The addresses at which other machines may reach this node, best first."""
         return [(host, self.endpoints.control_port) for host in self.endpoints.hosts]
 
     async def run(self) -> None:
@@ -177,16 +177,16 @@ class Network:
                 self.follow_addresses()
 
     def follow_addresses(self) -> None:
-        """Tell the others if this box has other addresses now."""
+        """Notify the other nodes if this machine's addresses have changed."""
         now = endpoints_now(self.messenger.transport.endpoints, self._advertise)
-        # Without a network nobody could be told; and the old addresses may be back in a moment.
+        # Without a network there is nobody to notify, and the old addresses may be back in a moment.
         if now != self.endpoints and now.host != LOOPBACK:
-            logger.info("this box is at %s now", ", ".join(now.hosts))
+            logger.info("this machine is at %s now", ", ".join(now.hosts))
             self.endpoints = now
             self.membership.feed(Moved(now))
 
     async def _part_from_others(self) -> None:
-        """Go on without members that have come back with another model, or compute otherwise."""
+        """Separate from members that have come back with another model or arithmetic."""
         while True:
             for node, view in list(self.gossip.view.nodes.items()):
                 if node == self.peers.node or view.info is None or self.basis is None:
@@ -201,7 +201,7 @@ class Network:
             await self.gossip.changes.wait()
 
     def _connection_lost(self, peer: NodeId, lane: Lane) -> None:
-        """What was asked over a broken connection may not have arrived: ask elsewhere now, not at the deadline."""
+        """Fail the calls that a broken connection may have lost, so that they are retried before their deadline."""
         if lane is Lane.DATA:
             self.calls.fail_peer(peer, "has lost its connection")
             self.membership.feed(Doubted(peer))
@@ -220,7 +220,7 @@ class Network:
             logger.warning("two nodes are named %s: give one another name", conflict.node)
 
     def _not_yet(self, parcel: Parcel, decoded: Decoded) -> None:
-        """Until a node has its model, whoever asks for more hears so at once; its `Worker` answers from then on."""
+        """Refuse at once a call that needs the model. The `Worker` replaces this handler once the model is loaded."""
         match decoded.message:
             case ExpertCall(id=call):
                 failed = CallFailed(id=call, reason="stopping", text="not serving yet")

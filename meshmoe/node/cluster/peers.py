@@ -1,4 +1,4 @@
-"""This node's knowledge of its peers: which experts they hold, how far they are, how fast weights come from them."""
+"""This node's view of its peers: the experts that they hold, and the latency and bandwidth to them."""
 
 from __future__ import annotations
 
@@ -36,26 +36,26 @@ _CALLS_KEPT = 64
 
 
 class Changes:
-    """Wakes everybody who waits for the next one."""
+    """A repeatable event: each change wakes all tasks that are waiting at that moment."""
 
     def __init__(self) -> None:
         self._next = trio.Event()
 
     def tell(self) -> None:
-        """There is one."""
+        """Signal a change."""
         now, self._next = self._next, trio.Event()
         now.set()
 
     async def wait(self) -> None:
-        """Wait for the next one."""
+        """Wait for the next change."""
         await self._next.wait()
 
 
 class GossipDriver:
-    """Runs the gossip machine on sockets and time; hand it events with `feed`.
+    """Runs the gossip state machine on real sockets and time. Pass it events with `feed`.
 
     Attributes:
-        changes: Of the view, and of what is resident here.
+        changes: Signals changes of the view and of this node's resident experts.
     """
 
     def __init__(self, messenger: Messenger, node: NodeId, generation: int, rng: Random) -> None:
@@ -70,11 +70,11 @@ class GossipDriver:
 
     @property
     def view(self) -> View:
-        """What is known of all nodes."""
+        """The gossiped state of all nodes."""
         return self.machine.view
 
     def feed(self, event: GossipEvent) -> None:
-        """Hand an event to the machine, carry out what it asks for, and tell if the view has changed."""
+        """Pass an event to the state machine, send its messages, and signal `changes` if the view has changed."""
         for effect in self.machine.handle(event, trio.current_time()):
             self._messenger.try_post(effect.peer, Lane.CONTROL, effect.message)
         self._ticker.poke()
@@ -83,11 +83,11 @@ class GossipDriver:
             self.changes.tell()
 
     def publish(self, *values: Value) -> None:
-        """Tell the mesh something about this node."""
+        """Publish values about this node to the mesh."""
         self.feed(Publish(values))
 
     def publish_change(self, change: PoolChange) -> None:
-        """Tell the mesh that an expert has come or gone here."""
+        """Publish that this node has loaded or dropped an expert."""
         changed = self._holdings_news.of_one(change.expert, change.resident)
         if changed:
             self.publish(*changed)
@@ -101,17 +101,17 @@ class GossipDriver:
 
 
 class Peers:
-    """See `meshmoe.remote.client.MeshKnowledge`.
+    """Implements `meshmoe.remote.calls.MeshKnowledge` from gossip, membership and measured transfers.
 
-    The compute thread asks, too: `holders` and `call_time_s` look up single keys of what the trio thread replaces as a
-    whole, and never go through a collection that may change meanwhile.
+    The compute thread calls `holders` and `call_time_s` too. That is safe because they only look up single keys in
+    values that the trio thread replaces as a whole, and never iterate over a collection that may change.
 
     Attributes:
-        node: This one.
-        view: What gossip shows of all nodes.
-        changes: Of that.
-        membership: Who is here, and how far away.
-        lost: Experts that no present node holds or stores, as custody has found out.
+        node: This node's name.
+        view: The gossiped state of all nodes.
+        changes: Signals changes of the view.
+        membership: The live members and their round-trip times.
+        lost: Experts that, according to custody, no present node has in memory or on disk.
     """
 
     def __init__(self, node: NodeId, view: View, changes: Changes, membership: Membership) -> None:
@@ -122,23 +122,23 @@ class Peers:
         self.changes = changes
         self._rates: dict[NodeId, float] = {}
         self._besides_s = deque([2 * HOP_S], _CALLS_KEPT)
-        """Seconds that expert calls have taken lately, besides computing and the link."""
+        """The overhead of recent expert calls in seconds, excluding compute time and the link's round trip."""
 
     async def wait_changed(self) -> None:
-        """Wait for the next change of the view, of membership, or of what is resident here."""
+        """Wait for the next change of the view, the membership, or this node's resident experts."""
         await self.changes.wait()
 
     # -- who holds what ----------------------------------------------------------------------------------------------
 
     def holders(self, expert: ExpertId) -> Sequence[NodeId]:
-        """Peers that hold ``expert``; suspects only where there is nobody else."""
+        """Return the peers that hold ``expert``. Suspect peers are included only if there are no others."""
         nodes = self.view.nodes
         others = [peer for peer in self.view.holders(expert) if peer != self.node]
         trusted = [peer for peer in others if (node := nodes.get(peer)) is not None and not node.suspect]
         return trusted or others
 
     def is_lost(self, expert: ExpertId) -> bool:
-        """Whether nobody has ``expert`` any more."""
+        """Return whether no node has ``expert`` any more."""
         return expert in self.lost
 
     def serving(self) -> dict[NodeId, NodeView]:
@@ -161,13 +161,13 @@ class Peers:
         return RTT_UNKNOWN_S if estimate is None else estimate.median_ms / 1000
 
     def link_s(self, peer: NodeId) -> float | None:
-        """What plans reckon with as round trip; None before the first probe.
+        """Return the round-trip time that the planner should assume, or None before the first probe.
 
-        The shortest of late, since a busy box makes it longer and never shorter; and by how much calls usually take
-        longer than plans reckon: nodes on slow processors are as far apart as others on a slow link.
+        It is the recent minimum, because load only ever lengthens a round trip, plus the amount by which calls usually
+        exceed the planner's estimate. Nodes with slow CPUs thus count as far apart, like nodes on a slow link.
         """
         estimate = self.membership.rtt(peer)
-        # Between two layers of a text a call takes longer than alone, so quick ones are not taken at their word.
+        # A call between two layers of a request takes longer than an isolated one, so fast calls earn no discount.
         besides_s = max(0.0, median(self._besides_s) - 2 * HOP_S)
         return None if estimate is None else max(1e-6, estimate.min_ms / 1000 + besides_s)
 
@@ -176,13 +176,13 @@ class Peers:
         return self._rates.get(peer)
 
     def observe_transfer(self, peer: NodeId, size_bytes: int, took_s: float) -> None:
-        """Take in a transfer of at least a few hundred kilobytes."""
+        """Record a transfer of at least a few hundred kilobytes."""
         rate = size_bytes / took_s
         known = self._rates.get(peer, rate)
         self._rates[peer] = known + _RATE_GAIN * (rate - known)
 
     def call_time_s(self, peer: NodeId, payload_bytes: int) -> float:
-        """Round trip, bytes over bandwidth, and what the peer last told of its queue and of computing an expert."""
+        """Estimate a call's duration: round trip, transfer time, and the peer's reported queue and compute times."""
         rate = self._rates.get(peer) or RATE_UNKNOWN_BYTES_PER_S
         node = self.view.nodes.get(peer)
         queue_us = node.load.queue_us if node is not None and node.load is not None else 0
@@ -190,7 +190,7 @@ class Peers:
         return self.rtt_s(peer) + payload_bytes / rate + (queue_us + call_us) / 1e6
 
     def observe_call(self, peer: NodeId, took_s: float) -> None:
-        """Take in what a peer's answer has taken, its computing left out."""
+        """Record how long a peer's answer took, excluding its compute time."""
         estimate = self.membership.rtt(peer)
         if estimate is not None:
             self._besides_s.append(took_s - estimate.min_ms / 1000)

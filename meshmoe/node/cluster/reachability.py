@@ -1,4 +1,4 @@
-"""Whether anything listens where a peer should be: plain TCP tells at once what ZeroMQ would retry for ever."""
+"""Checks whether anything listens at a peer's address. Plain TCP fails at once, where ZeroMQ would retry forever."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ CONNECT_TIMEOUT_S = 5.0
 
 
 async def check_peers(node: NodeId, peers: Sequence[Contact], own: set[tuple[str, int]], *, member: bool) -> None:
-    """Find out early what would keep a node from joining; the mesh decides later.
+    """Check for obvious obstacles to joining, before the slow imports. The mesh makes the final decision later.
 
     Args:
-        node: Its name.
-        peers: To join through.
-        own: Addresses of this node itself, where nothing listens yet.
-        member: Whether it has been in a mesh, and may take its place again.
+        node: This node's name.
+        peers: The peers to join through.
+        own: This node's own addresses, on which nothing listens yet.
+        member: Whether this node has been in a mesh, and so may reclaim its name.
 
     Raises:
-        JoinError: Nothing listens at any of them, or the first that does is known to have this node's name.
+        JoinError: Nothing listens at any peer's address, or the first reachable peer has this node's name.
     """
     problems: list[str] = []
     for peer in peers:
@@ -43,12 +43,12 @@ async def check_peers(node: NodeId, peers: Sequence[Contact], own: set[tuple[str
 
 
 def name_taken(node: str) -> str:
-    """What a newcomer is told whose name a member has."""
+    """Return the error text for a new node whose name is already in use."""
     return f"a node named {node} is in the mesh already: choose another with --name"
 
 
 async def first_open(addresses: Sequence[tuple[str, int]]) -> tuple[tuple[str, int] | None, list[str]]:
-    """The first of several addresses, tried side by side, where something listens; else what is wrong with each."""
+    """Try addresses concurrently. Returns the first that accepts a connection, or None, and the failures so far."""
     addresses = [(one, port) for host, port in addresses for one in with_zone(host)]
     found: list[tuple[str, int]] = []
     problems: dict[tuple[str, int], str] = {}
@@ -68,7 +68,7 @@ async def first_open(addresses: Sequence[tuple[str, int]]) -> tuple[tuple[str, i
 
 
 async def _knock(host: str, port: int) -> str | None:
-    """What is wrong with an address; None where something listens."""
+    """Try to connect to an address. Returns a description of the failure, or None on success."""
     try:
         with trio.fail_after(CONNECT_TIMEOUT_S):
             stream = await trio.open_tcp_stream(host, port)
@@ -82,8 +82,8 @@ async def _knock(host: str, port: int) -> str | None:
     except UnicodeError:
         return f"{host}:{port}: {host!r} cannot be a host name: check it, or give an IP address"
     except OSError as error:
-        # A name with several addresses gives no number: trio has tried them all.
+        # For a name with several addresses there is no errno, because trio has tried them all.
         if error.errno in (errno.ECONNREFUSED, None):
             return f"nothing listens on {host}:{port}: is `meshmoe join` running there?"
-        return f"no way to {host}:{port} ({error.strerror}): check the address and this box's network"
+        return f"no way to {host}:{port} ({error.strerror}): check the address and this machine's network"
     return None

@@ -1,7 +1,7 @@
-"""A node's key pair and what it keeps of its mesh: two files in the state directory, readable by its user alone.
+"""A node's key pair and its record of the mesh: two files in the state directory that only its user can read.
 
-``node.key`` is made at the first start and stays: it is who this node is. ``mesh.msgpack`` has the mesh's secret and
-the member list; with it, a node comes back into its mesh without a token.
+``node.key`` is created at the first start and is the node's permanent identity. ``mesh.msgpack`` holds the mesh's
+secret and the member list, with which a node rejoins its mesh without a token.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ _PRIVATE = 0o600
 
 
 class Security:
-    """Who this node is, and who belongs to its mesh.
+    """This node's identity and the member list of its mesh.
 
     Attributes:
-        keyring: What the transport reads.
-        member_list: None as long as the node belongs to no mesh.
+        keyring: The keys that the transport uses.
+        member_list: None while the node belongs to no mesh.
     """
 
     def __init__(self, node: NodeId, directory: Path, heard_now: Callable[[NodeId], bool] = lambda _: False) -> None:
         """Read the files, and make the key pair if there is none.
 
         Args:
-            node: This one.
+            node: This node's name.
             directory: Its state directory.
             heard_now: See `meshmoe.admission.member_list.MemberList`.
 
@@ -66,11 +66,11 @@ class Security:
 
     @property
     def members(self) -> list[NodeId]:
-        """Of the mesh, this node among them."""
+        """The names of the mesh's members, including this node."""
         return list(self.member_list.records) if self.member_list is not None else []
 
     def begin(self) -> MemberList:
-        """Belong to a mesh: the one that was kept, or a new one that this node founds."""
+        """Return the stored member list, or found a new mesh if there is none. This node is added if it is missing."""
         if self.member_list is None:
             self.member_list = self._make_member_list(MemberListState(new_secret()))
         record = self.member_list.records.get(self._node)
@@ -83,13 +83,13 @@ class Security:
         return MemberList(state, lambda node: node == self._node or self._heard_now(node))
 
     def forget_mesh(self) -> None:
-        """Belong to no mesh any more, at the next start; blocks."""
+        """Delete the member list, so that the node belongs to no mesh at its next start. Blocks."""
         self.member_list = None
         with suppress(OSError):
             self._path.unlink(missing_ok=True)
 
     def adopt(self, secret: MeshSecret, member: AdmissionRecord) -> None:
-        """Take up what a member has told with its welcome: go over to its mesh, or catch up with a rotation."""
+        """Apply a member's welcome: switch to its mesh, or catch up with a rotated secret."""
         known = self.member_list.records.get(NodeId(member.node)) if self.member_list is not None else None
         if self.member_list is None or (
             (known is None or known.key != member.key) and secret != self.member_list.secret
@@ -101,7 +101,7 @@ class Security:
         self.update_keyring()
 
     def update_keyring(self) -> None:
-        """Make the keyring what the member list says."""
+        """Copy the member list's keys into the keyring."""
         assert self.member_list is not None
         self.keyring.assign({node: record.key for node, record in self.member_list.records.items()})
 
@@ -113,7 +113,7 @@ class Security:
         return None
 
     def write(self) -> None:
-        """Keep the list on disk; blocks. A failure is logged and counted: the node then needs a token to come back."""
+        """Write the member list to disk. Blocks. A failure is logged, and the node then needs a token to rejoin."""
         if self.member_list is None:
             return
         try:
@@ -138,7 +138,7 @@ class Security:
 
 
 def name_in_mesh(directory: Path) -> NodeId | None:
-    """The name under which the owner of a state directory belongs to its mesh; None if that cannot be told."""
+    """Return the name under which a state directory's node belongs to its mesh, or None if there is none."""
     try:
         state = msgspec.msgpack.decode((directory / MESH_FILE).read_bytes(), type=MemberListState)
         own = bytes.fromhex(decode_text((directory / KEY_FILE).read_bytes()))[:KEY_BYTES]
