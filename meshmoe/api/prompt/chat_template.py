@@ -13,6 +13,7 @@ plainest transcript that a model trained on text continues sensibly, and the nex
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -331,6 +332,8 @@ def _written(
         messages = _with_tools(messages, tools, form)
     if form is not None and form.calls_tools and "tool_calls" not in template:
         messages = [_with_calls(message, form) for message in messages]
+    if "length 9" in template:
+        messages = [_with_short_ids(message) for message in messages]
     options = {"tokenize": False, "tools": tools or None, **_variables(tokenizer, template, body)}
     if going_on:
         text = _apply(tokenizer, messages, {**options, "continue_final_message": True}, mark)
@@ -353,6 +356,17 @@ def _with_tools(messages: Messages, tools: list[dict[str, Any]], form: ToolCallF
     if messages[0]["role"] == "system":
         return [{**messages[0], "content": f"{messages[0]['content']}\n\n{told}"}, *messages[1:]]
     return [{"role": "system", "content": told}, *messages]
+
+
+def _with_short_ids(message: dict[str, Any]) -> dict[str, Any]:
+    """Map a message's tool call ids to the nine letters and digits that Mistral's templates insist on."""
+
+    def short(call_id: str) -> str:
+        return call_id if len(call_id) == 9 else hashlib.sha256(call_id.encode()).hexdigest()[:9]
+
+    if "tool_calls" in message:
+        message = {**message, "tool_calls": [{**call, "id": short(call["id"])} for call in message["tool_calls"]]}
+    return {**message, "tool_call_id": short(message["tool_call_id"])} if "tool_call_id" in message else message
 
 
 def _with_calls(message: dict[str, Any], form: ToolCallFormat) -> dict[str, Any]:

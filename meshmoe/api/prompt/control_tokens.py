@@ -98,10 +98,16 @@ def encode_escaped(tokenizer: Any, text: str, *, special_tokens: bool) -> list[i
         RequestError: The vocabulary cannot spell an escaped span with ordinary tokens.
     """
     if _MARKED.search(text) is None:
-        return list(tokenizer.encode(text, add_special_tokens=special_tokens))
+        plain = list(tokenizer.encode(text, add_special_tokens=special_tokens))
+        # Clients that apply a chat template themselves send BOS as text, and a second BOS degrades the output.
+        doubled = special_tokens and plain[:2] == [tokenizer.bos_token_id] * 2 and _adds_bos(tokenizer)
+        return plain[1:] if doubled else plain
     try:
         ids: list[int] = encode_marked_chat(tokenizer, text)
     except ValueError as error:
         raise RequestError(f"messages: {error}", param="messages") from None
-    begins = special_tokens and tokenizer.encode("", add_special_tokens=True)[:1] == [tokenizer.bos_token_id]
-    return [tokenizer.bos_token_id, *ids] if begins else ids
+    return [tokenizer.bos_token_id, *ids] if special_tokens and _adds_bos(tokenizer) else ids
+
+
+def _adds_bos(tokenizer: Any) -> bool:
+    return bool(tokenizer.encode("", add_special_tokens=True)[:1] == [tokenizer.bos_token_id])

@@ -11,6 +11,7 @@ as the markers around a group of calls, is hidden from the client.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -40,6 +41,35 @@ def _template(
 
 def _parameters(pattern: str) -> dict[str, Any]:
     return {"content": "xml-inline", "content_args": {"tag_pattern": pattern}, "transform": _CALL}
+
+
+def _xml_call(opening: str, end: str, key: str, value_end: str, *, after: str, trim: str = "") -> dict[str, Any]:
+    """Build the region for calls whose arguments are XML-like elements. All arguments are regular expressions.
+
+    These formats have no escaping, and a value may be a file that mentions their tags. An end tag therefore counts
+    only in the place where the syntax expects it.
+
+    Args:
+        opening: The start of a call, with the group ``name``.
+        end: The end tag of a call.
+        key: The start of an argument, up to its value, with the group ``key``.
+        value_end: The end tag of a value.
+        after: Text that confirms the end of a call if it follows, in case the model omitted `value_end`.
+        trim: Text before `value_end` that is not part of the value.
+    """
+    any_opening, any_key = (re.sub(r"\?P<\w+>", "?:", pattern) for pattern in (opening, key))
+    last_value_end = f"{value_end}(?!(?:(?!{any_key}).)*{value_end})"
+    return {
+        "open_pattern": opening,
+        "close_pattern": rf"{end}(?:(?<={value_end}\s*{end})|(?<={any_opening}[^<]*{end})"
+        rf"|(?=\s*(?:{after}))|\Z)",
+        **_parameters(rf"{key}(?P<value>.*?)(?:{trim}{last_value_end}|\Z)"),
+    }
+
+
+def _json_call(opening: str, end: str) -> dict[str, Any]:
+    """Build the region for calls that are JSON. A string in it may mention the end tag, but not after a raw newline."""
+    return {"open": opening, "close_pattern": rf'{end}(?:(?<=\n\s*{end})|(?<=[}}\])]\s*{end})(?![\\"])|\Z)'}
 
 
 _HARMONY = ToolCallFormat(
@@ -83,11 +113,13 @@ _GEMMA = ToolCallFormat(
 _MINIMAX = ToolCallFormat(
     marks=("<minimax:tool_call>",),
     template=_template(
-        {
-            "open_pattern": r'<invoke name="(?P<name>[^"]+)">',
-            "close": "</invoke>",
-            **_parameters(r'<parameter name="(?P<key>[^"]+)">(?P<value>.*?)(?:</parameter>|\Z)'),
-        },
+        _xml_call(
+            r'<invoke name="(?P<name>[^"]+)">',
+            "</invoke>",
+            r'<parameter name="(?P<key>[^"]+)">',
+            "</parameter>",
+            after="<invoke |</minimax:tool_call>",
+        ),
         ["<minimax:tool_call>", "</minimax:tool_call>", "</think>"],
     ),
     call=('<invoke name="NAME">\n', "</invoke>"),
@@ -175,11 +207,13 @@ _MISTRAL_LIST = ToolCallFormat(
 _GLM = ToolCallFormat(
     marks=("<arg_key>",),
     template=_template(
-        {
-            "open_pattern": r"<tool_call>\s*(?P<name>[^\s<]+)",
-            "close": "</tool_call>",
-            **_parameters(r"<arg_key>\s*(?P<key>.*?)\s*</arg_key>\s*<arg_value>(?P<value>.*?)(?:</arg_value>|\Z)"),
-        },
+        _xml_call(
+            r"<tool_call>\s*(?P<name>[^\s<]+)",
+            "</tool_call>",
+            r"<arg_key>\s*(?P<key>.*?)\s*</arg_key>\s*<arg_value>",
+            "</arg_value>",
+            after="<tool_call>",
+        ),
         ["</think>"],
     ),
     call=("<tool_call>NAME\n", "</tool_call>"),
@@ -195,12 +229,15 @@ _GLM_DENSE = replace(
 _QWEN_CODER = ToolCallFormat(
     marks=("<function=", "<parameter="),
     template=_template(
-        {
+        _xml_call(
             # Some of these models occasionally omit the first marker.
-            "open_pattern": r"(?:<tool_call>\s*)?<function=(?P<name>[^>\n]+)>",
-            "close": "</function>",
-            **_parameters(r"<parameter=(?P<key>[^>\n]+)>\n?(?P<value>.*?)(?:\n?</parameter>|\Z)"),
-        },
+            r"(?:<tool_call>\s*)?<function=(?P<name>[^>\n]+)>",
+            "</function>",
+            r"<parameter=(?P<key>[^>\n]+)>\n?",
+            "</parameter>",
+            after="</(?:seed:)?tool_call>|<function=",
+            trim=r"\n?",
+        ),
         ["</tool_call>", "</think>"],
     ),
     call=("<tool_call>\n<function=NAME>\n", "</function>\n</tool_call>"),
@@ -208,7 +245,7 @@ _QWEN_CODER = ToolCallFormat(
 )
 _HERMES = ToolCallFormat(
     marks=("<tool_call>",),
-    template=_template({"open": "<tool_call>", "close": "</tool_call>"}, ["</think>"]),
+    template=_template(_json_call("<tool_call>", "</tool_call>"), ["</think>"]),
     call=('<tool_call>\n{"name": "NAME", "arguments": ', "}\n</tool_call>"),
 )
 _KIMI = ToolCallFormat(
@@ -277,7 +314,7 @@ _COHERE = ToolCallFormat(
 )
 _HUNYUAN = ToolCallFormat(
     marks=("<tool_calls>[",),
-    template=_template({"open": "<tool_calls>", "close": "</tool_calls>"}, ["</think>", "<answer>", "</answer>"]),
+    template=_template(_json_call("<tool_calls>", "</tool_calls>"), ["</think>", "<answer>", "</answer>"]),
     call=('{"name": "NAME", "arguments": ', "}"),
     around=("<tool_calls>[", ", ", "]</tool_calls>"),
 )
@@ -306,7 +343,7 @@ _HUNYUAN_3 = ToolCallFormat(
 )
 _NEMOTRON_2 = ToolCallFormat(
     marks=("<TOOLCALL>",),
-    template=_template({"open": "<TOOLCALL>", "close": "</TOOLCALL>"}, ["</think>"]),
+    template=_template(_json_call("<TOOLCALL>", "</TOOLCALL>"), ["</think>"]),
     call=('{"name": "NAME", "arguments": ', "}"),
     around=("<TOOLCALL>[", ", ", "]</TOOLCALL>"),
 )
@@ -325,11 +362,13 @@ _SEED = replace(
 _MINICPM = ToolCallFormat(
     marks=('<function name="', '<param name="'),
     template=_template(
-        {
-            "open_pattern": r'<function name="(?P<name>[^"]+)">',
-            "close": "</function>",
-            **_parameters(r'<param name="(?P<key>[^"]+)">(?P<value>.*?)(?:</param>|\Z)'),
-        },
+        _xml_call(
+            r'<function name="(?P<name>[^"]+)">',
+            "</function>",
+            r'<param name="(?P<key>[^"]+)">',
+            "</param>",
+            after="<function ",
+        ),
         ["</think>"],
     ),
     call=('<function name="NAME">', "</function>"),
@@ -338,7 +377,7 @@ _MINICPM = ToolCallFormat(
 _ERNIE = replace(
     _HERMES,
     marks=("<tool_call>", "<response>"),
-    template=_template({"open": "<tool_call>", "close": "</tool_call>"}, ["</think>", "<response>", "</response>"]),
+    template=_template(_json_call("<tool_call>", "</tool_call>"), ["</think>", "<response>", "</response>"]),
 )
 _LLAMA = ToolCallFormat(
     marks=("ipython", '"parameters": '),

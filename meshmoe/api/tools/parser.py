@@ -18,6 +18,8 @@ _log = logging.getLogger(__name__)
 REASONING = ("reasoning_content", "thinking", "reasoning")
 """Names that templates give to the region."""
 
+_TAIL_CHARS = 64
+
 
 class ToolCall(NamedTuple):
     """A tool's name, and its arguments as JSON; they are what the model wrote, and may be wrong."""
@@ -71,7 +73,12 @@ class MessageReader:
         template: dict[str, Any] | None = _lenient(own) if own else form.template if form else None
         calls = template["fields"].get("tool_calls", {}) if template else {}
         self._structured = calls.get("content", "text") != "text" or (self._form is not None and self._form.nested)
-        self._parser = ResponseParser(template, opening, tools=typed(tools)) if template else None
+        self._tools = typed(tools)
+        self._parser = ResponseParser(template, opening, tools=self._tools) if template else None
+        self._answer_template = _answer_template(self._form) if self._form and not going_on else None
+        """The template to switch to once the answer has begun. None if there is none, or after the switch."""
+        self._tail = ""
+        """The last characters of the output."""
         self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") or {} for tool in tools}
         self._special = special_tokens
         self._calls_max = 1 if one_call else None
@@ -105,7 +112,7 @@ class MessageReader:
             return [Part(text)] if text else []
         try:
             if not self._json_answer:
-                return self._parts(self._parser.feed(text))
+                return [part for piece in re.split("(?=<)", text) for part in self._feed(piece)]
             parts: list[Part] = []
             for at, character in enumerate(text):
                 parts += self._parts(self._parser.feed(character))
@@ -116,6 +123,22 @@ class MessageReader:
             return parts
         except Exception as error:  # templates are programs of the model's authors
             return self._give_up(error, text)
+
+    def _feed(self, piece: str) -> list[Part]:
+        """Parse a piece of output in which a tag can begin only at the start."""
+        assert self._parser is not None
+        self._tail = (self._tail + piece)[-_TAIL_CHARS:]
+        events = self._parser.feed(piece)
+        parts = self._parts(events)
+        if self._answer_template and self._begun["content"] and events:
+            last = events[-1]
+            # The old parser must not be holding back text that may turn out to be a marker.
+            if (last["type"], last["field"]) == ("region_chunk", "content") and self._tail.endswith(
+                last["text"][-_TAIL_CHARS:]
+            ):
+                self._parser = ResponseParser(self._answer_template, "", tools=self._tools)
+                self._answer_template = None
+        return parts
 
     def finish(self, text: str, reason: str) -> list[Part]:
         """Take the rest.
@@ -129,12 +152,18 @@ class MessageReader:
             return parts
         try:
             _, events = self._parser.finalize()
-            parts += self._parts(events, at_end=reason)
+            parts += self._parts(events, at_end="" if self._ends_with_tag(events) else reason)
         except Exception as error:
             parts += self._give_up(error, "")
         if self._spaces["content"] and not self._calls:
             parts.append(Part(self._spaces["content"]))
         return parts
+
+    def _ends_with_tag(self, last_events: list[dict[str, Any]]) -> bool:
+        """Return whether the output ends with an end tag that the parser consumed only now, so no call is cut off."""
+        body = self._unread + "".join(event["text"] for event in last_events if event["type"] == "region_chunk")
+        tag = re.search(r"</[^<>]+>\s*\Z", self._tail)
+        return self._form is not None and tag is not None and not body.endswith(tag[0])
 
     def _parts(self, events: list[dict[str, Any]], at_end: str = "") -> list[Part]:
         parts: list[Part] = []
@@ -189,6 +218,20 @@ class MessageReader:
         self._parser = None
         unread, self._unread = self._unread, ""
         return [Part(unread + text)] if unread + text else []
+
+
+def _answer_template(form: ToolCallFormat) -> dict[str, Any] | None:
+    """Return the format's template without reasoning, so that an answer can mention tags such as ``<think>``.
+
+    Returns None for formats with channels, in which reasoning may follow an answer.
+    """
+    begin, end = form.thoughts
+    if "think" not in begin.lower():
+        return None
+    fields = {name: field for name, field in form.template["fields"].items() if name not in REASONING}
+    hidden = [marker for marker in fields["unseen"]["open"] if marker != end]
+    fields["unseen"] = {**fields["unseen"], "open": hidden or "\0"}
+    return {**form.template, "fields": fields}
 
 
 def _lenient(template: dict[str, Any]) -> dict[str, Any]:

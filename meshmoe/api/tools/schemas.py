@@ -36,6 +36,8 @@ def simple_schemas(schema: Any, whole: dict[str, Any], depth: int = 0) -> list[d
     if isinstance(reference := schema.get("$ref"), str):
         found: Any = whole
         for step in reference.removeprefix("#").split("/")[1:]:
+            if isinstance(found, list):
+                found = {str(index): item for index, item in enumerate(found)}
             found = found.get(step.replace("~1", "/").replace("~0", "~")) if isinstance(found, dict) else None
         return simple_schemas(found, whole, depth + 1)
     for name in _CHOICES:
@@ -89,7 +91,11 @@ def typed(tools: Sequence[dict[str, Any]]) -> list[Any]:
 
 def _typed(function: dict[str, Any]) -> dict[str, Any]:
     schema = function.get("parameters") or {}
-    properties = {name: {"type": sorted(types_of(of, schema))} for name, of in schema.get("properties", {}).items()}
+    properties = {}
+    for name, parameter in schema.get("properties", {}).items():
+        types = types_of(parameter, schema)
+        # transformers parses a number as a float, which rounds integers above 2**53, so try an integer first.
+        properties[name] = {"type": sorted(types | {"integer"} if "number" in types else types)}
     return {"type": "function", "function": {"name": function["name"], "parameters": {"properties": properties}}}
 
 
