@@ -55,7 +55,7 @@ def split_axis(key: str) -> tuple[str, int | None]:
 
 def is_table(key: str) -> bool:
     """Whether a tensor is of a table of which a token reads few rows: it stays on the disk, however large it is."""
-    return ".ngram_embedding." in key or key.startswith("per_layer_token_embd.")
+    return ".ngram_embedding." in key
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +154,7 @@ class TrunkWeight:
     @property
     def name(self) -> str:
         """The parameter, and which part of it."""
-        if is_table(self.key):
+        if is_table(self.parameter):
             return f"{self.parameter}/{self.key}"
         return self.key if "/" in self.key else self.parameter
 

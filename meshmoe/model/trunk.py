@@ -230,7 +230,7 @@ class _TrunkReader:
         """A few-bit weight."""
         source, wanted = self._source, self._source.architecture.parameters[weight.parameter]
         specs = {part: source.trunk_spec(key) for part, key in weight.parts.items()}
-        if is_table(weight.key):
+        if is_table(weight.parameter):
             kind, (count, inputs) = specs.get(WEIGHT) or next(iter(specs.values()))
             fp8 = kind == "F8_E4M3" and "scales" in specs and math.prod(specs["scales"].shape) == 1
             if not fp8 and (kind not in Scheme.__members__ or len(specs) > 1):

@@ -5,7 +5,9 @@ The tiny models of the other tests have norms of ones, with which two norms that
 
 from __future__ import annotations
 
+import json
 import shutil
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -21,13 +23,16 @@ from meshmoe.engine.loaded_model import ARITHMETIC, load_model
 from meshmoe.lab.bench.gpu import equal_shares, fill
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny
+from meshmoe.model.architecture import text_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.cluster.compatibility import arithmetic_of
 from tests.engine.support import complete, pool_of
 from tests.engine.test_dense import TOKENS, greedy
 from tests.engine.test_gpu_kernels import outputs
 from tests.families import sample_ids, stock_model
+from tests.model.gguf_fixtures.known import known_weight
 
+GGUF_FIXTURES = Path(__file__).parents[1] / "model" / "gguf_fixtures"
 PROMPT = tuple(sample_ids(1, 40)[0].tolist())
 
 VARIANTS = {
@@ -63,12 +68,12 @@ def make(directory, family, changes):
     return Checkpoint.open(directory)
 
 
-def generated(checkpoint, decode):
+def generated(checkpoint, decode, prompt=PROMPT):
     model = load_model(checkpoint, torch.float32, decode)
 
     async def main():
         async with open_engine(model, pool_of(checkpoint, model, model.experts)) as engine:
-            return await complete(engine, PROMPT, max_tokens=TOKENS, ignore_eos=True, logprobs=0)
+            return await complete(engine, tuple(prompt), max_tokens=TOKENS, ignore_eos=True, logprobs=0)
 
     return trio.run(main)
 
@@ -96,6 +101,22 @@ def test_muse_glimmer_scales_and_caps_its_logits(decode, tmp_path):
     ids, logprobs = greedy(whole, PROMPT)
     assert tuple(found.ids) == ids
     assert found.logprobs == pytest.approx(logprobs, abs=2e-5)
+
+
+@pytest.mark.parametrize("name", ["qwen3vl", "gemma4-e2b", "muse-glimmer", "laguna", "cohere2moe", "afmoe", "hy_v3"])
+def test_a_file_of_llama_cpp_computes_the_model_it_was_made_from(name):
+    """The tolerance is for 8-bit weights and activations in layers that are only 32 wide."""
+    file = f"{name}-Q8_0"
+    settings = json.loads((GGUF_FIXTURES / "configs.json").read_text())[file]
+    model_class, config = text_model(AutoConfig.for_model(**settings), file)
+    stock = model_class._from_config(config, dtype=torch.float32).eval()
+    for key, parameter in stock.named_parameters():
+        parameter.data = torch.from_numpy(known_weight(key, tuple(parameter.shape)))
+    prompt = [token % 70 for token in PROMPT]
+    found = generated(Checkpoint.open(GGUF_FIXTURES / f"{file}.gguf"), "lean", prompt)
+    with torch.no_grad():
+        scores = stock(input_ids=torch.tensor([[*prompt, *found.ids[:-1]]])).logits[0, -TOKENS:].log_softmax(-1)
+    assert found.logprobs == pytest.approx(scores[range(TOKENS), list(found.ids)].tolist(), abs=0.25)
 
 
 def test_a_soft_capped_router_stays_on_the_transformers_backend(tmp_path):

@@ -74,7 +74,7 @@ def test_weights_are_those_of_the_file(tensors, tmp_path, kind):
 
 
 DENSE = ("llama", "mistral3", "smollm3", "qwen2", "qwen3", "gemma", "gemma2", "gemma3", "granite", "olmo", "olmo2")
-DENSE += ("olmo3", "lfm2")
+DENSE += ("olmo3", "lfm2", "qwen3vl", "gemma4-e2b", "muse-glimmer")
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ DENSE += ("olmo3", "lfm2")
         "glm5-next-Q8_0": ["Q8_0", "F32", "F16"],
         "minimax-m3-Q8_0": ["Q8_0", "F32"],
         "qwen4exp-Q8_0": ["Q8_0", "F32", "F16"],
-        "phimoe-Q8_0": ["Q8_0", "F32"],
+        **{f"{family}-Q8_0": ["Q8_0", "F32"] for family in ("phimoe", "laguna", "cohere2moe", "afmoe", "hy_v3")},
         **{f"{family}-Q8_0": ["Q8_0"] + ["F32"] * (family == "lfm2") for family in DENSE},
     }.items(),
 )

@@ -13,8 +13,8 @@ import torch
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.gguf.config import config_of
-from meshmoe.model.gguf.families import Metadata
 from meshmoe.model.gguf.files import GgufFiles
+from meshmoe.model.gguf.metadata import Metadata
 from meshmoe.model.trunk import load_trunk
 from tests.model.gguf_support import write_gguf
 from tests.model.test_gguf_metadata import FIXTURES, changed
@@ -39,6 +39,9 @@ YARN = {"rope_type": "yarn", "factor": 4.0, "beta_fast": 32.0, "beta_slow": 1.0}
     ("fixture", "keys", "expected"),
     [
         ("qwen3", {"rope.scaling.factor": 4.0}, LINEAR),
+        ("laguna", {"attention.head_count": 2}, {"gating": "per-element", "num_attention_heads_per_layer": [2, 2]}),
+        ("cohere2moe", {"attention.layer_norm_rms_epsilon": None}, {"rms_norm_eps": None, "layer_norm_eps": 1e-5}),
+        ("cohere2moe", {"expert_gating_func": 1}, {"expert_selection_fn": "softmax"}),
         ("qwen3", {"rope.scale_linear": 4.0}, LINEAR),
         ("qwen3", {"rope.scale_linear": 1.0}, {"rope_scaling": None}),
         ("qwen3", {"rope.scaling.type": "linear"}, {"rope_scaling": None}),
@@ -96,6 +99,10 @@ def test_olmo3_window_layers_use_the_files_rope_base(tmp_path: Path, window_base
         ("deepseek2", "expert_gating_func", 1),
         ("dots1", "expert_gating_func", 1),
         ("step35", "expert_weights_norm", False),
+        ("afmoe", "expert_weights_norm", False),
+        ("laguna", "expert_gating_func", 1),
+        ("cohere2moe", "expert_weights_scale", 2.0),
+        ("muse-glimmer", WINDOW, 0),
         ("qwen3moe", "expert_group_count", 2),
         ("qwen4exp", "expert_used_count", [1, 2]),
         ("deepseek4", "swiglu_clamp_exp", [10.0, 7.0]),

@@ -10,7 +10,7 @@ from jinja2 import TemplateError
 from tokenizers import pre_tokenizers
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.gguf.families import Metadata
+from meshmoe.model.gguf.metadata import Metadata
 from meshmoe.model.gguf.tokenizer import end_tokens, tokenizer_of
 from meshmoe.model.tokenizer import load_tokenizer
 
@@ -46,6 +46,9 @@ def tokenizer(splits: str, *control: str, **more: Any) -> Any:
         "deepseek-llm": ["I", "'", "m", " ", "1", "2", "3", "4", " a", "\u4f60", "b", ",", " done", "!!", "\n", "\n"],
         "deepseek-v3": ["I", "'m", " ", "123", "4", " a", "\u4f60", "b", ",", " done", "!!\n\n"],
         "kimi-k2": ["I'm", " ", "123", "4", " a", "\u4f60", "b", ",", " done", "!!\n\n"],
+        "afmoe": ["I", "'m", " ", "1", "234", " a", "\u4f60", "b", ",", " done", "!!\n\n"],
+        "cohere2moe": ["I'm", " ", "1", "234", " a\u4f60b", ",", " done", "!!\n\n"],
+        "laguna": ["I", "'m", " ", "1", "2", "3", "4", " a\u4f60b", ",", " done", "!!", "\n\n"],
         "glm4": ["I", "'m", " ", "123", "4", " a\u4f60b", ",", " done", "!!\n\n"],
         "refact": ["I", "'m", " ", "1", "2", "3", "4", " a\u4f60b", ",", " done", "!!", "\n\n"],
     }.items(),

@@ -6,17 +6,8 @@ from typing import Any
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.gguf import dense
-from meshmoe.model.gguf.families import (
-    COMMON,
-    EMBEDDING,
-    ENTRIES,
-    FAMILIES,
-    NAMES,
-    Metadata,
-    head_dim,
-    only,
-    rope_scaling,
-)
+from meshmoe.model.gguf.families import COMMON, EMBEDDING, ENTRIES, FAMILIES, NAMES
+from meshmoe.model.gguf.metadata import Metadata, head_dim, only, rope_scaling
 from meshmoe.model.gguf.unsupported import check_supported
 
 _TOKENS = {"bos_token_id": "bos", "eos_token_id": "eos", "pad_token_id": "padding"}

@@ -4,18 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshmoe.model.gguf.families import (
-    GgufFamily,
-    Metadata,
-    alternating,
-    delta_net,
-    gemma4,
-    head_dim,
-    lfm2,
-    rope_scaling,
-    rotary_share,
-    sliding,
-)
+from meshmoe.model.gguf.families import GgufFamily, delta_net, gemma4, lfm2
+from meshmoe.model.gguf.metadata import Metadata, alternating, head_dim, rope_scaling, rotary_share, sliding
 
 ROTARY_HALVES = "gguf_rotary_halves"
 """A config.json entry that marks GLM-4 files whose rotated query and key rows are stored even ones first, then odd."""
@@ -30,6 +20,7 @@ NAMES = {
     "gemma2": "sliding_window final_logit_softcapping",
     "gemma3": "sliding_window final_logit_softcapping",
     "gemma4": "sliding_window final_logit_softcapping",
+    "muse-glimmer": "sliding_window final_logit_softcapping output_multiplier",
     "phi3": "sliding_window",
     "granite": "embedding_multiplier residual_multiplier logits_scaling",
     "olmo": "clip_qkv",
@@ -90,7 +81,19 @@ def _gemma3(data: Metadata) -> dict[str, Any]:
 
 
 def _gemma4(data: Metadata) -> dict[str, Any]:
-    return {**gemma4(data), "enable_moe_block": False}
+    """E2B and E4B have per-layer embeddings. In E2B, the layers that share a KV cache are twice as wide."""
+    found = {**gemma4(data), "enable_moe_block": False}
+    if (table := data.tensors.get("per_layer_token_embd.weight")) is not None:
+        found["vocab_size_per_layer_input"] = table.shape[0]
+    if isinstance(widths := data.get("feed_forward_length"), list):
+        found |= {"intermediate_size": widths[0], "use_double_wide_mlp": widths[-1] != widths[0]}
+    return found
+
+
+def _muse_glimmer(data: Metadata) -> dict[str, Any]:
+    """Only sliding-window layers have RoPE."""
+    types, base = sliding(data, 4), data.get("rope.freq_base", 10000.0)
+    return {"layer_types": types, "layer_rope_theta": [base if one == "sliding_attention" else 0 for one in types]}
 
 
 def _phi3(data: Metadata) -> dict[str, Any]:
@@ -142,11 +145,13 @@ FAMILIES = {
     "smollm3": GgufFamily(("smollm3",), "SmolLM3ForCausalLM", _smollm, "smaug-bpe"),
     "qwen2": GgufFamily(("qwen2",), "Qwen2ForCausalLM", _plain, "qwen2"),
     "qwen3": GgufFamily(("qwen3",), "Qwen3ForCausalLM", _plain, "qwen2"),
+    "qwen3vl": GgufFamily(("qwen3_vl_text",), "Qwen3VLForConditionalGeneration", _plain, "qwen2"),
     "qwen35": GgufFamily(("qwen3_5_text",), "Qwen3_5ForCausalLM", delta_net, "qwen2"),
     "gemma": GgufFamily(("gemma",), "GemmaForCausalLM", lambda _: {}, "gpt-2"),
     "gemma2": GgufFamily(("gemma2",), "Gemma2ForCausalLM", _gemma2, "gpt-2"),
     "gemma3": GgufFamily(("gemma3_text",), "Gemma3ForCausalLM", _gemma3, "gpt-2"),
     "gemma4": GgufFamily(("gemma4_text",), "Gemma4ForCausalLM", _gemma4, "gpt-2"),
+    "muse-glimmer": GgufFamily(("muse_glimmer_text",), "MuseGlimmerForConditionalGeneration", _muse_glimmer, "llama4"),
     "phi3": GgufFamily(("phi3",), "Phi3ForCausalLM", _phi3, "gpt-2"),
     "granite": GgufFamily(("granite",), "GraniteForCausalLM", _granite, "refact"),
     "glm4": GgufFamily(("glm4",), "Glm4ForCausalLM", _glm4, "glm4"),

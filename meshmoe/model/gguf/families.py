@@ -5,16 +5,11 @@ A setting that the metadata lacks is the same for all models of a family, so tra
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import numpy as np
-
-if TYPE_CHECKING:
-    from meshmoe.model.formats.tensors import TensorSpec
-
+from meshmoe.model.gguf.metadata import Metadata, alternating, head_dim, only, rope_scaling, rotary_share, sliding
 
 EMBEDDING = "token_embd.weight"
 """The tensor that every GGUF model has. No other checkpoint format uses this name."""
@@ -26,72 +21,6 @@ EXPERT_PARTS = {
     "ffn_down_exps": "down_proj",
 }
 """The GGUF tensors that stack all experts of a layer, and the transformers parameter that each belongs to."""
-
-_UNSET_IF_ZERO = frozenset(
-    {
-        "attention.clamp_kqv",
-        "attention.scale",
-        "embedding_scale",
-        "expert_gating_func",
-        "expert_group_count",
-        "expert_group_used_count",
-        "expert_weights_scale",
-        "logit_scale",
-        "residual_scale",
-    }
-)
-"""Keys for which llama.cpp treats 0 like a missing key."""
-
-
-class Metadata:
-    """A GGUF file's metadata and tensor shapes, with lookups relative to its architecture."""
-
-    def __init__(self, entries: Mapping[str, Any], tensors: Mapping[str, TensorSpec]) -> None:
-        """Use the metadata and tensors of `meshmoe.model.gguf.files.GgufFiles`."""
-        self.entries, self.tensors = entries, tensors
-        self.architecture = str(entries.get("general.architecture"))
-
-    def get(self, name: str, default: Any = None) -> Any:
-        """Return the value of ``<architecture>.<name>``. A float32 becomes the shortest decimal that rounds to it."""
-        value = self.entries.get(f"{self.architecture}.{name}", default)
-        if name in _UNSET_IF_ZERO and value == 0:
-            value = default
-        return [_shortest_decimal(one) for one in value] if isinstance(value, list) else _shortest_decimal(value)
-
-    def token_id(self, role: str) -> int | None:
-        """Return ``tokenizer.ggml.<role>_token_id``, or None without one.
-
-        As in llama.cpp, an id outside the vocabulary counts as missing, and SentencePiece vocabularies have defaults.
-        """
-        sentencepiece = self.entries.get("tokenizer.ggml.model") == "llama"
-        default = {"bos": 1, "eos": 2}.get(role) if sentencepiece else None
-        size = len(self.entries.get("tokenizer.ggml.tokens", ()))
-        candidates = self.entries.get(f"tokenizer.ggml.{role}_token_id"), default
-        return next((token for token in candidates if isinstance(token, int) and 0 <= token < size), None)
-
-    @cached_property
-    def layers(self) -> int:
-        """The number of layers without multi-token prediction layers, which some files declare but do not have."""
-        count, ahead = int(self.get("block_count")), int(self.get("nextn_predict_layers", 0))
-        own = {name.split(".")[1] for name in self.tensors if name.startswith("blk.")}
-        own -= {name.split(".")[1] for name in self.tensors if ".nextn." in name}
-        while ahead > 0 and str(count - 1) not in own:
-            count, ahead = count - 1, ahead - 1
-        return count
-
-    def rows(self, part: str) -> int:
-        """Return the output size of the matrix `part` in the last layer that has it, or 0 if none has."""
-        found = [spec.shape[-2] for name, spec in self.tensors.items() if name.endswith(f".{part}.weight")]
-        return found[-1] if found else self.rows("ffn_gate_up_exps") // 2 if part == "ffn_up_exps" else 0
-
-    def has(self, part: str) -> bool:
-        """Return whether any layer has the tensor `part`."""
-        return any(name.endswith(f".{part}") for name in self.tensors)
-
-
-def _shortest_decimal(value: Any) -> Any:
-    return float(str(np.float32(value))) if isinstance(value, float) else value
-
 
 ENTRIES: tuple[tuple[str, Any, str], ...] = (
     ("attention.clamp_kqv", None, "clip_qkv"),
@@ -120,6 +49,7 @@ ENTRIES: tuple[tuple[str, Any, str], ...] = (
     ("expert_shared_count", None, "n_shared_experts num_shared_experts"),
     ("expert_used_count", None, "num_experts_per_tok top_k_experts moe_topk"),
     ("expert_weights_scale", 1.0, "routed_scaling_factor moe_router_scaling_factor"),
+    ("expert_weights_scale", 1.0, "moe_routed_scaling_factor route_scale router_scaling_factor"),
     ("final_logit_softcapping", None, "final_logit_softcapping"),
     ("hash_layer_count", None, "num_hash_layers"),
     ("hyper_connection.count", None, "hc_mult hc_count"),
@@ -130,7 +60,7 @@ ENTRIES: tuple[tuple[str, Any, str], ...] = (
     ("kda.gate_lower_bound", None, "linear_lower_bound"),
     ("kda.head_dim", None, "linear_head_dim"),
     ("leading_dense_block_count", 0, "first_k_dense_replace num_dense_layers moe_layer_start_index"),
-    ("logit_scale", 1.0, "logits_scaling"),
+    ("logit_scale", 1.0, "logits_scaling logit_scale output_multiplier"),
     ("moe_latent_size", None, "moe_latent_size"),
     ("ple.conv_kernel", None, "ple_conv_kernel_size"),
     ("ple.heads_per_ngram", None, "heads_per_ngram"),
@@ -195,6 +125,10 @@ NAMES = {
     "hunyuan-moe": "num_experts moe_topk",
     "llama4": "num_local_experts interleave_moe_layer_step",
     "gemma4": "num_experts top_k_experts moe_intermediate_size sliding_window final_logit_softcapping",
+    "laguna": "num_experts moe_intermediate_size shared_expert_intermediate_size moe_routed_scaling_factor",
+    "cohere2moe": "num_experts sliding_window logit_scale",
+    "afmoe": "num_experts moe_intermediate_size num_shared_experts num_dense_layers route_scale sliding_window",
+    "hy_v3": "num_experts moe_intermediate_size router_scaling_factor",
 }
 """The config.json entries of each architecture. The file is part of the model's digest, so extra entries change it."""
 
@@ -475,6 +409,50 @@ def _llama4(data: Metadata) -> dict[str, Any]:
     }
 
 
+def _laguna(data: Metadata) -> dict[str, Any]:
+    """Laguna XS has sliding-window layers with more heads, and one gate per head. Laguna M has neither."""
+    heads, window, size = data.get("attention.head_count"), data.get("attention.sliding_window"), head_dim(data)
+    heads = heads[: data.layers] if isinstance(heads, list) else [heads] * data.layers
+    rotated = data.get("rope.dimension_count", size)
+    ropes = _two_ropes(data, rotated / size, data.get("rope.dimension_count_swa", rotated) / size)
+    full = ropes["rope_parameters"]["full_attention"]
+    full |= rope_scaling(data) or {}
+    if (factor := data.get("rope.scaling.yarn_attn_factor")) is not None:
+        full["attention_factor"] = factor
+    windows = {"sliding_window": window, "layer_types": sliding(data, 4, full_first=True)} if window else {}
+    return {
+        "num_attention_heads": heads[0],
+        "num_attention_heads_per_layer": heads,
+        "gating": "per-head" if data.rows("attn_gate") == heads[-1] else "per-element",
+        "mlp_layer_types": _sparse(data),
+        **windows,
+        **ropes,
+    }
+
+
+def _cohere(data: Metadata) -> dict[str, Any]:
+    """A file with an RMS epsilon uses RMSNorm, and any other uses LayerNorm."""
+    return {
+        **_all_experts(data),
+        "prefix_dense_intermediate_size": data.get("feed_forward_length"),
+        "layer_norm_eps": data.get("attention.layer_norm_epsilon", 1e-5),
+        "layer_types": sliding(data, 4, full_first=True),
+        "mlp_layer_types": _sparse(data),
+        "num_shared_experts": data.get("expert_shared_count", 0),
+        "expert_selection_fn": "softmax" if data.get("expert_gating_func") == 1 else "sigmoid",
+        "norm_topk_prob": data.get("expert_weights_norm", False),
+    }
+
+
+def _afmoe(data: Metadata) -> dict[str, Any]:
+    return {"layer_types": sliding(data, 4), "mup_enabled": True}  # llama.cpp always scales the embeddings
+
+
+def _hy3(data: Metadata) -> dict[str, Any]:
+    shared = data.rows("ffn_up_shexp") // data.rows("ffn_up_exps")
+    return {"num_shared_experts": shared, "mlp_layer_types": _sparse(data)}
+
+
 @dataclass(frozen=True)
 class GgufFamily:
     """How one GGUF architecture maps to transformers.
@@ -527,32 +505,12 @@ FAMILIES = {
     "mimo2": GgufFamily(("mimo_v2_flash",), "MiMoV2FlashForCausalLM", _mimo2, "qwen2"),
     "llama4": GgufFamily(("llama4_text",), "Llama4ForCausalLM", _llama4, "llama4"),
     "gemma4": GgufFamily(("gemma4_text",), "Gemma4ForCausalLM", gemma4, "gpt-2"),
+    "laguna": GgufFamily(("laguna",), "LagunaForCausalLM", _laguna, "laguna"),
+    "cohere2moe": GgufFamily(("cohere2_moe",), "Cohere2MoeForCausalLM", _cohere, "cohere2moe"),
+    "afmoe": GgufFamily(("afmoe",), "AfmoeForCausalLM", _afmoe, "afmoe"),
+    "hy_v3": GgufFamily(("hy_v3",), "HYV3ForCausalLM", _hy3, "hunyuan-dense"),
 }
 """Keyed by ``general.architecture``."""
-
-
-def only(value: Any) -> Any:
-    """Collapse a per-layer list whose entries are 0 or one other value to that value."""
-    return max(value) if isinstance(value, list) else value
-
-
-def sliding(data: Metadata, period: int | None = None) -> list[str]:
-    """Return each layer's attention type, as config.json names it.
-
-    A file has either one flag per layer or a period, whose last layer uses full attention. `period` applies to files
-    that have neither.
-    """
-    pattern = data.get("attention.sliding_window_pattern", period)
-    if isinstance(pattern, int):
-        pattern = [pattern == 0 or (layer + 1) % pattern != 0 for layer in range(data.layers)]
-    return ["sliding_attention" if one else "full_attention" for one in pattern[: data.layers]]
-
-
-def alternating(data: Metadata) -> dict[str, Any]:
-    """Return ``layer_types`` if the file departs from a sliding window in every other layer, the family's default."""
-    types = sliding(data, 2)
-    default = [("sliding_attention", "full_attention")[layer % 2] for layer in range(data.layers)]
-    return {} if types == default else {"layer_types": types}
 
 
 def _sparse(data: Metadata) -> list[str]:
@@ -571,34 +529,3 @@ def _two_ropes(data: Metadata, full_share: float, sliding_share: float) -> dict[
             for kind, (base, share) in scaling.items()
         },
     }
-
-
-def head_dim(data: Metadata) -> int:
-    """Return the size of an attention head."""
-    stated: int | None = data.get("attention.key_length")
-    return stated or int(data.get("embedding_length") // data.get("attention.head_count"))
-
-
-def rotary_share(data: Metadata) -> float:
-    """Return the fraction of a head that RoPE rotates."""
-    return float(data.get("rope.dimension_count", head_dim(data)) / head_dim(data))
-
-
-def rope_scaling(data: Metadata) -> dict[str, Any] | None:
-    """Return the linear or YaRN RoPE scaling, or None without one. As in llama.cpp, a factor alone means linear."""
-    stated = data.get("rope.scaling.type")
-    kind = stated or "linear"
-    factor = data.get("rope.scaling.factor", data.get("rope.scale_linear"))
-    if kind not in ("linear", "yarn") or not factor or (stated is None and factor == 1):
-        return None
-    scaling = {"rope_type": kind, "factor": factor}
-    if kind == "yarn":
-        original = data.get("rope.scaling.original_context_length")
-        scaling["original_max_position_embeddings"] = original or data.get("context_length")
-        for name in ("beta_fast", "beta_slow"):
-            scaling[name] = data.get(f"rope.scaling.yarn_{name}", {"beta_fast": 32.0, "beta_slow": 1.0}[name])
-        if data.architecture == "gpt-oss":
-            scaling["truncate"] = False
-        if (times := data.get("rope.scaling.yarn_log_multiplier")) is not None:  # stored as a tenth
-            scaling["mscale"] = scaling["mscale_all_dim"] = round(10 * times, 6)
-    return scaling

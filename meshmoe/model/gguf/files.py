@@ -38,7 +38,7 @@ from meshmoe.model.formats.tensors import (
 )
 from meshmoe.model.gguf import ollama
 from meshmoe.model.gguf.config import config_of
-from meshmoe.model.gguf.families import Metadata
+from meshmoe.model.gguf.metadata import Metadata
 from meshmoe.model.gguf.tokenizer import end_tokens, tokenizer_of
 from meshmoe.model.hub.names import (
     NO_MODEL,
@@ -313,6 +313,8 @@ def _write(files: GgufFiles, directory: Path) -> None:
     try:
         config = config_of(data, str(first))
         _scale_frequencies(files, config)
+        if config["model_type"] == "muse_glimmer_text":  # the converter stores this factor as a norm's weights
+            config["qk_scale_factor"] = _factors(files, "blk.0.attn_q_norm.weight")[0]
     except (KeyError, TypeError, ZeroDivisionError, IndexError) as error:
         raise CheckpointError(f"{first}: its metadata is incomplete ({error}); download it again") from error
     _put(directory / "config.json", config)

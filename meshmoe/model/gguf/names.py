@@ -26,6 +26,8 @@ _HYPER = ("fn", "base", "scale")
 _OTHER_NAMES = {
     "e_score_correction_bias": "exp_probs_b.bias",
     "feed_forward.expert_bias": "exp_probs_b.bias",
+    "mlp.expert_bias": "exp_probs_b.bias",
+    "embed_tokens_per_layer.weight": "per_layer_token_embd.weight",
     "block_sparse_moe.router.weight": "ffn_gate_inp.weight",
     "dt_bias": "ssm_dt.bias",
     "router.scale": "ffn_gate_inp.scale",
@@ -73,6 +75,10 @@ _OTHER_NAMES = {
     **{f"indexer.{name}_layernorm.weight": f"indexer.{name}_norm.weight" for name in "qk"},
 }
 """GGUF tensor names, by the end of the parameter's name, for parameters that the gguf library cannot map."""
+
+_SAME_NAMES = {"laguna": ("step35", "glm-dsa"), "muse-glimmer": ("gemma3", "afmoe")}
+_MOST_NAMES = ("glm-dsa", "kimi-linear", "qwen35moe")
+"""For architectures that the gguf library predates: older ones that, together, have all of their tensor names."""
 
 _PARTED = {
     "self_attn.conv1d.weight": tuple(f"ssm_conv1d_{part}.weight" for part in "qkv"),
@@ -175,6 +181,10 @@ _CHANGES: dict[str, dict[str, _Change]] = {
         for key in ("step3p5", "minimax_m3_vl_text", "gemma", "gemma2", "gemma3_text")
     },
     **{key: {r"[qk]_proj\.": _Change(rows=_interleaved_rows)} for key in ("granitemoe", "granitemoeshared")},
+    "muse_glimmer_text": {
+        r"[qk]_proj\.": _Change(rows=_interleaved_rows),
+        r"layernorm\.weight$": _Change(values=_minus_one),
+    },
     "granitemoehybrid": {r"[qk]_proj\.": _Change(rows=_interleaved_rows), r"A_log$": _Change(values=_rates)},
 }
 """Keyed by ``model_type``, then by a pattern for the parameter's name. The first match applies."""
@@ -194,9 +204,8 @@ class GgufNames:
         self._family = architecture.family
         families = dense.FAMILIES if architecture.dense else FAMILIES
         name = next(name for name, family in families.items() if self._family in family.model_types)
-        kinds = [kind for kind, known in gguf.MODEL_ARCH_NAMES.items() if known == name]
-        if not kinds:  # The gguf library predates this architecture, whose tensor names all occur in these.
-            kinds = [gguf.MODEL_ARCH.GLM_DSA, gguf.MODEL_ARCH.KIMI_LINEAR, gguf.MODEL_ARCH.QWEN35MOE]
+        by_name = {known: kind for kind, known in gguf.MODEL_ARCH_NAMES.items()}
+        kinds = [by_name[one] for one in ((name,) if name in by_name else _SAME_NAMES.get(name, _MOST_NAMES))]
         self._config, self._shapes = architecture.config, architecture.parameters
         self._layers = int(self._config.num_hidden_layers)
         self._changes = _CHANGES.get(self._family, {})
@@ -216,6 +225,8 @@ class GgufNames:
             if other is not None:
                 block = f"blk.{_layer_of(parameter)}." if ".layers." in parameter else ""
                 self._parameters[f"{block}{other}"] = parameter
+                if other == "exp_probs_b.bias":  # Hy3's has no suffix
+                    self._parameters[f"{block}exp_probs_b"] = parameter
             elif leaf in ("weight", "bias"):
                 self._parameters[f"{known(stem)}.{leaf}"] = parameter
             else:
@@ -235,8 +246,8 @@ class GgufNames:
     def resolve(self, name: str) -> str | None:
         """Return the parameter that a tensor belongs to, as ``parameter/part`` if it is stored in parts.
 
-        Returns None for tensors of multi-token prediction layers, for those used only with images, and for RoPE
-        factors, which are already in config.json.
+        Returns None for tensors of multi-token prediction layers, for those used only with images, and for those
+        that the converter derived from config.json, such as RoPE factors.
 
         Raises:
             CheckpointError: The model has no parameter for the tensor.
@@ -244,12 +255,24 @@ class GgufNames:
         parameter = self._parameters.get(name)
         block = _BLOCK.match(name)
         skipped = name.startswith("rope_f") or name.endswith("exp_probs_b_vl.bias")  # the latter is for images
+        skipped = skipped or self._is_unneeded(name, block)
         if parameter is None and not skipped and (block is None or int(block[1]) < self._layers):
             raise CheckpointError(
                 f"the GGUF file has a tensor {name}, which {self._family} models do not use; try another file of "
                 "the model"
             )
         return parameter
+
+    def _is_unneeded(self, name: str, block: re.Match[str] | None) -> bool:
+        """Return whether llama.cpp's file has a tensor of a layer for which transformers needs no parameter."""
+        if block is None:
+            return False
+        part = name[block.end() :].partition(".")[0]
+        if self._family == "muse_glimmer_text":  # they hold qk_scale_factor and ones
+            return part in ("attn_q_norm", "attn_k_norm")
+        # Gemma 4's checkpoints keep unused key and value weights in the layers that share a KV cache.
+        first_sharing = self._layers - getattr(self._config, "num_kv_shared_layers", 0)
+        return int(block[1]) >= first_sharing and part in ("attn_k", "attn_v", "attn_k_norm")
 
     def joint(self, name: str) -> list[str]:
         """Return the query, key and value parameters that a fused ``attn_qkv`` tensor holds; else an empty list."""

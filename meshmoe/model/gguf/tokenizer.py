@@ -22,7 +22,8 @@ from transformers.integrations.gguf.gguf_tokenizer_mapping import (
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.gguf import dense
-from meshmoe.model.gguf.families import FAMILIES, Metadata
+from meshmoe.model.gguf.families import FAMILIES
+from meshmoe.model.gguf.metadata import Metadata
 from meshmoe.model.tokenizer import KIMI_SPLIT
 
 _GPT2 = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
@@ -49,6 +50,11 @@ _EXAONE = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?(?:\p{L}\p{M}*(?: \p{L}\p{M}*)*)+|\p{N}"
     r"| ?[^\s\p{L}\p{N}]+[\r\n/]?|\s*[\r\n]|\s+(?!\S)|\s+"
 )
+_ASIAN_SCRIPTS = (
+    r"[\u4E00-\u9FFF\u3400-\u4DBF\u8C48-\uFAFF\u3040-\u30FF\uFF65-\uFF9F\u2F00-\u2FDF\u0E40-\u0EFF\u1780-\u17FF"
+    r"\u1000-\u109F\u1100-\u11FF]+"
+)
+_AFMOE = (r"\p{N}{1,3}(?=(?:\p{N}{3})*(?!\p{N}))", _ASIAN_SCRIPTS, _DEEPSEEK_V3[-1])
 _DIGITS = (r"\p{N}", _GPT2)
 _TEKKEN = GGUF_PRE_TOKENIZER_SPLITS["tekken"]
 # Numbers are cut into groups of three digits from the right.
@@ -68,6 +74,9 @@ _SPLITS: dict[str, Sequence[str]] = {
     **dict.fromkeys(("deepseek-v3", "hunyuan-dense", "joyai-llm"), _DEEPSEEK_V3),
     "exaone-moe": (_EXAONE,),
     "kimi-k2": (KIMI_SPLIT,),
+    "afmoe": _AFMOE,
+    "laguna": (r"[^\n]+|\n+", GGUF_PRE_TOKENIZER_SPLITS["qwen2"]),
+    **dict.fromkeys(("cohere2moe", "tiny_aya"), (r"\d{1,3}(?=(?:\d{3})*\b)", GGUF_PRE_TOKENIZER_SPLITS["gpt-4o"])),
 }
 """Pre-tokenizer patterns, keyed by ``tokenizer.ggml.pre``. Each one splits the pieces that the previous one left."""
 

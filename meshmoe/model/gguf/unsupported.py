@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.gguf.families import Metadata, head_dim, rope_scaling, sliding
+from meshmoe.model.gguf.metadata import Metadata, head_dim, rope_scaling, sliding
 
 _SOFTMAX, _SIGMOID, _SQRT_SOFTPLUS = 1, 2, 4
 """Values of ``expert_gating_func``."""
@@ -21,14 +21,18 @@ _GATING = {
     **dict.fromkeys(("deepseek_v3", "deepseek_v32", "dots1", "exaone_moe", "kimi_linear", "lfm2_moe"), _SIGMOID),
     **dict.fromkeys(("glm4_moe", "glm5_next_text", "glm_moe_dsa"), _SIGMOID),
     **dict.fromkeys(("minimax_m2", "minimax_m3_vl_text", "step3p5"), _SIGMOID),
+    **dict.fromkeys(("afmoe", "hy_v3", "laguna"), _SIGMOID),
     "deepseek_v4": _SQRT_SOFTPLUS,
 }
 """The router's fixed activation, for the model types whose files llama.cpp reads ``expert_gating_func`` from."""
 
-_NORMALIZES = {"deepseek_v2": False, "minimax_m3_vl_text": True, "step3p5": True}
+_NORMALIZES = {
+    "deepseek_v2": False,
+    **dict.fromkeys(("minimax_m3_vl_text", "step3p5", "afmoe", "hy_v3", "laguna"), True),
+}
 """Whether the selected experts' weights are normalized, for model types that have no setting for it."""
 
-_ONE_ROPE_BASE = ("gemma2", "gpt-oss", "exaone-moe", "llama4")
+_ONE_ROPE_BASE = ("gemma2", "gpt-oss", "exaone-moe", "llama4", "afmoe", "cohere2moe", "muse-glimmer")
 """Architectures with sliding-window layers for which transformers has a single RoPE base."""
 
 _PARTIAL_ROPE = ("partial_rotary_factor", "rotary_dim", "qk_rope_head_dim")
@@ -59,6 +63,8 @@ def _attention(data: Metadata, _config: Mapping[str, Any]) -> Iterator[str]:
         yield "attention.causal"
     window = data.get("attention.sliding_window")
     if data.architecture == "lfm2" and window:
+        yield "attention.sliding_window"
+    if data.architecture in ("afmoe", "cohere2moe", "muse-glimmer") and not window:  # it decides which layers have RoPE
         yield "attention.sliding_window"
     if data.architecture == "llama4":
         if window == 0:  # turns off chunked attention and the layers without RoPE
@@ -104,6 +110,8 @@ def _experts(data: Metadata, config: Mapping[str, Any]) -> Iterator[str]:
             yield key
     if data.get("expert_group_count", 1) > 1 and "n_group" not in config:
         yield "expert_group_count"
+    if model_type == "cohere2_moe" and data.get("expert_weights_scale", 1) != 1:
+        yield "expert_weights_scale"
     used = data.get("expert_used_count")
     if isinstance(used, list) and len(set(used[: data.layers]) - {0}) > 1:
         yield "expert_used_count"

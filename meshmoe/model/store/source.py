@@ -183,7 +183,7 @@ class WeightSource(ABC):
     @property
     def table_bytes(self) -> int:
         """Bytes of the trunk that need no memory: see `is_table`."""
-        return sum(self.trunk_spec(key).size_bytes for key in self.layout.trunk if is_table(key))
+        return sum(self.trunk_spec(key).size_bytes for key in self._table_keys())
 
     @property
     def layer_trunk_bytes(self) -> int:
@@ -195,8 +195,13 @@ class WeightSource(ABC):
         """Bytes of the trunk that are read once a token: the head, which is as large as the embedding, or the same."""
         return max(self._trunk_sizes(of_layers=False), default=0)
 
+    def _table_keys(self) -> set[str]:
+        tables = (weight for weight in self.layout.trunk_weights if is_table(weight.parameter))
+        return {key for weight in tables for key in weight.parts.values()}
+
     def _trunk_sizes(self, *, of_layers: bool) -> list[int]:
-        keys = [key for key in self.layout.trunk if not is_table(key) and bool(_OF_LAYER.search(key)) == of_layers]
+        tables = self._table_keys()
+        keys = [key for key in self.layout.trunk if key not in tables and bool(_OF_LAYER.search(key)) == of_layers]
         return [self.trunk_spec(key).size_bytes for key in keys]
 
     def experts(self) -> Iterator[ExpertId]:

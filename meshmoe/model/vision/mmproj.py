@@ -151,7 +151,7 @@ def _both_frames(file: Mmproj, name: str, tensor: Tensor) -> Tensor:
 
 
 _QWEN = _Kind(
-    {"qwen3_vl_moe_text": "qwen3_vl_moe", "qwen3_5_text": "qwen3_5", "qwen3_5_moe_text": "qwen3_5_moe"},
+    {f"{family}_text": family for family in ("qwen3_vl", "qwen3_vl_moe", "qwen3_5", "qwen3_5_moe")},
     {
         "image_token_id": "<|image_pad|>",
         "video_token_id": "<|video_pad|>",

@@ -46,6 +46,13 @@ FIXTURES = {
     "olmo2-Q8_0": "olmo2",
     "olmo3-Q8_0": "olmo3",
     "lfm2-Q8_0": "lfm2",
+    "qwen3vl-Q8_0": "qwen3_vl_text",
+    "gemma4-e2b-Q8_0": "gemma4_text",
+    "muse-glimmer-Q8_0": "muse_glimmer_text",
+    "laguna-Q8_0": "laguna",
+    "cohere2moe-Q8_0": "cohere2_moe",
+    "afmoe-Q8_0": "afmoe",
+    "hy_v3-Q8_0": "hy_v3",
 }
 """The model type of each file."""
 

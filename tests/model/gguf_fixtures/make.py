@@ -367,7 +367,74 @@ _CONFIGS |= {
         "norm_eps": 1e-6,
     },
 }
+_NARROW = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 2}
+_NARROW_MOE = {**_NARROW, "moe_intermediate_size": 32, "num_experts": 2}
+_CONFIGS |= {
+    "qwen3_vl_text": {**_DENSE, "rope_parameters": {"rope_type": "default", "rope_theta": 5e6}},
+    "gemma4_text": {
+        **_DENSE,
+        **_NARROW,
+        "num_hidden_layers": 4,
+        "num_key_value_heads": 1,
+        "global_head_dim": 32,
+        "layer_types": ["sliding_attention", "full_attention"] * 2,
+        "sliding_window": 24,
+        "hidden_size_per_layer_input": 32,
+        "vocab_size": 73,
+        "vocab_size_per_layer_input": 73,
+        "num_kv_shared_layers": 2,
+        "use_double_wide_mlp": True,
+        "final_logit_softcapping": 30.0,
+    },
+    "muse_glimmer_text": {
+        **_DENSE,
+        **_NARROW,
+        "sliding_window": 24,
+        "qk_scale_factor": 2.5,
+        "output_multiplier": 0.25,
+        "tie_word_embeddings": False,
+    },
+    "laguna": {
+        **_NARROW_MOE,
+        "shared_expert_intermediate_size": 64,
+        "layer_types": ["full_attention", "sliding_attention"],
+        "num_attention_heads_per_layer": [4, 6],
+        "sliding_window": 24,
+        "gating": "per-head",
+        "moe_routed_scaling_factor": 2.5,
+        "rope_parameters": {
+            "full_attention": {
+                "rope_type": "yarn",
+                "rope_theta": 5e5,
+                "factor": 8.0,
+                "original_max_position_embeddings": 64,
+                "beta_fast": 64.0,
+                "beta_slow": 1.0,
+                "attention_factor": 1.0,
+                "partial_rotary_factor": 0.5,
+            },
+            "sliding_attention": {"rope_type": "default", "rope_theta": 1e4, "partial_rotary_factor": 1.0},
+        },
+    },
+    "cohere2_moe": {
+        **_NARROW,
+        "intermediate_size": 32,
+        "prefix_dense_intermediate_size": 64,
+        "num_experts": 2,
+        "num_shared_experts": 2,
+        "layer_types": ["full_attention", "sliding_attention"],
+        "mlp_layer_types": ["dense", "sparse"],
+        "sliding_window": 24,
+        "expert_selection_fn": "sigmoid",
+        "norm_topk_prob": False,
+        "logit_scale": 0.5,
+    },
+    "afmoe": {**_NARROW_MOE, "num_hidden_layers": 4, "sliding_window": 24, "route_scale": 2.5, "mup_enabled": True},
+    "hy_v3": {**_NARROW_MOE, "router_scaling_factor": 2.5},
+}
 _PUBLISHED = {
+    "qwen3_vl_text": "Qwen3VLForConditionalGeneration",
+    "muse_glimmer_text": "MuseGlimmerForConditionalGeneration",
     "phimoe": "PhiMoEForCausalLM",
     "qwen4_exp_text": "Qwen4ExpForConditionalGeneration",
     "glm5_next_text": "Glm5NextForConditionalGeneration",
@@ -437,6 +504,8 @@ def as_published(family: str, directory: Path, config: dict[str, Any]) -> None:
     save_file(stored, directory / "model.safetensors", {"format": "pt"})
     if family in _PUBLISHED:
         path = directory / "config.json"
+        if family == "muse_glimmer_text":  # the converter reads entries that are left at their defaults
+            config = {**json.loads(path.read_text()), **config}
         path.write_text(json.dumps({**config, "model_type": family, "architectures": [_PUBLISHED[family]]}))
 
 
@@ -481,13 +550,15 @@ def main(sources: str, quantize: str, *files: str) -> None:
     import convert_hf_to_gguf
     from conversion.base import ModelBase, TextModel
     from conversion.deepseek import DeepseekV32Model
+    from conversion.gemma import Gemma4Model
+    from conversion.muse_glimmer import MuseGlimmerModel
     from conversion.phi import PhiMoeModel
 
     # It knows tokenizers by what they make of a text; ours is nobody's.
     TextModel.get_vocab_base_pre = lambda *_: "gpt-2"
     for own in ("_set_vocab_sentencepiece", "_set_vocab_glm"):
         setattr(TextModel, own, lambda model: model._set_vocab_gpt2())
-    for kind in (DeepseekV32Model, PhiMoeModel):
+    for kind in (DeepseekV32Model, Gemma4Model, MuseGlimmerModel, PhiMoeModel):
         kind.set_vocab = lambda model: model._set_vocab_gpt2()
     read = ModelBase.load_hparams
     ModelBase.load_hparams = staticmethod(lambda path, *_, **__: as_written(path) or read(path, False))
