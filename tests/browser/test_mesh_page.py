@@ -1,7 +1,6 @@
 """The page of a real node: three processes, one of which dies while somebody watches and chats.
 
-With MESHMOE_SCREENSHOTS=DIR it leaves the pictures of docs/images there: the page in light and dark, and what
-`meshmoe status` prints on a terminal.
+With MESHMOE_SCREENSHOTS=DIR it saves the screenshots for docs/images there: the page in light and dark.
 """
 
 from __future__ import annotations
@@ -22,8 +21,6 @@ import trio
 from axe_playwright_python.sync_playwright import Axe
 from PIL import Image
 from playwright.sync_api import Page, expect
-from rich.console import Console
-from rich.text import Text
 
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.local_mesh import LocalMesh, open_local_mesh
@@ -98,13 +95,7 @@ def test_a_real_mesh_loses_a_node(mesh: LocalMesh, opened: Callable[..., Page]) 
     page.emulate_media(color_scheme="dark")
     _assert_accessible(page)
     _image(page, "page-dark.png")
-    status = _status_on_a_terminal(mesh)
-    assert "attic" in status.plain
-    assert "dead" in status.plain
-    page.goto("about:blank")
-    page.set_viewport_size({"width": 1010, "height": 200})
-    page.set_content(_as_page(status))
-    _image(page, "status.png")
+    assert "shop is down" in _printed_status(mesh)
 
 
 def _assert_accessible(page: Page) -> None:
@@ -113,28 +104,11 @@ def _assert_accessible(page: Page) -> None:
     assert len(found["passes"]) > 20
 
 
-def _status_on_a_terminal(mesh: LocalMesh) -> Text:
-    """What ``meshmoe status`` of the first node prints, with its colours."""
-    command = [
-        sys.executable,
-        "-m",
-        "meshmoe.cli.main",
-        "status",
-        "--socket",
-        str(mesh.nodes[NodeId("attic")].socket_path),
-    ]
-    environment = {**os.environ, "FORCE_COLOR": "1", "COLUMNS": "110"}
-    printed = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=True)
-    # The last lines are the join command: a token does not belong in a picture.
-    return Text.from_ansi(printed.stdout.partition("join from ")[0].rstrip())
-
-
-def _as_page(text: Text) -> str:
-    console = Console(record=True, width=112, file=io.StringIO())
-    console.print(text)
-    form = "<style>{stylesheet} body {{ margin: 16px; color: {foreground}; background: {background}; }}</style>"
-    style = "font: 14px/1.3 'DejaVu Sans Mono', monospace"
-    return console.export_html(code_format=f'{form}<pre style="{style}">{{code}}</pre>')
+def _printed_status(mesh: LocalMesh) -> str:
+    """Return the output of ``meshmoe status`` for the first node."""
+    socket = str(mesh.nodes[NodeId("attic")].socket_path)
+    command = [sys.executable, "-m", "meshmoe.cli.main", "status", "--socket", socket]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
 def _image(page: Page, name: str) -> None:

@@ -57,7 +57,7 @@ def meshmoe(*arguments: str | bytes, closed: str = "", stdout: Path | None = Non
 def test_output_on_a_full_disk_is_one_line() -> None:
     done = meshmoe("--help", stdout=Path("/dev/full"))
     assert done.returncode == 1
-    assert done.stderr == "meshmoe: what this command prints cannot be written: No space left on device\n"
+    assert done.stderr == "meshmoe: standard output cannot be written: No space left on device\n"
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from meshmoe.gossip.messages import (
     Agreement,
     Claims,
     Demand,
+    Hardware,
     Holdings,
     HoldingsNews,
     Link,
@@ -133,3 +134,10 @@ def test_an_expert_that_comes_or_goes_is_told_with_its_layer():
     assert news.of_one(ExpertId(0, 4), True) == []
     assert news.of_one(ExpertId(3, 2), False) == []
     assert news.of_one(ExpertId(0, 4), False) == [Holdings.of(0, [1])]
+
+
+def test_a_node_entry_without_hardware_is_valid():
+    info = NodeInfo("serving", HERE, "0.1.0", hardware=Hardware(8, 1 << 34, "RTX 4090", 24 << 30))
+    assert unpack("node", pack(info)) == info
+    released = msgspec.msgpack.decode(pack(info))[: NodeInfo.__struct_fields__.index("hardware")]
+    assert unpack("node", msgspec.msgpack.encode(released)) == NodeInfo("serving", HERE, "0.1.0")

@@ -140,6 +140,7 @@ def test_status_shows_all_nodes_and_full_coverage(mesh):
     assert {peer["node"] for peer in status["peers"]} == set(NAMES)
     assert status["coverage"]["covered"] == status["coverage"]["total"] == 256
     for peer in status["peers"]:
+        assert peer["cpu_cores"] > 0 < peer["ram_bytes"]
         assert peer["held_bytes"] <= peer["capacity_bytes"] < status["model"]["expert_bytes_total"]
 
 

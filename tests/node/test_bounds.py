@@ -70,7 +70,7 @@ def test_a_full_disk_at_the_first_start_is_one_line(tmp_path, model):
 def test_too_few_descriptors_are_one_line(tmp_path, model):
     done = join_in_a_process(tmp_path, "--model", str(model), limit=(resource.RLIMIT_NOFILE, 100))
     assert done.returncode == 2, done.stderr
-    assert "may open 100 files only" in done.stderr.splitlines()[-1]
+    assert "may open only 100 files" in done.stderr.splitlines()[-1]
 
 
 READ_ONLY = 'mount --bind "$0" "$0" && mount -o remount,ro,bind "$0" && exec "$@"'

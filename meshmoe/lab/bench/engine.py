@@ -191,7 +191,8 @@ def llama(
     A Hugging Face model or a checkpoint directory is converted to GGUF first:
 
     \b
-      meshmoe bench llama HuggingFaceTB/SmolLM2-135M-Instruct --program llama.cpp/build/bin/llama-bench \\
+      meshmoe bench llama HuggingFaceTB/SmolLM2-135M-Instruct \\
+        --program llama.cpp/build/bin/llama-bench \\
         --converter llama.cpp/convert_hf_to_gguf.py
     """
     import torch
