@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate
@@ -13,7 +14,8 @@ from typing import Any
 
 import torch
 
-from meshmoe.core.errors import CheckpointError
+from meshmoe.core.errors import CheckpointError, MeshmoeError
+from meshmoe.core.files import write_whole
 from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.config_file import load_config
@@ -39,7 +41,7 @@ from meshmoe.model.hub.local import finish_commit, has_safetensors
 from meshmoe.model.layout import Layout, plan_layout
 from meshmoe.model.store.manifest import Manifest, compute_manifest, fingerprint, recall, remember, small_files
 from meshmoe.model.store.source import Progress, WeightSource
-from meshmoe.model.store.unit_names import UnitName
+from meshmoe.model.store.unit_names import DIGEST_BYTES, UnitName, digest_of
 from meshmoe.model.vision.encoder_unit import ENCODER_KEY, EncoderUnit, processor_files
 
 
@@ -54,6 +56,7 @@ class Checkpoint(WeightSource):
         self._files = files
         self._layout = plan_layout(architecture, files.tensors, self.origin)
         self._manifest: Manifest | None = None
+        self._encoder_digest: bytes | None = None
         self._own: tempfile.TemporaryDirectory[str] | None = None
         sizes = ((key, files.tensors[key].size_bytes) for key in self._layout.trunk)
         self._trunk = _Segments.of([(key, Runs(0, size, size), size) for key, size in sizes])
@@ -197,6 +200,28 @@ class Checkpoint(WeightSource):
         """What sees pictures, as peers get it; None where there is nothing."""
         small, keys = processor_files(self.directory), list(filter(ENCODER_KEY.search, self.layout.ignored))
         return EncoderUnit(small, self._files, keys) if small and keys else None
+
+    def encoder_digest(self, *, cache_dir: Path | None = None) -> bytes:
+        """Return the digest of `vision_encoder`, or no bytes if there is none.
+
+        Args:
+            cache_dir: Where the digest is cached, since computing it reads the whole encoder. None for no cache.
+
+        Raises:
+            CheckpointError: A file cannot be read.
+        """
+        if self._encoder_digest is None and self.vision_encoder is not None:
+            prints = str(self.directory.resolve()), fingerprint([*processor_files(self.directory), *self._files.paths])
+            file = cache_dir and cache_dir / "encoders" / digest_of(ascii(prints).encode()).hex()
+            with suppress(OSError):
+                if file is not None and len(cached := file.read_bytes()) == DIGEST_BYTES:
+                    self._encoder_digest = cached
+                    return cached
+            self._encoder_digest = self.vision_encoder.digest
+            if file is not None:
+                with suppress(MeshmoeError):  # an unwritable cache only costs time
+                    write_whole(file, self._encoder_digest)
+        return self._encoder_digest or b""
 
     def has_unit(self, unit: UnitName) -> bool:
         """See `WeightSource`."""

@@ -20,6 +20,7 @@ from meshmoe.model.store.manifest import MANIFEST_BYTES_MAX, Manifest, decode_ma
 from meshmoe.model.store.partial import PartialStore, is_store
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
+from meshmoe.model.vision.encoder_unit import ENCODER, expect_digest, expected_digest
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.paths import MODELS, model_name
 from meshmoe.node.settings import NodeSettings
@@ -41,7 +42,8 @@ class ModelSource:
         manifest: Of the model.
         name: As the API lists the model.
         whole: Whether everything is on this node's disk.
-        origin: Its name on a hub, as in `Welcome`.
+        origin: The model's name on a hub, as in `Welcome`.
+        encoder_digest: The digest of the model's vision encoder in hex, or empty.
     """
 
     source: WeightSource
@@ -49,6 +51,7 @@ class ModelSource:
     name: str
     whole: bool
     origin: str = ""
+    encoder_digest: str = ""
 
 
 async def open_checkpoint(directory: Path, cache_dir: Path, progress: Progress) -> ModelSource:
@@ -67,7 +70,9 @@ async def open_checkpoint(directory: Path, cache_dir: Path, progress: Progress) 
     origin = ""
     with suppress(OSError, ValueError):
         origin = (directory / ORIGIN_FILE).read_text(encoding="utf-8").strip()
-    return ModelSource(checkpoint, manifest, model_name(directory), whole=True, origin=origin)
+    encoder = await trio.to_thread.run_sync(partial(checkpoint.encoder_digest, cache_dir=cache_dir))
+    name = model_name(directory)
+    return ModelSource(checkpoint, manifest, name, whole=True, origin=origin, encoder_digest=encoder.hex())
 
 
 async def open_model(directory: Path, cache_dir: Path, progress: Progress) -> ModelSource:
@@ -97,7 +102,8 @@ async def open_store(directory: Path) -> ModelSource:
     await trio.to_thread.run_sync(store.verify_trunk)
     layout = await trio.to_thread.run_sync(lambda: store.layout)
     whole = len(store.stored_experts()) == len(layout.experts())
-    return ModelSource(store, store.manifest, model_name(directory), whole=whole)
+    encoder = expected_digest(directory / ENCODER)
+    return ModelSource(store, store.manifest, model_name(directory), whole=whole, encoder_digest=encoder)
 
 
 NAME_FILE = "name"
@@ -132,7 +138,8 @@ async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSou
     name = model_digest[:12]
     with suppress(OSError, ValueError):
         name = (directory / NAME_FILE).read_text(encoding="utf-8").strip() or name
-    return ModelSource(store, store.manifest, name, whole=len(store.stored_experts()) == len(layout.experts()))
+    whole = len(store.stored_experts()) == len(layout.experts())
+    return ModelSource(store, store.manifest, name, whole=whole, encoder_digest=expected_digest(directory / ENCODER))
 
 
 async def model_of_mesh(
@@ -154,6 +161,7 @@ async def model_of_mesh(
         with suppress(CheckpointError):
             own = await open_checkpoint(bundled_model_dir(), settings.cache_dir, lambda *_: None)
     if own is not None and own.manifest.model_digest == welcome.model_digest:
+        own = _with_encoder_digest(own, welcome)
         return own if welcome.model_digest.startswith(welcome.model_name) else replace(own, name=welcome.model_name)
     first = NodeId(welcome.node)
 
@@ -208,7 +216,28 @@ async def fetch_model(
     await trio.to_thread.run_sync(lambda: store.layout)  # takes seconds for thousands of experts, once
     with suppress(MeshmoeError):  # a full disk, say: the mesh tells the name again
         write_whole(directory / NAME_FILE, welcome.model_name.encode())
-    return ModelSource(store, store.manifest, welcome.model_name, whole=False, origin=welcome.model_origin)
+    source = ModelSource(store, store.manifest, welcome.model_name, whole=False, origin=welcome.model_origin)
+    return _with_encoder_digest(source, welcome)
+
+
+def _with_encoder_digest(model: ModelSource, welcome: Welcome) -> ModelSource:
+    """Store the mesh's encoder digest, so that an encoder from a peer is checked against it, also after a restart.
+
+    A node with the model's own files keeps using the encoder in them.
+    """
+    if not isinstance(model.source, PartialStore):
+        if model.encoder_digest and welcome.encoder_digest not in (None, model.encoder_digest):
+            logger.warning(
+                "the vision encoder in %s differs from that of %s, so the two nodes answer differently about images: "
+                "give both the same revision of the model",
+                model.source.origin,
+                welcome.node,
+            )
+        return model
+    place = model.source.directory / ENCODER
+    if welcome.encoder_digest is not None:
+        expect_digest(place, welcome.encoder_digest)
+    return replace(model, encoder_digest=expected_digest(place))
 
 
 async def _fetch_manifest(

@@ -99,6 +99,9 @@ class Welcome(Message, frozen=True, tag="welcome"):
     """What it computes in, once its model is loaded (`meshmoe.node.cluster.compatibility`); empty before."""
     model_origin: ShortText = ""
     """The model's name on the hub that it was fetched from, ``owner/name[:tag]@commit``; empty for others."""
+    encoder_digest: Digest | None = None
+    """The digest of the model's vision encoder, which the model's digest does not cover. Absent if the model has no
+    encoder to transfer, or the sender does not have its digest."""
 
 
 class Refusal(Message, frozen=True, tag="refusal"):

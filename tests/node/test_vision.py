@@ -1,25 +1,35 @@
-"""A node without the model's files gets the tower from one that has them, and remembers what it has read."""
+"""A node without the model's files gets the vision encoder from one that has them, and caches encoded images."""
 
 from __future__ import annotations
 
 import io
 import random
+import shutil
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
 import trio
 import trio.lowlevel
+from safetensors.torch import load_file, save_file
 
-from meshmoe.core.errors import RequestError, WireError
+from meshmoe.core.errors import NotReadyError, RequestError, WireError
 from meshmoe.engine.generation import PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder
-from meshmoe.node.instance.vision import VisionService
+from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder, unsupported_reason
+from meshmoe.model.vision.encoder_unit import ENCODER_KEY
+from meshmoe.node.instance.vision import VisionService, fetch_encoder
+from meshmoe.node.model_source import fetch_model, open_checkpoint
+from meshmoe.transport.messages import CHUNK_BYTES
+from tests.model.test_mmproj import SMOLVLM
 from tests.vision_models import noise, seeing
 
 ENCODER = UnitName("tower")
@@ -70,12 +80,83 @@ def test_odd_image_sizes_are_read_or_refused(tmp_path: Path) -> None:
         encoder.look(_image(1, 5000, 2))
 
 
-def test_a_encoder_from_a_peer(whole: Checkpoint, tmp_path: Path) -> None:
-    store = PartialStore(tmp_path / "store", whole.manifest())
-    for unit in [unit for unit in whole.manifest().units() if unit.kind != "expert"]:
+def _store(whole: Checkpoint, directory: Path) -> PartialStore:
+    store = PartialStore(directory, whole.manifest())
+    for unit in store.missing():
         store.begin(unit)
         store.append(unit, 0, whole.read_unit(unit, 0, 1 << 30))
         store.finish(unit)
+    return store
+
+
+@pytest.fixture(scope="module")
+def retrained(whole: Checkpoint, tmp_path_factory: pytest.TempPathFactory) -> Checkpoint:
+    """The same text model with another vision encoder."""
+    directory = shutil.copytree(whole.directory, tmp_path_factory.mktemp("retrained"), dirs_exist_ok=True)
+    tensors = load_file(whole.directory / "model.safetensors")
+    changed = {key: -tensor if ENCODER_KEY.search(key) else tensor for key, tensor in tensors.items()}
+    save_file(changed, directory / "model.safetensors")
+    return Checkpoint.open(directory)
+
+
+def _network(**holders: Checkpoint) -> Any:
+    """Peers that serve their encoders, nearest first."""
+
+    async def fetch_encoder_piece(peer: str, offset: int) -> memoryview:
+        return holders[peer].read_unit(ENCODER, offset, CHUNK_BYTES)
+
+    peers = SimpleNamespace(serving=lambda: holders, nearest_first=list)
+    return SimpleNamespace(peers=peers, unit_client=SimpleNamespace(fetch_encoder_piece=fetch_encoder_piece))
+
+
+def test_an_encoder_is_checked_against_the_digest_from_the_welcome(
+    whole: Checkpoint, retrained: Checkpoint, tmp_path: Path
+) -> None:
+    assert retrained.manifest() == whole.manifest(), "the model's digest does not cover the encoder"
+    model, store = load_model(whole, torch.float32), _store(whole, tmp_path / whole.manifest().model_digest)
+
+    async def join(encoder_digest: str | None) -> str:
+        welcome: Any = SimpleNamespace(
+            model_digest=store.model_digest, model_name="m", model_origin="", encoder_digest=encoder_digest
+        )
+        return (await fetch_model(welcome, tmp_path, None, list, None)).encoder_digest
+
+    async def rows(source: WeightSource, **holders: Checkpoint) -> torch.Tensor:
+        return (await _read(VisionService(source, model, partial(fetch_encoder, _network(**holders))))).rows
+
+    async def main() -> None:
+        right, wrong = await rows(whole), await rows(retrained)
+        assert not torch.equal(right, wrong)
+        assert await join(None) == ""
+        assert torch.equal(await rows(store, near=retrained), wrong), "without a digest, any intact encoder is taken"
+        digest = (await open_checkpoint(whole.directory, tmp_path / "cache", lambda *_: None)).encoder_digest
+        assert digest == (await open_checkpoint(whole.directory, tmp_path / "cache", lambda *_: None)).encoder_digest
+        assert await join(digest) == await join(None) == digest
+        with pytest.raises(NotReadyError, match=f"near: .* instead of the mesh's {digest[:12]}"):
+            await rows(store, near=retrained)
+        assert torch.equal(await rows(store, near=retrained, far=whole), right)
+        assert torch.equal(await rows(store), right), "it is stored"
+        with (store.directory / "tower" / "model.safetensors").open("r+b") as file:
+            file.seek(50_000)
+            file.write(b"damaged")
+        assert torch.equal(await rows(store, near=whole), right)
+
+    trio.run(main)
+
+
+def test_cached_rows_of_another_encoder_are_not_used(whole: Checkpoint, retrained: Checkpoint, tmp_path: Path) -> None:
+    kept, model = KvDisk(tmp_path / "read", "this model", 1 << 20), load_model(whole, torch.float32)
+    first, second = (trio.run(_read, VisionService(one, model, _unasked, kept)) for one in (whole, retrained))
+    assert first.digest != second.digest
+    assert not torch.equal(first.rows, second.rows)
+
+
+def test_a_gguf_model_without_its_mmproj_file_says_so(tmp_path: Path) -> None:
+    assert "needs its mmproj file" in unsupported_reason(Checkpoint.open(shutil.copyfile(SMOLVLM, tmp_path / "m.gguf")))
+
+
+def test_an_encoder_from_a_peer(whole: Checkpoint, tmp_path: Path) -> None:
+    store = _store(whole, tmp_path / "store")
     model, fetched = load_model(whole, torch.float32), 0
 
     async def fetch(file: Path) -> None:

@@ -60,6 +60,8 @@ def translate_metadata(metadata: Mapping[str, Any], origin: str) -> dict[str, An
     if architecture == "mistral3":
         added.setdefault("attention.temperature_scale", 0.0)
     found = {f"{architecture}.{key}": value for key, value in added.items()} | dict(metadata)
+    if architecture == "gemma4":  # Ollama labels its BPE vocabulary as SentencePiece
+        found["tokenizer.ggml.model"] = "gemma4"
     if len(sections := own.get("rope.dimension_sections", ())) == 3:
         found[f"{architecture}.rope.dimension_sections"] = [*sections, 0]
     return found

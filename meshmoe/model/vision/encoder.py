@@ -23,6 +23,7 @@ from meshmoe.model.architecture import BUILD_LOCK, quiet_transformers
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import brief, load_config
 from meshmoe.model.formats.tensors import TensorFiles, mapped_tensor
+from meshmoe.model.gguf.files import GgufFiles
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import PROCESSOR_FILES
 from meshmoe.model.tokenizer import load_tokenizer
@@ -41,15 +42,22 @@ BLIND = "this model reads text"
 
 
 def unsupported_reason(source: WeightSource) -> str:
-    """Why a model sees no pictures here; empty if it does."""
+    """Return why this node cannot take images for a model without an mmproj file, or an empty string if it can."""
     config = load_config(source.directory)
     if getattr(config, "vision_config", None) is None:
-        return BLIND
-    unsupported = "this model's eyes are not supported"
+        if source.layout.gguf is None:
+            return BLIND
+        if isinstance(source, Checkpoint) and isinstance(source.files, GgufFiles) and source.files.from_ollama:
+            return f"{BLIND} only: an encoder inside Ollama's file is not supported, so use the model's mmproj file"
+        return (
+            f"{BLIND} only on this node: a GGUF vision model needs its mmproj file in the same directory, which "
+            "`meshmoe model fetch` downloads"
+        )
+    unsupported = "this model's vision encoder is not supported"
     if config.model_type not in FAMILIES:
         return f"{unsupported}: {config.model_type}"
     if isinstance(source, Checkpoint) and not processor_files(source.directory):
-        return f"{unsupported}: its files lack {PROCESSOR_FILES[0]}, which `meshmoe model fetch` brings"
+        return f"{unsupported} without {PROCESSOR_FILES[0]}, which `meshmoe model fetch` downloads"
     return ""
 
 
@@ -57,7 +65,8 @@ class PreparedImage:
     """A picture, ready for the tower.
 
     Attributes:
-        digest: SHA-256 of its file.
+        digest: SHA-256 of the encoder's digest and the image file. It keys the caches, so they never return what
+            another encoder computed.
         text: What stands for it in a prompt.
         row_count: How many rows the text model reads of it.
         grid: int64 ``[1, 3]``: frames, and patches down and across, for families that tell positions by these.
@@ -92,18 +101,20 @@ class VisionEncoder:
         whole: See `meshmoe.engine.generation.PromptImage`.
     """
 
-    def __init__(self, directory: Path, files: TensorFiles, device: str) -> None:
+    def __init__(self, directory: Path, files: TensorFiles, device: str, digest: bytes = b"") -> None:
         """Load it, in float32.
 
         Args:
             directory: Has the model's small files, and those of its processor.
             files: Have its tensors, perhaps among others.
-            device: Of torch, to compute on.
+            device: The torch device to compute on.
+            digest: Identifies the encoder's weights. See `PreparedImage.digest`.
 
         Raises:
             CheckpointError: Its files are damaged or incomplete.
         """
         self._device = device
+        self._digest = digest
         self._processing = threading.Lock()
         """Held while an image is decoded and processed: that takes much memory, and processors are not thread-safe."""
         try:
@@ -142,7 +153,7 @@ class VisionEncoder:
         return prepared
 
     def _process(self, image: Image, data: bytes) -> PreparedImage:
-        digest = sha256(data).digest()
+        digest = sha256(self._digest + data).digest()
         if self._squares and max(image.size) <= (side := self._squares["patch_size"]["width"]):
             # transformers' Mistral 3 fails on an image of a single token, so scale it to two along its longer side.
             scale = 2 * side / max(image.size)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from safetensors import SafetensorError
 from safetensors.torch import load, save
 
-from meshmoe.core.errors import CheckpointError, MeshmoeError, NotReadyError, PeerError, RequestError
+from meshmoe.core.errors import CheckpointError, MeshmoeError, NotReadyError, PeerError, RequestError, WireError
 from meshmoe.core.files import write_whole
 from meshmoe.engine.generation import GenerationRequest, PromptImage
 from meshmoe.engine.kvcache.disk import KvDisk
@@ -25,15 +25,20 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.formats.tensors import SINGLE_FILE, TensorFiles
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder, unsupported_reason
-from meshmoe.model.vision.encoder_unit import ENCODER_BYTES_MAX, unpack_encoder
+from meshmoe.model.vision.encoder_unit import (
+    ENCODER,
+    ENCODER_BYTES_MAX,
+    EncoderUnit,
+    expected_digest,
+    processor_files,
+    unpack_encoder,
+    verify_encoder,
+)
 from meshmoe.model.vision.mmproj import Mmproj, encoder_directory, find_mmproj
 from meshmoe.node.cluster.network import Network
 from meshmoe.transport.messages import CHUNK_BYTES
 
 logger = logging.getLogger(__name__)
-
-ENCODER = "tower"
-"""Its directory in a store."""
 
 KEPT = "pictures"
 """Beside the directory of keys and values."""
@@ -168,36 +173,49 @@ class VisionService:
     async def _open(self) -> VisionEncoder:
         async with self._looking:
             if self._encoder is None:
-                source = self._source
-                if self._mmproj is not None:
-                    assert isinstance(source, Checkpoint)
-                    directory = await trio.to_thread.run_sync(encoder_directory, self._mmproj, source)
-                    files = TensorFiles(directory)
-                elif isinstance(source, Checkpoint):
-                    directory, files = source.directory, source.files
+                if isinstance(self._source, Checkpoint):
+                    self._encoder = await trio.to_thread.run_sync(self._load_own, self._source)
                 else:
-                    directory = await self._fetched()
-                    files = TensorFiles(directory)
-                self._encoder = await trio.to_thread.run_sync(VisionEncoder, directory, files, self._device)
+                    self._encoder = await self._load_from_store()
             return self._encoder
 
-    async def _fetched(self) -> Path:
-        """A directory of the store with the tower, which comes from a peer once."""
-        place = self._source.directory / ENCODER
-        if not (place / SINGLE_FILE).is_file():
-            received = place / "received"
+    def _load_own(self, source: Checkpoint) -> VisionEncoder:
+        """Load the encoder from the model's own files. Runs in a thread."""
+        if self._mmproj is None:
+            return VisionEncoder(source.directory, source.files, self._device, source.encoder_digest())
+        directory = encoder_directory(self._mmproj, source)
+        files = TensorFiles(directory)
+        digest = EncoderUnit(processor_files(directory), files, files.tensors).digest
+        return VisionEncoder(directory, files, self._device, digest)
+
+    async def _load_from_store(self) -> VisionEncoder:
+        """Verify and load the encoder in the store, fetching it from a peer if it is missing or wrong."""
+        store = self._source.directory
+        place, digest = store / ENCODER, b""
+        if (place / SINGLE_FILE).is_file():
+            try:
+                digest = await trio.to_thread.run_sync(unpack_encoder, place / SINGLE_FILE, store)
+            except WireError as error:
+                logger.warning("%s: fetching it again", error)
+        if not digest:
             place.mkdir(exist_ok=True)
-            await self._fetch(received)
-            await trio.to_thread.run_sync(unpack_encoder, received, self._source.directory)
-        return place
+            await self._fetch(place / "received")
+            digest = await trio.to_thread.run_sync(unpack_encoder, place / "received", store)
+        if not expected_digest(place):
+            logger.warning(
+                "the vision encoder is only checked for damage, because the node that this one joined through reported "
+                "no digest for it: to verify it, restart this node with --peer set to one that is up to date"
+            )
+        return await trio.to_thread.run_sync(VisionEncoder, place, TensorFiles(place), self._device, digest)
 
 
 async def fetch_encoder(network: Network, file: Path) -> None:
-    """Have the tower's unit come from the nearest peer that has the model's files.
+    """Fetch the vision encoder into a file, from the nearest peer whose copy passes `verify_encoder`.
 
     Raises:
-        NotReadyError: There is none now.
+        NotReadyError: No reachable peer has the right one.
     """
+    rejected = ""
     for peer in network.peers.nearest_first(network.peers.serving()):
         try:
             with file.open("wb") as out:
@@ -206,8 +224,12 @@ async def fetch_encoder(network: Network, file: Path) -> None:
                     await trio.to_thread.run_sync(out.write, piece)
                     if len(piece) < CHUNK_BYTES:
                         break
+            await trio.to_thread.run_sync(verify_encoder, file)
+        except WireError as error:
+            rejected = f" ({peer}: {error})"
+            logger.warning("fetching the vision encoder from %s: %s", peer, error)
         except PeerError as error:
-            logger.info("fetching the tower: %s", error)
+            logger.info("fetching the vision encoder from %s: %s", peer, error)
         else:
             return
-    raise NotReadyError("no node that is here has what this model sees with: start one that has the model's files")
+    raise NotReadyError(f"no reachable node has the vision encoder{rejected}: start one that has the model's files")
