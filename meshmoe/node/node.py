@@ -364,6 +364,7 @@ class Node:
             weights=self.settings.rounding,
             arithmetic=self.network.basis.arithmetic if self.network.basis is not None else "",
             model_origin=source.origin,
+            encoder_digest=source.encoder_digest or None,
         )
 
     def _adopt_peer_model(self, node: NodeId) -> bool:
