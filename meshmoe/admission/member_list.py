@@ -57,10 +57,10 @@ Digest32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class MeshSecret(msgspec.Struct, frozen=True, array_like=True):
-    """The secret that every member knows.
+    """The secret that all members share.
 
     Attributes:
-        epoch: Its number; a later one replaces it.
+        epoch: The secret's number. A secret with a higher epoch replaces it.
         secret: 32 random bytes.
     """
 
@@ -69,21 +69,21 @@ class MeshSecret(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def rank(self) -> tuple[int, bytes]:
-        """Orders secrets the same way everywhere, also two of one epoch (two members rotated at once)."""
+        """A sort key that is the same on all nodes, even when two members rotate to the same epoch at once."""
         return self.epoch, hashlib.sha256(b"meshmoe rank" + self.secret).digest()
 
 
 class AdmissionRecord(msgspec.Struct, frozen=True, array_like=True):
-    """That a key belongs to a name in this mesh, with the proof.
+    """Binds a key to a name in this mesh, with a proof of admission.
 
     Attributes:
-        node: The name.
-        key: CURVE25519 public key.
-        token: By which token; zeros for the founder and for records proved anew after a rotation.
-        expires_s: Of the token, which the proof covers.
-        epoch: Of the mesh secret that the proof is made with.
-        admitted_ms: Wall clock of the member that let it in; a later admission of a name replaces an earlier one.
-        proof: HMAC of key and name with the token's secret.
+        node: The member's name.
+        key: The member's Curve25519 public key.
+        token: The id of the join token. It is zeros for the founder, and for records proved again after a rotation.
+        expires_s: The token's expiry time, which the proof covers.
+        epoch: The epoch of the mesh secret that the proof is based on.
+        admitted_ms: The admitting member's wall clock. A later admission of a name replaces an earlier one.
+        proof: An HMAC of the key and the name, keyed with the token's secret.
     """
 
     node: NodeName
@@ -96,21 +96,21 @@ class AdmissionRecord(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def rank(self) -> tuple[int, bytes, str]:
-        """Of two records for one name or one key, the greater one holds."""
+        """A sort key. When two records have the same name or the same key, the greater one wins."""
         return self.admitted_ms, self.key, self.node
 
 
 class TokenNote(msgspec.Struct, frozen=True, array_like=True):
-    """That a token was issued, for lists and revocation; its secret is not in here.
+    """Records that a token was issued, for listing and revocation. It does not contain the token's secret.
 
     Attributes:
-        token: Its id.
-        epoch: Of the mesh secret that it comes from.
-        issued_s: When.
-        expires_s: Until when; 0 for ever.
-        by: On which node.
-        label: What its maker calls it.
-        revoked: Whether it admits nobody any more; never taken back.
+        token: The token's id.
+        epoch: The epoch of the mesh secret that the token is derived from.
+        issued_s: The wall-clock time when it was issued.
+        expires_s: The wall-clock time when it expires, or 0 if it never does.
+        by: The node that issued it.
+        label: The description that its issuer gave it.
+        revoked: Whether it has been revoked, which is permanent.
     """
 
     token: TokenId
@@ -123,15 +123,15 @@ class TokenNote(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MemberListDigest(Message, frozen=True, tag="roll?"):
-    """A fingerprint of the sender's list. Control lane, now and then to one member by chance."""
+    """A digest of the sender's member list, sent periodically to one random member. Control lane."""
 
     digest: Digest32
 
 
 class MemberListNews(Message, frozen=True, tag="roll"):
-    """What the sender's list has; the answer to a digest that differs, and sent to all at a change. Control lane.
+    """The sender's member list, sent in reply to a differing digest and to all members after a change. Control lane.
 
-    The secret goes with it, and with the secret always everybody who was expelled: who learns the one learns the other.
+    It always has both the secret and all expelled keys, so no node can learn a new secret without the expulsions.
     """
 
     secret: MeshSecret

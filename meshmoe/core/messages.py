@@ -1,7 +1,7 @@
-"""What all messages share: the tagged base struct, the bounded field types, and where a node is reached.
+"""The parts that all messages share: the tagged base struct, the bounded field types, and a node's endpoints.
 
-A message is a frozen msgspec struct with a tag ``t``. The packages that own a protocol define its messages on this
-base; `meshmoe.transport.codec` joins them and is the only place that knows bytes.
+A message is a frozen msgspec struct with a tag ``t``. Each protocol's package defines its messages on this base, and
+`meshmoe.transport.codec` is the only module that encodes and decodes them.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ OTHERS_MAX = 7
 
 
 class Message(msgspec.Struct, tag_field="t", frozen=True, omit_defaults=True):
-    """Base of every message: subclasses name their tag."""
+    """The base of every message. Each subclass sets its own tag."""
 
 
 class CallMessage(Message, frozen=True):
-    """One of several messages that belong together: a question, and what follows from it."""
+    """A request or one of its replies. All messages of one exchange have the same ``id``."""
 
     id: CallId
 
 
 class Lane(IntEnum):
-    """Which connection a parcel takes; each lane is its own, so that weights never stand in front of probes."""
+    """A class of traffic. Each lane has its own connections, so that probes never queue behind weights."""
 
     CONTROL = 0
     DATA = 1
@@ -48,11 +48,11 @@ class Lane(IntEnum):
 
 
 class Endpoints(msgspec.Struct, frozen=True, array_like=True):
-    """Where a node can be reached: one TCP port a lane; port 0 means that the lane is not known (yet).
+    """The addresses of a node, with one TCP port per lane. Port 0 means that the lane's port is not yet known.
 
     Attributes:
-        host: A name or an address.
-        others: More of them that may lead to the node, best first: its other networks, and its other IP version.
+        host: A host name or an IP address.
+        others: Further hosts that may reach the node, best first, such as its other networks and IP versions.
     """
 
     host: Host
@@ -63,7 +63,7 @@ class Endpoints(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        """All of them."""
+        """All hosts, best first."""
         return (self.host, *self.others)
 
     def port(self, lane: Lane) -> int:
@@ -71,13 +71,13 @@ class Endpoints(msgspec.Struct, frozen=True, array_like=True):
         return (self.control_port, self.data_port, self.bulk_port)[lane]
 
     def address(self, lane: Lane = Lane.CONTROL) -> str:
-        """``host:port`` of ``lane``, as a person writes it (IPv6 hosts in brackets)."""
+        """Return ``host:port`` of ``lane``, with an IPv6 host in brackets."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{host}:{self.port(lane)}"
 
 
 def is_address(host: str) -> bool:
-    """Whether this is an IP address and not a name."""
+    """Return whether ``host`` is an IP address rather than a name."""
     with suppress(ValueError):
         return bool(ipaddress.ip_address(host))
     return False

@@ -1,6 +1,6 @@
-"""Messages of custody. All travel on the control lane; weights travel as ``UnitChunk`` on the bulk lane.
+"""Custody messages. They use the control lane, while weights are sent as ``UnitChunk`` on the bulk lane.
 
-Claims themselves are spread by gossip. What is sent here is what must come from the claim's minter in person.
+Claims are spread by gossip. These messages carry the confirmations that must come directly from the claimant.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from meshmoe.core.messages import ByteCount, CallMessage, ExpertIndex, Generatio
 from meshmoe.custody.rule import Epoch, Slot
 
 BATCH_MAX = 256
-"""Questions, or answers, in one message: about 3 kB."""
+"""Maximum number of queries or answers in one message, which is about 3 kB."""
 
 RefusalReason = Literal["room", "custodian", "leaving", "busy", "unknown", "failed"]
 AskNumber = Annotated[int, Meta(ge=1, lt=1 << 53)]
 
 
 class Question(msgspec.Struct, frozen=True, array_like=True):
-    """Does a claim of yours stand in this slot? ``number`` names the question."""
+    """Asks whether the receiver has a standing claim in this slot. ``number`` identifies the query."""
 
     layer: LayerIndex
     index: ExpertIndex
@@ -30,7 +30,7 @@ class Question(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Standing(msgspec.Struct, frozen=True, array_like=True):
-    """Yes, the one of this epoch; or no (None)."""
+    """Answers a `Question` with the epoch of the standing claim, or with null if there is none."""
 
     layer: LayerIndex
     index: ExpertIndex
@@ -40,11 +40,11 @@ class Standing(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ClaimQuestions(Message, frozen=True, tag="stands"):
-    """Questions of one life to the minter of the claims.
+    """Asks a claimant directly whether its claims still stand.
 
     Attributes:
-        generation: The asking life, repeated in the answers.
-        questions: At most one for each expert.
+        generation: The sender's process run, which the answers repeat.
+        questions: At most one query per expert.
     """
 
     generation: Generation
@@ -52,25 +52,25 @@ class ClaimQuestions(Message, frozen=True, tag="stands"):
 
 
 class ClaimAnswers(Message, frozen=True, tag="standing"):
-    """Answers, true when they were sent."""
+    """The reply to `ClaimQuestions`. The answers were true when they were sent."""
 
     generation: Generation
     answers: Annotated[list[Standing], Meta(min_length=1, max_length=BATCH_MAX)]
 
 
-# -- with nodes of the former release: see `meshmoe.custody.former` ---------------------------------------------------
+# The following messages are needed only with nodes of an older release; see `meshmoe.custody.former`.
 
 
 class MigrationOffer(CallMessage, frozen=True, tag="offer"):
-    """A custodian asks for this expert to be taken over.
+    """A custodian asks the receiver to take over an expert. Only nodes of an older release need this exchange.
 
     Attributes:
-        id: Unique among all offers that the custodian ever made.
-        layer: Of the expert.
-        index: Of the expert.
-        slot: In which the receiver is to mint a claim.
-        epoch: Of the custodian's claim, which the receiver's must exceed.
-        size_bytes: Room that the expert takes.
+        id: Unique among all offers that the custodian has ever made.
+        layer: The expert's layer.
+        index: The expert's index in its layer.
+        slot: The slot that the receiver should claim.
+        epoch: The epoch of the custodian's claim, which the receiver's claim must exceed.
+        size_bytes: The memory that the expert takes.
     """
 
     layer: LayerIndex
@@ -81,19 +81,19 @@ class MigrationOffer(CallMessage, frozen=True, tag="offer"):
 
 
 class MigrationReserved(CallMessage, frozen=True, tag="reserved"):
-    """The weights are coming in."""
+    """The receiver of an offer has accepted it and is fetching the weights."""
 
     done_bytes: ByteCount = 0
 
 
 class MigrationRefused(CallMessage, frozen=True, tag="refused"):
-    """No, or not any more. The custodian keeps the expert."""
+    """The receiver of an offer refuses it or withdraws its acceptance. The custodian keeps the expert."""
 
     reason: RefusalReason
 
 
 class MigrationClaimed(CallMessage, frozen=True, tag="claimed"):
-    """This claim is minted. Repeated until acknowledged."""
+    """The receiver of an offer has made this claim. The message is repeated until it is acknowledged."""
 
     layer: LayerIndex
     index: ExpertIndex
@@ -106,7 +106,7 @@ class MigrationAcked(CallMessage, frozen=True, tag="acked"):
 
 
 class MigrationCancelled(CallMessage, frozen=True, tag="cancelled"):
-    """The custodian has thought better of it. Means nothing once the claim is minted."""
+    """The custodian withdraws its offer. This has no effect once the claim has been made."""
 
 
 CUSTODY_MESSAGES = (

@@ -1,12 +1,12 @@
-"""What nodes tell about themselves, and the messages that carry it. All travel on the control lane.
+"""The state that nodes publish about themselves, and the gossip messages that carry it on the control lane.
 
-A node's state is several *entries*, so that a change sends only what changed: a load report does not drag along the
-holdings, one migrated expert sends one layer's bitmap. Each kind of entry is a typed struct; kinds that exist once a
-layer have the layer in their key. Values travel as msgpack bytes inside entries: relays pass them on unopened, their
-size is known exactly, and a key of a later software version does no harm.
+A node's state is a set of *entries*, so that only the changed part is sent: a load report does not include the
+holdings, and a migrated expert sends one layer's bitmap. Each kind of entry is a typed struct, and per-layer kinds have
+the layer in their key. An entry holds its value as msgpack bytes, so other nodes forward it without decoding it, its
+size is known exactly, and an unknown key from a newer release does no harm.
 
-Entries travel in *deltas*. A `NodeDelta` says of one owner: "these are all its entries with a version in
-``(after, upto]`` that still hold". That is what lets a receiver know that it misses nothing up to ``upto``.
+Entries are sent in *deltas*. A `NodeDelta` holds all current entries of one owner with a version in ``(after, upto]``,
+which lets the receiver verify that it has everything up to ``upto``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from meshmoe.core.messages import (
 )
 
 VALUE_BYTES_MAX = 8192
-"""Of one entry: a bitmap of the 65,536 experts that a layer may have at most."""
+"""Maximum size of one entry's value. It fits a bitmap of 65,536 experts, the most that a layer may have."""
 
 LINKS_MAX = 256
 STRANDED_MAX = 64
@@ -53,50 +53,50 @@ class Hardware(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
-    """What a node is; changes seldom. Key ``node``."""
+    """A node's properties, which rarely change. Its key is ``node``."""
 
     state: Literal["starting", "serving", "leaving"]
     endpoints: Endpoints
     software: ShortText
     model_digest: Digest | None = None
     capacity_bytes: ByteCount = 0
-    """What it offers for routed experts."""
+    """The memory that the node offers for routed experts."""
     expert_call_us: Micros = 0
-    """Measured time to compute one expert for one row; 0 when not yet measured."""
+    """The measured time to compute one expert for one row, or 0 if not yet measured."""
     expert_rows_per_s: PerSecond = 0
-    """Measured rows a second through one expert in a large batch."""
+    """The measured throughput of one expert on a large batch."""
     api_address: ShortText | None = None
-    """Where its HTTP API listens, if beyond the box."""
+    """The address of its HTTP API, if other machines can reach it."""
     stores_model: bool = False
     """Whether it has all of the model's files on disk, so that any unit can be fetched from it."""
     spans: bool = False
-    """Whether it computes runs of layers for others."""
+    """Whether it computes layer ranges for other nodes."""
     read_bytes_per_s: PerSecond = 0
-    """Measured: weights of experts that it computes with, for one row; 0 when not yet measured."""
+    """The measured rate at which it reads expert weights for one row, or 0 if not yet measured."""
     maps: bool = False
-    """Whether its experts lie in mapped files, so that it may hold more than its memory, if need be."""
+    """Whether its experts are memory-mapped, so that it can hold more than fits in its memory."""
     card_bytes: ByteCount = 0
-    """Room for experts on its card, with which ``read_bytes_per_s`` is measured then."""
+    """The GPU memory for experts. If this is not 0, ``read_bytes_per_s`` was measured on the GPU."""
     memory_bytes_per_s: PerSecond = 0
-    """Of a box with a card: the same with experts that lie in its memory; 0 when not yet measured."""
+    """For a node with a GPU, the read rate for experts in RAM, or 0 if not yet measured."""
     arithmetic: ShortText = ""
-    """What it computes in (`meshmoe.node.cluster.compatibility`); empty until its model is loaded."""
+    """The id of its arithmetic (`meshmoe.node.cluster.compatibility`). It is empty until the model is loaded."""
     relays: bool = False
-    """Whether steps can come and go by the C library (`meshmoe.engine.backends.native.relay`)."""
+    """Whether its C library can send and receive decode steps (`meshmoe.engine.backends.native.relay`)."""
     stranded: Annotated[tuple[tuple[LayerIndex, ExpertIndex], ...], Meta(max_length=STRANDED_MAX)] = ()
-    """Experts on its disk that it has no room for, and of which it knows no other source; the first few."""
+    """The first few experts that are on its disk, do not fit in its memory, and have no other known source."""
     hardware: Hardware = Hardware()
     """Only for display. Older nodes omit this field and ignore it."""
 
 
 class Load(msgspec.Struct, frozen=True, array_like=True):
-    """How busy and how full a node is; changes all the time. Key ``load``."""
+    """A node's current load and memory use, which change constantly. Its key is ``load``."""
 
     free_bytes: ByteCount
-    """Of its capacity, not occupied or reserved."""
+    """The part of its capacity that is neither used nor reserved."""
     expert_bytes_held: ByteCount
     queue_calls: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
-    """Expert calls that wait."""
+    """The number of queued expert calls."""
     queue_us: Micros = 0
     """How long a call that arrives now would wait."""
 
@@ -107,9 +107,9 @@ class Link(msgspec.Struct, frozen=True, array_like=True):
     peer: NodeName
     rtt_us: Micros
     rate_bytes_per_s: PerSecond = 0
-    """From real transfers; 0 when there were none."""
+    """The bandwidth seen in real transfers, or 0 if there were none."""
     least_us: Micros = 0
-    """The shortest round trip of late, and what calls usually take besides: for plans; 0 where it is not told."""
+    """The shortest recent round trip plus the usual overhead of a call, for planning. It is 0 if not reported."""
 
 
 class Links(msgspec.Struct, frozen=True, array_like=True):
@@ -132,16 +132,16 @@ class Holdings(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, layer: int, indices: Iterable[int]) -> Holdings:
-        """From expert indices."""
+        """Build the entry from expert indices."""
         return cls(layer, pack_bitmap(indices))
 
     def indices(self) -> list[int]:
-        """Ascending."""
+        """Return the indices of the resident experts in ascending order."""
         return list(unpack_bitmap(self.resident))
 
 
 class Claims(msgspec.Struct, frozen=True, array_like=True):
-    """The claims that a node has minted for experts of one layer. Key ``claims/<layer>``."""
+    """A node's claims on the experts of one layer. Its key is ``claims/<layer>``."""
 
     layer: LayerIndex
     claimed: Bitmap
@@ -150,7 +150,7 @@ class Claims(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, layer: int, epoch_of: Mapping[int, int]) -> Claims:
-        """From the epoch of each claimed expert."""
+        """Build the entry from the epoch of each claimed expert."""
         indices = sorted(epoch_of)
         return cls(layer, pack_bitmap(indices), pack_numbers(epoch_of[index] for index in indices))
 
@@ -168,20 +168,20 @@ class Demand(msgspec.Struct, frozen=True, array_like=True):
 
     layer: LayerIndex
     rates: Annotated[bytes, Meta(max_length=8192)]
-    """One byte an expert (see `RATES`), trailing zeros cut off."""
+    """One byte per expert (see `RATES`), without trailing zeros."""
 
     @classmethod
     def of(cls, layer: int, rates_per_s: ArrayLike) -> Demand:
-        """From the rate of each expert, in calls a second."""
+        """Build the entry from each expert's rate in calls/s."""
         return cls(layer, pack_rates(rates_per_s).tobytes().rstrip(b"\0"))
 
 
 class Plan(msgspec.Struct, frozen=True, array_like=True):
-    """What a node is to hold, as agreed. Key ``plan``."""
+    """The experts that a node should hold under the agreed plan. Its key is ``plan``."""
 
     version: Annotated[int, Meta(ge=0, lt=1 << 62)]
     held: Bitmap
-    """Of all experts, compressed: see `meshmoe.placement.mesh.pack_held`."""
+    """A compressed bitmap over all experts; see `meshmoe.placement.mesh.pack_held`."""
 
 
 Value = NodeInfo | Load | Links | Agreement | Holdings | Claims | Demand | Plan
@@ -210,7 +210,7 @@ def key_of(value: Value) -> str:
 
 
 def pack(value: Value) -> bytes:
-    """A value's bytes in its entry.
+    """Encode a value for its entry.
 
     Raises:
         ValueError: It is too large to be gossiped.
@@ -222,7 +222,7 @@ def pack(value: Value) -> bytes:
 
 
 def unpack(key: str, data: bytes) -> Value | None:
-    """The value of an entry; None for a key of a later version, or for bytes that are not what the key promises."""
+    """Decode an entry's value. Returns None for an unknown key, or for bytes that do not match the key."""
     name, _, layer = key.partition("/")
     kind = _LAYERED.get(name) if layer else _SINGLE.get(name)
     if kind is None:
@@ -237,16 +237,16 @@ def unpack(key: str, data: bytes) -> Value | None:
 
 
 class HoldingsNews:
-    """What a node has told of its holdings."""
+    """Tracks the holdings that a node has published, so that it publishes only changes."""
 
     def __init__(self) -> None:
         self._told: dict[int, frozenset[int]] = {}
 
     def of_one(self, expert: ExpertId, resident: bool) -> list[Holdings]:
-        """What there is to tell when one expert has come or gone; looks at its layer only.
+        """Return the entries to publish after one expert was loaded or dropped, if its layer has changed.
 
         Args:
-            expert: Which.
+            expert: The expert that was loaded or dropped.
             resident: Whether it is resident now.
         """
         before = self._told.get(expert.layer, frozenset())
@@ -258,10 +258,10 @@ class HoldingsNews:
 
 
 RATE_UNIT = 1e-4
-"""The least rate above zero that a byte tells, in calls a second: one call in three hours."""
+"""The smallest non-zero rate that a byte encodes, in calls/s. It is about one call in three hours."""
 
 RATE_STEPS = 8
-"""Steps a factor of two: neighbouring values differ by 9 %, so a quantised rate is off by at most 4.5 %."""
+"""Steps per factor of two. Neighboring values differ by 9%, so a quantized rate is off by at most 4.5%."""
 
 
 def pack_bitmap(indices: Iterable[int]) -> bytes:
@@ -282,7 +282,7 @@ def unpack_bitmap(bitmap: bytes) -> Iterator[int]:
 
 
 def pack_numbers(numbers: Iterable[int]) -> bytes:
-    """Non-negative numbers as LEB128: seven bits a byte, the eighth says that more follow."""
+    """Encode non-negative numbers as LEB128, with seven bits per byte and a continuation bit."""
     out = bytearray()
     for number in numbers:
         while number > 0x7F:
@@ -320,15 +320,15 @@ def pack_rates(rates_per_s: ArrayLike) -> NDArray[np.uint8]:
 
 
 RATES = (0.0, *(RATE_UNIT * 2 ** ((byte - 1) / RATE_STEPS) for byte in range(1, 256)))
-"""The rate that each byte stands for, in calls a second; the greatest is 361,000."""
+"""The rate in calls/s that each byte value encodes. The largest is 361,000."""
 
 
 KEY_MAX = 32
 ENTRIES_MAX = 4096
-"""Entries in one delta: all keys of an owner with 1,000 layers."""
+"""Maximum number of entries in one delta. It fits all keys of a node whose model has 1,000 layers."""
 
 NODES_MAX = 512
-"""Owners in one message; digests of larger meshes are cut into ranges of names."""
+"""Maximum number of owners in one message. Digests of larger meshes are split into ranges of names."""
 
 Key = Annotated[str, Meta(pattern=r"^[a-z]{1,16}(/[0-9]{1,5})?\Z", max_length=KEY_MAX)]
 Version = Annotated[int, Meta(ge=0, lt=1 << 53)]
@@ -336,7 +336,7 @@ PositiveVersion = Annotated[int, Meta(ge=1, lt=1 << 53)]
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """One key of one owner at one version. Keys are written anew, and never removed."""
+    """One version of one key of one owner. Keys are overwritten but never removed."""
 
     key: Key
     version: PositiveVersion
@@ -344,15 +344,15 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeDelta(msgspec.Struct, frozen=True, array_like=True):
-    """All entries of one owner that hold, with a version in ``(after, upto]``, ascending by version.
+    """All current entries of one owner with a version in ``(after, upto]``, in ascending order of version.
 
     Attributes:
         node: The owner.
-        generation: Its life.
-        unused: Always 0, and not looked at.
-        after: Excluded.
-        upto: Included.
-        entries: May be fewer than the versions in the range, since a later write of a key hides an earlier one.
+        generation: The owner's process run.
+        unused: Always 0, and ignored.
+        after: The exclusive lower bound of the versions.
+        upto: The inclusive upper bound of the versions.
+        entries: There may be fewer entries than versions, because a later write of a key replaces an earlier one.
     """
 
     node: NodeName
@@ -363,7 +363,7 @@ class NodeDelta(msgspec.Struct, frozen=True, array_like=True):
     entries: Annotated[list[Entry], Meta(max_length=ENTRIES_MAX)]
 
     def __post_init__(self) -> None:
-        """Checked at decoding too."""
+        """Validate the order of the versions. msgspec also calls this when it decodes."""
         previous = self.after
         for entry in self.entries:
             if not previous < entry.version <= self.upto:
@@ -372,7 +372,7 @@ class NodeDelta(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeDigest(msgspec.Struct, frozen=True, array_like=True):
-    """How much of one owner's state the sender has: everything up to ``upto``."""
+    """States that the sender has all entries of one owner up to the version ``upto``."""
 
     node: NodeName
     generation: Generation
@@ -384,40 +384,40 @@ Digests = Annotated[list[NodeDigest], Meta(max_length=NODES_MAX)]
 
 
 class GossipPush(Message, frozen=True, tag="gossip"):
-    """News, unasked or asked for."""
+    """Carries changed entries, either unsolicited or on request."""
 
     deltas: Deltas
     relay: bool = True
-    """Whether receivers should pass on what is new to them; not if all nodes were told directly."""
+    """Whether receivers should forward the entries that are new to them. It is false if all nodes got them directly."""
     urgent: bool = False
-    """Whether to pass it on at once."""
+    """Whether to forward them immediately."""
 
 
 class GossipDigest(Message, frozen=True, tag="digest"):
-    """What the sender has, of all owners with ``first <= name < until`` (None: no bound on that side)."""
+    """Lists the versions that the sender has of all owners with ``first <= name < until``. A null bound is open."""
 
     digests: Digests
     first: NodeName | None = None
     until: NodeName | None = None
 
     def covers(self, node: str) -> bool:
-        """Whether the sender would have listed ``node`` if it had anything of it."""
+        """Return whether ``node`` is in the range of names that this digest covers."""
         return (self.first is None or self.first <= node) and (self.until is None or node < self.until)
 
 
 class GossipDelta(Message, frozen=True, tag="delta"):
-    """Answer to `GossipDigest`: what you lack, and what I lack of what you have (answered with `GossipPush`)."""
+    """The reply to `GossipDigest`, with the entries that its sender lacks. ``wants`` requests a `GossipPush` back."""
 
     deltas: Deltas = msgspec.field(default_factory=list)
     wants: Digests = msgspec.field(default_factory=list)
     more: bool = False
-    """Whether there was more than fits: ask again soon."""
+    """Whether some entries did not fit, so that the receiver should send another digest soon."""
 
 
 GOSSIP_MESSAGES = (GossipPush, GossipDigest, GossipDelta)
 
 MESSAGE_OVERHEAD_BYTES = 48
-"""Of a message without its lists, tag, version and field names included."""
+"""The size of a message without its lists, including the tag, the version and the field names."""
 
 
 def entry_bytes(entry: Entry) -> int:

@@ -1,7 +1,7 @@
-"""What is known of a member, and the messages that tell of it. All travel on the control lane.
+"""Member records, and the membership messages that carry them on the control lane.
 
-News (`MemberUpdate`) rides on every one of them, up to `MembershipConfig.piggyback_bytes`. Every list and number is
-bounded by its type, so that a hostile message fails in validation.
+Updates (`MemberUpdate`) are piggybacked on every message, up to `MembershipConfig.piggyback_bytes`. Every list and
+number is bounded by its type, so that a hostile message fails validation.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Generation, Message, NodeName
 
 UPDATES_MAX = 64
-"""Pieces of news on one probe, ack or gossip message."""
+"""Maximum number of updates on one probe, ack or gossip message."""
 
 SYNC_MEMBERS_MAX = 256
-"""Members in one `MemberSync`; a larger table takes several messages."""
+"""Maximum number of members in one `MemberSync`. A larger table takes several messages."""
 
 ACCUSERS_MAX = 8
-"""Accusers named with a suspicion: more than any number of confirmations that is waited for."""
+"""Maximum number of accusers in a suspicion. It exceeds the number of confirmations that any node waits for."""
 
 Incarnation = Annotated[int, Meta(ge=0, lt=1 << 32)]
 ProbeId = Annotated[int, Meta(ge=0, lt=1 << 32)]
@@ -30,15 +30,15 @@ Attempt = Annotated[int, Meta(ge=0, lt=256)]
 
 
 class MemberUpdate(msgspec.Struct, frozen=True, array_like=True):
-    """One piece of news about a member.
+    """One update about a member.
 
     Attributes:
-        node: Whom it is about.
-        generation: Which life.
-        incarnation: Of that life.
-        state: What the sender holds it for.
-        endpoints: Where it listens; always given but with ``left``: a stranger, or a later life, is to be reached.
-        accusers: Who found it silent, with ``suspect`` and ``dead``: what Lifeguard counts as confirmations.
+        node: The member's name.
+        generation: The member's process run.
+        incarnation: The number of accusations that this process has refuted.
+        state: The member's state according to the sender.
+        endpoints: Where the member listens, so that a new node or process can be reached. Absent only with ``left``.
+        accusers: With ``suspect`` and ``dead``, the nodes whose probes failed. Lifeguard counts them as confirmations.
     """
 
     node: NodeName
@@ -49,7 +49,7 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True):
     accusers: Annotated[list[NodeName], Meta(max_length=ACCUSERS_MAX)] = []
 
     def __post_init__(self) -> None:
-        """Checked at decoding too."""
+        """Validate the update. msgspec also calls this when it decodes."""
         if self.state is MemberState.ALIVE and self.endpoints is None:
             raise ValueError("an alive member needs endpoints")
 
@@ -58,48 +58,48 @@ Updates = Annotated[list[MemberUpdate], Meta(max_length=UPDATES_MAX)]
 
 
 class Probe(Message, frozen=True, tag="probe"):
-    """Are you there? Answered with `ProbeAck` by whoever has the generation asked for."""
+    """SWIM's ping. The receiver replies with `ProbeAck` if it has the requested generation."""
 
     id: ProbeId
     generation: Generation
-    """Of the node that is meant: a later life must not answer for an earlier one."""
+    """The target's generation. A later process must not answer for an earlier one."""
     origin: MemberUpdate
-    """The sender itself, alive: who does not know it yet can answer."""
+    """An ``alive`` update about the sender, so that a receiver that does not know it yet can reply."""
     attempt: Attempt = 0
     updates: Updates = msgspec.field(default_factory=list)
 
 
 class ProbeAck(Message, frozen=True, tag="ack"):
-    """I am here; or, from a relay, your target is."""
+    """The reply to a `Probe`, sent by the target itself or forwarded for a `ProbeRequest`."""
 
     id: ProbeId
     incarnation: Incarnation
-    """Of the node that was probed, so that the answer itself refutes an older accusation."""
+    """The target's incarnation, so that the reply itself refutes an older accusation."""
     attempt: Attempt = 0
-    """Copied from the probe: tells which sending the answer belongs to, so that the round trip is measured right."""
+    """Copied from the probe, so that the round trip is measured from the right attempt."""
     updates: Updates = msgspec.field(default_factory=list)
 
 
 class ProbeRequest(Message, frozen=True, tag="probe-for-me"):
-    """Please probe ``target`` and tell me (SWIM's ping-req)."""
+    """SWIM's ping-req. It asks the receiver to probe ``target`` and report the result."""
 
     id: ProbeId
     target: NodeName
     generation: Generation
     budget_ms: Annotated[int, Meta(ge=1, le=600_000)]
-    """How long the asker waits; a nack is due before it is over."""
+    """How long the sender waits. A nack must be sent before this time is up."""
     updates: Updates = msgspec.field(default_factory=list)
 
 
 class ProbeNack(Message, frozen=True, tag="nack"):
-    """From a relay: your request came through, the target has not answered me (Lifeguard, LHA-Probe)."""
+    """Reports that a `ProbeRequest` arrived but its target did not reply (Lifeguard's LHA-Probe)."""
 
     id: ProbeId
     updates: Updates = msgspec.field(default_factory=list)
 
 
 class MemberNews(Message, frozen=True, tag="news"):
-    """Nothing but news: what did not ride on probes in time, and farewells."""
+    """Carries only updates: those that no probe carried in time, and announcements that a node is leaving."""
 
     updates: Annotated[list[MemberUpdate], Meta(min_length=1, max_length=UPDATES_MAX)]
 
@@ -121,7 +121,7 @@ def update_bytes(update: MemberUpdate) -> int:
 
 
 class MemberState(IntEnum):
-    """Order matters: at equal incarnation the greater value wins."""
+    """A member's state. The order matters, because at equal incarnation the greater value wins."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -130,23 +130,23 @@ class MemberState(IntEnum):
 
     @property
     def present(self) -> bool:
-        """Whether the member counts as part of the mesh: a suspect does until it is convicted."""
+        """Whether the member counts as part of the mesh. A suspect does until it is declared dead."""
         return self <= MemberState.SUSPECT
 
 
 class MemberReport(NamedTuple):
-    """What is said of a member, without its name and place.
+    """A member's status, without its name and endpoints.
 
     Reports are totally ordered (SWIM, section 4.2, extended by generations):
 
-    1. a higher generation wins: it is a later life of the same name;
-    2. within a life, ``left`` is final, since only the member itself says so and it never takes it back;
-    3. else a higher incarnation wins: only the member itself raises it, to refute an accusation;
-    4. at equal incarnation ``dead`` beats ``suspect`` beats ``alive``.
+    1. A higher generation wins, because it is a later process with the same name.
+    2. Within a generation, ``left`` is final, because only the member itself announces it and never retracts it.
+    3. Otherwise a higher incarnation wins. Only the member itself raises it, to refute an accusation.
+    4. At equal incarnation, ``dead`` beats ``suspect``, which beats ``alive``.
 
-    Taking the greater of two is commutative, associative and idempotent, so nodes that heard the same news in any order
-    agree. One rule stands before the order: ``dead`` heard from somebody else counts as ``suspect``, because a verdict
-    rests on the judge's own probes. A node which itself holds the member for dead keeps it dead.
+    Taking the greater of two reports is commutative, associative and idempotent, so nodes that receive the same updates
+    in any order agree. There is one exception: ``dead`` from another node counts only as ``suspect``, because each node
+    must confirm a death with its own probes. A node that has already declared the member dead keeps it dead.
     """
 
     generation: int
@@ -160,21 +160,20 @@ class MemberReport(NamedTuple):
 
 
 def merge(ours: MemberReport, theirs: MemberReport) -> MemberReport:
-    """The report that holds when both have been heard."""
+    """Return the report that wins."""
     return ours if ours.rank >= theirs.rank else theirs
 
 
 def hear(known: MemberReport | None, news: MemberReport) -> MemberReport | None:
-    """Apply the rule of second-hand deaths, then merge.
+    """Merge a report from another node, treating an unconfirmed death as a suspicion.
 
     Args:
-        known: What this node holds of the member, None for a stranger.
-        news: What somebody else says.
+        known: This node's report on the member, or None if the member is unknown.
+        news: The other node's report.
 
     Returns:
-        The new report, or None when the news changes nothing. Strangers enter as alive or suspect only: a death or
-        farewell of somebody unknown says nothing that this node could use, and accepting it would hand the memory of
-        the dead from node to node for ever.
+        The new report, or None if nothing changes. Unknown members are added only as alive or suspect. The death or
+        departure of an unknown member is of no use here, and accepting it would pass dead records around forever.
     """
     if known is None:
         return news if news.state.present else None
@@ -189,15 +188,15 @@ def _holds_dead(known: MemberReport, news: MemberReport) -> bool:
 
 
 class Member(msgspec.Struct, frozen=True):
-    """A member as this node knows it; replaced, never changed.
+    """This node's immutable record of a member.
 
     Attributes:
-        node: Its name.
-        generation: Which life of that name.
-        incarnation: How often, in this life, it has refuted an accusation.
+        node: The member's name.
+        generation: The member's process run.
+        incarnation: The number of accusations that this process has refuted.
         state: Alive, suspect, dead or left.
-        endpoints: Where it listens.
-        since_s: When ``state`` was entered, on this node's clock.
+        endpoints: Where the member listens.
+        since_s: When the member entered ``state``, on this node's clock.
     """
 
     node: NodeId
@@ -209,5 +208,5 @@ class Member(msgspec.Struct, frozen=True):
 
     @property
     def report(self) -> MemberReport:
-        """The part that merges."""
+        """The fields that are merged with other nodes' reports."""
         return MemberReport(self.generation, self.incarnation, self.state)

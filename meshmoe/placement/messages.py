@@ -1,4 +1,4 @@
-"""Messages with which nodes agree on a plan. All travel on the control lane; each may be lost, or repeated."""
+"""The messages with which nodes agree on a plan. They use the control lane, and may be lost or duplicated."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ Answer = Literal["yes", "busy", "old", "loss"]
 
 
 class PlanRow(msgspec.Struct, frozen=True, array_like=True):
-    """The experts that one node is to hold, and the version of its plan that the proposer has seen."""
+    """The experts that one node should hold, and the version of its plan that the proposal is based on."""
 
     version: Annotated[int, Meta(ge=0, lt=1 << 62)]
     held: Held
 
 
 class PlanProposal(CallMessage, frozen=True, tag="plan"):
-    """Its sender would have these nodes hold something else; it asks each of them."""
+    """Proposes new experts for these nodes. It is sent to each of them."""
 
     rows: Annotated[dict[NodeName, PlanRow], Meta(max_length=64)]
 
 
 class PlanAnswer(CallMessage, frozen=True, tag="planned"):
-    """Whether a node would do what was proposed: ``yes``, then it waits for the decision; else why not.
+    """The reply to a `PlanProposal`. After ``yes``, the node waits for the `PlanDecision`.
 
-    ``busy``: it is about to agree with somebody else. ``old``: it holds something else by now. ``loss``: by its own
-    view nothing is gained.
+    ``busy`` means that the node is considering another proposal, ``old`` that its plan has changed since, and ``loss``
+    that it sees no gain in its own view.
     """
 
     answer: Answer
 
 
 class PlanDecision(CallMessage, frozen=True, tag="plan-decided"):
-    """All have said yes, and do it now; or nothing happens."""
+    """Ends a proposal. ``done`` is true if all nodes accepted and must apply it, and false if it is discarded."""
 
     done: bool
 
