@@ -1,1 +1,1 @@
-"""The vocabulary: ids, errors, units, configuration schema. No I/O, and no import of our other packages."""
+"""Shared basics: ids, errors, units, configuration, files and resource limits. It imports no other meshmoe package."""

@@ -1,7 +1,7 @@
-"""The schema of profiles (``nodes/*.toml``), and how such files are read; `meshmoe.lab.topology` has the other kind.
+"""The schema of machine profiles (``nodes/*.toml``), and the TOML reader that `meshmoe.lab.topology` also uses.
 
-Quantities are written with their unit (``"5GiB"``, ``"500Mbit/s"``, ``"1.2ms"``, ``"40%"``), so that no reader has to
-guess. A file is validated whole: an unknown key or a missing unit is one clear line.
+Quantities are written with their unit (``"5GiB"``, ``"500Mbit/s"``, ``"1.2ms"``, ``"40%"``). The whole file is
+validated, and an unknown key or a missing unit causes a one-line error.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from meshmoe.core.units import parse_rate, parse_share, parse_size
 
 
 class Capacity(msgspec.Struct, frozen=True):
-    """How much a node may hold: a number of bytes, or a share of all routed experts of whatever model it serves."""
+    """The memory that a node may use for experts, either in bytes or as a share of the model's routed experts."""
 
     size_bytes: int | None = None
     share: float | None = None
@@ -45,19 +45,19 @@ def parse_capacity(text: str) -> Capacity:
 
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a box is. A live node measures itself; what a profile states overrides the measurement.
+    """A description of a machine. Its values override what a running node measures.
 
     Attributes:
-        description: For people.
+        description: A description for people.
         source: Where the numbers come from.
-        memory: RAM of the box (or of its accelerator, if that is all it has).
-        capacity: What may be used for experts.
+        memory: The machine's RAM, or its accelerator's memory if it has no other.
+        capacity: The memory that experts may use.
         threads: Compute threads.
         memory_rate: Read bandwidth of that memory.
         gpu: GPU memory that experts may use, as a part of ``capacity``.
         gpu_rate: Read bandwidth of the GPU's memory.
         disk_rate: Read bandwidth of the disk that holds the checkpoint.
-        power: Watts under load, for people who plan.
+        power: Watts under load, for information only.
     """
 
     description: str = ""
@@ -90,37 +90,37 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     @property
     def memory_rate_bytes_per_s(self) -> float | None:
-        """``memory_rate`` in bytes a second."""
+        """``memory_rate`` in bytes/s."""
         return None if self.memory_rate is None else parse_rate(self.memory_rate)
 
     @property
     def gpu_bytes(self) -> int:
-        """``card`` in bytes."""
+        """``gpu`` in bytes."""
         return 0 if self.gpu is None else parse_size(self.gpu)
 
     @property
     def gpu_rate_bytes_per_s(self) -> float | None:
-        """``gpu_rate`` in bytes a second."""
+        """``gpu_rate`` in bytes/s."""
         return None if self.gpu_rate is None else parse_rate(self.gpu_rate)
 
     @property
     def disk_rate_bytes_per_s(self) -> float | None:
-        """``disk_rate`` in bytes a second."""
+        """``disk_rate`` in bytes/s."""
         return None if self.disk_rate is None else parse_rate(self.disk_rate)
 
     def parsed_capacity(self) -> Capacity | None:
-        """``capacity``, read."""
+        """Return ``capacity`` parsed, or None if it is not set."""
         return None if self.capacity is None else parse_capacity(self.capacity)
 
 
 class LinkShape(msgspec.Struct, frozen=True, kw_only=True):
-    """A link as its users feel it; both directions are alike.
+    """The properties of a network link, which are the same in both directions.
 
     Attributes:
         rtt_s: Round trip of a small message on the idle link; each direction takes half.
         rate_bytes_per_s: Bandwidth of each direction.
-        jitter_s: Largest extra one-way delay, drawn evenly from zero up for every message.
-        loss: Probability that a packet is lost (and sent again by the transport underneath).
+        jitter_s: Largest extra one-way delay, drawn uniformly for every message.
+        loss: Probability that a packet is lost and retransmitted.
     """
 
     rtt_s: float
@@ -130,17 +130,17 @@ class LinkShape(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _TYPOGRAPHIC = str.maketrans({"\N{NO-BREAK SPACE}": " "} | dict.fromkeys("\u201c\u201d\u201e", '"'))
-"""What web pages and word processors make of spaces and quotes."""
+"""Undoes the typographic spaces and quotes that web pages and word processors introduce."""
 
 
 def read_toml(text: str, where: str, cls: type[Any], *inner: type[Any]) -> Any:
-    """Read a file that people write.
+    """Parse a user-written TOML file into a struct.
 
     Args:
-        text: TOML.
+        text: The file's contents.
         where: The file's name, for messages.
-        cls: What it should be.
-        inner: What is inside that, for its keys.
+        cls: The struct to return.
+        inner: Structs nested in ``cls``, whose keys are suggested for misspelled ones.
 
     Raises:
         ConfigError: One line that names file, key and what to do.
@@ -159,7 +159,7 @@ def read_toml(text: str, where: str, cls: type[Any], *inner: type[Any]) -> Any:
 
 
 def _as_text(value: Any) -> Any:
-    """Numbers as text, without the spaces around it: so ``4``, ``"4"`` and ``"4 "`` are one wherever they stand."""
+    """Turn all scalars except booleans into stripped strings, so that ``4``, ``"4"`` and ``"4 "`` are equivalent."""
     if isinstance(value, dict):
         return {key: _as_text(inner) for key, inner in value.items()}
     if isinstance(value, list):
@@ -168,7 +168,7 @@ def _as_text(value: Any) -> Any:
 
 
 def _explain(message: str, classes: tuple[type[Any], ...]) -> str:
-    """Turn msgspec's words into ours, with the nearest known key for an unknown one."""
+    """Reword a msgspec error, and suggest the nearest known key for an unknown one."""
     head, _, path = message.partition(" - at `$")
     place = path.rstrip("`").strip(".")
     at = f" in {place}" if place else ""

@@ -1,8 +1,8 @@
 """Every error that a user or a peer can cause.
 
 A message is one line that says what is wrong, where, and what to do about it. The command line prints it after
-``meshmoe:`` and exits with ``exit_code``; the API puts it into an OpenAI error object with ``http_status``, of which
-`error_of` makes the same error again for the commands and the client.
+``meshmoe:`` and exits with ``exit_code``. The API returns it as an OpenAI error object with ``http_status``, from which
+`error_of` rebuilds the exception for the commands and the client.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 
 class MeshmoeError(Exception):
-    """Base of all errors with a message meant for people."""
+    """The base of all errors whose message is meant for users."""
 
     exit_code = 1
     http_status = 500
@@ -23,7 +23,7 @@ class MeshmoeError(Exception):
 
 
 class ConfigError(MeshmoeError):
-    """A flag, profile or topology file that cannot be used."""
+    """An option, profile or topology file is invalid."""
 
     exit_code = 2
     http_status = 400
@@ -37,7 +37,7 @@ class CheckpointError(MeshmoeError):
 
 
 class CapacityError(MeshmoeError):
-    """A node, or the whole mesh, that cannot hold what it is asked to hold."""
+    """A node or the whole mesh has too little memory or disk space."""
 
     exit_code = 4
     http_status = 503
@@ -45,32 +45,32 @@ class CapacityError(MeshmoeError):
 
 
 class JoinError(MeshmoeError):
-    """A mesh that could not be joined: unreachable, another model, a name already taken."""
+    """The mesh could not be joined, for example because it is unreachable, serves another model or has this name."""
 
     exit_code = 5
 
 
 class StartAgainError(JoinError):
-    """A node that has to begin anew, to take another model than it had."""
+    """The node must restart in order to adopt another model."""
 
 
 class PeerError(MeshmoeError):
-    """A peer that did not do what was asked of it: unreachable, too slow, or answering nonsense."""
+    """A peer is unreachable, is too slow, or sent an invalid reply."""
 
     http_status = 503
     kind = "mesh_error"
 
 
 class WireError(PeerError):
-    """Bytes from a peer that are not a valid message."""
+    """A peer sent bytes that are not a valid message."""
 
 
 class ExpertUnavailableError(PeerError):
-    """No node that can be reached holds an expert which the request needs."""
+    """The request needs an expert that no reachable node holds."""
 
 
 class RequestError(MeshmoeError):
-    """A client's request that cannot be served as it stands."""
+    """A client's request is invalid or unsupported."""
 
     exit_code = 2
     http_status = 400
@@ -86,27 +86,27 @@ class RequestError(MeshmoeError):
 
 
 class OverloadedError(MeshmoeError):
-    """Too many requests at once; the client should come back."""
+    """The request queue is full, and the client should retry later."""
 
     http_status = 429
     kind = "rate_limit_error"
 
 
 class NotReadyError(MeshmoeError):
-    """The node is starting, leaving or stopping: another moment, or another node, would serve the request."""
+    """The node is starting, leaving or stopping. Retry later, or use another node."""
 
     http_status = 503
     kind = "not_serving_error"
 
 
 class NoNodeError(MeshmoeError):
-    """Nobody answers at the socket."""
+    """No node answers at the socket."""
 
 
 def cause(error: BaseException) -> BaseException:
-    """Find what really went wrong inside the exception groups that nurseries make.
+    """Return the root cause inside the exception groups that trio's nurseries raise.
 
-    A message meant for people wins over anything else in the group, because the rest is usually its consequence.
+    A `MeshmoeError` is preferred, because the other exceptions in its group are usually its consequences.
     """
     if not isinstance(error, BaseExceptionGroup):
         return error
@@ -117,7 +117,7 @@ def cause(error: BaseException) -> BaseException:
 
 
 def should_log(count: int) -> bool:
-    """Whether the log has a line for the ``count``-th fault of a kind: the 1st, 2nd, 4th, 8th ..., no flood."""
+    """Return whether to log the ``count``-th fault of a kind. Only powers of two are logged, to avoid a flood."""
     return count & (count - 1) == 0
 
 
@@ -140,7 +140,7 @@ def raise_for(status: int, body: bytes) -> None:
 
 
 def error_of(answer: Any, otherwise: str = "the node answers with an error") -> MeshmoeError:
-    """The error that the node met, of the class that it has there."""
+    """Rebuild the exception that an API error object describes."""
     inner = answer.get("error") if isinstance(answer, dict) else None
     if not isinstance(inner, dict):
         return MeshmoeError(otherwise)

@@ -1,6 +1,4 @@
-"""Files as this user has them: directories by the XDG base directory specification, the local socket's path, text in
-the encodings in which people save it, and locks.
-"""
+"""File helpers: XDG base directories, the local socket's path, text encodings, atomic writes and locks."""
 
 from __future__ import annotations
 
@@ -23,15 +21,15 @@ from meshmoe.core.errors import CapacityError, CheckpointError, ConfigError
 from meshmoe.core.units import format_size
 
 PACKED = "packed"
-"""Weights in the order in which they are computed, in the cache directory (`meshmoe.native.packed_files`)."""
+"""The cache subdirectory for weights that are repacked for the kernels (`meshmoe.native.packed_files`)."""
 
 SOCKET_VARIABLE = "MESHMOE_SOCKET"
 SOCKET_NAME = "meshmoe.sock"
 RUNTIME_DIRS = Path("/run/user")
-"""Where systemd makes them."""
+"""The directory in which systemd creates each user's runtime directory."""
 
 PATH_BYTES_MAX = 107
-"""Of a Unix socket on Linux: sockaddr_un has 108 bytes, the last of which is a zero."""
+"""Maximum length of a Unix socket's path on Linux. sockaddr_un has 108 bytes, including the terminating zero."""
 
 _MARKS = (  # the longer first: UTF-32's little-endian mark begins with UTF-16's
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -43,7 +41,7 @@ _MARKS = (  # the longer first: UTF-32's little-endian mark begins with UTF-16's
 
 
 def base_dir(variable: str, default: str) -> Path:
-    """What an XDG variable names, if it is an absolute path; else its default below the home directory.
+    """Return the directory in an XDG variable if it is absolute, and otherwise its default under the home directory.
 
     Raises:
         ConfigError: It is not set, and this user has no home directory.
@@ -58,9 +56,9 @@ def base_dir(variable: str, default: str) -> Path:
 
 
 def cache_dir() -> Path:
-    """What can be computed again, shared by all nodes of this user: compiled code, digests of model files.
+    """Return the cache directory, which all nodes of this user share for compiled code and digests of model files.
 
-    Where the user's cache cannot be written, a private directory among the temporary files.
+    If the user's cache is not writable, this falls back to a private temporary directory.
     """
     try:
         usual = base_dir("XDG_CACHE_HOME", ".cache") / "meshmoe"
@@ -75,7 +73,7 @@ def cache_dir() -> Path:
 
 
 def is_usable(directory: Path) -> bool:
-    """Whether files can be made in a directory, which is made if it is not there."""
+    """Create a directory if necessary, and return whether files can be created in it."""
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError:
@@ -84,27 +82,26 @@ def is_usable(directory: Path) -> bool:
 
 
 def private_dir() -> Path:
-    """Of this user among the temporary files; see `is_private`."""
+    """Return the path of this user's temporary directory. Check it with `is_private` before use."""
     try:
         root = tempfile.gettempdir()
-    except FileNotFoundError:  # no such place can be written: whoever uses this one will say so
-        root = "/tmp"  # noqa: S108 - `is_private` is asked before anything is kept there
+    except FileNotFoundError:  # no temporary directory is writable; the caller will report that
+        root = "/tmp"  # noqa: S108 - callers check `is_private` before they store anything there
     return Path(root) / f"meshmoe-{os.getuid()}"
 
 
 def is_private(directory: Path) -> bool:
-    """Whether a directory is this user's alone: anybody may make one of its name first, or a link to one."""
+    """Return whether only this user can access a directory. Another user could have created it, or a link, first."""
     info = directory.lstat()
     return stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid() and not info.st_mode & 0o077
 
 
 def default_socket_path() -> Path:
-    """The path to use where none is given.
+    """Return the socket path to use when none is given.
 
-    ``$MESHMOE_SOCKET``; else ``meshmoe/meshmoe.sock`` under the user's runtime directory, which systemd makes private
-    to the user and empties at logout; where there is none, ``meshmoe-UID/meshmoe.sock`` under the temporary directory.
-    Shells of cron, su and ssh differ in that variable: where no node has been at the one place, but at the other, that
-    is it.
+    This is ``$MESHMOE_SOCKET`` if set. Otherwise it is ``meshmoe/meshmoe.sock`` in the user's runtime directory, or
+    ``meshmoe-UID/meshmoe.sock`` in the temporary directory if there is none. Shells started by cron, su and ssh differ
+    in ``$XDG_RUNTIME_DIR``, so a place that already has a socket is preferred.
     """
     named = os.environ.get(SOCKET_VARIABLE)
     if named:
@@ -126,7 +123,7 @@ def _has_socket(directory: Path) -> bool:
 
 
 def check_length(path: Path) -> None:
-    """Refuse a path that the kernel would refuse with less to say.
+    """Reject a socket path that is too long, with a clearer message than the kernel's.
 
     Raises:
         ConfigError: It is too long.
@@ -140,10 +137,10 @@ def check_length(path: Path) -> None:
 
 
 def prepare_directory(path: Path) -> None:
-    """Make the directory of the socket ``path``, private to this user, if it is not there.
+    """Create a private directory for the socket ``path``, unless it exists.
 
     Raises:
-        ConfigError: It cannot be made, or what stands at the default place belongs to somebody else.
+        ConfigError: It cannot be created, or the default directory is not private to this user.
     """
     directory = path.parent
     try:
@@ -158,7 +155,7 @@ def prepare_directory(path: Path) -> None:
 
 
 def encoding_of(head: bytes) -> str:
-    """The encoding of a text by its first four bytes: its mark, else where an ASCII character has its zeros."""
+    """Detect the encoding from the first four bytes: by the byte order mark, or by the zero byte of an ASCII letter."""
     marked = next((name for mark, name in _MARKS if head.startswith(mark)), None)
     if marked is not None:
         return marked
@@ -170,10 +167,10 @@ def encoding_of(head: bytes) -> str:
 
 
 def decode_text(data: bytes) -> str:
-    """The text of a file, with lines that end in ``\\n``, whatever Notepad or Windows' tools made of them.
+    """Decode a text file in any Unicode encoding, and normalize its line endings to ``\\n``.
 
     Raises:
-        ValueError: It is in none of Unicode's encodings; the message says where, and what to do.
+        ValueError: The bytes are not valid text. The message names the line and says what to do.
     """
     encoding = encoding_of(data[:4])
     try:
@@ -184,10 +181,10 @@ def decode_text(data: bytes) -> str:
 
 
 def text_lines(stream: io.BufferedReader) -> Iterator[str]:
-    """The same of a stream, line by line as they come, without their ends.
+    """Decode a stream like `decode_text`, and yield each line without its ending as soon as it arrives.
 
     Raises:
-        ValueError: As `decode_text`, once the lines before have been given.
+        ValueError: A line is not valid text. The lines before it are yielded first.
     """
     encoding = encoding_of(stream.peek(4)[:4])
     lines = io.TextIOWrapper(stream, encoding, "surrogateescape")
@@ -195,7 +192,7 @@ def text_lines(stream: io.BufferedReader) -> Iterator[str]:
     try:
         while line := lines.readline():
             number += 1
-            line.encode()  # bytes that are no text would have become halves of characters
+            line.encode()  # invalid bytes were decoded as lone surrogates, which fail here
             yield line.rstrip("\n")
     except UnicodeDecodeError:
         raise _refusal(number + 1, encoding) from None
@@ -211,16 +208,16 @@ def _refusal(line: int, encoding: str) -> ValueError:
 
 
 def at_home(path: str | Path) -> Path:
-    """A path with its ``~`` or ``$HOME`` replaced, which no shell has seen in a service's flags or behind a ``=``."""
+    """Expand a leading ``~`` or ``$HOME``, which no shell does in a service's options or after ``=``."""
     text = re.sub(r"\A\$(?:HOME|\{HOME\})(?=/|\Z)", "~", os.fspath(path))
     try:
         return Path(text).expanduser()
-    except RuntimeError:  # a user that is not known: the file may be called so
+    except RuntimeError:  # an unknown user, so this may be the file's real name
         return Path(path)
 
 
 def is_gguf(path: Path) -> bool:
-    """Whether a file is a GGUF model's, whatever it is called: Ollama names its own by their digests."""
+    """Return whether a file starts with GGUF's magic bytes. Its name is no guide, since Ollama uses digests."""
     try:
         with path.open("rb") as file:
             return file.read(4) == b"GGUF"
@@ -229,18 +226,18 @@ def is_gguf(path: Path) -> bool:
 
 
 def gguf_files(directory: Path) -> list[Path]:
-    """GGUF files of a directory, by name: those that are called so, else those that are such."""
+    """Return a directory's ``*.gguf`` files in order of name, or if it has none, the files with GGUF's magic bytes."""
     files = [path for path in sorted(directory.iterdir()) if not path.name.startswith(".") and path.is_file()]
     return [path for path in files if path.suffix.lower() == ".gguf"] or [path for path in files if is_gguf(path)]
 
 
 def write_whole(path: Path, content: bytes, mode: int = 0o666) -> None:
-    """Write a small file durably, all or nothing.
+    """Write a small file atomically and durably.
 
     Args:
-        path: Its directory is made if need be.
-        content: All of it.
-        mode: Of the file, less the process's umask; nobody else can open it before it has it.
+        path: The file. Its directory is created if necessary.
+        content: The whole content.
+        mode: The file's mode before the umask. It applies from the moment that the file is created.
 
     Raises:
         CapacityError: The disk is full.
@@ -249,7 +246,7 @@ def write_whole(path: Path, content: bytes, mode: int = 0o666) -> None:
     partial = path.with_name(path.name + ".part")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        partial.unlink(missing_ok=True)  # one that is left over keeps its own mode
+        partial.unlink(missing_ok=True)  # a leftover file would keep its old mode
         with open(partial, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             file.write(content)
             file.flush()
@@ -264,7 +261,7 @@ def sync_directory(directory: Path) -> None:
     """Make renames within a directory survive a power failure."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        # Some network file systems cannot; then the rename is as durable as they make it.
+        # Some network file systems do not support this, and nothing more can be done there.
         with suppress(OSError):
             os.fsync(descriptor)
     finally:
@@ -272,7 +269,7 @@ def sync_directory(directory: Path) -> None:
 
 
 def raise_write_error(path: Path, error: OSError, needed_bytes: int) -> NoReturn:
-    """Say why a file cannot be written: `CapacityError` where the disk is full, else `CheckpointError`."""
+    """Raise `CapacityError` if a write failed because the disk is full, and `CheckpointError` otherwise."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         raise CapacityError(
             f"the disk is full: {path} needs {format_size(needed_bytes)} more; make room or give another directory"
@@ -281,7 +278,7 @@ def raise_write_error(path: Path, error: OSError, needed_bytes: int) -> NoReturn
 
 
 def require_whole(path: Path) -> bool:
-    """Refuse a safetensors file that ends before its header says; returns whether it has a header at all.
+    """Check that a safetensors file is as long as its header says. Returns False if it has no readable header.
 
     Raises:
         CheckpointError: It is truncated.
@@ -304,7 +301,7 @@ def require_whole(path: Path) -> bool:
 
 
 def close_with(owner: object, descriptors: Iterable[int]) -> None:
-    """Close file descriptors when their owner goes; by then there is nobody whom an error could be told."""
+    """Close file descriptors when their owner is garbage-collected. Errors are ignored, as no caller is left."""
 
     def close(descriptors: list[int]) -> None:
         for descriptor in descriptors:
@@ -315,15 +312,15 @@ def close_with(owner: object, descriptors: Iterable[int]) -> None:
 
 
 def lock_directory(directory: Path, owner: object, waits: Callable[[], object] | None = None) -> None:
-    """Keep other processes out of a store that a user has named until ``owner`` is gone, or this process.
+    """Lock a directory against other processes until ``owner`` is garbage-collected or this process exits.
 
     Args:
-        directory: Exists.
-        owner: Whose life the lock shares.
-        waits: Called before waiting for another process; without it, that is an error.
+        directory: An existing directory.
+        owner: The object whose lifetime the lock shares.
+        waits: Called before waiting for another process's lock. Without it, such a lock is an error.
 
     Raises:
-        CheckpointError: Another process is in it, or it cannot be opened.
+        CheckpointError: Another process holds the lock, or the directory cannot be opened.
     """
     try:
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -340,7 +337,7 @@ def lock_directory(directory: Path, owner: object, waits: Callable[[], object] |
             ) from None
         waits()
         fcntl.flock(descriptor, fcntl.LOCK_EX)
-    except OSError:  # a file system without locks: then it is up to the user
+    except OSError:  # the file system has no locks, so the user must avoid conflicts
         os.close(descriptor)
         return
     close_with(owner, [descriptor])

@@ -1,7 +1,7 @@
-"""Names of things: nodes and experts.
+"""Identifiers of nodes and experts.
 
-A node is known by its *name*, which a person chooses and which survives restarts, and by its *generation*, which grows
-at every start (milliseconds of wall clock), so that news of an earlier life never hides news of the present one.
+A node has a *name*, which the user chooses and which survives restarts. Each process run also has a *generation*, its
+wall-clock start time in milliseconds, so that messages about an earlier run never override those about the current one.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ def node_id(name: str) -> NodeId:
     """Validate a node's name.
 
     Args:
-        name: What the user or a peer calls the node.
+        name: The name that the user or a peer gave.
 
     Returns:
-        The same text, as a ``NodeId``.
+        The same string, as a ``NodeId``.
 
     Raises:
         ConfigError: The name has other characters or is too long.
@@ -53,7 +53,7 @@ class ExpertId(NamedTuple):
 
 
 def in_runs(indices: Iterable[int]) -> str:
-    """Ascending indices in words: ``1-3, 7`` for 1, 2, 3 and 7."""
+    """Format ascending indices as ranges, such as ``1-3, 7`` for 1, 2, 3 and 7."""
     runs: list[list[int]] = []
     for index in indices:
         if runs and index == runs[-1][1] + 1:

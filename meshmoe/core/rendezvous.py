@@ -1,8 +1,8 @@
-"""Rendezvous hashing: an order of nodes for every expert that all compute alike, from names alone.
+"""Rendezvous hashing: for each expert, an order of the nodes that every node can compute from their names.
 
-Every (expert, node) pair gets a pseudo-random score, the best one first (Thaler & Ravishankar 1998); a node that comes
-or goes changes the order of nobody else. With the weighted form of Schindelhauer & Schomaker (2005),
-``-weight / ln(u)``, a node is best for a share of experts in proportion to its weight.
+Every (expert, node) pair gets a pseudo-random score, and the highest comes first (Thaler & Ravishankar 1998). Adding or
+removing a node does not reorder the others. With the weighted score ``-weight / ln(u)`` of Schindelhauer & Schomaker
+(2005), each node comes first for a share of the experts that is proportional to its weight.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What this process may use of its box: the tightest of what the machine has and what it is allowed.
+"""The memory, cores and file descriptors that this process may use.
 
-Containers and services are held by control groups, of version 1 or 2, whose limits the machine's own figures do not
-show: who plans with the memory of the whole machine is killed by the kernel, and threads beyond a quota of processor
-time make each other wait. A group's limit holds for all groups inside it, so every one on the way up counts.
+Containers and services are limited by cgroups (version 1 or 2), which the machine's own figures do not reflect. A node
+that planned with the whole machine's memory would be killed, and threads beyond a CPU quota would wait for each other.
+A cgroup's limit also applies to its descendants, so the tightest limit on the path to the root counts.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ import psutil
 
 DESCRIPTORS_WANTED = 16_384
 DESCRIPTORS_MIN = 192
-"""The process itself takes some 60, a peer 12, a local client one."""
+"""The process itself needs about 60 descriptors, each peer 12, and each local client one."""
 
 _PROC = Path("/proc/self")
 
 
 class Memory(NamedTuple):
-    """What files are cached in is available, too, but not what processes have mapped: nodes keep weights there."""
+    """Total and available memory. The page cache is available, except for mapped pages, which hold nodes' weights."""
 
     total_bytes: int
     available_bytes: int
 
 
 def memory() -> Memory:
-    """What this process could use of the box's memory at most, and what it could still get now."""
+    """Return the most memory that this process may use, and how much of that is available now."""
     machine = psutil.virtual_memory()
     mapped = next((line.split()[1] for line in _text(_PROC.parent / "meminfo").splitlines() if "Mapped:" in line), 0)
     total, available = int(machine.total), max(0, int(machine.available) - int(mapped) * 1024)
@@ -43,7 +43,7 @@ def memory() -> Memory:
 
 
 def cores() -> int:
-    """Processors that this process may keep busy: by its affinity, and by whole ones of its quota; at least one."""
+    """Return the number of cores that this process's affinity and CPU quota allow, rounded down but at least one."""
     count = float(len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
     for version, group in _groups("cpu"):
         if version == 2:
@@ -56,13 +56,13 @@ def cores() -> int:
 
 
 def descriptor_limit() -> int:
-    """How many files a node may open once it has raised its soft limit; not more than it wants."""
+    """Return how many files a node may open after raising its soft limit, at most `DESCRIPTORS_WANTED`."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     return DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(hard, DESCRIPTORS_WANTED)
 
 
 def _memory_of_group(version: int, group: Path) -> tuple[int | None, int]:
-    """A group's limit, None for none, and what of it is taken and not to be had back."""
+    """Return a cgroup's limit (None if it has none), and its usage without reclaimable caches."""
     counts = dict(line.split(" ", 1) for line in _text(group / "memory.stat").splitlines() if " " in line)
     if version == 2:
         limits = [_text(group / name) for name in ("memory.max", "memory.high")]
@@ -77,13 +77,13 @@ def _memory_of_group(version: int, group: Path) -> tuple[int | None, int]:
 
 
 def _groups(controller: str) -> Iterator[tuple[int, Path]]:
-    """Version and directory of each control group that holds this process, from its own up to the outermost seen."""
+    """Yield the version and directory of this process's cgroup and of all its visible ancestors."""
     for line in _text(_PROC / "cgroup").splitlines():
         _, controllers, own = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
         for root, mounted in _mounts(controller if controllers else None):
-            # In a container, what is mounted may be its own group, while the path is told as the machine sees it.
+            # A container may have only its own cgroup mounted, while the path is relative to the host's root.
             below = own.removeprefix(root.rstrip("/")).strip("/") if own.startswith(root) else ""
             group = mounted / below
             while True:
@@ -94,7 +94,7 @@ def _groups(controller: str) -> Iterator[tuple[int, Path]]:
 
 
 def _mounts(controller: str | None) -> Iterator[tuple[str, Path]]:
-    """Where control groups are mounted, and what of their tree: those of a controller, or of version 2 for None."""
+    """Yield the root and mount point of each cgroup mount with this controller, or of version 2 for None."""
     for line in _text(_PROC / "mountinfo").splitlines():
         before, _, after = line.partition(" - ")
         kind, _, options = after.split(" ", 2)
@@ -104,7 +104,7 @@ def _mounts(controller: str | None) -> Iterator[tuple[str, Path]]:
 
 
 def _text(path: Path) -> str:
-    """A file of the kernel's; empty where there is none."""
+    """Read a kernel file, or return an empty string if it cannot be read."""
     try:
         return path.read_text("utf-8", "replace").strip()
     except OSError:
@@ -112,7 +112,7 @@ def _text(path: Path) -> str:
 
 
 def with_zone(host: str) -> list[str]:
-    """An address as this box can connect to it: ``fe80::1`` may be on each of its links, and has to name one."""
+    """Return the addresses to try for a host. A link-local one such as ``fe80::1`` is tried on every interface."""
     try:
         address = ipaddress.IPv6Address(host)
     except ValueError:

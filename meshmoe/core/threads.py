@@ -1,8 +1,8 @@
-"""Keeps a process from hanging when it starts a thread without memory.
+"""Prevents a hang when a process starts a thread while it is out of memory.
 
-A new thread may get the cached stack of an old one, and then no memory for its first Python frame. It dies before it
-says that it has started, and CPython's `Thread.start` waits for that for ever. Trio starts threads on its event loop,
-so a node would neither answer nor end, even after memory is free again.
+A new thread may reuse an old thread's cached stack, and then fail to allocate its first Python frame. It dies before it
+signals that it has started, and CPython's `Thread.start` waits for that signal forever. trio starts threads from its
+event loop, so the node would neither respond nor exit, even after memory is free again.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ THREAD_BYTES = 16 << 20
 
 @contextmanager
 def checked_thread_starts() -> Iterator[None]:
-    """Have `Thread.start` raise `MemoryError` within the block, in libraries too, if there is no room for a thread."""
+    """Within the block, make `Thread.start` raise `MemoryError` if memory is short. This also affects libraries."""
     unchecked = threading.Thread.start
 
     def start(self: threading.Thread) -> None:

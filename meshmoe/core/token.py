@@ -1,8 +1,8 @@
-"""Join tokens: what a newcomer needs to be let into a mesh, as one word to copy.
+"""Join tokens: everything that a new node needs to join a mesh, encoded as one word.
 
-A token names a node of the mesh (its addresses and its public key, so that nobody in between can pose as it) and
-carries a secret that the mesh derives from its own (see `meshmoe.admission.member_list`). Whoever has the word may join
-until it expires or is revoked: it is a key, not an address.
+A token has the addresses and public key of one member, so that nobody can impersonate that member. It also has a secret
+derived from the mesh's secret (see `meshmoe.admission.member_list`). Anybody who has the token can join until it
+expires or is revoked, so it must be treated like a password.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PREFIX = "mm1-"
 TOKEN_CHARACTERS_MAX = 4096
 
 _AROUND = re.compile(r"^[\s'\"`\ufeff\udc80-\udcff]+|[\s'\"`]+$")
-"""What comes along with a word from a page or a file: quotes, and the mark of an encoding, also as raw bytes."""
+"""Matches what gets copied along with a token: whitespace, quotes, and a byte order mark, even an undecoded one."""
 
 PublicKey = Annotated[bytes, Meta(min_length=32, max_length=32)]
 TokenId = Annotated[bytes, Meta(min_length=8, max_length=8)]
@@ -31,12 +31,12 @@ Address = tuple[Annotated[str, Meta(min_length=1, max_length=253)], Annotated[in
 
 
 class Ticket(msgspec.Struct, frozen=True, array_like=True):
-    """The part of a token that admits.
+    """The part of a token that grants admission.
 
     Attributes:
-        token: Names it, for lists and revocation.
-        expires_s: Seconds since 1970; 0 for never.
-        secret: Known to whoever has the word, and to every member, who can derive it.
+        token: The token's id, for listing and revocation.
+        expires_s: The expiry time in seconds since 1970, or 0 for never.
+        secret: The token's secret, which every member can also derive.
     """
 
     token: TokenId
@@ -50,7 +50,7 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         addresses: Hosts and control ports of one node, best first.
         key: That node's public key.
-        ticket: What admits.
+        ticket: The part that grants admission.
         node: That node's name; empty in tokens of earlier releases.
     """
 
@@ -69,10 +69,10 @@ class Contact(NamedTuple):
     """A node to join through.
 
     Attributes:
-        addresses: To try, all of one node.
-        key: Its public key; None where only an address is known.
-        ticket: What admits; None where the user gave none.
-        node: The name that is said to be there, by which a member knows the key.
+        addresses: The addresses to try, which all belong to one node.
+        key: Its public key, or None if only an address is known.
+        ticket: The token's ticket, or None if the user gave no token.
+        node: The name expected at those addresses, by which a member looks up the key.
     """
 
     addresses: tuple[tuple[str, int], ...]
@@ -85,7 +85,7 @@ def decode_token(text: str) -> JoinToken:
     """Read a token.
 
     Raises:
-        ConfigError: It is damaged or of a later kind.
+        ConfigError: It is damaged, or from a newer release.
     """
     try:
         if not text.startswith(PREFIX) or len(text) > TOKEN_CHARACTERS_MAX:
@@ -93,7 +93,7 @@ def decode_token(text: str) -> JoinToken:
         data = text.removeprefix(PREFIX)
         return msgspec.msgpack.decode(base64.b64decode(data + "=" * (-len(data) % 4), b"-_", True), type=JoinToken)
     except (msgspec.MsgspecError, ValueError, binascii.Error):
-        # No more of it than the prefix: it may be a real secret, cut short.
+        # Show only the beginning, because this may be a truncated real token.
         raise ConfigError(
             f"--peer: {text[:8]!r}... is not a join token: copy the whole word that the other node printed"
         ) from None
@@ -105,7 +105,7 @@ def parse_peer(text: str) -> Contact:
     Raises:
         ConfigError: It is neither.
     """
-    words = _AROUND.sub("", text).split()  # a long word is often copied over several lines
+    words = _AROUND.sub("", text).split()  # a long token is often copied with line breaks
     if words and words[0].startswith(PREFIX):
         token = decode_token("".join(words))
         addresses = tuple((host, port) for host, port in token.addresses)
@@ -117,9 +117,9 @@ def parse_address(text: str, flag: str, *, port_min: int = 1) -> tuple[str, int]
     """Read ``HOST:PORT`` or ``[V6]:PORT``.
 
     Args:
-        text: What the user wrote.
-        flag: Where, for the message.
-        port_min: 0 where "any free port" makes sense.
+        text: The user's input.
+        flag: The option's name, for error messages.
+        port_min: The lowest valid port. Pass 0 to allow "any free port".
 
     Raises:
         ConfigError: It is not an address.

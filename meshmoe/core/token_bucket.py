@@ -1,19 +1,19 @@
-"""So much at once, then so much a second: the one rate limit, for bytes as for messages."""
+"""A token bucket, which is the rate limiter for both bytes and messages."""
 
 from __future__ import annotations
 
 
 class TokenBucket:
-    """Fills up at a steady rate, on the caller's clock. Full at first."""
+    """A bucket that refills at a steady rate. The caller supplies the time."""
 
     __slots__ = ("_at_s", "_burst", "_level", "rate_per_s")
 
     def __init__(self, rate_per_s: float, burst: float, now_s: float) -> None:
-        """Make a full one.
+        """Create a full bucket.
 
         Args:
-            rate_per_s: Tokens that come in a second.
-            burst: The most that it holds.
+            rate_per_s: The refill rate in tokens/s.
+            burst: The bucket's capacity.
             now_s: Monotonic seconds.
         """
         self.rate_per_s = rate_per_s
@@ -22,29 +22,29 @@ class TokenBucket:
         self._at_s = now_s
 
     def level(self, now_s: float) -> float:
-        """Tokens that are there; negative while a debt is paid off."""
+        """Return the number of available tokens, which is negative after an overdraft."""
         self._level = min(self._burst, self._level + max(0.0, now_s - self._at_s) * self.rate_per_s)
         self._at_s = max(now_s, self._at_s)
         return self._level
 
     def try_take(self, tokens: float, now_s: float) -> bool:
-        """Take tokens if so many are there; returns whether they were."""
+        """Take tokens if enough are available, and return whether they were taken."""
         if self.level(now_s) < tokens:
             return False
         self._level -= tokens
         return True
 
     def overdraw(self, tokens: float, now_s: float) -> None:
-        """Take tokens, there or not: for what cannot wait, or is more than the bucket ever holds."""
+        """Take tokens even if too few are available, for work that is urgent or larger than the bucket."""
         self._level = self.level(now_s) - tokens
 
     def ready_at_s(self, now_s: float) -> float:
-        """When there will be something in it; now if there is."""
-        # A little after the debt is paid, so that rounding cannot leave it unpaid by a hair.
+        """Return the time when the level will be positive, which is ``now_s`` if it already is."""
+        # Wait for one extra token, so that rounding cannot leave the level just below zero.
         return now_s if self.level(now_s) > 0 else now_s + (1.0 - self._level) / self.rate_per_s
 
     def set_rate(self, rate_per_s: float, burst: float, now_s: float) -> None:
-        """Fill at another rate, and hold another amount, from now on."""
+        """Change the refill rate and the capacity from ``now_s`` on."""
         self.level(now_s)
         self.rate_per_s = rate_per_s
         self._burst = burst

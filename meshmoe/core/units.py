@@ -1,7 +1,7 @@
-"""Sizes, rates, durations and shares as people write them, and back.
+"""Parsing and formatting of sizes, rates, durations and shares.
 
-Decimal prefixes are powers of 1000 (``500MB``), binary ones powers of 1024 (``512MiB``); rates are bits or bytes a
-second (``500Mbit/s``, ``30GB/s``), as on the labels of links and memory.
+Decimal prefixes are powers of 1000 (``500MB``), and binary ones are powers of 1024 (``512MiB``). Rates are in bits/s or
+bytes/s (``500Mbit/s``, ``30GB/s``), as is usual for links and for memory.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ def parse_size(text: str) -> int:
 
 
 def parse_rate(text: str) -> float:
-    """Read a rate such as ``500Mbit/s`` or ``30GB/s``; the result is in bytes a second.
+    """Read a rate such as ``500Mbit/s`` or ``30GB/s``, and return it in bytes/s.
 
     Raises:
         ConfigError: The text is not a rate.
@@ -68,7 +68,7 @@ def format_size(size_bytes: float) -> str:
 
 
 def format_rate(bytes_per_s: float) -> str:
-    """Write a rate in bits a second with a decimal prefix: ``500 Mbit/s``."""
+    """Format a rate in bits/s with a decimal prefix, such as ``500 Mbit/s``."""
     value = bytes_per_s * 8
     for prefix in ("", "k", "M"):
         if abs(value) < 1000:

@@ -1,1 +1,1 @@
-"""Which layers and experts each node is to hold, and which holder serves a call: pure functions."""
+"""Decides which layers and experts each node should hold, and which holder serves a call. It does no I/O."""

@@ -1,8 +1,8 @@
-"""How a node's own requests call experts: rates that fade, which gossip tells, and the routing sets of its last tokens.
+"""Tracks how a node's own requests call experts: decayed rates for gossip, and the routing of its latest tokens.
 
-Rates say how busy an expert is; sets say which are called together. When a node is used for something else, sets of
-before would make a plan for a mixture that never comes. So blocks of tokens are compared with those that the present
-plan was made for: if two in a row differ from them, use has changed, and what came before is forgotten.
+The rates show how busy an expert is, and the routing sets show which experts are called together. After the workload
+changes, old sets would produce a plan for a mixture that never occurs. Each block of tokens is therefore compared with
+the block that the current plan was made for. If two consecutive blocks differ from it, the older sets are discarded.
 """
 
 from __future__ import annotations
@@ -20,54 +20,54 @@ from meshmoe.gossip.messages import Demand, pack_rates
 from meshmoe.placement.mesh import CALLS_MAX, PROMPT_ROWS, Floats, OwnUse
 
 BLOCK = 256
-"""Tokens that are compared at once: on recorded routing, texts of one kind differ by up to 0.36, others by 0.35 to
-0.8."""
+"""Tokens per compared block. On recorded routing, blocks of one domain differ by up to 0.36 in total variation, and
+blocks of different domains by 0.35 to 0.8."""
 
 CHANGED_MIN = 0.4
-"""Total variation between calls of two blocks that means another use."""
+"""The total variation between two blocks' expert calls above which the workload counts as changed."""
 
 RATE_FACTOR = 4.0
-"""Demand has changed, too, where a node reads or writes so many times as many tokens, or as few."""
+"""The workload also counts as changed when the node's token rate rises or falls by this factor."""
 
 NEWS_STEPS = 3
-"""A layer's demand is told again when an expert's rate is off by more than so many steps of a byte: by 30 %."""
+"""A layer's demand is published again when an expert's rate is off by more than this many steps, which is 30%."""
 
 NEWS_BYTES_PER_S = 600
-"""Bytes a second in which demand is told, layer by layer: 4 % of what gossip may send among ten nodes."""
+"""The gossip budget for demand, which is 4% of the total budget with ten nodes."""
 
 ROUTED_TOKENS_MAX = 8192
-"""Tokens kept until they are taken: 6 MB for 48 layers of top-8."""
+"""Maximum number of tokens in a `RoutingLog`, which is 6 MB for 48 layers with top-8 routing."""
 
 
 class DemandKeeper:
-    """One node's."""
+    """The demand statistics of one node."""
 
     def __init__(self, layers: int, experts: int, half_life_s: float, now: float) -> None:
         """Start without demand.
 
         Args:
             layers: MoE layers.
-            experts: In the largest of them.
-            half_life_s: What came so long ago counts half.
+            experts: The number of experts in the largest layer.
+            half_life_s: The age at which a call counts half.
             now: Monotonic seconds.
         """
         self._shape, self._decay = (layers, experts), math.log(2) / half_life_s
         self._counts: Floats = np.zeros(self._shape)
         self._first_s, self._counted_s = math.inf, now
         self._written: deque[NDArray[np.int16]] = deque(maxlen=CALLS_MAX)
-        """Routing sets of tokens that were written, the last ones."""
+        """The routing sets of the latest generated tokens."""
         self._block: list[NDArray[np.int16]] = []
         self._planned: Floats | None = None
         self._differed = False
         self._planned_per_s = 0.0
-        self._rows = [0.0, 0.0]  # read for prompts, written
+        self._rows = [0.0, 0.0]  # prefill rows, decode rows
         self.turn = 0
         """See `OwnUse.turn`."""
         self._told = np.zeros(self._shape, np.int16)
         self._next = 0
 
     def add(self, sets: NDArray[np.int16], at_s: float, *, decode: bool) -> None:
-        """Take in a forward pass: ``[tokens, layers, k]``, -1 where a token called no expert."""
+        """Record a forward pass. ``sets`` is ``[tokens, layers, k]``, with -1 where a token called no expert."""
         if sets.shape[1] != self._shape[0]:
             return
         self._fade(at_s)
@@ -82,15 +82,15 @@ class DemandKeeper:
                 self._block = []
 
     def rates(self, now: float) -> Floats:
-        """``[layers, experts]``, calls a second."""
+        """Return each expert's rate in calls/s, as ``[layers, experts]``."""
         self._fade(now)
-        # Who has run for less than a few half-lives has not seen all the weight that it will see.
+        # Correct for a history that is shorter than a few half-lives.
         seen = -math.expm1(-self._decay * max(1.0, now - self._first_s)) if self._counts.any() else 1.0
         rates: Floats = self._counts * self._decay / seen
         return rates
 
     def use(self, now: float) -> OwnUse:
-        """This node's own use, for plans."""
+        """Return this node's workload for planning."""
         read, written = self._rows
         tokens_per_s = float(self.rates(now).sum())
         if not self._planned_per_s / RATE_FACTOR <= tokens_per_s <= self._planned_per_s * RATE_FACTOR:
@@ -99,7 +99,7 @@ class DemandKeeper:
         return OwnUse(calls, read / written if written >= BLOCK else PROMPT_ROWS, self.turn)
 
     def windows(self, tokens: int) -> NDArray[np.int16]:
-        """Experts that the last written tokens called: ``[windows, tokens, layers, k]``, without the oldest few."""
+        """Return the latest generated tokens' routing as ``[windows, tokens, layers, k]``, in whole windows."""
         whole = len(self._written) // tokens
         if not whole:
             return np.zeros((0, tokens, self._shape[0], 1), np.int16)
@@ -107,7 +107,7 @@ class DemandKeeper:
         return kept[len(kept) - whole * tokens :].reshape(whole, tokens, *kept.shape[1:])
 
     def news(self, now: float) -> tuple[Demand, ...]:
-        """Demand to tell by gossip: a few layers at a time, in turn, whose rates differ from what was told."""
+        """Return the entries to publish. Layers whose rates have changed take turns, a few per call."""
         rates = pack_rates(self.rates(now)).astype(np.int16)
         off = np.abs(rates - self._told).max(axis=1) > NEWS_STEPS
         layers, experts = self._shape
@@ -130,7 +130,7 @@ class DemandKeeper:
         return counts
 
     def _compare(self, counts: Floats) -> None:
-        """See whether a block is like those before."""
+        """Compare a block with the one that the plan was made for, and detect a change of workload."""
         shares = counts / np.maximum(1.0, counts.sum(axis=1, keepdims=True))
         if self._planned is None:
             self._planned, self.turn = shares, self.turn + 1
@@ -143,7 +143,7 @@ class DemandKeeper:
 
 
 class Routed(NamedTuple):
-    """The experts that one forward has called for one or several requests.
+    """The experts that one forward pass called, for one or several requests.
 
     Attributes:
         at_s: ``time.monotonic()`` when it was computed.
@@ -157,9 +157,10 @@ class Routed(NamedTuple):
 
 
 class RoutingLog:
-    """Which experts this node's own requests call, on the way from the compute thread to whoever keeps its demand.
+    """A bounded queue that carries the routing of this node's own requests from the compute thread to `DemandKeeper`.
 
-    Counts of experts cannot say whether a layer waits; sets can. The log forgets the oldest: nobody has to take them.
+    It holds whole sets, because counts alone cannot show whether a layer waits for a peer. When it is full, the oldest
+    entries are dropped, so it needs no consumer.
     """
 
     def __init__(self) -> None:
@@ -168,7 +169,7 @@ class RoutingLog:
         self._tokens = 0
 
     def add(self, sets: NDArray[np.integer], *, decode: bool) -> None:
-        """Note a forward; ``sets`` is ``[tokens, MoE layers, k]`` and is copied."""
+        """Record a forward pass. ``sets`` is ``[tokens, MoE layers, k]`` and is copied."""
         routed = Routed(time.monotonic(), decode, sets.astype(np.int16))
         with self._lock:
             self._steps.append(routed)
@@ -177,7 +178,7 @@ class RoutingLog:
                 self._tokens -= len(self._steps.popleft().sets)
 
     def take(self) -> list[Routed]:
-        """What has come since the last call, oldest first."""
+        """Remove and return all entries, oldest first."""
         with self._lock:
             steps, self._steps, self._tokens = list(self._steps), deque(), 0
         return steps

@@ -1,9 +1,8 @@
-"""Which holder serves which expert of a layer call: chosen as a set, since the slowest branch is what counts.
+"""Chooses the peers that compute a layer's remote experts. They are chosen together, since the slowest call counts.
 
-Two wishes pull apart: few messages (each costs both ends some 100 us), and no slow link. A holder's *time* is its
-round trip plus the bytes it is given over its rate. The bound that nobody can beat is the slowest of the experts'
-best holders; every holder within that bound (and a little) is as good as any, and among those the ones that serve
-most experts are taken first.
+Two goals conflict: sending few messages (each costs both ends about 100 us), and avoiding slow links. A holder's time
+is its round trip plus the transfer time of its rows. No choice can beat the slowest of the experts' best holders. Every
+holder within that bound, plus some slack, is equally good, and those that serve the most experts are taken first.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from meshmoe.core.ids import NodeId
 
 SLACK = 1.15
-"""A holder this much slower than the unavoidable slowest branch is still taken for saving a message."""
+"""A holder may exceed the lower bound by this factor if using it saves a message."""
 
 
 def choose_holders(
@@ -32,11 +31,11 @@ def choose_holders(
         For each chosen peer its experts, ascending.
     """
     given: dict[NodeId, list[int]] = {}
-    if max(map(len, holders.values())) == 1:  # nothing to choose, and a token waits for this at every layer
+    if max(map(len, holders.values())) == 1:  # a fast path, because a token waits for this at every layer
         for expert in sorted(rows):
             given.setdefault(holders[expert][0], []).append(expert)
         return given
-    if len(rows) == 1:  # no set to speak of
+    if len(rows) == 1:  # a single expert goes to its fastest holder
         ((expert, count),) = rows.items()
         return {min(holders[expert], key=lambda peer: (time_s(peer, count), peer)): [expert]}
     bound_s = SLACK * max(min(time_s(peer, count) for peer in holders[expert]) for expert, count in rows.items())
@@ -58,7 +57,7 @@ def choose_holders(
             for expert in within[peer]:
                 if time_s(peer, load[peer] + waiting[expert]) <= bound_s:
                     give(expert, peer)
-        else:  # every fast holder has its fill: the next expert goes where it ends first
+        else:  # every fast holder is full, so the next expert goes where it finishes first
             expert, count = next(iter(waiting.items()))
             give(expert, _soonest(holders[expert], count, load, time_s))
     return {peer: sorted(experts) for peer, experts in given.items()}

@@ -1,10 +1,9 @@
-"""The facts that a plan is made from: the sizes of a model, the speed and memory of each box, links, and use.
+"""The inputs of the planner: a model's sizes, each machine's speed and memory, the links, and the workload.
 
-Boxes and links are a networkx graph: a node has its `Machine`, an edge ``rtt_s`` and ``rate_bytes_per_s``.
-Where two boxes
-have no link of their own, messages take the fastest way over others. `mesh_of` makes arrays of a graph, which is what
-plans are judged by; `planner_view_of` makes the graph that one node sees, out of gossip and of what it has
-measured itself.
+Machines and links form a networkx graph, in which a node has a `Machine` and an edge has ``rtt_s`` and
+``rate_bytes_per_s``. Two machines without a direct link use the fastest path through others. `mesh_of` turns a graph
+into the arrays that the cost model uses. `planner_view_of` builds one node's graph from gossip and its own
+measurements.
 """
 
 from __future__ import annotations
@@ -29,47 +28,47 @@ Ints = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 
 HOP_S = 450e-6
-"""Seconds that a message with hidden states takes beside the link: packed, sent, unpacked, threads woken. An expert
-call and its answer are two."""
+"""The overhead of a message with hidden states, beyond the link's delay: encoding, sending, decoding and waking
+threads. An expert call and its reply are two messages."""
 
 PROMPT_ROWS = 4.0
-"""Rows of prompts that are read for each token that is written, beginnings that are known already left out."""
+"""The default number of prefill rows per generated token, not counting cached prefixes."""
 
 ROW_SHARE = 1 / 8
-"""The time of each further row, as a share of the first: eight rows at once are computed about as fast as their weights
-are read."""
+"""The time of each further row relative to the first. Computing eight rows takes about as long as reading the
+weights."""
 
 READ_BYTES_PER_S = 10e9
 DISK_BYTES_PER_S = 1e9
-"""Rates of a box that has not measured: from memory, and from its disk."""
+"""The assumed read rates from memory and from disk, for a machine that has not measured them."""
 
 CALLS_MAX = 1024
-"""Tokens in a sample of calls: enough to tell which experts are called together."""
+"""Maximum number of tokens in a routing sample. It is enough to show which experts are called together."""
 
 CALLS = 64
-"""Tokens that are followed through all layers on paper: enough to tell how long tokens take."""
+"""The number of tokens that the cost model simulates. It is enough to estimate the time per token."""
 
 Link = tuple[float, float]
-"""Round trip in seconds, bytes a second."""
+"""A link's round trip in seconds, and its bandwidth in bytes/s."""
 
 UNKNOWN: Link = 0.05, 12.5e6
-"""Before anything is measured: like a slow WAN."""
+"""The link that is assumed before anything is measured. It resembles a slow WAN."""
 
 LARGE = 16
-"""Nodes. For more of them plans are made with less care, so that a thought takes less than a second."""
+"""Above this many nodes the search is coarser, so that a planning pass takes less than a second."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelBytes:
-    """A model, as far as placement cares.
+    """The sizes of a model that matter for placement.
 
     Attributes:
-        expert_bytes: ``[layers, experts]``; 0 where a layer has fewer experts than others.
-        trunk_bytes: Of a layer, what is read for every token: attention, router, shared experts.
-        row_bytes: What experts get of a token.
-        top_k: Experts that a token calls in a layer.
-        head_bytes: What is read at home once a token.
-        streams: Hidden states that a token has between layers (hyper-connections).
+        expert_bytes: ``[layers, experts]``, with 0 where a layer has fewer experts than others.
+        trunk_bytes: The bytes of one layer that every token reads: attention, router and shared experts.
+        row_bytes: The size of one token's input to an expert.
+        top_k: The number of experts that a token calls per layer.
+        head_bytes: The bytes that the home node reads once per token.
+        streams: The number of hidden states that a token has between layers (hyper-connections).
     """
 
     expert_bytes: Ints
@@ -81,7 +80,7 @@ class ModelBytes:
 
     @property
     def exists(self) -> Mask:
-        """``[layers, experts]``."""
+        """A ``[layers, experts]`` mask of the experts that exist."""
         present: Mask = self.expert_bytes > 0
         return present
 
@@ -93,17 +92,17 @@ class ModelBytes:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A node's speed, memory and use.
+    """A node's speed, memory and workload.
 
     Attributes:
-        memory_bytes: For experts.
-        read_s: Seconds a byte, to compute for one row with weights that are in memory.
-        disk_s: The same with weights that its disk has to be asked for; infinite where all must be in memory.
-        spans: Whether it passes layers on, and computes some for others.
-        tokens_per_s: That its own requests ask for.
-        gpu_bytes: Of ``memory_bytes``, or copies of them: on a card, where trunk and most called experts lie.
-        gpu_s: Seconds a byte there.
-        row_share: What a further row takes, of the first.
+        memory_bytes: The memory for experts.
+        read_s: Seconds per byte to compute one row with weights in memory.
+        disk_s: The same for weights that are paged in from disk, or infinity if all must be in memory.
+        spans: Whether it takes part in pipelines.
+        tokens_per_s: The token rate of its own requests.
+        gpu_bytes: The part of its experts that fits on its GPU, which holds the trunk and the most called experts.
+        gpu_s: Seconds per byte on the GPU.
+        row_share: The time of each further row relative to the first.
     """
 
     memory_bytes: int
@@ -118,21 +117,21 @@ class Machine:
 
 @dataclass(frozen=True)
 class MeshCosts:
-    """All of it as arrays, by the position of a node in ``nodes``.
+    """The planner's inputs as arrays, indexed by a node's position in ``nodes``.
 
     Attributes:
-        model: What is served.
-        nodes: Names.
-        room_bytes: What each may plan to hold.
-        trunk_s: To read what a layer has besides experts, prompts' share included.
-        expert_s: To read one expert, likewise.
-        head_s: To end a token at home.
-        hop_s: ``[from, to]``, hidden states on their way; infinite where layers are not passed on.
-        ask_s: ``[from, to]``, an expert call and its answer, without computing.
-        byte_s: ``[from, to]``, seconds a byte.
-        share: Of all tokens, by whose requests they are.
-        tokens_per_s: Of all requests.
-        calls: ``[tokens, layers, k]`` experts that tokens called, -1 for none.
+        model: The model's sizes.
+        nodes: The nodes' names.
+        room_bytes: The bytes of experts that a plan may assign to each node.
+        trunk_s: The time to compute one layer without its experts, including the share of prefill per token.
+        expert_s: The time to compute one expert, including the same share.
+        head_s: The time to finish a token on the home node.
+        hop_s: ``[from, to]``, the time to send hidden states, or infinity if either node does not use pipelines.
+        ask_s: ``[from, to]``, the time of an expert call and its reply, without the computation.
+        byte_s: ``[from, to]``, the transfer time per byte.
+        share: Each node's share of all tokens.
+        tokens_per_s: The token rate of all requests.
+        calls: ``[tokens, layers, k]``, a sample of the experts that tokens called, with -1 for none.
     """
 
     model: ModelBytes
@@ -150,7 +149,7 @@ class MeshCosts:
 
     @cached_property
     def together(self) -> NDArray[np.float32]:
-        """``[layers, experts, experts]``: tokens of the sample that called both."""
+        """``[layers, experts, experts]``, the number of sampled tokens that called both experts."""
         tokens, layers, _ = self.calls.shape
         called = np.zeros((layers, tokens, self.model.expert_bytes.shape[1]), np.float32)
         calls = self.calls.transpose(1, 0, 2).astype(np.int64)
@@ -159,7 +158,7 @@ class MeshCosts:
         return both
 
     def part(self, places: Collection[int]) -> MeshCosts:
-        """Some of the nodes."""
+        """Return the costs of a subset of the nodes."""
         at = np.array(sorted(places))
         grid = np.ix_(at, at)
         share = self.share[at]
@@ -185,13 +184,13 @@ def mesh_of(
     *,
     prompt_rows: float = PROMPT_ROWS,
 ) -> MeshCosts:
-    """Put together what is known.
+    """Compute the cost arrays of a graph.
 
     Args:
-        model: What is served.
-        graph: Boxes and links.
-        calls: ``[tokens, layers, k]``, as requests have called experts lately; None where nothing is known.
-        prompt_rows: That are read for each written token; 0 for a token alone.
+        model: The model's sizes.
+        graph: The machines and links.
+        calls: ``[tokens, layers, k]``, the experts that recent tokens called, or None if unknown.
+        prompt_rows: Prefill rows per generated token. Pass 0 for the cost of decoding alone.
 
     Raises:
         ValueError: Two nodes do not reach each other.
@@ -211,7 +210,7 @@ def mesh_of(
     spans = np.array([machine.spans for machine in machines], bool)
     hop_s = rtt_s / 2 + HOP_S + (1 + prompt_rows) * model.streams * model.row_bytes * byte_s
     tokens_per_s = np.array([machine.tokens_per_s for machine in machines])
-    # Who has not asked yet may ask any time: a tenth of what the others do, or all alike.
+    # An idle node may get requests at any time, so it counts with a tenth of the mean rate.
     expected = np.maximum(tokens_per_s, 0.1 * tokens_per_s.mean()) if tokens_per_s.any() else np.ones(len(names))
     sample = uniform_calls(model) if calls is None or not len(calls) else calls[-CALLS_MAX:].astype(np.int16)
     from_disk_s = np.array(
@@ -219,7 +218,7 @@ def mesh_of(
     )
     trunk_s = np.minimum(read_s, gpu_s)
     there = np.array([in_memory(model, sample, part) for part in gpu_bytes / np.maximum(1, room_bytes)])
-    both_s = np.maximum(there * trunk_s, (1 - there) * read_s)  # card and processor compute at the same time
+    both_s = np.maximum(there * trunk_s, (1 - there) * read_s)  # the GPU and the CPU compute in parallel
     return MeshCosts(
         model=model,
         nodes=names,
@@ -237,11 +236,11 @@ def mesh_of(
 
 
 def rooms(model: ModelBytes, memory_bytes: Ints, from_disk: Mask) -> tuple[Ints, Floats]:
-    """The bytes of experts that each node may plan to hold, and the part of them that is in memory.
+    """Return the bytes of experts that a plan may assign to each node, and the fraction of them that fits in memory.
 
-    One place stays free on every node that cannot hold all: full nodes could not hand each other anything. Where the
-    model does not fit otherwise, those places are used, too; and where it does not fit even then, nodes that map their
-    weights from disks hold the rest together, each the same part of its memory.
+    A node that cannot hold the whole model keeps space for one expert free, because full nodes could not exchange
+    experts. That space is used too if the model does not fit otherwise. If it still does not fit, the nodes that
+    memory-map their weights share the excess in proportion to their memory.
     """
     total, everything = model.total_bytes, np.ones(len(memory_bytes))
     spare = np.where(memory_bytes >= total, total, np.maximum(0, memory_bytes - int(model.expert_bytes.max())))
@@ -251,13 +250,13 @@ def rooms(model: ModelBytes, memory_bytes: Ints, from_disk: Mask) -> tuple[Ints,
     mapped = np.where(from_disk, memory_bytes, 0)
     if lacking <= 0 or not mapped.any():
         return memory_bytes, everything
-    more = 1 + (lacking + len(mapped) * int(model.expert_bytes.max())) / float(mapped.sum())  # places are whole experts
+    more = 1 + (lacking + len(mapped) * int(model.expert_bytes.max())) / float(mapped.sum())  # round up per node
     room = np.where(from_disk, np.minimum(total, memory_bytes * more), memory_bytes).astype(np.int64)
     return room, np.minimum(1.0, memory_bytes / np.maximum(1, room))
 
 
 def in_memory(model: ModelBytes, calls: NDArray[np.int16], part: float) -> float:
-    """The share of calls served from memory that holds so much of a model, and of it what is called most."""
+    """Return the share of calls that hit a memory which holds the most called fraction ``part`` of the experts."""
     if part >= 1:
         return 1.0
     counts = np.sort(count_calls(model, calls)[model.exists])[::-1] + 1e-9
@@ -273,14 +272,14 @@ def count_calls(model: ModelBytes, calls: NDArray[np.int16]) -> Floats:
 
 
 def uniform_calls(model: ModelBytes, seed: int = 0) -> NDArray[np.int16]:
-    """A sample where nothing is known: every expert as often as any other."""
+    """Return a routing sample in which all experts are equally likely, for use when none is known."""
     draws = np.random.default_rng(seed).random((CALLS, *model.expert_bytes.shape))
     order = np.argsort(np.where(model.exists, draws, 2.0), axis=2)[:, :, : model.top_k]
     return order.astype(np.int16)
 
 
 def _links(graph: nx.Graph[NodeId], message_bytes: int) -> tuple[Floats, Floats]:
-    """Round trips and seconds a byte between all nodes: of their link, else of the fastest way over others."""
+    """Return the round trips and seconds per byte between all nodes, over a direct link or else the fastest path."""
     names = list(graph)
     place = {name: at for at, name in enumerate(names)}
     rtt_s, byte_s = np.full((2, len(names), len(names)), np.inf)
@@ -307,7 +306,7 @@ def _time_s(link: dict[str, float], message_bytes: int) -> float:
 
 
 def nearest(mesh: MeshCosts, node: int, most: int) -> list[int]:
-    """A node and those near it: so many that they hold the model with something to spare, and ``most`` at least."""
+    """Return a node and its nearest neighbors: enough to hold the model 1.5 times, and at least ``most`` nodes."""
     order = np.argsort(mesh.ask_s[node], kind="stable")
     enough = int(np.searchsorted(np.cumsum(mesh.room_bytes[order]), 1.5 * mesh.model.total_bytes)) + 1
     return sorted(order[: max(most, min(enough, len(order)))].tolist())
@@ -318,12 +317,12 @@ def nearest(mesh: MeshCosts, node: int, most: int) -> list[int]:
 
 @dataclass(frozen=True)
 class OwnUse:
-    """The use of this node by its own requests.
+    """The workload of this node's own requests.
 
     Attributes:
-        calls: ``[tokens, layers, k]`` experts that its last tokens called.
-        prompt_rows: Rows of prompts that it reads for each token that it writes.
-        turn: Grows when it is used for something else than before.
+        calls: ``[tokens, layers, k]``, the experts that its latest tokens called.
+        prompt_rows: Prefill rows per generated token.
+        turn: A counter that increases whenever the workload changes.
     """
 
     calls: NDArray[np.int16] | None = None
@@ -336,11 +335,11 @@ class PlannerView:
     """The view of the mesh that one node plans with.
 
     Attributes:
-        graph: Nodes that serve, with their `Machine`, and links.
-        plans: What they are to hold, as they tell; without those that have not planned yet.
-        demand: ``[layers, experts]``, calls a second of each node's own requests.
-        use: Of this node.
-        whole: Whether all nodes that are present have introduced themselves, and links to them are measured.
+        graph: The serving nodes, each with its `Machine`, and their links.
+        plans: The published plans. Nodes that have not planned yet are missing.
+        demand: ``[layers, experts]`` for each node, the calls/s of its own requests.
+        use: This node's workload.
+        whole: Whether all present nodes have published their properties, and the links to them are measured.
     """
 
     graph: nx.Graph[NodeId]
@@ -350,8 +349,8 @@ class PlannerView:
     whole: bool
 
     def mesh(self, model: ModelBytes, *, prompt_rows: float | None = None) -> MeshCosts:
-        """The facts for a plan."""
-        # Nodes read a prompt's pieces at the same time.
+        """Return the cost arrays of this view."""
+        # Prefill is pipelined, so the nodes work on a prompt's chunks in parallel.
         rows = self.use.prompt_rows / len(self.graph) if prompt_rows is None else prompt_rows
         return mesh_of(model, self.graph, _calls(model, self), prompt_rows=rows)
 
@@ -359,18 +358,18 @@ class PlannerView:
 def planner_view_of(
     me: NodeId, model: ModelBytes, views: Mapping[NodeId, NodeView], link: Callable[[NodeId], Link | None], use: OwnUse
 ) -> PlannerView:
-    """Put together what a node sees.
+    """Build one node's view of the mesh.
 
     Args:
         me: The node.
-        model: What is served.
-        views: As gossip shows them, this node's own included.
-        link: To a peer, as this node has measured it; None before that.
-        use: Of this node.
+        model: The model's sizes.
+        views: All nodes' gossip state, including this node's.
+        link: Returns this node's measurement of the link to a peer, or None if there is none yet.
+        use: This node's workload.
     """
     serving = {name: view for name, view in views.items() if view.info is not None and view.info.state == "serving"}
     rates = [view.info.read_bytes_per_s for view in serving.values() if view.info and view.info.read_bytes_per_s]
-    usual = float(np.median(rates)) if rates else READ_BYTES_PER_S  # who has not measured is taken to be like others
+    usual = float(np.median(rates)) if rates else READ_BYTES_PER_S  # assumed for nodes that have not measured
     demand = {name: _demand(model, view) for name, view in serving.items()}
     graph: nx.Graph[NodeId] = nx.Graph()
     for name, view in serving.items():
@@ -390,7 +389,7 @@ def planner_view_of(
 
 
 def _machine(model: ModelBytes, info: NodeInfo, usual: float, tokens_per_s: float) -> Machine:
-    """A node as it tells of itself."""
+    """Build a `Machine` from a node's published properties."""
     fast_s = read_s = 1 / (info.read_bytes_per_s or usual)
     if info.card_bytes:
         read_s = max(fast_s, 1 / (info.memory_bytes_per_s or READ_BYTES_PER_S))
@@ -403,7 +402,7 @@ def _machine(model: ModelBytes, info: NodeInfo, usual: float, tokens_per_s: floa
 def _between(
     me: NodeId, own: Mapping[NodeId, Link], views: Mapping[NodeId, NodeView], one: NodeId, other: NodeId
 ) -> Link:
-    """A link as measured here, else as an end of it tells, else no better than the way of each end from here."""
+    """Return a link as measured here or by one of its ends, or else as the worse of this node's links to them."""
     if me in (one, other):
         return own[other if one == me else one]
     for end, far in ((one, other), (other, one)):
@@ -423,7 +422,7 @@ def _demand(model: ModelBytes, view: NodeView) -> Floats:
 
 
 def _calls(model: ModelBytes, sight: PlannerView) -> NDArray[np.int16] | None:
-    """A sample of everybody's calls: this node's own as they were, and for the others' some drawn by their rates."""
+    """Return a routing sample: this node's own if no other has demand, and otherwise one drawn from all rates."""
     own = sight.use.calls
     others = [rates for rates in sight.demand.values() if rates.any()]
     if own is not None and len(own) and len(others) <= 1:
@@ -442,15 +441,15 @@ def _calls(model: ModelBytes, sight: PlannerView) -> NDArray[np.int16] | None:
 
 
 def pack_held(held: Mask) -> bytes:
-    """``[layers, experts]`` as it travels: runs of whole layers take a few bytes."""
+    """Compress a ``[layers, experts]`` mask for the wire. A range of whole layers takes a few bytes."""
     return zlib.compress(np.packbits(held).tobytes(), 9)
 
 
 def unpack_held(data: bytes, model: ModelBytes) -> Mask:
-    """Read which experts a peer holds, or is to hold; those that the model does not have are left out.
+    """Decode a mask from `pack_held`, without any experts that the model does not have.
 
     Raises:
-        ValueError: It is no such thing.
+        ValueError: The data is damaged or belongs to another model.
     """
     size = -(-model.expert_bytes.size // 8)
     try:

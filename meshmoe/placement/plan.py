@@ -1,18 +1,19 @@
-"""The plan: which layers, and which of their experts, each node is to hold (`best_plan`).
+"""Searches for the layers and experts that each node should hold (`best_plan`).
 
-It is where everybody's own best choices end, tried on paper from many starts. A node chooses a run of layers, as long
-as its memory allows (pipeline parallelism); or it forms a *team* with neighbours, and they hold a longer run together,
-each a part of every layer's experts, which are then read at the same time (expert parallelism). On paper teams choose
-in turn, each the run that makes everybody's tokens fastest, given what the others hold, until nobody moves. Where that
-ends depends on who chooses first and on who is in a team, so it is done from many starts, all at once, and the best
-end is taken.
+A node holds as many consecutive layers as fit in its memory (pipeline parallelism), or forms a *team* with neighbors.
+A team holds a longer range, and each member holds a part of every layer's experts, so that they are computed in
+parallel (expert parallelism).
 
-Within a layer that several nodes share, experts that are called together stand apart, so that none of the nodes has to
-read many for one token. Room that is left goes to what nobody has, then to the most called experts of layers that a
-node computes anyway.
+The search simulates best responses. The teams take turns, and each picks the range that minimizes the mean time per
+token given the others' ranges, until none moves. The outcome depends on the teams and their order, so many random
+starts are simulated at once, and the best outcome is taken.
 
-What ends are judged by is `cost_s`: what a token takes, a little more for every layer that a single death would leave
-without a holder, and the time in which weights move, spread over an hour's tokens.
+Within a shared layer, experts that are called together go to different nodes, so that no node computes many for one
+token. Spare capacity goes first to experts that no node holds, and then to the most called experts of the layers that
+the node already computes.
+
+Outcomes are ranked by `cost_s`: the time per token, a penalty for experts with only one holder, and the time to move
+the weights, amortized over one hour of tokens.
 """
 
 from __future__ import annotations
@@ -26,49 +27,49 @@ from meshmoe.placement.mesh import LARGE, Floats, Ints, Mask, MeshCosts, count_c
 from meshmoe.placement.token_time import LACK_S, token_times
 
 STARTS = 20
-"""In a small mesh; fewer in a large one, where each takes longer."""
+"""The number of starts in a small mesh. A large mesh gets fewer, because each takes longer."""
 
 HOMES_MAX = 8
-"""Nodes whose tokens are followed on paper: in a large mesh some that are far from each other stand for all."""
+"""Maximum number of simulated home nodes. In a larger mesh, nodes that are far apart represent the others."""
 
 ROUNDS_MAX = 8
 
 GROUPS_MAX = 24
-"""Layers that are told apart on paper."""
+"""Maximum number of layer groups in the search. Neighboring layers of a deeper model are merged."""
 
 ENDS = 4
-"""So many of the best ends, with teams of different sizes, are looked at closely; one less in a large mesh."""
+"""The number of best outcomes with different team sizes that are evaluated in full. A large mesh uses one fewer."""
 
 DEATHS = 0.3
-"""By how much more a token may take for every layer to have two holders."""
+"""The relative increase in time per token that is accepted to give every expert two holders."""
 
 REPAID_S = 3600.0
-"""In which a change has to save the time that it takes to move weights."""
+"""The period within which a change must repay the time that it takes to move the weights."""
 
 TOKENS_PER_S_MIN = 10.0
-"""A mesh that nobody uses will be used, and moving weights disturbs nobody there."""
+"""The token rate assumed for an idle mesh. It will be used later, and moving weights now disturbs nobody."""
 
 GENERATIONS = 3
-"""The first starts are teams by chance, further ones the best ends with another team or two; not in a large mesh."""
+"""Search rounds. The first has random teams, and later ones mutate the best outcomes. A large mesh has one round."""
 
 SIZES = ((1, 1), (2, 2), (1, 3), (3, 3), (1, 4))
-"""Least and most nodes of a team, start by start."""
+"""The minimum and maximum team size of successive starts."""
 
 Team = tuple[int, ...]
 
 
 def cost_s(mesh: MeshCosts, held: Mask, today: Mask) -> float:
-    """The cost of a plan, in seconds a token; see the module.
+    """Return a plan's cost in seconds per token, including penalties for missing copies and for moving weights.
 
     Args:
-        mesh: What is known.
+        mesh: The mesh's costs.
         held: ``[nodes, layers, experts]``, the plan.
-        today: What is held now.
+        today: The current placement.
     """
     copies = held.sum(axis=0)[mesh.model.exists]
     once = float(np.mean(copies < 2)) if len(mesh.nodes) > 1 else 0.0
     moved_bytes = ((held & ~today) * mesh.model.expert_bytes).sum(axis=(1, 2))
-    # An expert without a place, whether or not the sample happens to call it; and a place that a node does not have.
+    # Penalize every expert without a holder, even if the sample never calls it, and every node above its capacity.
     excess = np.maximum(0, (held * mesh.model.expert_bytes).sum(axis=(1, 2)) - mesh.room_bytes)
     lacking_s = LACK_S * float((copies < 1).sum() + excess.sum() / mesh.model.expert_bytes.max())
     token_s = token_times(mesh, held).mean_s(mesh)
@@ -76,7 +77,7 @@ def cost_s(mesh: MeshCosts, held: Mask, today: Mask) -> float:
 
 
 def _move_s(mesh: MeshCosts) -> Floats:
-    """Seconds a token for every byte that moves to a node."""
+    """Return, for each node, the amortized seconds per token for each byte that moves to it."""
     alone = np.eye(len(mesh.nodes), dtype=bool)
     byte_s = np.where(alone, np.inf, mesh.byte_s).min(axis=0) if len(alone) > 1 else np.zeros(1)
     each: Floats = byte_s / (REPAID_S * max(TOKENS_PER_S_MIN, mesh.tokens_per_s))
@@ -84,12 +85,12 @@ def _move_s(mesh: MeshCosts) -> Floats:
 
 
 class End(NamedTuple):
-    """Where choosing in turn has ended.
+    """The outcome of one start of the search.
 
     Attributes:
-        cost_s: On paper.
-        teams: Nodes that hold a run together.
-        begins: ``[teams]``, where in the line of all layers their runs begin; see `_Paper`.
+        cost_s: The cost in the search's simplified model.
+        teams: The groups of nodes that hold a layer range together.
+        begins: ``[teams]``, the byte offset at which each team's range begins; see `_Search`.
     """
 
     cost_s: float
@@ -103,21 +104,21 @@ class End(NamedTuple):
 
 
 def best_plan(mesh: MeshCosts, today: Mask, rng: np.random.Generator) -> tuple[Mask, float]:
-    """Find out who should hold what.
+    """Search for the best placement.
 
     Args:
-        mesh: What is known.
-        today: ``[nodes, layers, experts]``, held now.
+        mesh: The mesh's costs.
+        today: ``[nodes, layers, experts]``, the current placement.
         rng: Chooses the starts.
 
     Returns:
-        The best end, or ``today`` if none is better; and the share of today's cost that it saves.
+        The best plan, which is ``today`` if none is better, and the share of the current cost that it saves.
     """
     count = max(4, min(STARTS, STARTS * 8 // len(mesh.nodes)))
     tries = [End(0.0, _teams(mesh, rng, *SIZES[start % len(SIZES)]), np.zeros(0)) for start in range(count)]
     ends: list[End] = []
     for _ in range(GENERATIONS if 3 < len(mesh.nodes) <= LARGE else 1):
-        ends = sorted([*ends, *_Paper(mesh, today, tries).settle(rng)], key=lambda end: end.cost_s)[:count]
+        ends = sorted([*ends, *_Search(mesh, today, tries).settle(rng)], key=lambda end: end.cost_s)[:count]
         tries = [_changed(mesh, rng, ends[int(len(ends) * rng.random() ** 2)]) for _ in range(count)]
     kinds = {end.kind: end for end in reversed(ends)}
     some = sorted(kinds.values(), key=lambda end: end.cost_s)[: ENDS if len(mesh.nodes) <= LARGE else ENDS - 1]
@@ -132,10 +133,10 @@ def best_plan(mesh: MeshCosts, today: Mask, rng: np.random.Generator) -> tuple[M
 
 
 def own_choice(mesh: MeshCosts, today: Mask, node: int) -> Mask:
-    """Choose what one node holds while the others go on as they are: ``[nodes, layers, experts]``, its own changed."""
+    """Return the placement in which one node takes its best range and all others stay as they are."""
     teams = tuple((one,) for one in range(len(mesh.nodes)))
-    paper = _Paper(mesh, today, [End(0.0, teams, np.full(len(teams), -np.inf))])
-    begin = paper.choose_alone(node)
+    search = _Search(mesh, today, [End(0.0, teams, np.full(len(teams), -np.inf))])
+    begin = search.choose_alone(node)
     others = today.copy()
     others[node] = False
     parts = parts_of(mesh, End(0.0, (teams[node],), np.array([begin])))
@@ -159,7 +160,7 @@ def _teams(mesh: MeshCosts, rng: np.random.Generator, least: int, most: int) -> 
 
 
 def _changed(mesh: MeshCosts, rng: np.random.Generator, end: End) -> End:
-    """Two nodes leave their teams, each for another one or for none; teams that stay as they are keep their runs."""
+    """Mutate an outcome by moving two random nodes to other or new teams. Unchanged teams keep their ranges."""
     teams = [set(team) for team in end.teams]
     for node in rng.integers(len(mesh.nodes), size=2).tolist():
         for team in teams:
@@ -175,7 +176,7 @@ def _changed(mesh: MeshCosts, rng: np.random.Generator, end: End) -> End:
 
 
 def _homes(mesh: MeshCosts) -> tuple[Ints, Floats]:
-    """Nodes far from each other, and the share of all tokens that each stands for."""
+    """Choose home nodes that are far apart, and return them with the share of all tokens that each represents."""
     chosen = [int(mesh.share.argmax())]
     while len(chosen) < min(HOMES_MAX if len(mesh.nodes) <= LARGE else HOMES_MAX // 2, len(mesh.nodes)):
         far_s = mesh.ask_s[chosen].min(axis=0)
@@ -193,28 +194,28 @@ def parts_of(mesh: MeshCosts, end: End) -> Floats:
 
 
 def _line(mesh: MeshCosts) -> Floats:
-    """Where layers begin and end, in bytes."""
+    """Return the byte offsets of the layer boundaries, with all layers' experts laid end to end."""
     return np.concatenate([[0.0], np.cumsum(mesh.model.expert_bytes.sum(axis=1, dtype=np.float64))])
 
 
 def _parts(until: Floats, begin: Floats, room: Floats) -> Floats:
-    """The part of each layer in a piece of the line; a begin of minus infinity holds nothing."""
+    """Return the fraction of each layer within a byte range. A range that begins at minus infinity is empty."""
     low, high = until[:-1], until[1:]
     inside = np.minimum((begin + room)[..., None], high) - np.maximum(begin[..., None], low)
     parts: Floats = np.maximum(0.0, inside) / (high - low)
     return np.where(parts > 1 - 1e-9, 1.0, parts)
 
 
-class _Paper:
-    """All starts at once. Arrays are ``[start, team]`` and so on; a start with fewer teams has some without room.
+class _Search:
+    """Simulates all starts at once. Arrays are indexed ``[start, team, ...]``, padded with teams of zero capacity.
 
-    The layers stand in one line of bytes, of which a team holds a piece. Where that ends within a layer, the team has a
-    part of it, and waits for others at that layer.
+    The layers' experts are laid end to end, and each team holds one byte range. If a range ends within a layer, the
+    team holds a part of that layer and must call others for the rest.
     """
 
     def __init__(self, mesh: MeshCosts, today: Mask, starts: Sequence[End]) -> None:
         self._mesh, self._starts, line = mesh, starts, _line(mesh)
-        # Neighbouring layers of a deep model are one on paper.
+        # Merge neighboring layers of a deep model.
         self._until = np.append(line[: -1 : -(-(len(line) - 1) // GROUPS_MAX)], line[-1])
         depth = (len(line) - 1) / (len(self._until) - 1)
         self._homes, self._weights = _homes(mesh)
@@ -250,7 +251,7 @@ class _Paper:
             there[:, :, None] & there[:, None], mesh.hop_s[leader[:, :, None], leader[:, None]], np.inf
         )
         self._hop_s[:, same, same] = 0.0
-        self._hop_from = np.ascontiguousarray(self._hop_s.transpose(1, 0, 2)[:, :, None])  # what is reduced comes first
+        self._hop_from = np.ascontiguousarray(self._hop_s.transpose(1, 0, 2)[:, :, None])  # the reduced axis is first
         self._hop_to = np.ascontiguousarray(self._hop_s.transpose(2, 0, 1)[:, :, None])
         ask_s = depth * mesh.ask_s[leader[:, :, None], leader[:, None]] + self._read_s[:, None]
         ask_s[:, same, same] = np.inf
@@ -260,7 +261,7 @@ class _Paper:
         self._single_s = DEATHS * float(np.median(self._trunk_s[there] + self._read_s[there]))
 
     def _leader(self, team: Team) -> tuple[int, float]:
-        """Who computes for a team, and what the experts of a layer take: read by all at once, the slowest counts."""
+        """Return the member that computes a team's trunk, and the time of a layer's experts on the slowest member."""
         mesh, some = self._mesh, np.array(team)
         parts = np.cumsum(mesh.room_bytes[some]) / max(1, mesh.room_bytes[some].sum())
         who = np.searchsorted(parts[:-1], np.random.default_rng(0).random((64, mesh.model.top_k)))
@@ -286,7 +287,7 @@ class _Paper:
         return [End(cost_s, start.teams, run[: len(start.teams)]) for cost_s, start, run in ends]
 
     def choose_alone(self, node: int) -> float:
-        """Where the run of one node should begin, in the only start, where the others hold what they do today."""
+        """Return the best start of one node's range while the others stay as they are. There is only one start."""
         there = self._today[0] > 0.5
         first = there.argmax(axis=1)
         length = np.where(there.any(axis=1), there.shape[1] - there[:, ::-1].argmax(axis=1) - first, 0)
@@ -298,7 +299,7 @@ class _Paper:
         return float(self._begin[0, node])
 
     def _choose(self, begin: Floats, moved_s: Floats, mover: Ints) -> Floats:
-        """In each start one team takes the run that is best for all; returns what all that costs then."""
+        """Move one team per start to the range that is best for all, and return each start's total cost."""
         rows = np.arange(len(mover))
         parts = _parts(self._until, begin, self._room) if self._fixed is None else self._fixed[None]
         door_s, exit_s, without_s = self._around(self._layer_s(parts, slice(None)), mover)
@@ -323,7 +324,7 @@ class _Paper:
         total_s = way_s @ self._weights + moves_s
         total_s += self._lack_s * np.maximum(0.0, 1 - copies).sum(axis=2)
         total_s += self._single_s * np.clip(2 - copies, 0.0, 1.0).sum(axis=2)
-        total_s[:, 0] *= 1 - 1e-6  # of equal ones today's
+        total_s[:, 0] *= 1 - 1e-6  # break ties in favor of the current range
         best = total_s.argmin(axis=1)
         begin[rows, mover], moved_s[rows, mover] = tries[rows, best], 0.0
         found: Floats = total_s[rows, best] + moved_s.sum(axis=1)
@@ -331,7 +332,7 @@ class _Paper:
         return found
 
     def _layer_s(self, parts: Floats, of: slice | tuple[Ints, Ints]) -> Floats:
-        """Seconds that layers take at teams that hold such parts of them."""
+        """Return the time of each layer on teams that hold the given fractions of it."""
         shape = self._room[of].shape
         shape += (1,) * (parts.ndim - len(shape))
         trunk_s, read_s, ask_s = (each[of].reshape(shape) for each in (self._trunk_s, self._read_s, self._ask_s))
@@ -340,7 +341,7 @@ class _Paper:
         return time_s
 
     def _around(self, layer_s: Floats, mover: Ints) -> tuple[list[Floats], list[Floats], Floats]:
-        """The fastest ways without one team: to it before each layer, home from it after each, and not by it at all."""
+        """Return the best times over the other teams: to ``mover`` before each layer, home after it, and without it."""
         rows = np.arange(len(mover))
         layer_s[rows, mover] = np.inf
         layers = layer_s.shape[2]
@@ -360,24 +361,24 @@ class _Paper:
         return door_s, exit_s[::-1], without_s
 
 
-# -- from runs of layers to experts ------------------------------------------------------------------------------------
+# -- from layer ranges to experts --------------------------------------------------------------------------------------
 
 
 STAYS = 0.8
-"""An expert stays with its holder where another one would be better by less than this factor."""
+"""The discount on an expert's cost at its current holder, which avoids moves for small gains."""
 
 
 def assign_experts(
     mesh: MeshCosts, today: Mask, teams: Sequence[tuple[int, ...]], parts: Floats, others: Mask | None = None
 ) -> Mask:
-    """Say who holds which experts: ``[nodes, layers, experts]``.
+    """Turn the teams' layer ranges into a placement of experts, as ``[nodes, layers, experts]``.
 
     Args:
-        mesh: What is known.
-        today: ``[nodes, layers, experts]``, held now.
-        teams: Nodes that hold a run together.
-        parts: ``[team, layer]``, how much of a layer they hold.
-        others: What nodes in no team hold, and go on holding.
+        mesh: The mesh's costs.
+        today: ``[nodes, layers, experts]``, the current placement.
+        teams: The groups of nodes that hold a layer range together.
+        parts: ``[team, layer]``, the fraction of each layer that each team holds.
+        others: The experts of nodes outside the teams, which stay where they are.
     """
     sizes, held = mesh.model.expert_bytes, np.zeros_like(today) if others is None else others.copy()
     called = count_calls(mesh.model, mesh.calls)
@@ -386,7 +387,7 @@ def assign_experts(
     for team, part in zip(teams, parts, strict=True):
         some = np.zeros_like(mesh.model.exists)
         for layer in np.flatnonzero((part > 0) & (part < 1)):
-            # Those that nobody has yet, then those that are here today, then the most called.
+            # Prefer experts with the fewest holders, then those that the team already holds, then the most called.
             here = today[list(team), layer].any(axis=0)
             order = np.lexsort((-called[layer], ~here, held[:, layer].sum(axis=0)))
             some[layer, order[np.cumsum(sizes[layer, order]) <= part[layer] * sizes[layer].sum() + 1]] = True
@@ -404,7 +405,7 @@ def assign_experts(
 
 
 def _divide(mesh: MeshCosts, today: Mask, held: Mask, team: Ints, some: Mask) -> None:
-    """Each expert, from the most called on, goes to the member where it meets the fewest that are called with it."""
+    """Give each expert, most called first, to the team member with the fewest experts that are called with it."""
     if len(team) == 1:
         held[team[0]] |= some
         return
@@ -414,7 +415,7 @@ def _divide(mesh: MeshCosts, today: Mask, held: Mask, team: Ints, some: Mask) ->
     at, both = np.arange(len(layers)), mesh.together[layers]
     often = np.where(some[layers], both.diagonal(axis1=1, axis2=2), -1.0)
     company = both + 1e-2 * often.clip(0)[:, None] + 1e-3
-    # Whole experts of each layer, so that all layers together come out as the room is.
+    # Round each layer's quotas to whole experts, so that the totals stay proportional to the members' capacities.
     until = np.concatenate([[0.0], np.cumsum(mesh.room_bytes[team] / max(1, mesh.room_bytes[team].sum()))])
     quota = np.diff(np.floor(until * some[layers].sum(axis=1)[:, None] + (0.618 * at % 1)[:, None]), axis=1)
     meets = np.zeros((len(layers), len(team), some.shape[1]))
@@ -429,13 +430,13 @@ def _divide(mesh: MeshCosts, today: Mask, held: Mask, team: Ints, some: Mask) ->
 
 
 def _cover(mesh: MeshCosts, held: Mask, room: Ints, called: Floats) -> None:
-    """Find a place for what nobody holds, if there is one."""
+    """Assign experts without a holder to nodes with space for them, where possible."""
     sizes = mesh.model.expert_bytes
     missing = np.argwhere(mesh.model.exists & ~held.any(axis=0))
     for layer, expert in missing[np.argsort(-sizes[missing[:, 0], missing[:, 1]], kind="stable")].tolist():
         size = sizes[layer, expert]
         able = np.flatnonzero(room >= size)
-        if not len(able):  # another node has it, too: the least called such expert gives way
+        if not len(able):  # make space by dropping the least called expert that has a second holder
             twice = np.argwhere(held & (held.sum(axis=0) > 1) & (sizes + room[:, None, None] >= size))
             if not len(twice):
                 continue
@@ -449,7 +450,7 @@ def _cover(mesh: MeshCosts, held: Mask, room: Ints, called: Floats) -> None:
 
 
 def filled(mesh: MeshCosts, held: Mask, nodes: Collection[int]) -> Mask:
-    """The same with the room that is left at some nodes in use."""
+    """Return the placement with the spare capacity of ``nodes`` filled."""
     sizes, layers, held = mesh.model.expert_bytes, np.arange(held.shape[1]), held.copy()
     room, called = mesh.room_bytes - (held * sizes).sum(axis=(1, 2)), count_calls(mesh.model, mesh.calls)
     for node in nodes:

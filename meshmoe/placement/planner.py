@@ -1,18 +1,16 @@
-"""Decides which layers and experts each node holds: one plan for all, agreed between those whose experts would move.
+"""The state machine with which nodes agree on one plan. It does no I/O, and `meshmoe.placement.plan` does the search.
 
-A machine without I/O. `meshmoe.placement.plan` works plans out.
+    a new node    immediately takes the range that best complements the others, without asking them
+    every node    in turn, after any change, searches for the best plan for its neighborhood:
+                    nothing is clearly better:   it waits for the next change
+                    only its own experts move:   it applies the plan
+                    others' experts move too:    PROPOSAL ->    each node evaluates it with its own view
+                                                     <- yes     and waits; or it replies "loss", "busy" or "old"
+                                                 DECISION ->    all apply it if all said yes, and otherwise none does
 
-    newcomer    takes what is best for all beside what the others hold, by itself and at once
-    everybody   in turn, whenever something has changed: works out the best plan for its neighbourhood
-                  nothing clearly better:      rests, until something changes
-                  only its own experts move:   does it
-                  others' move, too:           PROPOSAL ->     each compares by its own view
-                                                   <- yes      and waits for the decision; or "loss", "busy", "old"
-                                               DECISION ->     all do it, if all have said yes; else nothing happens
-
-What a node thinks, the next one finds in gossip, so each thought begins where the last one has ended. Views differ:
-what the proposer must see (`GAIN`) is more than measurements differ by, and each mover must see a gain, too; so a mesh
-comes to rest. A plan says where weights should be. Whether one may be dropped, custody says.
+Plans are gossiped, so each planning pass starts from the previous result. Views differ, but the gain that a proposer
+must see (`GAIN`) exceeds the measurement noise, and each affected node must also see a gain, so the mesh converges.
+A plan only says where weights should be. Custody decides when they may be dropped.
 """
 
 from __future__ import annotations
@@ -34,31 +32,31 @@ from meshmoe.placement.plan import best_plan, cost_s, own_choice
 from meshmoe.placement.token_time import layers_held, token_times, worth
 
 GAIN, GAIN_SEEN = 0.05, 0.01
-"""The share of a token's time that a plan must save: as its proposer sees it, and as those see it that would move."""
+"""The share of the time per token that a plan must save, in the proposer's view and in each affected node's view."""
 
 NEIGHBOURS = 12
-"""Nodes that a plan is made for, at least."""
+"""The minimum number of nodes that a planning pass covers."""
 
 STEP_S = 0.5
-"""Newcomers choose one after the other: as long as gossip takes to tell of a choice."""
+"""The delay between new nodes' first choices, which gives gossip time to spread each choice."""
 
 CALM_S, RETURN_S, URGENT_S = 3.0, 15.0, 0.2
-"""How long nothing must have changed before a plan is thought over: usually; when a node has gone, which may be back
-in a moment; when an expert has no place any more."""
+"""How long the mesh must be unchanged before a planning pass: normally, after a node has gone (it may return soon), and
+when an expert has no planned holder."""
 
 TURN_S = 1.0
-"""Then each node has its turn, in the order of names."""
+"""The additional delay per node, so that nodes plan in turn, in the order of their names."""
 
 ANSWER_S, PROMISE_S = 6.0, 9.0
-"""How long a proposer waits for answers, and who has said yes for the decision."""
+"""How long a proposer waits for replies, and how long a node that said yes waits for the decision."""
 
 FOLLOW_S = 0.5
-"""Weights follow changes of plans at most so often."""
+"""The minimum interval between two `Follow` effects for changes in other nodes' plans."""
 
 
 @dataclass(frozen=True)
 class MessageReceived:
-    """A message of a peer."""
+    """An event: a peer's message has arrived."""
 
     peer: NodeId
     message: Message
@@ -66,26 +64,26 @@ class MessageReceived:
 
 @dataclass(frozen=True)
 class Wake:
-    """A deadline has come."""
+    """An event: the deadline from `Planner.next_deadline` has passed."""
 
 
 @dataclass(frozen=True)
 class PublishPlan:
-    """Gossip this."""
+    """An effect: publish this node's plan by gossip."""
 
     plan: Plan
 
 
 @dataclass(frozen=True)
 class Changed:
-    """This node is to hold something else, and why.
+    """An effect: report that this node's plan has changed.
 
     Attributes:
-        version: Of its plan from now on.
-        proposer: Whose idea it was; None if its own.
-        adds, drops: Experts.
-        gained, given: How many of them nobody else was to hold before, and is to hold from now on without this node.
-        gain_s: What a token saves, mean over the neighbourhood.
+        version: The new version of its plan.
+        proposer: The node that proposed the change, or None for this node.
+        adds, drops: The experts added to and removed from its plan.
+        gained, given: How many added experts had no other planned holder, and how many removed ones still have one.
+        gain_s: The predicted saving per token, averaged over the neighborhood.
     """
 
     version: int
@@ -99,11 +97,11 @@ class Changed:
 
 @dataclass(frozen=True)
 class Follow:
-    """Weights should be where the plans say.
+    """An effect: move weights to where the plans say.
 
     Attributes:
-        wants: Experts that this node is to hold.
-        holders: Who is to hold each expert; the first ones keep it for the mesh.
+        wants: The experts that this node should hold.
+        holders: The planned holders of each expert. The first ones should be its custodians.
     """
 
     wants: tuple[ExpertId, ...]
@@ -116,7 +114,7 @@ PlannerEffect = Send | PublishPlan | Changed | Follow
 
 @dataclass
 class _Proposal:
-    """One under way: what each mover is to hold, who has not answered, when it is given up, and what it gains."""
+    """This node's open proposal: each affected node's experts, the missing replies, its deadline and its gain."""
 
     id: int
     held: dict[NodeId, Mask]
@@ -127,7 +125,7 @@ class _Proposal:
 
 @dataclass(frozen=True)
 class _Promise:
-    """A yes: to whom, for what, until when."""
+    """A peer's proposal that this node has accepted, and whose decision it awaits."""
 
     id: int
     peer: NodeId
@@ -137,54 +135,54 @@ class _Promise:
 
 
 class Planner:
-    """One node's. See the module."""
+    """One node's side of the agreement on a plan. It consumes events and returns effects."""
 
     def __init__(self, node: NodeId, model: ModelBytes, rng: np.random.Generator, now: float) -> None:
         """Start without a plan.
 
         Args:
-            node: This one.
-            model: What is served.
-            rng: Chooses where thinking starts, and numbers proposals.
+            node: This node's name.
+            model: The model's sizes.
+            rng: Chooses the search's starts and the proposals' ids.
             now: Monotonic seconds.
         """
         self._node, self._model, self._rng, self._began_s = node, model, rng, now
-        self._sight: PlannerView | None = None
+        self._view: PlannerView | None = None
         self._cause: tuple[object, ...] = ()
         self._links: dict[NodeId, float] = {}
-        """Round trips from here, as they were when one had clearly changed."""
-        self._think_s = self._follow_s = np.inf
+        """The round trips to peers, as of the last time that one of them changed significantly."""
+        self._replan_s = self._follow_s = np.inf
         self._proposal: _Proposal | None = None
         self._promise: _Promise | None = None
         self._rows: dict[NodeId, tuple[Plan, Mask]] = {}
-        """The layers and experts that other nodes are to hold, as they tell."""
+        """The other nodes' published plans, each with its decoded mask."""
         self.held: Mask = np.zeros(model.expert_bytes.shape, bool)
         self.version = 0
         """Version of this node's plan; 0 without one."""
         self.quiet = False
-        """Whether it has found nothing better since something has changed."""
+        """Whether this node has found no better plan since the last change."""
         self.worth_s: dict[NodeId, float | None] = {}
-        """Why neighbours hold what they do: see `meshmoe.placement.token_time.worth`."""
+        """Each neighbor's contribution to the time per token; see `meshmoe.placement.token_time.worth`."""
 
     def layers(self, node: NodeId) -> str:
-        """The layers of which a node is to hold experts, in words."""
+        """Format the layers whose experts a node should hold."""
         held = self.held if node == self._node else self._rows[node][1] if node in self._rows else None
         return "" if held is None else layers_held(held, self._model.exists)
 
     def next_deadline(self) -> float:
         """When to `Wake` next."""
         ends = [each.until_s for each in (self._proposal, self._promise) if each is not None]
-        return min(self._follow_s if self.version else np.inf, *ends, np.inf if ends else self._think_s)
+        return min(self._follow_s if self.version else np.inf, *ends, np.inf if ends else self._replan_s)
 
     def handle(self, event: PlannerEvent, now: float) -> list[PlannerEffect]:
-        """Take in one event.
+        """Process one event.
 
         Args:
-            event: What happened; a `PlannerView` whenever gossip shows something else.
+            event: The event. Pass a `PlannerView` whenever the gossip state changes.
             now: Monotonic seconds.
 
         Returns:
-            What to do about it, in order.
+            The effects to carry out, in order.
         """
         out: list[PlannerEffect] = []
         match event:
@@ -196,24 +194,24 @@ class Planner:
             self._promise = None
         if self._proposal is not None and now >= self._proposal.until_s:
             self._decide(self._proposal, now, out, done=False)
-        if now >= self._think_s and self._promise is None and self._proposal is None:
-            self._think_s = np.inf
-            if self._sight is not None and self._node in self._sight.graph:
-                self._replan(self._sight, now, out)
+        if now >= self._replan_s and self._promise is None and self._proposal is None:
+            self._replan_s = np.inf
+            if self._view is not None and self._node in self._view.graph:
+                self._replan(self._view, now, out)
         if now >= self._follow_s and self.version:
             self._follow_s = np.inf
             out.append(self._follow())
         return out
 
-    # -- when to think ------------------------------------------------------------
+    # -- when to plan ------------------------------------------------------------
 
     def _see(self, sight: PlannerView, now: float) -> None:
-        before, self._sight = set(self._rows), sight
+        before, self._view = set(self._rows), sight
         for name in [name for name in self._rows if name not in sight.plans]:
             del self._rows[name]
         for name, plan in sight.plans.items():
             known = self._rows.get(name)
-            if name != self._node and (known is None or known[0] != plan):  # a later life counts from 1 again
+            if name != self._node and (known is None or known[0] != plan):  # versions restart with the process
                 try:
                     self._rows[name] = plan, unpack_held(plan.held, self._model)
                 except ValueError:
@@ -229,27 +227,27 @@ class Planner:
                 self._links = links
         cause = machines, plans, self.version, sight.use.turn, sight.whole, self._links
         if self._node not in machines:  # it is leaving
-            self._cause, self._think_s = (), np.inf
+            self._cause, self._replan_s = (), np.inf
         elif cause != self._cause:
             self._cause, self.quiet = cause, False
             self._follow_s = min(self._follow_s, now + FOLLOW_S)
-            self._think_s = now + self._wait_s(sight, gone=bool(before - machines.keys()), now=now)
+            self._replan_s = now + self._wait_s(sight, gone=bool(before - machines.keys()), now=now)
 
     def _wait_s(self, sight: PlannerView, *, gone: bool, now: float) -> float:
-        """How long until this node should think, if nothing else changes."""
+        """Return the delay until this node's next planning pass, if nothing else changes."""
         names = sorted(sight.graph)
         if not self.version:
-            # Whom this node has not heard of it cannot reckon with, but it does not wait for ever.
+            # Wait briefly for missing nodes' properties, because the first choice cannot account for unknown nodes.
             hears_s = 0.0 if sight.whole else max(0.0, self._began_s + 3 * STEP_S - now)
             return hears_s + STEP_S * [name for name in names if name not in self._rows].index(self._node)
         placed = np.any([self.held, *(held for _, held in self._rows.values())], axis=0)
         urgent = bool((self._model.exists & ~placed).any()) and len(self._rows) + 1 == len(names)
         return (URGENT_S if urgent else RETURN_S if gone else CALM_S) + TURN_S * names.index(self._node)
 
-    # -- thinking ------------------------------------------------------------
+    # -- planning ------------------------------------------------------------
 
     def _part(self, mesh: MeshCosts, *others: NodeId) -> tuple[MeshCosts, Mask]:
-        """This node's neighbourhood, and what is to be held there by the present plans."""
+        """Return the costs of this node's neighborhood, and its placement under the current plans."""
         places = set(nearest(mesh, mesh.nodes.index(self._node), NEIGHBOURS))
         part = mesh.part(places | {mesh.nodes.index(name) for name in others})
         nothing = np.zeros_like(self.held)
@@ -262,7 +260,7 @@ class Planner:
     def _replan(self, sight: PlannerView, now: float, out: list[PlannerEffect]) -> None:
         mesh, today = self._part(sight.mesh(self._model))
         me = mesh.nodes.index(self._node)
-        # Once others have come, a place is to be free, if nothing is lacking then.
+        # After other nodes have joined, shrink back to the planned capacity, unless an expert would lose its holder.
         full = self._model.expert_bytes[self.held].sum() > mesh.room_bytes[me]
         alone = own_choice(mesh, today, me) if full or not self.version else today
         if not self.version or (full and (alone.any(axis=0) == today.any(axis=0)).all()):
@@ -288,16 +286,16 @@ class Planner:
             self._decide(self._proposal, now, out, done=True)
 
     def _decide(self, proposal: _Proposal, now: float, out: list[PlannerEffect], *, done: bool) -> None:
-        """End a proposal of this node's."""
+        """Finish this node's proposal, and send the decision to the affected nodes."""
         self._proposal = None
         movers = sorted(proposal.held.keys() - {self._node})
         out += [Send(peer, PlanDecision(proposal.id, done)) for peer in movers]
         if done and self._node in proposal.held:
             self._adopt(proposal.held[self._node], None, proposal.gain_s, out)
-        self._think_s = now + CALM_S + TURN_S * float(self._rng.uniform(0, 1 + len(self._rows)))
+        self._replan_s = now + CALM_S + TURN_S * float(self._rng.uniform(0, 1 + len(self._rows)))
 
     def _adopt(self, held: Mask, proposer: NodeId | None, gain_s: float, out: list[PlannerEffect]) -> None:
-        """Have another plan from now on."""
+        """Adopt and publish a new plan for this node."""
         adds, drops = held & ~self.held, self.held & ~held
         others = np.any([np.zeros_like(held), *(row for _, row in self._rows.values())], axis=0)
         self.held, self.version, self._follow_s = held, self.version + 1, -np.inf
@@ -317,7 +315,7 @@ class Planner:
                 if message.answer != "yes":
                     self._decide(self._proposal, now, out, done=False)
                     if message.answer == "loss":
-                        self._think_s, self.quiet = np.inf, True
+                        self._replan_s, self.quiet = np.inf, True
                 elif not self._proposal.waits:
                     self._decide(self._proposal, now, out, done=True)
             case PlanDecision() if (held := self._promise) is not None and (held.id, held.peer) == (message.id, peer):
@@ -326,8 +324,8 @@ class Planner:
                     self._adopt(held.held, peer, held.gain_s, out)
 
     def _answer(self, peer: NodeId, proposal: PlanProposal, now: float) -> Answer:
-        """Compare what is proposed with what is, by this node's own view."""
-        sight = self._sight
+        """Evaluate a proposal against the current plans, using this node's own view."""
+        sight = self._view
         if self._promise is not None or self._proposal is not None:
             return "busy"
         movers = [NodeId(name) for name in proposal.rows]
@@ -366,7 +364,7 @@ class Planner:
 
 
 def in_order_of_succession(held: Mapping[NodeId, Mask]) -> dict[ExpertId, tuple[NodeId, ...]]:
-    """Who has each expert, by what ``[layers, experts]`` every node has; of experts that somebody has."""
+    """Return the holders of each held expert in rendezvous order, given each node's ``[layers, experts]`` mask."""
     names = sorted(held)
     everything = np.stack([held[name] for name in names], axis=2)
     layer, index = np.nonzero(everything.any(axis=2))
@@ -380,12 +378,12 @@ def in_order_of_succession(held: Mapping[NodeId, Mask]) -> dict[ExpertId, tuple[
 
 
 def _saved_s(mesh: MeshCosts, today: Mask, then: Mask) -> float:
-    """Seconds that a plan saves of a token; less than 0 where nodes give back memory that they have used for others."""
+    """Return the seconds per token that a plan saves. This is negative when nodes shed experts beyond capacity."""
     return token_times(mesh, today).mean_s(mesh) - token_times(mesh, then).mean_s(mesh)
 
 
 def _is_other(before_s: float | None, now_s: float) -> bool:
-    """Whether a link is another one than it was: by more than a busy box measures wrongly."""
+    """Return whether a round trip has changed by more than the measurement noise of a busy machine."""
     return before_s is None or (abs(now_s - before_s) > 1e-3 and not 0.5 < now_s / before_s < 2)
 
 

@@ -1,13 +1,12 @@
-"""The time of a token in seconds, given which node holds which experts: the measure of every plan and comparison.
+"""The cost model: predicts the seconds per token for a placement. All plans and comparisons are judged by it.
 
-A token starts at its home, is computed layer by layer, and comes home. At a layer the computing node reads the trunk;
-the experts that the token calls are read at the same time by whoever holds them, the slowest counts. Every node may
-compute every layer, since all have the trunk; for experts that it lacks it asks others, and waits for a round trip.
-Otherwise the hidden states travel on, for a hop. The fastest way through layers and nodes is what a token takes, and
-the head, which is read at home.
+A token starts at its home node, passes through the layers, and returns. The node that computes a layer reads its trunk.
+The holders of the called experts read those in parallel, and the slowest one counts. Every node has the trunk and so
+can compute any layer, but it waits one round trip for experts that it lacks. Alternatively, the hidden states move to
+another node for the cost of one hop. A token takes the fastest route, plus the output head on the home node.
 
-Where requests keep a node busy, they wait for each other there: if others keep it busy half of the time, a layer takes
-twice as long. One text alone never waits for itself.
+Requests queue at a busy node: if others keep it busy half of the time, a layer there takes twice as long. A single
+request never waits for itself.
 """
 
 from __future__ import annotations
@@ -22,18 +21,18 @@ from meshmoe.core.ids import in_runs
 from meshmoe.placement.mesh import CALLS, LARGE, Floats, Ints, Mask, MeshCosts, count_calls
 
 LACK_S = 1.0
-"""For a called expert that nobody holds: somebody has to load it first."""
+"""The penalty for a called expert that no node holds, because it must be loaded first."""
 
 BUSY_MAX = 0.9
 
 
 class Times(NamedTuple):
-    """The times of tokens.
+    """The predicted times for a placement.
 
     Attributes:
-        token_s: ``[homes]``, of each node's own requests.
-        at: ``[homes, layers]``, which node computes a layer for them.
-        layer_s: ``[nodes, layers, tokens]``, a layer at a node, for each token of the sample.
+        token_s: ``[homes]``, the seconds per token of each node's own requests.
+        at: ``[homes, layers]``, the node that computes each layer for those requests.
+        layer_s: ``[nodes, layers, tokens]``, the time of a layer on a node, for each sampled token.
     """
 
     token_s: Floats
@@ -41,16 +40,16 @@ class Times(NamedTuple):
     layer_s: Floats
 
     def mean_s(self, mesh: MeshCosts) -> float:
-        """Mean seconds of everybody's tokens."""
+        """Return the mean seconds per token, weighted by each node's share of the tokens."""
         return float(self.token_s @ mesh.share)
 
 
 def token_times(mesh: MeshCosts, held: Mask) -> Times:
-    """Find out what a placement gives.
+    """Predict the times for a placement.
 
     Args:
-        mesh: What is known.
-        held: ``[nodes, layers, experts]``.
+        mesh: The mesh's costs.
+        held: ``[nodes, layers, experts]``, the placement.
     """
     layer_s = layer_times(mesh, held)
     mean_s = layer_s.mean(axis=2)
@@ -58,7 +57,7 @@ def token_times(mesh: MeshCosts, held: Mask) -> Times:
     here = at[:, :, None] == np.arange(len(mesh.nodes))  # [home, layer, node]
     asked_per_s = mesh.tokens_per_s * mesh.share
     busy_by = asked_per_s[:, None] * np.einsum("hln,nl->hn", here, mean_s)
-    texts = np.maximum(1.0, asked_per_s * (token_s + mesh.head_s))  # at the same time, by Little's law
+    texts = np.maximum(1.0, asked_per_s * (token_s + mesh.head_s))  # concurrent requests, by Little's law
     busy = busy_by.sum(axis=0) - (busy_by / texts[:, None]).max(axis=0)
     if busy.max() > 0.05:
         slower = 1 / (1 - np.minimum(BUSY_MAX, busy))
@@ -69,7 +68,7 @@ def token_times(mesh: MeshCosts, held: Mask) -> Times:
 
 
 def layer_times(mesh: MeshCosts, held: Mask) -> Floats:
-    """``[nodes, layers, tokens]``: what a layer takes at a node, experts of others included."""
+    """Return the time of each layer on each node, including remote experts, as ``[nodes, layers, tokens]``."""
     nodes, layers, _ = held.shape
     called = count_calls(mesh.model, mesh.calls)
     reader = _readers(mesh, held, called / max(1, len(mesh.calls)))
@@ -88,9 +87,9 @@ def layer_times(mesh: MeshCosts, held: Mask) -> Floats:
 
 
 def _readers(mesh: MeshCosts, held: Mask, often: Floats) -> Ints:
-    """Who reads an expert for whom, ``[node, layer, expert]``; -1 where nobody has it.
+    """Return the node that computes each expert for each caller, as ``[node, layer, expert]``, or -1 if none has it.
 
-    What a node holds it reads itself. Of others, the one that would be ready first, from the most called expert on.
+    A node computes its own experts. The others go, most called first, to the holder that would finish soonest.
     """
     nodes, layers, _ = held.shape
     at = np.arange(layers)
@@ -112,15 +111,15 @@ def _readers(mesh: MeshCosts, held: Mask, often: Floats) -> Ints:
 
 
 def fastest_routes(hop_s: Floats, layer_s: Floats, homes: Sequence[int] | slice = slice(None)) -> tuple[Ints, Floats]:
-    """The fastest way of each home's token through all layers and back.
+    """Find the fastest route through all layers and back, for each home node.
 
     Args:
-        hop_s: ``[from, to]``, with what a message costs at both ends; 0 on the diagonal.
-        layer_s: ``[nodes, layers]``, to compute a layer there; infinite where that may not be.
-        homes: Whose tokens; all nodes'.
+        hop_s: ``[from, to]``, the time of a hop including the overhead at both ends. The diagonal is 0.
+        layer_s: ``[nodes, layers]``, the time of a layer on a node, or infinity if it may not run there.
+        homes: The home nodes to find routes for. The default is all nodes.
 
     Returns:
-        ``[homes, layers]`` who computes, and ``[homes]`` seconds.
+        The computing nodes as ``[homes, layers]``, and the seconds per token as ``[homes]``.
     """
     layers = layer_s.shape[1]
     reached_s = hop_s[homes] + layer_s[:, 0]  # [home, node]
@@ -138,10 +137,10 @@ def fastest_routes(hop_s: Floats, layer_s: Floats, homes: Sequence[int] | slice 
 
 
 def best_route(home: int, hop_s: Floats, layer_s: Floats) -> Ints:
-    """Who computes each layer for one home's tokens; arguments as for `fastest_routes`.
+    """Return the node that computes each layer for one home node. The arguments are as for `fastest_routes`.
 
-    Of ways that take equally long, to the nanosecond, it is one with the fewest hops, and of these one with the most
-    layers at home.
+    Among routes that are equally fast to the nanosecond, it prefers the fewest hops, and then the most layers on the
+    home node.
     """
     nodes, layers = layer_s.shape
     # Whole numbers, so that equal sums are equal: nanoseconds, then hops, then layers away from home.
@@ -153,15 +152,15 @@ def best_route(home: int, hop_s: Floats, layer_s: Floats) -> Ints:
 
 
 def time_of(way: Ints, home: int, hop_s: Floats, layer_s: Floats) -> float:
-    """Seconds that one home's token takes by a way; arguments as for `fastest_routes`."""
+    """Return the seconds per token on a given route. The other arguments are as for `fastest_routes`."""
     places = np.array([home, *way, home])
     return float(hop_s[places[:-1], places[1:]].sum() + layer_s[way, np.arange(len(way))].sum())
 
 
 def worth(mesh: MeshCosts, held: Mask) -> list[float | None]:
-    """The time that everybody's tokens would take more without a node: the reason for what it holds.
+    """Return, for each node, how much longer the mean token would take without it.
 
-    None for a node without which some expert would have no holder.
+    The value is None for a node without which some expert would have no holder.
     """
     now_s, found = token_times(mesh, held).mean_s(mesh), list[float | None]()
     for node in range(len(mesh.nodes)):
@@ -173,8 +172,8 @@ def worth(mesh: MeshCosts, held: Mask) -> list[float | None]:
 
 
 def layers_held(held: Mask, exists: Mask) -> str:
-    """The layers that a node holds, in words: ``0-11``, ``0-23 a third``, ``4, 7-9``."""
+    """Format the layers that a node holds, such as ``0-11``, ``0-23 (33% of each)`` or ``4, 7-9``."""
     part = held.sum(axis=1) / exists.sum(axis=1)
     there = np.flatnonzero(part > 0).tolist()
-    usual = float(np.median(part[there])) if there else 1.0  # a run may end within a layer
+    usual = float(np.median(part[there])) if there else 1.0  # a range may end within a layer
     return in_runs(there) if usual > 0.95 else f"{in_runs(there)} ({usual:.0%} of each)"
