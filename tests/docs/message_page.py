@@ -20,20 +20,20 @@ PAGE = Path(__file__).parents[2] / "docs" / "messages.md"
 
 HEAD = f"""# Message reference
 
-Generated from the message types by `python -m tests.docs.message_page`; a test compares the two. How messages travel,
-and what they are for, is told in [the protocol](protocol.md).
+This page is generated from the message types by `python -m tests.docs.message_page`. The [protocol](protocol.md) page
+explains how messages are sent and what they are for.
 
-Protocol version {PROTOCOL_VERSION}. A message is one msgpack map with the fields below, the tag `t` and the version
-`v`; one with a tensor has its description `x`, too, and the bytes follow in a frame of their own. Every bound is
-checked when a message arrives; one that breaks a bound is dropped, counted, and never reaches the code behind it.
+This is protocol version {PROTOCOL_VERSION}. A message is one msgpack map with the fields below, the tag `t` and the
+version `v`. A message with a tensor also has the tensor's description `x`, and the bytes follow in a separate frame.
+Every limit is checked on arrival. A message that violates one is counted and dropped before any handler sees it.
 
-A field marked with ° may be absent. A *name* matches `^[a-z0-9][a-z0-9._-]{{0,62}}\\Z`, a *digest* has 40 hexadecimal
+A field marked with ° is optional. A *name* matches `^[a-z0-9][a-z0-9._-]{{0,62}}\\Z`, a *digest* has 40 hexadecimal
 digits, an *id* is an integer from 0 to below 2^62.
 """
 
 SHORT = {
-    "text, matches `^[a-z0-9][a-z0-9._-]{0,62}\\Z`": "name",
-    "text, matches `^[0-9a-f]{40}\\Z`": "digest",
+    "string, matches `^[a-z0-9][a-z0-9._-]{0,62}\\Z`": "name",
+    "string, matches `^[0-9a-f]{40}\\Z`": "digest",
     "integer, 0 to below 2^62": "id",
 }
 """Kinds of fields that stand in many messages."""
@@ -51,7 +51,7 @@ def page() -> str:
     for name, members in groups.items():
         parts.append(f"## {name}\n")
         parts += [_message(member, records) for member in members]
-    parts.append("## Records\n\nParts of messages that have parts themselves.\n")
+    parts.append("## Records\n\nThese structures are nested inside messages.\n")
     done: set[type] = set()
     while waiting := [record for record in records if record not in done]:
         for record in waiting:
@@ -67,7 +67,7 @@ def _message(message_type: type[Message], records: dict[type, None]) -> str:
 
 def _record(record: type, records: dict[type, None]) -> str:
     how = "an array of the fields in order" if record.__struct_config__.array_like else "a map"  # type: ignore[attr-defined]
-    return f"### {record.__name__}\n\n{_about(record)} Written as {how}.\n{_fields(record, records)}"
+    return f"### {record.__name__}\n\n{_about(record)} It is encoded as {how}.\n{_fields(record, records)}"
 
 
 def _about(struct: type) -> str:
@@ -134,7 +134,7 @@ def _long_kind(kind: mi.Type, records: dict[type, None]) -> str:
             return "number" + _bounds(kind.ge, kind.gt, kind.le, kind.lt)
         case mi.StrType():
             pattern = f", matches `{kind.pattern}`" if kind.pattern else ""
-            return "text" + _length(kind, "characters") + pattern
+            return "string" + _length(kind, "characters") + pattern
         case mi.BytesType():
             return "bytes" + _length(kind, "bytes")
         case mi.ListType(item_type=item) | mi.VarTupleType(item_type=item) | mi.SetType(item_type=item):
