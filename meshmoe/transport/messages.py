@@ -1,12 +1,12 @@
-"""The messages of the runtime: joining, expert calls, transfers of weights.
+"""The messages for joining, expert calls, pipelines and weight transfers.
 
-On the wire a message is a msgpack map with the tag ``t`` and the protocol version ``v``; `meshmoe.transport.codec`
-packs and validates it. Bounds that a type can state stand here, so that a hostile value fails in validation; bounds
-that need the model (does layer 7 have 64 experts?) are checked by whoever serves the message. The messages of
-membership and gossip are defined beside their machines and joined to the union in `meshmoe.transport.codec`.
+On the wire, a message is a msgpack map with the tag ``t`` and the protocol version ``v``. `meshmoe.transport.codec`
+encodes and validates it. Limits that a type can express are declared here, so that a hostile value fails validation.
+Limits that depend on the model, such as the number of experts in a layer, are checked by the message's handler. The
+other protocols define their messages in their own packages, and the codec combines them all.
 
-Lanes: *control* carries hello, welcome, refusals, probes and gossip; *data* carries expert calls and their
-replies; *bulk* carries weights and files.
+The *control* lane carries joining, probes and gossip, the *data* lane carries calls and their replies, and the *bulk*
+lane carries weights and files.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from meshmoe.core.messages import (
 from meshmoe.core.token import TokenId, WallClockS
 
 PROTOCOL_VERSION = 4
-"""Grows with every change that an older node would misread; nodes of another version are refused by name."""
+"""Raise this with every change that an older node would misread. Nodes with another version are rejected."""
 
 ROWS_MAX = 8192
-"""Rows of hidden states in one expert call: more than any prefill chunk."""
+"""Maximum number of rows in one expert call. It is more than any prefill chunk has."""
 
 CHUNK_BYTES = 1 << 20
-"""Bytes of one chunk of weights: small enough that a 100 Mbit/s link passes it in 84 ms, large enough to fill 1 GbE."""
+"""The size of a chunk of weights. It passes a 100 Mbit/s link in 84 ms, and is large enough to saturate 1 GbE."""
 
 STEP_ROWS_MAX = 256
-"""Rows of one step through other nodes."""
+"""Maximum number of rows in one pipeline step."""
 
 PROGRESS_CALLS_MAX = 256
 """Maximum number of calls in one `PipelineProgress`."""
@@ -52,13 +52,14 @@ PROGRESS_CALLS_MAX = 256
 Rows = Annotated[list[Annotated[int, Meta(ge=0, lt=ROWS_MAX)]], Meta(max_length=ROWS_MAX)]
 
 BasisDigest = Annotated[bytes, Meta(max_length=8)]
-"""Of the caller's weights and arithmetic (`meshmoe.node.cluster.compatibility`): who has others refuses.
-Empty says nothing.
+"""A digest of the caller's weights and arithmetic (`meshmoe.node.cluster.compatibility`).
+
+A receiver with another digest refuses the call. An empty digest is not checked.
 """
 
 
 class JoinProof(msgspec.Struct, frozen=True, array_like=True):
-    """What a newcomer shows: by which token, and that it has the token's secret (`meshmoe.admission.member_list`)."""
+    """A new node's proof that it has a join token's secret (`meshmoe.admission.member_list`)."""
 
     token: TokenId
     expires_s: WallClockS
@@ -66,22 +67,22 @@ class JoinProof(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(Message, frozen=True, tag="hello"):
-    """A node introduces itself, to join or to renew an acquaintance. Control lane."""
+    """A node introduces itself, either to join or to reconnect. Control lane."""
 
     node: NodeName
     generation: Generation
     endpoints: Endpoints
     software: ShortText
     model_digest: Digest | None = None
-    """The model that the sender has files of; None when it will take the mesh's."""
+    """The model whose files the sender has, or null if it will adopt the mesh's model."""
     proof: JoinProof | None = None
-    """Of a newcomer with a token; members need none."""
+    """Sent by a new node with a token. Members need no proof."""
     weights: ShortText = "published"
-    """What it rounds plain weights to; all of a mesh have to do the same, or their tokens differ."""
+    """The sender's ``--weights``. All nodes of a mesh must use the same value, or their tokens would differ."""
 
 
 class Welcome(Message, frozen=True, tag="welcome"):
-    """Answer to `Hello`: who answers, and which model the mesh serves. Control lane."""
+    """Accepts a `Hello`, and describes the replying node and the mesh's model. Control lane."""
 
     node: NodeName
     generation: Generation
@@ -89,25 +90,25 @@ class Welcome(Message, frozen=True, tag="welcome"):
     software: ShortText
     model_digest: Digest
     model_name: ShortText
-    """Under which every node of the mesh lists the model."""
+    """The name under which every node of the mesh lists the model."""
     manifest_bytes: ByteCount
     admission: tuple[MeshSecret, AdmissionRecord] | None = None
-    """The mesh's secret, and the record of who answers; None in an insecure mesh."""
+    """The mesh's secret and the replying node's record, or null in an insecure mesh."""
     weights: ShortText = "published"
     """As in `Hello`."""
     arithmetic: ShortText = ""
-    """What it computes in, once its model is loaded (`meshmoe.node.cluster.compatibility`); empty before."""
+    """The id of the sender's arithmetic (`meshmoe.node.cluster.compatibility`), or empty until its model is loaded."""
     model_origin: ShortText = ""
-    """The model's name on the hub that it was fetched from, ``owner/name[:tag]@commit``; empty for others."""
+    """The model's source on the hub as ``owner/name[:tag]@commit``, or empty if it was not downloaded from there."""
     encoder_digest: Digest | None = None
     """The digest of the model's vision encoder, which the model's digest does not cover. Absent if the model has no
     encoder to transfer, or the sender does not have its digest."""
 
 
 class Refusal(Message, frozen=True, tag="refusal"):
-    """Answer to `Hello` that ends a join, with the reason in words for the person who tried. Control lane.
+    """Rejects a `Hello`, with an explanation for the user. Control lane.
 
-    A member that is expelled gets one, too, unasked.
+    It is also sent, unsolicited, to a member that is expelled.
     """
 
     node: NodeName
@@ -117,37 +118,37 @@ class Refusal(Message, frozen=True, tag="refusal"):
 
 
 class ExpertRows(msgspec.Struct, array_like=True, frozen=True):
-    """One expert of a call and the rows of the call's tensor that it computes; no rows means all of them."""
+    """One expert of a call, and the rows of the call's tensor that it computes. An empty list means all rows."""
 
     index: ExpertIndex
     rows: Rows = []
 
 
 class ExpertCall(CallMessage, frozen=True, tag="call"):
-    """Compute some experts of one layer. Data lane; one tensor ``[U, H]``: the distinct hidden states.
+    """Requests some experts of one layer. Data lane, with one tensor ``[U, H]`` of the distinct hidden states.
 
-    The reply's tensor has the experts' outputs one after the other, in the order and with the rows asked for. Router
-    weights are not sent: they stay with the caller, who sums.
+    The reply's tensor has the experts' outputs concatenated, in the requested order of experts and rows. Router weights
+    are not sent, because the caller applies them and sums the outputs.
     """
 
     layer: LayerIndex
     experts: Annotated[list[ExpertRows], Meta(min_length=1, max_length=1024)]
     budget_ms: Annotated[int, Meta(ge=1, le=600_000)]
-    """How long the caller will wait; a call that cannot be served within it is not worth starting."""
+    """How long the caller will wait. A call that cannot finish in that time is not worth starting."""
     decode: bool = True
-    """Whether a person waits for this very token (decode) or for a prompt to be read (prefill)."""
+    """True for a decode step, and false for prefill."""
     basis: BasisDigest = b""
 
 
 class ExpertReply(CallMessage, frozen=True, tag="reply"):
-    """Outputs of an `ExpertCall`. Data lane; one tensor ``[sum of rows, H]``."""
+    """The outputs of an `ExpertCall`. Data lane, with one tensor ``[sum of rows, H]``."""
 
     compute_us: Annotated[int, Meta(ge=0, lt=1 << 40)] = 0
-    """Time from arrival to reply at the holder, so that the caller can tell link from queue."""
+    """The time from arrival to reply at the holder, so that the caller can separate it from the network's delay."""
 
 
 class ExpertMoved(CallMessage, frozen=True, tag="moved"):
-    """The callee lacks some experts of the call and computed none of it; it names holders that it knows. Data lane."""
+    """The callee lacks some of the experts and computed nothing. It names other holders if it knows any. Data lane."""
 
     lacking: Annotated[list[tuple[ExpertIndex, NodeName | None]], Meta(min_length=1, max_length=1024)]
 
@@ -160,11 +161,11 @@ class CallFailed(CallMessage, frozen=True, tag="failed"):
 
 
 class CallCancel(CallMessage, frozen=True, tag="cancel"):
-    """The caller no longer wants the answer. Data lane."""
+    """The caller no longer needs the reply. Data lane."""
 
 
 class LayerRange(msgspec.Struct, array_like=True, frozen=True):
-    """Consecutive layers of the model, dense ones counted, from ``begin`` to before ``end``, and who computes them."""
+    """A node and the layers that it computes, from ``begin`` up to but excluding ``end``. Dense layers count too."""
 
     node: Annotated[NodeId, NODE_NAME]
     begin: LayerIndex
@@ -172,28 +173,29 @@ class LayerRange(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SequenceRows(msgspec.Struct, array_like=True, frozen=True):
-    """A sequence of which rows are read; its name is known to nobody but its home and those that compute for it."""
+    """The rows of one sequence in a step. Only its home node and the nodes of its pipeline know its ``name``."""
 
     name: Annotated[int, Meta(ge=0, lt=1 << 62)]
     length: Annotated[int, Meta(ge=0, lt=1 << 32)]
-    """Tokens before these rows. What a node remembers beyond is not of this sequence any more."""
+    """The number of tokens before these rows. Any cached tokens beyond that are no longer part of the sequence."""
     rows: Annotated[int, Meta(ge=1, le=STEP_ROWS_MAX)]
     long: bool = False
     first: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
-    """Number of the first block whose digest is told."""
+    """The index of the first block in ``digests``."""
     digests: Annotated[list[Annotated[bytes, Meta(min_length=16, max_length=16)]], Meta(max_length=1 << 16)] = []
-    """Of full blocks of 32 tokens: sequences that begin alike share them."""
+    """The digests of full KV blocks of 32 tokens, for prefix caching."""
     turned: Annotated[list[Annotated[int, Meta(ge=0, lt=1 << 31)]], Meta(max_length=3 * STEP_ROWS_MAX)] = []
-    """Positions that the rows are rotated by, where these are not their places: all rows' first parts, then the second
-    and the third; of the first row alone where the others follow it."""
+    """The rows' RoPE positions, if they differ from their indices in the sequence: the first components of all rows,
+    then the second and the third. If the positions are consecutive, only the first row's are sent."""
 
 
 class PipelineCall(CallMessage, frozen=True, tag="span", rename={"ranges": "hops", "sequences": "texts"}):
-    """Compute layer ranges, one node after the other, the first one being the receiver. Data lane.
+    """Requests layer ranges from a chain of nodes, of which the receiver is the first. Data lane.
 
-    One tensor ``[R, H]``: the hidden states. Where the first layer is the model's there are ``tokens``, and a tensor
-    only of rows that have none (-1): those of pictures. Each node but the last sends the call on, the last one answers
-    the home. Before that, one raw frame: the experts that were chosen so far, int16 ``[MoE layers, R, k]``.
+    It has one tensor ``[R, H]`` of hidden states. If the first range starts at the model's first layer, it has
+    ``tokens`` instead, and the tensor holds only the image rows, whose token is -1. A raw frame holds the experts
+    selected so far, as int16 ``[MoE layers, R, k]``. Each node forwards the call to the next, and the last one replies
+    to the home node.
     """
 
     home: NodeName
@@ -207,7 +209,7 @@ class PipelineCall(CallMessage, frozen=True, tag="span", rename={"ranges": "hops
     wanted: Annotated[list[Annotated[int, Meta(ge=0, lt=STEP_ROWS_MAX)]], Meta(max_length=STEP_ROWS_MAX)] = (
         msgspec.field(default_factory=list)
     )
-    """Rows whose hidden states the last node sends home."""
+    """The rows whose hidden states the last node returns to the home node."""
     basis: BasisDigest = b""
     progress: bool = False
     """Whether the home node wants `PipelineProgress` messages. Nodes of the first release do not understand them."""
@@ -220,30 +222,31 @@ class PipelineProgress(Message, frozen=True, tag="progress"):
 
 
 class PipelineReply(CallMessage, frozen=True, tag="spanned"):
-    """A `PipelineCall` has been computed. Data lane.
+    """The result of a `PipelineCall`. Data lane.
 
-    One tensor of the wanted rows, if any, and one raw frame as there.
+    It has one tensor of the wanted rows, if there are any, and the same raw frame of selected experts as the call.
     """
 
 
 class PipelineFailed(CallMessage, frozen=True, tag="unspanned"):
-    """A layer range of a `PipelineCall` could not be served. Data lane, to the home."""
+    """Reports to the home node that a layer range of a `PipelineCall` could not be computed. Data lane."""
 
     reason: Literal["forgotten", "busy", "error"]
-    """Whether a sequence is not remembered, so that it has to be read again; or the node cannot do it now."""
+    """``forgotten`` means that a sequence's KV cache is gone and must be prefilled again."""
 
 
 class Unit(msgspec.Struct, array_like=True, frozen=True):
-    """What can be transferred: the manifest, one of its small files, the trunk, one expert's weights, or the tower."""
+    """Identifies the manifest, one of the model's small files, the trunk, an expert or the vision encoder."""
 
     kind: Literal["manifest", "file", "trunk", "expert", "tower"]
+    """``tower`` is the wire name of the vision encoder."""
     name: Annotated[str, Meta(max_length=64)] = ""
     layer: LayerIndex = 0
     index: ExpertIndex = 0
 
 
 class UnitRequest(CallMessage, frozen=True, tag="want"):
-    """Ask for a piece of a unit. Bulk lane. The asker keeps only a few requests in flight: that is its credit."""
+    """Requests a chunk of a unit. Bulk lane. For flow control, the sender keeps only a few requests in flight."""
 
     unit: Unit
     offset: ByteCount
@@ -251,7 +254,7 @@ class UnitRequest(CallMessage, frozen=True, tag="want"):
 
 
 class UnitChunk(CallMessage, frozen=True, tag="chunk"):
-    """A piece of a unit. Bulk lane; one raw frame with the bytes."""
+    """A chunk of a unit. Bulk lane, with one raw frame of bytes."""
 
     unit: Unit
     offset: ByteCount
@@ -259,7 +262,7 @@ class UnitChunk(CallMessage, frozen=True, tag="chunk"):
 
 
 class UnitLacking(CallMessage, frozen=True, tag="lacking"):
-    """The callee does not have the unit (any more). Bulk lane."""
+    """The callee does not have the unit, or no longer has it. Bulk lane."""
 
     unit: Unit
 
