@@ -26,6 +26,7 @@ from transformers.core_model_loading import dot_natural_key
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture, ExpertsShape, bias_of
+from meshmoe.model.formats.mlx import LATENT_HALF, LATENT_PARTS
 from meshmoe.model.formats.quantization import (
     CODES,
     WEIGHT,
@@ -291,6 +292,11 @@ def _uses(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin:
     packed: dict[str, tuple[str | None, str | None]] = {}
     for key in sorted(tensors):
         weight, part = split_key(key) or (key, WEIGHT)
+        if (half := LATENT_HALF.match(key)) and (whole := architecture.resolve(f"{half[1]}.kv_b_proj.weight")[0]):
+            if any(f"{half[1]}.{name}.weight" not in tensors for name in LATENT_PARTS):
+                raise CheckpointError(f"{origin}: tensors for {whole} are missing; the checkpoint is incomplete")
+            uses[key] = _Use(whole, None, f"{whole}/{LATENT_PARTS[half[2]]}", part)
+            continue
         if weight not in packed:
             parameter, pattern = architecture.resolve(key)
             if parameter is not None:  # also one that is only called like a part
@@ -309,6 +315,16 @@ def _uses(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin:
         if parameter is not None and not is_needless(key):
             uses[key] = _Use(parameter, pattern, weight, part)
     return uses
+
+
+def trunk_weight_count(architecture: Architecture, weight: TrunkWeight) -> int:
+    """Return how many numbers a weight has. One half of a split ``kv_b_proj`` has only its share of the parameter's."""
+    count, config = math.prod(architecture.parameters[weight.parameter]), architecture.config
+    half = weight.name.rpartition("/")[2]
+    if half not in LATENT_PARTS.values():
+        return count
+    own = config.qk_nope_head_dim if half == LATENT_PARTS["embed_q"] else config.v_head_dim
+    return int(count * own // (config.qk_nope_head_dim + config.v_head_dim))
 
 
 def _check_parts(weight: str, parts: Mapping[str, TensorSpec], origin: str) -> None:

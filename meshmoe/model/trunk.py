@@ -19,7 +19,7 @@ from meshmoe.model.config_file import brief, in_utf8
 from meshmoe.model.formats.quantization import WEIGHT, count_weights, is_plain
 from meshmoe.model.formats.tensors import ALIGNMENT_BYTES, DTYPE_CODES, TensorSpec, aligned_views
 from meshmoe.model.gguf.names import joined
-from meshmoe.model.layout import TrunkWeight, is_table
+from meshmoe.model.layout import TrunkWeight, is_table, trunk_weight_count
 from meshmoe.model.store.source import WeightSource
 from meshmoe.native.matrix import Scheme, StoredMatrix, dequantize
 
@@ -250,7 +250,7 @@ class _TrunkReader:
                 matrix = matrix.rows(slice(*weight.rows))
         else:
             try:
-                bits = count_weights(specs.items(), math.prod(wanted))[1]
+                bits = count_weights(specs.items(), trunk_weight_count(source.architecture, weight))[1]
                 matrix = source.architecture.quantization.matrix(tensors, bits)
             except CheckpointError as error:
                 raise CheckpointError(f"{source.origin}: {weight.key}: {error}") from None

@@ -16,7 +16,7 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture, is_bias
 from meshmoe.model.formats.quantization import CODES, count_weights
 from meshmoe.model.formats.tensors import TensorSpec, aligned_buffer, bytes_of
-from meshmoe.model.layout import Layout, MoeLayer, is_table
+from meshmoe.model.layout import Layout, MoeLayer, is_table, trunk_weight_count
 from meshmoe.model.store.unit_names import UnitName
 
 _OF_LAYER = re.compile(r"\.\d+\.")
@@ -160,7 +160,7 @@ class WeightSource(ABC):
             shape = self.architecture.parameters[one.parameter]
             if len(shape) > 1:
                 parts = {part: self.trunk_spec(key) for part, key in one.parts.items()}
-                add(parts, count_weights(parts.items(), math.prod(shape))[1])
+                add(parts, count_weights(parts.items(), trunk_weight_count(self.architecture, one))[1])
         return sorted(sizes.keys() - {"I32", "I64"}, key=lambda name: (-sizes[name], name))
 
     @property
