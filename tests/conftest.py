@@ -28,6 +28,8 @@ settings.load_profile("meshmoe")
 for variable in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
     os.environ.setdefault(variable, "1")  # before anything imports torch; child processes inherit it
 
+os.environ.setdefault("MESHMOE_GPU_SELF_TEST", "off")  # it takes seconds on an emulated GPU; its own tests turn it on
+
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in what a script starts in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)
 

@@ -32,8 +32,15 @@ from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import base_dir, check_length
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
 from meshmoe.core.units import format_size
-from meshmoe.native.cuda import CudaGpu, find_compiler
+from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.gpu import GpuError
+from meshmoe.native.gpu_probe import (
+    SELF_TEST_VARIABLE,
+    inexact_operations,
+    is_self_test_off,
+    known_problems,
+    load_probe,
+)
 from meshmoe.node.cluster.addresses import InterfaceKind, everywhere, local_addresses
 from meshmoe.node.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads
 from meshmoe.node.status import NodeStatus, PeerStatus
@@ -52,7 +59,8 @@ _PLACE_ADVICE = {
     "socket": "fix its owner or permissions, or choose another path with --socket",
 }
 
-_TITLES = {"card": "gpu"}
+_GPU = "card"
+_TITLES = {_GPU: "gpu"}
 """The titles to print for findings whose JSON name has a released spelling."""
 
 CONNECT_S_MAX = 1.5
@@ -124,7 +132,7 @@ def machine_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
     """
     yield _software()
     yield _cpu()
-    yield _gpu()
+    yield from _gpus()
     yield _memory()
     yield from _directories(socket_path)
     yield _files()
@@ -181,20 +189,33 @@ def _cpu() -> Finding:
     return Finding("cpu", "ok" if wide else "note", words, advice)
 
 
-def _gpu() -> Finding:
+def _gpus() -> Iterator[Finding]:
     try:
-        gpu = CudaGpu()
+        gpus = [CudaGpu()]
+        gpus += [CudaGpu(number) for number in range(1, gpus[0].count)]
     except GpuError as error:
-        return Finding("card", "ok" if error.no_gpu else "note", f"none: {error}")
-    words = f"{gpu.name}, {format_size(gpu.free_bytes())} free of {format_size(gpu.memory_bytes)}"
+        yield Finding(_GPU, "ok" if error.no_gpu else "note", f"none: {error}")
+    else:
+        yield from map(_gpu, gpus)
+
+
+def _gpu(gpu: CudaGpu) -> Finding:
+    """Check a GPU as a starting node does: compile a kernel, load it, and probe its arithmetic."""
+    words = gpu.name
     try:
+        words += f", {format_size(gpu.free_bytes())} free of {format_size(gpu.memory_bytes)}"
         words += f" at {gpu.rate_bytes_per_s() / 1e9:,.0f} GB/s"
-        find_compiler()
+        load_probe(gpu)
+        wrong = [] if is_self_test_off() else inexact_operations(gpu)
     except GpuError as error:
-        return Finding("card", "note", f"{words}, not used", str(error))
+        return Finding(_GPU, "note", f"{words}, not used", str(error))
+    if wrong:
+        return Finding(_GPU, "note", f"{words}, not used", f"its bits differ from the CPU's in {', '.join(wrong)}")
+    if problems := known_problems(gpu):
+        return Finding(_GPU, "note", words, problems[0])
     if gpu.integrated:
-        return Finding("card", "note", f"{words}, which is the box's memory", "it is used with `--device cuda` only")
-    return Finding("card", "ok", words)
+        return Finding(_GPU, "note", f"{words}, shared with the CPU", "it is used only with `--device cuda`")
+    return Finding(_GPU, "ok", words, f"its self-test is off ({SELF_TEST_VARIABLE})" if is_self_test_off() else "")
 
 
 def _memory() -> Finding:

@@ -76,6 +76,8 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         peers = f" from {_names(wait.peers)}" if wait.peers else ""
         others = f", and {plural(more, 'shorter wait')}" if more else ""
         yield "Waiting", f"{wait.waited_s:.0f} s for {wait.what}{peers}{others}", "yellow"
+    if status.gpu_warning:
+        yield "Warning", status.gpu_warning, "yellow"
     if not status.secured:
         yield "Warning", "traffic is not encrypted and any node can join (--insecure)", "yellow"
     if status.spot_checks is not None and status.spot_checks.disagreements:

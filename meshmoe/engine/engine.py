@@ -28,7 +28,8 @@ from meshmoe.core.resources import memory
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
-from meshmoe.engine.backends.native.gpu import GpuShares, LayerBytes, ModelNeeds, divide, on_gpus
+from meshmoe.engine.backends.native.gpu import GpuShare, GpuShares, LayerBytes, ModelNeeds, divide, on_gpus
+from meshmoe.engine.backends.native.self_test import Subject, verify
 from meshmoe.engine.backends.transformers.backend import TransformersBackend
 from meshmoe.engine.backends.transformers.experts import CALL_ROWS_MAX
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
@@ -393,21 +394,37 @@ def _open_backend(
     limits: EngineLimits,
     threads: ThreadPool,
 ) -> Backend:
-    kv_bytes = limits.kv_cache_bytes
+    kv_bytes, warnings = limits.kv_cache_bytes, list[str]()
+
+    def check(shares: Sequence[GpuShare]) -> None:
+        assert model.native is not None
+        subject = Subject(model.native, model.self_test_key, model.stand_in_pool, threads.size)
+        try:
+            warnings.append(verify(subject, shares))
+        except GpuError as error:
+            warnings.append(str(error))
+            raise
+
+    def with_warnings(backend: Backend) -> Backend:
+        backend.gpu_warning = "; ".join(dict.fromkeys(filter(None, warnings)))
+        return backend
+
     if model.gpus:
         assert model.native is not None
         try:
-            residents, gpu_kv_bytes = on_gpus(model.native, pool, model.gpus, _gpu_needs(model, limits))
-            return NativeBackend(residents, remote, gpu_kv_bytes, threads, limits.drafts, model.mtp)
+            residents, gpu_kv_bytes = on_gpus(model.native, pool, model.gpus, _gpu_needs(model, limits), check)
+            return with_warnings(NativeBackend(residents, remote, gpu_kv_bytes, threads, limits.drafts, model.mtp))
         except GpuError as error:
             if model.gpu_wanted:
                 raise
+            warnings.append(str(error))
             _log.warning("%s: this node computes with its processor (CPU) instead", error)
     kv_bytes = default_kv_cache_bytes(model, limits.active_max, pool) if kv_bytes is None else kv_bytes
     if model.modules is not None:
         return TransformersBackend(model.modules, model.config, model.layers, pool, remote, kv_bytes, threads)
     assert model.native is not None
-    return NativeBackend(ResidentExperts(model.native, pool), remote, kv_bytes, threads, limits.drafts, model.mtp)
+    experts = ResidentExperts(model.native, pool)
+    return with_warnings(NativeBackend(experts, remote, kv_bytes, threads, limits.drafts, model.mtp))
 
 
 def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: int) -> int:

@@ -1,9 +1,11 @@
-"""A model ready to serve: the trunk with its MoE layers bound, the tokenizer, and what the engine must know of them."""
+"""Load a model for serving: its trunk, its tokenizer, and the facts about it that the engine needs."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -13,10 +15,11 @@ from torch import nn
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
-from meshmoe.engine.backends.expert_pool import Expert, expert_bytes
+from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.mtp import MtpModel
+from meshmoe.engine.backends.native.self_test import random_expert
 from meshmoe.engine.backends.native.weights import UnsupportedModelError
 from meshmoe.engine.backends.transformers.experts import bind_experts
 from meshmoe.engine.backends.transformers.model import CacheTraits, TransformersModel
@@ -51,8 +54,8 @@ _EXPERT_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8
 
 
 ARITHMETIC = 1
-"""Grows with every change after which the same weights and tokens give other bits: nodes that differ in it do not
-compute for each other."""
+"""The arithmetic id. It grows with every change after which the same weights and tokens give other bits, and nodes with
+different ids do not compute for each other."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,28 +63,29 @@ class LoadedModel:
     """The part of a model that every node holds. Read-only after loading, so several engines may share it.
 
     Attributes:
-        trunk: The stock causal language model without routed experts.
+        trunk: The transformers causal language model without its routed experts.
         tokenizer: Its transformers tokenizer.
-        config: Its transformers configuration (of the text model).
+        config: The transformers configuration of the text model.
         layers: The MoE layers, by ordinal.
         experts: All routed experts, layer by layer.
-        dtype: What trunk and experts compute in.
-        context_length: Tokens of prompt and answer together, at most.
-        vocabulary_size: Number of token ids that the model can read.
-        eos_ids: Tokens that end a text.
-        cache: How its key-value cache behaves.
-        expert_bytes: Size of an expert in memory, by layer ordinal.
-        native: What the C library computes forwards with; None where somebody else does.
-        modules: What transformers' modules compute them with; None likewise.
-        cards: Where engines compute it beside the processor; none for the processor alone.
-        gpu_wanted: Whether an engine that cannot use the cards is to fail rather than to go on without.
-        rounded: What an expert's plain weights are rounded to, if anything.
-        files: Where packed experts are kept and mapped from; None where they stay in memory, and then a pool's capacity
-            must not exceed the box's.
-        mtp: The layer that guesses tokens ahead, where the checkpoint has one that can be computed.
+        dtype: The dtype in which trunk and experts compute.
+        context_length: The most tokens of a prompt and its completion together.
+        vocabulary_size: The number of token ids that the model accepts.
+        eos_ids: The tokens that end a completion.
+        cache: How its KV cache behaves.
+        expert_bytes: The size of an expert in memory, by layer ordinal.
+        native: The model for the native backend; None if the transformers backend runs it.
+        modules: The model for the transformers backend; None if the native backend runs it.
+        gpus: The GPUs to compute on; empty for the CPU alone.
+        gpu_wanted: Whether an engine that cannot use the GPUs fails instead of falling back to the CPU.
+        rounded: The format to which unquantized experts are quantized on loading, if any.
+        files: Where packed experts are stored and memory-mapped from. With None they stay in RAM, so a pool's capacity
+            must not exceed it.
+        mtp: The multi-token prediction layer for speculative decoding, if the checkpoint has a usable one.
         sizes: See `meshmoe.engine.backends.base.ModelSizes`.
-        sampling: How its authors want it to be sampled: fields of `SamplingParams`, as far as they name any.
-        never: Tokens that they never want to be written, and those that must not come first.
+        sampling: The fields of `SamplingParams` that the model's authors recommend.
+        never: The tokens that must never be generated, and those that must not be generated first.
+        source: The weights that it was loaded from.
     """
 
     trunk: nn.Module
@@ -105,13 +109,14 @@ class LoadedModel:
     sizes: TransformersModel | NativeModel
     sampling: dict[str, float]
     never: tuple[tuple[int, ...], tuple[int, ...]]
+    source: WeightSource | None = None
 
     def load_expert(self, source: WeightSource, expert: ExpertId) -> Expert:
         """Load an expert, ready to compute; on any thread.
 
         Args:
-            source: Of this model.
-            expert: Which.
+            source: This model's weights.
+            expert: The expert to load.
 
         Raises:
             CheckpointError: It is not here, damaged, or cannot be read.
@@ -130,15 +135,44 @@ class LoadedModel:
         loaded.table.up.limit = getattr(self.layers[expert.layer].module, "limit", 0.0)
         return loaded
 
+    def stand_in_pool(self) -> ExpertPool:
+        """Make a pool for the GPU self-test, in which one expert of each shape and quantization stands for all like it.
+
+        It is a real expert where this node has one, and otherwise has random weights.
+        """
+        source = self.source
+        assert source is not None
+        alike = defaultdict[object, list[ExpertId]](list)
+        for layer in source.layout.layers:
+            alike[_form_of(layer)] += [expert for expert in self.experts if expert.layer == layer.ordinal]
+        pool = ExpertPool(sys.maxsize)
+        for experts in alike.values():
+            if (stored := next(filter(source.has_expert, experts), None)) is not None:
+                weights = self.load_expert(source, stored)
+            else:
+                dtype = _kept_in(source, [source.layout.layer_of(experts[0])], self.dtype)
+                weights = Expert.of(random_expert(expert_shapes(source, experts[0].layer, dtype)), self.rounded)
+                weights.table.up.limit = getattr(self.layers[experts[0].layer].module, "limit", 0.0)
+            for expert in experts:
+                pool.add(expert, weights)
+        return pool
+
+    @property
+    def self_test_key(self) -> str:
+        """Describes everything about this model that decides which GPU kernels run."""
+        assert self.source is not None
+        forms = [_form_of(layer) for layer in self.source.layout.layers]
+        return repr((self.config.to_json_string(), self.source.formats, forms, self.numbers, self.rounded))
+
     @property
     def numbers(self) -> str:
-        """The precision that it computes in, in words."""
+        """Describes the precision that it computes in. Nodes compare this text, so its wording must not change."""
         kept = self.native is not None and self.native.table.kv_dtype == Kind.Q8_0
         return str(self.dtype).removeprefix("torch.") + (", keys and values in q8_0" if kept else "")
 
     @property
     def divisible(self) -> bool:
-        """Whether runs of its layers can be computed apart from each other, so that nodes do that for one another."""
+        """Whether ranges of its layers can be computed separately, as pipeline parallelism needs."""
         return self.modules is None or self.modules.divisible
 
 
@@ -156,18 +190,20 @@ def load_model(
 
     Args:
         source: A checkpoint, or a node's store with the trunk in it.
-        dtype: To compute in; None for the checkpoint's own.
-        decode: ``lean`` for the C library, ``generic`` for transformers' modules, ``auto`` for the library where it
-            knows the family.
-        device: Cards to compute on, or ``cuda`` for the box's; ``auto`` if there are any; None for the processor.
-        weights: What plain weights are rounded to.
-        files: Finds the place for packed weights, told how they are rounded; None to pack them in memory.
-        mtp: Whether to load the layer that guesses tokens, if there is one.
-        kv_cache_type: ``q8_0`` to keep keys and values in eight bits, ``auto`` for the dtype.
+        dtype: The dtype to compute in; None for the checkpoint's own.
+        decode: ``lean`` for the native backend, ``generic`` for the transformers backend, ``auto`` for the native
+            backend where it supports the family.
+        device: The GPUs to compute on, ``cuda`` for all of the machine's, ``auto`` for those if there are any, or None
+            for the CPU.
+        weights: The precision to which unquantized weights are rounded.
+        files: Returns the directory for packed weights of a given precision; None to pack them in RAM.
+        mtp: Whether to load the multi-token prediction layer, if there is one.
+        kv_cache_type: ``q8_0`` for an 8-bit KV cache, ``auto`` for one in ``dtype``.
 
     Raises:
-        CheckpointError: Something is missing, damaged, or of no use; or ``lean`` was asked for and cannot be had.
-        GpuError: A card was asked for that cannot be used.
+        CheckpointError: Something is missing, damaged or unsupported, or the native backend was required and cannot
+            run this model.
+        GpuError: A GPU was required and none can be used.
     """
     dtype = dtype or source.dtype
     tokenizer = load_tokenizer(source.directory)
@@ -179,11 +215,11 @@ def load_model(
             None if decode == "generic" else _native_model(source, trunk, layers, dtype, weights, decode, kv_cache_type)
         )
         if native is None and kv_cache_type != "auto":
-            raise CheckpointError(f"{source.origin}: only the C library has --kv-cache-type: leave it away")
+            raise CheckpointError(f"{source.origin}: only the native backend supports --kv-cache-type: omit it")
         modules = None if native else TransformersModel(trunk, layers, module.config, dtype)
         own = native or modules
         assert own is not None
-    except RuntimeError as error:  # torch's, of shapes that do not fit: the model has just computed for the first time
+    except RuntimeError as error:  # torch reports mismatched shapes in the model's first forward pass
         raise CheckpointError(
             f"{source.origin}: this {source.family} model cannot compute: {brief(error)}; "
             "compare its config.json with the published one"
@@ -221,11 +257,12 @@ def load_model(
         sizes=own,
         sampling={name: wish for name, wish in wishes.items() if isinstance(wish, int | float) and wish >= 0},
         never=(_tokens(module, "suppress_tokens"), _tokens(module, "begin_suppress_tokens")),
+        source=source,
     )
 
 
 def _tokens(module: Any, name: str) -> tuple[int, ...]:
-    """A list of tokens in generation_config.json."""
+    """Return the valid token ids of a list in generation_config.json."""
     vocabulary = module.get_input_embeddings().num_embeddings
     found = getattr(module.generation_config, name, None) or ()
     return tuple(token for token in found if isinstance(token, int) and 0 <= token < vocabulary)
@@ -249,26 +286,27 @@ def _native_model(
         if decode == "lean":
             known = ", ".join(sorted(FAMILIES))
             raise CheckpointError(
-                f"{source.directory}: the C library cannot compute it: {error}; use generic or auto (families: {known})"
+                f"{source.directory}: the native backend cannot run it: {error}; "
+                f"use generic or auto (native families: {known})"
             ) from error
-        _log.info("transformers' modules compute this model: %s", error)
+        _log.info("the transformers backend runs this model: %s", error)
         return None
 
 
 def _mtp_model(source: Checkpoint, native: NativeModel, files: PackedFiles | None) -> MtpModel | None:
-    """The layer that guesses tokens; without it a model writes the same."""
+    """Load the multi-token prediction layer, if possible. The model generates the same tokens without it."""
     try:
         layer = open_mtp(source)
         return None if layer is None else MtpModel(layer, native, files)
     except (CheckpointError, UnsupportedModelError, ValueError) as error:
-        _log.info("the model's own layer for it guesses no tokens: %s", error)
+        _log.info("the model's multi-token prediction layer is not used for drafts: %s", error)
         return None
 
 
 def _gpus(
     device: Device | list[Device] | torch.device | str | None, native: NativeModel | None
 ) -> tuple[tuple[Device, ...], bool]:
-    """The cards to compute on, and whether somebody insists."""
+    """Return the GPUs to compute on, and whether the user requires them."""
     if device is None or str(device) == "cpu":
         return (), False
     insists = device != "auto"
@@ -277,28 +315,28 @@ def _gpus(
             found = open_gpus(None if device == "auto" else torch.device(device).index)
             gpus = found if insists else [gpu for gpu in found if not gpu.integrated]
             if not gpus:
-                raise GpuError(f"{found[0].name} shares the box's memory; --device cuda uses it all the same")
+                raise GpuError(f"{found[0].name} shares the machine's RAM and is used only with --device cuda")
         else:
             gpus = device if isinstance(device, list) else [device]
         if native is None:
-            raise GpuError("cards compute only the families that the C library knows")
+            raise GpuError("GPUs compute only the model families of the native backend")
         if native.gpu_unsupported:
-            raise GpuError(f"cards do not compute {native.gpu_unsupported}")
+            raise GpuError(f"GPUs do not compute {native.gpu_unsupported}")
         return tuple(gpus), insists
     except GpuError as error:
         if insists:
-            raise GpuError(f"no card can be used: {error}; leave --device away, or say cpu") from error
+            raise GpuError(f"no GPU can be used: {error}; omit --device, or use --device cpu") from error
         if not error.no_gpu:
-            _log.warning("%s: this node computes with its processor", error)
+            _log.warning("%s: this node computes with its processor (CPU) instead", error)
         return (), False
 
 
 def _expert_bytes(source: WeightSource, dtype: torch.dtype, rounded: Kind | None) -> tuple[int, ...]:
-    """Memory of each layer's experts once they are packed."""
+    """Return the size in bytes of one packed expert, by MoE layer."""
     known: dict[tuple[object, ...], int] = {}
 
     def size_of(layer: MoeLayer) -> int:
-        kind = tuple((piece.spec, piece.part, piece.parameter) for piece in layer.pieces)
+        kind = _form_of(layer)
         if kind not in known:
             shapes = expert_shapes(source, layer.ordinal, _kept_in(source, [layer], dtype))
             try:
@@ -308,6 +346,11 @@ def _expert_bytes(source: WeightSource, dtype: torch.dtype, rounded: Kind | None
         return known[kind]
 
     return tuple(map(size_of, source.layout.layers))
+
+
+def _form_of(layer: MoeLayer) -> tuple[object, ...]:
+    """Return a key that is equal for layers whose experts have the same shapes and quantization."""
+    return tuple((piece.spec, piece.part, piece.parameter) for piece in layer.pieces)
 
 
 def _kept_in(source: WeightSource, layers: Iterable[MoeLayer], wanted: torch.dtype) -> torch.dtype:

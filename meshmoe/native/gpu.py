@@ -1,9 +1,8 @@
-"""A model's trunk and experts on a card, which computes layers with the bits of the C library.
+"""A model's trunk and experts on a GPU, which computes layers with the same bits as the C library.
 
-The kernels are in ``card/``, the host's side in ``source/gpu_host/gpu.h``. They are compiled when a model
-first needs them, for
-this card and for the kinds of weights that the model has, and kept in the user's cache. What differs between a card and
-its emulation on a processor is a `Device`.
+The kernels are in ``kernels/``, and the host code that launches them is in ``source/gpu_host/``. Kernels are compiled
+when a model first needs them, for this GPU and the model's weight formats, and are kept in the user's cache. A `Device`
+holds everything that differs between a real GPU and an emulated one.
 """
 
 from __future__ import annotations
@@ -44,15 +43,15 @@ PARTS = {
 """Kernels that are compiled together."""
 
 GENERAL = tuple(name for names in PARTS.values() for name in names)
-"""Kernels that every model may need, in the library's order."""
+"""Kernels that any model may need, in the order of the C library's table."""
 
 _FEW_ROWS = ("matvec_", "matmul_4_", "matmul_16_")
 QUANTIZED = (*_FEW_ROWS, "top_k_", "tiles_prefill_")
 PLAIN = ("plain_1_", "plain_16_", "plain_prefill_")
-"""Kernels that are made for a kind of weights."""
+"""Kernels that are compiled once for each weight format."""
 
 _MIXED_KINDS = 32
-"""The place behind all kinds, of kernels for several of them."""
+"""The index, after all weight formats, of the kernels that handle several formats in one launch."""
 
 _OF_KIND = len(QUANTIZED) + len(PLAIN)
 
@@ -86,19 +85,19 @@ MORE_FUNCTIONS = {
     "drop_graph": "cuGraphExecDestroy",
     "drop_recording": "cuGraphDestroy",
 }
-"""Kernels that make steps of few rows faster; a card has all of them or none."""
+"""The CUDA graph functions, which speed up decode steps. A device has all of them or none."""
 
 
 NO_GPU = 100
-"""The driver's code."""
+"""The driver's error code for a machine without a GPU."""
 
 
 class GpuError(MeshmoeError):
-    """A card cannot be used, or no longer.
+    """A GPU cannot be used, or has failed.
 
     Attributes:
-        code: The driver's, 0 where it said nothing.
-        device: Which card, where there are several.
+        code: The driver's error code; 0 if the error is not the driver's.
+        device: The GPU at fault, where that is known.
     """
 
     exit_code = 2
@@ -110,17 +109,17 @@ class GpuError(MeshmoeError):
 
     @property
     def no_gpu(self) -> bool:
-        """Whether the box simply has none."""
+        """Whether the machine has no GPU at all."""
         return self.code == NO_GPU
 
     @property
     def out_of_memory(self) -> bool:
-        """Whether the card lacked memory, and is all right else."""
+        """Whether the GPU ran out of memory and is otherwise intact."""
         return self.code == 2
 
 
 class DriverTable(Structure):
-    """See ``Driver``: addresses of the maker's functions, and what they are told."""
+    """Mirrors ``Driver`` in C: the addresses of the driver's functions, their handles, and the device's limits."""
 
     _fields_ = (
         *((name, c_void_p) for name in ("launch", "send", "fetch", "wait", "allocate", "release", "record", "await_")),
@@ -133,19 +132,19 @@ class DriverTable(Structure):
 
 
 class BlocksTable(Structure):
-    """See ``CardBlocks``: blocks as the host counts them, and the same on a card."""
+    """Mirrors ``GpuBlocks`` in C: maps the host's addresses of KV blocks to those on a GPU."""
 
     _fields_ = tuple((name, c_uint64) for name in ("from_", "from_bytes", "to", "to_bytes"))
 
 
 class Device(Protocol):
-    """A card, or something that computes like one.
+    """A real or emulated GPU.
 
     Attributes:
-        name: For people.
-        driver: Its functions; they are `FUNCTIONS`, and perhaps `MORE_FUNCTIONS`.
-        memory_bytes: All that it has.
-        integrated: Whether that is the box's memory.
+        name: The name shown to users.
+        driver: The driver's `FUNCTIONS`, and perhaps its `MORE_FUNCTIONS`.
+        memory_bytes: Total GPU memory.
+        integrated: Whether the GPU shares the machine's RAM (unified memory).
     """
 
     name: str
@@ -154,35 +153,35 @@ class Device(Protocol):
     integrated: bool
 
     def kernels(self, names: Iterable[str], source: str) -> list[int]:
-        """Addresses of kernels, compiled from a source that includes those of this package."""
+        """Compile a source that includes this package's kernels, and return the addresses of the named ones."""
         ...
 
     def free_bytes(self) -> int:
-        """Memory that nobody uses."""
+        """Return the memory that can still be allocated."""
         ...
 
     def allocate(self, size_bytes: int) -> int:
-        """Take memory; returns its address. Raises `GpuError`."""
+        """Allocate GPU memory and return its address. Raises `GpuError`."""
         ...
 
     def release(self, address: int) -> None:
-        """Give memory back, also if the card has failed."""
+        """Free GPU memory. Does not raise, even if the GPU has failed."""
         ...
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """Copy within its memory, after what was launched before. Raises `GpuError`."""
+        """Copy within GPU memory, after the kernels launched so far. Raises `GpuError`."""
         ...
 
 
 class GpuUse(NamedTuple):
-    """The use that a node makes of its card.
+    """How a node uses its GPUs.
 
     Attributes:
-        name: Of the card.
-        memory_bytes: All that it has.
-        room_bytes: What experts may take of it.
-        experts: That lie there.
-        expert_bytes: What they take.
+        name: The GPUs' names.
+        memory_bytes: Their total memory.
+        room_bytes: The part of it that experts may use.
+        experts: The number of experts in GPU memory.
+        expert_bytes: Their size.
     """
 
     name: str
@@ -193,38 +192,46 @@ class GpuUse(NamedTuple):
 
 
 class GpuMemory:
-    """A piece of a card's memory, given back when nobody has this any more.
+    """An allocation in GPU memory, freed when this object is collected.
 
     Attributes:
-        device: The card.
-        address: Where it begins.
+        device: The GPU.
+        address: The start of the allocation.
     """
 
     def __init__(self, device: Device, size_bytes: int) -> None:
-        """Take it. Raises `GpuError`."""
+        """Allocate the memory. Raises `GpuError`."""
         self.device, self.address = device, device.allocate(max(1, size_bytes))
         self._free = finalize(self, device.release, self.address)
-        self._free.atexit = False  # the driver ends by itself then
+        self._free.atexit = False  # the driver frees everything at exit
 
     def close(self) -> None:
-        """Give it back now."""
+        """Free the memory now."""
         self._free()
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """Copy within it; places count from its beginning. Raises `GpuError`."""
+        """Copy between two offsets of the allocation. Raises `GpuError`."""
         self.device.copy(self.address + to, self.address + source, size_bytes)
 
     def get(self, place: int, size_bytes: int) -> Tensor:
-        """A copy of bytes in the box's own memory: uint8. Raises `GpuError`."""
-        import torch  # `meshmoe doctor` names cards without it
+        """Return a uint8 copy in RAM of the bytes at an offset. Raises `GpuError`."""
+        import torch  # `meshmoe doctor` uses this module without torch
 
         found = torch.empty(size_bytes, dtype=torch.uint8)
-        self._exchange(self.device.driver.fetch, found.data_ptr(), self.address + place, size_bytes)
+        self.download(place, found.data_ptr(), size_bytes)
         return found
 
     def put(self, place: int, content: Tensor) -> None:
-        """Copy bytes of the box's own memory to a place. Raises `GpuError`."""
-        self._exchange(self.device.driver.send, self.address + place, content.data_ptr(), len(content))
+        """Copy a uint8 tensor in RAM to an offset. Raises `GpuError`."""
+        self.upload(place, content.data_ptr(), len(content))
+
+    def download(self, place: int, host_address: int, size_bytes: int) -> None:
+        """Copy bytes from an offset to an address in RAM. Raises `GpuError`."""
+        self._exchange(self.device.driver.fetch, host_address, self.address + place, size_bytes)
+
+    def upload(self, place: int, host_address: int, size_bytes: int) -> None:
+        """Copy bytes from an address in RAM to an offset. Raises `GpuError`."""
+        self._exchange(self.device.driver.send, self.address + place, host_address, size_bytes)
 
     def _exchange(self, function: int, to: int, source: int, size_bytes: int) -> None:
         driver = self.device.driver
@@ -235,7 +242,7 @@ class GpuMemory:
 
 
 def source_of(kind: Kind | None, number: Kind = Kind.F32, shared_bytes: int = 0, parts: Iterable[str] = PARTS) -> str:
-    """The source of general kernels, for a model that computes in ``number``, or of those for a kind of weights."""
+    """Return the source of the kernels for one weight format, or with None of the general kernels in ``number``."""
     if kind is None:
         slice_ = 16 if shared_bytes >= 113 << 10 else 8
         wanted = "".join(f"#define {part}_KERNELS\n" for part in parts)
@@ -244,12 +251,12 @@ def source_of(kind: Kind | None, number: Kind = Kind.F32, shared_bytes: int = 0,
 
 
 def mixed_source(kinds: Iterable[Kind]) -> str:
-    """The source of kernels that multiply few rows with matrices of several quantised kinds in one launch."""
+    """Return the source of kernels that multiply few rows by matrices of several quantized formats in one launch."""
     return f'#include "kernels.h"\nFEW_ROWS(mixed, {sum(1 << kind for kind in kinds)}u)\n'
 
 
 class _Module(NamedTuple):
-    """Kernels of one source, and the place of the first among all."""
+    """The kernels of one source, and the index of the first in the kernel table."""
 
     at: int
     names: Sequence[str]
@@ -262,19 +269,19 @@ def _module_of(kind: Kind) -> _Module:
 
 
 def _common(tables: Sequence[Structure], *names: str, **fields: str) -> dict[str, int]:
-    """The arguments of a kernel whose fields have one value in all tables; ``names`` are called alike in both."""
+    """Return the kernel arguments whose fields are equal in all tables. ``names`` are spelled alike in both."""
     fields |= {name: name for name in names}
     values = {name: set(map(attrgetter(field), tables)) for name, field in fields.items()}
     return {name: found.pop() for name, found in values.items() if len(found) == 1}
 
 
 def _absent(tables: Sequence[Structure], **fields: str) -> dict[str, int]:
-    """0 for each argument of a kernel whose field is 0 in all tables."""
+    """Return 0 for each kernel argument whose field is 0 in all tables."""
     return {name: 0 for name, field in fields.items() if not any(map(attrgetter(field), tables))}
 
 
 def _known_arguments(model: ModelTable, layers: Sequence[LayerTable]) -> str:
-    """Macros with the arguments that all layers give to the kernels of decode steps: see ``card/layer.h``."""
+    """Return macros that fix the decode kernels' arguments that all layers share; see ``kernels/layer.h``."""
     attention = [layer for layer in layers if layer.mixer == Mixer.ATTENTION]
     routed = [layer for layer in layers if layer.moe >= 0]
     known = {
@@ -308,7 +315,7 @@ def _known_arguments(model: ModelTable, layers: Sequence[LayerTable]) -> str:
 
 
 def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], shared_bytes: int) -> Iterator[_Module]:
-    """What a trunk needs whose layers have matrices of some kinds."""
+    """Yield the kernel modules of a trunk whose matrices have the given formats."""
     layers = list((LayerTable * model.layer_count).from_address(model.layers))
     number = Kind(model.kv_dtype)
     sources = {"LAYER": source_of(None, parts=["LAYER"])}
@@ -319,7 +326,7 @@ def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], shared_bytes: int) 
         sources["SPARSE"] = source_of(None, number, parts=["SPARSE"])
     states = {(one.head_dim, one.decay.outputs > one.heads) for one in layers if one.mixer == Mixer.RECURRENT}
     if len(states) > 1:
-        raise GpuError("cards cannot compute a model whose recurrent layers differ in shape")
+        raise GpuError("GPUs cannot compute a model whose recurrent layers differ in shape")
     for dim, each_decays in states:
         shape = f"#define STATE_DIM {dim or 1}\n#define EACH_KEY_DECAYS {int(each_decays)}\n"
         sources["RECURRENT"] = shape + source_of(None, parts=["RECURRENT"])
@@ -333,22 +340,22 @@ def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], shared_bytes: int) 
 
 
 class GpuModel:
-    """A model on a device. Belongs to the compute thread.
+    """A model's layers on one device. Only the compute thread may use it.
 
     Attributes:
-        address: Of the library's ``Card``.
+        address: The address of the C library's ``Gpu``.
     """
 
     def __init__(self, device: Device, model: ModelTable, layers: range | None = None) -> None:
-        """Take the trunk there.
+        """Copy the trunk to the device and compile its kernels.
 
         Args:
-            device: Where.
-            model: As the library has it; must outlive this.
-            layers: Those that it computes, with the head if the last is among them; None for all.
+            device: The GPU.
+            model: The C library's description of the model, which must outlive this object.
+            layers: The layers to compute, with the head if the last layer is among them; None for all.
 
         Raises:
-            GpuError: There is no room for it, or the driver says why not.
+            GpuError: The trunk does not fit, or the driver reports an error.
         """
         self._device, self._model = device, model
         self._kernels = (c_void_p * (len(GENERAL) + (_MIXED_KINDS + 1) * _OF_KIND))()
@@ -367,24 +374,24 @@ class GpuModel:
 
     @property
     def spare_bytes(self) -> int:
-        """Bytes that are taken for experts, and that none has yet."""
+        """GPU memory that is allocated for experts but holds none yet."""
         return int(library().meshmoe_gpu_spare_bytes(self.address))
 
     @property
     def working_bytes(self) -> int:
-        """Bytes that steps so far have needed beside the model."""
+        """GPU memory of the working buffers that passes have needed so far."""
         return int(library().meshmoe_gpu_working_bytes(self.address))
 
     def close(self) -> None:
-        """Give its memory back, as happens when nobody has this any more."""
+        """Free the GPU memory now instead of when this object is collected."""
         self._free()
 
     def keep_blocks(self, blocks: BlocksTable, *, states: bool) -> None:
-        """Say where this card has its layers' part of all blocks of keys and values, or of all states."""
+        """Set where this GPU stores its layers' part of all KV blocks, or of all recurrent states."""
         library().meshmoe_gpu_keep_blocks(self.address, states, byref(blocks))
 
     def place(self, layer: int, index: int, expert: ExpertTable | None) -> int:
-        """Have an expert of a layer there, too, or no longer; returns its bytes, 0 where that is not possible."""
+        """Copy an expert to the GPU, or with None remove it. Returns its size in bytes, or 0 if it was not placed."""
         if expert is not None:
             for matrix in (expert.up, expert.gate, expert.down):
                 if matrix.outputs:
@@ -395,17 +402,17 @@ class GpuModel:
         return size_bytes
 
     def run(self, workspace: Structure, begin: int, end: int) -> int:
-        """Run ``meshmoe_run`` on the card.
+        """Run ``meshmoe_run`` on the GPU.
 
         Raises:
-            GpuError: The card has failed; the workspace is as it was.
+            GpuError: The GPU has failed. The workspace is unchanged.
         """
         found = int(library().meshmoe_gpu_run(self.address, byref(workspace), begin, end))
         self._check()
         return found
 
     def serve(self, workspace: Structure, layer: int, told: Iterable[object]) -> int:
-        """Run ``meshmoe_serve`` on the card; ``told`` are its further arguments. Raises `GpuError`."""
+        """Run ``meshmoe_serve`` on the GPU with ``told`` as its last arguments. Raises `GpuError`."""
         done = int(_SERVE(("meshmoe_gpu_serve", library()))(self.address, byref(workspace), layer, *told))
         self._check()
         return done
@@ -416,7 +423,7 @@ class GpuModel:
             raise GpuError(f"{self._device.name} has failed (error {error})", error)
 
     def _load(self, module: _Module) -> None:
-        """Have its kernels, unless they are there."""
+        """Compile and load a module's kernels, unless they are loaded."""
         if not self._kernels[module.at]:
             for number, kernel in enumerate(self._device.kernels(module.names, module.source), module.at):
                 self._kernels[number] = kernel

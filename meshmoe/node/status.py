@@ -264,6 +264,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         migrations_ended: The last 32 migrations, newest first.
         waits: Waits for other nodes that have lasted a second or more, the longest first.
         gpu: None on a node without a GPU.
+        gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
         shadows: Always None; kept for programs that read it.
     """
 
@@ -294,6 +295,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     placement: PlacementStatus | None = None
     agreement: AgreementStatus | None = None
     gpu: GpuStatus | None = None
+    gpu_warning: str = ""
     shadows: None = None
     schema: int = SCHEMA
     card: GpuStatus | None = None  # the released spelling of gpu

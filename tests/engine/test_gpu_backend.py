@@ -197,7 +197,7 @@ def test_texts_go_on_when_a_gpu(how, others, qwen, tmp_path, caplog, monkeypatch
             assert [found[at] for at in range(3)] == expected
 
     trio.run(main)
-    assert any("card" in one.message for one in caplog.records)
+    assert any("GPU" in one.message for one in caplog.records)
 
 
 @pytest.mark.parametrize(
@@ -229,7 +229,7 @@ def test_a_text_goes_on_whose_cached_prefix_cannot_be_copied(family, copy, tmp_p
 
 def test_a_gpu_that_is_wanted_must_do(qwen, tmp_path, caplog):
     checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path, seed=5))
-    with pytest.raises(MeshmoeError, match=r"no card can be used: .* say cpu"):
+    with pytest.raises(MeshmoeError, match=r"no GPU can be used: .* --device cpu"):
         load_model(checkpoint, torch.float32, "generic", device="cuda")
     gpu = EmulatedGpu(600 << 20)
     model = load_model(checkpoint, torch.float32, device=gpu)
@@ -249,11 +249,11 @@ def test_a_gpu_that_is_wanted_must_do(qwen, tmp_path, caplog):
 def test_which_gpu_is_opened(device, number, tmp_path, monkeypatch):
     opened = []
 
-    def open_card(number):
+    def open_gpu(number):
         opened.append(number)
         return [EmulatedGpu()]
 
-    monkeypatch.setattr("meshmoe.engine.loaded_model.open_gpus", open_card)
+    monkeypatch.setattr("meshmoe.engine.loaded_model.open_gpus", open_gpu)
     checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path, seed=5))
     assert load_model(checkpoint, torch.float32, device=device).gpus
     assert opened == [number]
@@ -384,7 +384,7 @@ def test_layers_are_divided_by_the_memory_of_gpus():
     assert shares.expert_bytes == sum(share.expert_bytes for share in shares.gpus)
     fits = divide([small, large, other], sizes._replace(experts=[2 << 30] * 8), 1 << 50, 1 << 30)
     assert [share.device for share in fits.gpus] == [large]
-    with pytest.raises(GpuError, match=r"3 x an emulated card has .* too little"):
+    with pytest.raises(GpuError, match=r"3 x an emulated GPU has .* too little"):
         divide([small, large, other], sizes._replace(trunk=[8 << 30] * 8), 1 << 50, 1 << 30)
 
 
@@ -411,5 +411,5 @@ def test_other_gpus_go_on_without_one(when, qwen, tmp_path, caplog, monkeypatch)
             assert engine.backend.gpu.experts > 0
 
     trio.run(main)
-    words = "does without that card" if when == "at the start" else "computes with an emulated card from now on"
+    words = "continues without that GPU" if when == "at the start" else "computes with an emulated GPU from now on"
     assert any(words in one.message for one in caplog.records)

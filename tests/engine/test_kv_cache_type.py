@@ -86,5 +86,5 @@ def test_heads_that_do_not_fit_and_modules_are_refused(tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path, seed=5))
     with pytest.raises(CheckpointError, match="heads of 16 numbers are not kept in q8_0: leave --kv-cache-type away"):
         load_model(checkpoint, kv_cache_type="q8_0")
-    with pytest.raises(CheckpointError, match="only the C library has --kv-cache-type: leave it away"):
+    with pytest.raises(CheckpointError, match="only the native backend supports --kv-cache-type: omit it"):
         load_model(checkpoint, decode="generic", kv_cache_type="q8_0")

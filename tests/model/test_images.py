@@ -58,7 +58,7 @@ def test_it_is_turned_as_its_camera_was() -> None:
 
 
 @pytest.mark.parametrize(
-    ("picture", "colours"),
+    ("image", "colours"),
     [
         (halves((*RED, 255), (*BLUE, 0), "RGBA"), [RED, WHITE]),
         (halves((128, 255), (0, 0), "LA"), [GREY, WHITE]),

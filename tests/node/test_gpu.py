@@ -46,6 +46,8 @@ def test_a_text_begun_on_a_gpu_goes_on_without_one(tmp_path):
             plain = await mesh.add("plain", directory, 1.0)
             await mesh.settle()
             assert isinstance(gpu.worker.engine.backend.residents, GpuResidentExperts)
+            assert "MESHMOE_GPU_SELF_TEST=off" in gpu.status().gpu_warning
+            assert plain.status().gpu_warning == ""
             begun = []
             async with gpu.generate(GenerationRequest(prompt_ids=PROMPT, sampling=GREEDY)) as events:
                 async for event in events:

@@ -424,6 +424,7 @@ class Backend(ABC):
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
         relay: Forwards decode steps between nodes without Python, if available.
         direct: Calls peers through the relay. None without a relay.
+        gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
         steps_s: The durations of the most recent single-token decode steps.
         on_wait: Callbacks that run on the compute thread when a batch starts to wait, so that another can compute.
     """
@@ -445,6 +446,7 @@ class Backend(ABC):
         self.relay: StepRelay | None = None
         self.direct: DirectCaller | None = None
         self.pauses = 1
+        self.gpu_warning = ""
         self.steps_s: deque[float] = deque(maxlen=STEPS_KEPT)
         self.on_wait: list[Callable[[], None]] = []
 

@@ -270,8 +270,9 @@ static std::mutex one_at_a_time;
 extern "C" {
 int64_t emulated_bytes_max = INT64_MAX, emulated_bytes; /* total and allocated GPU memory */
 int emulated_failure;                                   /* the error code that calls return; 0 for success */
-int64_t emulated_launches;                              /* number of kernel launches */
-int64_t emulated_sent; /* uploads that contained the first bytes of `emulated_watched` */
+int64_t emulated_shared_max = SMEM_BYTES_MAX;
+int64_t emulated_launches; /* number of kernel launches */
+int64_t emulated_sent;     /* uploads that contained the first bytes of `emulated_watched` */
 const void *emulated_watched;
 enum { WATCHED_BYTES = 64 };
 int cuLaunchKernel(void *kernel, unsigned x, unsigned y, unsigned z, unsigned bx, unsigned by, unsigned bz,
@@ -280,7 +281,7 @@ int cuLaunchKernel(void *kernel, unsigned x, unsigned y, unsigned z, unsigned bx
     if (emulated_failure) {
         return emulated_failure;
     }
-    if (room > SMEM_BYTES_MAX || bx * by * bz > 1024 || y > 65535 || z > 65535) {
+    if (room > emulated_shared_max || bx * by * bz > 1024 || y > 65535 || z > 65535) {
         return 701;
     }
     emulated_launches++;
@@ -335,7 +336,12 @@ int cuMemFree_v2(uint64_t at) {
 int cuEventRecord(void *, void *) { return 0; }
 int cuEventSynchronize(void *) { return 0; }
 int cuCtxSetCurrent(void *) { return 0; }
-int cuMemHostAlloc(void **at, size_t size, unsigned) { return posix_memalign(at, 256, size) ? 2 : 0; }
+int64_t emulated_pinned_max = INT64_MAX;
+int64_t emulated_pinned; /* the largest request so far */
+int cuMemHostAlloc(void **at, size_t size, unsigned) {
+    emulated_pinned = (int64_t)size > emulated_pinned ? (int64_t)size : emulated_pinned;
+    return (int64_t)size > emulated_pinned_max || posix_memalign(at, 256, size) ? 2 : 0;
+}
 int cuMemFreeHost(void *at) {
     free(at);
     return 0;

@@ -1,4 +1,4 @@
-"""A card on a processor, for tests without one: the real kernels, compiled as C++ (`gpu.h`)."""
+"""A GPU emulated on the CPU, for tests: it runs the real kernels, compiled as C++ (`gpu.h`)."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ _FLAGS = (
 
 
 class EmulatedGpu:
-    """See `meshmoe.native.gpu.Device`. Needs g++ and a processor with AVX2.
+    """Implements `meshmoe.native.gpu.Device`. Needs g++ and a CPU with AVX2.
 
     Attributes:
-        others_bytes: What other programs take of its memory.
+        others_bytes: The GPU memory that other programs use.
     """
 
-    name = "an emulated card"
+    name = "an emulated GPU"
 
     integrated = False
 
     def __init__(self, memory_bytes: int = 8 << 30, number: int = 0) -> None:
-        """Have a card with so much memory; what is not used costs nothing.
+        """Create a GPU with this much memory, of which only the used part takes RAM.
 
-        Cards that compute at the same time need a ``number`` each: kernels keep their threads in variables.
+        GPUs that compute concurrently need different numbers, because kernels keep their threads in global variables.
         """
         self.memory_bytes, self.others_bytes, self._number = memory_bytes, 0, number
         self.driver = DriverTable(shared_bytes=99 << 10, multiprocessors=4)
@@ -74,24 +74,33 @@ class EmulatedGpu:
         ctypes.memmove(to, source, size_bytes)
 
     def count(self, what: str) -> int:
-        """``launches`` of kernels so far, or how often something with the bytes that `watch` was told was ``sent``."""
+        """Read a counter: kernel ``launches``, uploads of watched bytes (``sent``), or ``bytes`` or ``pinned``."""
         return c_int64.in_dll(self._library, f"emulated_{what}").value
 
     def watch(self, address: int) -> None:
-        """See `count`."""
+        """Count uploads that begin with the bytes at this address; see `count`."""
         c_void_p.in_dll(self._library, "emulated_watched").value = address
 
     def take(self, size_bytes: int) -> None:
-        """Have another program take so much of its memory, in all."""
+        """Set the GPU memory that other programs use."""
         self.others_bytes = size_bytes
         c_int64.in_dll(self._library, "emulated_bytes_max").value = self.memory_bytes - size_bytes
 
+    def limit_shared_memory(self, size_bytes: int) -> None:
+        """Report this much shared memory per thread block, and refuse launches that ask for more."""
+        self.driver.shared_bytes = size_bytes
+        c_int64.in_dll(self._library, "emulated_shared_max").value = size_bytes
+
+    def limit_pinned_memory(self, size_bytes: int) -> None:
+        """Refuse to pin more than this at once, as WSL2 does."""
+        c_int64.in_dll(self._library, "emulated_pinned_max").value = size_bytes
+
     def fail(self, error: int = 719) -> None:
-        """Have every call say this from now on; 0 mends it."""
+        """Make every driver call return this error from now on; 0 repairs the GPU."""
         c_int.in_dll(self._library, "emulated_failure").value = error
 
     def _check(self) -> None:
-        """Raise `GpuError` if the card is lost; a full one still answers calls that need no memory."""
+        """Raise `GpuError` if the GPU is lost; a full one still answers calls that need no memory."""
         code = c_int.in_dll(self._library, "emulated_failure").value
         error = GpuError(f"{self.name} has failed (error {code})", code)
         if code and not error.out_of_memory:

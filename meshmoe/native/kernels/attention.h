@@ -274,14 +274,18 @@ template <int Q> struct QueryTile {
 INLINE_FN int near_bytes(const GpuAttention &a) {
     return PAGE * (a.head_dim > a.value_dim ? a.head_dim : a.value_dim) * float_bytes(NEAR) + 64;
 }
+INLINE_FN int near_positions(const GpuAttention &a) { return a.near ? a.near * PAGE : PAGE / 2; }
 /* Copy a head's keys or values to shared memory, for `pages` pages from position `begin` on. */
 INLINE_FN void bring_pages(const GpuAttention &a, const GpuRow &row, int values, int head, int begin, int pages,
                            uint8_t *to) {
     const int each = PAGE * (values ? a.value_stride : a.head_dim) * float_bytes(NUMBER) / 16;
     const int64_t part = part_of(a, values, head);
+    /* In units of 16 bytes: how much is copied, and where it begins in the first page. */
+    const int count = a.near ? pages * each : each / 2;
+    const int first = begin % PAGE ? each / 2 : 0;
     if (row.topk_indices) { /* gather the selected latents one by one */
         const int size = each / PAGE;
-        for (int i = (int)threadIdx.x; i < pages * each; i += 256) {
+        for (int i = (int)threadIdx.x; i < count; i += 256) {
             const int near = i / size;
             const int t = min_int(begin + near, row.position);
             const int at = row.topk_indices[t / a.picked_every] * a.picked_every + t % a.picked_every;
@@ -292,13 +296,13 @@ INLINE_FN void bring_pages(const GpuAttention &a, const GpuRow &row, int values,
         return;
     }
     if (NUMBER == Q8_0) {
-        for (int i = (int)threadIdx.x; i < pages * each * 4; i += 256) {
+        for (int i = (int)threadIdx.x; i < count * 4; i += 256) {
             /* four elements, of one position or of one dimension */
             const int page = i / (each * 4);
-            const int at = i % (each * 4) * 4;
+            const int at = i % (each * 4) * 4 + 16 * first;
             const uint8_t *from = page_of(a, row, begin + page * PAGE) + part;
             const uint16_t *scales = (const uint16_t *)(const void *)(from + 16 * each);
-            float *numbers = (float *)(void *)(to + page * near_bytes(a)) + at;
+            float *numbers = (float *)(void *)(to + page * near_bytes(a)) + (at - 16 * first);
             UNROLL
             for (int k = 0; k < 4; k++) {
                 const int scale = values || a.latent ? at / BLOCK : at / PAGE / BLOCK * PAGE + at % PAGE + k;
@@ -308,9 +312,9 @@ INLINE_FN void bring_pages(const GpuAttention &a, const GpuRow &row, int values,
         cp_async_commit();
         return;
     }
-    for (int i = (int)threadIdx.x; i < pages * each; i += 256) {
+    for (int i = (int)threadIdx.x; i < count; i += 256) {
         cp_async(to + i / each * near_bytes(a) + i % each * 16,
-                 page_of(a, row, begin + i / each * PAGE) + part + i % each * 16);
+                 page_of(a, row, begin + i / each * PAGE) + part + (first + i % each) * 16);
     }
     cp_async_commit();
 }
@@ -553,7 +557,7 @@ template <int Q> INLINE_FN void attend(const GpuAttention &a) {
     const int column = thread % (256 / sets) * 4;
     const int own = thread / (256 / sets) * each;
     const int end = first.position + of.rows;
-    const int some = a.near * PAGE;
+    const int some = near_positions(a);
     for (int begin = first_seen(a.window, first.position) / CHUNK * CHUNK; begin < end; begin += CHUNK) {
         const int n = min_int(end - begin, CHUNK);
         for (int at = 0; at < n; at += some) {
@@ -668,7 +672,7 @@ INLINE_FN void score_chunk(const GpuAttention &a) {
         return;
     }
     const int n = min_int(row.position + 1 - begin, CHUNK);
-    const int some = a.near * PAGE;
+    const int some = near_positions(a);
     float *q = (float *)(void *)room;
     float *share = part_at(a, of.row, of.head, (int)blockIdx.z);
     uint8_t *near = (uint8_t *)(q + d);
@@ -721,7 +725,7 @@ INLINE_FN void mix_chunk(const GpuAttention &a) {
         return;
     }
     const int n = min_int(row.position + 1 - begin, CHUNK);
-    const int some = a.near * PAGE;
+    const int some = near_positions(a);
     const int first = first_seen(a.window, row.position) / CHUNK;
     float *share = (float *)(void *)room;
     float *part = part_at(a, of.row, of.head, chunk);

@@ -1,14 +1,14 @@
-"""The engine on cards beside the processor: the same batches, with layers that cards compute.
+"""The native backend on GPUs: how a model is divided among them, and which experts are offloaded to the CPU.
 
-Trunk, keys and values and the most called experts lie in a card's memory (VRAM); the others are offloaded to the box's
-memory, where the processor computes them at the same time. `GpuLayers` decides which, by use: now and then the least
-called experts there give their places to others that are called more. Where other programs need VRAM, experts give way.
+The trunk, the KV cache and the most used experts are in GPU memory (VRAM). The other experts stay in RAM, where the CPU
+computes them at the same time. `GpuLayers` periodically swaps the least used experts in VRAM for more used ones, and
+evicts experts when other programs need VRAM.
 
-Several cards have a part of the layers each, as large as their memory; what is between two layers passes through the
-box's. A model that has room on fewer cards leaves the others alone.
+With several GPUs, each gets a range of layers in proportion to its memory, and hidden states pass between them through
+RAM. A model that fits on fewer GPUs leaves the others unused.
 
-Bits are those of the processor, so no text depends on where an expert lies, nor on a card that fails: then the node
-goes on without it, and reads the texts again that were under way.
+GPUs compute the CPU's bits, so no output depends on where an expert is. When a GPU fails, the node continues without
+it and prefills the running requests again.
 """
 
 from __future__ import annotations
@@ -41,37 +41,36 @@ from meshmoe.native.library import ModelTable, WorkspaceTable, library, locked_l
 _log = logging.getLogger(__name__)
 
 LOOK_S = 2.0
-"""How often experts on the card are compared with what is called, and its memory with what others need."""
+"""How often the experts in VRAM are compared with their use, and free VRAM with what other programs need."""
 
 MOVES_MAX = 64
-"""Experts that change places then, at most: some 3 MB each."""
+"""The most experts that are swapped at one such check. A typical one has 3 MB."""
 
 FILL_S = 0.25
-"""How long experts come to free places between two passes."""
+"""The most time between two passes that is spent copying experts to free VRAM."""
 
 ROWS_TELLING = 64
-"""Rows of a trial step, whose memory tells how much longer steps need."""
+"""A pass with at least this many rows shows how much working memory longer passes need."""
 
 HALF_LIFE_LOOKS = 30
-"""Looks after which a call counts half."""
+"""The number of checks after which a use of an expert counts half."""
 
 # -- memory ----------------------------------------------------------------------------------------------------------
 
 RESERVE_SHARE, RESERVE_BYTES_MIN = 0.1, 512 << 20
-"""The part of a card's memory that is left to other programs and to the buffers of steps; and its least size."""
+"""The share of VRAM left for other programs and for working buffers, and the smallest such reserve."""
 
 WORKING_SHARE = 0.75
-"""The part of the reserve that buffers of the longest steps may take."""
+"""The share of the reserve that the working buffers of the longest passes may take."""
 
 KV_SHARE = 0.25
-"""The part of the memory beside the trunk that the KV cache gets at most; and of the box's memory, where the cache goes
-if the card fails."""
+"""The KV cache's largest share of the VRAM beside the trunk, and of RAM, where the cache moves if the GPU fails."""
 
 KV_BYTES_MIN = 64 << 20
 
 
 class LayerBytes(NamedTuple):
-    """Bytes of a model by layer: trunk, a block of keys and values or a state, all experts; and those of the head."""
+    """Bytes by layer of the trunk, of one KV block or recurrent state, and of all experts; and bytes of the head."""
 
     trunk: Sequence[int]
     kept: Sequence[int]
@@ -88,7 +87,7 @@ class ModelNeeds(NamedTuple):
 
 
 class GpuShare(NamedTuple):
-    """The layers that one card computes, and its room for their experts."""
+    """The layers that one GPU computes, and the VRAM for their experts."""
 
     device: Device
     layers: range
@@ -96,7 +95,7 @@ class GpuShare(NamedTuple):
 
 
 class GpuShares(NamedTuple):
-    """How the memory of all cards is divided; the trunk has the rest."""
+    """How the memory of all GPUs is divided. The trunk has the rest."""
 
     kv_bytes: int
     expert_bytes: int
@@ -104,21 +103,21 @@ class GpuShares(NamedTuple):
 
 
 def reserve_bytes(device: Device) -> int:
-    """Bytes that stay free on a card."""
+    """Return the VRAM that stays free on a GPU."""
     return max(RESERVE_BYTES_MIN, int(device.memory_bytes * RESERVE_SHARE))
 
 
 def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_bytes: int | None = None) -> GpuShares:
-    """Divide a model among the cards of a box, by the memory that is free there now.
+    """Divide a model among a machine's GPUs, by the memory that is free on them now.
 
     Args:
-        devices: The cards.
-        sizes: Of the model.
-        kv_most_bytes: What keys and values could need at most.
-        kv_bytes: What they are to get; None for a share.
+        devices: The GPUs.
+        sizes: The model's sizes.
+        kv_most_bytes: The most that the KV cache could need.
+        kv_bytes: The size of the KV cache; None for `KV_SHARE`.
 
     Raises:
-        GpuError: There is too little.
+        GpuError: The GPUs have too little free memory.
     """
     rooms = [_free_bytes(device) for device in devices]
     largest = sorted(range(len(devices)), key=lambda at: -rooms[at])
@@ -142,8 +141,8 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
         free_bytes, reserved_bytes = (sum(map(of, some)) for of in (lambda one: one.free_bytes(), reserve_bytes))
         raise GpuError(
             f"{names_of(some)} has {format_size(free_bytes)} free, too little for this model's trunk "
-            f"({format_size(trunk_bytes)}), {format_size(room_bytes)} of keys and values, and "
-            f"{format_size(reserved_bytes)} that stay free"
+            f"({format_size(trunk_bytes)}), {format_size(room_bytes)} of KV cache, and "
+            f"a reserve of {format_size(reserved_bytes)}"
         )
     gpus = tuple(GpuShare(*one) for one in zip(some, parts, left, strict=True))
     return GpuShares(room_bytes, sum(left), gpus)
@@ -155,7 +154,7 @@ def _free_bytes(device: Device) -> int:
 
 
 def _cut(layers: Sequence[int], rooms: Sequence[int]) -> list[range]:
-    """Parts of some layers with these sizes, as large as the rooms are to each other; none is empty."""
+    """Cut layers of the given sizes into non-empty ranges, in proportion to the GPUs' capacities."""
     ends = list(accumulate(layers))
     cuts = [0]
     for at, room in enumerate(accumulate(max(1, room) for room in rooms[:-1]), 1):
@@ -167,7 +166,7 @@ def _cut(layers: Sequence[int], rooms: Sequence[int]) -> list[range]:
 
 @contextmanager
 def blame(device: Device) -> Iterator[None]:
-    """Have a `GpuError` tell which card failed."""
+    """Record ``device`` in any `GpuError` that the block raises."""
     try:
         yield
     except GpuError as error:
@@ -176,27 +175,27 @@ def blame(device: Device) -> Iterator[None]:
 
 
 def names_of(devices: Sequence[Device]) -> str:
-    """In words."""
+    """Return the GPUs' names for a message, such as ``2 x RTX 4090``."""
     counts = Counter(device.name for device in devices)
     return " and ".join(name if count == 1 else f"{count} x {name}" for name, count in counts.items())
 
 
 class MultiGpuMemory:
-    """See `meshmoe.engine.kvcache.blocks.Memory`: of each block, every card has what belongs to its layers.
+    """KV blocks in VRAM; implements `meshmoe.engine.kvcache.blocks.Memory`. Each GPU stores its layers' part.
 
-    `copy` and `put` do not raise, since they run outside passes, where nobody recovers. `check` raises for them.
+    `copy` and `put` do not raise, because they run outside passes, where nothing recovers. `check` raises for them.
     """
 
     def __init__(self, parts: Sequence[tuple[GpuModel, Device, int]], blocks: int, *, states: bool) -> None:
-        """Take it.
+        """Allocate the blocks.
 
         Args:
-            parts: Cards in the order of their layers, and how many bytes of a block are theirs.
-            blocks: How many there are.
-            states: Whether they are states of recurrent layers.
+            parts: The GPUs in layer order, each with the bytes of a block that it stores.
+            blocks: The number of blocks.
+            states: Whether the blocks are states of recurrent layers.
 
         Raises:
-            GpuError: There is too little.
+            GpuError: There is too little VRAM.
         """
         self._block_bytes = sum(size_bytes for *_, size_bytes in parts)
         self._parts = list[tuple[GpuMemory, int]]()
@@ -204,7 +203,7 @@ class MultiGpuMemory:
         for _, device, size_bytes in parts:
             with blame(device):
                 self._parts.append((GpuMemory(device, blocks * size_bytes), size_bytes))
-        self.address = self._parts[0][0].address  # only a name for the place: each card is told where its part lies
+        self.address = self._parts[0][0].address  # a nominal base, which each GPU maps to its own part
         begin = 0
         for (gpu, _, size_bytes), (there, _) in zip(parts, self._parts, strict=True):
             to = (there.address - begin) % (1 << 64)  # offsets within a block count from its beginning
@@ -212,12 +211,12 @@ class MultiGpuMemory:
             begin += size_bytes
 
     def close(self) -> None:
-        """Give it back, whoever still has this."""
+        """Free the VRAM, even if something still refers to this object."""
         for there, _ in self._parts:
             there.close()
 
     def check(self) -> None:
-        """Raise `GpuError` if a block has not been written: then no block may be read any more."""
+        """Raise `GpuError` if a write has failed, after which no block may be read."""
         if self._failure is not None:
             raise self._failure
 
@@ -226,7 +225,7 @@ class MultiGpuMemory:
         try:
             yield
         except GpuError as error:
-            self._failure = GpuError(str(error))  # without its code: free memory would not mend the block
+            self._failure = GpuError(str(error))  # without its code: freeing memory would not repair the block
             self._failure.device = device
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
@@ -256,28 +255,28 @@ class MultiGpuMemory:
 
 
 class GpuLayers:
-    """Some layers on a card, and those of their experts that have a place there.
+    """A range of layers on one GPU, with those of their experts that fit in its memory.
 
     Attributes:
-        device: The card.
-        card: The layers there.
-        layers: Which.
-        placed: Experts there, and their bytes.
-        used_bytes: Of all of them.
-        room_bytes: What they may take now.
+        device: The GPU.
+        gpu: The layers' trunk and kernels on it.
+        layers: The layer numbers.
+        placed: The experts in VRAM, with their sizes in bytes.
+        used_bytes: The sum of those sizes.
+        room_bytes: The VRAM that experts may use at present.
     """
 
     def __init__(self, share: GpuShare, model: ModelTable, moe: Sequence[int], calls: NDArray[np.float64]) -> None:
-        """Take them there.
+        """Copy the layers' trunk to the GPU.
 
         Args:
-            share: What the card does.
-            model: With all experts.
-            moe: The layer of each MoE ordinal.
-            calls: How much each expert is called.
+            share: The GPU's layers and expert memory.
+            model: The C library's description of the model, with this node's experts.
+            moe: The layer number of each MoE layer.
+            calls: The decayed count of each expert's uses.
 
         Raises:
-            GpuError: The card has no room for the trunk, or no kernels.
+            GpuError: The trunk does not fit, or its kernels cannot be compiled.
         """
         self.device, self.layers = share.device, share.layers
         with blame(share.device):
@@ -288,7 +287,7 @@ class GpuLayers:
         self._at, self._calls = moe, calls
         self._kept: Mapping[ExpertId, Expert] = {}
         self._outside: list[ExpertId] = []
-        """Experts that are not on the card and may find room there, the most called last."""
+        """Experts that are not in VRAM and may fit there, the most used last."""
 
     @property
     def filling(self) -> bool:
@@ -296,25 +295,25 @@ class GpuLayers:
         return bool(self._outside)
 
     def take_in(self, kept: Mapping[ExpertId, Expert]) -> None:
-        """Know all experts of the box."""
+        """Update the set of experts that this node holds."""
         self._kept = {expert: weights for expert, weights in kept.items() if self._at[expert.layer] in self.layers}
         self._drop(self.placed.keys() - self._kept.keys())
         self._outside = self._by_use(self._kept.keys() - self.placed.keys())
 
     def rows_for(self, rows: int) -> int:
-        """How many rows passes may have to work in their part of the reserve, as one of so many has shown."""
+        """Return how many rows a pass may have within the reserve, extrapolated from a pass of ``rows`` rows."""
         return int(WORKING_SHARE * reserve_bytes(self.device) / max(1, self.gpu.working_bytes) * rows)
 
     def fill(self, till_s: float) -> None:
-        """Bring experts to free places."""
+        """Copy experts to free VRAM until the monotonic time ``till_s``."""
         while self._outside and monotonic() < till_s:
             if not self._place(self._outside.pop()):
                 self._outside.clear()
 
     def look(self, till_s: float) -> None:
-        """See what others need of the card, and exchange experts for some that are called more."""
+        """Adapt to the VRAM that other programs use, and swap experts for more used ones."""
         reserved_bytes, working_bytes = reserve_bytes(self.device), self.gpu.working_bytes
-        # What passes work in is a part of the reserve; some of it stays free in any case.
+        # Working buffers are part of the reserve, but some of it always stays free.
         others_bytes = max(reserved_bytes - working_bytes, int(reserved_bytes * (1 - WORKING_SHARE)))
         free_bytes = self.device.free_bytes() + self.gpu.spare_bytes
         self.room_bytes = max(0, min(self.most_bytes, self.used_bytes + free_bytes - others_bytes))
@@ -323,7 +322,7 @@ class GpuLayers:
             return
         self._outside = self._by_use(self._kept.keys() - self.placed.keys())
         for there in self._by_use(self.placed)[:MOVES_MAX]:
-            # A change must be worth its way: half as many calls again.
+            # A swap must repay its transfer, so the newcomer needs 1.5 times the uses.
             best = self._outside[-1] if self._outside else there
             if self._fits(best) or self._use(best) <= 1.5 * self._use(there) + 1:
                 return
@@ -334,7 +333,7 @@ class GpuLayers:
                 return
 
     def shrink(self) -> None:
-        """Have experts give way that have no room any more."""
+        """Evict the least used experts until the rest fit."""
         if self.used_bytes > self.room_bytes:
             for expert in self._by_use(self.placed):
                 self._drop([expert])
@@ -362,8 +361,8 @@ class GpuLayers:
             self.used_bytes -= self.placed.pop(expert)
 
     def _by_use(self, experts: Iterable[ExpertId]) -> list[ExpertId]:
-        """The least called first."""
-        calls = self._calls.tolist()  # numpy takes long for single numbers
+        """Sort experts, the least used first."""
+        calls = self._calls.tolist()  # indexing numpy is slow for single numbers
         return sorted(experts, key=lambda expert: calls[expert.layer][expert.index])
 
     def _use(self, expert: ExpertId) -> float:
@@ -371,10 +370,10 @@ class GpuLayers:
 
 
 class GpuResidentExperts(ResidentExperts):
-    """The pool's experts, and those of them that lie on cards, too.
+    """The pool's experts, with copies of the most used ones on GPUs.
 
     Attributes:
-        cards: In the order of their layers.
+        gpus: The GPUs in layer order.
     """
 
     def __init__(
@@ -384,16 +383,16 @@ class GpuResidentExperts(ResidentExperts):
         gpus: Sequence[GpuShare],
         go_on: Callable[[Sequence[Device]], tuple[GpuResidentExperts, int]] | None = None,
     ) -> None:
-        """Take a model to cards.
+        """Copy a model's trunk to GPUs.
 
         Args:
-            model: Which.
+            model: The model.
             pool: The node's experts.
-            cards: What each does, in the order of their layers.
-            go_on: With the cards that are left when one fails; None to go on without any.
+            gpus: Each GPU's share, in layer order.
+            go_on: Divides the model among the remaining GPUs when one fails; None to fall back to the CPU.
 
         Raises:
-            GpuError: One has no room for the trunk, or no kernels.
+            GpuError: The trunk does not fit on a GPU, or its kernels cannot be compiled.
         """
         super().__init__(model, pool)
         self._at = [at for at, moe in enumerate(model.moe) if moe >= 0]
@@ -412,7 +411,7 @@ class GpuResidentExperts(ResidentExperts):
 
     @property
     def used_bytes(self) -> int:
-        """Bytes of all experts on cards."""
+        """The size of all experts in VRAM."""
         return sum(one.used_bytes for one in self.gpus)
 
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:
@@ -451,7 +450,7 @@ class GpuResidentExperts(ResidentExperts):
 
     @property
     def run_by(self) -> tuple[c_void_p, int]:
-        """See `ResidentExperts.run_by`; several cards take turns by Python."""
+        """See `ResidentExperts.run_by`. With several GPUs there is no such function: Python calls each in turn."""
         function = cast(library().meshmoe_gpu_run, c_void_p) if len(self.gpus) == 1 else c_void_p()
         return function, self.gpus[0].gpu.address
 
@@ -464,21 +463,19 @@ class GpuResidentExperts(ResidentExperts):
     def called(self, chosen: NDArray[np.int32], first: int) -> None:
         """See `ResidentExperts.called`."""
         if chosen.shape[1] > ROWS_MAX and sum(len(one.placed) for one in self.gpus) == len(self._kept):
-            chosen = chosen[:, -ROWS_MAX:]  # while all have a place, a part of a prompt tells enough
+            chosen = chosen[:, -ROWS_MAX:]  # while all experts fit, a sample of the prompt is enough
         (layers, rows, top_k), wide = chosen.shape, self._calls.shape[1]
         chosen, counts = np.ascontiguousarray(chosen, np.int32), self._calls_at + 8 * first * wide
         locked_library().meshmoe_count_calls(chosen.ctypes.data, layers, rows * top_k, counts, wide)
 
     def after(self, error: GpuError) -> ResidentExperts:
-        """See `ResidentExperts.after`: experts make room if that was all that a card lacked; else the other
-        cards go on.
-        """
+        """See `ResidentExperts.after`. A GPU that ran out of memory evicts experts; one that failed is dropped."""
         one = next((one for one in self.gpus if one.device is error.device), self.gpus[0])
         if error.out_of_memory and one.placed:
-            one.room_bytes = one.used_bytes // 2  # until the next look at what is free
+            one.room_bytes = one.used_bytes // 2  # until the next check of free VRAM
             with suppress(GpuError):
                 one.shrink()
-                _log.warning("%s has no memory left: half of the experts there give way", one.device.name)
+                _log.warning("%s has no memory left: half of its experts move to the CPU", one.device.name)
                 return self
         self.close()
         others = [other.device for other in self.gpus if other is not one]
@@ -488,14 +485,14 @@ class GpuResidentExperts(ResidentExperts):
         return ResidentExperts(self.native, self._pool)
 
     def close(self) -> None:
-        """Give the memory of all cards back, with all keys and values."""
+        """Free the memory of all GPUs, including the KV cache."""
         for there in self._memories:
             there.close()
         for one in self.gpus:
             one.gpu.close()
 
     def refresh(self) -> None:
-        """See `ResidentExperts.refresh`; then bring experts to the cards that are called more than those there."""
+        """See `ResidentExperts.refresh`. Also copies experts to free VRAM, and swaps in more used ones."""
         super().refresh()
         for there in self._memories:
             there.check()
@@ -517,23 +514,31 @@ class GpuResidentExperts(ResidentExperts):
 
 
 def on_gpus(
-    model: NativeModel, pool: ExpertPool, devices: Sequence[Device], needs: ModelNeeds
+    model: NativeModel,
+    pool: ExpertPool,
+    devices: Sequence[Device],
+    needs: ModelNeeds,
+    check: Callable[[Sequence[GpuShare]], None] | None = None,
 ) -> tuple[GpuResidentExperts, int]:
-    """Take a model to those of some cards that can be used.
+    """Copy a model to those of the given GPUs that can be used.
+
+    ``check`` is called with each division of the model before it is used, and rejects it by raising `GpuError`.
 
     Returns:
-        It, and what there is for keys and values.
+        The model on the GPUs, and the size of its KV cache in bytes.
 
     Raises:
-        GpuError: None can be used, or they have too little memory.
+        GpuError: No GPU can be used, or they have too little memory.
     """
     while True:
         shares = divide([max(devices, key=_free_bytes)] if model.shares_kv else devices, *needs)
         left = partial(on_gpus, model, pool, needs=needs._replace(kv_bytes=shares.kv_bytes))
         try:
+            if check is not None:
+                check(shares.gpus)
             return GpuResidentExperts(model, pool, shares.gpus, left), shares.kv_bytes
         except GpuError as error:
             devices = [device for device in devices if device is not error.device]
             if not devices or error.device is None:
                 raise
-            _log.warning("%s: this node does without that card", error)
+            _log.warning("%s: this node continues without that GPU", error)

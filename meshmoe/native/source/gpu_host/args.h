@@ -224,7 +224,7 @@ typedef struct {
     int32_t key_inputs;
     int32_t piece_bytes; /* see KvPieces */
     int32_t placed;      /* whether place_head() has run */
-    int32_t near;        /* pages that a thread block holds in shared memory at once */
+    int32_t near;        /* pages that a thread block holds in shared memory at once; 0 for half a page */
     float eps;
     float scale;
     float clip;

@@ -209,9 +209,10 @@ typedef struct {
      * measured. */
     double send_s;
     double read_s;
-    int32_t streamed; /* layers whose expert streaming has been timed, up to STREAM_TRIALS */
-    uint32_t kinds;   /* a bit for each weight format in the layers of the trunk */
-    int error;        /* the driver's error code for the first call that failed */
+    int32_t streamed;      /* layers whose expert streaming has been timed, up to STREAM_TRIALS */
+    int32_t cannot_stream; /* the driver has refused the pinned memory that streaming experts needs */
+    uint32_t kinds;        /* a bit for each weight format in the layers of the trunk */
+    int error;             /* the driver's error code for the first call that failed */
 } Gpu;
 
 #define TRY(call)                                                                                                      \
@@ -542,17 +543,28 @@ static void room_of_zeros(Gpu *c, int use, int64_t bytes) {
         TRY(c->driver.fill(c->buffers[use], 0, (size_t)c->sizes[use], c->driver.stream));
     }
 }
-static uint8_t *pinned(Gpu *c, int use, int64_t bytes) {
-    if (bytes <= c->staged_sizes[use]) {
-        return c->staged[use];
+/* Have at least `bytes` of pinned memory, and `wanted` if the driver gives that much. Returns the driver's error. */
+static int try_pinning(Gpu *c, int use, int64_t bytes, int64_t wanted) {
+    if (bytes <= c->staged_sizes[use] || c->error) {
+        return 0;
     }
     if (c->staged[use]) {
         TRY(c->driver.wait(c->driver.stream));
         c->driver.unpin(c->staged[use]);
     }
-    c->staged[use] = 0;
-    TRY(c->driver.pin((void **)&c->staged[use], (size_t)(2 * bytes), 0));
-    c->staged_sizes[use] = c->error ? 0 : 2 * bytes;
+    int error = c->driver.pin((void **)&c->staged[use], (size_t)wanted, 0);
+    if (error && wanted > bytes) {
+        wanted = bytes;
+        error = c->driver.pin((void **)&c->staged[use], (size_t)wanted, 0);
+    }
+    c->staged[use] = error ? 0 : c->staged[use];
+    c->staged_sizes[use] = error ? 0 : wanted;
+    return error;
+}
+/* Pinned memory without which a pass fails. It grows in doubling steps. */
+static uint8_t *pinned(Gpu *c, int use, int64_t bytes) {
+    const int error = try_pinning(c, use, bytes, 2 * bytes);
+    c->error = c->error ? c->error : error;
     return c->staged[use];
 }
 static int divide_up(int a, int b) { return (a + b - 1) / b; }

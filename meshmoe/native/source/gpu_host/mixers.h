@@ -54,7 +54,8 @@ typedef struct {
     int blocks;            /* thread blocks per row, or per 16 rows */
     int64_t queries_bytes; /* queries, their scores and outputs */
     int64_t page_bytes;    /* keys or values of 32 positions */
-    int pages;             /* that fit beside the queries; less than 1 if a head is too large */
+    int pages;             /* that fit beside the queries: 0 for half a page, -1 where a head is too large */
+    int64_t smem_bytes;    /* for queries and pages together */
 } AttentionPlan;
 static AttentionPlan plan_attention(const Gpu *c, const Layer *t, const GpuAttention *a, int rows) {
     const int kv_bytes = (int)float_bytes(c->model->kv_dtype == Q8_0 ? F32 : c->model->kv_dtype);
@@ -68,6 +69,10 @@ static AttentionPlan plan_attention(const Gpu *c, const Layer *t, const GpuAtten
     plan.queries_bytes = plan.rows * query_bytes;
     const int64_t pages = (room - plan.queries_bytes) / plan.page_bytes;
     plan.pages = pages > CHUNK / PAGE ? CHUNK / PAGE : (int)pages;
+    /* A page of latents can be split, because it is ordered by position. */
+    const int halved = plan.pages < 1 && a->latent;
+    plan.smem_bytes = plan.queries_bytes + (halved ? plan.page_bytes / 2 : greater_of(1, plan.pages) * plan.page_bytes);
+    plan.pages = plan.smem_bytes > room ? -1 : plan.pages;
     return plan;
 }
 /* Prefill attention, with 64 queries per block and a KV cache that is unpacked once. Returns 0 if this path does not
@@ -97,20 +102,19 @@ static int attend_prompt_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAtte
 }
 /* Attention for a few rows with a long context: all chunks run in parallel, and then their softmaxes are combined. */
 static void attend_long_text_gpu(Gpu *c, const Layer *t, int rows, GpuAttention *a, AttentionPlan plan, int last) {
-    const int64_t smem_bytes = plan.queries_bytes + plan.pages * plan.page_bytes;
     a->chunks = last / CHUNK + 1;
     a->part_stride = (a->value_dim > CHUNK ? a->value_dim : CHUNK) + 2;
     room_for_use(c, PARTS_OF, 4 * a->part_stride * rows * t->heads * a->chunks);
     a->parts = AT(float, PARTS_OF);
-    launch_kernel(c, SCORE, plan.blocks, rows, a->chunks, 256, smem_bytes, a);
-    launch_kernel(c, MIX, plan.blocks, rows, a->chunks, 256, smem_bytes, a);
+    launch_kernel(c, SCORE, plan.blocks, rows, a->chunks, 256, plan.smem_bytes, a);
+    launch_kernel(c, MIX, plan.blocks, rows, a->chunks, 256, plan.smem_bytes, a);
     launch_kernel(c, END_CHUNKS, plan.blocks, rows, 1, 256, plan.queries_bytes, a);
 }
 /* Attention for all rows, whose positions are at most `last`. */
 static void attend_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a, int last) {
     const int rows = b->count;
     const AttentionPlan plan = plan_attention(c, t, a, rows);
-    if (plan.pages < 1) {
+    if (plan.pages < 0) {
         c->error = -4;
         return;
     }
@@ -119,8 +123,7 @@ static void attend_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention 
         return;
     }
     if (rows > 8 || last < SHORT_TEXT || (a->window && abs(a->window) <= SHORT_TEXT)) {
-        launch_kernel(c, plan.rows == 16 ? ATTEND_16 : ATTEND_1, plan.blocks, rows, 1, 256,
-                      plan.queries_bytes + plan.pages * plan.page_bytes, a);
+        launch_kernel(c, plan.rows == 16 ? ATTEND_16 : ATTEND_1, plan.blocks, rows, 1, 256, plan.smem_bytes, a);
         return;
     }
     attend_long_text_gpu(c, t, rows, a, plan, last);

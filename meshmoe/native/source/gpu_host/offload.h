@@ -21,6 +21,8 @@ static void parallel_copy(ThreadPool *threads, void *to, const void *from, int64
 }
 
 enum { STREAM_SLOTS = 16, MANY_ROWS = 16 };
+/* The limit of each of the two staging buffers, unless one expert is larger. WSL2 pins about 500 MB in all. */
+enum { STREAM_BYTES_MAX = 112 << 20 };
 /* Streaming is several times as fast as placing single experts, so it is timed separately: the first layers of a long
  * pass stream every expert as a trial. */
 enum { STREAM_TRIALS = 8, TRIAL_ROWS = 256 };
@@ -83,7 +85,7 @@ static void feed_guests(Gpu *c, const Workspace *b, int at, const int32_t *guest
  * expert) pairs. */
 static int stream_experts(Gpu *c, const Workspace *b, int at, const int32_t *called, const Expert **left) {
     const Layer *l = c->model->layers + at;
-    if (b->count < MANY_ROWS || !c->forms[at].up.outputs || c->send_s == 0 || c->read_s == 0) {
+    if (b->count < MANY_ROWS || !c->forms[at].up.outputs || c->send_s == 0 || c->read_s == 0 || c->cannot_stream) {
         return 0;
     }
     const int trial = c->streamed < STREAM_TRIALS && b->count >= TRIAL_ROWS;
@@ -96,19 +98,29 @@ static int stream_experts(Gpu *c, const Workspace *b, int at, const int32_t *cal
             like_others(c->forms + at, l->experts[e]) && has_kernels(c, l->experts[e])) {
             update_max(&most, expert_bytes(l->experts[e]));
             guests[count++] = e;
-            pairs += called[e];
-            left[e] = 0;
         }
     }
-    const int64_t bytes = count ? in_lines((int64_t)sizeof(GpuExpert) * l->expert_count) + STREAM_SLOTS * most : 0;
-    room_for_use(c, GUESTS, bytes);
-    uint8_t *staged = pinned(c, STAGED_GUESTS, 2 * bytes);
-    const double began_s = now_s();
-    for (int i = 0; i < count && !c->error; i += STREAM_SLOTS) {
-        feed_guests(c, b, at, guests + i, least_of_two(STREAM_SLOTS, count - i), called,
-                    staged + i / STREAM_SLOTS % 2 * bytes);
+    if (!count) {
+        return 0;
     }
-    if (trial && count && !c->error) {
+    const int slots =
+        greater_of(1, least_of_two(least_of_two(STREAM_SLOTS, l->expert_count), (int)(STREAM_BYTES_MAX / most)));
+    const int64_t bytes = in_lines((int64_t)sizeof(GpuExpert) * l->expert_count) + slots * most;
+    if (try_pinning(c, STAGED_GUESTS, 2 * bytes, 2 * bytes)) {
+        c->cannot_stream = 1; /* the CPU computes these experts instead */
+        return 0;
+    }
+    room_for_use(c, GUESTS, bytes);
+    for (int i = 0; i < count; i++) {
+        pairs += called[guests[i]];
+        left[guests[i]] = 0;
+    }
+    const double began_s = now_s();
+    for (int i = 0; i < count && !c->error; i += slots) {
+        feed_guests(c, b, at, guests + i, least_of_two(slots, count - i), called,
+                    c->staged[STAGED_GUESTS] + i / slots % 2 * bytes);
+    }
+    if (trial && !c->error) {
         TRY(c->driver.await(c->driver.event));
         least_time(&c->send_s, began_s, (double)(count * most));
         c->streamed++;

@@ -112,14 +112,15 @@ static void launch_prefill(Gpu *c, GpuProducts *all, int count, int widest) {
 static void launch_plain(Gpu *c, const GpuProducts *all, int count, int widest) {
     const GpuProduct *of = all->of + all->first;
     const int64_t input_bytes = PANEL * float_bytes(of->m.kind);
+    /* PLAIN_1 keeps a whole row in shared memory. Where that does not fit, PLAIN_16 adds in the same order. */
+    const int64_t row_smem = 4 * 256 * input_bytes + 4 * padded(of->m.inputs);
     const int tiles = all->tiles.count;
     const int matrices = all->heads ? all->heads : count;
     if (all->tiles.rows == 32) {
         launch_kernel(c, kernel_for(of, 1, PLAIN_PREFILL), divide_up(widest, 4), tiles, matrices, 256,
                       3 * (32 * 36 * 4 + 4 * 33 * input_bytes), all);
-    } else if (all->tiles.rows == 1) {
-        launch_kernel(c, kernel_for(of, 1, PLAIN_1), widest, tiles, matrices, 256,
-                      4 * 256 * input_bytes + 4 * padded(of->m.inputs), all);
+    } else if (all->tiles.rows == 1 && row_smem <= c->driver.shared_bytes) {
+        launch_kernel(c, kernel_for(of, 1, PLAIN_1), widest, tiles, matrices, 256, row_smem, all);
     } else {
         launch_kernel(c, kernel_for(of, 1, PLAIN_16), widest, tiles, matrices, 256, 4 * 128 * input_bytes + 16 * 512,
                       all);

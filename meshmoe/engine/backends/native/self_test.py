@@ -1,0 +1,240 @@
+"""Before GPUs serve, compare their bits with the CPU's on the real model. An unknown GPU may be slow, but never wrong.
+
+The test runs the model's whole trunk, divided among the GPUs as it will be for serving. A node may hold no experts yet,
+so one expert of each shape and quantization stands in for all others like it.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from typing import NamedTuple, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts, GpuShare, blame, names_of
+from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.generation import GenerationStats
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
+from meshmoe.engine.remote_interface import PipelineError
+from meshmoe.engine.runtime.job import Job
+from meshmoe.native.gpu import MORE_FUNCTIONS, Device, GpuError
+from meshmoe.native.gpu_probe import (
+    SELF_TEST_VARIABLE,
+    SelfTestResult,
+    identity_of,
+    inexact_operations,
+    is_self_test_off,
+    recall_result,
+    remember_result,
+)
+from meshmoe.native.library import ThreadPool
+from meshmoe.native.matrix import FLOATS, ExpertMatrices, StoredMatrix, dequantize
+
+_log = logging.getLogger(__name__)
+
+_SEQUENCES = 3
+_LONGEST_TOKENS = 320
+
+
+class _Pass(NamedTuple):
+    """A forward pass of the test: its name, and how many tokens each sequence gets."""
+
+    name: str
+    tokens: tuple[int, ...]
+    compared: bool = True
+
+
+_PASSES = (
+    _Pass("prefill", (36,)),
+    # A CUDA graph is recorded the second time that a shape is seen, and replayed the third time.
+    *[_Pass("decode", (1,))] * 3,
+    _Pass("batched decode", (1, 1, 1)),
+    # Long contexts have kernels of their own. The CPU copies the GPUs' KV cache instead of prefilling that far.
+    *[_Pass("filling the context", (70,), compared=False)] * 3,
+    _Pass("prefill behind a long context", (36,)),
+    _Pass("decode behind a long context", (1,)),
+)
+
+
+class Subject(NamedTuple):
+    """The model that a self-test runs.
+
+    Attributes:
+        model: Its trunk.
+        description: Differs for models that need other kernels; stored results are found by it.
+        make_pool: Makes a pool with a stand-in for every expert.
+        threads: How many compute on the CPU.
+    """
+
+    model: NativeModel
+    description: str
+    make_pool: Callable[[], ExpertPool]
+    threads: int
+
+
+def verify(subject: Subject, shares: Sequence[GpuShare]) -> str:
+    """Test GPUs unless they have passed before, and switch them to slower kernels if only those are exact.
+
+    Returns:
+        A warning for the user; empty if the GPUs are exact as they are.
+
+    Raises:
+        GpuError: They are not exact, or failed. ``device`` names the one at fault where that is known.
+    """
+    devices = [share.device for share in shares]
+    if is_self_test_off():
+        result = SelfTestResult("exact", f"{SELF_TEST_VARIABLE}=off: {names_of(devices)} may compute wrong tokens", ())
+    else:
+        recalled = recall_result(devices, subject.description)
+        # A failure is tested again, because its cause may have been overclocking or heat.
+        result = _test(subject, shares) if recalled is None or recalled.outcome == "inexact" else recalled
+    if result.outcome == "slower":
+        _use_plain_launches(devices)
+    if result.message:
+        _log.warning("%s", result.message)
+    return result.message
+
+
+def _test(subject: Subject, shares: Sequence[GpuShare]) -> SelfTestResult:
+    """Run the test and store its result. Raises `GpuError` unless the GPUs can be used."""
+    devices = [share.device for share in shares]
+    _log.info("comparing %s with the CPU on this model; the result is cached", names_of(devices))
+
+    def reject(guilty: Sequence[Device], what: str) -> GpuError:
+        message = f"{names_of(guilty)} failed the self-test: its bits differ from the CPU's in {what}"
+        result = SelfTestResult("inexact", message, tuple(map(identity_of, guilty)))
+        remember_result(devices, subject.description, result)
+        error = GpuError(message)
+        error.device = guilty[0] if len(guilty) == 1 else None
+        return error
+
+    for device in devices:
+        with blame(device):
+            wrong = inexact_operations(device)
+        if wrong:
+            raise reject([device], ", ".join(wrong))
+    pool = subject.make_pool()
+    result = SelfTestResult("exact", "", tuple(map(identity_of, devices)))
+    if differing := _first_difference(subject, pool, shares):
+        if not _use_plain_launches(devices) or _first_difference(subject, pool, shares):
+            raise reject(devices, differing)
+        message = f"{names_of(devices)} uses slower kernels: with the fastest, the self-test differed in {differing}"
+        result = SelfTestResult("slower", message, result.gpus)
+    remember_result(devices, subject.description, result)
+    return result
+
+
+def _use_plain_launches(devices: Sequence[Device]) -> bool:
+    """Turn off overlapped launches, the kernels that need them, and CUDA graphs. Returns whether any was on."""
+    fields = [(device.driver, name) for device in devices for name in ("launch_early", *MORE_FUNCTIONS)]
+    was_on = any(getattr(driver, name) for driver, name in fields)
+    for driver, name in fields:
+        setattr(driver, name, None)
+    return was_on
+
+
+def _first_difference(subject: Subject, pool: ExpertPool, shares: Sequence[GpuShare]) -> str:
+    """Return the name of the first pass whose output differs between the GPUs and the CPU; empty if none does."""
+    model, rng = subject.model, random.Random(0)
+    with ExitStack() as stack:
+        threads = stack.enter_context(ThreadPool(subject.threads))
+        residents = stack.enter_context(closing(GpuResidentExperts(model, pool, shares)))
+        residents.refresh()
+        while any(one.filling for one in residents.gpus):
+            residents.refresh()
+        gpu = stack.enter_context(closing(_Runner(residents, threads)))
+        cpu = stack.enter_context(closing(_Runner(ResidentExperts(model, pool), threads)))
+        for name, counts, compared in _PASSES:
+            tokens = [[rng.randrange(model.vocabulary) for _ in range(count)] for count in counts]
+            found = gpu.forward(tokens)
+            if not compared:
+                cpu.skip(tokens, gpu)
+            elif not all(map(_have_equal_bits, found, cpu.forward(tokens))):
+                return name
+    return ""
+
+
+def _have_equal_bits(ours: Tensor, theirs: Tensor) -> bool:
+    # GPUs and CPUs encode NaN differently.
+    return torch.equal(*(one.float().nan_to_num().view(torch.int32) for one in (ours, theirs)))
+
+
+class _SoleJob:
+    """The job of a batch that has a thread to itself."""
+
+    stop = None
+
+    def checkpoint(self) -> None:
+        pass
+
+
+class _Runner:
+    """Runs forward passes on a backend with a small KV cache of its own."""
+
+    def __init__(self, residents: ResidentExperts, threads: ThreadPool) -> None:
+        model = residents.native
+        blocks = _LONGEST_TOKENS // BLOCK_TOKENS + 2 * _SEQUENCES
+        # Recurrent states get half of the budget, and each sequence keeps snapshots of its own.
+        budget = blocks * model.block_bytes
+        kv_bytes = 2 * max(budget, 4 * _SEQUENCES * model.state_bytes) if model.state_bytes else budget
+        self._backend = NativeBackend(residents, None, kv_bytes, threads)
+        self._batch = self._backend.batch(cast(Job, _SoleJob()))
+        self._sequences = [self._backend.sequence() for _ in range(_SEQUENCES)]
+
+    def close(self) -> None:
+        self._batch.close()
+
+    def forward(self, tokens: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
+        """Return the logits of each sequence's last token, and all hidden states."""
+        try:
+            return self._batch.forward(list(self._rows(tokens))), self._batch.outcome()
+        except PipelineError as error:
+            raise error.__cause__ if isinstance(error.__cause__, GpuError) else GpuError(str(error)) from None
+
+    def skip(self, tokens: Sequence[Sequence[int]], other: _Runner) -> None:
+        """Advance without computing, and copy the KV cache of a runner that has computed the same passes."""
+        self._batch.compute_layers(list(self._rows(tokens)), 0, 0, [])
+        ours, theirs = self._backend.blocks, other._backend.blocks
+        for to, source in ((ours, theirs), (ours.states, theirs.states)):
+            if to is not None and source is not None:
+                for place in range(0, to.capacity * to.block_bytes, to.block_bytes):
+                    to.memory.put(place, source.memory.get(place, to.block_bytes))
+
+    def _rows(self, tokens: Sequence[Sequence[int]]) -> Iterator[Row]:
+        for sequence, own in zip(self._sequences, tokens, strict=False):
+            for at, token in enumerate(own, 1):
+                yield Row(sequence, token, GenerationStats(), logits=at == len(own))
+
+
+def random_expert(blank: ExpertMatrices) -> ExpertMatrices:
+    """Fill matrices that have only the shapes and formats of an expert with random weights of a usual size."""
+    generator = torch.Generator().manual_seed(0)
+
+    def numbers(like: Tensor) -> Tensor:
+        if like.is_floating_point():
+            return (torch.rand(like.shape, generator=generator) + 0.5).to(like.dtype)
+        # Quantized formats keep scales among their codes. These bytes are finite in every format of scale.
+        found = torch.randint(0x60, 0x7C, (like.numel() * like.itemsize,), dtype=torch.uint8, generator=generator)
+        return found.view(like.dtype).view(like.shape)
+
+    def matrix(like: StoredMatrix) -> StoredMatrix:
+        if like.scheme in FLOATS:
+            weights = torch.randn(like.codes.shape, generator=generator) * like.inputs**-0.5
+            return replace(like, codes=weights.to(like.codes.dtype))
+        scales, zeros = (None if part is None else numbers(part) for part in (like.scales, like.zeros))
+        filled = replace(like, codes=numbers(like.codes), scales=scales, zeros=zeros, factor=1.0)
+        # Weights may all have one sign, so their sum and not their norm must stay small.
+        largest_sum = float(np.abs(dequantize(filled.rows(slice(0, 16)))).sum(axis=1, dtype=np.float64).max())
+        return replace(filled, factor=1 / (largest_sum or 1.0))
+
+    gate, up, down, *biases = blank
+    biases = [None if bias is None else numbers(bias) / 16 for bias in biases]
+    return ExpertMatrices(None if gate is None else matrix(gate), matrix(up), matrix(down), *biases)
