@@ -1,1 +1,1 @@
-"""Checkpoints: which tensors are experts, their sizes and digests, selective loading, and a partial node's store."""
+"""Model files: checkpoint formats, their division into trunk and experts, digests, stores and downloads."""

@@ -1,7 +1,7 @@
-"""The skeleton of a model, without weights: its parameters, its expert modules, and their names in checkpoints.
+"""A model's skeleton: its parameters and expert modules without weights, and their names in checkpoints.
 
-The model is built once on the meta device, which costs no memory for weights, and asked. Nothing here knows a family:
-how a checkpoint's tensor names become the model's parameters is transformers' own conversion mapping, the same that
+The model is built once on the meta device, which allocates no weights, and then inspected. The code is independent of
+the family: checkpoint tensor names are mapped to parameters by transformers' own conversion mapping, the one that
 ``from_pretrained`` applies.
 """
 
@@ -41,20 +41,20 @@ from meshmoe.model.formats.tensors import TensorSpec
 from meshmoe.model.slices import computes_by_slices, feed_forward_of
 
 CONTEXT_LENGTH_DEFAULT = 8192
-"""For state-space models whose configuration names no longest sequence."""
+"""The context length of state-space models whose configuration sets none."""
 
 _TEXT_PART = re.compile(r"^(thinker\.|(model\.)?(language|text)_model\.(model\.)?)")
-"""The prefix of the text part's parameters in checkpoints of models that also see or hear."""
+"""The prefix of the language model's parameters in multimodal checkpoints."""
 
 _ONE_EXPERT = re.compile(
     r"(?:model\.|language_model\.|backbone\.|thinker\.)*layers\.(\d+)\.(?:\w+\.)*?experts\.(?:experts\.)?\d+\."
     r"(gate_up|gate|up|down|w1|w2|w3)(?:_proj)?\.(weight|bias)\Z"
 )
-"""The names that quantisers give an expert's matrices, also where the original has a layer's experts in one tensor."""
+"""The names that quantizers give to an expert's matrices, even if the original stacks all experts in one tensor."""
 
 _ROLES = {"w1": "gate", "w2": "down", "w3": "up"}
 _BY_ITSELF = "expert's "
-"""Before the role of such a matrix, where transformers' converters have their patterns."""
+"""Prefixed to the role of such a matrix, to take the place of a transformers converter pattern."""
 
 BUILD_LOCK = threading.RLock()
 """Building a model patches torch and transformers globally for its duration, so only one thread at a time may do it."""
@@ -62,12 +62,12 @@ BUILD_LOCK = threading.RLock()
 
 @dataclass(frozen=True, slots=True)
 class ExpertsShape:
-    """One MoE layer as the model wants it, or the feed-forward of a dense one, whose slices are not known yet.
+    """The shape of one MoE layer, or of a dense layer's feed-forward block before it is cut into slices.
 
     Attributes:
         name: Path of the experts module.
-        n_experts: Routed experts; 1 of a dense layer.
-        top_k: Experts a token is routed to, where the model says so.
+        n_experts: The number of routed experts; 1 for a dense layer.
+        top_k: The number of experts that a token is routed to, or None if the model does not expose it.
         parameters: Shape of one expert's part of each experts parameter, by its name relative to the module.
         form: How these parameters hold the expert's matrices.
     """
@@ -88,9 +88,9 @@ class Architecture:
         family: transformers model type, such as ``qwen3_moe``.
         experts: The MoE layers in the model's order.
         parameters: Shape of every parameter and persistent buffer, by full name.
-        needed: Those that a checkpoint's tensors have to fill.
-        dense: Whether it has no routed experts: what are called so are slices then (`meshmoe.model.slices`).
-        quantization: How few-bit weights are to be read.
+        needed: The parameters that a checkpoint must provide.
+        dense: Whether the model has no routed experts. Slices then take their place (`meshmoe.model.slices`).
+        quantization: How to read its quantized weights.
     """
 
     def __init__(self, config: Any, origin: str) -> None:
@@ -98,11 +98,11 @@ class Architecture:
 
         Args:
             config: A transformers configuration.
-            origin: Where it came from, for messages.
+            origin: The checkpoint's name, for error messages.
 
         Raises:
-            CheckpointError: No causal language model exists for it, it cannot be built, it has no routed experts, or it
-                is quantised in a way that is not read.
+            CheckpointError: transformers has no causal language model for it or cannot build one, it can be split
+                neither into experts nor into slices, or its quantization is not supported.
         """
         self.quantization = _take_quantization(config, origin)
         whole = config
@@ -112,14 +112,14 @@ class Architecture:
         with BUILD_LOCK, quiet_transformers(), ContextManagers(_meta_contexts(self.model_class)):
             try:
                 model = self.model_class(copy.deepcopy(config))
-            except Exception as error:  # whatever a family's constructor makes of a bad configuration
+            except Exception as error:  # constructors raise all sorts of exceptions for a bad configuration
                 raise CheckpointError(
                     f"{origin}/config.json: no {self.family} model can be built: {brief(error)}"
                 ) from error
             transforms = get_model_conversion_mapping(model)
         self._is_part = config is not whole or self.model_class.__name__.endswith(_WITH_HEAD)
-        if self._is_part:  # checkpoints have the names of the whole
-            module = type(whole).__module__.split(".")[-2]  # which some share with others
+        if self._is_part:  # checkpoints use the tensor names of the whole multimodal model
+            module = type(whole).__module__.split(".")[-2]  # some model types share their module's mapping
             named = map(get_checkpoint_conversion_mapping, (whole.model_type, module))
             transforms = [*(next(filter(None, named), None) or ()), *transforms]
         self._base_prefix = str(model.base_model_prefix)
@@ -128,7 +128,7 @@ class Architecture:
         self._converter_of_pattern = {p: c for c in self._converters for p in c.source_patterns}
         self.parameters = {name: tuple(tensor.shape) for name, tensor in model.state_dict().items()}
         tied = dict(model.all_tied_weights_keys)
-        tables = getattr(config, "tables", None) or {}  # GGUF files have them among their metadata
+        tables = getattr(config, "tables", None) or {}  # buffers that GGUF files store as metadata
         spared = [*model._keys_to_ignore_on_load_missing, *(rf"\.{name}\Z" for name in tables), r"\Z."]
         is_spared = re.compile("|".join(spared)).search
         self.needed = {name for name in self.parameters.keys() - {*tied, *tied.values()} if not is_spared(name)}
@@ -156,12 +156,12 @@ class Architecture:
 
     @property
     def part(self) -> str:
-        """What people call an expert of this model: of a dense one it is a slice."""
+        """The word for this model's experts in messages: "slice" for a dense model, else "expert"."""
         return "slice" if self.dense else "expert"
 
     @property
     def context_length(self) -> int:
-        """Longest sequence of tokens that the model was made for."""
+        """The model's maximum sequence length, in tokens."""
         text = self.config.get_text_config()
         named = (getattr(text, name, None) for name in ("max_position_embeddings", "max_seq_len", "seq_length"))
         return next((int(value) for value in named if value), CONTEXT_LENGTH_DEFAULT)
@@ -175,11 +175,11 @@ class Architecture:
         return next((dtype for dtype in stored if dtype.is_floating_point), torch.float32)
 
     def resolve(self, key: str) -> tuple[str | None, str | None]:
-        """Say what becomes of a checkpoint's tensor.
+        """Map a checkpoint's tensor name to a parameter.
 
         Returns:
-            The model's parameter (None when the model has no use for the tensor), and the pattern of the converter that
-            the tensor must pass through (None when it is used as it is).
+            The parameter's name (None if the model does not use the tensor), and the pattern of the converter that the
+            tensor must pass through (None if it is used as it is).
         """
         target, pattern = rename_source_key(key, self._renamings, self._converters, self._base_prefix, self.parameters)
         if target not in self.parameters and key in self.parameters:
@@ -204,7 +204,7 @@ class Architecture:
         return None, None
 
     def has_own_names(self, key: str) -> bool:
-        """Whether transformers knows by itself what becomes of a tensor: not of the text part of a larger model."""
+        """Return whether transformers can map a tensor's name itself. It cannot for a multimodal model's text part."""
         return not self._is_part and _TEXT_PART.match(key) is None
 
     def convert(self, parameter: str, parts: Sequence[tuple[str, str | None, torch.Tensor]]) -> torch.Tensor:
@@ -215,7 +215,7 @@ class Architecture:
             parts: ``(checkpoint key, converter pattern, tensor)``; all have a pattern, or there is one without.
 
         Returns:
-            The converted tensor, possibly a view of a part, with whatever expert axis of length 1 the converter made.
+            The converted tensor. It may be a view of a part, and may have an expert axis of length 1.
         """
         pattern = parts[0][1]
         if pattern is None:
@@ -225,7 +225,7 @@ class Architecture:
         converter: Any = copy.deepcopy(self._converter_of_pattern[pattern])
         for key, source_pattern, tensor in parts:
             converter.add_tensor(parameter, key, source_pattern, tensor)
-        # Some converters compare with the parameter, of which this may be one expert's part.
+        # Some converters check the parameter's shape, so show them one with only as many experts as are converted.
         wanted = torch.empty((parts[0][2].shape[0], *self.parameters[parameter][1:]), device="meta")
         model = SimpleNamespace(get_parameter=lambda _: wanted)
         converted = next(iter(converter.convert(parameter, model=model, config=self.config).values()))
@@ -233,7 +233,7 @@ class Architecture:
         return result
 
     def _joined(self, parameter: str, parts: dict[str, torch.Tensor]) -> torch.Tensor:
-        """An expert's part of a parameter from its matrices ``[outputs, inputs]``, or their biases, by role."""
+        """Assemble an expert's part of a parameter from its matrices ``[outputs, inputs]`` or biases, keyed by role."""
         form = next(one.form for one in self.experts if parameter.startswith(f"{one.name}."))
         whole = next(iter(parts.values()))
         if len(parts) > 1:
@@ -244,7 +244,7 @@ class Architecture:
 
 @contextlib.contextmanager
 def quiet_transformers() -> Iterator[None]:
-    """Keep progress bars and loading reports off the terminal; what matters of them is raised as our own errors."""
+    """Suppress transformers' progress bars and loading reports. Problems that matter are raised as our own errors."""
     library: Any = transformers.utils.logging
     verbosity, bars = library.get_verbosity(), library.is_progress_bar_enabled()
     library.set_verbosity_error()
@@ -258,7 +258,7 @@ def quiet_transformers() -> Iterator[None]:
 
 
 def _take_quantization(config: Any, origin: str) -> Quantization:
-    """Take the quantisation out of a configuration, else transformers loads the model by a quantiser of its own."""
+    """Remove the quantization entry from a configuration, so that transformers does not use its own quantizer."""
     described: dict[str, Any] | None = None
     for part in (config, config.get_text_config()):
         of_mlx = part.__dict__.pop("quantization", None)
@@ -267,12 +267,12 @@ def _take_quantization(config: Any, origin: str) -> Quantization:
 
 
 def _meta_contexts(model_class: Any) -> Any:
-    """transformers' own contexts for building a model without memory for its weights, or numbers to begin with."""
+    """Return transformers' contexts for building a model without allocating or initializing weights."""
     return [*model_class.get_init_context(torch.float32, False, False, None), no_init_weights()]
 
 
 def _top_k(config: Any) -> int | None:
-    """For families whose MoE block does not say (gemma4)."""
+    """Read top-k from the configuration, for families whose MoE block does not expose it (gemma4)."""
     named = (getattr(config, name, None) for name in ("num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k"))
     return next((value for value in named if isinstance(value, int)), None)
 
@@ -286,14 +286,14 @@ def _expert_shape(found: ExpertsModule, shape: tuple[int, ...]) -> tuple[int, ..
 
 
 def text_model(config: Any, origin: str) -> tuple[Any, Any]:
-    """Find what computes text, also of models that see and hear.
+    """Find the language model for a configuration, which may be that of a multimodal model.
 
-    transformers has a causal language model for some of these; of the others it has the text model alone, to which the
-    head is added here.
+    For some multimodal models transformers has a causal language model class. For the others it has only the bare text
+    model, to which this function adds an output head.
 
     Args:
         config: A transformers configuration.
-        origin: Where it came from, for messages.
+        origin: The checkpoint's name, for error messages.
 
     Returns:
         A causal language model's class, and the configuration that it takes.
@@ -312,7 +312,7 @@ def text_model(config: Any, origin: str) -> tuple[Any, Any]:
             f"{origin}: transformers {transformers.__version__} has no causal language model for "
             f"{config.model_type!r}; choose a text model, or update transformers"
         )
-    if text is not config:  # what holds for the whole model is often said there alone
+    if text is not config:  # these settings are often only in the outer configuration
         text = copy.copy(text)
         text.dtype = text.dtype or config.dtype
         text.tie_word_embeddings = getattr(config, "tie_word_embeddings", False)
@@ -331,7 +331,7 @@ def _causal_class(config: Any, named_by: Any) -> Any:
 
 
 def _text_class(text: Any) -> Any:
-    """The model without a head that takes a configuration of texts; None if there is none."""
+    """Return the headless model class for a text configuration, or None if there is none."""
     if type(text) in MODEL_MAPPING:
         is_text_part = text.base_config_key == "text_config" or text.model_type == "muse_glimmer_text"
         return MODEL_MAPPING[type(text)] if is_text_part else None
@@ -345,7 +345,7 @@ _WITH_HEAD = "WithHead"
 
 @cache
 def _with_head(base: Any) -> Any:
-    """A causal language model of a text model."""
+    """Build a causal language model class around a headless text model class."""
     pretrained = base.__mro__[1]
 
     def init(self: Any, config: Any) -> None:
@@ -384,16 +384,16 @@ def _with_head(base: Any) -> Any:
 # The modules that hold routed experts are found by class and never by path. transformers 5 has four kinds:
 #
 # - *decorated*: the class carries ``@use_experts_implementation``; flags on the module (``has_gate``, ``has_bias``,
-#   ``is_transposed``, ``has_post_expert_norm``) and its ``_apply_gate`` say how one expert computes. Nearly all.
+#   ``is_transposed``, ``has_post_expert_norm``) and its ``_apply_gate`` describe an expert. Nearly all families.
 # - *undecorated*: the same ``forward(hidden_states, top_k_index, top_k_weights)`` and the same parameters, without the
 #   decorator (longcat_flash, step3p7).
 # - *dbrx*: all experts of a layer stacked along the first axis of three matrices in a submodule.
-# - *llama4*: experts that get tokens already scaled and sorted, one batch row an expert.
+# - *llama4*: experts that receive tokens already scaled and sorted, with one batch row per expert.
 #
-# Of a dense model they are its feed-forward blocks, *slices* of which are computed like experts.
+# In a dense model the feed-forward blocks take their place, and *slices* of these are computed like experts.
 #
-# A module with the routed experts' parameters removed is *stripped*: it stays in the model, keeps its flags, activation
-# and norms, and whoever computes brings the weights.
+# A module whose routed experts' parameters have been removed is *stripped*. It stays in the model and keeps its flags,
+# activation and norms, and the backend supplies the weights.
 
 ExpertWeights = dict[str, torch.Tensor]
 """One expert's tensors by parameter name, without the expert axis, in the layout that the model computes with."""
@@ -407,7 +407,7 @@ _ROUTED_FORWARD = ("self", "hidden_states", "top_k_index", "top_k_weights")
 
 @dataclass(frozen=True, slots=True)
 class ExpertsModule:
-    """One layer's routed experts within a model, or the slices of its dense block, which is its own parent then.
+    """The module with one layer's routed experts. For a dense layer it is the feed-forward block, and its own parent.
 
     Attributes:
         layer: Ordinal of the MoE layer, as in ``ExpertId.layer``.
@@ -416,7 +416,7 @@ class ExpertsModule:
         parent: The module that calls it: the MoE block with router and shared experts.
         kind: How its experts compute; see above.
         n_experts: Routed experts; indices from ``n_experts`` on are identity experts (longcat_flash).
-        top_k: Experts a token is routed to, where the block says so.
+        top_k: The number of experts that a token is routed to, or None if the block does not expose it.
     """
 
     layer: int
@@ -443,10 +443,10 @@ class ExpertForm(NamedTuple):
 
     Attributes:
         gate: Name of the parameter with the gate; None for experts without.
-        up: Likewise; the same as ``gate`` where one parameter holds both.
-        down: Likewise.
-        transposed: Names of those that are ``[inputs, outputs]``.
-        interleaved: Whether rows of gate and up take turns where one parameter holds both; else the gate's come first.
+        up: Name of the parameter with the up projection. Equal to ``gate`` if one parameter holds both.
+        down: Name of the parameter with the down projection.
+        transposed: Names of the parameters that are stored as ``[inputs, outputs]``.
+        interleaved: Whether gate and up rows alternate in a fused parameter. Otherwise the gate's rows come first.
         sliced: Whether these are the matrices of a dense block, of which an expert is a slice.
     """
 
@@ -459,17 +459,17 @@ class ExpertForm(NamedTuple):
 
 
 def bias_of(weight: str) -> str:
-    """The name of the bias that belongs to a parameter of experts."""
+    """Return the name of the bias that belongs to an expert's weight."""
     return f"{weight.removesuffix('weight')}bias" if weight.endswith(".weight") else f"{weight}_bias"
 
 
 def is_bias(parameter: str) -> bool:
-    """Whether a parameter of experts is a bias."""
+    """Return whether an expert's parameter is a bias."""
     return parameter.endswith(("_bias", ".bias"))
 
 
 def expert_form(module: nn.Module) -> ExpertForm:
-    """Tell how a module of routed experts holds their matrices; its parameters may be on the meta device."""
+    """Determine how an experts module stores its matrices. Its parameters may be on the meta device."""
     if (dense := feed_forward_of(module)) is not None and experts_kind(module) == "slices":
         gate, up, down = (name and f"{name}.weight" for name in dense)
         return ExpertForm(gate, str(up), str(down), frozenset(), False, sliced=True)
@@ -482,7 +482,7 @@ def expert_form(module: nn.Module) -> ExpertForm:
 
 
 def _interleaved(module: nn.Module) -> bool:
-    """Change the second of four numbers: of the two that come out, that changes the first if gate and up take turns."""
+    """Probe the module with four inputs. If gate and up alternate, the second input affects the first output."""
     if not hasattr(module, "_apply_gate"):
         return False
     with torch.device("cpu"):
@@ -491,7 +491,7 @@ def _interleaved(module: nn.Module) -> bool:
 
 
 def experts_kind(module: nn.Module) -> ExpertsKind | None:
-    """Tell whether ``module`` holds routed experts, and of which kind; None for any other module."""
+    """Return the kind of experts that ``module`` holds, or None if it holds none."""
     cls: Any = type(module)
     if not cls.__name__.endswith("Experts"):
         return "slices" if feed_forward_of(module) is not None else None
@@ -505,7 +505,7 @@ def experts_kind(module: nn.Module) -> ExpertsKind | None:
 
 
 def find_experts_modules(model: nn.Module) -> tuple[ExpertsModule, ...]:
-    """Find every layer's routed experts, in the model's own order, stripped or not; of a dense model its slices."""
+    """Find each layer's experts module (or dense feed-forward block), stripped or not, in the model's order."""
     kinds = [(name, module, kind) for name, module in model.named_modules() if (kind := experts_kind(module))]
     if any(kind != "slices" for _, _, kind in kinds) or _unknown_experts(model):
         kinds = [one for one in kinds if one[2] != "slices"]  # dense layers, and shared experts
@@ -521,7 +521,7 @@ def find_experts_modules(model: nn.Module) -> tuple[ExpertsModule, ...]:
 
 
 def _unknown_experts(model: nn.Module) -> str | None:
-    """The name of a class of modules with experts that are none of the kinds above, where no others are."""
+    """If the model's only experts modules are of an unknown kind, return their class name."""
     names = {type(module).__name__ for module in model.modules()}
     if any(experts_kind(module) not in (None, "slices") for module in model.modules()):
         return None
@@ -532,7 +532,7 @@ def strip_experts(model: nn.Module) -> tuple[ExpertsModule, ...]:
     """Remove the parameters of all routed experts from ``model``; the modules stay.
 
     Returns:
-        What ``find_experts_modules`` finds, for whoever installs another forward.
+        The result of ``find_experts_modules``, so that the caller can install its own forward methods.
     """
     modules = find_experts_modules(model)
     for experts in modules:
@@ -541,7 +541,7 @@ def strip_experts(model: nn.Module) -> tuple[ExpertsModule, ...]:
             owner: Any = experts.module.get_submodule(path)
             # None, not a deleted attribute: code that asks for the parameter still finds the name.
             owner.register_parameter(leaf, None)
-            # Nothing is left to initialise in it, and transformers would stumble over the None; some do so from above.
+            # Nothing is left to initialize, and transformers would fail on the None. Some families do it in the parent.
             owner._is_hf_initialized = True
             parent: Any = experts.parent
             parent._is_hf_initialized = True
@@ -550,7 +550,7 @@ def strip_experts(model: nn.Module) -> tuple[ExpertsModule, ...]:
 
 @functools.cache
 def _has_routed_forward(cls: Any) -> bool:
-    """Shared experts stacked along an axis (inkling) have other arguments: they are trunk."""
+    """Recognize routed experts by their signature. Stacked shared experts (inkling) differ and belong to the trunk."""
     return tuple(inspect.signature(cls.forward).parameters) == _ROUTED_FORWARD
 
 

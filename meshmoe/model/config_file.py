@@ -1,4 +1,4 @@
-"""Reading ``config.json``, which may come from a peer: nothing in it is run, downloaded, or believed beyond reason."""
+"""Read ``config.json``, which may come from a peer: no code is run or downloaded, and sizes are bounded."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from meshmoe.model.store.unit_names import LAYERS_MAX, MODEL_FILES
 _MESSAGE_CHARS = 300
 
 _RENAMED = {"kimi_k2": "deepseek_v3", "minimax_m3": "minimax_m3_vl_text"}
-"""Architectures that are published under a name of their own, and which they are."""
+"""Model types that are published under their own name, and the transformers type that each one is."""
 
 _RENAMED_TYPE = re.compile(rf'("model_type"\s*:\s*")({"|".join(_RENAMED)})"')
 _TEXTS = frozenset(name for name in MODEL_FILES if name.endswith((".json", ".jinja")))
@@ -30,14 +30,14 @@ def load_config(directory: Path) -> Any:
     """Read a model's configuration with transformers.
 
     Args:
-        directory: Holds ``config.json``.
+        directory: The directory that holds ``config.json``.
 
     Returns:
         A transformers configuration.
 
     Raises:
-        CheckpointError: The file is missing, is not JSON, names an unknown architecture or one that brings its own
-            code, asks for code from elsewhere, or has impossible values.
+        CheckpointError: The file is missing or not JSON, names an unknown architecture, needs remote code, or has
+            impossible values.
     """
     path = directory / "config.json"
     if not path.exists():
@@ -45,10 +45,10 @@ def load_config(directory: Path) -> Any:
     content = _json_in(path)
     family = content.get("model_type") if isinstance(content, dict) else None
     if not isinstance(family, str):
-        raise CheckpointError(f"{path} names no model_type, as transformers' models do: choose one of those")
+        raise CheckpointError(f"{path} names no model_type: choose a model in transformers' format")
     family = _RENAMED.get(family, family)
     if family not in CONFIG_MAPPING:
-        own_code = " (it brings code of its own, which is never run)" if "auto_map" in content else ""
+        own_code = " (it needs remote code, which is never run)" if "auto_map" in content else ""
         raise CheckpointError(
             f"{path}: transformers {transformers.__version__} does not know the architecture {family!r}{own_code}; "
             "update transformers, or choose another model"
@@ -57,15 +57,15 @@ def load_config(directory: Path) -> Any:
     with in_utf8(directory) as clean:
         try:
             return transformers.AutoConfig.from_pretrained(clean, local_files_only=True, trust_remote_code=False)
-        except Exception as error:  # whatever a family's configuration makes of bad values
-            raise CheckpointError(f"{path} cannot be used: {brief(error)}; mend it, or download it again") from error
+        except Exception as error:  # configuration classes raise all sorts of exceptions for bad values
+            raise CheckpointError(f"{path} cannot be used: {brief(error)}; fix it or download it again") from error
 
 
 @contextmanager
 def in_utf8(directory: Path) -> Iterator[Path]:
-    """The small files of a checkpoint as the libraries want them.
+    """Yield a directory with the checkpoint's configuration and tokenizer files in a form that transformers can read.
 
-    Those that are in another encoding, or name a model as transformers does not, are copied.
+    This is `directory` itself, or a temporary copy if a file is not UTF-8 or the model type has to be renamed.
     """
     texts = {path.name: path for path in map(directory.joinpath, _TEXTS) if path.is_file()}
     changed = {name: text for name, path in texts.items() if (text := _changed(path)) is not None}
@@ -82,7 +82,7 @@ def in_utf8(directory: Path) -> Iterator[Path]:
 
 
 def _changed(path: Path) -> str | None:
-    """A file's text if it has to be another for the libraries."""
+    """Return the text that must replace a file's content, or None if the file can be used as it is."""
     encoding, text = _text_in(path)
     if path.name == "config.json":
         renamed = _RENAMED_TYPE.sub(lambda found: f'{found[1]}{_RENAMED[found[2]]}"', text)
@@ -91,10 +91,10 @@ def _changed(path: Path) -> str | None:
 
 
 def require_json(directory: Path) -> None:
-    """Name the file that is damaged, which the libraries' errors do not.
+    """Check that the checkpoint's JSON files parse. The libraries' own errors do not name the damaged file.
 
     Raises:
-        CheckpointError: One of the small files is not what its name says.
+        CheckpointError: A file is not valid JSON.
     """
     for path in map(directory.joinpath, sorted(_TEXTS)):
         if path.suffix == ".json" and path.is_file():
@@ -109,7 +109,7 @@ def _json_in(path: Path) -> Any:
 
 
 def _text_in(path: Path) -> tuple[str, str]:
-    """A file's encoding and text."""
+    """Return a file's encoding and text."""
     try:
         data = path.read_bytes()
         return encoding_of(data[:4]), decode_text(data)
@@ -120,7 +120,7 @@ def _text_in(path: Path) -> tuple[str, str]:
 
 
 def brief(error: Exception) -> str:
-    """An error of a library as part of a one-line message."""
+    """Shorten a library's error so that it fits into a one-line message."""
     text = " ".join(str(error).split()) or type(error).__name__
     text = f"unknown: {text}" if isinstance(error, KeyError) else text
     return text if len(text) <= _MESSAGE_CHARS else text[:_MESSAGE_CHARS] + "..."
@@ -131,11 +131,11 @@ def _check_values(path: Path, content: dict[str, Any]) -> None:
         if "layers" in key and isinstance(value, int) and value > LAYERS_MAX:
             raise CheckpointError(f"{path}: {key} is {value}, but no model has more than {LAYERS_MAX} layers")
         if key.endswith("_implementation") and isinstance(value, str) and not value.isidentifier():
-            raise CheckpointError(f"{path}: {key} asks for {value!r}, code from elsewhere; remove the entry")
+            raise CheckpointError(f"{path}: {key} asks for {value!r}, which is remote code; remove the entry")
 
 
 def _entries(content: dict[str, Any]) -> Iterator[tuple[str, Any]]:
-    """All entries, also of nested configurations."""
+    """Yield all entries, including those of nested configurations."""
     for key, value in content.items():
         yield key, value
         if isinstance(value, dict):

@@ -1,11 +1,12 @@
-"""Routed experts from stored bytes to what computes: a model's own parameters, or matrices as published.
+"""Load routed experts from their stored bytes, as transformers parameters or as matrices in the published format.
 
-transformers' converters make parameters of the stored pieces: stack, concatenate, transpose. For most families the
-outcome is just the pieces one after the other, and then they can be read from disk straight to where they belong: one
-pass over fresh memory instead of three. Whether that is so is found out by converting noise once for each kind of
-layer, not known by family.
+transformers' converters build parameters by stacking, concatenating and transposing the stored pieces. For most
+families the result is just the pieces one after another. They can then be read from disk straight into place, which
+takes one pass over fresh memory instead of three. No list of families records this: it is detected by converting random
+data once for each kind of layer.
 
-Few-bit weights cannot pass through converters. Row numbers can: they tell which stored rows each matrix is made of.
+Quantized weights cannot pass through the converters. Row numbers are converted in their place, which shows the stored
+rows that make up each matrix.
 """
 
 from __future__ import annotations
@@ -39,15 +40,15 @@ def load_expert(source: WeightSource, expert: ExpertId, dtype: torch.dtype | Non
 
     Args:
         source: A checkpoint or a partial store.
-        expert: Which one.
-        dtype: To compute in; None for the checkpoint's own.
+        expert: The expert to load.
+        dtype: The compute dtype, or None for the checkpoint's own.
 
     Returns:
-        Tensors by parameter name (``gate_up_proj``, ``down_proj``, biases), without the expert axis, contiguous, in
-        fresh memory of the expert's own and 64-byte aligned: results do not depend on where an expert was loaded.
+        Contiguous tensors by parameter name (``gate_up_proj``, ``down_proj``, biases), without the expert axis. They
+        are in private, 64-byte aligned memory, so results do not depend on where an expert was loaded.
 
     Raises:
-        CheckpointError: It is not here, damaged, or cannot be read.
+        CheckpointError: The expert is missing, damaged or unreadable.
     """
     layer, target = source.layout.layer_of(expert), dtype or source.dtype
     specs = [TensorSpec(DTYPE_CODES[target], shape) for shape in layer.parameters.values()]
@@ -75,9 +76,9 @@ def load_expert(source: WeightSource, expert: ExpertId, dtype: torch.dtype | Non
 
 
 def load_expert_matrices(source: WeightSource, expert: ExpertId, dtype: torch.dtype | None = None) -> ExpertMatrices:
-    """Load one expert's matrices as published, few-bit weights in their own few bits.
+    """Load one expert's matrices in their published format. Quantized weights stay quantized.
 
-    Args and errors are those of `load_expert`; ``dtype`` is for plain weights.
+    Arguments and errors are those of `load_expert`. ``dtype`` applies only to unquantized weights.
     """
     layer = source.layout.layer_of(expert)
     form = source.architecture.experts[layer.ordinal].form
@@ -90,12 +91,12 @@ def load_expert_matrices(source: WeightSource, expert: ExpertId, dtype: torch.dt
             found = stored_matrices(source.architecture, layer, expert.index, stored)
         except CheckpointError as error:
             raise CheckpointError(f"{source.origin}: {error}") from None
-    # What is added to the sum of all slices is the first one's.
+    # The down projection's bias is added once, so only the first slice has it.
     return found._replace(down_bias=None) if form.sliced and expert.index else found
 
 
 def expert_shapes(source: WeightSource, ordinal: int, dtype: torch.dtype | None = None) -> ExpertMatrices:
-    """Matrices like those of a layer's experts, of zeros: of them all but the numbers is true."""
+    """Return placeholder matrices with the shapes and formats of a layer's experts, without reading any weights."""
     layer = source.layout.layers[ordinal]
     if layer.plain:
         weights = {
@@ -103,7 +104,7 @@ def expert_shapes(source: WeightSource, ordinal: int, dtype: torch.dtype | None 
             for name, shape in layer.parameters.items()
         }
         return plain_matrices(source.architecture.experts[ordinal].form, weights)
-    # Zeros would not do as numbers of groups, and the order that these tell is of no matter here.
+    # All-zero group indices would be invalid, and the column order that they define does not matter here.
     pieces = tuple(piece for piece in layer.pieces if piece.part != "groups")
     blank = [view_as(torch.zeros(piece.spec.size_bytes, dtype=torch.uint8), piece.spec) for piece in pieces]
     for piece, tensor in zip(pieces, blank, strict=True):
@@ -113,7 +114,7 @@ def expert_shapes(source: WeightSource, ordinal: int, dtype: torch.dtype | None 
 
 
 def plain_matrices(form: ExpertForm, weights: ExpertWeights) -> ExpertMatrices:
-    """See the parameters that a model computes with as matrices ``[outputs, inputs]``, without a copy if they are."""
+    """View an expert's transformers parameters as matrices ``[outputs, inputs]``, without copying where possible."""
 
     def halves(tensor: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         if form.interleaved:
@@ -137,7 +138,7 @@ def plain_matrices(form: ExpertForm, weights: ExpertWeights) -> ExpertMatrices:
 
 
 def dequantized_weights(form: ExpertForm, matrices: ExpertMatrices) -> ExpertWeights:
-    """The parameters that a model computes with, in float32: the reverse of `plain_matrices`, for any scheme."""
+    """Dequantize matrices of any format to float32 transformers parameters. This reverses `plain_matrices`."""
 
     def both(gate: torch.Tensor, up: torch.Tensor) -> torch.Tensor:
         return torch.stack([gate, up], dim=1).flatten(0, 1) if form.interleaved else torch.cat([gate, up])
@@ -164,15 +165,15 @@ def convert_expert(
 
     Args:
         architecture: The model's skeleton.
-        layer: Which layer.
-        index: Which expert of it.
+        layer: The expert's layer.
+        index: The expert's index in the layer.
         pieces: A tensor for each of ``layer.pieces``, of its dtype and shape.
 
     Returns:
-        Tensors by parameter name, in the shapes of ``layer.parameters``, in the stored dtype; perhaps views of pieces.
+        Tensors by parameter name, with the shapes of ``layer.parameters`` and the stored dtype. They may be views.
 
     Raises:
-        CheckpointError: The outcome has another shape than the model's parameter.
+        CheckpointError: A result's shape differs from the model's parameter.
     """
     parts: dict[str, list[tuple[str, str | None, torch.Tensor]]] = defaultdict(list)
     for piece, tensor in zip(layer.pieces, pieces, strict=True):
@@ -184,7 +185,7 @@ def _convert(
     architecture: Architecture, layer: MoeLayer, name: str, parts: Sequence[tuple[str, str | None, torch.Tensor]]
 ) -> torch.Tensor:
     tensor, shape = architecture.convert(f"{layer.name}.{name}", parts), layer.parameters[name]
-    if tensor.shape == (1, *shape):  # the axis of experts, of whom there is one here
+    if tensor.shape == (1, *shape):  # drop the expert axis, which has length 1 here
         tensor = tensor[0]
     if tensor.shape != shape:
         raise CheckpointError(
@@ -195,7 +196,7 @@ def _convert(
 
 
 def piece_places(architecture: Architecture, layer: MoeLayer) -> tuple[int, ...] | None:
-    """Where each piece's bytes stand within its parameter, if converting leaves pieces whole.
+    """Find where each piece's bytes end up in its parameter, if conversion keeps the pieces intact.
 
     Returns:
         For each of ``layer.pieces`` the offset in bytes within the parameter; None if the converter rearranges them.
@@ -212,7 +213,7 @@ def piece_places(architecture: Architecture, layer: MoeLayer) -> tuple[int, ...]
 
 
 def _find_places(architecture: Architecture, layer: MoeLayer) -> tuple[int, ...] | None:
-    """Convert noise, and look for each piece at the places where it can stand."""
+    """Convert random data, then search the result for each piece."""
     generator = torch.Generator().manual_seed(0)
     noise = []
     for piece in layer.pieces:
@@ -241,12 +242,12 @@ def _find_places(architecture: Architecture, layer: MoeLayer) -> tuple[int, ...]
 def stored_matrices(
     architecture: Architecture, layer: MoeLayer, index: int, pieces: Sequence[torch.Tensor]
 ) -> ExpertMatrices:
-    """One expert's matrices from few-bit tensors, or from a GGUF model's.
+    """Build one expert's matrices from quantized tensors, or from a GGUF model's tensors.
 
     Args:
         architecture: The model's skeleton.
-        layer: Which layer.
-        index: Which expert of it.
+        layer: The expert's layer.
+        index: The expert's index in the layer.
         pieces: A tensor for each of ``layer.pieces``.
 
     Raises:
@@ -267,7 +268,7 @@ def stored_matrices(
             continue
         try:
             tensors = {part: tensor for part, (_, tensor) in held.items()}
-            if form.sliced and "groups" in tensors:  # which a slice counts from its own first one
+            if form.sliced and "groups" in tensors:  # a slice numbers its groups from 0
                 tensors["groups"] = tensors["groups"] - tensors["groups"].min()
             turned = _is_turned(form, layer, held)
             if turned:
@@ -288,7 +289,7 @@ def stored_matrices(
         number, first = divmod(int(numbers[0]), _ROWS_MAX)
         matrix, numbers = whole[name][number][1], numbers - number * _ROWS_MAX
         if int(numbers.min()) < 0 or int(numbers.max()) >= matrix.outputs:
-            raise CheckpointError(f"{layer.name}.{name}: few-bit weights of this family cannot be read")
+            raise CheckpointError(f"{layer.name}.{name}: quantized weights are not supported for this family")
         if torch.equal(numbers, torch.arange(first, first + len(numbers))):
             return matrix.rows(slice(first, first + len(numbers)))
         return matrix.rows(numbers)
@@ -318,7 +319,7 @@ def stored_matrices(
 
 
 def _is_turned(form: ExpertForm, layer: MoeLayer, held: Mapping[str, tuple[Piece, torch.Tensor]]) -> bool:
-    """Whether a weight of which one tensor has all experts is ``[inputs, outputs]`` there."""
+    """Return whether a tensor that stacks all experts stores each one transposed, as ``[inputs, outputs]``."""
     piece = next((piece for part, (piece, _) in held.items() if part in (WEIGHT, "packed")), None)
     if piece is None or not piece.fused or len(piece.spec.shape) < 3:
         return False
@@ -348,7 +349,7 @@ def _gguf_matrices(pieces: Sequence[tuple[Piece, torch.Tensor]]) -> ExpertMatric
 def _stored_rows(
     architecture: Architecture, layer: MoeLayer, name: str, found: Sequence[tuple[Piece, StoredMatrix, bool]]
 ) -> torch.Tensor:
-    """Which row of which stored matrix each output of a parameter is: ``number of the matrix * _ROWS_MAX + row``."""
+    """Return the source of each output row of a parameter, encoded as ``matrix number * _ROWS_MAX + row``."""
     signature = (name, tuple((piece.pattern, one.outputs, one.inputs, turned) for piece, one, turned in found))
     with _LOCK:
         known = _ROWS.setdefault(architecture, {})
@@ -366,13 +367,13 @@ def _stored_rows(
                 converted = converted.T
             rows = converted[:, 0].clone()
             if not torch.equal(converted, rows[:, None].expand_as(converted)):
-                raise CheckpointError(f"{layer.name}.{name}: few-bit weights of this family cannot be read")
+                raise CheckpointError(f"{layer.name}.{name}: quantized weights are not supported for this family")
         known[signature] = rows
         return rows
 
 
 def _row_numbers(number: int, piece: Piece, matrix: StoredMatrix, *, turned: bool) -> torch.Tensor:
-    """In the shape that a plain checkpoint's tensor has."""
+    """Return a tensor with the shape of the unquantized weight, in which every element encodes its row."""
     rows = (torch.arange(matrix.outputs) + number * _ROWS_MAX)[:, None].expand(matrix.outputs, matrix.inputs)
     rows = rows.T if turned else rows
     return rows[None] if piece.fused else rows

@@ -1,8 +1,8 @@
-"""The layer that predicts a token further (multi-token prediction, MTP), opened as a small model of its own.
+"""Open a checkpoint's multi-token prediction (MTP) layer as a separate one-layer model, for speculative decoding.
 
-Many checkpoints have one behind their last layer: an ordinary layer that reads a token's last hidden state beside the
-embedding of the next token, and tells the one after that (DeepSeek-V3, arXiv 2412.19437, section 2.2). No text depends
-on it, so it is no part of the model's digests, and peers do not send it to each other.
+Many checkpoints have such a layer after their last one. It is an ordinary layer that takes a token's final hidden state
+and the next token's embedding, and predicts the token after that (DeepSeek-V3, arXiv 2412.19437, section 2.2). The
+output does not depend on it, so it is not part of the model's digest and peers do not exchange it.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from meshmoe.model.gguf.families import EMBEDDING
 from meshmoe.native.matrix import Scheme, StoredMatrix, plain_matrix
 
 _ROWS = 16
-"""Rows of the embedding that the layer's own model must have; nobody uses it."""
+"""The vocabulary size of the one-layer model. It must have an embedding, but that is never used."""
 
 
 class _Names(NamedTuple):
     """The names of the layer's tensors in a checkpoint.
 
     Attributes:
-        layer: Before the names that every layer has.
-        joining: Makes one hidden state of a token's embedding and the last hidden state.
-        embedding_norm: Of the embedding, before that.
-        hidden_norm: Of the hidden state.
-        norm: Before the head.
+        layer: The prefix of the tensors that every layer has.
+        joining: The matrix that projects an embedding and a hidden state to one hidden state.
+        embedding_norm: The norm applied to the embedding before that projection.
+        hidden_norm: The norm applied to the hidden state before that projection.
+        norm: The norm before the output head.
     """
 
     layer: str
@@ -46,13 +46,13 @@ _GGUF = ("nextn.eh_proj", "nextn.enorm", "nextn.hnorm", "nextn.shared_head_norm"
 
 
 class MtpLayer(NamedTuple):
-    """See the module.
+    """The weights of a multi-token prediction layer. ``H`` is the hidden size.
 
     Attributes:
-        checkpoint: A model of one layer; its embedding and its head are of no use.
-        joining: ``[H, 2 H]``, for an embedding followed by a hidden state.
-        embedding_norm: ``[H]``, as transformers has norms of the family.
-        hidden_norm: The same.
+        checkpoint: A one-layer model. Its embedding and output head are placeholders.
+        joining: ``[H, 2 H]``. Its input is an embedding followed by a hidden state.
+        embedding_norm: ``[H]``, in transformers' convention for the family's norms.
+        hidden_norm: ``[H]``, likewise.
     """
 
     checkpoint: Checkpoint
@@ -62,10 +62,10 @@ class MtpLayer(NamedTuple):
 
 
 def open_mtp(checkpoint: Checkpoint) -> MtpLayer | None:
-    """Open a checkpoint's layer; None if it has none.
+    """Open a checkpoint's MTP layer. Returns None if it has none.
 
     Raises:
-        CheckpointError: It is incomplete, or stored in a way that is not read.
+        CheckpointError: The layer is incomplete or stored in an unsupported format.
     """
     tensors, number = checkpoint.tensors, checkpoint.config.num_hidden_layers
     known = [("mtp.layers.0.", "mtp.", _QWEN), ("model.mtp.layers.0.", "model.mtp.", _QWEN)]
@@ -98,13 +98,13 @@ def _matrix(checkpoint: Checkpoint, key: str) -> StoredMatrix:
     if is_plain(spec):
         return plain_matrix(stored)
     if checkpoint.layout.gguf is None:
-        raise CheckpointError(f"{checkpoint.origin}: {key} is stored in {spec.dtype}, which is not read there")
+        raise CheckpointError(f"{checkpoint.origin}: {key} is stored in {spec.dtype}, which is not supported for it")
     outputs, inputs = spec.shape
     return StoredMatrix(Scheme(spec.dtype), outputs, inputs, stored.reshape(outputs, -1))
 
 
 def _config(config: Any) -> Any:
-    """The configuration of a model that has this one layer, with attention and experts."""
+    """Derive the configuration of a model with one layer, which has full attention and experts."""
     small = copy.deepcopy(config)
     changes = {
         "num_hidden_layers": 1,

@@ -1,9 +1,9 @@
-"""Import transformers' models without what only training and compiling need; to be imported before them.
+"""Speed up importing transformers' models by skipping what only training and compiling need. Import this first.
 
-Half of the time that a node takes to start went into torch's compiler, with sympy behind it, which transformers and
-torch import to mark functions that the compiler should leave alone, and into scipy and torch.distributed, for losses
-and clusters. Here the marks do nothing, and the two are said to be missing. The compiler itself is imported as soon as
-anybody asks for anything else of it.
+Half of a node's start-up time would go into imports that it never uses. transformers and torch import torch's compiler,
+and with it sympy, only for decorators that exclude functions from compilation. They import scipy for losses and
+torch.distributed for clusters. This module replaces the decorators with no-ops and reports the two packages as missing.
+The real compiler is imported as soon as any other of its attributes is accessed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import transformers.utils.import_utils
 
 
 class _Deferred(ModuleType):
-    """Stands for a module that is imported when more of it is needed than what is given here."""
+    """A placeholder module that imports the real one when an attribute other than those given is accessed."""
 
     def __init__(self, name: str, **known: object) -> None:
         super().__init__(name)
@@ -49,11 +49,11 @@ def _unmarked(function: Callable[..., Any] | None = None, *_: Any, **__: Any) ->
 
 def _import_models() -> None:
     if "torch._dynamo" in sys.modules or importlib.util.find_spec("torchvision"):
-        return  # too late, and no harm; torchvision, which the package then imports, needs the compiler itself
+        return  # The compiler is already imported, or transformers will import torchvision, which needs it.
     _Deferred("torch._dynamo", allow_in_graph=_unmarked, assume_constant_result=_unmarked, disable=_unmarked)
     importlib.import_module("torch.fx.experimental")
     _Deferred("torch.fx.experimental.symbolic_shapes", expect_true=bool)
-    # The package has looked through the files of all its models, and would do so once more for this one.
+    # transformers has already scanned the files of all its models, and would scan them again for this import.
     found = {name.removeprefix("models."): names for name, names in transformers._import_structure.items()}
     with _instead(transformers.utils.import_utils, "define_import_structure", lambda _: {frozenset(): found}):
         importlib.import_module("transformers.models")

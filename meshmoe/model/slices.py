@@ -1,11 +1,11 @@
-"""Dense models as models of experts that are all called: their feed-forward blocks are cut into slices.
+"""Treat a dense model as an MoE whose experts are all active, by cutting its feed-forward blocks into slices.
 
-``down(act(gate x) * up x)`` is a sum over the width between the projections. So a *slice* of that width (rows of gate
-and up, columns of down) is an expert like any other; a token calls all of them, each with a weight of 1. The bias of
-the sum is the first slice's.
+``down(act(gate x) * up x)`` is a sum over the intermediate dimension. A *slice* of that dimension (rows of gate and up,
+columns of down) therefore behaves like any other expert. Every token is routed to all slices, each with weight 1. The
+bias of the down projection belongs to the first slice.
 
-The slices are made while weights are read: checkpoints stay as they were published. Where a slice ends is decided here,
-from the shapes of what is stored, so every node finds the same.
+Slices are cut while weights are read, so checkpoints stay as published. The boundaries depend only on the stored
+shapes, so every node finds the same ones.
 """
 
 from __future__ import annotations
@@ -22,27 +22,27 @@ from torch import Tensor, nn
 from meshmoe.model.formats.tensors import BLOCKS, TensorSpec
 
 SLICES_MAX = 8
-"""Slices of a layer at most; so many boxes can share it."""
+"""The maximum number of slices in a layer, and thus of nodes that can share it."""
 
 WIDTH_MIN = 512
-"""The least width of a slice. A box computes slices of this width as fast as the whole layer, and slices of 192 a tenth
-more slowly."""
+"""The minimum width of a slice. Slices of this width are computed as fast as the whole layer, while slices of 192 are
+10% slower."""
 
 _BLOCK = 32
-"""Inputs that are rounded together: a slice of fewer would round otherwise than the whole."""
+"""Activations are quantized in blocks of this size. A cut inside a block would change the rounding."""
 
 
 _PACKED = ("I32", "U32")
-"""Several weights a number, of 2 to 8 bits each: 32 of them fill whole numbers."""
+"""Dtypes that pack several weights of 2 to 8 bits. 32 weights always fill a whole number of elements."""
 
 
 class FeedForward(NamedTuple):
     """The names of a dense block's linear layers.
 
     Attributes:
-        gate: None where there is none; the same as ``up`` where one layer has the rows of both, the gate's first.
-        up: Beside it.
-        down: Back to the hidden size.
+        gate: The gate projection, or None. Equal to ``up`` if one layer holds both, with the gate's rows first.
+        up: The up projection.
+        down: The projection back to the hidden size.
     """
 
     gate: str | None
@@ -63,19 +63,19 @@ _NAMES = (
 
 
 def feed_forward_of(module: nn.Module) -> FeedForward | None:
-    """Recognise a dense feed-forward block by its linear layers, which may have lost their weights."""
+    """Recognize a dense feed-forward block by its linear layers, even if their weights have been stripped."""
     linear = {name for name, child in module.named_children() if isinstance(child, nn.Linear)}
     return next((one for one in _NAMES if linear == {one.gate or one.up, one.up, one.down}), None)
 
 
 def activation_of_block(module: Any) -> Callable[[Tensor], Tensor]:
-    """The activation between a block's projections; SiLU where the block names none."""
+    """Return the activation between a block's projections. The default is SiLU."""
     named = (getattr(module, name, None) for name in ("act_fn", "activation_fn", "act", "activation"))
     return next((one for one in named if callable(one)), functional.silu)
 
 
 def computes_by_slices(module: nn.Module) -> bool:
-    """Whether a block computes what its slices add up to: tried on a few numbers, with small matrices in its place."""
+    """Return whether a block's output is the sum of its slices, by running a copy with small random matrices."""
     form, hidden, width = feed_forward_of(module), 4, 6
     assert form is not None
     small = copy.copy(module)
@@ -97,16 +97,16 @@ def computes_by_slices(module: nn.Module) -> bool:
             inner = act(up) if gate is None else act(gate) * up
             found = small.eval()(x)
             return torch.allclose(found, functional.linear(inner, matrices[form.down].weight), atol=1e-5)
-    except Exception:  # whatever a block makes of being called so
+    except Exception:  # a block with another signature may raise anything
         return False
 
 
 class Cut(NamedTuple):
-    """How a stored tensor belongs to slices.
+    """How a stored tensor is divided among the slices.
 
     Attributes:
-        axis: Along which it is cut; None where every slice has all of it.
-        runs: Equal parts that follow each other in it, of each of which a slice has its share.
+        axis: The axis along which it is cut, or None if every slice needs the whole tensor.
+        runs: The number of equal consecutive sections in the tensor. A slice takes its share of each.
     """
 
     axis: int | None
@@ -114,14 +114,14 @@ class Cut(NamedTuple):
 
 
 def cut_of(part: str, shape: tuple[int, ...], *, inputs: bool, turned: bool, halves: int) -> Cut:
-    """Tell how to cut one tensor of a weight ``[outputs, inputs]``.
+    """Decide how to cut one of the tensors that store a weight ``[outputs, inputs]``.
 
     Args:
-        part: Which part of the weight it is, see `meshmoe.model.formats.quantization`.
-        shape: Its own.
-        inputs: Whether the weight is cut along its inputs (down) or its outputs (gate, up).
-        turned: Whether its parts are stored as ``[inputs, outputs]``.
-        halves: 2 where the outputs of gate and up follow each other.
+        part: The tensor's role in the weight; see `meshmoe.model.formats.quantization`.
+        shape: The tensor's shape.
+        inputs: True to cut along the weight's inputs (down), False for its outputs (gate, up).
+        turned: Whether the weight's tensors are stored transposed, as ``[inputs, outputs]``.
+        halves: 2 if the weight holds the outputs of gate followed by those of up, else 1.
     """
     axis: int | None
     if len(shape) < 2:
@@ -134,12 +134,12 @@ def cut_of(part: str, shape: tuple[int, ...], *, inputs: bool, turned: bool, hal
 
 
 def count_slices(width: int, cuts: Iterable[tuple[TensorSpec, Cut, int]], *, shuffled: bool = False) -> int:
-    """Into how many slices a layer's feed-forward is cut: as many as blocks of weights allow, within the limits above.
+    """Return the largest slice count that keeps quantization blocks whole, within `SLICES_MAX` and `WIDTH_MIN`.
 
     Args:
-        width: Between the projections.
-        cuts: Each stored tensor, its cut, and how many matrices follow each other along the axis.
-        shuffled: Whether inputs that share a scale may stand anywhere, which leaves no place to cut.
+        width: The intermediate size of the feed-forward block.
+        cuts: Each stored tensor, its cut, and how many matrices it holds along that axis.
+        shuffled: Whether inputs that share a scale may be scattered, which makes any cut impossible.
     """
     if shuffled:
         return 1
@@ -151,7 +151,7 @@ def count_slices(width: int, cuts: Iterable[tuple[TensorSpec, Cut, int]], *, shu
                 BLOCKS[spec.dtype][0] if cut.axis == len(spec.shape) - 1 else 1,
             )
             group, rest = divmod(width, size)
-            # Groups have a power of 2 of weights; where these are none, the last group is smaller.
+            # Group sizes are powers of 2. Any other quotient means that the last group is partial.
             whole = spec.dtype in _PACKED or not (rest or group & (group - 1))
             sizes.add(size // block if whole else 1)
     common = math.gcd(*sizes)

@@ -1,7 +1,7 @@
-"""A checkpoint's tokenizer, from whichever of the field's files it has: tokenizers, sentencepiece or tiktoken.
+"""Load a checkpoint's tokenizer from its tokenizers, SentencePiece or tiktoken files.
 
-Code that a checkpoint brings is never run. Where a tokenizer is such code around a tiktoken file, that file says all
-but how text is split before byte pairs are merged; for the published classes that is known here.
+A checkpoint's own code is never run. Some tokenizers are such code around a tiktoken file. That file defines everything
+except the pre-tokenizer pattern, so the patterns of the published classes are listed here.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from meshmoe.model.config_file import brief, in_utf8, require_json
 
 _UPPER, _LOWER = (rf"[{kinds}\p{{Lm}}\p{{Lo}}\p{{M}}&&[^\p{{Han}}]]" for kinds in (r"\p{Lu}\p{Lt}", r"\p{Ll}"))
 _WORD = r"[^\r\n\p{L}\p{N}]?%s(?i:'s|'t|'re|'ve|'m|'ll|'d)?"
-# Moonshot's models (Kimi, Moonlight): as OpenAI's o200k, with runs of Chinese characters by themselves.
+# Moonshot's models (Kimi, Moonlight) split like OpenAI's o200k, but keep runs of Chinese characters separate.
 KIMI_SPLIT = "|".join(
     (
         r"\p{Han}+",
@@ -36,7 +36,7 @@ KIMI_SPLIT = "|".join(
     )
 )
 _SPLITS = {"TikTokenTokenizer": KIMI_SPLIT}
-"""How classes of tiktoken tokenizers split text, by the name in tokenizer_config.json."""
+"""Pre-tokenizer patterns of tiktoken tokenizers, keyed by the class name in tokenizer_config.json."""
 
 _TIKTOKEN_LINE = re.compile(rb"[A-Za-z0-9+/]+={0,2} \d+\r?\n")
 
@@ -45,18 +45,18 @@ def load_tokenizer(directory: Path) -> Any:
     """Load a tokenizer with transformers.
 
     Args:
-        directory: Of the checkpoint, or a store with its small files.
+        directory: A checkpoint, or a store that has the model's tokenizer files.
 
     Returns:
-        A transformers tokenizer that reads and writes text.
+        A transformers tokenizer.
 
     Raises:
-        CheckpointError: There is none, it is damaged, or it is code that only the checkpoint's author has.
+        CheckpointError: The tokenizer is missing, is damaged, or needs remote code.
     """
-    # One text at a time needs no threads. Those of tokenizers' own pool would begin with the first request, and if
-    # there is no memory for them then, the library panics.
+    # Prompts are tokenized one at a time, so the library's thread pool is useless. It would start with the first
+    # request, and the library panics if there is no memory for the threads by then.
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
-    # Else tiktoken takes what it last read from a file of that name, out of a folder where any user may write.
+    # Otherwise tiktoken reuses its cached copy of a file with this name, from a directory that any user can write to.
     os.environ["TIKTOKEN_CACHE_DIR"] = ""
     split = _own_split(directory)
     try:
@@ -65,7 +65,7 @@ def load_tokenizer(directory: Path) -> Any:
         reads = bool(tokenizer("a", add_special_tokens=False).input_ids)
     except CheckpointError:
         raise
-    except Exception as error:  # whatever the libraries make of damaged files
+    except Exception as error:  # the libraries raise all sorts of exceptions for damaged files
         require_json(directory)
         raise CheckpointError(f"{directory}: the tokenizer cannot be loaded: {brief(error)}") from error
     if not reads:
@@ -83,7 +83,7 @@ def load_tokenizer(directory: Path) -> Any:
 
 
 def _own_split(directory: Path) -> str | None:
-    """How text is split by a tokenizer that is code of its own around a tiktoken file; None for all others."""
+    """Return the pre-tokenizer pattern if the tokenizer is remote code around a tiktoken file, else None."""
     named = [directory / name for name in ("tiktoken.model", "tokenizer.model")]
     found = next((path for path in named if path.is_file()), None)
     if found is None or (directory / "tokenizer.json").is_file():
@@ -94,13 +94,13 @@ def _own_split(directory: Path) -> str | None:
                 return None
         config = json.loads(decode_text((directory / "tokenizer_config.json").read_bytes()))
     except (OSError, ValueError):
-        return None  # the library says what is wrong
+        return None  # transformers will report the problem
     if not isinstance(config, dict) or "auto_map" not in config:
         return None
     name = config.get("tokenizer_class")
     if name not in _SPLITS:
         raise CheckpointError(
-            f"{directory}: the tokenizer ({name}) is code of its own, which is never run: take a copy of the model "
+            f"{directory}: the tokenizer ({name}) needs remote code, which is never run: use a copy of the model "
             "that has a tokenizer.json"
         )
     return _SPLITS[name]

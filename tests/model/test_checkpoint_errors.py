@@ -78,7 +78,7 @@ def test_code_in_the_checkpoint_is_never_run(copied):
     directory = copied()
     edit_config(directory, model_type="mine", auto_map={"AutoConfig": "evil.Config", "AutoModelForCausalLM": "evil.M"})
     (directory / "evil.py").write_text("raise SystemExit('ran')")
-    assert "architecture 'mine' (it brings code of its own, which is never run)" in message_of(directory)
+    assert "architecture 'mine' (it needs remote code, which is never run)" in message_of(directory)
 
 
 def test_remote_kernels_are_refused(copied):

@@ -261,7 +261,7 @@ def test_what_mlx_has_converted_without_quantising_it_is_refused(copied):
         if key.endswith("conv1d.weight"):
             stored[key] = stored[key].movedim(2, 1).contiguous()
     save_file(stored, directory / "model.safetensors")
-    with pytest.raises(CheckpointError, match="converted for MLX without being quantised"):
+    with pytest.raises(CheckpointError, match="converted for MLX without being quantized"):
         Checkpoint.open(directory)
 
 

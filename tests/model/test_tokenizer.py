@@ -77,7 +77,7 @@ def test_a_tokenizer_that_only_its_author_has(bare: Path) -> None:
     write_tiktoken(bare / "tiktoken.model")
     own = {"auto_map": {"AutoTokenizer": ["tokenization_x.XTokenizer", None]}, "tokenizer_class": "XTokenizer"}
     (bare / "tokenizer_config.json").write_text(json.dumps(own))
-    with pytest.raises(CheckpointError, match=r"the tokenizer \(XTokenizer\) is code of its own, which is never run"):
+    with pytest.raises(CheckpointError, match=r"the tokenizer \(XTokenizer\) needs remote code, which is never run"):
         load_tokenizer(bare)
 
 

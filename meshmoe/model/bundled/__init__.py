@@ -1,7 +1,6 @@
-"""The bundled model: a small Mixture-of-Experts that ships with the package, and the tools that made it.
+"""The bundled model: a small Mixture-of-Experts model that ships with the package.
 
-``bundled_model_dir`` is all that the product needs.  ``train`` and ``evaluate`` are run as modules by whoever wants to
-make the model again or to measure it; nothing here imports torch until one of them is.
+`meshmoe.lab.bundled` has the tools that trained and evaluated it. This module does not import torch.
 """
 
 from pathlib import Path

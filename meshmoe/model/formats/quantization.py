@@ -1,12 +1,12 @@
-"""Few-bit weights as published in safetensors files: how each is stored, and the same numbers as a `StoredMatrix`.
+"""Recognize the quantization formats of safetensors checkpoints, and convert their weights to a `StoredMatrix` exactly.
 
-`Quantization.storage_of` recognises how a weight is stored, both for whoever loads it and for `meshmoe model info`.
+`Quantization.storage_of` identifies a weight's format, both for loading and for `meshmoe model info`.
 
-A weight ``X.weight`` of a plain checkpoint becomes several tensors, its *parts*. Here ``o`` is for outputs, ``i`` for
-inputs, ``g`` for a group of inputs, ``n`` and ``q`` for a code, ``z`` for a zero, ``s`` for a scale:
+Quantization turns a weight ``X.weight`` into several tensors, its *parts*. Below, ``o`` is the number of outputs, ``i``
+the number of inputs and ``g`` the group size. ``n`` and ``q`` are codes, ``z`` is a zero point and ``s`` a scale:
 
-- FP8: ``weight`` F8_E4M3 ``[o, i]``; ``weight_scale_inv``, ``weight_scale`` or ``scale``, for all, for each row, for
-  groups of a row, or for blocks. ``q * s``; in MXFP8 ``q * 2^(s-127)``
+- FP8: ``weight`` F8_E4M3 ``[o, i]``; ``weight_scale_inv``, ``weight_scale`` or ``scale``, per tensor, row, group or
+  block. ``q * s``; in MXFP8 ``q * 2^(s-127)``
 - INT8: ``weight`` I8 ``[o, i]``; ``weight_scale`` ``[o, i/g]``; perhaps ``weight_zero_point``. ``(q - z) * s``
 - compressed-tensors, packed: ``weight_packed`` I32 ``[o, i/8]``; ``weight_scale`` ``[o, i/g]``; perhaps
   ``weight_zero_point`` and ``weight_g_idx``. ``(n - z) * s``
@@ -16,16 +16,16 @@ inputs, ``g`` for a group of inputs, ``n`` and ``q`` for a code, ``z`` for a zer
   ``(n - z) * s``
 - MXFP4: ``X_blocks`` U8 ``[o, i/32, 16]``; ``X_scales`` U8 ``[o, i/32]``; or ``weight`` ``[o, i/2]`` in bytes of either
   kind, and its scales as U8 or F8_E8M0. ``e2m1(n) * 2^(s-127)``
-- NVFP4: ``weight`` or ``weight_packed`` U8 ``[o, i/2]``; ``weight_scale`` F8_E4M3 ``[o, i/16]``; ``weight_scale_2`` for
-  all, or its inverse ``weight_global_scale``. ``e2m1(n) * s * s2``
+- NVFP4: ``weight`` or ``weight_packed`` U8 ``[o, i/2]``; ``weight_scale`` F8_E4M3 ``[o, i/16]``; a per-tensor
+  ``weight_scale_2``, or its inverse ``weight_global_scale``. ``e2m1(n) * s * s2``
 - MLX: ``weight`` U32 ``[o, i*bits/32]``, numbers of 2 to 8 bits one after the other; ``scales`` and ``biases``
   ``[o, i/g]``. ``n * s + b``. Its MXFP4 and NVFP4 have no ``biases``, and scales as U8
 
-What a number means is told by config.json: the size of blocks and groups, whether GPTQ's zeros are stored less one.
-Where it has lost its entry, the tensors tell all but the latter, as long as there is one way to read their shapes.
+config.json gives the block and group sizes, and whether GPTQ's zero points are stored minus one. If it lacks its
+quantization entry, the sizes are inferred from the tensors, provided that their shapes allow only one reading.
 
-Where one tensor holds all experts of a layer, their parts are called ``X_weight_scale`` and so on, and some models have
-``[i, o]`` there; whoever reads them turns them round first.
+If one tensor stacks all experts of a layer, its parts are named ``X_weight_scale`` and so on. Some models store these
+as ``[i, o]``, and the caller must transpose them first.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ from meshmoe.model.gguf.families import EXPERT_PARTS
 from meshmoe.native.matrix import FLOATS, Scheme, StoredMatrix, plain_matrix
 
 WEIGHT = "weight"
-"""The part that a plain checkpoint has, too."""
+"""The part that an unquantized checkpoint also has."""
 
 METHODS = ("fp8", "compressed-tensors", "gptq", "awq", "mxfp4", "mxfp8", "modelopt", "mlx")
-"""Values of ``quant_method`` in config.json that are read; their variants' names begin with these."""
+"""The supported values of ``quant_method`` in config.json. Names of variants start with one of these."""
 
 _OTHER_NAMES = {
     "compressed_tensors": "compressed-tensors",
@@ -85,14 +85,14 @@ _PARTS = {
 _NEEDLESS = re.compile(
     r"[._](input|output|activation|k|v|q|kv)(_global)?_(scale|scale_inv|zero_point)\Z|\.weight_shape\Z"
 )
-"""Tensors that are not needed: scales of inputs, keys and values, which are not rounded here, and tensors' shapes."""
+"""Unused tensors: stored shapes, and scales for activations and the KV cache, which are not quantized that way here."""
 
 _QUANTIZED = re.compile(
     r"scale|zero|absmax|quant_|packed|codebook|bitmask|SCB|g_idx|lora_|trellis|hadamard|rotation", re.IGNORECASE
 )
 
 CODES = frozenset({WEIGHT, "packed", "qweight", "blocks", *EXPERT_PARTS})
-"""The parts that hold weights; the others say what these mean."""
+"""The parts that hold the quantized values. The other parts hold scales, zero points and groups."""
 
 _PACKED = frozenset({"U8", "I32", "U32"})
 _QUANTISED = _PACKED | {"F8_E4M3", "I8"}
@@ -100,7 +100,7 @@ _EXPONENTS = frozenset({"U8", "F8_E8M0"})
 """Dtypes of scales that are powers of 2."""
 
 _FUSED = frozenset({"weight_input", "weight_output"})
-"""Where a rotation of compressed-tensors is part of the weights already; elsewhere inputs are rotated."""
+"""Locations at which a compressed-tensors rotation is already folded into the weights. Others rotate activations."""
 
 _RAISED_FAMILIES = ("qwen3_next", "qwen3_5")
 _RAISED = re.compile(r"(input_layernorm|post_attention_layernorm|model\.norm|[qk]_norm)\.weight\Z")
@@ -109,12 +109,12 @@ _AWQ_COLUMNS = torch.tensor([0, 4, 1, 5, 2, 6, 3, 7])
 
 
 def check_old_gptq(directory: Path, config: Mapping[str, Any]) -> None:
-    """Refuse settings that only this directory has, and that decide what the weights mean.
+    """Refuse an old GPTQ checkpoint whose weights cannot be interpreted without ``quantize_config.json``.
 
-    Older GPTQ checkpoints tell them in a file that peers do not get. All of it follows from the tensors but one thing.
+    Peers do not exchange that file. All of its settings except the format version can be inferred from the tensors.
 
     Raises:
-        CheckpointError: The weights are in GPTQ's second format, and config.json does not say so.
+        CheckpointError: The weights are in the ``gptq_v2`` format, and config.json does not record that.
     """
     path = directory / "quantize_config.json"
     if not config and path.is_file() and b"gptq_v2" in path.read_bytes():
@@ -122,7 +122,7 @@ def check_old_gptq(directory: Path, config: Mapping[str, Any]) -> None:
 
 
 def split_key(key: str) -> tuple[str, str] | None:
-    """The weight that a tensor is a part of, as a plain checkpoint calls it, and which part; None for no part."""
+    """Return the unquantized name of the weight that a tensor belongs to, and its part. None if it is not a part."""
     for ending, (replaced, part) in _PARTS.items():
         if key.endswith(ending):
             return key.removesuffix(ending) + replaced, part
@@ -130,12 +130,12 @@ def split_key(key: str) -> tuple[str, str] | None:
 
 
 def is_needless(key: str) -> bool:
-    """Whether a tensor beside few-bit weights says nothing that is needed."""
+    """Return whether a tensor that accompanies quantized weights can be ignored."""
     return _NEEDLESS.search(key) is not None
 
 
 def owners_of_unknown(key: str) -> list[str]:
-    """The weights one of which a tensor may stand beside that looks like few-bit weights of an unknown kind."""
+    """If a tensor looks like part of an unknown quantization format, return the weights that it may belong to."""
     match = re.match(r"(.+?)(\.weight)?\.([^.]+|lora_\w+\..+)\Z", key)
     if not match or not _QUANTIZED.search(match[3]):
         return []
@@ -144,22 +144,22 @@ def owners_of_unknown(key: str) -> list[str]:
 
 
 def is_plain(spec: TensorSpec) -> bool:
-    """Whether a tensor without scales holds weights as they are."""
+    """Return whether a tensor's dtype can hold unquantized weights."""
     return spec.dtype in DTYPES and spec.dtype not in _PACKED
 
 
 def count_weights(parts: Iterable[tuple[str, TensorSpec]], wanted: int) -> tuple[int, int]:
-    """Count weights.
+    """Count the weights that some tensors hold.
 
     Args:
-        parts: Parts of them, with dtype and shape.
-        wanted: How many there should be: what tells four bits from eight where several are packed into a number.
+        parts: The part name, dtype and shape of each tensor.
+        wanted: The expected count, which distinguishes 4-bit from 8-bit packing.
 
     Returns:
-        Weights, and the bits of each where they are packed; 0 bits where they are not.
+        The number of weights, and the bits per weight if they are packed, else 0.
     """
     plain, packed_bytes, parts = 0, 0, tuple(parts)
-    if any(part == WEIGHT and spec.dtype == "U32" for part, spec in parts):  # MLX's, of any number of bits
+    if any(part == WEIGHT and spec.dtype == "U32" for part, spec in parts):  # MLX, with any bit width
         packed_bytes = sum(spec.size_bytes for part, spec in parts if part == WEIGHT)
         bits = packed_bytes * 8 // wanted
         return (packed_bytes * 8 // bits, bits) if bits in _AFFINE else (0, 0)
@@ -167,7 +167,7 @@ def count_weights(parts: Iterable[tuple[str, TensorSpec]], wanted: int) -> tuple
     for part, spec in parts:
         if part not in CODES:
             continue
-        if spec.dtype in _PACKED or (spec.dtype == "I8" and exponents):  # two 4-bit floats a byte
+        if spec.dtype in _PACKED or (spec.dtype == "I8" and exponents):  # two 4-bit floats per byte
             packed_bytes += spec.size_bytes
         else:
             plain += math.prod(spec.shape)
@@ -176,7 +176,7 @@ def count_weights(parts: Iterable[tuple[str, TensorSpec]], wanted: int) -> tuple
 
 
 class Storage(StrEnum):
-    """How the parts of a weight lie in the files; see the top of this file."""
+    """A weight's storage format. The module docstring describes each one."""
 
     PLAIN = "plain"
     FP8 = "FP8"
@@ -190,25 +190,25 @@ class Storage(StrEnum):
 
 
 class Quantization:
-    """The few-bit weights of a model, as its configuration describes them.
+    """A model's quantization, as its configuration describes it.
 
     Attributes:
-        config: Its ``quantization_config``; empty for a plain checkpoint.
-        method: Its ``quant_method``, in small letters; empty where it has none.
-        zeros_less_one: Whether GPTQ's zeros are stored less one.
-        block: Rows and columns that share a scale, where it says that FP8 weights are scaled by blocks.
-        groups: How many inputs share a scale, as it says; there are several where layers differ.
+        config: The ``quantization_config``. Empty for an unquantized checkpoint.
+        method: The ``quant_method`` in lower case, or an empty string.
+        zeros_less_one: Whether GPTQ's zero points are stored minus one.
+        block: The rows and columns that share a scale, if the configuration declares FP8 block scaling.
+        groups: The declared group sizes. There are several if layers differ.
     """
 
     def __init__(self, config: Mapping[str, Any] | None, origin: str) -> None:
         """Read ``quantization_config``.
 
         Args:
-            config: The entry; None for a plain checkpoint.
+            config: The entry, or None for an unquantized checkpoint.
             origin: The checkpoint's name.
 
         Raises:
-            CheckpointError: It is a quantisation that is not read.
+            CheckpointError: The quantization method is not supported.
         """
         self.config = config or {}
         self.method = str(self.config.get("quant_method") or self.config.get("quant_algo") or "").lower()
@@ -216,14 +216,14 @@ class Quantization:
             self.method = "mlx"
         if self.config and not _OTHER_NAMES.get(self.method, self.method).startswith(METHODS):
             raise CheckpointError(
-                f"{origin} is quantised ({self.method or 'of an unknown kind'}) in a way that is not read; take one in "
+                f"{origin} uses an unsupported quantization ({self.method or 'of an unknown kind'}); use a model in "
                 f"{', '.join(METHODS)} or GGUF"
             )
         locations = set(_values(self.config.get("transform_config"), "location"))
         if locations - _FUSED or self.config.get("rotation_config"):
             raise CheckpointError(
-                f"{origin} was quantised for inputs that are rotated at each layer (transform_config), which is not "
-                "computed; take the model in another format"
+                f"{origin} was quantized for activations that are rotated at each layer (transform_config), which is "
+                "not supported; use the model in another format"
             )
         packing = str(self.config.get("packing_format") or self.config.get("backend") or "gptq")
         self.zeros_less_one = self.config.get("checkpoint_format") != "gptq_v2"
@@ -235,15 +235,15 @@ class Quantization:
         self.groups = frozenset(size for size in _values(self.config, "group_size") if isinstance(size, int))
 
     def storage_of(self, parts: Mapping[str, TensorSpec]) -> Storage:
-        """Recognise how a weight is stored.
+        """Identify a weight's storage format.
 
-        What the configuration says comes first, and tells GPTQ from AWQ; all else the names and dtypes of tensors tell.
+        The configuration distinguishes GPTQ from AWQ if it can. All else follows from the tensors' names and dtypes.
 
         Args:
-            parts: Dtype and shape of its tensors, by part.
+            parts: The dtype and shape of the weight's tensors, by part.
 
         Raises:
-            KeyError: In no way that is known.
+            KeyError: The format is unknown.
         """
         scales = parts.get("scales", TensorSpec("", ()))
         if "blocks" in parts:
@@ -262,11 +262,11 @@ class Quantization:
         return {"I32": Storage.COMPRESSED, "I8": Storage.INT8, "F8_E4M3": Storage.FP8}[dtype]
 
     def name_of(self, parts: Mapping[str, TensorSpec], bits: int) -> str:
-        """The common name of the format that a weight is stored in, such as ``Q4_K`` or ``INT4``.
+        """Return the common name of a weight's format, such as ``Q4_K`` or ``INT4``.
 
         Args:
             parts: As for `storage_of`.
-            bits: Of a weight, as `count_weights` says.
+            bits: Bits per weight, from `count_weights`.
         """
         dtype = next(spec.dtype for part, spec in parts.items() if part in CODES)
         if dtype not in _QUANTISED:
@@ -276,36 +276,36 @@ class Quantization:
         return f"INT{bits}" if storage in packed else storage.value
 
     def check_mlx(self, family: str, origin: str, *, turned: bool) -> None:
-        """Refuse what was made for MLX and does not say so: its norms would be read wrongly.
+        """Refuse an MLX conversion whose configuration does not declare it, because its norms would be misread.
 
         Args:
-            family: The model's.
+            family: The model type.
             origin: The checkpoint's name.
-            turned: Whether its convolutions lie as MLX has them.
+            turned: Whether its convolution weights have MLX's layout.
 
         Raises:
-            CheckpointError: It is such a one.
+            CheckpointError: The checkpoint is such a conversion.
         """
         if turned and self.method != "mlx" and family.startswith(_RAISED_FAMILIES):
             raise CheckpointError(
-                f"{origin} was converted for MLX without being quantised, and such files do not tell how their norms "
-                "are stored: take the model as its authors published it, or a quantised one for MLX"
+                f"{origin} was converted for MLX without being quantized, and such files do not record how their norms "
+                "are stored: use the original checkpoint or a quantized MLX one"
             )
 
     def restore(self, family: str, parameter: str, stored: Tensor) -> Tensor:
-        """A tensor of plain numbers as the model has it: MLX adds to some norms the 1 that the model's code adds."""
+        """Undo MLX's change to an unquantized tensor: for some norms it stores the 1 that the model's code adds."""
         raised = self.method == "mlx" and family.startswith(_RAISED_FAMILIES) and _RAISED.search(parameter)
         return stored - 1 if raised else stored
 
     def matrix(self, parts: Mapping[str, Tensor], bits: int) -> StoredMatrix:
-        """Bring a weight's parts into the order of a `StoredMatrix`.
+        """Convert a weight's parts to a `StoredMatrix`.
 
         Args:
-            parts: Tensors by part, codes as ``[o, i]``; one expert's may all have a first axis of length 1.
-            bits: Of a weight, as `count_weights` says.
+            parts: The tensors by part, with codes as ``[o, i]``. An expert's may all have a first axis of length 1.
+            bits: Bits per weight, from `count_weights`.
 
         Raises:
-            CheckpointError: They do not fit together; the message does not say where.
+            CheckpointError: The parts do not fit together. The caller must add the weight's name to the message.
         """
         parts = _without_experts(parts)
         try:
@@ -313,7 +313,7 @@ class Quantization:
             return self._matrix(self.storage_of(specs), parts, bits)
         except (KeyError, RuntimeError, IndexError) as error:
             shapes = ", ".join(f"{part} {list(tensor.shape)} {tensor.dtype}" for part, tensor in parts.items())
-            raise CheckpointError(f"its few-bit weights are of an unknown kind ({shapes})") from error
+            raise CheckpointError(f"its quantized weights are of an unknown kind ({shapes})") from error
 
     def _matrix(self, storage: Storage, parts: Mapping[str, Tensor], bits: int) -> StoredMatrix:
         codes = next(tensor for part, tensor in parts.items() if part in CODES)
@@ -341,7 +341,7 @@ class Quantization:
     def _eight_bit_floats(self, weight: Tensor, scales: Tensor) -> StoredMatrix:
         outputs, inputs = weight.shape
         scales = scales.int().sub(127).float().exp2() if scales.dtype == torch.uint8 else scales.float()
-        if scales.dim() == 4:  # [o, 1, i, 1], as ModelOpt has blocks
+        if scales.dim() == 4:  # ModelOpt stores block scales as [o, 1, i, 1]
             scales = scales[:, 0, :, 0]
         rows, group = self.block or (128, 128)
         if tuple(scales.shape) == (-(-outputs // rows), -(-inputs // group)):
@@ -355,7 +355,7 @@ class Quantization:
         return StoredMatrix(Scheme.FP8, outputs, inputs, weight.view(torch.uint8), scales, group=group)
 
     def _group(self, inputs: int, count: int) -> int:
-        """How many inputs share a scale, where a row has a number of them; the last group may be partial."""
+        """Return the group size of a row with `count` scales. The last group may be partial."""
         told = {size for size in self.groups if size > 0 and -(-inputs // size) == count}
         if len(told) == 1 and count > 1:
             return told.pop()
@@ -397,7 +397,7 @@ class Quantization:
     def _compressed(self, parts: Mapping[str, Tensor], bits: int) -> StoredMatrix:
         codes = parts["packed"].view(torch.uint8)
         zeros = parts.get("zeros")
-        if zeros is not None and zeros.dtype == torch.int32:  # rows packed as the weights' columns are
+        if zeros is not None and zeros.dtype == torch.int32:  # packed along rows, as the weights are along columns
             zeros = _numbers(zeros.T.contiguous().view(torch.uint8), bits).T[: len(codes)].contiguous()
         elif zeros is not None:
             zeros = (zeros.to(torch.int16) + 2 ** (bits - 1)).to(torch.uint8)
@@ -416,7 +416,7 @@ class Quantization:
     def _integers(
         self, codes: Tensor, scales: Tensor, zeros: Tensor | None, groups: Tensor | None, bits: int
     ) -> StoredMatrix:
-        """Whole numbers, ``codes`` as bytes of a row, with the columns of each group brought together."""
+        """Build an integer matrix from the bytes of its rows, reordering columns to make each group contiguous."""
         scheme = {4: Scheme.INT4, 8: Scheme.INT8}[bits]
         outputs, inputs = len(codes), codes.shape[1] * 8 // bits
         if scales.dim() < 2 or scales.numel() == 1:
@@ -445,7 +445,7 @@ _AFFINE = {
     6: Scheme.AFFINE6,
     8: Scheme.AFFINE8,
 }
-"""The scheme of MLX's weights, by their bits."""
+"""The scheme for MLX's weights, by bit width."""
 
 _USED = {
     Storage.PLAIN: frozenset[str](),
@@ -458,11 +458,11 @@ _USED = {
     Storage.AWQ: {"scales", "zeros"},
     Storage.MLX: {"scales", "added"},
 }
-"""Parts beside the codes that mean something; others have to be zero."""
+"""The parts that each format uses in addition to the codes. Any other part must be all zeros."""
 
 
 def _values(config: Any, name: str) -> list[Any]:
-    """All values of an entry, however deep it stands."""
+    """Collect all values of the entry `name`, at any depth."""
     if isinstance(config, list):
         return [value for part in config for value in _values(part, name)]
     if not isinstance(config, Mapping):
@@ -484,18 +484,18 @@ def _four_bit_floats(codes: Tensor, parts: Mapping[str, Tensor]) -> StoredMatrix
 
 
 def _by_rows(scales: Tensor, outputs: int) -> Tensor:
-    """One scale a row, whether there is one for each or one for all."""
+    """Expand per-row or per-tensor scales to one per row."""
     return scales.reshape(-1, 1).expand(outputs, 1).contiguous()
 
 
 def _numbers(codes: Tensor, bits: int) -> Tensor:
-    """A byte for each code of ``[rows, bytes]``."""
+    """Unpack ``[rows, bytes]`` of 4-bit or 8-bit codes to one byte per code."""
     return torch.stack([codes & 15, codes >> 4], dim=-1).flatten(1) if bits == 4 else codes
 
 
 def _unpack(stream: Tensor, bits: int) -> Tensor:
-    """A byte for each number of some bits, which stand one after the other in ``[rows, bytes]``, lowest bit first."""
-    eight = stream.view(len(stream), -1, bits).int()  # as many bytes as a number has bits hold eight of them
+    """Unpack ``[rows, bytes]`` of `bits`-bit codes, stored least significant bit first, to one byte per code."""
+    eight = stream.view(len(stream), -1, bits).int()  # `bits` bytes hold eight codes
     found = []
     for index in range(8):
         byte, shift = divmod(index * bits, 8)
@@ -505,12 +505,12 @@ def _unpack(stream: Tensor, bits: int) -> Tensor:
 
 
 def _pack(numbers: Tensor) -> Tensor:
-    """Two numbers below 16 a byte, the first in the lower half."""
+    """Pack two 4-bit codes into each byte, with the first in the low nibble."""
     return numbers[:, 0::2] | (numbers[:, 1::2] << 4)
 
 
 def _without_experts(parts: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-    """One expert's parts without the axis of experts."""
+    """Drop the expert axis from one expert's parts."""
     part, codes = next((part, tensor) for part, tensor in parts.items() if part in CODES)
     if codes.dim() < (4 if part == "blocks" else 3):
         return parts

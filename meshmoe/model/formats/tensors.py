@@ -1,15 +1,15 @@
-"""Tensors in a checkpoint's files: what is known of one before it is read, memory to read it into, and where it lies.
+"""Tensors in a checkpoint's files: their dtypes, shapes and locations, and the buffers that they are read into.
 
-The dtype codes are those of the safetensors format, and for blocks of few-bit weights GGUF's. Buffers are fresh and
-start on a 64-byte boundary: matrix kernels choose their path by alignment, and an expert's result must not depend on
-where in a file its weights once stood.
+Dtype codes are those of the safetensors format, plus GGUF's for quantized blocks. Buffers are newly allocated and
+64-byte aligned, because matrix kernels choose their code path by alignment, and an expert's result must not depend on
+where its weights were in a file.
 
-Large buffers are mappings of their own. The C allocator would carve them from its heap once a few were freed, and a
-heap that experts come to and go from never shrinks: 300 experts of 3 MB took 1.4 times their size, and gave none of
-it back [measured, glibc 2.36]. A mapping costs exactly its pages, and returns them with its last tensor.
+Each large buffer is a separate memory mapping. The C allocator would take them from its heap once a few had been freed,
+and that heap never shrinks as experts come and go: 300 experts of 3 MB took 1.4× their size, and none of it was
+returned [measured, glibc 2.36]. A mapping costs exactly its pages and is released with its last tensor.
 
-Weights are read from one end to the other, and at every page the processor has to look up where the next one lies, and
-stops reading ahead. Linux has pages of 2 MiB for whoever asks; we ask for as many as fit into a buffer whole.
+Weights are read sequentially, and each page boundary costs the CPU a TLB lookup and stops its prefetcher. Buffers
+therefore request as many of Linux's 2 MiB huge pages as fit into them whole.
 """
 
 from __future__ import annotations
@@ -57,22 +57,22 @@ DTYPES: dict[str, torch.dtype] = {
     "U8": torch.uint8,
     "BOOL": torch.bool,
 }
-"""Safetensors dtype codes that a checkpoint may use; GGUF packs no weights into whole numbers."""
+"""The dtype codes of unblocked tensors. ``GGUF_I32`` is separate because GGUF never packs weights into integers."""
 
 DTYPE_CODES: dict[torch.dtype, str] = {dtype: code for code, dtype in DTYPES.items()}
 
 BLOCKS: dict[str, tuple[int, int]] = {code: (1, dtype.itemsize) for code, dtype in DTYPES.items()} | {
     scheme.value: block for scheme, block in GGUF_BLOCKS.items()
 }
-"""Numbers and bytes of a block, the smallest part of a tensor, for every dtype that a tensor may have."""
+"""The elements and bytes per block for every supported dtype. A block is the smallest part of a tensor."""
 
 
 class TensorSpec(NamedTuple):
-    """Type and form of one stored tensor.
+    """The dtype and shape of one stored tensor.
 
     Attributes:
         dtype: A key of ``BLOCKS``.
-        shape: Sizes of the axes in numbers, slowest first; empty for a scalar.
+        shape: The size of each axis in elements, outermost first. Empty for a scalar.
     """
 
     dtype: str
@@ -86,12 +86,12 @@ class TensorSpec(NamedTuple):
 
     @property
     def torch_dtype(self) -> torch.dtype:
-        """The same dtype as torch names it; of blocks, that of their bytes."""
+        """The torch dtype. Quantized blocks are ``uint8``."""
         return DTYPES.get(self.dtype, torch.uint8)
 
     @property
     def torch_shape(self) -> tuple[int, ...]:
-        """The shape of the tensor in memory: of blocks, the last axis counts bytes."""
+        """The shape of the tensor in memory. For quantized blocks, the last axis counts bytes."""
         numbers, block_bytes = BLOCKS[self.dtype]
         if numbers == 1:
             return self.shape
@@ -99,16 +99,16 @@ class TensorSpec(NamedTuple):
 
 
 def aligned_buffer(size_bytes: int) -> torch.Tensor:
-    """Allocate uninitialised bytes: a ``uint8`` tensor ``[size_bytes]`` on a 64-byte boundary.
+    """Allocate an uninitialized, 64-byte aligned ``uint8`` tensor of shape ``[size_bytes]``.
 
     Raises:
-        CapacityError: There is not so much memory.
+        CapacityError: There is not enough memory.
     """
     try:
         if size_bytes < _MAPPED_BYTES_MIN:
             return torch.empty(size_bytes, dtype=torch.uint8)
         if size_bytes >= _HUGE_PAGE_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):
-            with contextlib.suppress(OSError):  # addresses are limited: without
+            with contextlib.suppress(OSError):  # the address space is limited: fall back to ordinary pages
                 return _buffer_of_huge_pages(size_bytes)
         return torch.frombuffer(mmap.mmap(-1, size_bytes, flags=_MAP_FLAGS), dtype=torch.uint8)
     except (OSError, RuntimeError) as error:
@@ -116,33 +116,32 @@ def aligned_buffer(size_bytes: int) -> torch.Tensor:
 
 
 def _buffer_of_huge_pages(size_bytes: int) -> torch.Tensor:
-    """A mapping that begins on a large page; what is mapped before and behind is never touched, so it costs nothing."""
+    """Map a buffer aligned to a huge page. The padding around it is never touched, so it uses no memory."""
     mapping = mmap.mmap(-1, size_bytes + _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     whole = torch.frombuffer(mapping, dtype=torch.uint8)
     begin = -whole.data_ptr() % _HUGE_PAGE_BYTES
-    with contextlib.suppress(OSError):  # a kernel without them
-        # Not of the last, broken part: a large page there would take more memory than the weights do.
+    with contextlib.suppress(OSError):  # the kernel has no huge pages
+        # Exclude the final partial page: a huge page there would use more memory than the weights need.
         mapping.madvise(mmap.MADV_HUGEPAGE, begin, size_bytes // _HUGE_PAGE_BYTES * _HUGE_PAGE_BYTES)
     return whole[begin : begin + size_bytes]
 
 
 def bytes_of(buffer: torch.Tensor) -> memoryview:
     """The bytes of a contiguous CPU tensor as a writable view, without a copy."""
-    array: Any = (
-        buffer.reshape(-1).view(torch.uint8).numpy()
-    )  # Any: numpy arrays declare the buffer protocol from 3.12 on
+    # Any, because numpy arrays declare the buffer protocol only from Python 3.12 on.
+    array: Any = buffer.reshape(-1).view(torch.uint8).numpy()
     return memoryview(array)
 
 
 def tensor_of(content: memoryview) -> torch.Tensor:
-    """The same bytes as a ``uint8`` tensor of one axis, without a copy."""
+    """View bytes as a one-dimensional ``uint8`` tensor, without a copy."""
     if not content:
         return torch.empty(0, dtype=torch.uint8)
     return torch.frombuffer(content, dtype=torch.uint8)
 
 
 def view_as(buffer: torch.Tensor, spec: TensorSpec) -> torch.Tensor:
-    """See ``spec.size_bytes`` bytes (``uint8``, one axis) as the tensor that they encode, without a copy if aligned.
+    """View a one-dimensional ``uint8`` tensor of ``spec.size_bytes`` as the tensor that it encodes.
 
     torch refuses to view bytes at an offset that is not a multiple of the item size; those are copied first.
     """
@@ -152,7 +151,7 @@ def view_as(buffer: torch.Tensor, spec: TensorSpec) -> torch.Tensor:
 
 
 def mapped_tensor(path: Path, begin_bytes: int, spec: TensorSpec) -> torch.Tensor:
-    """A tensor that stays in its file: of it is read what somebody looks at."""
+    """Memory-map a tensor in its file, so that only the parts that are accessed are read."""
     before = begin_bytes % mmap.ALLOCATIONGRANULARITY
     with path.open("rb") as file:
         mapping = mmap.mmap(
@@ -163,7 +162,7 @@ def mapped_tensor(path: Path, begin_bytes: int, spec: TensorSpec) -> torch.Tenso
 
 
 def aligned_views(specs: Sequence[TensorSpec]) -> list[torch.Tensor]:
-    """Allocate several uninitialised tensors side by side, each on a 64-byte boundary, in one fresh buffer."""
+    """Allocate several uninitialized tensors in one new buffer, each 64-byte aligned."""
     offsets, end_bytes = [], 0
     for spec in specs:
         offsets.append(end_bytes)
@@ -173,10 +172,10 @@ def aligned_views(specs: Sequence[TensorSpec]) -> list[torch.Tensor]:
 
 
 def file_bytes(path: Path) -> int:
-    """The size of a file.
+    """Return the size of a file in bytes.
 
     Raises:
-        CheckpointError: There is none.
+        CheckpointError: The file is missing or inaccessible.
     """
     try:
         return path.stat().st_size
@@ -185,7 +184,7 @@ def file_bytes(path: Path) -> int:
 
 
 def read_range(path: Path, offset_bytes: int, length_bytes: int) -> memoryview:
-    """Read part of a file into fresh, 64-byte aligned memory; shorter than asked for at its end.
+    """Read part of a file into new, 64-byte aligned memory. The result is shorter if the file ends first.
 
     Raises:
         CheckpointError: It cannot be read.
@@ -213,12 +212,12 @@ _POINTER = b"version https://git-lfs"
 
 
 class Runs(NamedTuple):
-    """Bytes of a tensor that do not all follow each other.
+    """A strided range of a tensor's bytes: runs of equal size at equal distances.
 
     Attributes:
-        begin: Where the first run begins.
-        run_bytes: Size of each.
-        step_bytes: From the beginning of one to that of the next.
+        begin: The offset of the first run, in bytes.
+        run_bytes: The size of each run.
+        step_bytes: The distance from the start of one run to the start of the next.
     """
 
     begin: int
@@ -227,7 +226,7 @@ class Runs(NamedTuple):
 
 
 class TensorPlace(NamedTuple):
-    """Where a tensor lies: in an open file, from which byte on."""
+    """The location of a tensor: an open file and a byte offset."""
 
     path: Path
     descriptor: int
@@ -236,17 +235,18 @@ class TensorPlace(NamedTuple):
 
 
 Scan = Callable[[Path, int], Iterator[tuple[str, TensorPlace]]]
-"""Reads a file's header, given its path and descriptor, and tells each tensor's key and place."""
+"""Reads a file's header, given its path and descriptor, and yields each tensor's key and location."""
 
 
 class TensorFiles:
-    """All tensors of a checkpoint directory: what its safetensors files hold and where.
+    """The tensors in a checkpoint directory's safetensors files, and their locations.
 
-    The library safetensors opens every file once: it checks the format and names the tensors in the order in which they
-    lie. A valid file has no gaps, so order, shapes and file size give each tensor's place. Bytes are then read with
-    ``preadv`` into buffers of ours, because the library's lazy tensors are views of a memory map: touched pages count
-    as this process's memory until the last view of the file is gone, a file that shrinks kills the process with SIGBUS
-    instead of raising, and its ``pread`` backend reads a whole tensor for a slice and holds the interpreter lock
+    The safetensors library opens each file once, to validate it and list the tensors in file order. A valid file has no
+    gaps, so order, shapes and file size determine each tensor's offset.
+
+    The bytes are then read with ``preadv`` into our own buffers. The library's lazy tensors are views of a memory map,
+    so touched pages count as this process's memory until the file's last view is gone, and a file that shrinks kills
+    the process with SIGBUS. Its ``pread`` backend reads a whole tensor for a slice, and holds the GIL meanwhile
     [measured, safetensors 0.8].
 
     Attributes:
@@ -273,7 +273,7 @@ class TensorFiles:
         """Open files that have no tensor in common.
 
         Raises:
-            CheckpointError: One cannot be read, or ``scan`` says why it is of no use.
+            CheckpointError: A file cannot be read, ``scan`` rejects it, or a tensor occurs twice.
         """
         descriptors: list[int] = []
         close_with(self, descriptors)
@@ -292,7 +292,7 @@ class TensorFiles:
 
     @property
     def places(self) -> dict[str, TensorPlace]:
-        """Where every tensor lies, by key."""
+        """The location of every tensor, by key."""
         return self._places
 
     def read_into(self, key: str, offset_bytes: int, out: memoryview) -> None:
@@ -314,7 +314,7 @@ class TensorFiles:
             done += got
 
     def read_runs_into(self, key: str, runs: Runs, offset_bytes: int, out: memoryview) -> None:
-        """Fill ``out`` with the bytes of runs of a tensor, from their ``offset_bytes`` on; raises as `read_into`."""
+        """Fill ``out`` from a tensor's concatenated runs, starting at ``offset_bytes``. Raises as `read_into` does."""
         first, within = divmod(offset_bytes, runs.run_bytes)
         if within + len(out) <= runs.run_bytes:
             self.read_into(key, runs.begin + first * runs.step_bytes + within, out)
@@ -330,7 +330,7 @@ class TensorFiles:
             target[:] = rows.reshape(-1)[within : within + len(out)]
 
     def _region(self, key: str, begin_bytes: int, size_bytes: int) -> NDArray[np.uint8]:
-        """Part of a tensor to be read here and there: mapped, as copying all of it would take longer."""
+        """Memory-map part of a tensor for strided reads, which is faster than copying all of it."""
         place = self._places[key]
         try:
             there = os.fstat(place.descriptor).st_size
@@ -349,18 +349,18 @@ class TensorFiles:
 
 
 class Excerpt(TensorFiles):
-    """Some tensors of other files, under other keys."""
+    """A subset of another checkpoint's tensors, under new keys."""
 
     def __init__(self, whole: TensorFiles, keys: Mapping[str, str], tables: Mapping[str, str], rows: int) -> None:
-        """Choose some.
+        """Select the tensors.
 
         Args:
-            whole: The files.
-            keys: The new keys, with those of ``whole``.
-            tables: The same for tensors of which only the first rows are wanted.
-            rows: How many these are.
+            whole: The checkpoint's files.
+            keys: Maps each new key to the tensor's key in ``whole``.
+            tables: The same, for tensors of which only the first rows are wanted.
+            rows: The number of those rows.
         """
-        self.paths, self._whole = whole.paths, whole  # which keeps the files open
+        self.paths, self._whole = whole.paths, whole  # the reference keeps the files open
         self._places = {key: whole.places[old] for key, old in keys.items()}
         for key, old in tables.items():
             place = whole.places[old]
@@ -369,10 +369,10 @@ class Excerpt(TensorFiles):
 
 
 def refuse_pointer(path: Path) -> None:
-    """Tell whoever cloned a repository without its large files.
+    """Refuse a file from a repository that was cloned without Git LFS.
 
     Raises:
-        CheckpointError: The file is what Git LFS leaves in another's place.
+        CheckpointError: The file is a Git LFS pointer.
     """
     with path.open("rb") as file:
         if file.read(len(_POINTER)) == _POINTER:
@@ -380,7 +380,7 @@ def refuse_pointer(path: Path) -> None:
 
 
 def _find_files(directory: Path) -> tuple[list[Path], dict[str, str]]:
-    """The safetensors files of a checkpoint, and which tensor the index expects in which."""
+    """Return a checkpoint's safetensors files, and the index's map from tensor to file."""
     require_one_revision(directory)
     weights = safetensors_in(directory)
     if not weights:
@@ -414,7 +414,7 @@ def _spec(path: Path, key: str, stored: Any) -> TensorSpec:
 
 
 def _damage(path: Path, error: Exception) -> str:
-    """Say how a file that the library refused is damaged."""
+    """Build the error message for a file that the library rejected."""
     refuse_pointer(path)
     if require_whole(path):
         return f"{path} is damaged ({error}); download it again"
