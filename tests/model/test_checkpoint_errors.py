@@ -90,7 +90,7 @@ def test_remote_kernels_are_refused(copied):
 def test_unknown_quantisation_is_refused(copied):
     directory = copied("gpt_oss")
     edit_config(directory, quantization_config={"quant_method": "bitsandbytes"})
-    assert "is quantised (bitsandbytes) in a way that is not read; take one in fp8, " in message_of(directory)
+    assert "unsupported quantization (bitsandbytes); use a model in fp8, " in message_of(directory)
 
 
 @pytest.mark.parametrize("changes", [{"hidden_size": "wide"}, {"num_attention_heads": 0}])

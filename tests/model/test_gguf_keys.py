@@ -16,7 +16,7 @@ from meshmoe.model.gguf.config import config_of
 from meshmoe.model.gguf.files import GgufFiles
 from meshmoe.model.gguf.metadata import Metadata
 from meshmoe.model.trunk import load_trunk
-from tests.model.gguf_support import write_gguf
+from tests.model.gguf_support import plain_tensors, write_gguf
 from tests.model.test_gguf_metadata import FIXTURES, changed
 
 WINDOW, PATTERN = "attention.sliding_window", "attention.sliding_window_pattern"
@@ -149,3 +149,11 @@ def test_glm4_with_mrope_has_its_queries_and_keys_restored(tmp_path: Path, kind:
     text, vision = weights("text.gguf"), weights("vision.gguf")
     assert len(text) == 7
     assert all(torch.equal(text[key], vision[key]) for key in text)
+
+
+@pytest.mark.parametrize("part", [0, 1])
+def test_a_renamed_part_of_a_split_model_is_recognized(tiny: Any, tmp_path: Path, part: int) -> None:
+    write_gguf(tmp_path / "m.gguf", plain_tensors(tiny("qwen3_moe")), split_max_tensors=20)
+    renamed = sorted(tmp_path.glob("*.gguf"))[part].rename(tmp_path / "model.gguf")
+    with pytest.raises(CheckpointError, match="is one of 2 parts of a split model"):
+        Checkpoint.open(renamed)

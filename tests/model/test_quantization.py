@@ -97,7 +97,7 @@ def test_rotated_inputs_are_refused():
         return {**COMPRESSED, "transform_config": {"config_groups": {"R": {"apply": [{"location": location}]}}}}
 
     Quantization(transforms("weight_input"), "x")  # part of the weights
-    with pytest.raises(CheckpointError, match="x was quantised for inputs that are rotated at each layer"):
+    with pytest.raises(CheckpointError, match="x was quantized for activations that are rotated at each layer"):
         Quantization(transforms("input"), "x")
 
 

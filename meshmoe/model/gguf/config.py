@@ -17,8 +17,15 @@ def config_of(data: Metadata, origin: str) -> dict[str, Any]:
     """Return the config.json for a model's metadata. `origin` names the file in error messages.
 
     Raises:
-        CheckpointError: The architecture is unknown, or the metadata asks for something that it cannot compute.
+        CheckpointError: Parts of a split model are missing, the architecture is unknown, or the metadata asks for
+            something that the architecture cannot compute.
     """
+    parts = data.entries.get("split.count", 1)
+    if parts > 1 and len(data.tensors) < data.entries.get("split.tensors.count", 0):
+        raise CheckpointError(
+            f"{origin} is one of {parts} parts of a split model, and tensors of the others are missing; keep all parts "
+            f"in one directory under their published names (NAME-00001-of-{parts:05d}.gguf and so on)"
+        )
     is_dense = not data.get("expert_count")
     families, names = (dense.FAMILIES, dense.NAMES) if is_dense else (FAMILIES, NAMES)
     family = families.get(data.architecture)

@@ -58,7 +58,7 @@ _AFMOE = (r"\p{N}{1,3}(?=(?:\p{N}{3})*(?!\p{N}))", _ASIAN_SCRIPTS, _DEEPSEEK_V3[
 _DIGITS = (r"\p{N}", _GPT2)
 _TEKKEN = GGUF_PRE_TOKENIZER_SPLITS["tekken"]
 # Numbers are cut into groups of three digits from the right.
-_TEKKEN_NUM3 = _TEKKEN.replace(r"|\p{N}|", r"|\p{N}{1,3}(?=(?:\p{N}{3})*(?!\p{N}))|")
+_TEKKEN_NUM3 = _TEKKEN.replace(r"|\p{N}|", r"|(?<!\p{N})\p{N}{1,2}(?=(?:\p{N}{3})*(?!\p{N}))|\p{N}{3}|")
 
 _SPLITS: dict[str, Sequence[str]] = {
     **{name: (split,) for name, split in GGUF_PRE_TOKENIZER_SPLITS.items()},
