@@ -1,4 +1,4 @@
-"""``meshmoe model``: what a checkpoint is and which boxes it fits; what names it."""
+"""``meshmoe model``: commands that describe, list and download models."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ class Folder(msgspec.Struct):
     """A folder with weights.
 
     Attributes:
-        model: Its name, or the beginning of its digest.
-        kind: ``fetched`` from a hub, got from ``peers``, or ``packed``.
-        size_bytes: On the disk.
-        directory: Where.
+        model: The model's name, or the start of its digest.
+        kind: ``fetched`` from a hub, received from ``peers``, or ``packed``.
+        size_bytes: Its size on disk.
+        directory: Its path.
     """
 
     model: str
@@ -41,12 +41,12 @@ class Folder(msgspec.Struct):
 
 
 @click.command("list")
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def show_list(as_json: bool) -> None:
-    """List the models on this box's disk, with the room that they take.
+    """List the models on this machine and their disk usage.
 
-    fetched: by `meshmoe model fetch`; join takes its name. peers: what a node got from its mesh. packed: a copy in the
-    order in which it is computed, made when a node first serves it, and made again if it is deleted.
+    fetched: downloaded from a hub; `meshmoe join --model` accepts its name. peers: weights that a node received from
+    its mesh. packed: a copy in the layout that the kernels use, which a node rebuilds when needed.
 
     Any of these folders may be deleted while no node uses it.
     """
@@ -55,7 +55,7 @@ def show_list(as_json: bool) -> None:
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
         return
     if not found:
-        click.echo("no models but the bundled one: `meshmoe model fetch` gets others")
+        click.echo("no models but the bundled one: download others with `meshmoe model fetch`")
     wide = max((len(folder.model) for folder in found), default=0)
     for folder in found:
         click.echo(f"{folder.kind:8} {folder.model:{wide}} {format_size(folder.size_bytes):>10}  {folder.directory}")
@@ -81,16 +81,16 @@ def _folder(model: str, kind: str, path: Path) -> Folder:
 
 
 class ProfileFit(msgspec.Struct):
-    """How a model fits a kind of box.
+    """How a model fits a machine profile.
 
     Attributes:
-        profile: Its name in nodes/.
-        description: Of the box.
-        capacity_bytes: What it can use for experts.
-        trunk_fits: Whether the trunk fits beside that; None where the profile does not say how much memory there is.
-        share: Of all experts that one box holds.
-        nodes_one_copy: Boxes of this kind that hold every expert once; None if the trunk does not fit.
-        nodes_two_copies: Every expert twice, so that any one of them can die.
+        profile: The profile's name in nodes/.
+        description: The profile's description.
+        capacity_bytes: The memory that such a machine has for experts.
+        trunk_fits: Whether the trunk fits in the remaining memory. None if the profile has no memory size.
+        share: The fraction of all experts that one machine holds.
+        nodes_one_copy: The number of machines needed to hold every expert once. None if the trunk does not fit.
+        nodes_two_copies: The number needed to hold every expert twice, so that any one machine may fail.
     """
 
     profile: str
@@ -103,11 +103,11 @@ class ProfileFit(msgspec.Struct):
 
 
 class ModelInfo(msgspec.Struct):
-    """What a checkpoint is; sizes are as stored.
+    """The output of ``meshmoe model info``. Sizes are as stored.
 
-    ``formats`` are those of its weights, what most are in first; ``weight_bits`` counts scales as well.
-    ``experts_here`` are those in the directory: all of them, unless it is a store with part of a model. Of a ``dense``
-    model all that is told of experts is of slices of its layers.
+    ``formats`` lists the weight formats, largest share first, and ``weight_bits`` includes scales. ``experts_here``
+    counts the experts in the directory, which is all of them except in a partial store. For a ``dense`` model, the
+    fields about experts describe the slices of its feed-forward layers.
     """
 
     directory: str
@@ -132,24 +132,24 @@ class ModelInfo(msgspec.Struct):
 
 @click.group()
 def model() -> None:
-    """Look at a checkpoint, or get one."""
+    """Inspect, list and download models."""
 
 
 @model.command()
 @click.argument("directory", type=MODEL, required=False, metavar="[DIR|ORG/NAME]")
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def info(directory: Path | None, as_json: bool) -> None:
-    """Tell what a checkpoint is, what a node needs for it, and how many boxes of each profile hold it.
+    """Show a model's format and size, and how many machines of each profile it needs.
 
-    DIR is a Hugging Face checkpoint, a GGUF file, or what `meshmoe model fetch --part` has made, and then it tells how
-    much of it is there; without it, the bundled model. Only headers are read.
+    DIR is a Hugging Face checkpoint, a GGUF file, or a partial download from `meshmoe model fetch --part`. The default
+    is the bundled model. Only headers are read.
 
     \b
       meshmoe model info
       meshmoe model info ~/models/Qwen3-30B-A3B
       meshmoe model info ~/models/Qwen3-30B-A3B-Q4_K_M.gguf
     """
-    import meshmoe.model.quick_imports  # noqa: F401 - before what it imports
+    import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
     from meshmoe.model.bundled import bundled_model_dir
     from meshmoe.model.store.partial import PartialStore, open_model
     from meshmoe.model.tokenizer import load_tokenizer
@@ -166,12 +166,12 @@ def info(directory: Path | None, as_json: bool) -> None:
 
 @model.command()
 @click.argument("directory", type=MODEL, required=False, metavar="[DIR|ORG/NAME]")
-@click.option("--to", "target", type=PATH, metavar="FILE", help="Where to put it.  [default: show its name]")
+@click.option("--to", "target", type=PATH, metavar="FILE", help="File to write.  [default: only print the digest]")
 def manifest(directory: Path | None, target: Path | None) -> None:
-    """Write the description of a model, with the digests of all its parts, for boxes that fetch some of them.
+    """Print a model's digest, and write its manifest for `meshmoe model fetch --manifest`.
 
-    DIR is a checkpoint, read whole unless its digests are known, or what `meshmoe model fetch --part` has made. The
-    model's name is printed: the digest of the description.
+    The manifest holds the digests of all parts of the model. DIR is a checkpoint, which is read in full unless its
+    digests are cached, or a partial download from `meshmoe model fetch --part`.
 
     \b
       meshmoe model manifest ~/models/Qwen3-30B-A3B --to qwen3.manifest
@@ -192,7 +192,7 @@ model.add_command(show_list)
 
 
 def describe(checkpoint: WeightSource) -> ModelInfo:
-    """What ``info`` shows; reads no weights."""
+    """Collect the output of ``info``, without reading any weights."""
     from meshmoe.model.store.unit_names import UnitName
 
     here = [expert for expert in checkpoint.experts() if checkpoint.has_expert(expert)]
@@ -245,7 +245,7 @@ def _show(found: ModelInfo) -> None:
     experts = sorted(set(found.experts_per_layer))
     each = " or ".join(map(str, experts))
     sizes = " or ".join(format_size(size) for size in sorted(set(found.expert_bytes)))
-    stored = f"{' and '.join(found.formats[:3])}, {found.weight_bits:.1f} bits a weight"
+    stored = f"{' and '.join(found.formats[:3])}, {found.weight_bits:.1f} bits/weight"
     console.print(f"[bold]{model_name(Path(found.directory))}[/]  {found.family} in {stored}")
     console.print(f"context  {found.context_tokens} tokens")
     part = "slice" if found.dense else "expert"
@@ -262,15 +262,15 @@ def _show(found: ModelInfo) -> None:
         f"trunk    {format_size(found.trunk_bytes)}, on every node{'' if found.trunk_here else '; NOT here yet'}"
     )
     if max(found.expert_bytes) >= SIZE_BYTES_MIN:
-        console.print(
-            f"disk     a node keeps what it serves packed in {cache_dir() / PACKED}, too: see `meshmoe model list`"
-        )
+        console.print(f"disk     a node also keeps a packed copy in {cache_dir() / PACKED}: see `meshmoe model list`")
     if found.top_k:
-        console.print(f"a token  reads {format_size(found.touched_bytes)} of weights, wherever they are")
-    table = Table(title=f"boxes that hold every {part} once, and twice (so that any one may die)", title_justify="left")
+        console.print(f"decode   reads {format_size(found.touched_bytes)} of weights per token, across all nodes")
+    table = Table(
+        title=f"machines needed to hold every {part} once, or twice to survive a failure", title_justify="left"
+    )
     for heading in ("profile", f"for {part}s", "holds", "once", "twice"):
         table.add_column(heading, justify="left" if heading == "profile" else "right", no_wrap=heading == "profile")
-    table.add_column("box")
+    table.add_column("machine")
     for fit in found.fits:
         one = "trunk too large" if fit.nodes_one_copy is None else str(fit.nodes_one_copy)
         two = "-" if fit.nodes_two_copies is None else str(fit.nodes_two_copies)

@@ -1,8 +1,9 @@
-"""``meshmoe model fetch``: a whole checkpoint from a hub, or the trunk and some experts of it."""
+"""``meshmoe model fetch``: downloads a whole model from a hub, or its trunk and some of its experts."""
 
 from __future__ import annotations
 
 import datetime
+import re
 import shlex
 import shutil
 import time
@@ -46,27 +47,29 @@ if TYPE_CHECKING:
 Choose = Callable[["Layout"], Collection[ExpertId]]
 
 LINE_S, LINE_S_MAX = 10.0, 300.0
-"""When progress is told first where there is no terminal, and how rarely at last; each pause is twice the last one."""
+"""The first and the longest interval between progress lines without a terminal. The interval doubles each time."""
 
 BAR_S = 0.5
-"""How often a bar is told at most: the speed of a moment, or of a small file, would foretell hours."""
+"""The shortest interval between updates of a bar. Speeds measured over shorter times give wild estimates."""
 
 
 @click.command()
 @click.argument("name")
-@click.option("--to", "target", type=PATH, metavar="DIR", help="Where to put it.")
+@click.option("--to", "target", type=PATH, metavar="DIR", help="Directory to download into.")
 @click.option("--revision", metavar="REV", help="Branch, tag or commit.  [default: the main branch]")
-@click.option("--part", metavar="K/N", help="Trunk and the K-th of N parts of the experts; 2-3/4 is two of four.")
-@click.option("--capacity", metavar="SIZE", help="Trunk and as many experts as that: 6GiB, or 40% of the model's.")
-@click.option("--profile", metavar="FILE", help="As --capacity, with what a box of this profile has for experts.")
-@click.option("--trunk-only", is_flag=True, help="No expert at all.")
-@click.option("--name", "node", metavar="NAME", help="Of the node, with --capacity.  [default: the host name]")
+@click.option("--part", metavar="K/N", help="Keep the trunk and part K of N of the experts; 2-3/4 is two of four.")
+@click.option("--capacity", metavar="SIZE", help="Keep the trunk and the experts that fit SIZE, such as 6GiB or 40%.")
+@click.option("--profile", metavar="FILE", help="Like --capacity, with the capacity of this machine profile.")
+@click.option("--trunk-only", is_flag=True, help="Keep only the trunk: all weights except the routed experts.")
+@click.option(
+    "--name", "node", metavar="NAME", help="The node to choose experts for, with --capacity.  [default: the host name]"
+)
 @click.option(
     "--manifest",
     "manifest_file",
     type=PATH,
     metavar="FILE",
-    help="What `meshmoe model manifest` wrote on a box that has read the whole model: spares reading all of it here.",
+    help="Digests from `meshmoe model manifest` on another machine. Avoids downloading the whole model to hash it.",
 )
 def fetch(
     name: str,
@@ -79,13 +82,14 @@ def fetch(
     node: str | None,
     manifest_file: Path | None,
 ) -> None:
-    """Get the model NAME (OWNER/NAME, or OWNER/NAME:TAG for one of several GGUF models) from the Hugging Face hub.
+    """Download or update a model from the Hugging Face hub.
 
-    What an earlier try has begun goes on.
+    NAME is OWNER/NAME, OWNER/NAME:TAG for one of several GGUF models, or the URL of a model's page or file. Only the
+    files that a node uses are downloaded, and an interrupted download resumes. $HF_ENDPOINT selects another hub, and
+    $HF_TOKEN supplies an access token.
 
-    Only what a node uses is fetched. $HF_ENDPOINT names another hub, $HF_TOKEN a key. With --part, --capacity,
-    --profile or --trunk-only, only those weights are kept. Unless there is a manifest, all others are read too, once,
-    for their digests, and not kept.
+    With --part, --capacity, --profile or --trunk-only, only those weights are kept. Without --manifest, the other
+    weights are still downloaded once to compute their digests.
 
     \b
       meshmoe model fetch Qwen/Qwen3-30B-A3B
@@ -116,11 +120,11 @@ def fetch(
 def _choice(
     part: str | None, capacity: str | None, profile: str | None, trunk_only: bool, node: str | None
 ) -> Choose | None:
-    """Which experts are wanted; None for the whole model."""
+    """Return a function that selects the wanted experts, or None for the whole model."""
     if (part is not None) + (capacity is not None or profile is not None) + trunk_only > 1:
-        raise ConfigError("--part, --capacity (or --profile) and --trunk-only are three ways to say it: give one")
+        raise ConfigError("--part, --capacity (or --profile) and --trunk-only exclude each other: give one")
     if node is not None and capacity is None and profile is None:
-        raise ConfigError("--name goes with --capacity or --profile")
+        raise ConfigError("--name requires --capacity or --profile")
     if part is capacity is profile is None and not trunk_only:
         return None
     from meshmoe.model.hub.parts import experts_of_part, experts_that_fit, parse_part
@@ -130,30 +134,34 @@ def _choice(
     if part is not None:
         wanted = parse_part(part)
         return lambda layout: experts_of_part(layout, wanted)
-    room = _room(capacity, profile)
+    size = _capacity(capacity, profile)
     me = node_id(node) if node is not None else default_node_name()
-    return lambda layout: experts_that_fit(layout, room, me)
+    return lambda layout: experts_that_fit(layout, size, me)
 
 
-def _room(capacity: str | None, profile: str | None) -> Capacity:
-    box = parse_profile(*read_data_file("nodes", profile, "--profile")) if profile is not None else None
-    room = capacity_of(parse_capacity(capacity) if capacity is not None else None, box)
-    if room is None:
-        raise ConfigError(f"--profile: {profile} does not say a capacity: give --capacity")
-    return room
+def _capacity(capacity: str | None, profile: str | None) -> Capacity:
+    machine = parse_profile(*read_data_file("nodes", profile, "--profile")) if profile is not None else None
+    size = capacity_of(parse_capacity(capacity) if capacity is not None else None, machine)
+    if size is None:
+        raise ConfigError(f"--profile: {profile} does not specify a capacity: give --capacity")
+    return size
 
 
 def _fetch_whole(name: str, revision: str | None, directory: Path, progress: _Bars) -> Path:
     """Download or update a model in a directory that the caller has locked. Returns the path to serve."""
-    with progress.console.status(f"asking the hub for {name}"):  # also while modules are imported
-        import meshmoe.model.quick_imports  # noqa: F401 - before what it imports
+    with progress.console.status(f"looking up {name} on the hub"):  # also covers the slow imports
+        import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
         from meshmoe.model.hub.download import fetch, look_up
 
         wanted = look_up(name, revision, directory)
-    if is_unfinished(directory) and needs_download(name):  # to resume here; a complete model keeps its name until then
+    # A link to a complete model is only replaced by one to another complete model.
+    if is_unfinished(directory) and needs_download(name):
         remember(name, directory)
     skipped = f", {format_size(wanted.skipped_bytes)} of other files left out" if wanted.skipped_bytes else ""
-    progress.say(f"{_told(name, wanted)}: {len(wanted.all_files)} files, {format_size(wanted.size_bytes)}{skipped}")
+    count = len(wanted.all_files)
+    progress.say(
+        f"{_describe(name, wanted)}: {count} file{'s' * (count != 1)}, {format_size(wanted.size_bytes)}{skipped}"
+    )
     with progress:
         found = fetch(wanted, directory, progress)
     remember(name, directory)
@@ -163,10 +171,10 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: _Ba
 
 
 def fetched(model: Path | str | None, console: Console) -> Path | None:
-    """What `MODEL_OR_NAME` gives, as a directory: a model that is only named is fetched first.
+    """Turn a value of `MODEL_OR_NAME` into a path, downloading the model first if the value is a name.
 
     Raises:
-        CheckpointError: It could not be served, or cannot be fetched now; the message says why.
+        CheckpointError: The model is not supported, or cannot be downloaded now.
     """
     from meshmoe.core.files import lock_directory
 
@@ -175,7 +183,7 @@ def fetched(model: Path | str | None, console: Console) -> Path | None:
     directory = place_for(model)
     directory.mkdir(parents=True, exist_ok=True)
     progress = _Bars(console)
-    lock_directory(directory, progress, lambda: progress.say(f"another process fetches {model}: waiting for it"))
+    lock_directory(directory, progress, lambda: progress.say(f"another process is downloading {model}: waiting"))
     return fetched_into(directory, model) or _fetch_whole(model, None, directory, progress)
 
 
@@ -191,7 +199,7 @@ def _fetch_parts(
 
     if has_safetensors(directory) or not (is_store(directory) or is_unfinished(directory)):
         Checkpoint.open(directory)
-        raise CheckpointError(f"{directory} has the whole model already: give another place with --to")
+        raise CheckpointError(f"{directory} has the whole model already: choose another directory with --to")
     directory.mkdir(parents=True, exist_ok=True)
     with _Bars(console) as progress:
         lock_directory(directory, progress)
@@ -211,19 +219,19 @@ def _fetch_parts(
         experts, part = len(parts.remote.layout.experts()), "slices" if parts.remote.architecture.dense else "experts"
         first = "" if manifest is not None else f"; all {format_size(parts.total_bytes)} are read once for the digests"
         console.print(
-            f"{_told(name, model)}: trunk and {len(parts.wanted)} of {experts} {part}, "
+            f"{_describe(name, model)}: trunk and {len(parts.wanted)} of {experts} {part}, "
             f"{format_size(parts.wanted_bytes)}{first}"
         )
         store = fetch_parts(model, parts, directory, manifest, progress)
     here = len(store.stored_experts())
-    rest = "" if here == experts else f", of {experts}: other boxes or a later fetch must bring the rest"
-    console.print(f"model {store.model_digest}: here are trunk and {here} {part}{rest}")
+    rest = "" if here == experts else f" of {experts}: other machines or a later fetch must supply the rest"
+    console.print(f"model {store.model_digest}: stored the trunk and {here} {part}{rest}")
     click.echo(f"meshmoe join --model {shlex.quote(str(directory))}")
 
 
-def _told(name: str, found: HubModel) -> str:
-    """What is fetched, in words."""
-    now = "" if found.name == name.partition(":")[0] else f", now called {found.name},"
+def _describe(name: str, found: HubModel) -> str:
+    """Describe a download for the user."""
+    now = "" if found.name == re.split("[:@]", name)[0] else f", now called {found.name},"
     model = f", {found.files[0].local}" if found.is_gguf else ""
     return f"{name}{now} at {found.commit[:12]}{model}"
 
@@ -241,7 +249,7 @@ def _manifest_from(path: Path | None) -> Manifest | None:
 
 
 class _Bars:
-    """Progress as a bar on a terminal, and as a line now and then in a log; with speed and time left."""
+    """Shows progress with speed and remaining time: as a bar on a terminal, and as occasional lines in a log."""
 
     def __init__(self, console: Console) -> None:
         columns = (TextColumn("{task.description}"), BarColumn(), DownloadColumn(binary_units=True))
@@ -255,7 +263,7 @@ class _Bars:
             disable=not console.is_terminal,
         )
         self._tasks: dict[str, TaskID] = {}
-        self._told_s = 0.0
+        self._updated_s = 0.0
         self._due_s: dict[str, float] = {}
         self._pause_s: dict[str, float] = {}
 
@@ -276,9 +284,9 @@ class _Bars:
             self._tasks[what] = self._progress.add_task(what, total=total_bytes, completed=done_bytes)
             self._pause_s[what], self._due_s[what] = LINE_S, now_s + LINE_S
             return
-        if now_s < self._told_s + BAR_S:
+        if now_s < self._updated_s + BAR_S:
             return
-        self._told_s = now_s
+        self._updated_s = now_s
         self._progress.update(self._tasks[what], completed=done_bytes)
         if self.console.is_terminal or now_s < self._due_s[what]:
             return

@@ -33,12 +33,12 @@ def hidden_alias(command: click.Command, name: str) -> click.Command:
 
 
 class _Model(click.ParamType[Path]):
-    """A model on this box: its directory, or the name by which it was fetched from a hub."""
+    """A model on this machine, given by its path or by the name under which it was downloaded."""
 
     name = "model"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
-        """See `find_model`; what is no model at first sight is refused before torch is imported to open it."""
+        """Resolve the value with `find_model`, and refuse obvious mistakes before torch is imported."""
         path = value if isinstance(value, Path) else find_model(value)
         if not path.exists():
             raise CheckpointError(
@@ -55,10 +55,10 @@ class _Model(click.ParamType[Path]):
 
 
 def _require_weights(path: Path) -> None:
-    """Refuse what plainly has no weights; whoever opens the others looks closer."""
+    """Refuse a path that obviously has no weights. Opening the model checks more thoroughly."""
     if path.is_file():
         if not is_gguf(path) and path.suffix.lower() != ".gguf":
-            raise CheckpointError(f"{path} is no GGUF file: give one, or the directory of a Hugging Face checkpoint")
+            raise CheckpointError(f"{path} is not a GGUF file: give one, or the directory of a Hugging Face checkpoint")
         return
     if (path / "manifest.msgpack").exists() or gguf_files(path):
         return
@@ -74,12 +74,12 @@ MODEL = _Model()
 
 
 class _ModelOrName(click.ParamType[Path | str]):
-    """The same, or the name of a model that `meshmoe.cli.model_fetch.fetched` is to get."""
+    """A model on this machine, or the name of one that `meshmoe.cli.model_fetch.fetched` has to download."""
 
     name = "model"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path | str:
-        """A path, or a name of the hub; also where the address of its page was copied."""
+        """Return the model's path, or its name on the hub if it is not complete on this machine."""
         name = value.strip() if isinstance(value, str) else ""
         return repository_of(name) if needs_download(name) else MODEL.convert(name or value, param, ctx)
 
@@ -88,10 +88,10 @@ MODEL_OR_NAME = _ModelOrName()
 
 
 class _PathOption(click.Path):
-    """A path, also where no shell has replaced its ``~``."""
+    """A path in which ``~`` is expanded even if no shell has done so."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """See `at_home`."""
+        """Expand the value with `at_home`, and validate it."""
         return super().convert(at_home(value), param, ctx)
 
 
@@ -101,7 +101,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 def socket_option(command: Command) -> Command:
-    """``--socket PATH``: the parameter ``socket_path``, never None."""
+    """Add ``--socket PATH`` to a command, as the parameter ``socket_path``, which is never None."""
     return click.option(
         "--socket",
         "socket_path",
@@ -115,30 +115,40 @@ def socket_option(command: Command) -> Command:
 
 
 def sampling_options(command: Command) -> Command:
-    """The flags of sampling; absent ones are None, so that the node's defaults apply to them."""
+    """Add the sampling flags to a command. Omitted flags are None, so that the node's defaults apply."""
     for option in reversed(
         (
             click.option(
                 "--max-tokens",
                 type=click.IntRange(1),
                 metavar="N",
-                help="Write N tokens at most.  [default: 256; of an answer to --chat, what fits]",
+                help="Generate at most N tokens.  [default: 256; with --chat, as many as fit the context]",
             ),
             click.option(
                 "--temperature",
                 type=click.FloatRange(0, 2),
                 metavar="T",
-                help="0 always takes the likeliest token.  [default: as the model's authors recommend]",
+                help="Sampling temperature; 0 is greedy decoding.  [default: the model's recommended value]",
             ),
-            click.option("--top-k", type=click.IntRange(0), metavar="K", help="Keep the K likeliest tokens."),
-            click.option("--top-p", type=click.FloatRange(0, 1), metavar="P", help="Keep the likeliest share P."),
-            click.option("--min-p", type=click.FloatRange(0, 1), metavar="P", help="Drop below P of the likeliest."),
+            click.option("--top-k", type=click.IntRange(0), metavar="K", help="Sample from the K most likely tokens."),
+            click.option(
+                "--top-p",
+                type=click.FloatRange(0, 1),
+                metavar="P",
+                help="Sample from the most likely tokens whose probabilities add up to P.",
+            ),
+            click.option(
+                "--min-p",
+                type=click.FloatRange(0, 1),
+                metavar="P",
+                help="Exclude tokens less than P times as likely as the top token.",
+            ),
             click.option("--repetition-penalty", type=click.FloatRange(0.01, 10), metavar="R"),
             click.option("--frequency-penalty", type=click.FloatRange(-2, 2), metavar="R"),
             click.option("--presence-penalty", type=click.FloatRange(-2, 2), metavar="R"),
             click.option("--seed", type=int, metavar="N", help="Makes sampling repeatable."),
-            click.option("--stop", multiple=True, metavar="TEXT", help="End before this text; may be repeated."),
-            click.option("--ignore-eos", is_flag=True, help="Go on past the end-of-text token."),
+            click.option("--stop", multiple=True, metavar="TEXT", help="Stop before this string. May be repeated."),
+            click.option("--ignore-eos", is_flag=True, help="Keep generating after an end-of-sequence token."),
         )
     ):
         command = option(command)

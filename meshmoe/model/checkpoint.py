@@ -1,4 +1,4 @@
-"""A Hugging Face checkpoint directory, read piece by piece: opening it touches only configuration and headers."""
+"""A complete model on disk, in safetensors or GGUF. Opening it reads only the configuration and the headers."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ from meshmoe.model.vision.encoder_unit import ENCODER_KEY, EncoderUnit, processo
 
 
 class Checkpoint(WeightSource):
-    """A whole model on this node's disk."""
+    """A complete model on this node's disk."""
 
     def __init__(self, directory: Path, architecture: Architecture, files: TensorFiles, origin: str) -> None:
         """Use ``Checkpoint.open``."""
@@ -66,12 +66,13 @@ class Checkpoint(WeightSource):
         """Open a checkpoint.
 
         Args:
-            directory: Holds ``config.json`` and ``model.safetensors``, or shards and their index; or a GGUF model: its
-                file, one of its parts, or their directory.
-            cache_dir: Where a GGUF model's configuration and tokenizer are kept; None for as long as the result lives.
+            directory: A directory with ``config.json`` and safetensors files. For a GGUF model, its file, one of its
+                shards, or their directory.
+            cache_dir: Where a GGUF model's generated configuration and tokenizer are kept. With None, they are
+                temporary files that last as long as the result.
 
         Raises:
-            CheckpointError: It is not a usable Mixture-of-Experts checkpoint; the message says why.
+            CheckpointError: It is not a usable checkpoint. The message gives the reason.
         """
         finish_commit(directory)
         if not has_safetensors(directory) and (gguf := find_gguf(directory)):
@@ -102,7 +103,7 @@ class Checkpoint(WeightSource):
         return found
 
     def _check_tensors(self) -> None:
-        """Have whoever only asks what a model is learn what loading it would say."""
+        """Raise now the errors that loading would raise later, so that `meshmoe model info` reports them too."""
         there = {weight.parameter for weight in self.layout.trunk_weights}
         there |= {f"{layer.name}.{name}" for layer in self.layers for name in layer.parameters}
         for name in sorted(self.architecture.needed - there):
@@ -115,12 +116,12 @@ class Checkpoint(WeightSource):
                 raise CheckpointError(f"{self.origin}: {error}") from None
 
     def excerpt(self, config: Any, keys: Mapping[str, str], tables: Mapping[str, str]) -> Checkpoint:
-        """Another model that consists of some of this one's tensors.
+        """Return another model that consists of some of this model's tensors.
 
         Args:
-            config: Its configuration.
-            keys: By its own keys, those that the tensors have here.
-            tables: The same for tables of tokens, of which it has the first ``config.vocab_size`` rows.
+            config: The other model's configuration.
+            keys: Maps its tensor keys to this model's.
+            tables: The same for embedding tables, of which it uses the first ``config.vocab_size`` rows.
         """
         architecture = Architecture(config, self.origin)
         architecture.quantization = self.architecture.quantization
@@ -129,30 +130,30 @@ class Checkpoint(WeightSource):
 
     @property
     def tensors(self) -> Mapping[str, TensorSpec]:
-        """Everything in its files, by key, whether the model uses it or not."""
+        """All tensors in the files by key, including those that the model does not use."""
         return self._files.tensors
 
     @property
     def origin(self) -> str:
-        """See `WeightSource`."""
+        """The checkpoint's directory or first GGUF file, for messages."""
         return self._origin
 
     @property
     def architecture(self) -> Architecture:
-        """See `WeightSource`."""
+        """The model's structure, without weights."""
         return self._architecture
 
     @property
     def layout(self) -> Layout:
-        """See `WeightSource`."""
+        """The division of the tensors into trunk and experts."""
         return self._layout
 
     def manifest(self, progress: Progress | None = None, *, cache_dir: Path | None = None) -> Manifest:
-        """Describe the model with the digests of all its parts; reads everything once, or asks the cache.
+        """Return the model's manifest. Computing its digests reads all weights once, unless they are cached.
 
         Args:
-            progress: Told the bytes done so far, on this thread; not called when the cache knows.
-            cache_dir: Where results are kept; None to compute anew.
+            progress: Receives the bytes done so far, on this thread. It is not called on a cache hit.
+            cache_dir: Where manifests are cached. None for no cache.
 
         Raises:
             CheckpointError: A file cannot be read.
@@ -168,21 +169,21 @@ class Checkpoint(WeightSource):
         return self._manifest
 
     def has_expert(self, expert: ExpertId) -> bool:
-        """See `WeightSource`."""
+        """Return whether the model has this expert."""
         return self.layout.has(expert)
 
     def read_expert_into(self, expert: ExpertId, pieces: Sequence[memoryview]) -> None:
-        """See `WeightSource`."""
+        """Read an expert's pieces from the files. See `WeightSource.read_expert_into`."""
         segments = self._expert_segments(expert)
         for (key, runs, _), out in zip(segments.parts, pieces, strict=True):
             self._files.read_runs_into(key, runs, 0, out)
 
     def trunk_spec(self, key: str) -> TensorSpec:
-        """See `WeightSource`."""
+        """Return the dtype and shape of a trunk tensor."""
         return self._files.tensors[key]
 
     def read_trunk_tensor(self, key: str, *, mapped: bool = False) -> torch.Tensor:
-        """See `WeightSource`."""
+        """Read or memory-map a trunk tensor. See `WeightSource.read_trunk_tensor`."""
         path, _, begin, spec = self._files.places[key]
         if mapped:
             return mapped_tensor(path, begin, spec)
@@ -192,12 +193,12 @@ class Checkpoint(WeightSource):
 
     @property
     def files(self) -> TensorFiles:
-        """Where its tensors lie."""
+        """The open weight files."""
         return self._files
 
     @cached_property
     def vision_encoder(self) -> EncoderUnit | None:
-        """What sees pictures, as peers get it; None where there is nothing."""
+        """The vision encoder in the form that peers receive, or None if the weight files have none."""
         small, keys = processor_files(self.directory), list(filter(ENCODER_KEY.search, self.layout.ignored))
         return EncoderUnit(small, self._files, keys) if small and keys else None
 
@@ -224,7 +225,7 @@ class Checkpoint(WeightSource):
         return self._encoder_digest or b""
 
     def has_unit(self, unit: UnitName) -> bool:
-        """See `WeightSource`."""
+        """Return whether `read_unit` can serve a unit. The manifest is available once it has been computed."""
         if unit.kind == "manifest":
             return self._manifest is not None
         if unit.kind == "tower":
@@ -234,7 +235,7 @@ class Checkpoint(WeightSource):
         return unit.kind == "trunk" or self.has_expert(unit.expert_id)
 
     def unit_bytes(self, unit: UnitName) -> int:
-        """See `WeightSource`."""
+        """Return a unit's size."""
         if unit.kind == "trunk":
             return self.trunk_bytes
         if unit.kind == "tower":
@@ -244,7 +245,7 @@ class Checkpoint(WeightSource):
         return len(self._encoded_manifest()) if unit.kind == "manifest" else file_bytes(self.directory / unit.path)
 
     def read_unit(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview:
-        """See `WeightSource`."""
+        """Read a range of a unit, assembling it from the checkpoint's tensors."""
         if unit.kind == "trunk":
             return self._read(self._trunk, offset_bytes, length_bytes)
         if unit.kind == "tower" and self.vision_encoder is not None:
@@ -267,7 +268,7 @@ class Checkpoint(WeightSource):
         )
 
     def _read(self, segments: _Segments, offset_bytes: int, length_bytes: int) -> memoryview:
-        """Read a range of the bytes that the segments make up, one after the other."""
+        """Read a range of the concatenated segments."""
         end_bytes = max(offset_bytes, min(offset_bytes + length_bytes, segments.size_bytes))
         out = bytes_of(aligned_buffer(end_bytes - offset_bytes))
         position = offset_bytes
@@ -282,10 +283,10 @@ class Checkpoint(WeightSource):
 
 @dataclass(frozen=True, slots=True)
 class _Segments:
-    """Bytes of tensors that follow each other in a unit.
+    """The tensor ranges that make up a unit, in order.
 
     Attributes:
-        parts: ``(key, where they are in the tensor, how many)``.
+        parts: For each range, the tensor's key, the range's position in the tensor, and its size in bytes.
         ends: Where each part ends in the unit.
     """
 

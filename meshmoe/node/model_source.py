@@ -30,18 +30,18 @@ from meshmoe.transport.messages import Welcome
 logger = logging.getLogger(__name__)
 
 Progress = Callable[[str, int, int], None]
-"""Told what is being worked on, bytes done, and bytes in all."""
+"""Receives the current activity, the bytes done and the total bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelSource:
-    """Weights with their description.
+    """A model's weights and their description.
 
     Attributes:
-        source: To read from.
-        manifest: Of the model.
-        name: As the API lists the model.
-        whole: Whether everything is on this node's disk.
+        source: Reads the weights.
+        manifest: The model's manifest.
+        name: The name under which the API lists the model.
+        whole: Whether the whole model is on this node's disk.
         origin: The model's name on a hub, as in `Welcome`.
         encoder_digest: The digest of the model's vision encoder in hex, or empty.
     """
@@ -55,16 +55,16 @@ class ModelSource:
 
 
 async def open_checkpoint(directory: Path, cache_dir: Path, progress: Progress) -> ModelSource:
-    """Open a checkpoint and compute (or recall) its digests.
+    """Open a checkpoint and compute its digests, or load them from the cache.
 
     Raises:
-        CheckpointError: It is not usable; the message says why.
+        CheckpointError: It is not usable. The message gives the reason.
     """
     checkpoint = await trio.to_thread.run_sync(partial(Checkpoint.open, directory, cache_dir=cache_dir))
     total_bytes = checkpoint.trunk_bytes + sum(checkpoint.expert_bytes(e) for e in checkpoint.experts())
 
     def report(done_bytes: int) -> None:
-        progress("reading the model for its digest", done_bytes, total_bytes)
+        progress("computing the model's digest", done_bytes, total_bytes)
 
     manifest = await trio.to_thread.run_sync(lambda: checkpoint.manifest(report, cache_dir=cache_dir))
     origin = ""
@@ -76,10 +76,10 @@ async def open_checkpoint(directory: Path, cache_dir: Path, progress: Progress) 
 
 
 async def open_model(directory: Path, cache_dir: Path, progress: Progress) -> ModelSource:
-    """Open what the user names: a whole checkpoint, or a store with part of one.
+    """Open the model that the user named: a complete checkpoint, or a store with part of one.
 
     Raises:
-        CheckpointError: It is not usable; the message says why.
+        CheckpointError: It is not usable. The message gives the reason.
     """
     if await trio.to_thread.run_sync(is_store, directory):
         return await open_store(directory)
@@ -87,17 +87,17 @@ async def open_model(directory: Path, cache_dir: Path, progress: Progress) -> Mo
 
 
 async def open_store(directory: Path) -> ModelSource:
-    """Open a directory with the trunk and some experts, as `meshmoe model fetch --part` leaves it.
+    """Open a directory with the trunk and some experts, as created by `meshmoe model fetch --part`.
 
     Raises:
-        CheckpointError: It is damaged, incomplete, or another process uses it; the message says what to do.
+        CheckpointError: It is damaged, incomplete, or in use by another process.
     """
     store = await trio.to_thread.run_sync(PartialStore.open, directory)
     lock_directory(directory, store)
     missing = store.missing()
     if missing:
         raise CheckpointError(
-            f"{directory} lacks {missing[0]}: run the `meshmoe model fetch` that began it again, it goes on"
+            f"{directory} lacks {missing[0]}: run the same `meshmoe model fetch` again to resume the download"
         )
     await trio.to_thread.run_sync(store.verify_trunk)
     layout = await trio.to_thread.run_sync(lambda: store.layout)
@@ -107,18 +107,18 @@ async def open_store(directory: Path) -> ModelSource:
 
 
 NAME_FILE = "name"
-"""In a store of a node's state directory: what the mesh calls the model."""
+"""The file in a store that holds the mesh's name for the model."""
 
 
 async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSource | None:
-    """What this node has on its disk of the model that it served last.
+    """Open the model that this node served last, from its state directory or from the bundled files.
 
     Args:
-        settings: Of the node.
-        model_digest: Of that model.
+        settings: The node's settings.
+        model_digest: That model's digest.
 
     Returns:
-        The weights; None if it had them from files of another place, or not all that every node needs.
+        The model. None if it came from files elsewhere, or if the trunk or a small file is missing.
     """
     directory = settings.state_dir / MODELS / model_digest
     if not (directory / MANIFEST_NAME).exists():
@@ -145,17 +145,17 @@ async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSou
 async def model_of_mesh(
     welcome: Welcome, own: ModelSource | None, network: Network, settings: NodeSettings, nursery: trio.Nursery
 ) -> ModelSource:
-    """The mesh's model: this box's own files where they are the same, else what peers give.
+    """Return the mesh's model: this machine's own files if they have the same digest, or else a store filled by peers.
 
     Args:
-        welcome: How the mesh has answered.
-        own: What this node was given to serve.
-        network: The way to peers.
-        settings: Of the node.
-        nursery: Runs the look at the hub, which may outlast this.
+        welcome: The mesh's reply to the join request.
+        own: The model that this node was started with.
+        network: The connection to peers.
+        settings: The node's settings.
+        nursery: Runs the lookup on the hub, which may outlast this call.
 
     Raises:
-        MeshmoeError: Nobody gives what is needed.
+        MeshmoeError: No peer supplies the files that are needed.
     """
     if own is None:
         with suppress(CheckpointError):
@@ -166,7 +166,7 @@ async def model_of_mesh(
     first = NodeId(welcome.node)
 
     def peers() -> list[NodeId]:
-        """Who has answered first of all, then the nearest."""
+        """Return the node that answered the join request, and then the others, nearest first."""
         others = network.peers.nearest_first(network.peers.serving())
         return [first, *(peer for peer in others if peer != first)]
 
@@ -180,18 +180,18 @@ async def fetch_model(
     peers: Callable[[], Sequence[NodeId]],
     nursery: trio.Nursery,
 ) -> ModelSource:
-    """Get config, tokenizer and trunk of the mesh's model, resuming what an earlier start began.
+    """Fetch the configuration, tokenizer and trunk of the mesh's model, resuming any earlier transfer.
 
     Args:
-        welcome: Says which model, what it is called, and how large its manifest is.
-        store_dir: Where this node's stores lie.
-        unit_client: To fetch with.
-        peers: Who may have it, best first.
-        nursery: As for `model_of_mesh`.
+        welcome: Gives the model's digest, its name and the size of its manifest.
+        store_dir: The parent directory of this node's stores.
+        unit_client: Performs the transfers.
+        peers: Returns the nodes to try, best first.
+        nursery: Runs the lookup on the hub, which may outlast this call.
 
     Raises:
-        JoinError: Nobody could give it.
-        CheckpointError: The store on disk is damaged in a way that fetching does not mend.
+        JoinError: No peer could supply the files.
+        CheckpointError: The store on disk has damage that fetching cannot repair.
     """
     model_digest = welcome.model_digest
     directory = store_dir / model_digest
@@ -203,18 +203,18 @@ async def fetch_model(
             store = await trio.to_thread.run_sync(PartialStore.open, directory, model_digest)
         await _verify_trunk(store)
         for unit in store.missing():
-            if unit.kind == "trunk":  # by now there is a configuration, with which the hub's files can be compared
+            if unit.kind == "trunk":  # the configuration has arrived, so the hub's files can be compared with it
                 nursery.start_soon(unit_client.enable_hub, store, welcome.model_origin)
             await unit_client.fetch(store, unit, peers)
     except PeerError as error:
-        raise JoinError(f"cannot get the model of the mesh: {error}; start this node again to go on") from error
+        raise JoinError(f"cannot get the model of the mesh: {error}; start this node again to resume") from error
     except OSError as error:
         reason = error.strerror or type(error).__name__
         raise CheckpointError(
-            f"cannot use {directory} for the model: {reason}: give another place with --state"
+            f"cannot use {directory} for the model: {reason}: choose another directory with --state"
         ) from error
     await trio.to_thread.run_sync(lambda: store.layout)  # takes seconds for thousands of experts, once
-    with suppress(MeshmoeError):  # a full disk, say: the mesh tells the name again
+    with suppress(MeshmoeError):  # not essential: the mesh sends the name again at the next join
         write_whole(directory / NAME_FILE, welcome.model_name.encode())
     source = ModelSource(store, store.manifest, welcome.model_name, whole=False, origin=welcome.model_origin)
     return _with_encoder_digest(source, welcome)
@@ -243,7 +243,7 @@ def _with_encoder_digest(model: ModelSource, welcome: Welcome) -> ModelSource:
 async def _fetch_manifest(
     model_digest: str, manifest_bytes: int, unit_client: UnitClient, peers: Callable[[], Sequence[NodeId]]
 ) -> Manifest:
-    problem = "no peer is here"
+    problem = "no peer is reachable"
     for peer in peers():
         try:
             size_bytes = min(manifest_bytes, MANIFEST_BYTES_MAX)
@@ -255,7 +255,7 @@ async def _fetch_manifest(
 
 
 async def _verify_trunk(store: PartialStore) -> None:
-    """A trunk from an earlier life is checked before it is used; a damaged one is deleted and fetched anew."""
+    """Verify a trunk from an earlier run before it is used. A damaged one is deleted, to be fetched again."""
     if store.has_unit(UnitName("trunk")):
         try:
             await trio.to_thread.run_sync(store.verify_trunk)

@@ -1,4 +1,4 @@
-"""Where a node keeps what outlives it, by the XDG base directory specification."""
+"""Where a node stores its state, caches and models, following the XDG base directory specification."""
 
 from __future__ import annotations
 
@@ -35,39 +35,39 @@ __all__ = [
 ]
 
 MESH_FILE = "mesh.msgpack"
-"""The secret and the members of a node's mesh, in its state directory."""
+"""The file in a node's state directory that holds the mesh's secret and its members."""
 
 MODELS = "models"
-"""Stores of models that a node has got from peers, in the same place."""
+"""The subdirectory of the state directory for weights received from peers."""
 
 KV_FILES = "read"
-"""What has been read (`meshmoe.engine.kvcache.disk`), in the same place."""
+"""The subdirectory of the state directory for the disk KV cache (`meshmoe.engine.kvcache.disk`)."""
 
 
 def state_dir(node: str) -> Path:
-    """What one node must not lose: weights fetched from peers; ``$XDG_STATE_HOME/meshmoe/NODE``.
+    """Return ``$XDG_STATE_HOME/meshmoe/NODE``, for a node's key, its mesh's secret and the weights from its peers.
 
     Raises:
-        ConfigError: This user has no place for it.
+        ConfigError: The user has no home directory.
     """
     try:
         return base_dir("XDG_STATE_HOME", ".local/state") / "meshmoe" / node
     except ConfigError as error:
-        raise ConfigError(f"{error}, or say with --state where the node may keep its key and weights") from None
+        raise ConfigError(f"{error}, or choose a directory for the node's key and weights with --state") from None
 
 
 def was_member(state: Path) -> bool:
-    """Whether a node with this state directory has belonged to a secured mesh, and has not been expelled from it."""
+    """Return whether a node with this state directory has joined a secured mesh and has not been expelled."""
     return (state / MESH_FILE).exists()
 
 
 def state_before_renaming(node: str) -> Path | None:
-    """Where this box has its state if it got another host name since it was last in a mesh.
+    """Find this machine's state directory if its host name has changed since it was last in a mesh.
 
-    Homes may be shared by several boxes, so it must have been this one, and have been named after it.
+    Several machines may share a home directory, so the state must belong to this machine and be named after its host.
 
     Args:
-        node: What the box is called now.
+        node: The node's current name.
     """
     machine = _machine()
     try:
@@ -85,7 +85,7 @@ def _is_named_after(owner: Path, machine: str) -> bool:
 
 
 def _machine() -> str:
-    """Tells this box from others; empty if it has no id. The id itself is not for files, says machine-id(5)."""
+    """Return a hash of this machine's id, or an empty string. machine-id(5) advises against storing the id itself."""
     with suppress(OSError):
         if machine_id := Path("/etc/machine-id").read_bytes().strip():
             return hashlib.sha256(b"meshmoe " + machine_id).hexdigest()[:16]
@@ -93,26 +93,26 @@ def _machine() -> str:
 
 
 ENDING_S = 5.0
-"""A process that was killed keeps its files open until the kernel has taken its memory back."""
+"""How long to wait for the lock. A killed process keeps its files open until the kernel has reclaimed its memory."""
 
 
 @contextmanager
 def own_state(state: Path, socket_path: Path) -> Iterator[None]:
-    """Keep a state directory to this process for as long as the block lasts; blocks while another one ends.
+    """Lock a state directory for the duration of the block. Waits briefly for a previous owner that is exiting.
 
-    The lock is on a file, not on the directory: so it holds between boxes, too, that share the directory by NFS.
+    The lock is on a file rather than the directory, so that it also works between machines that share it over NFS.
 
     Args:
         state: The node's state directory.
-        socket_path: Where this node is asked, to tell whoever else comes.
+        socket_path: This node's socket, which is reported to any other process that finds the directory locked.
 
     Raises:
-        ConfigError: A living node has it.
+        ConfigError: A running node holds the lock.
     """
     try:
         state.mkdir(mode=0o700, parents=True, exist_ok=True)
         file = (state / "owner").open("a+", encoding="utf-8", errors="replace")
-    except OSError:  # who cannot write there has nothing to lose there, and the node itself says what it lacks
+    except OSError:  # an unwritable directory needs no protection, and the node reports the problem itself
         yield
         return
     with file:
@@ -128,12 +128,12 @@ def own_state(state: Path, socket_path: Path) -> Iterator[None]:
                 file.seek(0)
                 owner = file.readline(500).strip() or "another process"
                 raise ConfigError(
-                    f"{state} belongs to a node that runs already ({owner}): ask that one, or start another one with a "
-                    "--name (and --state) of its own"
+                    f"{state} belongs to a node that is already running ({owner}): use that node, or start another "
+                    "with its own --name (and --state)"
                 ) from None
             except OSError:  # a file system without locks
                 break
-        with suppress(OSError):  # a full disk, say: it is only for people
+        with suppress(OSError):  # the note is not essential, and the disk may be full
             owner = f"process {os.getpid()} on {socket.gethostname()}, --socket {socket_path}\n{_machine()}"
             file.truncate(0)
             os.write(file.fileno(), owner.encode())
@@ -141,20 +141,20 @@ def own_state(state: Path, socket_path: Path) -> Iterator[None]:
 
 
 def data_dir() -> Path:
-    """Models that the user has fetched; ``$XDG_DATA_HOME/meshmoe``."""
+    """Return ``$XDG_DATA_HOME/meshmoe``, where downloaded models are stored."""
     return base_dir("XDG_DATA_HOME", ".local/share") / "meshmoe"
 
 
 def settle(state: Path) -> str | None:
-    """Let a node do with its state directory alone, where caches or temporary files cannot be written.
+    """Fall back to the state directory for caches and temporary files if their usual directories are not writable.
 
-    Libraries look for their own places by the same variables, so it is the environment that is changed.
+    This changes the environment, because libraries find their own directories by the same variables.
 
     Args:
         state: The node's state directory.
 
     Returns:
-        What is kept elsewhere, or not at all, as a line for people; None where all is as usual.
+        A message for the user about what is stored elsewhere or not at all. None if nothing had to change.
     """
     try:
         tempfile.gettempdir()
@@ -172,7 +172,7 @@ def settle(state: Path) -> str | None:
     if is_usable(cache):
         os.environ["XDG_CACHE_HOME"] = str(cache)
         return f"{why}: compiled code and digests of model files are kept in {cache}"
-    return f"{why}, nor can {state}: compiled code and digests of model files are made anew after each boot"
+    return f"{why}, nor can {state}: compiled code and digests of model files are rebuilt after each boot"
 
 
 # -- profiles and topology files that ship with meshmoe ----------------------------------------------------------------
@@ -186,14 +186,14 @@ def read_data_file(kind: str, name: str, flag: str) -> tuple[str, str]:
 
     Args:
         kind: ``nodes`` or ``topology``.
-        name: A path, or the name of a shipped file without its ending.
-        flag: What named it, for messages.
+        name: A path, or the name of a shipped file without its extension.
+        flag: The flag that gave the name, for messages.
 
     Returns:
-        Its text, and its name for messages.
+        The file's text, and its name for messages.
 
     Raises:
-        ConfigError: There is none, or it cannot be read.
+        ConfigError: The file does not exist or cannot be read.
     """
     path = at_home(name)
     shipped = {file.stem: file for file in _shipped(kind)}
@@ -211,12 +211,12 @@ def read_data_file(kind: str, name: str, flag: str) -> tuple[str, str]:
 
 
 def shipped_names(kind: str) -> list[str]:
-    """Names of the files of a kind that ship with meshmoe."""
+    """Return the names of the files of a kind that ship with meshmoe."""
     return [file.stem for file in _shipped(kind)]
 
 
 def shipped_folder(kind: str) -> Path:
-    """Beside the package in a checkout, inside it where it was installed from a wheel."""
+    """Return the directory of shipped files: inside the package in a wheel, and beside it in a checkout."""
     installed = _PACKAGE / "data" / kind
     return installed if installed.is_dir() else _PACKAGE.parent / kind
 

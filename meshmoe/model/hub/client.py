@@ -1,12 +1,11 @@
-"""Asking a hub that speaks Hugging Face's protocol, by the library huggingface_hub: patiently, and for parts of files.
+"""HTTP access to a Hugging Face hub through huggingface_hub, with long retries and byte-range reads.
 
-A hub limits how often it is asked (429), and is down now and then (5xx). The library gives up after a few seconds, or
-at once; here every request of every thread waits as long as the hub says, so that a model of a hundred gigabytes
-arrives in the end.
+A hub limits the request rate (429) and is sometimes down (5xx). huggingface_hub gives up after a few seconds at most.
+Here the requests of all threads wait as long as the hub asks, so that a download of 100 GB eventually completes.
 
-Parts of files come by HTTP byte ranges. A hub's answer to a file's name is a redirection to a signed address that soon
-goes stale, so the address is looked up once a file, and again when it is refused. A server that does not know ranges
-would send the whole file: that is seen in the answer's head, and nothing of it is read.
+A hub redirects a file's URL to a signed one that soon expires. That URL is looked up once per file, and again when it
+is rejected. A server without range support would send the whole file, which is detected from the response headers
+before any of the body is read.
 """
 
 from __future__ import annotations
@@ -41,53 +40,53 @@ from meshmoe.core.errors import CheckpointError, ConfigError
 logger = logging.getLogger(__name__)
 
 PASSING = frozenset({408, 425, 429, 500, 502, 503, 504})
-"""Answers that mean "later"."""
+"""The status codes of temporary failures, which are retried."""
 
 STALE = frozenset({401, 403, 410})
-"""Answers of an address that was signed too long ago."""
+"""The status codes of an expired signed URL."""
 
 TOLD_S_MAX = 3600.0
-"""One request waits no longer than that in all where the hub says how long; its windows are of five minutes."""
+"""The longest total wait for one request if the hub specifies the delay. Its rate limit windows last five minutes."""
 
 UNTOLD_S_MAX = 300.0
-"""The same where it does not say."""
+"""The longest total wait for one request if the hub specifies no delay."""
 
 PAUSE_S = 0.5
-"""Before the second try where nobody says how long; doubled before each further one."""
+"""The delay before the first retry if the hub specifies none. It doubles with each further retry."""
 
 TRIES_MAX = 5
-"""How often one range is asked for in vain; each time only for what is still missing of it."""
+"""The number of failed attempts at one range. Each attempt requests only the bytes that are still missing."""
 
 TIMEOUT_S = 30.0
-"""Silence after which a connection is given up."""
+"""A connection is abandoned after this long without data."""
 
 FIRST_BYTE_S_MAX = 600.0
-"""The same before the first byte: a cache may have to get a large file itself before it sends any of it.
+"""The longest wait for a response's first byte. A caching proxy may download a large file before it sends any of it.
 
-Each try waits twice as long as the one before, up to that.
+Each attempt waits twice as long as the previous one, up to this limit.
 """
 
 RANGE_BYTES_MAX = 10 << 30
-"""The largest part of a file that is asked for at once: the servers behind hubs send at most 50 GB in one answer."""
+"""The largest range per request. The servers behind hubs send at most 50 GB in one response."""
 
-_GIVE_KEY = "put a key of an account that may read it into $HF_TOKEN"
+_ACCESS_ADVICE = "set $HF_TOKEN to the access token of an account that may read it"
 
 
 class PatientClient(httpx2.Client):
-    """Asks again when the hub says "later"."""
+    """An HTTP client that retries after rate limits and temporary failures."""
 
     def __init__(self, stop: threading.Event) -> None:
-        """Make one; all waiting ends once ``stop`` is set."""
+        """Create a client. Setting ``stop`` ends all waiting."""
         super().__init__(follow_redirects=True, timeout=TIMEOUT_S)
         self._stop = stop
         self._lock = threading.Lock()
         self._closed_until_s = 0.0
 
     def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
-        """Send a request, and again where the hub asks for patience; httpx2's other methods call this one.
+        """Send a request, retrying temporary failures. httpx2's other methods all call this one.
 
         Raises:
-            CheckpointError: It was stopped.
+            CheckpointError: ``stop`` was set, or the server never answered.
         """
         waited_s, tries = 0.0, 0
         while True:
@@ -97,64 +96,62 @@ class PatientClient(httpx2.Client):
             except httpx2.ReadTimeout:
                 self._wait_longer(request)
                 continue
-            except socksio.ProtocolError as error:  # the one that httpx2 lets through
+            except socksio.ProtocolError as error:  # the only error that httpx2 does not wrap
                 raise httpx2.ProxyError(f"the proxy does not speak SOCKS 5 ({error})") from None
             if answer.status_code not in PASSING:
                 return answer
-            told_s = retry_after_s(answer)
-            pause_s = told_s if told_s is not None else min(60.0, PAUSE_S * 2**tries)
-            waited_s, tries = waited_s + pause_s, tries + (told_s is None)
-            if waited_s > (UNTOLD_S_MAX if told_s is None else TOLD_S_MAX):
+            delay_s = retry_after_s(answer)
+            pause_s = delay_s if delay_s is not None else min(60.0, PAUSE_S * 2**tries)
+            waited_s, tries = waited_s + pause_s, tries + (delay_s is None)
+            if waited_s > (UNTOLD_S_MAX if delay_s is None else TOLD_S_MAX):
                 return answer
             answer.close()
             self._close_for(pause_s, f"{answer.status_code} {answer.reason_phrase}")
 
     def _wait_longer(self, request: httpx2.Request) -> None:
-        """Give an address that was silent twice the time for its next answer.
+        """Double the read timeout of a request that has timed out.
 
         Raises:
-            CheckpointError: It had time enough.
+            CheckpointError: The timeout has reached its limit.
         """
         waited_s = float(request.extensions["timeout"]["read"])
         if 2 * waited_s > FIRST_BYTE_S_MAX or self._stop.is_set():
             raise CheckpointError(
-                f"{request.url.host} has not answered for {waited_s / 60:.0f} minutes: the same command goes on later"
+                f"{request.url.host} has not answered for {waited_s / 60:.0f} minutes: run the command again to resume"
             )
-        logger.warning("%s has sent nothing for %.0f s: it is asked again", request.url.host, waited_s)
+        logger.warning("%s has sent nothing for %.0f s: retrying", request.url.host, waited_s)
         request.extensions["timeout"] = {**request.extensions["timeout"], "read": 2 * waited_s}
 
     def _close_for(self, pause_s: float, reason: str) -> None:
-        """Nobody asks for so long: who is told to wait and asks beside it is told to wait longer."""
+        """Pause the requests of all threads, because a hub extends its limit for clients that keep sending."""
         until_s = time.monotonic() + pause_s
         with self._lock:
             news = until_s > self._closed_until_s + 1
             self._closed_until_s = max(self._closed_until_s, until_s)
         if news and pause_s >= 1:
-            logger.warning("the hub says %s: it is asked again in %.0f s", reason, pause_s)
+            logger.warning("the hub answered %s: retrying in %.0f s", reason, pause_s)
 
     def _wait(self) -> None:
         while (left_s := self._closed_until_s - time.monotonic()) > 0:
             if self._stop.wait(left_s):
-                raise CheckpointError("stopped: the same command goes on later")
+                raise CheckpointError("stopped: run the command again to resume")
 
 
 def use_patient_client(stop: threading.Event) -> None:
-    """Have all requests of this process's huggingface_hub wait when they are told to, until ``stop`` is set.
+    """Make huggingface_hub use `PatientClient` in this process. Setting ``stop`` ends all waiting.
 
     Raises:
-        ConfigError: The environment names no hub that can be asked.
+        ConfigError: The hub's settings in the environment are unusable, or offline mode is on.
     """
     if constants.is_offline_mode():
-        raise ConfigError("$HF_HUB_OFFLINE is set, so no hub is asked: unset it to fetch a model")
+        raise ConfigError("$HF_HUB_OFFLINE is set, so the hub is not contacted: unset it to download a model")
     if not constants.ENDPOINT.startswith(("http://", "https://")):
-        raise ConfigError(
-            f"$HF_ENDPOINT: {constants.ENDPOINT!r} is not an address: write it like https://huggingface.co"
-        )
+        raise ConfigError(f"$HF_ENDPOINT: {constants.ENDPOINT!r} is not a URL: write it like https://huggingface.co")
     key = get_token()
     if key is not None and not (key.isascii() and key.isprintable()):
-        raise ConfigError("the hub's key ($HF_TOKEN, or what `hf auth login` has kept) is damaged: copy it anew")
+        raise ConfigError("the hub's access token ($HF_TOKEN, or from `hf auth login`) is damaged: copy it again")
     for name, proxy in os.environ.items():
-        if name.lower().endswith("_proxy") and proxy.startswith("socks://"):  # as desktops write it
+        if name.lower().endswith("_proxy") and proxy.startswith("socks://"):  # the spelling of desktop settings
             os.environ[name] = proxy.replace("socks", "socks5", 1)
     try:
         PatientClient(stop).close()
@@ -163,50 +160,48 @@ def use_patient_client(stop: threading.Event) -> None:
             f"the environment names a proxy that cannot be used ({error}): write $HTTPS_PROXY and $ALL_PROXY like "
             "http://10.0.0.1:3128 or socks5://10.0.0.1:1080"
         ) from None
-    constants.HF_HUB_DISABLE_TELEMETRY = True  # else it asks for one thing more, and tells what runs here
-    library_log.set_verbosity_error()  # type: ignore[no-untyped-call]  # it warns of every try
+    constants.HF_HUB_DISABLE_TELEMETRY = True  # telemetry costs a request and reports the software that runs here
+    library_log.set_verbosity_error()  # type: ignore[no-untyped-call]  # it warns at every retry
     set_client_factory(lambda: PatientClient(stop))
 
 
 def retry_after_s(answer: httpx2.Response) -> float | None:
-    """How long the hub tells to wait; None if it does not."""
+    """Return the delay that a response asks for, or None if it specifies none."""
     limit = parse_ratelimit_headers(answer.headers)
     if limit is not None and limit.remaining == 0:
         return float(limit.reset_in_seconds)
-    told = answer.headers.get("Retry-After", "").strip()
-    if told.isdecimal():
-        return float(told)
+    reported = answer.headers.get("Retry-After", "").strip()
+    if reported.isdecimal():
+        return float(reported)
     try:
-        return max(0.0, (parsedate_to_datetime(told) - datetime.now(UTC)).total_seconds())
+        return max(0.0, (parsedate_to_datetime(reported) - datetime.now(UTC)).total_seconds())
     except (TypeError, ValueError):
         return None
 
 
 @contextmanager
 def translate_errors(name: str) -> Iterator[None]:
-    """Around whatever talks to the hub."""
+    """Convert the errors of requests to the hub into `CheckpointError` messages about the model ``name``."""
     try:
         yield
     except errors.GatedRepoError:
-        raise CheckpointError(
-            f"{name} is given only to those who agreed to its terms: agree on its page, then {_GIVE_KEY}"
-        ) from None
+        raise CheckpointError(f"{name} is gated: accept its terms on its page, then {_ACCESS_ADVICE}") from None
     except errors.RepositoryNotFoundError:
-        raise CheckpointError(f"there is no model {name} on the hub, or it is private: then {_GIVE_KEY}") from None
+        raise CheckpointError(
+            f"there is no model {name} on the hub, or it is private: if so, {_ACCESS_ADVICE}"
+        ) from None
     except errors.RevisionNotFoundError:
-        raise CheckpointError(f"{name} has no such revision: leave --revision out for the main branch") from None
+        raise CheckpointError(f"{name} has no such revision: omit the revision to get the main branch") from None
     except errors.HFValidationError:
         raise CheckpointError(f"{name!r} is not the name of a model: write it like Qwen/Qwen3-30B-A3B") from None
     except (errors.HfHubHTTPError, errors.LocalEntryNotFoundError, errors.FileMetadataError, httpx2.HTTPError) as error:
         answer = getattr(error, "response", None)
         if answer is not None and answer.status_code in (401, 403):
             if get_token():
-                raise CheckpointError(
-                    f"the hub does not give {name} to the key that it was shown: {_GIVE_KEY}"
-                ) from None
-            told = " ".join((getattr(error, "server_message", None) or answer.reason_phrase).split())[:200]
+                raise CheckpointError(f"the hub denies this token access to {name}: {_ACCESS_ADVICE}") from None
+            reported = " ".join((getattr(error, "server_message", None) or answer.reason_phrase).split())[:200]
             raise CheckpointError(
-                f"the hub, or a proxy, refuses {name} ({told}): if it is private, {_GIVE_KEY}"
+                f"the hub, or a proxy, refuses {name} ({reported}): if it is private, {_ACCESS_ADVICE}"
             ) from None
         wait_s = retry_after_s(answer) if answer is not None else None
         if wait_s is not None:
@@ -215,7 +210,7 @@ def translate_errors(name: str) -> Iterator[None]:
             reason = f"{constants.ENDPOINT} cannot be reached ({error})"
         else:
             reason = " ".join(str(error).split())[:200]
-        raise CheckpointError(f"{name} cannot be fetched now: {reason}: the same command goes on later") from None
+        raise CheckpointError(f"{name} cannot be fetched now: {reason}: run the command again to resume") from None
     except OSError as error:
         raise CheckpointError(f"{name} cannot be fetched: {error.strerror or error}") from None
 
@@ -228,15 +223,15 @@ class _Source:
 
 
 class RangeReader:
-    """Reads parts of a repository's files; may be used from any thread."""
+    """Reads byte ranges of a repository's files. Thread-safe."""
 
     def __init__(self, name: str, commit: str, stop: threading.Event | None = None) -> None:
-        """Make one.
+        """Create a reader.
 
         Args:
             name: ``owner/name``.
-            commit: The revision, so that all parts are of the same.
-            stop: Once it is set, nothing more is asked for.
+            commit: The revision, fixed so that all ranges come from the same one.
+            stop: No further requests are made once it is set.
         """
         self.name, self.commit = name, commit
         self._stop = stop or threading.Event()
@@ -244,16 +239,16 @@ class RangeReader:
         self._lock = threading.Lock()
 
     def size_bytes(self, file: str) -> int:
-        """The size of a file; raises as `read_into`."""
+        """Return a file's size. Raises as `read_into`."""
         return self._source(file).size_bytes
 
     def read_into(self, file: str, offset_bytes: int, out: memoryview) -> None:
         """Fill ``out`` with the file's bytes from ``offset_bytes`` on.
 
         Raises:
-            CheckpointError: The server does not know ranges, or sends other ones than asked for.
-            httpx2.HTTPError: It cannot be reached, or fails, again and again.
-            OSError: As above, from deeper below.
+            CheckpointError: The server does not support ranges, or sends a different range.
+            httpx2.HTTPError: The server is unreachable or keeps failing.
+            OSError: The same, from a lower layer.
         """
         done = 0
 
@@ -276,16 +271,16 @@ class RangeReader:
     def append_to(
         self, out: BinaryIO, file: str, advance: Callable[[int], None], until_bytes: int | None = None
     ) -> None:
-        """Write what ``out`` lacks of a file, from where ``out`` ends.
+        """Append the rest of a file to a partial download.
 
         Args:
-            out: Open for appending.
-            file: Its name on the hub.
-            advance: Told of each piece's bytes; of less than none where the server began from the start again.
-            until_bytes: How much is wanted; None for all of it.
+            out: The partial download, open for appending.
+            file: The file's path on the hub.
+            advance: Receives the size of each chunk, or a negative number if the download has to start over.
+            until_bytes: Where to stop. None for the end of the file.
 
         Raises:
-            As `read_into`, but that a server without ranges sends all again.
+            As `read_into`, except that a server without range support causes a restart instead of an error.
         """
 
         def end(source: _Source) -> int:
@@ -305,11 +300,11 @@ class RangeReader:
         self._persist(file, lambda source: end(source) - out.tell(), read)
 
     def _persist(self, file: str, missing: Callable[[_Source], int], read: Callable[[_Source], None]) -> None:
-        """Read until nothing is missing, past broken connections and addresses gone stale."""
-        in_vain = 0
+        """Read until nothing is missing, retrying after broken connections and expired URLs."""
+        failures = 0
         while True:
-            if self._stop.wait(PAUSE_S * 2 ** (in_vain - 1) if in_vain else 0):
-                raise CheckpointError("stopped: the same command goes on later")
+            if self._stop.wait(PAUSE_S * 2 ** (failures - 1) if failures else 0):
+                raise CheckpointError("stopped: run the command again to resume")
             source = None
             try:
                 source = self._source(file)
@@ -318,15 +313,15 @@ class RangeReader:
                     return
                 read(source)
                 if missing(source) == before:
-                    raise CheckpointError(f"{self.name}: {file} is shorter than the hub says")
-                in_vain = 0
+                    raise CheckpointError(f"{self.name}: {file} is shorter than the hub reports")
+                failures = 0
             except httpx2.TransportError:
-                in_vain = 1 if source is not None and missing(source) < before else in_vain + 1
-                if in_vain == TRIES_MAX:
+                failures = 1 if source is not None and missing(source) < before else failures + 1
+                if failures == TRIES_MAX:
                     raise
             except httpx2.HTTPStatusError as error:
-                in_vain += 1
-                if error.response.status_code not in STALE or in_vain == TRIES_MAX:
+                failures += 1
+                if error.response.status_code not in STALE or failures == TRIES_MAX:
                     raise
                 with self._lock:  # unless another thread has looked it up again meanwhile
                     if self._sources.get(file) is source:
@@ -334,16 +329,16 @@ class RangeReader:
 
     @contextmanager
     def _open(self, file: str, source: _Source, begin: int, end: int) -> Iterator[httpx2.Response]:
-        """Ask for the bytes from ``begin`` to ``end``; a server may send the whole file instead, without a range."""
+        """Request the bytes from ``begin`` to ``end``. The server may send the whole file instead."""
         hosts = {str(httpx2.URL(url).join("/")) for url in (source.url, source.location)}
-        headers = build_hf_headers() if len(hosts) == 1 else {}  # no key for other hosts
+        headers = build_hf_headers() if len(hosts) == 1 else {}  # never send the token to another host
         headers |= {"Range": f"bytes={begin}-{end - 1}", "Accept-Encoding": "identity"}
         with get_session().stream("GET", source.location, headers=headers, timeout=TIMEOUT_S) as answer:
             answer.raise_for_status()
-            told = answer.headers.get("Content-Range", "")
-            whole = answer.status_code == httpx2.codes.OK and not told
-            if not whole and told != f"bytes {begin}-{end - 1}/{source.size_bytes}":
-                raise CheckpointError(f"{self.name}: asked for {file}, the server sent {told[:80]!r} of it")
+            reported = answer.headers.get("Content-Range", "")
+            whole = answer.status_code == httpx2.codes.OK and not reported
+            if not whole and reported != f"bytes {begin}-{end - 1}/{source.size_bytes}":
+                raise CheckpointError(f"{self.name}: asked for {file}, the server sent {reported[:80]!r} of it")
             yield answer
 
     def _source(self, file: str) -> _Source:
@@ -353,7 +348,7 @@ class RangeReader:
             url = hf_hub_url(self.name, file, revision=self.commit)
             metadata = get_hf_file_metadata(url)
             if metadata.size is None:
-                raise CheckpointError(f"{self.name}: the hub does not tell the size of {file}")
+                raise CheckpointError(f"{self.name}: the hub does not report the size of {file}")
             known = _Source(url, metadata.location, metadata.size)
             with self._lock:
                 self._sources[file] = known

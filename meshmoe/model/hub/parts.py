@@ -1,8 +1,8 @@
-"""Fetching the trunk and some experts of a model from a hub, into a store.
+"""Downloads the trunk and some experts of a model from a hub into a store.
 
-The store is the one that a node without the model's files fills from its peers: units, checked by their digests. What
-differs is where the bytes come from. Headers first, so that it is known where each expert lies; then, if nobody has
-given a manifest, one pass over all weights for the digests; then what is wanted.
+The store is the same as the one that a node fills from its peers: units, verified by their digests. The headers are
+downloaded first, to locate each expert. Without a manifest, one pass over all weights then computes the digests.
+Finally the wanted units are downloaded.
 """
 
 from __future__ import annotations
@@ -52,37 +52,39 @@ from meshmoe.model.store.unit_names import DIGEST_BYTES, UnitName, new_digest
 T = TypeVar("T")
 
 HEADER_BYTES_MAX = 100_000_000
-"""The safetensors library takes no longer headers either."""
+"""The largest header, which is also the limit of the safetensors library."""
 
 CHUNK_BYTES = 8 << 20
 WORKERS = 8
-"""Ranges asked for at once: a range of 3 MiB (an expert's matrix) is mostly waiting for its first byte."""
+"""The number of concurrent range requests. For an expert's matrix of 3 MiB, most of the time is latency."""
 
 _WHOLE_MAX = 2
-"""Tensors kept in memory while their slices are taken out: workers are at one layer, or at two."""
+"""How many whole tensors stay in memory while slices are cut from them. The workers span two layers at most."""
 
 MARK_BYTES = 64 << 20
-"""How often the digest of what there is of a large unit is written down."""
+"""The interval at which the running digest of a large unit is journaled."""
 
 _LINE = re.compile(r"(\S{1,64}) (\d{1,15}) ([0-9a-f]{40})\Z")
 
 Advance = Callable[[int], None]
-"""Told how many bytes have come, or were there, since it was told last; on any thread."""
+"""Receives the number of bytes downloaded or found on disk since the last call. May be called on any thread."""
 
 PARTS_MAX = 1024
+
+_FEWER = ", or fetch fewer experts"
 
 _PART = re.compile(r"(\d{1,4})(?:-(\d{1,4}))?/(\d{1,4})\Z", re.ASCII)
 
 
 @dataclass(frozen=True)
 class WantedParts:
-    """The experts that were asked for, once the headers are known.
+    """A partial download whose headers have been read.
 
     Attributes:
         remote: The model on the hub.
-        wanted: The experts to fetch.
-        work: Where headers and notes lie.
-        stop: Ends all reading from the hub once it is set.
+        wanted: The experts to download.
+        work: The directory for headers and the journal.
+        stop: Setting it ends all reading from the hub.
     """
 
     remote: Checkpoint
@@ -102,17 +104,17 @@ class WantedParts:
 
 
 def work_dir(directory: Path, commit: str) -> Path:
-    """Where headers and notes lie while a model is being fetched into ``directory``."""
+    """Return the directory for headers and the journal of a download into ``directory``."""
     return directory / f".hub-{commit[:16]}"
 
 
 def fetch_headers(model: HubModel, work: Path, choose: Callable[[Layout], Collection[ExpertId]]) -> WantedParts:
-    """Fetch small files and the weights' headers.
+    """Download a model's small files and the headers of its weight files.
 
     Args:
-        model: What `look_up` found; it has put ``config.json`` and the index into ``work``.
-        work: Of this model.
-        choose: Which experts to fetch.
+        model: The result of `look_up`, which has put ``config.json`` and the index into ``work``.
+        work: The model's `work_dir`.
+        choose: Selects the experts to download.
 
     Raises:
         CheckpointError: It is not a usable checkpoint, or the hub cannot be reached.
@@ -136,12 +138,12 @@ def fetch_headers(model: HubModel, work: Path, choose: Callable[[Layout], Collec
 
 
 def _fetch_head(reader: RangeReader, file: HubFile, work: Path) -> None:
-    """Make a file of the hub's size that has its header, and a hole where the weights belong.
+    """Create a sparse file of the right size that holds only the header.
 
-    So everything that reads and checks headers works on it as on a whole one.
+    All code that reads and checks headers can then treat it as a complete file.
 
     Raises:
-        CheckpointError: What the hub has there is no safetensors file.
+        CheckpointError: The file on the hub is not a safetensors file.
     """
     path, head_bytes = work / file.local, HEAD_BYTES
     if path.is_file() and path.stat().st_size == file.size_bytes:
@@ -176,23 +178,23 @@ def _open_remote(model: HubModel, reader: RangeReader, work: Path) -> Checkpoint
 
 
 class HubTensors(TensorFiles):
-    """The tensors of files whose headers are here and whose weights are on a hub."""
+    """The tensors of files whose headers are on disk and whose weights are on a hub."""
 
     def __init__(self, heads: TensorFiles, reader: RangeReader, names: Mapping[str, str]) -> None:
-        """Read those of ``heads`` from the hub; ``names`` are the files' there."""
+        """Read the tensors of ``heads`` from the hub. ``names`` maps local file names to paths on the hub."""
         self.paths, self.tensors, self._places = heads.paths, heads.tensors, heads.places
         self._reader, self._names = reader, names
         self._whole: OrderedDict[str, NDArray[np.uint8]] = OrderedDict()
         self._lock = threading.Lock()
 
     def read_into(self, key: str, offset_bytes: int, out: memoryview) -> None:
-        """Fill ``out`` with the tensor's bytes from ``offset_bytes`` on; raises as `RangeReader.read_into`."""
+        """Fill ``out`` with the tensor's bytes from ``offset_bytes`` on. Raises as `RangeReader.read_into`."""
         place = self._places[key]
         if len(out):
             self._reader.read_into(self._names[place.path.name], place.begin + offset_bytes, out)
 
     def _region(self, key: str, begin_bytes: int, size_bytes: int) -> NDArray[np.uint8]:
-        """Read a part of a tensor whose slices have a little of every row: one download serves all slices."""
+        """Read from a tensor that is sliced by columns. It is downloaded once for all of its slices."""
         with self._lock:
             whole = self._whole.get(key)
             if whole is None:
@@ -207,23 +209,23 @@ class HubTensors(TensorFiles):
 def fetch_parts(
     model: HubModel, parts: WantedParts, directory: Path, manifest: Manifest | None, progress: Progress
 ) -> PartialStore:
-    """Fetch small files, the trunk and the wanted experts, each checked by its digest.
+    """Download the small files, the trunk and the wanted experts, and verify each by its digest.
 
     Args:
-        model: What `look_up` found.
-        parts: What `fetch_headers` found.
-        directory: Of the store.
-        manifest: Of the model; None to find the digests by reading all of it once.
-        progress: Told how far it is.
+        model: The result of `look_up`.
+        parts: The result of `fetch_headers`.
+        directory: The store's directory.
+        manifest: The model's manifest. With None, all weights are read once to compute it.
+        progress: Receives progress reports.
 
     Raises:
-        CheckpointError: The disk is too small, the hub cannot be reached, or what came is not what the manifest says.
+        CheckpointError: The disk is too small, the hub is unreachable, or the weights do not match the manifest.
         CapacityError: The disk is full.
     """
     remote = parts.remote
     with translate_errors(model.name):
         if manifest is None:
-            require_disk_space(model.name, directory, parts.wanted_bytes - _there_bytes(directory), ", or want less")
+            require_disk_space(model.name, directory, parts.wanted_bytes - _partial_bytes(directory), _FEWER)
             kept = {UnitName("trunk"), *map(UnitName.of_expert, parts.wanted)}
             with summed("reading all weights once for their digests", parts.total_bytes, progress) as advance:
                 manifest = survey(remote, remote.directory / "digests", directory, kept, advance, parts.stop)
@@ -239,7 +241,7 @@ def fetch_parts(
 
 
 def _forget_unwanted(directory: Path, wanted: Collection[ExpertId]) -> None:
-    """Delete what an earlier try, which wanted other experts, has kept unfinished."""
+    """Delete partial files that an earlier attempt left for other experts."""
     kept = {f"{UnitName.of_expert(expert).path}.part" for expert in wanted}
     for path in directory.glob("experts/*.part"):
         if f"experts/{path.name}" not in kept:
@@ -253,10 +255,10 @@ def _fill(name: str, parts: WantedParts, store: PartialStore, progress: Progress
         entry = manifest.unit_entry(unit)
         if entry is None or not remote.has_unit(unit) or entry[0] != remote.unit_bytes(unit):
             raise CheckpointError(
-                f"{name} has another {unit.name or unit} than the manifest says: give the --revision that it is of"
+                f"{name}: {unit.name or unit} does not match the manifest: give the manifest's --revision"
             )
     total_bytes = sum(remote.unit_bytes(unit) for unit in units)
-    require_disk_space(name, store.directory, total_bytes - _there_bytes(store.directory), ", or want less")
+    require_disk_space(name, store.directory, total_bytes - _partial_bytes(store.directory), _FEWER)
     with summed("fetching", total_bytes, progress) as advance:
 
         def receive(unit: UnitName) -> None:
@@ -273,15 +275,15 @@ def _fill(name: str, parts: WantedParts, store: PartialStore, progress: Progress
                 store.finish(unit)
             except WireError as error:
                 raise CheckpointError(
-                    f"{name}: {unit.name or unit} is not what the manifest says, and was deleted: the same command "
-                    "fetches it again; if that does not help, the manifest is of another --revision"
+                    f"{name}: {unit.name or unit} does not match the manifest and was deleted: run the command again; "
+                    "if that does not help, the manifest belongs to another --revision"
                 ) from error
 
-        _side_by_side(receive, units, parts.stop)
+        _map_concurrently(receive, units, parts.stop)
 
 
-def _side_by_side(work: Callable[[UnitName], T], units: Iterable[UnitName], stop: threading.Event) -> list[T]:
-    """Call a function for several units at once; when one fails, nobody goes on."""
+def _map_concurrently(work: Callable[[UnitName], T], units: Iterable[UnitName], stop: threading.Event) -> list[T]:
+    """Call a function on several units concurrently. The first failure stops all of them."""
     pool = ThreadPoolExecutor(WORKERS, thread_name_prefix="meshmoe-fetch")
     try:
         return list(pool.map(work, units))
@@ -292,24 +294,24 @@ def _side_by_side(work: Callable[[UnitName], T], units: Iterable[UnitName], stop
         pool.shutdown(cancel_futures=True)
 
 
-def _there_bytes(directory: Path) -> int:
-    """Bytes that are on disk of unfinished units."""
+def _partial_bytes(directory: Path) -> int:
+    """Return the total size of the partial units on disk."""
     parts = [*directory.glob("*.part"), *directory.glob("experts/*.part")]
     return sum(path.stat().st_size for path in parts)
 
 
-# A box that begins a mesh has to know the digest of every expert, also of those that it has no room for. So whoever has
-# no manifest of the model lets all of it pass by, which costs the download but not the disk. What is known is written
-# down, so that a later process goes on: a unit's digest when it has passed, and now and then the digest of what a large
-# one has brought to disk so far. What is kept is a ``.part`` file of the store-to-be: once the manifest is made, it is
-# checked against it like anything that was received. So what a power failure did to it in the meantime shows.
+# The node that starts a mesh needs the digest of every expert, including those that it cannot store. Without a manifest
+# it therefore streams the whole model, which costs bandwidth but no disk space. A journal lets a later process resume:
+# it records the digest of each finished unit, and at intervals the running digest of a large one. Wanted units are
+# kept as ``.part`` files of the future store. Once the manifest exists, they are verified against it like any received
+# unit, which also detects damage from a power failure in between.
 
 
 class Journal:
-    """Digests found so far: lines of path, bytes, and the digest of the unit's first so many bytes."""
+    """The digests computed so far. Each line has a unit's path, a byte count, and the digest of that many bytes."""
 
     def __init__(self, path: Path) -> None:
-        """Read what an earlier process has written; a torn line counts as none."""
+        """Open a journal and load its entries. Incomplete lines are dropped."""
         self._lock = threading.Lock()
         self._marks: dict[str, dict[int, bytes]] = {}
         lines = path.read_text("utf-8", "replace").splitlines() if path.is_file() else []
@@ -320,12 +322,12 @@ class Journal:
         self._file = path.open("a", encoding="utf-8")
 
     def marks(self, unit: UnitName) -> dict[int, bytes]:
-        """Digests of a unit's first bytes, by how many bytes."""
+        """Return the recorded digests of a unit's prefixes, by their length in bytes."""
         with self._lock:
             return dict(self._marks.get(unit.path, {}))
 
     def mark(self, unit: UnitName, done_bytes: int, digest: bytes) -> None:
-        """Write down the digest of a unit's first ``done_bytes``."""
+        """Record the digest of a unit's first ``done_bytes``."""
         with self._lock:
             self._marks.setdefault(unit.path, {})[done_bytes] = digest
             self._file.write(f"{unit.path} {done_bytes} {digest.hex()}\n")
@@ -344,18 +346,18 @@ def survey(
     advance: Advance,
     stop: threading.Event | None = None,
 ) -> Manifest:
-    """Find the digests of all units, and keep some of them as ``.part`` files.
+    """Compute the manifest by streaming all units, and keep some of them as ``.part`` files.
 
     Args:
         remote: The model on the hub.
-        journal: Where digests are written down.
-        directory: Of the store-to-be.
-        kept: What to keep of trunk and experts.
-        advance: Told of progress.
-        stop: Set when it fails or is interrupted, so that nobody waits for more.
+        journal: The path of the `Journal`.
+        directory: The directory of the future store.
+        kept: The units to keep.
+        advance: Receives progress reports.
+        stop: Is set on a failure or an interruption, so that the other workers stop.
 
     Raises:
-        CheckpointError: The hub sends nonsense, or the disk cannot be written.
+        CheckpointError: The hub sends invalid data, or the disk cannot be written.
         httpx2.HTTPError: The hub cannot be reached.
         OSError: The disk is full, or the network is gone.
     """
@@ -366,19 +368,19 @@ def survey(
 
     def take(unit: UnitName) -> bytes:
         part = directory / f"{unit.path}.part" if unit in kept else None
-        return _pass_by(remote, unit, part, book, advance, stop)
+        return _stream_unit(remote, unit, part, book, advance, stop)
 
     try:
-        found = _side_by_side(take, units, stop)
+        found = _map_concurrently(take, units, stop)
     finally:
         book.close()
     return make_manifest(remote, found[0], dict(zip(experts, found[1:], strict=True)))
 
 
-def _pass_by(
+def _stream_unit(
     remote: Checkpoint, unit: UnitName, part: Path | None, book: Journal, advance: Advance, stop: threading.Event
 ) -> bytes:
-    """The digest of a unit; leaves the unit itself in ``part`` if that is given."""
+    """Stream a unit and return its digest. The unit is also written to ``part``, if that is given."""
     size_bytes = remote.unit_bytes(unit)
     marks = book.marks(unit)
     there = part.stat().st_size if part is not None and part.is_file() else 0
@@ -390,12 +392,12 @@ def _pass_by(
         if part is not None:
             part.parent.mkdir(parents=True, exist_ok=True)
             out = os.open(part, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-            state, done = _take_up(out, {at: digest for at, digest in marks.items() if at <= there})
+            state, done = _verified_prefix(out, {at: digest for at, digest in marks.items() if at <= there})
             os.ftruncate(out, done)
             advance(done)
         while done < size_bytes:
             if stop.is_set():
-                raise CheckpointError("stopped: the same command goes on later")
+                raise CheckpointError("stopped: run the command again to resume")
             chunk = remote.read_unit(unit, done, CHUNK_BYTES)
             state.update(chunk)
             if out >= 0:
@@ -411,8 +413,8 @@ def _pass_by(
     return state.digest()
 
 
-def _take_up(file: int, marks: dict[int, bytes]) -> tuple[hashlib.blake2b, int]:
-    """The longest prefix of what is on disk that is as it was written down; nothing of it, if none is."""
+def _verified_prefix(file: int, marks: dict[int, bytes]) -> tuple[hashlib.blake2b, int]:
+    """Return the hash state and length of the file's longest prefix that matches the journal."""
     state, done, best, best_bytes = new_digest(), 0, new_digest(), 0
     for at in sorted(marks):
         while done < at:
@@ -435,13 +437,13 @@ def _write(file: int, chunk: memoryview, offset_bytes: int) -> None:
 
 
 def parse_part(text: str) -> tuple[int, int, int]:
-    """Read ``2/3`` (the second of three parts) or ``2-3/4`` (the second and third of four).
+    """Parse ``2/3`` (the second of three parts) or ``2-3/4`` (the second and third of four).
 
     Returns:
-        First and last part, counted from 1, and how many there are.
+        The first and the last part, counted from 1, and the number of parts.
 
     Raises:
-        ConfigError: It is neither.
+        ConfigError: The text has neither form.
     """
     match = _PART.match(text.strip())
     if match is not None:
@@ -452,21 +454,21 @@ def parse_part(text: str) -> tuple[int, int, int]:
 
 
 def experts_of_part(layout: Layout, part: tuple[int, int, int]) -> frozenset[ExpertId]:
-    """The experts of one or several parts; all parts together are all experts, and no two have any in common."""
+    """Return the experts of a range of parts. The parts are disjoint and together cover all experts."""
     first, last, count = part
-    # Layer by layer another part begins, so that parts are alike also where a layer does not divide evenly.
+    # Each layer starts with a different part, so that parts are equally large even if a layer does not divide evenly.
     return frozenset(e for e in layout.experts() if first <= 1 + (e.index + e.layer) % count <= last)
 
 
 def experts_that_fit(layout: Layout, capacity: Capacity, node: NodeId) -> frozenset[ExpertId]:
-    """Choose as many experts as fit a capacity: those that a mesh will most likely give this node in the beginning."""
+    """Return as many experts as fit a capacity, preferring those that a mesh is likely to assign to this node first."""
     experts = layout.experts()
-    room_bytes = capacity.resolve(sum(layout.layer_of(expert).expert_bytes for expert in experts))
+    free_bytes = capacity.resolve(sum(layout.layer_of(expert).expert_bytes for expert in experts))
     scores = rendezvous_scores(experts, [node], [1])[:, 0]
     chosen = set()
     for _, expert in sorted(zip(-scores, experts, strict=True)):
-        room_bytes -= layout.layer_of(expert).expert_bytes
-        if room_bytes < 0:
+        free_bytes -= layout.layer_of(expert).expert_bytes
+        if free_bytes < 0:
             break
         chosen.add(expert)
     return frozenset(chosen)

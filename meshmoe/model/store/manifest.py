@@ -1,15 +1,13 @@
-"""The manifest: the description of a model that travels between nodes, and whose digest is the model's name.
+"""The manifest: the description of a model that nodes exchange. Its digest identifies the model.
 
-It says which small files belong to the model, which tensors make up the trunk and in what order, and what one expert of
-each layer consists of, with the digest of every unit. Its encoding is canonical: the same files and weights give the
-same bytes on every node, however they are sharded, so one 40-digit name stands for all of it. A model of 48 layers with
-128 experts is described in about 200 kB.
+It lists the model's small files, the trunk's tensors in order, and the pieces of an expert in each layer, with the
+digest of every unit. Its encoding is canonical: the same files and weights give the same bytes on every node, however
+they are sharded. The manifest of a model with 48 layers of 128 experts takes about 200 kB.
 
-A manifest may come from a stranger: `decode_manifest` bounds and checks everything before anyone computes with it.
+A manifest may come from an untrusted source, so `decode_manifest` bounds and validates everything in it.
 
-Making one reads every byte of a checkpoint, so the result is remembered in a small file of a cache directory. It is
-believed as long as path, size and modification time of every file of the checkpoint are what they were; whoever changes
-weights and keeps all three deceives himself.
+Computing a manifest reads the whole checkpoint, so the result is cached. The cached copy is used as long as the
+checkpoint's path and the `fingerprint` of its files are unchanged.
 """
 
 from __future__ import annotations
@@ -53,7 +51,7 @@ EXPERT_TENSORS_MAX = 1 << 20
 
 _CHUNK_BYTES = 4 << 20
 _WORKERS_MAX = 16
-"""Threads that digest experts, where there are so many processors; each has one expert in memory."""
+"""The most threads that hash experts, given enough cores. Each holds one expert in memory."""
 
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:/-]{0,511}\Z", re.ASCII)
 
@@ -65,7 +63,7 @@ Size = Annotated[int, Meta(ge=0, le=UNIT_BYTES_MAX)]
 
 
 class _Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Base of everything inside a manifest: arrays, because field names would be most of the bytes."""
+    """The base of all manifest structures. They are encoded as arrays, since field names would dominate the size."""
 
 
 class FileEntry(_Part, frozen=True):
@@ -74,7 +72,7 @@ class FileEntry(_Part, frozen=True):
     Attributes:
         name: One of ``MODEL_FILES``.
         size_bytes: Its size.
-        digest: Of its content.
+        digest: The digest of its content.
     """
 
     name: Text
@@ -83,12 +81,12 @@ class FileEntry(_Part, frozen=True):
 
 
 class TensorEntry(_Part, frozen=True):
-    """A tensor of the trunk, or one expert's part of a tensor.
+    """A trunk tensor, or one expert's part of a tensor.
 
     Attributes:
-        key: Checkpoint key; of an expert's part that of `meshmoe.model.layout.Piece`.
+        key: The checkpoint key. For an expert's part, the key of its `meshmoe.model.layout.Piece`.
         dtype: A key of `meshmoe.model.formats.tensors.BLOCKS`.
-        shape: Of the tensor or the part.
+        shape: The shape of the tensor or the part.
     """
 
     key: Text
@@ -102,12 +100,12 @@ class TensorEntry(_Part, frozen=True):
 
 
 class TrunkEntry(_Part, frozen=True):
-    """Everything but the routed experts.
+    """The trunk: all weights except the routed experts.
 
     Attributes:
-        digest: Of the trunk's bytes.
-        size_bytes: Of all tensors.
-        tensors: In ascending order of their keys, which is also the order of their bytes.
+        digest: The digest of the trunk's bytes.
+        size_bytes: The total size of its tensors.
+        tensors: The tensors, sorted by key, which is also the order of their bytes.
     """
 
     digest: Digest
@@ -121,8 +119,8 @@ class LayerEntry(_Part, frozen=True):
     Attributes:
         module: Path of the experts module in the model.
         expert_bytes: Size of each expert's unit.
-        pieces: What one expert consists of, in ascending order of keys, which is also the order of the unit's bytes.
-        digests: Of each expert's unit, 20 bytes an expert, one after the other.
+        pieces: The parts of one expert, sorted by key, which is also the order of the unit's bytes.
+        digests: The concatenated 20-byte digests of the experts' units.
     """
 
     module: Text
@@ -132,22 +130,22 @@ class LayerEntry(_Part, frozen=True):
 
     @property
     def n_experts(self) -> int:
-        """Routed experts of the layer."""
+        """The number of routed experts in the layer."""
         return len(self.digests) // DIGEST_BYTES
 
     def digest_of(self, index: int) -> bytes:
-        """The digest of one expert's unit."""
+        """Return the digest of one expert's unit."""
         return self.digests[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
 
 
 class Manifest(_Part, frozen=True):
-    """A model.
+    """The description of a model.
 
     Attributes:
-        format: Of this description; ``MANIFEST_FORMAT``.
-        family: transformers model type.
-        files: In ascending order of names; ``config.json`` is among them.
-        trunk: Everything but the routed experts.
+        format: The version of this structure, ``MANIFEST_FORMAT``.
+        family: The transformers model type.
+        files: The small files, sorted by name. ``config.json`` is always among them.
+        trunk: All weights except the routed experts.
         layers: The MoE layers in the model's order.
     """
 
@@ -158,12 +156,12 @@ class Manifest(_Part, frozen=True):
     layers: Annotated[tuple[LayerEntry, ...], Meta(min_length=1, max_length=LAYERS_MAX)]
 
     def encode(self) -> bytes:
-        """The canonical bytes."""
+        """Return the canonical encoding."""
         return msgspec.msgpack.encode(self)
 
     @property
     def model_digest(self) -> str:
-        """The model's name: 40 hex digits."""
+        """The digest that identifies the model, as 40 hex digits."""
         return digest_of(self.encode()).hex()
 
     @property
@@ -172,7 +170,7 @@ class Manifest(_Part, frozen=True):
         return sum(layer.expert_bytes * layer.n_experts for layer in self.layers)
 
     def units(self) -> list[UnitName]:
-        """All units of the model but the manifest itself: files, trunk, experts."""
+        """Return the units that the manifest covers: the files, the trunk and the experts."""
         names = [UnitName("file", entry.name) for entry in self.files]
         names.append(UnitName("trunk"))
         for number, layer in enumerate(self.layers):
@@ -180,7 +178,7 @@ class Manifest(_Part, frozen=True):
         return names
 
     def unit_entry(self, unit: UnitName) -> tuple[int, bytes] | None:
-        """Size in bytes and digest of a unit; None when the model has no such unit. Not for the manifest itself."""
+        """Return a unit's size in bytes and its digest, or None if the manifest does not cover it."""
         if unit.kind == "trunk":
             return self.trunk.size_bytes, self.trunk.digest
         if unit.kind == "file":
@@ -191,11 +189,11 @@ class Manifest(_Part, frozen=True):
         return None
 
     def expert_digest(self, expert: ExpertId) -> bytes:
-        """The digest of an expert's unit."""
+        """Return the digest of an expert's unit."""
         return self.layers[expert.layer].digest_of(expert.index)
 
     def tensors(self) -> dict[str, TensorSpec]:
-        """Dtype and shape of every tensor of the checkpoint that it describes, as far as the model uses them."""
+        """Return the dtype and shape of every checkpoint tensor that the model uses."""
         specs = {tensor.key: tensor.spec for tensor in self.trunk.tensors}
         for layer in self.layers:
             for piece in layer.pieces:
@@ -215,15 +213,15 @@ def layer_entry(layer: MoeLayer, digests: bytes) -> LayerEntry:
 
 
 def check_layout(manifest: Manifest, layout: Layout, origin: str) -> None:
-    """Make sure that this node's transformers divides the model as the manifest does.
+    """Check that this node divides the model into trunk and experts as the manifest does.
 
     Args:
-        manifest: Of the model.
-        layout: As planned here from the manifest's tensors.
+        manifest: The model's manifest.
+        layout: The layout that this node planned from the manifest's tensors.
         origin: Where the manifest came from, for messages.
 
     Raises:
-        CheckpointError: It does not, so units would be misread.
+        CheckpointError: The two differ, so units would be misread.
     """
     here = [(layer.name, layer.n_experts, layer_entry(layer, b"").pieces) for layer in layout.layers]
     there = [(layer.module, layer.n_experts, layer.pieces) for layer in manifest.layers]
@@ -235,7 +233,7 @@ def check_layout(manifest: Manifest, layout: Layout, origin: str) -> None:
 
 
 def decode_manifest(data: bytes | bytearray | memoryview, expected_digest: str | None = None) -> Manifest:
-    """Read a manifest that may come from anywhere.
+    """Decode and validate a manifest from an untrusted source.
 
     Args:
         data: Its encoding.
@@ -264,7 +262,7 @@ _DECODER: msgspec.msgpack.Decoder[Manifest] = msgspec.msgpack.Decoder(Manifest)
 
 
 def _find_problem(manifest: Manifest) -> str | None:
-    """Check what types cannot express: names, order, and sums. Returns the first problem in words."""
+    """Check the names, order and sums, which types cannot express. Returns a description of the first problem."""
     names = [file.name for file in manifest.files]
     if not _ascending(names) or not MODEL_FILES.issuperset(names) or "config.json" not in names:
         return "its files are not sorted, not allowed, or without config.json"
@@ -322,17 +320,17 @@ _REMEMBERED = msgspec.msgpack.Decoder(_Remembered)
 
 
 def small_files(directory: Path) -> list[Path]:
-    """The configuration and tokenizer files that a model directory has, in ascending order of names."""
+    """Return a model directory's configuration and tokenizer files, sorted by name."""
     return sorted(path for path in directory.iterdir() if path.name in MODEL_FILES and path.is_file())
 
 
 def fingerprint(paths: list[Path]) -> tuple[tuple[str, int, int], ...]:
-    """Name, size in bytes and time of the last change in ns of each file.
+    """Return each file's name, size in bytes, and status change time (ctime) in ns.
 
-    Not the modification time: archives, images and `rsync` set it, so two models may have the same.
+    The modification time would not do: archives, disk images and `rsync` set it, so two models may share one.
 
     Raises:
-        CheckpointError: One is gone.
+        CheckpointError: A file does not exist.
     """
     try:
         stats = [(path.name, path.stat()) for path in paths]
@@ -344,7 +342,7 @@ def fingerprint(paths: list[Path]) -> tuple[tuple[str, int, int], ...]:
 def recall(
     cache_dir: Path, directory: Path, prints: tuple[tuple[str, int, int], ...], layout: Layout
 ) -> Manifest | None:
-    """Look up the manifest of a checkpoint; None if it is unknown, outdated, or unreadable for any reason."""
+    """Load a checkpoint's manifest from the cache. Returns None if it is absent, outdated or unreadable."""
     try:
         remembered = _REMEMBERED.decode(_cache_file(cache_dir, directory).read_bytes())
         if remembered.fingerprint != prints:
@@ -357,7 +355,7 @@ def recall(
 
 
 def remember(cache_dir: Path, directory: Path, prints: tuple[tuple[str, int, int], ...], manifest: Manifest) -> None:
-    """Keep a manifest for the next start. A cache that cannot be written costs only time, so that is not an error."""
+    """Cache a manifest for the next start. An unwritable cache only costs time, so it is not an error."""
     path = _cache_file(cache_dir, directory)
     partial = path.with_suffix(f".{os.getpid()}.part")
     with contextlib.suppress(OSError):
@@ -367,15 +365,15 @@ def remember(cache_dir: Path, directory: Path, prints: tuple[tuple[str, int, int
             partial.write_bytes(msgspec.msgpack.encode(entry))
             partial.replace(path)
         finally:
-            partial.unlink(missing_ok=True)  # a full disk leaves the beginning of it
+            partial.unlink(missing_ok=True)  # a full disk leaves a partial file
 
 
 def compute_manifest(source: WeightSource, progress: Progress | None = None) -> Manifest:
-    """Digest a whole model.
+    """Compute a model's manifest by hashing all of its weights.
 
     Args:
-        source: Has the trunk and every expert.
-        progress: Told the bytes done so far, on this thread.
+        source: Must have the trunk and every expert.
+        progress: Receives the bytes done so far, on this thread.
 
     Raises:
         CheckpointError: A file cannot be read or is too large.
@@ -407,12 +405,12 @@ def compute_manifest(source: WeightSource, progress: Progress | None = None) -> 
 
 
 def make_manifest(source: WeightSource, trunk_digest: bytes, expert_digests: Mapping[ExpertId, bytes]) -> Manifest:
-    """Describe a model whose weights' digests are known.
+    """Build a manifest from weight digests that have already been computed.
 
     Args:
-        source: Of the model; only its small files are read.
-        trunk_digest: Of the trunk's bytes.
-        expert_digests: Of every expert's unit.
+        source: The model. Only its small files are read.
+        trunk_digest: The digest of the trunk's bytes.
+        expert_digests: The digest of every expert's unit.
 
     Raises:
         CheckpointError: A small file cannot be read or is too large.

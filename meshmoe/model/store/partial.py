@@ -1,14 +1,13 @@
-"""The store of a node without the model's files: the manifest, small files, the trunk, and some experts, on disk.
+"""The on-disk store of a node without the model's files: the manifest, the small files, the trunk and some experts.
 
     <directory>/manifest.msgpack
     <directory>/config.json, tokenizer.json, ...
     <directory>/trunk.bin
     <directory>/experts/LLL-EEE.bin        (layer, index)
 
-Each is a unit, received by `begin`, `append` and `finish` from whoever has it. It has its name only once its digest was
-right; until then it is a ``.part`` file, which outlives the process and is continued where it ends. The directory
-belongs to one process at a time. A store never computes with weights whose digest is wrong: what turns out to be
-damaged is deleted, and can be received again.
+Each file is a unit, received with `begin`, `append` and `finish`. Until its digest is verified it is a ``.part`` file,
+which survives a restart and is resumed where it ends. One process at a time may use the directory. Weights with a wrong
+digest are never used: a damaged unit is deleted and can be received again.
 """
 
 from __future__ import annotations
@@ -50,24 +49,24 @@ _MANIFEST = UnitName("manifest")
 _CHUNK_BYTES = 4 << 20
 
 SPARE_BYTES = 4 << 20
-"""Left free: a node whose weights take the last byte cannot keep what it has promised, nor who belongs to its mesh."""
+"""Disk space that is left free, so that the node can still write its custody file and its member list."""
 
 
 def is_store(directory: Path) -> bool:
-    """Whether a directory is a store rather than a checkpoint."""
+    """Return whether a directory is a store rather than a checkpoint."""
     whole = any((directory / name).exists() for name in (SINGLE_FILE, INDEX_FILE))
     return not whole and (directory / MANIFEST_NAME).is_file()
 
 
 def open_model(directory: Path, cache_dir: Path | None = None) -> Checkpoint | PartialStore:
-    """Open whatever has a model: a checkpoint of any kind, or a store.
+    """Open a checkpoint of any format, or a store.
 
     Args:
-        directory: See `Checkpoint.open`.
-        cache_dir: Likewise.
+        directory: A store, or any path that `Checkpoint.open` accepts.
+        cache_dir: See `Checkpoint.open`.
 
     Raises:
-        CheckpointError: It is neither, or cannot be used; the message says why.
+        CheckpointError: The path is not a usable model. The message gives the reason.
     """
     return PartialStore.open(directory) if is_store(directory) else Checkpoint.open(directory, cache_dir=cache_dir)
 
@@ -76,26 +75,26 @@ class PartialStore(WeightSource):
     """A directory with some units of one model.
 
     Attributes:
-        directory: Where it lies.
-        manifest: The model's.
-        model_digest: The model's name, 40 hex digits.
+        directory: The store's directory.
+        manifest: The model's manifest.
+        model_digest: The model's digest, as 40 hex digits.
     """
 
     def __init__(self, directory: Path, manifest: Manifest) -> None:
-        """Open the store of a model, or make an empty one.
+        """Open a model's store, or create an empty one.
 
         Args:
-            directory: Created if need be. If its name looks like a model digest, it must be this model's.
-            manifest: Of the model.
+            directory: Created if necessary. If its name looks like a model digest, it must be this model's.
+            manifest: The model's manifest.
 
         Raises:
-            CheckpointError: The directory is another model's, or cannot be used.
+            CheckpointError: The directory belongs to another model, or cannot be used.
             CapacityError: The disk is full.
         """
         self.directory = directory
         self.manifest = manifest
         self.model_digest = manifest.model_digest
-        self._lock = threading.Lock()  # of the two collections below; held for moments only
+        self._lock = threading.Lock()  # guards the two collections below, and is only held briefly
         self._incoming: dict[UnitName, IncomingUnit] = {}
         self._whole: set[UnitName] = set()
         self._begin_lock = threading.Lock()
@@ -115,7 +114,7 @@ class PartialStore(WeightSource):
                 raise CheckpointError(
                     f"{directory} holds parts of another model than {self.model_digest}; give another directory"
                 )
-            self._look_around()
+            self._scan()
         else:
             write_whole(path, manifest.encode())
 
@@ -124,7 +123,7 @@ class PartialStore(WeightSource):
         """Open an existing store.
 
         Args:
-            directory: Of the store.
+            directory: The store's directory.
             expected_digest: The model digest that it must have; None to accept any.
 
         Raises:
@@ -135,7 +134,7 @@ class PartialStore(WeightSource):
         try:
             manifest = decode_manifest(data)
         except WireError as error:
-            raise CheckpointError(f"{path} is damaged ({error}); delete {directory} to fetch it anew") from error
+            raise CheckpointError(f"{path} is damaged ({error}); delete {directory} to fetch it again") from error
         if expected_digest is not None and manifest.model_digest != expected_digest:
             raise CheckpointError(
                 f"{directory} holds the model {manifest.model_digest}, not {expected_digest}; give another directory"
@@ -144,25 +143,25 @@ class PartialStore(WeightSource):
 
     @property
     def architecture(self) -> Architecture:
-        """See `WeightSource`."""
+        """The model's structure, without weights. Requires ``config.json``."""
         return self._plan()[0]
 
     @property
     def layout(self) -> Layout:
-        """See `WeightSource`."""
+        """The division of the tensors into trunk and experts. Requires ``config.json``."""
         return self._plan()[1]
 
     # --- receiving -----------------------------------------------------------------------------------------------
 
     def begin(self, unit: UnitName) -> int:
-        """Make ready to receive a unit, or go on with one.
+        """Start or resume receiving a unit.
 
         Returns:
             The offset in bytes of the first byte that is missing; the unit's size if it only needs to be finished.
 
         Raises:
             WireError: The model has no such unit.
-            CapacityError: The disk has no room for it.
+            CapacityError: The disk does not have enough free space.
             CheckpointError: The unit is here already, or the directory cannot be written.
         """
         entry = self.manifest.unit_entry(unit)
@@ -213,7 +212,7 @@ class PartialStore(WeightSource):
                 self._trunk_verified = True
 
     def delete(self, unit: UnitName) -> None:
-        """Forget a unit, whole or partly received; nothing happens if there is nothing of it."""
+        """Delete a complete or partial unit, if it exists."""
         with self._lock:
             incoming = self._incoming.pop(unit, None)
             self._whole.discard(unit)
@@ -224,37 +223,37 @@ class PartialStore(WeightSource):
         path.with_name(path.name + ".part").unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Close the files of units that are being received; what arrived of them stays for the next time."""
+        """Close the files of partial units. They stay on disk, to be resumed."""
         with self._lock:
             incoming = list(self._incoming.values())
             self._incoming.clear()
         for unit in incoming:
             unit.close()
 
-    # --- what is here --------------------------------------------------------------------------------------------
+    # --- inventory -----------------------------------------------------------------------------------------------
 
     def missing(self) -> list[UnitName]:
-        """The units that a node needs to start and lacks: small files first, then the trunk; no experts."""
+        """Return the missing units that a node needs in order to start: the small files first, then the trunk."""
         return [unit for unit in self.manifest.units() if unit.kind != "expert" and not self.has_unit(unit)]
 
     def stored_experts(self) -> frozenset[ExpertId]:
-        """The experts whose units are here."""
+        """Return the experts that are complete on disk."""
         with self._lock:
             return frozenset(unit.expert_id for unit in self._whole if unit.kind == "expert")
 
     # --- reading -------------------------------------------------------------------------------------------------
 
     def has_unit(self, unit: UnitName) -> bool:
-        """See `WeightSource`."""
+        """Return whether a unit is complete on disk."""
         with self._lock:
             return unit == _MANIFEST or unit in self._whole
 
     def has_expert(self, expert: ExpertId) -> bool:
-        """See `WeightSource`."""
+        """Return whether an expert is complete on disk."""
         return self.has_unit(UnitName.of_expert(expert))
 
     def unit_bytes(self, unit: UnitName) -> int:
-        """See `WeightSource`."""
+        """Return a unit's size according to the manifest."""
         if unit == _MANIFEST:
             return len(self.manifest.encode())
         entry = self.manifest.unit_entry(unit)
@@ -263,12 +262,12 @@ class PartialStore(WeightSource):
         return entry[0]
 
     def read_unit(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview:
-        """See `WeightSource`."""
+        """Read a range of a unit's file, without verifying it."""
         self._require(unit)
         return read_range(self.directory / unit.path, offset_bytes, length_bytes)
 
     def read_expert_into(self, expert: ExpertId, pieces: Sequence[memoryview]) -> None:
-        """See `WeightSource`."""
+        """Read an expert and verify its digest. A damaged one is deleted. See `WeightSource.read_expert_into`."""
         unit = UnitName.of_expert(expert)
         self._require(unit)
         whole = _read_scattered(self.directory / unit.path, pieces)
@@ -280,11 +279,11 @@ class PartialStore(WeightSource):
             raise CheckpointError(f"{unit} in {self.directory} was damaged and is deleted; fetch it again")
 
     def trunk_spec(self, key: str) -> TensorSpec:
-        """See `WeightSource`."""
+        """Return the dtype and shape of a trunk tensor."""
         return self._trunk_places[key][1]
 
     def read_trunk_tensor(self, key: str, *, mapped: bool = False) -> torch.Tensor:
-        """See `WeightSource`."""
+        """Read or memory-map a trunk tensor, after verifying the trunk. See `WeightSource.read_trunk_tensor`."""
         self.verify_trunk()
         offset_bytes, spec = self._trunk_places[key]
         if mapped:
@@ -295,10 +294,10 @@ class PartialStore(WeightSource):
         return view_as(tensor_of(content), spec)
 
     def verify_trunk(self) -> None:
-        """Check the trunk's digest, once in the store's life; at once true of a trunk that was just received.
+        """Verify the trunk's digest, unless this object has already verified or received the trunk.
 
         Raises:
-            CheckpointError: It is not here, cannot be read, or is damaged, and then it is deleted.
+            CheckpointError: The trunk is missing, unreadable or damaged. A damaged one is deleted.
         """
         with self._trunk_lock:
             if self._trunk_verified:
@@ -310,7 +309,7 @@ class PartialStore(WeightSource):
                 raise CheckpointError(f"the trunk in {self.directory} was damaged and is deleted; fetch it again")
             self._trunk_verified = True
 
-    # --- inside --------------------------------------------------------------------------------------------------
+    # --- internals -----------------------------------------------------------------------------------------------
 
     def _incoming_unit(self, unit: UnitName) -> IncomingUnit:
         with self._lock:
@@ -323,8 +322,8 @@ class PartialStore(WeightSource):
         if not self.has_unit(unit):
             raise CheckpointError(f"{unit} is not in {self.directory}")
 
-    def _look_around(self) -> None:
-        """Take stock of an existing store: small files by digest, large units by size; those are verified when read."""
+    def _scan(self) -> None:
+        """Scan an existing store. Small files are checked by digest, and large units by size until they are read."""
         for unit in self.manifest.units():
             path = self.directory / unit.path
             entry = self.manifest.unit_entry(unit)
@@ -368,18 +367,18 @@ def _check_name(directory: Path, model_digest: str) -> None:
 
 
 class IncomingUnit:
-    """A unit that is being received. Its methods exclude each other, so they may come from different threads.
+    """A unit that is being received. Thread-safe.
 
     Attributes:
-        unit: Which one.
-        received_bytes: How much of it the ``.part`` file holds.
+        unit: The unit's name.
+        received_bytes: The size of its ``.part`` file.
     """
 
     def __init__(self, root: Path, unit: UnitName, size_bytes: int, digest: bytes, spare_bytes: int) -> None:
-        """Open the ``.part`` file, and take up what an earlier attempt left in it; ``spare_bytes`` are to stay free.
+        """Open the ``.part`` file and resume after its content. ``spare_bytes`` of the disk must stay free.
 
         Raises:
-            CapacityError: The disk has no room for the rest.
+            CapacityError: The disk does not have enough free space for the rest.
             CheckpointError: The file cannot be opened or read.
         """
         self.unit = unit
@@ -401,7 +400,7 @@ class IncomingUnit:
             if free_bytes < wanted_bytes and (free_bytes := free_disk_space(root, wanted_bytes)) < wanted_bytes:
                 raise CapacityError(
                     f"{unit} needs {format_size(self.missing_bytes)} more in {root}, where "
-                    f"{format_size(max(0, free_bytes - spare_bytes))} are free; make room or give another directory"
+                    f"{format_size(max(0, free_bytes - spare_bytes))} are free; free some space or use another disk"
                 )
         except BaseException:
             self._close()
@@ -464,7 +463,7 @@ class IncomingUnit:
             self._discard()
 
     def close(self) -> None:
-        """Close the ``.part`` file and keep it, to go on later."""
+        """Close the ``.part`` file and keep it, to be resumed."""
         with self._lock:
             self._close()
 
@@ -488,7 +487,7 @@ class IncomingUnit:
         self._part.unlink(missing_ok=True)
 
     def _resume(self) -> None:
-        """Feed an earlier attempt's bytes to the digest; start anew if there are more than the unit has."""
+        """Hash the bytes of an earlier attempt. Starts over if there are more than the unit has."""
         if os.fstat(self._file).st_size > self._size_bytes:
             os.ftruncate(self._file, 0)
         while chunk := os.pread(self._file, _CHUNK_BYTES, self.received_bytes):
@@ -497,7 +496,7 @@ class IncomingUnit:
 
 
 def _read_scattered(path: Path, outs: Sequence[memoryview]) -> bool:
-    """Fill several buffers with a file's bytes, one after the other; False if the file is not exactly as long as they.
+    """Read a file into several buffers in order. Returns False if its size differs from their total.
 
     Raises:
         CheckpointError: It cannot be read.
@@ -517,7 +516,7 @@ def _read_scattered(path: Path, outs: Sequence[memoryview]) -> bool:
 
 
 def _has_digest(path: Path, size_bytes: int, digest: bytes) -> bool:
-    """Read a whole file and tell whether it is the unit that it should be.
+    """Return whether a file has this size and digest.
 
     Raises:
         CheckpointError: It cannot be read.

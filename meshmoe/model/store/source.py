@@ -1,4 +1,4 @@
-"""Where weights come from: one reading interface for a checkpoint directory and for a node's partial store."""
+"""The interface for reading weights, shared by complete checkpoints and partial stores."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from meshmoe.model.layout import Layout, MoeLayer, is_table, trunk_weight_count
 from meshmoe.model.store.unit_names import UnitName
 
 _OF_LAYER = re.compile(r"\.\d+\.")
-"""In the keys of tensors that belong to a layer."""
+"""Matches the keys of tensors that belong to a layer."""
 
 Progress = Callable[[int], None]
-"""Called with the number of bytes done so far, now and then, on a thread that does the work."""
+"""Receives the number of bytes done so far, at intervals, on a worker thread."""
 
 
 class WeightSource(ABC):
-    """A place from which the trunk and (some) experts can be read. All methods may be called from any thread.
+    """A source of the trunk and some or all experts. Thread-safe.
 
     Attributes:
-        directory: Where ``config.json`` and the tokenizer's files lie.
+        directory: Holds ``config.json`` and the tokenizer's files.
     """
 
     directory: Path
@@ -38,27 +38,27 @@ class WeightSource(ABC):
     @property
     @abstractmethod
     def architecture(self) -> Architecture:
-        """The model's skeleton.
+        """The model's structure, without weights.
 
         Raises:
-            CheckpointError: In a store, ``config.json`` was not received yet, or does not fit the manifest.
+            CheckpointError: A store has not received ``config.json`` yet, or it does not match the manifest.
         """
 
     @property
     @abstractmethod
     def layout(self) -> Layout:
-        """Which tensors are experts and which are trunk; raises as ``architecture``."""
+        """The division of the tensors into trunk and experts. Raises as ``architecture``."""
 
     @abstractmethod
     def has_expert(self, expert: ExpertId) -> bool:
-        """Whether the expert's unit can be read here."""
+        """Return whether the expert's unit can be read here."""
 
     @abstractmethod
     def read_expert_into(self, expert: ExpertId, pieces: Sequence[memoryview]) -> None:
-        """Read an expert's unit, each of its pieces to a place of its own.
+        """Read an expert's unit, each piece into its own buffer.
 
         Args:
-            expert: Which one.
+            expert: The expert to read.
             pieces: One writable view for each of ``layout.layer_of(expert).pieces``, of its size.
 
         Raises:
@@ -78,11 +78,11 @@ class WeightSource(ABC):
 
     @abstractmethod
     def trunk_spec(self, key: str) -> TensorSpec:
-        """Dtype and shape of one tensor of the trunk."""
+        """Return the dtype and shape of a trunk tensor."""
 
     @abstractmethod
     def read_trunk_tensor(self, key: str, *, mapped: bool = False) -> torch.Tensor:
-        """Read one tensor of the trunk into fresh, 64-byte aligned memory, as stored; or have it ``mapped`` instead.
+        """Read a trunk tensor as stored into new, 64-byte aligned memory, or memory-map it if ``mapped`` is set.
 
         Raises:
             CheckpointError: It is not here, cannot be read, or (in a store) the trunk is damaged.
@@ -90,11 +90,11 @@ class WeightSource(ABC):
 
     @abstractmethod
     def has_unit(self, unit: UnitName) -> bool:
-        """Whether ``read_unit`` can serve the whole unit."""
+        """Return whether ``read_unit`` can serve the whole unit."""
 
     @abstractmethod
     def unit_bytes(self, unit: UnitName) -> int:
-        """Size of a unit of the model, whether it is here or not.
+        """Return the size of one of the model's units, whether or not it is stored here.
 
         Raises:
             CheckpointError: The model has no such unit.
@@ -102,7 +102,7 @@ class WeightSource(ABC):
 
     @abstractmethod
     def read_unit(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview:
-        """Read part of any unit, to serve it to a peer; shorter than asked for at its end. Nothing is verified.
+        """Read a range of a unit for a peer, without verifying it. The range is cut off at the unit's end.
 
         Raises:
             CheckpointError: It is not here or cannot be read.
@@ -114,7 +114,7 @@ class WeightSource(ABC):
 
     @property
     def origin(self) -> str:
-        """The source's name in messages to people."""
+        """The source's name in messages."""
         return str(self.directory)
 
     @property
@@ -139,12 +139,12 @@ class WeightSource(ABC):
 
     @property
     def context_length(self) -> int:
-        """Longest sequence of tokens that the model was made for."""
+        """The longest sequence that the model was trained for, in tokens."""
         return self.architecture.context_length
 
     @property
     def formats(self) -> list[str]:
-        """How the weights are stored (``Q4_K``, ``BF16``), what most bytes are in first, without norms and tables."""
+        """The formats of the weight matrices, such as ``Q4_K`` or ``BF16``, sorted by total size, largest first."""
         sizes: dict[str, int] = defaultdict(int)
 
         def add(parts: Mapping[str, TensorSpec], bits: int, times: int = 1) -> None:
@@ -165,7 +165,7 @@ class WeightSource(ABC):
 
     @property
     def weight_bits(self) -> float:
-        """Bits a weight on average, scales and all."""
+        """The average number of bits per weight, including scales."""
         experts = sum(
             math.prod(shape) * layer.n_experts for layer in self.layers for shape in layer.parameters.values()
         )
@@ -187,12 +187,12 @@ class WeightSource(ABC):
 
     @property
     def layer_trunk_bytes(self) -> int:
-        """Bytes of the trunk that a layer has, on average."""
+        """The average size of one layer's trunk weights."""
         return sum(self._trunk_sizes(of_layers=True)) // int(self.config.num_hidden_layers)
 
     @property
     def head_bytes(self) -> int:
-        """Bytes of the trunk that are read once a token: the head, which is as large as the embedding, or the same."""
+        """The size of the output head, which is read once per token. It equals that of the embedding table."""
         return max(self._trunk_sizes(of_layers=False), default=0)
 
     def _table_keys(self) -> set[str]:
@@ -205,11 +205,11 @@ class WeightSource(ABC):
         return [self.trunk_spec(key).size_bytes for key in keys]
 
     def experts(self) -> Iterator[ExpertId]:
-        """All routed experts of the model, layer by layer, whether they are here or not."""
+        """Iterate over all routed experts layer by layer, whether or not they are stored here."""
         return iter(self.layout.experts())
 
     def expert_bytes(self, expert: ExpertId) -> int:
-        """Size of an expert's unit as stored.
+        """Return the size of an expert's unit as stored.
 
         Raises:
             CheckpointError: The model has no such expert.

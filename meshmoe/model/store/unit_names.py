@@ -1,7 +1,7 @@
-"""Units, the things that nodes transfer as a whole: their names, and the digests that name their content.
+"""Names and digests of units. A unit is a part of a model that nodes transfer and verify as a whole.
 
-BLAKE2b with 20 bytes names content everywhere: units, files, and (of the encoded manifest) the model itself. It runs at
-about 0.9 GB/s on one core and releases the GIL.
+All content is identified by a 20-byte BLAKE2b digest: units, files, and the model itself, by its encoded manifest.
+BLAKE2b runs at about 0.9 GB/s on one core and releases the GIL.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ MODEL_FILES = frozenset(
         "chat_template.json",
     }
 )
-"""The files of a checkpoint, besides its weights, that nodes hand to each other. No other name is ever made a path."""
+"""The files other than weights that nodes send to each other. No other name from a peer is ever used as a path."""
 
 PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
-"""How a model that sees wants its pictures; nodes do without them until somebody shows one."""
+"""The image preprocessing settings of a vision model. They are transferred with its vision encoder."""
 
 ORIGIN_FILE = ".origin"
-"""Beside a model's files from a hub: ``owner/name[:tag]@commit``."""
+"""The file in a downloaded model's directory that holds ``owner/name[:tag]@commit``."""
 
 MANIFEST_NAME = "manifest.msgpack"
 TRUNK_NAME = "trunk.bin"
@@ -52,30 +52,30 @@ EXPERTS_MAX = 4096
 
 
 def new_digest() -> hashlib.blake2b:
-    """A digest to be fed piece by piece."""
+    """Return a hash object for computing a digest incrementally."""
     return hashlib.blake2b(digest_size=DIGEST_BYTES)
 
 
 def digest_of(data: bytes | bytearray | memoryview) -> bytes:
-    """The 20-byte digest of ``data``."""
+    """Return the 20-byte digest of ``data``."""
     return hashlib.blake2b(data, digest_size=DIGEST_BYTES).digest()
 
 
 @dataclass(frozen=True, slots=True)
 class UnitName:
-    """The name of a unit: the manifest, one small file, the trunk, one expert, or the tower.
+    """Names a unit: the manifest, a small file, the trunk, an expert, or the vision encoder (kind ``tower``).
 
-    The fields are those of `meshmoe.transport.messages.Unit`. A name cannot be made of fields that fit no unit, so the
-    ``path`` of one that a peer sent stays inside the store, whatever the peer meant.
+    The fields are those of `meshmoe.transport.messages.Unit`. They are validated on construction, so the ``path`` of a
+    name from a peer always stays inside the store.
 
     Raises:
-        WireError: On construction: there can be no such unit.
+        WireError: The fields do not describe a possible unit.
 
     Attributes:
-        kind: What it is.
-        name: Of a file: its plain name, one of ``MODEL_FILES``; else empty.
-        layer: Of an expert: its ``ExpertId.layer``; else 0.
-        index: Of an expert: its ``ExpertId.index``; else 0.
+        kind: The kind of unit.
+        name: For a file, one of ``MODEL_FILES``. Otherwise empty.
+        layer: For an expert, its ``ExpertId.layer``. Otherwise 0.
+        index: For an expert, its ``ExpertId.index``. Otherwise 0.
     """
 
     kind: UnitKind
@@ -100,7 +100,7 @@ class UnitName:
 
     @classmethod
     def of_expert(cls, expert: ExpertId) -> UnitName:
-        """The unit of one expert."""
+        """Return the name of an expert's unit."""
         return cls("expert", "", expert.layer, expert.index)
 
     @property
@@ -111,7 +111,7 @@ class UnitName:
 
     @property
     def path(self) -> str:
-        """Where a store keeps it, relative to the store, with ``/``."""
+        """The unit's path relative to a store, with forward slashes."""
         if self.kind == "expert":
             return f"experts/{self.layer:03d}-{self.index:03d}.bin"
         return {"manifest": MANIFEST_NAME, "trunk": TRUNK_NAME, "tower": ENCODER_NAME, "file": self.name}[self.kind]
@@ -119,4 +119,6 @@ class UnitName:
     def __str__(self) -> str:
         if self.kind == "expert":
             return f"expert {self.layer}/{self.index}"
+        if self.kind == "tower":
+            return "the vision encoder"
         return f"file {self.name}" if self.kind == "file" else f"the {self.kind}"

@@ -1,8 +1,8 @@
-"""The tower: what makes rows for the text model of a picture, and the projector behind it.
+"""The vision encoder and its projector, which turn an image into embedding rows for the text model.
 
-transformers' own modules and processor do all of it. The model is built without its text part, which the engine has,
-and loaded with the tensors that the text part has no use for. What stands for a picture in a prompt is text, too: marks
-that the processor writes, of which one token, again and again, has no embedding but a row of the picture.
+transformers' own modules and image processor do the work. The model is built without its text part, which the engine
+runs, and is loaded with the tensors that the text part does not use. In the prompt, an image is a run of placeholder
+tokens, and each occurrence of the image token takes one of the image's rows instead of its own embedding.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from meshmoe.model.vision.images import open_image
 BY_PATCHES = frozenset(
     {"qwen3_vl", "qwen3_vl_moe", "qwen3_5", "qwen3_5_moe", "glm4v_moe", "glm46v", "mistral3", "gemma4"}
 )
-"""A picture has a token for each square of its patches, and little else."""
+"""The families whose placeholder is essentially one token per block of patches, and is built here."""
 
 FAMILIES = BY_PATCHES | {"idefics3"}
-"""Those whose pictures are read as transformers reads them."""
+"""The families whose images are supported."""
 
 BLIND = "this model reads text"
 
@@ -62,16 +62,16 @@ def unsupported_reason(source: WeightSource) -> str:
 
 
 class PreparedImage:
-    """A picture, ready for the tower.
+    """A preprocessed image, ready for the vision encoder.
 
     Attributes:
         digest: SHA-256 of the encoder's digest and the image file. It keys the caches, so they never return what
             another encoder computed.
-        text: What stands for it in a prompt.
-        row_count: How many rows the text model reads of it.
-        grid: int64 ``[1, 3]``: frames, and patches down and across, for families that tell positions by these.
-        rows: What the tower makes of it, one for each of its tokens: ``[n, H]``, and beside that as many more as are
-            added behind the first layers; None as long as nobody has asked.
+        text: The image's placeholder in a prompt.
+        row_count: The number of embedding rows that the image takes.
+        grid: int64 ``[1, 3]``: frames, patch rows and patch columns, for families that derive positions from them.
+        rows: The encoder's output, ``[n, H]``, or None until it is computed. DeepStack features, which are added after
+            the first layers, are concatenated along the second axis.
         inputs: The image processor's output, about 50 MB for a screenshot. It may be emptied at any time to save
             memory, because `VisionEncoder.read` can compute it again from ``file``.
         file: The image file, until ``rows`` are computed.
@@ -87,26 +87,26 @@ class PreparedImage:
 
     @property
     def size_bytes(self) -> int:
-        """What it takes of memory."""
+        """The memory that it occupies."""
         inputs_bytes = sum(one.nbytes for one in self.inputs.values())
         return len(self.file) + len(self.text) + inputs_bytes + (0 if self.rows is None else self.rows.nbytes)
 
 
 class VisionEncoder:
-    """See the module.
+    """Preprocesses and encodes images.
 
     Attributes:
-        mark: What chat templates write for a picture.
-        token: The token whose rows are a picture's.
-        whole: See `meshmoe.engine.generation.PromptImage`.
+        mark: The text that chat templates emit for an image.
+        token: The id of the image token.
+        whole: Whether an image's rows attend to each other. See `meshmoe.engine.generation.PromptImage`.
     """
 
     def __init__(self, directory: Path, files: TensorFiles, device: str, digest: bytes = b"") -> None:
-        """Load it, in float32.
+        """Load the encoder in float32.
 
         Args:
-            directory: Has the model's small files, and those of its processor.
-            files: Have its tensors, perhaps among others.
+            directory: Holds the configuration, the tokenizer and the processor's files.
+            files: The encoder's tensors, possibly among others.
             device: The torch device to compute on.
             digest: Identifies the encoder's weights. See `PreparedImage.digest`.
 
@@ -124,19 +124,19 @@ class VisionEncoder:
             self._processor = _processor(config.model_type, directory)
         except CheckpointError:
             raise
-        except Exception as error:  # whatever the library makes of damaged files
-            raise CheckpointError(f"{directory}: what sees pictures cannot be loaded: {brief(error)}") from error
+        except Exception as error:  # transformers raises many kinds of errors for damaged files
+            raise CheckpointError(f"{directory}: the vision encoder cannot be loaded: {brief(error)}") from error
         self.whole = getattr(config.get_text_config(), "use_bidirectional_attention", None) == "vision"
         self._by_patches = config.model_type in BY_PATCHES
         self._squares = {}
-        if config.model_type == "mistral3":  # as its whole processor says: of patches that are read together
+        if config.model_type == "mistral3":  # its full processor rounds image sizes to blocks of merged patches
             side = config.vision_config.patch_size * config.spatial_merge_size
             self._squares = {"patch_size": {"height": side, "width": side}}
         self.token = int(config.image_token_id)
         self.mark = str(self._tokenizer.convert_ids_to_tokens(self.token))
 
     def look(self, data: bytes) -> PreparedImage:
-        """Decode a picture and cut it as the model wants it.
+        """Decode an image file and preprocess it.
 
         Raises:
             RequestError: It is not an image, is too large, or has a shape that the model cannot take.
@@ -170,7 +170,7 @@ class VisionEncoder:
         return PreparedImage(digest, place["replacement"], int((found["input_ids"] == self.token).sum()), inputs, data)
 
     def _text_of(self, inputs: dict[str, Tensor]) -> str:
-        """What stands for a picture where the processor that would write it wants torchvision."""
+        """Build an image's placeholder, for families whose full processor would require torchvision."""
         if (count := inputs.pop("num_soft_tokens_per_image", None)) is not None:
             ends = [self._config.boi_token_id, self._config.eoi_token_id]
             return (self.mark * int(count[0])).join(self._tokenizer.convert_ids_to_tokens(ends))
@@ -182,7 +182,7 @@ class VisionEncoder:
 
     @torch.inference_mode()
     def read(self, look: PreparedImage) -> Tensor:
-        """What the text model reads of a picture; see `PreparedImage.rows`."""
+        """Encode an image, unless that has been done. Returns `PreparedImage.rows`."""
         if look.rows is None:
             processed = look.inputs or self.look(look.file).inputs
             inputs = {name: value.to(self._device) for name, value in processed.items()}
@@ -195,12 +195,12 @@ class VisionEncoder:
     def positions(
         self, prompt_ids: Sequence[int], places: Sequence[int], looks: Sequence[PreparedImage]
     ) -> Tensor | None:
-        """What the rows of a prompt are rotated by, ``[3, n]``; None where that is their places.
+        """Return a prompt's multimodal RoPE positions, ``[3, n]``, or None if each token's position is its index.
 
         Args:
-            prompt_ids: Its tokens.
-            places: Of the rows of pictures.
-            looks: These pictures.
+            prompt_ids: The prompt.
+            places: The indices of its image tokens.
+            looks: Its images.
         """
         grids = [look.grid for look in looks if look.grid is not None]
         if not grids:
@@ -214,8 +214,8 @@ class VisionEncoder:
 
 
 def _processor(family: str, directory: Path) -> Any:
-    """What cuts pictures, and of most families writes their marks, too."""
-    from transformers import AutoImageProcessor, AutoProcessor  # which import much
+    """Load the image processor, or the full processor for families whose placeholder it builds."""
+    from transformers import AutoImageProcessor, AutoProcessor  # slow to import
 
     processor: Any = AutoImageProcessor if family in BY_PATCHES else AutoProcessor
     with quiet_transformers():
@@ -223,7 +223,7 @@ def _processor(family: str, directory: Path) -> Any:
 
 
 def _load(files: TensorFiles, config: Any, origin: str) -> Any:
-    """The whole model without its text part."""
+    """Build the vision model without its text part, and load the encoder's tensors into it."""
     stock: Any = MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING[type(config)]
 
     def init(self: Any, config: Any, *args: Any, **kwargs: Any) -> None:
@@ -239,10 +239,10 @@ def _load(files: TensorFiles, config: Any, origin: str) -> Any:
         if ENCODER_KEY.search(key)
     }
     if not all(tensor.is_floating_point() for tensor in tensors.values()):
-        raise CheckpointError(f"{origin}: what sees pictures is stored in few bits, which is not read")
-    blind: Any = type(stock.__name__, (stock,), members)
+        raise CheckpointError(f"{origin}: the vision encoder is quantized, which is not supported in safetensors")
+    without_text: Any = type(stock.__name__, (stock,), members)
     with BUILD_LOCK, quiet_transformers():
-        module, info = blind.from_pretrained(
+        module, info = without_text.from_pretrained(
             None, config=config, state_dict=tensors, dtype=torch.float32, output_loading_info=True
         )
     if info["missing_keys"]:

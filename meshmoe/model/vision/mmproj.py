@@ -1,7 +1,7 @@
-"""The towers of GGUF models: an ``mmproj`` file beside the model's, written once as the files that transformers reads.
+"""Finds the vision encoder of a GGUF model, an ``mmproj`` file, and converts it once into files for transformers.
 
-llama.cpp's converter renames tensors, and puts the numbers of few into another order, so tables lead back. What the
-file does not say is the same for all models of a family, and mostly transformers' default.
+llama.cpp's converter renames tensors and permutes a few, and the tables here undo that. Settings that the file omits
+are the same for all models of a family, and are mostly transformers' defaults.
 """
 
 from __future__ import annotations
@@ -39,30 +39,30 @@ the first), and Mistral's copy of the embedding of ``[IMG_BREAK]`` (which the te
 
 
 class Mmproj:
-    """A file's metadata and tensors.
+    """The metadata and tensors of an mmproj file.
 
     Attributes:
-        files: The file.
-        kind: Its type of projector.
+        files: The open file.
+        kind: The projector type.
     """
 
     def __init__(self, path: Path) -> None:
-        """Read its header. Raises `CheckpointError`."""
+        """Read the file's header. Raises `CheckpointError` if it is damaged."""
         self.files = GgufFiles((path,))
         self.kind = str(self.get("projector_type") or self.files.metadata.get("clip.projector_type"))
 
     @property
     def path(self) -> Path:
-        """Where it is."""
+        """The file's path."""
         return self.files.paths[0]
 
     def get(self, name: str) -> Any:
-        """What it says of seeing."""
+        """Return the metadata value ``clip.vision.NAME``, or None."""
         return self.files.metadata.get(f"clip.vision.{name}")
 
     def numbers(self, names: str) -> dict[str, int]:
-        """Sizes, by their names in config.json."""
-        told = {
+        """Return sizes from the metadata, given their space-separated names in config.json."""
+        keys = {
             "hidden_size": "embedding_length",
             "intermediate_size": "feed_forward_length",
             "out_hidden_size": "projection_dim",
@@ -71,10 +71,10 @@ class Mmproj:
             "depth": "block_count",
             "num_hidden_layers": "block_count",
         }
-        return {name: int(self.get(told.get(name, name))) for name in names.split()}
+        return {name: int(self.get(keys.get(name, name))) for name in names.split()}
 
     def shape(self, name: str) -> tuple[int, ...]:
-        """Of a tensor."""
+        """Return a tensor's shape."""
         return self.files.tensors[name].shape
 
     def tensor(self, name: str) -> Tensor:
@@ -101,15 +101,15 @@ class Mmproj:
 
 @dataclass(frozen=True, slots=True)
 class _Kind:
-    """What a type of projector stands for.
+    """How to convert one projector type.
 
     Attributes:
-        families: Model types that see, by those of their text parts.
-        marks: Tokens that config.json names, by entry.
-        keys: transformers' names of tensors without ``weight`` or ``bias``, by the file's; * is a layer's number.
-        config: What config.json says beside text and tokens.
-        processor: What the processor's file says beside the colours' mean and deviation.
-        ordered: Gives a tensor the order that it has in safetensors.
+        families: Maps the model type of a text model to that of its vision model.
+        marks: Maps keys of config.json to the tokens whose ids they hold.
+        keys: Maps the file's tensor names to transformers', without ``weight`` or ``bias``. ``*`` is a layer number.
+        config: Builds the entries of config.json other than the text configuration and the token ids.
+        processor: Builds the processor's settings other than the color mean and standard deviation.
+        ordered: Restores the layout that a tensor has in safetensors.
     """
 
     families: Mapping[str, str]
@@ -146,7 +146,7 @@ def _qwen_processor(file: Mmproj) -> dict[str, Any]:
 
 
 def _both_frames(file: Mmproj, name: str, tensor: Tensor) -> Tensor:
-    """The convolution over two frames is two convolutions there."""
+    """Merge the two per-frame patch convolutions of the file into one over both frames."""
     return torch.stack([tensor, file.tensor(f"{name}.1")], 2) if name == "v.patch_embd.weight" else tensor
 
 
@@ -212,7 +212,7 @@ def _gemma_processor(file: Mmproj) -> dict[str, Any]:
 
 
 def _by_pixels(_file: Mmproj, name: str, tensor: Tensor) -> Tensor:
-    """What turns patches into rows is a convolution there, and limits are lists of one."""
+    """Turn the patch convolution into a linear layer, and clipping limits of shape ``[1]`` into scalars."""
     if name == "v.patch_embd.weight":
         return tensor.permute(0, 2, 3, 1).flatten(1)
     return tensor.reshape(()) if name.endswith(("_min", "_max")) else tensor
@@ -258,13 +258,13 @@ _GEMMA = _Kind(
 def _pixtral_config(file: Mmproj) -> dict[str, Any]:
     names = "hidden_size intermediate_size num_hidden_layers num_attention_heads patch_size image_size"
     sizes = file.numbers(names)
-    sight = {
+    vision = {
         "model_type": "pixtral",
         "head_dim": file.shape("v.blk.0.attn_q.weight")[0] // sizes["num_attention_heads"],
         "hidden_act": "silu" if file.files.metadata.get("clip.use_silu") else "gelu",
     }
     return {
-        "vision_config": {**sizes, **sight},
+        "vision_config": {**sizes, **vision},
         "spatial_merge_size": int(file.get("spatial_merge_size") or 1),
         "multimodal_projector_bias": "mm.1.bias" in file.files.tensors,
     }
@@ -280,7 +280,7 @@ def _pixtral_processor(file: Mmproj) -> dict[str, Any]:
 
 
 def _by_halves(file: Mmproj, name: str, tensor: Tensor) -> Tensor:
-    """The two numbers that RoPE turns together lie side by side there, and half a head apart here."""
+    """Reorder query and key rows from interleaved RoPE pairs to pairs that are half a head apart."""
     if not re.search(r"attn_[qk]\.", name):
         return tensor
     heads = int(file.get("attention.head_count"))
@@ -369,7 +369,7 @@ _IDEFICS = _Kind(
 )
 
 _KINDS = {"qwen3vl_merger": _QWEN, "gemma4v": _GEMMA, "pixtral": _PIXTRAL, "idefics3": _IDEFICS}
-"""By the name that a file gives its projector."""
+"""The supported projectors, by the file's ``projector_type``."""
 
 
 def find_mmproj(source: Checkpoint) -> Mmproj | None:
@@ -420,10 +420,10 @@ def _has_width(path: Path, hidden_size: int) -> bool:
 
 
 def encoder_directory(file: Mmproj, source: Checkpoint) -> Path:
-    """The directory in which the tower of a GGUF model lies as that of others, written beside its small files at first.
+    """Return a directory with the encoder as a Hugging Face checkpoint, converting the file on first use.
 
     Raises:
-        CheckpointError: The file is damaged, or there is no place for the directory.
+        CheckpointError: The file is damaged, or the directory cannot be written.
     """
     directory = source.directory / f"tower-{digest_of(repr(fingerprint([file.path])).encode()).hex()}"
     if directory.is_dir():
@@ -448,7 +448,7 @@ def _write(file: Mmproj, small: Path, directory: Path) -> None:
             shutil.copyfile(small / name, directory / name)
     text = _read(small / "config.json")
     if text["model_type"] == "gemma4_text" and not text.get("hidden_size_per_layer_input"):
-        text["use_bidirectional_attention"] = "vision"  # but for the small ones, E2B and E4B
+        text["use_bidirectional_attention"] = "vision"  # all but the small models, E2B and E4B
     ids = {token["content"]: token["id"] for token in _read(small / "tokenizer.json")["added_tokens"]}
     try:
         config = {
@@ -457,8 +457,8 @@ def _write(file: Mmproj, small: Path, directory: Path) -> None:
             **{entry: ids[mark] for entry, mark in kind.marks.items()},
             **kind.config(file),
         }
-        colours = {"image_mean": file.get("image_mean"), "image_std": file.get("image_std")}
-        processor = kind.processor(file) | colours
+        colors = {"image_mean": file.get("image_mean"), "image_std": file.get("image_std")}
+        processor = kind.processor(file) | colors
         tensors = {
             _key_of(file.standard_name(name), kind.keys, config): kind.ordered(file, name, file.tensor(name))
             for name in file.files.tensors
@@ -475,17 +475,17 @@ def _write(file: Mmproj, small: Path, directory: Path) -> None:
 
 
 def _key_of(name: str, keys: Mapping[str, str], config: dict[str, Any]) -> str:
-    """transformers' name of a tensor. Raises `KeyError` for one that nobody knows."""
+    """Return transformers' name for a tensor. Raises `KeyError` for an unknown one."""
     if name in keys:
         return keys[name]
     part, _, what = name.rpartition(".")
     number = ""
     if match := re.search(r"(?<=\.blk\.)\d+|(?<=\.deepstack\.)\d+", part):
         number, part = match[0], f"{part[: match.start()]}*{part[match.end() :]}"
-    if "deepstack" in part:  # counted among those alone
+    if "deepstack" in part:  # transformers numbers these consecutively, the file by their layers
         number = str(config["vision_config"]["deepstack_visual_indexes"].index(int(number)))
     key = keys[part].replace("*", number)
-    # Limits of a matrix's inputs and outputs stand beside it.
+    # Clipping limits belong to the module that wraps the linear layer.
     return f"{key if what in ('weight', 'bias') else key.removesuffix('.linear')}.{what}"
 
 

@@ -1,4 +1,4 @@
-"""How a node sees: the model's tower is loaded when the first picture comes, and remembers what it has read lately."""
+"""A node's image input: loads the vision encoder at the first image, and caches recently encoded images."""
 
 from __future__ import annotations
 
@@ -41,18 +41,18 @@ from meshmoe.transport.messages import CHUNK_BYTES
 logger = logging.getLogger(__name__)
 
 KEPT = "pictures"
-"""Beside the directory of keys and values."""
+"""The directory of encoded images, beside that of the disk KV cache."""
 
 REMEMBERED_BYTES = 256 << 20
-"""Of pictures, in memory and on the disk; the last one is remembered however large it is."""
+"""The size of the image cache, in memory and on disk. The latest image is kept whatever its size."""
 
 
 class VisionService:
-    """See the module. Computes in threads, one picture at a time; its methods are for the trio thread.
+    """Preprocesses and encodes images in threads, one at a time. Call its methods from the trio thread.
 
     Attributes:
-        blindness: Why the model sees nothing here; empty if it does.
-        places: Below which addresses requests may name pictures.
+        unsupported_reason: Why this node cannot take images. Empty if it can.
+        places: The URL prefixes below which requests may refer to images.
     """
 
     def __init__(
@@ -63,14 +63,14 @@ class VisionService:
         kept: KvDisk | None = None,
         places: Sequence[str] = (),
     ) -> None:
-        """Make them.
+        """Create the service without loading the encoder.
 
         Args:
-            source: The model's files.
-            model: What reads the pictures.
-            fetch: Has the tower's unit put into a file, for nodes without these files.
-            kept: Where keys and values outlive the node, and then what was read of pictures does, too.
-            places: See above.
+            source: The model's weights.
+            model: The text model.
+            fetch: Fetches the encoder from a peer into a file. Used by nodes without the model's files.
+            kept: The disk KV cache. If there is one, encoded images are cached on disk too.
+            places: See the attribute.
         """
         self._source, self._fetch, self._kept, self.places = source, fetch, kept, places
         self._mmproj: Mmproj | None = None
@@ -80,28 +80,28 @@ class VisionService:
         except CheckpointError as error:
             self.unsupported_reason = str(error)
         if not self.unsupported_reason and model.native is None:
-            self.unsupported_reason = "this model's eyes are not supported where transformers' modules compute its text"
+            self.unsupported_reason = "images are not supported when the model runs on the transformers backend"
         if not self.unsupported_reason and model.gpus and model.config.model_type == "gemma4_text":
-            self.unsupported_reason = "this model's eyes are not supported on cards: start the node with --device cpu"
+            self.unsupported_reason = "this model's images are not supported on GPUs: start the node with --device cpu"
         self._device = "cuda" if model.gpus and torch.cuda.is_available() else "cpu"
         self._encoder: VisionEncoder | None = None
         self._looks: OrderedDict[bytes, PreparedImage] = OrderedDict()
-        """The longest unused first."""
+        """The cached images, least recently used first."""
         self._latest: PreparedImage | None = None
         self._looking, self._reading = trio.CapacityLimiter(1), trio.CapacityLimiter(1)
 
     async def mark(self) -> str:
-        """What the model's chat template writes for a picture."""
+        """Return the text that the chat template emits for an image."""
         return (await self._open()).mark
 
     async def look(self, data: bytes) -> PreparedImage:
-        """Take a picture up, so far that it is known what stands for it in a prompt.
+        """Preprocess an image, which determines its placeholder in a prompt.
 
         Args:
-            data: Its file.
+            data: The image file.
 
         Raises:
-            RequestError: It is none, or too large.
+            RequestError: It is not an image, or is too large.
         """
         vision_encoder, digest = await self._open(), await trio.to_thread.run_sync(lambda: sha256(data).digest())
         found = self._looks.pop(digest, None)
@@ -120,16 +120,16 @@ class VisionService:
         return found
 
     def place(self, request: GenerationRequest, looks: Sequence[PreparedImage]) -> GenerationRequest:
-        """Put pictures into a request whose prompt ends with them and what is said of them.
+        """Attach images to a request. They take the last image tokens of its prompt.
 
         Raises:
-            RequestError: The prompt has not as many as they need.
+            RequestError: The prompt has fewer image tokens than the images need.
         """
         assert self._encoder is not None
         token, wanted = self._encoder.token, sum(look.row_count for look in looks)
         places = [at for at, one in enumerate(request.prompt_ids) if one == token]
         if len(places) < wanted:
-            raise RequestError("messages: the pictures do not fit into this chat", param="messages")
+            raise RequestError("messages: the prompt has too few image tokens for its images", param="messages")
         places = places[len(places) - wanted :]
         rest, positions = iter(places), self._encoder.positions(request.prompt_ids, places, looks)
         whole = self._encoder.whole
@@ -138,7 +138,7 @@ class VisionService:
         return replace(request, pictures=images, positions=turned)
 
     async def read(self, images: Sequence[PromptImage]) -> None:
-        """Have what the text model reads of pictures."""
+        """Encode the images that are not encoded yet."""
         for image in images:
             if image.look.rows is None:
                 vision_encoder = await self._open()
@@ -147,7 +147,7 @@ class VisionService:
                 )
 
     def _read(self, vision_encoder: VisionEncoder, look: PreparedImage) -> None:
-        """In a thread: from the disk, if it is there, which takes milliseconds."""
+        """Encode an image, or load the result from the disk cache, which takes milliseconds. Runs in a thread."""
         if self._kept is None or look.rows is not None:
             vision_encoder.read(look)
             return
@@ -160,7 +160,7 @@ class VisionService:
                 file.touch()
                 return
         rows = vision_encoder.read(look)
-        with suppress(OSError, MeshmoeError):  # a full disk, say: it is read anew then
+        with suppress(OSError, MeshmoeError):  # if the disk is full, the image is encoded again next time
             file.parent.mkdir(mode=0o700, exist_ok=True)
             write_whole(file, save({"rows": rows}), 0o600)
             files = sorted(file.parent.iterdir(), key=lambda one: one.stat().st_mtime)

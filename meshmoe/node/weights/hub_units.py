@@ -1,7 +1,7 @@
-"""Weights from the hub that a mesh's model came from, beside those from peers: each piece from where it comes sooner.
+"""Downloads weights from the hub as well as from peers, taking each piece from the faster source.
 
-Whoever fetched the model knows its name there, and a mesh's `Welcome` passes it on. What comes is checked by the
-manifest's digests, like everything from peers. Without a hub, nodes get all from each other.
+The node that downloaded the model has its name on the hub, and the `Welcome` message passes that on. Pieces from the
+hub are verified against the manifest like those from peers. Without a hub, nodes get everything from each other.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ from meshmoe.model.store.unit_names import UnitName
 logger = logging.getLogger(__name__)
 
 READ_TIMEOUT_S = 20.0
-"""For a piece, after which a peer is asked and the hub no more."""
+"""The time limit for one piece. After a timeout, only peers are used."""
 
 
 class TransferTimes:
-    """How long pieces take from somewhere, of which some are ``waiting`` for."""
+    """Estimates how long a source takes per piece. ``waiting`` counts its requests in flight."""
 
     def __init__(self) -> None:
         self.waiting, self._piece_s = 0, 0.0
 
     def expected_s(self) -> float:
-        """Until one more piece would be here; nothing is known before the first one, which is tried alone."""
+        """Estimate when one more piece would arrive. Until the first is measured, only one request is allowed."""
         if not self._piece_s:
             return float("inf") if self.waiting else 0.0
         return self._piece_s * (self.waiting + 1)
 
     @contextmanager
     def measured(self) -> Iterator[None]:
-        """Around the fetching of a piece."""
+        """Measure the transfer of one piece."""
         self.waiting += 1
         began_s, beside = trio.current_time(), self.waiting
         try:
@@ -52,41 +52,41 @@ class TransferTimes:
 
 
 class HubUnits:
-    """The same weights on a hub.
+    """The mesh's weights on a hub.
 
     Attributes:
-        pace: How fast they come.
+        pace: The hub's transfer times.
     """
 
     def __init__(self, remote: WeightSource, stop: threading.Event) -> None:
-        """Use `open_hub_units`; ``stop`` ends all reading."""
+        """Use `open_hub_units`. Setting ``stop`` ends all reading."""
         self._remote, self._stop = remote, stop
         self.pace = TransferTimes()
 
     async def read(self, unit: UnitName, offset_bytes: int, length_bytes: int) -> memoryview | None:
-        """A piece of a unit; None if it does not come, and then nothing else should be asked for."""
+        """Read a piece of a unit. Returns None on failure, after which the hub should not be used again."""
         read = partial(self._remote.read_unit, unit, offset_bytes, length_bytes)
         try:
             with self.pace.measured(), trio.fail_after(READ_TIMEOUT_S):
                 return await trio.to_thread.run_sync(read, abandon_on_cancel=True)
         except (MeshmoeError, OSError, trio.TooSlowError) as error:
-            problem = str(error) or "it is silent"
-        except Exception as error:  # of the libraries that ask it
+            problem = str(error) or "timed out"
+        except Exception as error:  # the HTTP libraries raise their own errors
             problem = f"{type(error).__name__}: {error}"
         self._stop.set()
-        logger.info("the hub gives no more weights (%s): peers do", problem)
+        logger.info("downloading weights from the hub failed (%s): using peers only", problem)
         return None
 
 
 def open_hub_units(origin: str, store: PartialStore) -> HubUnits:
-    """Find a store's model on the hub; reads headers, which takes seconds.
+    """Find a store's model on the hub. This reads the model's headers, which takes seconds.
 
     Args:
         origin: ``owner/name[:tag]@commit``.
-        store: Of this node; what is read for the headers goes into its directory for a moment.
+        store: This node's store. The headers are kept in its directory temporarily.
 
     Raises:
-        MeshmoeError: There is no hub, or not this model.
+        MeshmoeError: The hub is unreachable or does not have this model.
     """
     from meshmoe.model.hub.download import look_up
     from meshmoe.model.hub.parts import fetch_headers, work_dir
@@ -97,7 +97,7 @@ def open_hub_units(origin: str, store: PartialStore) -> HubUnits:
     try:
         parts = fetch_headers(look_up(name, commit, work), work, lambda _: ())
     finally:
-        shutil.rmtree(work, ignore_errors=True)  # what is open stays readable
+        shutil.rmtree(work, ignore_errors=True)  # open files stay readable
     if [layer.expert_bytes for layer in parts.remote.layers] != [layer.expert_bytes for layer in store.layers]:
         raise CheckpointError(f"{origin} has other experts than the mesh's model")
     return HubUnits(parts.remote, parts.stop)

@@ -1,10 +1,11 @@
-"""Weights and files between peers, piece by piece: `UnitClient` fetches them, `UnitServer` reads them from this disk,
-and `UnitIntake` does what custody asks for about experts.
+"""Transfers weights and files between peers in pieces.
 
-Every piece is fetched by `UnitClient.fetch_piece`, from a peer or from the hub. A few are on their way at once (the
-*credit*), enough to keep the link busy over a round trip, and they are stored in order: so what is on disk can be
-continued, by another peer and after a restart. `UnitClient.fetch` brings in what a node needs before it can serve,
-custody everything else.
+`UnitClient` fetches pieces from a peer or from the hub, `UnitServer` serves them from this node's disk, and
+`UnitIntake` carries out custody's decisions about incoming experts.
+
+A few requests are in flight at once (the *credit*), enough to keep the link busy over a round trip. Pieces are stored
+in order, so a transfer can be resumed from another peer or after a restart. `UnitClient.fetch` gets the units that a
+node needs before it can serve, and custody drives all other transfers.
 """
 
 from __future__ import annotations
@@ -46,24 +47,24 @@ CREDIT = 4
 """Requests in flight: 4 MiB outstanding fill 500 Mbit/s at 60 ms."""
 
 PIECE_TIMEOUT_S = 20.0
-"""Silence after which a peer is given up: a 1 MiB piece behind three others on 2 Mbit/s still comes in time."""
+"""How long to wait for a piece. A 1 MiB piece queued behind three others still arrives in time at 2 Mbit/s."""
 
 ROUNDS_MAX = 3
-"""How often all peers are tried before a fetch fails."""
+"""How many times all peers are tried before a fetch fails."""
 
 SEND_TIMEOUT_S = 30.0
-"""How long a piece may wait for room in the asker's queue; the asker asks again if it still wants it."""
+"""How long a piece may wait for space in the send queue. The requester asks again if it still wants the piece."""
 
 SERVED_MAX = 32
-"""Pieces that are read and sent at once."""
+"""The number of pieces that are read and sent concurrently."""
 
 WAITING_MAX = 512
-"""Requests that are taken on, half of them from one peer."""
+"""The most requests that are accepted at once. One peer may use at most half."""
 
 
 @dataclass(slots=True)
 class Transfer:
-    """A unit on its way in, for the status."""
+    """The progress of an incoming unit, for status reports."""
 
     unit: UnitName
     peer: NodeId
@@ -77,7 +78,7 @@ class UnitClient:
     def __init__(
         self, messenger: Messenger, calls: CallTable, observe_rate: Callable[[NodeId, int, float], None]
     ) -> None:
-        """Make one; ``observe_rate`` is told peer, bytes and seconds of each transfer worth measuring."""
+        """Create a client. ``observe_rate`` receives the peer, bytes and seconds of each sizable transfer."""
         self._messenger = messenger
         self._calls = calls
         self._observe_rate = observe_rate
@@ -95,47 +96,47 @@ class UnitClient:
             self._messenger.faults["late_replies"] += 1
 
     async def fetch_bytes(self, peer: NodeId, unit: UnitName, size_bytes: int) -> bytes:
-        """Fetch a small unit into memory (the manifest, before there is a store to put it in).
+        """Fetch a small unit into memory. Used for the manifest, before a store exists.
 
         Raises:
-            PeerError: The peer lacks it, is silent, or says that it has another size.
+            PeerError: The peer lacks the unit, does not answer, or reports a different size.
         """
         offsets = range(0, size_bytes, CHUNK_BYTES)
         return b"".join([await self._piece_of_peer(peer, unit, offset, size_bytes) for offset in offsets])
 
     async def enable_hub(self, source: WeightSource, origin: str) -> None:
-        """Have weights come from the hub, too, if the mesh's model is from one and this node has not all of it."""
+        """Use the hub as a further source, if the model came from one and this node has only a partial store."""
         if not origin or self._hub_sought or not isinstance(source, PartialStore):
             return
         self._hub_sought = True
         try:
             self._hub = await trio.to_thread.run_sync(open_hub_units, origin, source, abandon_on_cancel=True)
         except (MeshmoeError, OSError) as error:
-            logger.info("weights come from peers alone: %s", error)
+            logger.info("downloading weights from peers only: %s", error)
 
     def disable_hub(self) -> None:
-        """Ask it for nothing more."""
+        """Stop using the hub."""
         self._hub = None
 
     async def fetch_encoder_piece(self, peer: NodeId, offset: int) -> Frame:
-        """Fetch one piece of the tower from a peer; the last one is shorter, since no manifest tells the size.
+        """Fetch a piece of the vision encoder. Its size is not in the manifest, so a short piece marks the end.
 
         Raises:
-            PeerError: The peer lacks it, is silent, or answers another question.
+            PeerError: The peer lacks the encoder, does not answer, or sends a different piece.
         """
         return await self._piece_of_peer(peer, UnitName("tower"), offset, None)
 
     async def fetch_piece(self, peer: NodeId, unit: UnitName, offset: int, total_bytes: int) -> Frame:
-        """Fetch one piece (`CHUNK_BYTES`, or what is left) of a unit whose size is known, from a peer or the hub.
+        """Fetch one piece of at most `CHUNK_BYTES` from a peer or the hub.
 
         Raises:
-            PeerError: The peer lacks the unit, is silent, or answers another question.
+            PeerError: The peer lacks the unit, does not answer, or sends a different piece.
         """
         piece = await self._piece_of_hub(unit, offset, total_bytes)
         return piece if piece is not None else await self._piece_of_peer(peer, unit, offset, total_bytes)
 
     async def _piece_of_hub(self, unit: UnitName, offset: int, total_bytes: int) -> Frame | None:
-        """Fetch a piece from the hub; None if a peer is expected to send it sooner, or the hub fails."""
+        """Fetch a piece from the hub. Returns None if a peer is expected to be faster, or if the hub fails."""
         if self._hub is None or self._hub.pace.expected_s() >= self._pace.expected_s():
             return None
         piece = await self._hub.read(unit, offset, min(CHUNK_BYTES, total_bytes - offset))
@@ -157,15 +158,15 @@ class UnitClient:
                 self._calls.end(call.id)
 
     async def fetch(self, store: PartialStore, unit: UnitName, peers: Callable[[], Sequence[NodeId]]) -> None:
-        """Fetch a unit into the store, trying peers in turn; digest verified.
+        """Fetch a unit into a store and verify its digest, trying the peers in turn.
 
         Args:
-            store: Where it goes; a part of it that is there already is not fetched again.
-            unit: What to fetch.
-            peers: Who may have it, best first; asked anew before every attempt.
+            store: The destination. A partial unit in it is resumed.
+            unit: The unit to fetch.
+            peers: Returns the nodes to try, best first. It is called again for each round.
 
         Raises:
-            PeerError: Nobody had it, or nobody's bytes had the right digest.
+            PeerError: No peer supplied the unit with the right digest.
             CapacityError: The disk is full.
         """
         problem = "no peer has it"
@@ -190,12 +191,12 @@ class UnitClient:
         problems: list[MeshmoeError] = []
 
         async def fetch_pieces() -> None:
-            """Fetch the next piece that nobody fetches yet, and store it after those before it, again and again."""
+            """Repeatedly fetch the next unclaimed piece, and store it once all earlier pieces are stored."""
             nonlocal peer_s, peer_bytes
             try:
                 for offset in offsets:
                     piece = await self._piece_of_hub(unit, offset, total_bytes)
-                    if piece is None:  # as `fetch_piece`, but with an eye on the peer's rate
+                    if piece is None:  # like `fetch_piece`, but also measures the peer's rate
                         piece = await self._piece_of_peer(peer, unit, offset, total_bytes)
                         peer_s, peer_bytes = trio.current_time() - began_s, peer_bytes + len(piece)
                     while transfer.done_bytes < offset:
@@ -216,7 +217,7 @@ class UnitClient:
             await trio.to_thread.run_sync(store.finish, unit)
         except WireError:
             if not problems:
-                self.disable_hub()  # the digest is wrong: should the hub have sent something else
+                self.disable_hub()  # the digest is wrong, and the hub may be the cause
             raise
         finally:
             del self.transfers[unit]
@@ -225,15 +226,15 @@ class UnitClient:
 
 
 def _check(answer: Decoded, peer: NodeId, unit: UnitName, at: int, total_bytes: int | None) -> Frame:
-    """The piece in an answer, if it is the one that was asked for."""
+    """Return the piece in a reply, after checking that it is the requested one."""
     message = answer.message
     if isinstance(message, UnitLacking):
         raise PeerError(f"{peer} does not have {unit}")
     assert isinstance(message, UnitChunk)
     if message.offset != at or message.unit != wire_unit(unit) or len(answer.payload) != 1:
-        raise WireError(f"{peer} answered another question than for {unit} at {at}")
+        raise WireError(f"{peer} sent a different piece than {unit} at {at}")
     if total_bytes is not None and message.total_bytes != total_bytes:
-        raise WireError(f"{peer} says that {unit} has {message.total_bytes} bytes, not {total_bytes}")
+        raise WireError(f"{peer} reports that {unit} has {message.total_bytes} bytes, not {total_bytes}")
     piece = answer.payload[0]
     if len(piece) != min(CHUNK_BYTES, message.total_bytes - at):
         raise WireError(f"{peer} sent {len(piece)} bytes of {unit} at {at}, not what was asked for")
@@ -268,7 +269,7 @@ class UnitServer:
         if self._nursery is None or not self._source.has_unit(unit):
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
         elif self._serving.total() >= WAITING_MAX or 2 * self._serving[parcel.sender] >= WAITING_MAX:
-            self._messenger.faults["bulk_busy"] += 1  # not answered: the asker's deadline brings it back
+            self._messenger.faults["bulk_busy"] += 1  # dropped: the requester retries after its timeout
         else:
             self._serving[parcel.sender] += 1
             start_unless_closed(self._nursery, self._serve, parcel.sender, request, unit)
@@ -293,16 +294,16 @@ class UnitServer:
 
 
 def unit_name(unit: Unit) -> UnitName:
-    """The checked name of what a peer asks for.
+    """Validate a unit's name from a peer.
 
     Raises:
-        WireError: There can be no such unit.
+        WireError: The name does not describe a possible unit.
     """
     return UnitName(unit.kind, unit.name, unit.layer, unit.index)
 
 
 def wire_unit(unit: UnitName) -> Unit:
-    """The name as it travels."""
+    """Convert a unit's name to its wire form."""
     return Unit(unit.kind, unit.name, unit.layer, unit.index)
 
 
@@ -310,12 +311,11 @@ Step = Callable[[], Awaitable[None]]
 
 
 class UnitIntake:
-    """Carries out what custody asks for about experts' weights: look, fetch a piece, append it, load it, let it be.
+    """Performs the I/O that custody requests for incoming experts: open, fetch a piece, append, load, abandon.
 
-    Custody decides (`meshmoe.custody.intake`), this class does: pieces are fetched side by side, but their outcomes are
-    told, and what concerns one expert's unit on disk is done, in the order in which it was asked for. (Requests may
-    overtake each other, and so may answers; custody takes only the piece that comes next, and would wait for the others
-    in vain.) Outcomes go back to custody as events. The disk is only touched in threads.
+    `meshmoe.custody.intake` makes the decisions and receives the outcomes as events. Pieces are fetched concurrently
+    and may arrive out of order, but custody only accepts the next piece. Outcomes are therefore reported in request
+    order, and the disk operations for one expert run in that order too. All disk access happens in threads.
     """
 
     def __init__(
@@ -326,14 +326,14 @@ class UnitIntake:
         load_expert: Callable[[WeightSource, ExpertId], Expert],
         feed: Callable[[CustodyEvent], None],
     ) -> None:
-        """Make one.
+        """Create the intake.
 
         Args:
-            source: This node's disk.
-            pool: Where loaded experts go.
+            source: This node's weights on disk.
+            pool: Receives the loaded experts.
             unit_client: Fetches pieces.
-            load_expert: Reads one, ready to compute; on any thread.
-            feed: Takes what becomes of it.
+            load_expert: Loads an expert for computation. May be called on any thread.
+            feed: Delivers an event to custody.
         """
         self._source = source
         self._pool = pool
@@ -342,12 +342,12 @@ class UnitIntake:
         self._feed = feed
         self._steps: dict[ExpertId, deque[Step]] = {}
         self._pieces: dict[tuple[ExpertId, int], Frame] = {}
-        self._told: dict[ExpertId, trio.Event] = {}
-        """Set when the outcome of the last piece asked for has been told; for each expert with pieces on their way."""
+        self._reported: dict[ExpertId, trio.Event] = {}
+        """For each expert with pieces in flight, an event that is set when its last outcome has been reported."""
         self._nursery: trio.Nursery | None = None
         self._on_disk = frozenset[ExpertId]()
         self._failures = 0
-        """Since an expert was loaded: custody tries again, for as long as the disk is full."""
+        """The failures since an expert was last loaded. Custody keeps retrying while the disk is full."""
 
     async def run(self) -> None:
         """Own the tasks, until cancelled."""
@@ -356,21 +356,21 @@ class UnitIntake:
             await trio.sleep_forever()
 
     def on_disk(self) -> OnDisk:
-        """Which experts this node's disk has."""
+        """Return an event that lists the experts on this node's disk."""
         store = self._source
         self._on_disk = store.stored_experts() if isinstance(store, PartialStore) else frozenset(store.experts())
         return OnDisk(self._on_disk)
 
     def open(self, expert: ExpertId) -> None:
-        """Answered by `UnitOpened` or `UnitFailed`."""
+        """Prepare to receive an expert. Reports `UnitOpened` or `UnitFailed`."""
         self._then(expert, lambda: self._open(expert))
 
     def request(self, asked: RequestPiece) -> None:
-        """Answered by `PieceArrived` or `PieceFailed`."""
+        """Fetch a piece. Reports `PieceArrived` or `PieceFailed`."""
         assert self._nursery is not None
-        before, told = self._told.get(asked.expert), trio.Event()
-        self._told[asked.expert] = told
-        start_unless_closed(self._nursery, self._fetch, asked, before, told)
+        before, reported = self._reported.get(asked.expert), trio.Event()
+        self._reported[asked.expert] = reported
+        start_unless_closed(self._nursery, self._fetch, asked, before, reported)
 
     def store(self, expert: ExpertId, offset: int) -> None:
         """Append the piece that has arrived."""
@@ -378,18 +378,18 @@ class UnitIntake:
         self._then(expert, lambda: self._append(expert, offset, piece))
 
     def forget_piece(self, expert: ExpertId, offset: int) -> None:
-        """A piece that arrived is not wanted, or is stored by now."""
+        """Drop a received piece that is unwanted or already stored."""
         self._pieces.pop((expert, offset), None)
 
     def load(self, expert: ExpertId) -> None:
-        """Answered by `UnitLoaded` or `UnitFailed`."""
+        """Verify an expert and load it into the pool. Reports `UnitLoaded` or `UnitFailed`."""
         self._then(expert, lambda: self._load(expert))
 
     def abandon(self, expert: ExpertId) -> None:
-        """No more of it is wanted; what is on disk stays for a later attempt."""
+        """Stop tracking an expert's transfer. The partial unit stays on disk for a later attempt."""
         self._unit_client.transfers.pop(UnitName.of_expert(expert), None)
 
-    # -- one step after the other ------------------------------------------------------------
+    # -- steps, in order for each expert -----------------------------------------------------
 
     def _then(self, expert: ExpertId, step: Step) -> None:
         if expert in self._steps:
@@ -423,8 +423,8 @@ class UnitIntake:
         else:
             self._feed(UnitOpened(expert, offset, total_bytes))
 
-    async def _fetch(self, asked: RequestPiece, before: trio.Event | None, told: trio.Event) -> None:
-        """Fetch a piece; say what came of it after all pieces asked for ``before``."""
+    async def _fetch(self, asked: RequestPiece, before: trio.Event | None, reported: trio.Event) -> None:
+        """Fetch a piece, and report the outcome once ``before`` is set."""
         unit, expert = UnitName.of_expert(asked.expert), asked.expert
         transfer = self._unit_client.transfers.get(unit)
         if transfer is not None:
@@ -442,9 +442,9 @@ class UnitIntake:
         if piece is not None:
             self._pieces[expert, asked.offset] = piece
         self._feed(outcome)
-        told.set()
-        if self._told.get(expert) is told:
-            del self._told[expert]
+        reported.set()
+        if self._reported.get(expert) is reported:
+            del self._reported[expert]
 
     async def _append(self, expert: ExpertId, offset: int, piece: Frame) -> None:
         unit = UnitName.of_expert(expert)
@@ -452,7 +452,7 @@ class UnitIntake:
         try:
             await trio.to_thread.run_sync(self._source.append, unit, offset, piece)
         except MeshmoeError as error:
-            # The unit is then short, and loading it fails: from there custody begins again with what is on disk.
+            # The unit stays incomplete and fails to load, and custody then resumes from what is on disk.
             logger.warning("storing %s: %s", unit, error)
         else:
             transfer = self._unit_client.transfers.get(unit)
@@ -465,11 +465,11 @@ class UnitIntake:
         try:
             if not self._source.has_expert(expert) and isinstance(self._source, PartialStore):
                 await trio.to_thread.run_sync(self._source.finish, unit)
-                self._on_disk |= {expert}  # a look at thousands takes milliseconds
+                self._on_disk |= {expert}  # listing thousands of experts would take milliseconds
                 self._feed(OnDisk(self._on_disk))
             self._pool.add(expert, await trio.to_thread.run_sync(lambda: self._load_expert(self._source, expert)))
         except MeshmoeError as error:
-            self._unit_client.disable_hub()  # should it have sent something else
+            self._unit_client.disable_hub()  # it may have sent wrong bytes
             self._failed(expert, error)
         else:
             self._failures = 0
@@ -478,6 +478,6 @@ class UnitIntake:
     def _failed(self, expert: ExpertId, error: MeshmoeError) -> None:
         self._failures += 1
         if should_log(self._failures):
-            logger.warning("expert %s cannot be brought in (%d times so far): %s", expert, self._failures, error)
+            logger.warning("expert %s could not be loaded (%d failures so far): %s", expert, self._failures, error)
         self._feed(self.on_disk())  # a damaged unit is deleted
         self._feed(UnitFailed(expert, str(error)))
