@@ -46,7 +46,7 @@ def test_info_tells_formats_and_refuses_what_a_node_would(invoke: Callable[..., 
     found = json.loads(invoke("model", "info", "--json", str(directory)).stdout)
     assert (found["formats"], found["weight_bits"]) == (["F32"], 32)
     pack_checkpoint(directory, gptq(4), {"quant_method": "gptq"})
-    assert "qwen3_moe in F32 and INT4, 9.3 bits a weight" in invoke("model", "info", str(directory)).stdout
+    assert "qwen3_moe in F32 and INT4, 9.3 bits/weight" in invoke("model", "info", str(directory)).stdout
     tokenizer = directory / "tokenizer.json"
     tokenizer.write_text("version https://git-lfs.github.com/spec/v1\noid sha256:4d7a\nsize 1\n")
     assert f"{tokenizer} is a Git LFS pointer" in invoke("model", "info", str(directory)).stderr

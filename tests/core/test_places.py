@@ -26,7 +26,7 @@ def homeless(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 
 
 def test_without_a_home_the_state_directory_is_enough(homeless: Path) -> None:
-    with pytest.raises(ConfigError, match=r"no home directory: set \$HOME or \$XDG_STATE_HOME, or say with --state"):
+    with pytest.raises(ConfigError, match=r"no home directory: set \$HOME or \$XDG_STATE_HOME, or choose a directory"):
         state_dir("a")
     assert cache_dir() == homeless / f"meshmoe-{os.getuid()}" / "cache"
     said = settle(homeless / "state")
@@ -46,4 +46,4 @@ def test_what_is_not_kept_is_said(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
     (tmp_path / "file").write_text("where a directory should be")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
     said = settle(tmp_path / "file" / "state")
-    assert said is not None and "are made anew after each boot" in said
+    assert said is not None and "are rebuilt after each boot" in said

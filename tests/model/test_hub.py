@@ -196,7 +196,7 @@ def test_a_hub_that_says_later_is_asked_later(hub: Hub, tmp_path: Path) -> None:
     hub.refusals = [(429, "1"), (503, "0"), (500, ""), (429, "Wed, 21 Oct 2015 07:28:00 GMT"), (502, "")]
     done = fetch(hub, tmp_path / "model")
     assert done.returncode == 0, done.stderr
-    assert "the hub says 429 Too Many Requests: it is asked again in 1 s" in done.stderr
+    assert "the hub answered 429 Too Many Requests: retrying in 1 s" in done.stderr
     assert Checkpoint.open(tmp_path / "model").experts()
 
 
@@ -204,7 +204,7 @@ def test_a_hub_that_says_tomorrow_is_not_waited_for(hub: Hub, tmp_path: Path) ->
     hub.refusals = [(429, "86400")]
     done = fetch(hub, tmp_path / "model")
     assert (done.returncode, done.stderr.count("\n")) == (3, 1)
-    assert "the hub asks to come back in 1440 minutes: the same command goes on later" in done.stderr
+    assert "the hub asks to come back in 1440 minutes: run the command again to resume" in done.stderr
 
 
 def test_a_repository_that_was_renamed(hub: Hub, tmp_path: Path) -> None:
@@ -217,9 +217,9 @@ def test_a_repository_that_was_renamed(hub: Hub, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("key", "words"),
     [
-        ("", "there is no model org/tiny-moe on the hub, or it is private: then put a key"),
-        ("hf_bad", "the hub does not give org/tiny-moe to the key that it was shown: put a key"),
-        ("\ufeffhf_good", "is damaged: copy it anew"),
+        ("", "there is no model org/tiny-moe on the hub, or it is private: if so, set $HF_TOKEN"),
+        ("hf_bad", "the hub denies this token access to org/tiny-moe: set $HF_TOKEN"),
+        ("\ufeffhf_good", "is damaged: copy it again"),
         ("hf_good", ""),
     ],
 )
@@ -236,7 +236,7 @@ def test_a_proxy_that_lets_only_some_models_pass(hub: Hub, tmp_path: Path, monke
     hub.refusals = [(403, "")]
     done = fetch(hub, tmp_path / "model")
     assert (done.returncode, done.stderr.count("\n")) == (3, 1)
-    assert f"the hub, or a proxy, refuses {REPO} (later): if it is private, put a key" in done.stderr
+    assert f"the hub, or a proxy, refuses {REPO} (later): if it is private, set $HF_TOKEN" in done.stderr
 
 
 def test_files_of_equal_size_but_another_revision_are_fetched_anew(hub: Hub, repository: Path, tmp_path: Path) -> None:

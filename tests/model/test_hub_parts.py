@@ -131,7 +131,7 @@ def test_goes_on_where_it_was_killed(hub: Hub, tmp_path: Path) -> None:
     before = len(hub.asked)
     done = fetch(hub, target, REPO, *HALF)
     assert done.returncode != 0
-    assert "is not what the manifest says, and was deleted" in done.stderr
+    assert "does not match the manifest and was deleted" in done.stderr
     second = {(path.rsplit("/", 1)[-1], span) for _, path, span in hub.asked[before:]}
     done = fetch(hub, target, REPO, *HALF)
     assert done.returncode == 0, done.stderr
@@ -176,7 +176,7 @@ def test_wrong_bytes_are_refused_and_fetched_again(hub: Hub, tmp_path: Path, man
     hub.spoiled = (path.name, begin + 7)
     done = fetch(hub, tmp_path / "model", REPO, *HALF, "--manifest", str(manifest))
     assert done.returncode == 3
-    assert "expert 0/0 is not what the manifest says, and was deleted" in done.stderr
+    assert "expert 0/0 does not match the manifest and was deleted" in done.stderr
     assert len(done.stderr.strip().splitlines()) <= 2
     assert not PartialStore.open(tmp_path / "model").has_expert(Checkpoint.open(hub.directory).layout.experts()[0])
     hub.spoiled = ("", -1)
@@ -199,7 +199,7 @@ def test_a_hub_without_ranges_gets_a_clear_line_and_sends_no_weights(hub: Hub, t
         (("--part", "0/2"), "write the second of three parts as 2/3"),
         (("--part", "1/2", "--trunk-only"), "give one"),
         (("--capacity", "lots"), "write a size like 400MiB"),
-        (("--name", "attic"), "--name goes with --capacity"),
+        (("--name", "attic"), "--name requires --capacity"),
         (("--manifest", __file__), "a whole model needs none"),
         (("--part", "1/2", "--manifest", __file__), "cannot be used as a manifest"),
     ],

@@ -298,7 +298,7 @@ def test_directories_of_other_models(checkpoint, tiny, store, tmp_path):
 @pytest.mark.parametrize("content", [b"", b"garbage", b"\x95\x01"])
 def test_a_damaged_manifest(store, content):
     (store.directory / "manifest.msgpack").write_bytes(content)
-    with pytest.raises(CheckpointError, match=r"manifest.msgpack is damaged .*; delete .* to fetch it anew"):
+    with pytest.raises(CheckpointError, match=r"manifest.msgpack is damaged .*; delete .* to fetch it again"):
         PartialStore.open(store.directory)
 
 
@@ -322,7 +322,7 @@ def test_a_disk_without_room_is_noticed_before_the_transfer(checkpoint, tmp_path
     tensor = msgspec.structs.replace(manifest.trunk.tensors[0], shape=(huge_bytes // 4,))
     trunk = msgspec.structs.replace(manifest.trunk, tensors=(tensor,), size_bytes=huge_bytes)
     store = PartialStore(tmp_path / "store", msgspec.structs.replace(manifest, trunk=trunk))
-    with pytest.raises(CapacityError, match=r"the trunk needs 32.0 TiB more in .*; make room"):
+    with pytest.raises(CapacityError, match=r"the trunk needs 32.0 TiB more in .*; free some space"):
         store.begin(TRUNK)
 
 
@@ -334,7 +334,7 @@ def test_weights_leave_room_for_what_a_node_must_write_down(store, monkeypatch, 
     monkeypatch.setattr(store_module, "free_disk_space", lambda _, wanted_bytes: SPARE_BYTES + 2 * size_bytes)
     first, second, third = (UnitName("expert", "", 0, index) for index in range(3))
     assert (store.begin(first), store.begin(second)) == (0, 0)
-    with pytest.raises(CapacityError, match=r"expert 0/2 needs .* more in .*, where 0 B are free; make room"):
+    with pytest.raises(CapacityError, match=r"expert 0/2 needs .* more in .*, where 0 B are free; free some space"):
         store.begin(third)
     store.delete(first)
     assert store.begin(third) == 0

@@ -31,7 +31,9 @@ def test_a_state_directory_belongs_to_one_living_process(tmp_path: Path, monkeyp
         monkeypatch.setattr(paths, "ENDING_S", 0.2)
         with pytest.raises(ConfigError) as caught, own_state(state, tmp_path / "b.sock"):
             pass
-        assert str(caught.value).startswith(f"{state} belongs to a node that runs already (process {owner.pid} on ")
+        assert str(caught.value).startswith(
+            f"{state} belongs to a node that is already running (process {owner.pid} on "
+        )
         assert "--socket /run/a.sock" in str(caught.value)
         monkeypatch.setattr(paths, "ENDING_S", 60.0)
         owner.kill()

@@ -93,7 +93,7 @@ def test_a_full_disk_does_not_flood_the_log(caplog):
     trio.run(main)
     lines = [record.getMessage() for record in caplog.records]
     assert len(lines) == 7
-    assert lines[-1] == "expert 0/1 cannot be brought in (64 times so far): the disk is full"
+    assert lines[-1] == "expert 0/1 could not be loaded (64 failures so far): the disk is full"
 
 
 def test_weights_are_loaded_on_a_thread_of_their_own():

@@ -110,7 +110,7 @@ def test_a_model_that_cannot_be_fetched(fails: Fails, mesh: Mesh, monkeypatch: p
     line = fails("--peer", mesh.word, code=5)
     assert line == (
         "cannot get the model of the mesh: trunk could not be fetched from any peer: first does not have trunk; "
-        "start this node again to go on"
+        "start this node again to resume"
     )
 
 
