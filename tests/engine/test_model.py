@@ -36,7 +36,7 @@ def test_weights_wider_than_the_configuration_says(tmp_path):
 @pytest.mark.parametrize(
     ("decode", "changes", "told"),
     [
-        ("auto", {"num_experts_per_tok": 9}, "routes a token to 9 experts, and layers have 8"),
+        ("auto", {"num_experts_per_tok": 9}, "routes a token to 9 experts, but a layer has only 8"),
         ("generic", {"num_experts_per_tok": 9}, "cannot compute: .*; compare its config.json"),
         (
             "auto",
@@ -76,5 +76,5 @@ def test_a_layer_that_sees_what_none_has_picked(tmp_path, monkeypatch):
     config.indexer_types = ["full", "full", "full", "shared"]
     monkeypatch.setattr(tiny_models, "tiny_config", lambda _: config)
     checkpoint = Checkpoint.open(make_tiny_checkpoint("glm5_next_text", tmp_path))
-    with pytest.raises(CheckpointError, match="picks none: indexer_types"):
+    with pytest.raises(CheckpointError, match="indexer_types has a shared layer"):
         load_model(checkpoint)

@@ -53,6 +53,6 @@ def test_a_mesh_with_a_gpu(tmp_path):
             gpu.send_signal(signal.SIGUSR1)
             await write(gpu, *others)
             assert (await gpu.status())["card"] is None
-            assert "computes with its processor from now on" in gpu.log_path.read_text()
+            assert "computes with its processor (CPU) from now on" in gpu.log_path.read_text()
 
     trio.run(main)

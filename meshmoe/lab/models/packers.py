@@ -1,4 +1,4 @@
-"""Tiny checkpoints packed into few bits as people publish them, with what their weights mean by plain arithmetic."""
+"""Quantizes tiny checkpoints into the formats that people publish, and computes the expected dequantized weights."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ GROUP = 16
 E2M1 = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6, -0.0, -0.5, -1, -1.5, -2, -3, -4, -6])
 
 Packed = tuple[dict[str, Tensor], Tensor]
-"""Tensors by what follows the weight's name, and the weights ``[outputs, inputs]`` that they mean."""
+"""The stored tensors by name suffix, and the dequantized weights ``[outputs, inputs]`` that they represent."""
 
 
 def _into_int32(numbers: Tensor, bits: int, axis: int) -> Tensor:
-    """Whole numbers side by side in 32 bits, the first one lowest."""
+    """Pack integers into 32-bit words along an axis, the first in the lowest bits."""
     numbers, count = numbers.long().movedim(axis, -1), 32 // bits
     numbers = torch.nn.functional.pad(numbers, (0, -numbers.shape[-1] % count)).reshape(*numbers.shape[:-1], -1, count)
     packed = (numbers << torch.arange(0, 32, bits)).sum(-1)
@@ -31,87 +31,89 @@ def _into_int32(numbers: Tensor, bits: int, axis: int) -> Tensor:
 def _by_groups(
     weight: Tensor, bits: int, order: Tensor | None = None, group: int | None = None
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Codes, zeros and scales of groups of inputs, each group with its own range; and what they mean."""
+    """Quantize each group of inputs to its own range. Returns codes, zero points, scales and dequantized weights."""
     order = torch.arange(weight.shape[1]) if order is None else order
     groups = weight[:, order].reshape(len(weight), -1, group or GROUP)
     least, most = groups.amin(-1), groups.amax(-1)
     scales = ((most - least) / (2**bits - 1)).half().float()
     zeros = (-least / scales).round().clamp(1, 2**bits - 1)
     codes = (groups / scales[..., None] + zeros[..., None]).round().clamp(0, 2**bits - 1)
-    means = torch.empty_like(weight)
-    means[:, order] = ((codes - zeros[..., None]) * scales[..., None]).flatten(1)
+    dequantized = torch.empty_like(weight)
+    dequantized[:, order] = ((codes - zeros[..., None]) * scales[..., None]).flatten(1)
     whole = torch.empty_like(weight)
     whole[:, order] = codes.flatten(1)
-    return whole, zeros, scales, means
+    return whole, zeros, scales, dequantized
 
 
 def fp8(shape: Callable[[Tensor], tuple[int, int]], ending: str = "weight_scale") -> Callable[[Tensor], Packed]:
-    """8-bit floats with a scale for each block of a shape."""
+    """FP8 with one scale per block. `shape` returns the block's shape for a weight."""
 
     def pack(weight: Tensor) -> Packed:
         rows, columns = shape(weight)
         scales = torch.empty(-(-weight.shape[0] // rows), -(-weight.shape[1] // columns))
         codes = torch.empty(weight.shape, dtype=torch.float8_e4m3fn)
-        means = torch.empty_like(weight)
+        dequantized = torch.empty_like(weight)
         for i in range(scales.shape[0]):
             for j in range(scales.shape[1]):
                 at = slice(i * rows, (i + 1) * rows), slice(j * columns, (j + 1) * columns)
                 scales[i, j] = weight[at].abs().max() / 448
                 codes[at] = (weight[at] / scales[i, j]).to(torch.float8_e4m3fn)
-                means[at] = codes[at].float() * scales[i, j]
-        return {"weight": codes, ending: scales[0, 0] if scales.numel() == 1 else scales}, means
+                dequantized[at] = codes[at].float() * scales[i, j]
+        return {"weight": codes, ending: scales[0, 0] if scales.numel() == 1 else scales}, dequantized
 
     return pack
 
 
 def mxfp8(weight: Tensor) -> Packed:
-    """8-bit floats with a power of two for each group."""
+    """FP8 with a power-of-two scale per group."""
     groups = weight.reshape(len(weight), -1, 16)
     powers = torch.floor(torch.log2(groups.abs().amax(-1))) - 7
     codes = (groups / 2.0 ** powers[..., None]).to(torch.float8_e4m3fn)
-    means = (codes.float() * 2.0 ** powers[..., None]).flatten(1)
-    return {"weight": codes.flatten(1), "weight_scale": (powers + 127).to(torch.uint8)}, means
+    dequantized = (codes.float() * 2.0 ** powers[..., None]).flatten(1)
+    return {"weight": codes.flatten(1), "weight_scale": (powers + 127).to(torch.uint8)}, dequantized
 
 
 def int8_with_zeros(weight: Tensor) -> Packed:
-    """Whole numbers of eight bits, not around zero."""
-    codes, zeros, scales, means = _by_groups(weight, 8)
+    """Asymmetric INT8, with a zero point per group."""
+    codes, zeros, scales, dequantized = _by_groups(weight, 8)
     return {
         "weight": (codes - 128).to(torch.int8),
         "weight_scale": scales,
         "weight_zero_point": (zeros - 128).to(torch.int8),
-    }, means
+    }, dequantized
 
 
 def int8(weight: Tensor) -> Packed:
-    """Whole numbers of eight bits with a scale a row."""
+    """Symmetric INT8, with one scale per row."""
     scales = weight.abs().amax(1, keepdim=True) / 127
     codes = (weight / scales).round().to(torch.int8)
     return {"weight": codes, "weight_scale": scales}, codes.float() * scales
 
 
 def compressed(bits: int, *, zeros: bool = False, group: int | None = None) -> Callable[[Tensor], Packed]:
-    """compressed-tensors' packed numbers, with zeros or around the middle."""
+    """The packed integers of compressed-tensors, either with zero points or symmetric."""
 
     def pack(weight: Tensor) -> Packed:
-        codes, middle, scales, means = _by_groups(weight, bits, group=group)
+        codes, middle, scales, dequantized = _by_groups(weight, bits, group=group)
         if not zeros:
             middle = torch.full_like(middle, 2 ** (bits - 1))
-            means = (codes - middle.repeat_interleave(group or GROUP, 1)) * scales.repeat_interleave(group or GROUP, 1)
+            dequantized = (codes - middle.repeat_interleave(group or GROUP, 1)) * scales.repeat_interleave(
+                group or GROUP, 1
+            )
         parts = {"weight_packed": _into_int32(codes, bits, 1), "weight_scale": scales}
         parts["weight_shape"] = torch.tensor(weight.shape)
-        return parts | ({"weight_zero_point": _into_int32(middle, bits, 0)} if zeros else {}), means
+        return parts | ({"weight_zero_point": _into_int32(middle, bits, 0)} if zeros else {}), dequantized
 
     return pack
 
 
 def gptq(bits: int, *, less: int = 1, shuffled: bool = False) -> Callable[[Tensor], Packed]:
-    """GPTQ; ``less`` is what zeros are stored less by, ``shuffled`` is act-order."""
+    """GPTQ. Zero points are stored minus `less`, and `shuffled` turns on act-order."""
 
     def pack(weight: Tensor) -> Packed:
         inputs = weight.shape[1]
         order = torch.randperm(inputs, generator=torch.Generator().manual_seed(inputs)) if shuffled else None
-        codes, zeros, scales, means = _by_groups(weight, bits, order)
+        codes, zeros, scales, dequantized = _by_groups(weight, bits, order)
         groups = torch.arange(inputs) // GROUP
         if order is not None:
             groups = groups[order.argsort()]
@@ -120,63 +122,70 @@ def gptq(bits: int, *, less: int = 1, shuffled: bool = False) -> Callable[[Tenso
             "qzeros": _into_int32(zeros.T - less, bits, 1),
             "scales": scales.T.half().contiguous(),
             "g_idx": groups.int(),
-        }, means
+        }, dequantized
 
     return pack
 
 
 def awq(weight: Tensor) -> Packed:
     """AWQ in the layout ``gemm``."""
-    codes, zeros, scales, means = _by_groups(weight, 4)
+    codes, zeros, scales, dequantized = _by_groups(weight, 4)
 
     def columns(numbers: Tensor) -> Tensor:
         return _into_int32(numbers.T.reshape(numbers.shape[1], -1, 8)[..., [0, 2, 4, 6, 1, 3, 5, 7]].flatten(1), 4, 1)
 
-    return {"qweight": columns(codes), "qzeros": columns(zeros), "scales": scales.T.half().contiguous()}, means
+    return {"qweight": columns(codes), "qzeros": columns(zeros), "scales": scales.T.half().contiguous()}, dequantized
 
 
 def mlx(bits: int, group: int = 32) -> Callable[[Tensor], Packed]:
-    """MLX's affine groups, numbers of any bits one after the other."""
+    """MLX's affine quantization, whose codes of any width form one continuous bit stream."""
 
     def pack(weight: Tensor) -> Packed:
         groups = weight.reshape(len(weight), -1, group)
         least = groups.amin(-1).bfloat16()
         scales = ((groups.amax(-1) - least.float()).clamp(min=1e-7) / (2**bits - 1)).bfloat16()
         codes = ((groups - least.float()[..., None]) / scales.float()[..., None]).round().clamp(0, 2**bits - 1)
-        means = codes * scales.float()[..., None] + least.float()[..., None]
+        dequantized = codes * scales.float()[..., None] + least.float()[..., None]
         each = (codes.flatten(1).long()[..., None] >> torch.arange(bits)) & 1
         words = (each.reshape(len(weight), -1, 32) << torch.arange(32)).sum(-1)
-        return {"weight": words.to(torch.uint32), "scales": scales, "biases": least}, means.flatten(1)
+        return {"weight": words.to(torch.uint32), "scales": scales, "biases": least}, dequantized.flatten(1)
 
     return pack
 
 
 def _fp4(weight: Tensor, scales: Tensor) -> tuple[Tensor, Tensor]:
-    """The nearest 4-bit floats, two a byte, and what they mean."""
+    """Round to the nearest 4-bit floats. Returns the codes, two per byte, and the dequantized weights."""
     groups = weight.reshape(*scales.shape, -1)
     codes = ((groups / scales[..., None])[..., None] - E2M1).abs().argmin(-1)
-    means = (E2M1[codes] * scales[..., None]).flatten(1)
+    dequantized = (E2M1[codes] * scales[..., None]).flatten(1)
     codes = codes.flatten(1).to(torch.uint8)
-    return codes[:, 0::2] | (codes[:, 1::2] << 4), means
+    return codes[:, 0::2] | (codes[:, 1::2] << 4), dequantized
 
 
 def mxfp4(weight: Tensor) -> Packed:
-    """As DeepSeek-V4 has experts, and gpt-oss under other names."""
+    """MXFP4 as in DeepSeek-V4's experts. gpt-oss uses the same format under other names."""
     powers = torch.floor(torch.log2(weight.reshape(len(weight), -1, 32).abs().amax(-1))) - 2
-    codes, means = _fp4(weight, 2.0**powers)
-    return {"weight": codes.view(torch.int8), "scale": (powers + 127).to(torch.uint8).view(torch.float8_e8m0fnu)}, means
+    codes, dequantized = _fp4(weight, 2.0**powers)
+    return {
+        "weight": codes.view(torch.int8),
+        "scale": (powers + 127).to(torch.uint8).view(torch.float8_e8m0fnu),
+    }, dequantized
 
 
 def nvfp4(*, inverse: bool = False) -> Callable[[Tensor], Packed]:
-    """NVFP4 of ModelOpt, or with the inverse of its factor, as compressed-tensors has it."""
+    """ModelOpt's NVFP4. With `inverse`, the global scale is stored as its reciprocal, as in compressed-tensors."""
 
     def pack(weight: Tensor) -> Packed:
         factor = 2.0 ** torch.floor(torch.log2(weight.abs().max() / (6 * 448)))  # exact, also as an inverse
         scales = (weight.reshape(len(weight), -1, 16).abs().amax(-1) / 6 / factor).to(torch.float8_e4m3fn)
-        codes, means = _fp4(weight, scales.float() * factor)
+        codes, dequantized = _fp4(weight, scales.float() * factor)
         if inverse:
-            return {"weight_packed": codes, "weight_scale": scales, "weight_global_scale": 1 / factor[None]}, means
-        return {"weight": codes, "weight_scale": scales, "weight_scale_2": factor}, means
+            return {
+                "weight_packed": codes,
+                "weight_scale": scales,
+                "weight_global_scale": 1 / factor[None],
+            }, dequantized
+        return {"weight": codes, "weight_scale": scales, "weight_scale_2": factor}, dequantized
 
     return pack
 
@@ -184,18 +193,18 @@ def nvfp4(*, inverse: bool = False) -> Callable[[Tensor], Packed]:
 def pack_checkpoint(
     directory: Path, pack: Callable[[Tensor], Packed], quantization: dict[str, Any] | None
 ) -> dict[str, NDArray[np.float32]]:
-    """Replace the linear weights of a tiny checkpoint, routers left out; returns what they now mean, by key."""
+    """Quantize a tiny checkpoint's linear weights in place, except routers. Returns them dequantized, by key."""
     stored: dict[str, Tensor] = {}
-    means: dict[str, NDArray[np.float32]] = {}
+    dequantized: dict[str, NDArray[np.float32]] = {}
     for key, tensor in load_file(directory / "model.safetensors").items():
         if key.endswith("_proj.weight"):
-            parts, meant = pack(tensor.float())
+            parts, numbers = pack(tensor.float())
             stored |= {key.removesuffix("weight") + name: part for name, part in parts.items()}
-            means[key] = meant.numpy()
+            dequantized[key] = numbers.numpy()
         else:
             stored[key] = tensor
     save_file(stored, directory / "model.safetensors", metadata={"format": "pt"})
     if quantization is not None:
         path = directory / "config.json"
         path.write_text(json.dumps({**json.loads(path.read_text()), "quantization_config": quantization}))
-    return means
+    return dequantized

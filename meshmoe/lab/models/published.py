@@ -1,9 +1,9 @@
-"""Published models, tried: `python -m meshmoe.lab.models.published [NAME...]`.
+"""Checks that published models are served correctly: `python -m meshmoe.lab.models.published [NAME...]`.
 
-`published.json` has the configurations of repositories as they are published, with their sizes shrunk; that of
-GLM-5.3-Flash is what transformers takes for it. Each becomes a random checkpoint in the repository's format, experts
-one by one where a quantiser wrote it. A node's engine has to write the token that transformers writes in float32 with
-the weights that the files mean, and as surely.
+`published.json` has the configurations of published repositories, with their sizes shrunk. (GLM-5.3-Flash's is
+transformers' default configuration.) Each becomes a random checkpoint in the repository's format, with separate tensors
+per expert where a quantizer wrote them so. The engine must generate the same token, with the same probability, as
+transformers does in float32 with the dequantized weights.
 """
 
 from __future__ import annotations
@@ -36,23 +36,25 @@ from meshmoe.native.matrix import dequantize, plain_matrix
 
 _PROMPTS = ((5, 6, 7, 8, 40, 41, 42), (9, 10, 11, 12), (100, 100, 100), (7,), (30, 31, 32, 33, 34, 35))
 _NEAR = 0.1
-"""Logarithms of probabilities may differ by this at most prompts: products of few-bit weights round their inputs to
-eight bits, and where a router hesitates between two experts, that decides."""
+"""The largest allowed median difference in log-probability.
+
+Quantized products round their inputs to 8 bits, which can change a router's choice between two nearly tied experts.
+"""
 
 _NUMBERS_MAX = 10_000_000
-"""Of a checkpoint that is made."""
+"""The most parameters that a generated checkpoint may have."""
 
 Pack = Callable[[Tensor], packers.Packed]
 
 
 class Outcome(NamedTuple):
-    """What came of a repository.
+    """The result for one repository.
 
     Attributes:
-        name: Of the repository.
-        model_type: In its configuration.
-        stored: What its experts are stored in.
-        result: ``fast``, ``general``, or why it does not serve.
+        name: The repository's name.
+        model_type: The model type in its configuration.
+        stored: The format of its experts.
+        result: ``fast`` for the native backend, ``general`` for the transformers backend, or why it is not served.
     """
 
     name: str
@@ -62,18 +64,18 @@ class Outcome(NamedTuple):
 
     @property
     def serves(self) -> bool:
-        """Whether it does."""
+        """Whether either backend serves the model correctly."""
         return self.result in ("fast", "general")
 
 
 def published() -> dict[str, dict[str, Any]]:
-    """Configurations by the repository's name."""
+    """Return the configurations, by repository name."""
     found: dict[str, dict[str, Any]] = json.loads(Path(__file__).with_suffix(".json").read_text())
     return found
 
 
 def try_published(name: str) -> Outcome:
-    """Make a small checkpoint like a repository's, and have an engine write with it."""
+    """Make a small checkpoint like a repository's, and compare the engine's output with transformers'."""
     config = published()[name]
     described = config.get("quantization_config") or config.get("text_config", {}).get("quantization_config") or {}
     stored, pack = _packer({**described, "experts": config.get("expert_dtype")}, config.pop("hf_quant", None))
@@ -88,7 +90,7 @@ def try_published(name: str) -> Outcome:
 
 
 def _packer(described: dict[str, Any], named: str | None) -> tuple[str, Pack | None]:
-    """What a configuration calls its format, and who writes it; None for plain weights."""
+    """Return the name of a configuration's weight format, and the function that writes it (None for BF16)."""
     words = f"{named} {json.dumps(described)}".lower()
     if "nvfp4" in words or "mixed_precision" in words:
         return "NVFP4", packers.nvfp4()
@@ -102,7 +104,7 @@ def _packer(described: dict[str, Any], named: str | None) -> tuple[str, Pack | N
 
 
 def _make(directory: Path, config: dict[str, Any], pack: Pack | None) -> nn.Module:
-    """Write a checkpoint; returns the model with the weights that it means."""
+    """Write a random checkpoint. Returns the reference model, which has the dequantized weights."""
     from meshmoe.model.architecture import Architecture
     from meshmoe.model.config_file import load_config
 
@@ -115,7 +117,7 @@ def _make(directory: Path, config: dict[str, Any], pack: Pack | None) -> nn.Modu
         torch.manual_seed(0)
         model: Any = architecture.model_class(architecture.config).float().eval()
         randomize(model, 1)
-        for parameter in model.parameters():  # as files in BF16 have them
+        for parameter in model.parameters():  # round as a BF16 file does
             parameter.data = parameter.data.bfloat16().float()
         model.save_pretrained(directory)
     (directory / "config.json").write_text(json.dumps(config))
@@ -128,7 +130,7 @@ def _make(directory: Path, config: dict[str, Any], pack: Pack | None) -> nn.Modu
 
 @torch.no_grad()
 def _packed(architecture: Any, model: Any, plain: dict[str, Tensor], pack: Pack) -> dict[str, Tensor]:
-    """Few-bit tensors of experts and linear layers by their keys; the model gets what they mean."""
+    """Quantize experts and linear layers. Returns all tensors by key, and gives `model` the dequantized weights."""
     stored: dict[str, Tensor] = {}
     experts = {f"{one.name}.": one for one in find_experts_modules(model)}
     stacked = architecture.family == "gpt_oss"
@@ -171,7 +173,7 @@ def _packed(architecture: Any, model: Any, plain: dict[str, Tensor], pack: Pack)
 
 
 def _stacked(module: str, parameters: dict[str, nn.Parameter], pack: Pack) -> dict[str, Tensor]:
-    """All experts of a layer as gpt-oss has them."""
+    """Quantize a layer's experts into stacked tensors, as gpt-oss stores them."""
     stored: dict[str, Tensor] = {}
     for name, whole in parameters.items():
         if name.endswith("_bias"):
@@ -192,19 +194,17 @@ def _compare(directory: Path, reference: Any) -> str:
     for expert in model.experts:
         pool.add(expert, model.load_expert(checkpoint, expert))
 
-    async def write() -> list[tuple[int, float]]:
+    async def generate() -> list[tuple[int, float]]:
         async with open_engine(model, pool) as engine:
             return [await _first_token(engine, prompt) for prompt in _PROMPTS]
 
     apart = []
-    for prompt, (token, logprob) in zip(_PROMPTS, trio.run(write), strict=True):
+    for prompt, (token, logprob) in zip(_PROMPTS, trio.run(generate), strict=True):
         with torch.no_grad():
             expected = reference(input_ids=torch.tensor([prompt])).logits[0, -1].float().log_softmax(-1)
         apart.append(max(abs(float(expected[token]) - logprob), float(expected.max() - expected[token])))
     if median(apart) > _NEAR:
-        return (
-            f"writes other tokens than transformers: their probabilities differ by a factor of {exp(median(apart)):.2f}"
-        )
+        return f"wrong tokens: probabilities differ from transformers' by a factor of {exp(median(apart)):.2f}"
     return "fast" if model.native is not None else "general"
 
 
@@ -218,18 +218,18 @@ async def _first_token(engine: Engine, prompt: tuple[int, ...]) -> tuple[int, fl
 
 
 def outcomes(names: list[str]) -> Iterator[Outcome]:
-    """Try repositories whose names contain one of these; all if there are none."""
+    """Try the repositories whose names contain one of `names`, or all of them if it is empty."""
     for name in published():
         if not names or any(part.lower() in name.lower() for part in names):
             yield try_published(name)
 
 
 def main() -> None:
-    """Write a table; exits 1 if a model writes something else than it should."""
+    """Print a table of results. Exits with 1 if any model generates wrong tokens."""
     wrong = False
     sys.stdout.write("| repository | `model_type` | stored in | serves |\n|---|---|---|---|\n")
     for found in outcomes(sys.argv[1:]):
-        wrong = wrong or found.result.startswith("writes other")
+        wrong = wrong or found.result.startswith("wrong tokens")
         sys.stdout.write(f"| {found.name} | `{found.model_type}` | {found.stored} | {found.result} |\n")
         sys.stdout.flush()
     sys.exit(wrong)

@@ -1,10 +1,10 @@
 """Large random checkpoints for measuring kernels and memory, written shard by shard.
 
-The weights mean nothing, but hidden states keep their scale and routing is spread over the experts, so time and memory
-are those of a real model of the shape.
+The weights are meaningless, but hidden states keep their scale and routing is spread over the experts. So speed and
+memory use are those of a real model of the same shape.
 
-Drawing takes longer than writing, so several shards are drawn at once: as many as there are processors, and as a
-quarter of the free memory has room for. Each has a seed of its own, so how many they are changes no byte.
+Generating random numbers takes longer than writing them, so several shards are generated at once: one per core, as far
+as they fit in a quarter of the free memory. Each shard has its own seed, so the files do not depend on that number.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ _WEIGHT_GAIN = 0.6
 _ROUTER_GAIN = 3.0
 
 _SHARDS_MAX = 1 << 16
-"""So that no two seeds have a shard in common."""
+"""The distance between the shard seeds of consecutive model seeds, so that no two models share a shard."""
 
 
 class Shape(ABC):
-    """A model to be: its configuration says all.
+    """The architecture and sizes of a model to generate.
 
     Attributes:
-        experts: In each layer that has them.
-        dtype: Of the weights.
+        experts: Number of experts in each MoE layer.
+        dtype: The dtype of the weights.
     """
 
     experts: int
@@ -54,28 +54,28 @@ class Shape(ABC):
 
     @abstractmethod
     def config(self) -> Any:
-        """The same as a transformers configuration."""
+        """Return the shape as a transformers configuration."""
 
     def build(self) -> Any:
-        """The model as transformers has it, without memory for weights."""
+        """Build the transformers model on the meta device, which takes no memory for weights."""
         with BUILD_LOCK, quiet_transformers(), torch.device("meta"):
             auto: Any = AutoModelForCausalLM
             return auto.from_config(self.config(), dtype=self.dtype)
 
     @property
     def model_bytes(self) -> int:
-        """Of all weights; tokenizer and the files' headers come to a thousandth of that."""
+        """The size of all weights. The tokenizer and the file headers add about a thousandth."""
         return sum(_size_bytes(shard) for shard in _shards(self.build()))
 
 
 @dataclass(frozen=True)
 class FamilyShape(Shape):
-    """The sizes that transformers gives a family, which are those of the model that it was made for.
+    """A family's default sizes in transformers, which are those of the model that it was written for.
 
     Attributes:
         family: The model type.
-        experts: In each layer; fewer than the model has make it smaller, and a token reads as many bytes.
-        dtype: Of the weights.
+        experts: Number of experts per layer. Fewer make the model smaller, while a token still reads as many bytes.
+        dtype: The dtype of the weights.
     """
 
     family: str
@@ -88,27 +88,27 @@ class FamilyShape(Shape):
         name = "n_routed_experts" if hasattr(config, "n_routed_experts") else "num_experts"
         setattr(config, name, self.experts)
         if kinds := getattr(config, "mlp_layer_types", None):
-            config.first_k_dense_replace = kinds.count("dense")  # as published; llama.cpp's converter goes by it
+            config.first_k_dense_replace = kinds.count("dense")  # as published; llama.cpp's converter needs it
         return config
 
 
 @dataclass(frozen=True)
 class BenchShape(Shape):
-    """A model of the family ``qwen3_moe``; the defaults are bench-1.7b: 1.67 G parameters, 3.1 GiB in bfloat16.
+    """A ``qwen3_moe`` model. The defaults are bench-1.7b: 1.67 billion parameters, 3.1 GiB in bfloat16.
 
     Attributes:
-        hidden: Width of the hidden state.
-        layers: All with experts.
-        heads: Of queries.
-        kv_heads: Of keys and values.
-        head_dim: Width of a head.
-        experts: In each layer.
-        top_k: Experts a token is routed to.
-        expert_width: Width between up and down projection.
-        vocab: Tokens; at least 288 unless a tokenizer is given.
-        context: Longest sequence.
-        tied: Whether the head is the embedding.
-        dtype: Of the weights.
+        hidden: The hidden size.
+        layers: Number of layers, all of which have experts.
+        heads: Number of query heads.
+        kv_heads: Number of KV heads.
+        head_dim: The size of a head.
+        experts: Number of experts per layer.
+        top_k: Number of experts that a token is routed to.
+        expert_width: An expert's intermediate size.
+        vocab: The vocabulary size; at least 288 unless a tokenizer is given.
+        context: The longest sequence, in tokens.
+        tied: Whether the head shares the embedding's weights.
+        dtype: The dtype of the weights.
     """
 
     hidden: int = 1024
@@ -162,7 +162,7 @@ BENCH_SHAPES: dict[str, BenchShape | FamilyShape] = {
     "qwen3.6-35b": FamilyShape("qwen3_5_moe_text", 256),
     "glm-4.7-flash": FamilyShape("glm4_moe_lite", 64),
 }
-"""By the names that `meshmoe bench make-model` takes."""
+"""Keyed by the names that `meshmoe bench make-model` accepts."""
 
 
 def make_bench_checkpoint(
@@ -173,25 +173,25 @@ def make_bench_checkpoint(
     tokenizer_from: Path | None = None,
     progress: Progress | None = None,
 ) -> Path:
-    """Write a random model, one shard a layer, with no more layers in memory than a quarter of it has room for.
+    """Write a random model with one shard per layer, using at most a quarter of the free memory.
 
     Args:
-        directory: Created if need be.
-        shape: Sizes of the model.
-        seed: Of the weights: the same seed gives the same files.
-        tokenizer_from: A checkpoint whose tokenizer files are copied; None for one token a byte.
-        progress: Told the bytes written so far.
+        directory: Where to write it; created if necessary.
+        shape: The model's sizes.
+        seed: Seed for the weights. The same seed gives the same files.
+        tokenizer_from: A checkpoint whose tokenizer files are copied; None for one token per byte.
+        progress: Called with the number of bytes written so far.
 
     Returns:
-        ``directory``.
+        `directory`.
 
     Raises:
-        CapacityError: The disk has no room for it; nothing is written then.
+        CapacityError: The disk has too little free space. Nothing is written in that case.
     """
     directory.mkdir(parents=True, exist_ok=True)
     model = shape.build()
     shards = _shards(model)
-    _check_room(directory, sum(map(_size_bytes, shards)))
+    _check_disk_space(directory, sum(map(_size_bytes, shards)))
     model.config.architectures, model.config.dtype = [type(model).__name__], shape.dtype
     model.config.save_pretrained(directory)
     if tokenizer_from is None:
@@ -224,7 +224,7 @@ def make_bench_checkpoint(
     return directory
 
 
-def _check_room(directory: Path, size_bytes: int) -> None:
+def _check_disk_space(directory: Path, size_bytes: int) -> None:
     free_bytes, needed_bytes = shutil.disk_usage(directory).free, size_bytes + size_bytes // 1000
     if needed_bytes > free_bytes:
         raise CapacityError(
@@ -239,7 +239,7 @@ def _shards_at_once(shard_bytes: int) -> int:
 
 @contextmanager
 def _one_thread_each() -> Iterator[None]:
-    """Have torch start no threads of its own below those that draw."""
+    """Keep torch from starting its own threads inside the workers that generate shards."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -249,7 +249,7 @@ def _one_thread_each() -> Iterator[None]:
 
 
 def _shards(model: Any) -> list[dict[str, Tensor]]:
-    """The tensors of each layer, and behind the last layer those of embedding, norm and head; without content."""
+    """Return meta tensors by shard: one shard per layer, and a last one for the embedding, norm and head."""
     layers = model.config.num_hidden_layers
     shards: list[dict[str, Tensor]] = [{} for _ in range(layers + 1)]
     for name, empty in model.state_dict().items():

@@ -1,7 +1,7 @@
-"""Large random GGUF files with the shapes and the kinds of weights of published ones, for measuring.
+"""Large random GGUF files for benchmarks, with the shapes and quantization types of published ones.
 
-They say nothing, but hidden states keep their scale and routing is spread over the experts, so time and memory are
-those of the real file. llama.cpp reads them, too.
+The weights are meaningless, but hidden states keep their scale and routing is spread over the experts. So speed and
+memory use are those of the real file. llama.cpp can load these files too.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from meshmoe.core.units import format_size
 from meshmoe.model.formats.tensors import BLOCKS
 
 _GAIN, _ROUTER_GAIN = 0.6, 3.0
-"""As `meshmoe.lab.models.random_checkpoint` has them."""
+"""The same values as in `meshmoe.lab.models.random_checkpoint`."""
 
 _ALIGNMENT = 32
 
@@ -35,26 +35,29 @@ _BLOCK_SCALES: dict[str, tuple[int, float, float]] = {
     "Q5_K": (0, 527.0, 15.5),
     "Q6_K": (208, 1367.0, 0.0),
 }
-"""Of blocks whose other bytes are random: where the scale stands, the deviation of their weights for a scale of 1, and
-what the second scale behind it is times the first, so that their mean is 0."""
+"""How to set the scales of a block whose other bytes are random.
+
+Each entry has the scale's byte offset, the weights' standard deviation for a scale of 1, and the ratio of the second
+scale to the first that makes the weights' mean 0 (0 if the format has no second scale).
+"""
 
 Tensors = dict[str, tuple[int, ...]]
 
 
 @dataclass(frozen=True)
 class GgufShape:
-    """A published model's.
+    """The shape of a published model.
 
     Attributes:
-        architecture: llama.cpp's name.
-        layers: How many there are.
-        vocabulary: Tokens.
-        hidden: Width of the hidden states.
-        settings: Metadata of the architecture.
-        attention: Tensors of a layer with attention.
-        recurrent: The same of the layers between those; none where all have attention.
-        experts: Tensors that all layers have.
-        kinds: Of the file that most people take, where that is not theirs to choose.
+        architecture: llama.cpp's name for the architecture.
+        layers: Number of layers.
+        vocabulary: The vocabulary size.
+        hidden: The hidden size.
+        settings: The architecture's metadata.
+        attention: The tensors of an attention layer.
+        recurrent: The tensors of the recurrent layers between those; empty if all layers have attention.
+        experts: The tensors that all layers have.
+        kinds: The quantization types that the model is commonly published in.
     """
 
     architecture: str
@@ -68,7 +71,7 @@ class GgufShape:
     kinds: tuple[str, ...] = ("Q4_0", "Q4_K_M")
 
     def tensors(self, layers: int) -> Tensors:
-        """All of a model with so many layers, by name: the slowest axis first."""
+        """Return the shapes of all tensors of a model with that many layers, by name, outermost axis first."""
         found = {
             "token_embd.weight": (self.vocabulary, self.hidden),
             "output_norm.weight": (self.hidden,),
@@ -80,7 +83,7 @@ class GgufShape:
         return found
 
     def size_bytes(self, weights: str, layers: int) -> int:
-        """Of all tensors of a file."""
+        """Return the total size of a file's tensors."""
         tensors = self.tensors(layers)
         return sum(_size_bytes(_kind_of(name, size, layers, weights), size) for name, size in tensors.items())
 
@@ -162,11 +165,11 @@ GGUF_SHAPES: dict[str, GgufShape] = {
         ("MXFP4",),
     ),
 }  # fmt: skip
-"""From their published configurations, by the names that `meshmoe bench make-model` takes."""
+"""Shapes from published configurations, keyed by the names that `meshmoe bench make-model` accepts."""
 
 
 def _kind_of(name: str, shape: tuple[int, ...], layers: int, weights: str) -> str:
-    """How llama.cpp's quantiser stores a tensor in a file of some kind."""
+    """Return the type in which llama.cpp's quantizer stores a tensor, in a file of the type `weights`."""
     if len(shape) == 1 or name.endswith(("bias", "ffn_gate_inp.weight", "ssm_conv1d.weight")):
         return "F32"
     if weights == "MXFP4":
@@ -209,20 +212,20 @@ def _draw(name: str, kind: str, shape: tuple[int, ...], rng: np.random.Generator
 
 
 def make_random_gguf(path: Path, shape: GgufShape, weights: str, layers: int = 0, seed: int = 0) -> Path:
-    """Write a file.
+    """Write a random GGUF file.
 
     Args:
-        path: Of the file.
-        shape: Of the model.
-        weights: As such files are called: ``Q4_0`` or ``Q4_K_M``; see `GgufShape.kinds`.
-        layers: Fewer than the model has make it smaller; 0 for all.
-        seed: The same one gives the same file.
+        path: The file to write.
+        shape: The model's shape.
+        weights: The file's quantization type, such as ``Q4_0`` or ``Q4_K_M``; see `GgufShape.kinds`.
+        layers: Number of layers, to make the model smaller; 0 for all.
+        seed: The same seed gives the same file.
 
     Returns:
-        ``path``.
+        `path`.
 
     Raises:
-        CapacityError: The disk has no room for it; nothing is written then.
+        CapacityError: The disk has too little free space. Nothing is written in that case.
     """
     import gguf
 
@@ -253,8 +256,8 @@ def make_random_gguf(path: Path, shape: GgufShape, weights: str, layers: int = 0
     path.parent.mkdir(parents=True, exist_ok=True)
     if end > (free_bytes := shutil.disk_usage(path.parent).free):
         raise CapacityError(
-            f"{path.parent} has {format_size(free_bytes)} free, and the model takes {format_size(end)}: make room, or "
-            "give another directory"
+            f"{path.parent} has {format_size(free_bytes)} free, and the model takes {format_size(end)}: free some "
+            "space, or give another directory"
         )
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
@@ -281,7 +284,7 @@ def make_random_gguf(path: Path, shape: GgufShape, weights: str, layers: int = 0
 
 
 def _add_tokenizer(writer: Any, vocabulary: int) -> None:
-    """One token a byte, and words that nobody writes."""
+    """Add a tokenizer with one token per byte, padded to the vocabulary size with unused tokens."""
     from tokenizers.pre_tokenizers import ByteLevel
 
     tokens = ["<pad>", "<s>", "</s>", *sorted(ByteLevel.alphabet())]

@@ -1,8 +1,8 @@
-"""Tiny random checkpoints of any family: complete model directories of a few hundred kilobytes, made in a moment.
+"""Tiny random checkpoints for tests: complete model directories of a few hundred kilobytes, written in a moment.
 
-There is a configuration for each transformers family that meshmoe is tried with. Everything is as small as the family
-allows (hidden size 64, two to four layers, eight experts), and every peculiarity is kept: dense first layers, shared
-experts, grouped routing, latent attention, state-space layers, biases, fused tensors.
+There is a configuration for each transformers family that meshmoe is tested with. Each is as small as the family allows
+(hidden size 64, two to four layers, eight experts) and keeps all of its features: dense first layers, shared experts,
+grouped routing, latent attention, state-space layers, biases and fused tensors.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ def make_tiny_checkpoint(
     dtype: torch.dtype = torch.float32,
     max_shard_bytes: int | None = None,
 ) -> Path:
-    """Write a random model as a stock ``save_pretrained`` directory, with a byte-level tokenizer.
+    """Write a random model as a ``save_pretrained`` directory, with a byte-level tokenizer.
 
     Args:
-        family: One of ``tiny_configs.TINY_FAMILIES``.
-        directory: Created if need be.
-        seed: Of the weights: the same seed gives the same files.
-        dtype: Of the weights.
+        family: A name that `tiny_config` accepts.
+        directory: Where to write it; created if necessary.
+        seed: Seed for the weights. The same seed gives the same files.
+        dtype: The dtype of the weights.
         max_shard_bytes: Split the weights into shards of at most this size; None for a single file.
 
     Returns:
-        ``directory``.
+        `directory`.
     """
     directory.mkdir(parents=True, exist_ok=True)
     with BUILD_LOCK, quiet_transformers(), torch.random.fork_rng(devices=[]):
@@ -62,9 +62,9 @@ def make_tiny_checkpoint(
 
 
 def randomize(model: torch.nn.Module, seed: int) -> None:
-    """Draw all weights anew, so that hidden states keep their scale and routers choose all experts.
+    """Reinitialize the weights so that hidden states keep their scale and routers use all experts.
 
-    Stock initialisation leaves many routers at zero or nearly so, and then every token takes the same experts.
+    transformers initializes many routers at or near zero, which sends every token to the same experts.
     """
     generator = torch.Generator().manual_seed(seed)
     with torch.no_grad():
@@ -77,7 +77,7 @@ def randomize(model: torch.nn.Module, seed: int) -> None:
             elif "bias" in name:
                 parameter.copy_(noise * _BIAS_SCALE)
         for name, table in model.named_buffers():
-            if "tid2eid" in name:  # experts of each token, all different
+            if "tid2eid" in name:  # distinct experts for each token
                 scores = torch.rand(len(table), _EXPERTS, generator=generator)
                 table.copy_(scores.argsort(1)[:, : table.shape[1]])
 
@@ -97,7 +97,7 @@ def byte_tokenizer() -> Any:
 
 
 TINY_VOCAB = 288
-"""256 bytes, three special tokens, and some that no text encodes to."""
+"""The vocabulary size: 256 bytes, three special tokens, and some unused ids."""
 
 _HIDDEN: dict[str, Any] = {
     "vocab_size": TINY_VOCAB,
@@ -400,7 +400,7 @@ _FAMILIES: dict[str, dict[str, Any]] = {
 }
 
 TINY_FAMILIES: tuple[str, ...] = (*_FAMILIES, "dbrx")
-"""transformers model types for which ``tiny_config`` has a configuration."""
+"""The MoE model types for which `tiny_config` has a configuration."""
 
 _WIDE: dict[str, Any] = {"intermediate_size": 2048, "head_dim": 16}
 _SLIDING: dict[str, Any] = {**_WIDE, "sliding_window": 8, "layer_types": ["sliding_attention", "full_attention"] * 2}
@@ -472,7 +472,7 @@ _DENSE: dict[str, dict[str, Any]] = {
     },
 }
 DENSE_FAMILIES: tuple[str, ...] = tuple(_DENSE)
-"""Likewise those without routed experts; behind a dash stands which models of a type that has several kinds."""
+"""The dense model types. A suffix after a dash names a variant of a type that has several."""
 
 _VARIANTS: dict[str, tuple[str, dict[str, Any]]] = {
     "minimax_m3_vl_text": (
@@ -510,7 +510,7 @@ _VARIANTS: dict[str, tuple[str, dict[str, Any]]] = {
     ),
 }
 TINY_VARIANTS: tuple[str, ...] = tuple(_VARIANTS)
-"""More names that it knows: of parts of models that see, and of models that differ from their family."""
+"""More names for `tiny_config`: text parts of vision models, and models that differ from the rest of their family."""
 
 
 def tiny_config(family: str) -> Any:

@@ -1,4 +1,4 @@
-"""The engine on the host: what its batches share, and forwards that the C library computes."""
+"""The native backend's forward passes: fills in the C library's row tables, and calls it for ranges of layers."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ _NO_MEMORY = -1_000_000
 _ROW = struct.Struct("".join({"i8": "q", "i4": "i", "f4": "f"}[kind] for _, kind in ROW))
 
 _FEW_ROWS = 16
-"""So many rows of a sequence are written one by one sooner than by numpy."""
+"""Up to this many rows of a sequence, filling in the row table one by one is faster than using numpy."""
 
 
 class NativeBackend(Backend):
-    """An engine whose forwards the C library computes.
+    """The backend whose forward passes run in the C library.
 
     Attributes:
-        model: The model.
+        model: The packed trunk.
         residents: The experts that the library may use.
     """
 
@@ -69,7 +69,7 @@ class NativeBackend(Backend):
         mtp: MtpModel | None = None,
     ) -> None:
         model = residents.native
-        # The layer that guesses tokens has as much room for a token's keys and values as the others.
+        # The MTP layer gets a KV cache for as many tokens as the other layers.
         own_bytes = 0 if mtp is None else mtp.native.block_bytes
         mtp_bytes = kv_bytes * own_bytes // (own_bytes + model.block_bytes)
         memories = residents.memory, partial(residents.memory, states=True)
@@ -89,7 +89,7 @@ class NativeBackend(Backend):
 
     @property
     def rows_max(self) -> int:
-        """See `Backend.rows_max`: layers that guess count on short steps."""
+        """See `Backend.rows_max`. An MTP layer needs short steps, even on a GPU."""
         return ROWS_MAX if self.mtp is not None else self.residents.rows_max
 
     @property
@@ -98,7 +98,7 @@ class NativeBackend(Backend):
         return self.residents.placed
 
     def refresh(self) -> None:
-        """`ResidentExperts.refresh` outside a pass; the engine goes on without a card that fails at it."""
+        """Call `ResidentExperts.refresh` between passes. If a GPU fails during it, continue without that GPU."""
         try:
             self.residents.refresh()
         except GpuError as error:
@@ -106,26 +106,27 @@ class NativeBackend(Backend):
             self.refresh()
 
     def recover(self, error: GpuError) -> NoReturn:
-        """Go on after a pass that a card has not computed: on the card with fewer experts, or without it.
+        """Handle a GPU error during a pass, by keeping fewer experts on that GPU or by giving it up.
 
         Raises:
-            PipelineError: Always: the texts of that pass have to be read again.
+            PipelineError: Always, because the sequences of that pass have to be prefilled again.
         """
         raise PipelineError(str(error), forgotten=self._reduce_gpu_use(error)) from error
 
     def _reduce_gpu_use(self, error: GpuError) -> bool:
-        """Have less on the card, or nothing; returns whether it is lost."""
+        """Keep fewer experts on the GPU that failed, or stop using it. Returns whether its KV cache is lost."""
         before, self.residents = self.residents, self.residents.after(error)
         if self.residents is before:
             return False
         try:
             self.blocks.lose(self.residents.memory, partial(self.residents.memory, states=True))
-        except GpuError as another:  # the cards that are left have no room for keys and values
+        except GpuError as another:  # the remaining GPUs have too little memory for the KV cache
             return self._reduce_gpu_use(another)
         if self.relay is not None:
             self.relay.reset_sequences()
         gpu = self.gpu
-        _log.warning("%s: this node computes with %s from now on", error, "its processor" if gpu is None else gpu.name)
+        device = "its processor (CPU)" if gpu is None else gpu.name
+        _log.warning("%s: this node computes with %s from now on", error, device)
         return True
 
     def batch(self, job: Job) -> Batch:
@@ -133,9 +134,9 @@ class NativeBackend(Backend):
         return NativeBatch(self, job)
 
     def exchange_workspace(self, workspace: WorkspaceTable, *, closing: bool) -> None:
-        """Give a batch the larger of its own and the spare working memory; the smaller if it is ``closing``.
+        """Swap a batch's workspace with the spare one, so that the batch has the larger; if `closing`, the smaller.
 
-        Only beside a card is one kept: there, touching the pages of a new one is a good part of a prompt's time.
+        A spare is kept only when a GPU is used. There, page faults in a new workspace are a large part of prefill time.
         """
         spare = self._spare
         if (sum(workspace.sizes) > sum(spare.sizes)) == closing and self.gpu is not None:
@@ -144,7 +145,7 @@ class NativeBackend(Backend):
             ours[:], theirs[:] = bytes(theirs), bytes(ours)
 
     def place_rows(self, rows: NDArray[np.void], sequence: KvSequence, begin: int, end: int) -> None:
-        """Say in ``ROW``s where positions of a sequence stand, and where its keys and values lie."""
+        """Fill in the positions, RoPE tables and KV cache addresses of a sequence's ``ROW`` entries."""
         positions = self.model.positions
         rows["pages"], rows["state"] = sequence.table_at, sequence.state_at
         turned = sequence.turned(begin, end)
@@ -170,12 +171,12 @@ class NativeBackend(Backend):
         starts = array("i", accumulate(map(len, rows), initial=0))
         from_ = array("i", chain.from_iterable(rows))
         y = torch.empty(len(from_), width + padding, dtype=torch.float32)
-        told = (
+        arguments = (
             *(addresses.buffer_info()[0], starts.buffer_info()[0], len(experts), from_.buffer_info()[0]),
             *(x.data_ptr(), y.data_ptr()),
         )
         try:
-            done = self.residents.serve(self._workspace, layer, told)
+            done = self.residents.serve(self._workspace, layer, arguments)
         except GpuError as error:
             self._reduce_gpu_use(error)
             return self.serve(layer, experts, rows, hidden)
@@ -185,7 +186,7 @@ class NativeBackend(Backend):
 
 
 class NativeBatch(Batch):
-    """See `Batch`."""
+    """A `Batch` whose workspace belongs to the C library."""
 
     def __init__(self, engine: NativeBackend, job: Job) -> None:
         super().__init__(engine, job)
@@ -194,15 +195,15 @@ class NativeBatch(Batch):
         self.peers.workspace = addressof(self._workspace)
         self._memory = engine.blocks.memory
         self._lacked = False
-        """Whether a layer that this forward has computed here has lacked experts."""
+        """Whether any layer computed here in this forward pass needed experts from a peer."""
         self._fitted = 0, 0
-        """The rows, and those of them with logits, that the views below are of."""
+        """The number of rows, and of rows with logits, that the views below were made for."""
         self._table = memoryview(b"")
         self._chosen_view = np.zeros((0, 0, 0), np.int32)
         self._logit_rows: tuple[int, Sequence[Tensor]] = 0, ()
 
     def close(self) -> None:
-        """Give the working memory back."""
+        """Free the workspace."""
         self._engine.exchange_workspace(self._workspace, closing=True)
         library().meshmoe_clear(byref(self._workspace))
         self._fitted, self._logit_rows = (0, 0), (0, ())
@@ -222,18 +223,18 @@ class NativeBatch(Batch):
                     self._write_row(at, one, place, tokens[at], True, 0, snapshot)
                 workspace.flags[0] = 0  # no indexer has run for these rows
                 if residents.run(workspace, 0, layers) != layers:
-                    break  # without memory: an ordinary step finds out for whom
+                    break  # out of memory: an ordinary step finds the request to fail
                 for one in sequences:
                     one.length = one.reading = one.length + 1
                 passes.append(self._chosen_view.copy())
         except NoBlocksError:
-            pass  # an ordinary step makes room
+            pass  # an ordinary step frees blocks
         except GpuError as error:
             self._engine.recover(error)
         finally:
             workspace.stop = self._job.stop
             for one in sequences:
-                one.truncate(one.length)  # of a pass that has failed
+                one.truncate(one.length)  # drops what a failed pass reserved
             if passes:
                 chosen = np.concatenate(passes, 1)
                 residents.called(chosen, 0)
@@ -242,7 +243,7 @@ class NativeBatch(Batch):
     def _write_row(
         self, at: int, sequence: KvSequence, place: int, token: int, logits: bool, ahead: int, snapshot: int = 0
     ) -> None:
-        """Write a ``ROW`` of the batch that is rotated as text is."""
+        """Fill in one ``ROW`` entry for a token with an ordinary (not M-RoPE) position."""
         positions, turned = self._model.positions, sequence.turned(place, place + 1)
         assert isinstance(turned, int)
         addresses = sequence.table_at, sequence.state_at, snapshot, *positions.rotations(turned, long=sequence.long)
@@ -276,7 +277,7 @@ class NativeBatch(Batch):
                     np.frombuffer(self._table, ROW)["snapshot"][first + place - begin] = address
 
     def _fit(self, rows: int, logits: int) -> None:
-        """Have working memory, and views of it; most steps are like the one before, and keep its views."""
+        """Size the workspace and make views of it. Most steps have the previous step's shape and reuse its views."""
         workspace, before, self._fitted = self._workspace, self._fitted, (0, 0)
         if rows > before[0]:
             self._engine.exchange_workspace(workspace, closing=False)
@@ -295,7 +296,7 @@ class NativeBatch(Batch):
         while True:
             self._look()
             if self._memory is not self._engine.blocks.memory:
-                raise PipelineError("what a card knew of a text is lost", forgotten=True)
+                raise PipelineError("the GPU lost this request's KV cache", forgotten=True)
             residents = self._engine.residents
             try:
                 residents.refresh()
@@ -313,7 +314,7 @@ class NativeBatch(Batch):
             at = found if found >= 0 else self._complete(-1 - found)
 
     def _complete(self, at: int) -> int:
-        """End a layer that lacks experts; returns the next."""
+        """Finish a layer that needs experts from peers. Returns the index of the next layer."""
         direct, self._lacked = self._engine.direct, True
         if direct is None or not direct.experts(self.peers, self._model.moe[at], partial(self._own_experts, at)):
             self._ask_experts(at)
@@ -328,14 +329,14 @@ class NativeBatch(Batch):
         self.computed_s += perf_counter() - began
 
     def _ask_experts(self, at: int) -> None:
-        """Have the outputs of all experts of a layer, wherever they are and whoever fails."""
+        """Fill in the outputs of all of a layer's selected experts, local and remote, with failover."""
         moe, rows = self._model.moe[at], len(self._rows)
         chosen = self._chosen()[moe]
         away = (chosen >= 0) & (self._engine.residents.addresses[moe][chosen] == 0)
-        if not away.any():  # they have come while a peer was asked in vain
+        if not away.any():  # the experts became resident during a failed call to a peer
             self._own_experts(at)
             return
-        # In the order of experts, and of each one's rows: that is the order of the answers.
+        # Replies are ordered by expert and then by row.
         places = np.argwhere(away)
         places = places[np.argsort(chosen[away], kind="stable")]
         wanted: dict[int, list[int]] = {}
@@ -368,7 +369,7 @@ class NativeBatch(Batch):
         return rows[:wanted]
 
     def _floats(self, name: str, rows: int, columns: int) -> NDArray[np.float32]:
-        """Rows of the working memory, without what pads them to whole panels."""
+        """Return a view of a workspace buffer, without the padding at the end of each row."""
         wide = -(-columns // PANEL) * PANEL
         whole = np.ctypeslib.as_array(cast(getattr(self._workspace, name), POINTER(c_float)), (rows, wide))
         return whole[:, :columns]
@@ -385,27 +386,27 @@ class NativeBatch(Batch):
 
 
 def _view(address: int, size_bytes: int) -> memoryview:
-    """Memory of the library."""
+    """Return a view of memory that the library owns."""
     return memoryview((c_char * size_bytes).from_address(address))
 
 
 class ResidentExperts:
-    """Which experts the library may use: the pool's residents as a table of addresses, for one engine.
+    """One engine's table of expert addresses, which mirrors the pool's resident experts for the C library.
 
-    The pool changes on other threads, the library reads on the compute thread without the interpreter's lock. So the
-    table is brought up to date between two calls of the library only, and keeps every expert alive that it names.
+    Other threads change the pool, while the library reads the table on the compute thread without the GIL. So the table
+    is updated only between two calls of the library, and it keeps every expert that it points to alive.
 
     Attributes:
-        native: The model.
-        model: The library's description of it, with this engine's experts.
-        addresses: uint64 ``[MoE layers, experts]``; 0 for what is not here.
-        rows_max: Of a pass; it never becomes less.
+        native: The packed trunk.
+        model: The library's description of the model, with this engine's experts.
+        addresses: uint64 ``[MoE layers, experts]``; 0 for an expert that is not resident.
+        rows_max: The most rows that a pass may have. It never decreases.
     """
 
     def __init__(self, model: NativeModel, pool: ExpertPool) -> None:
         self.native, self._pool = model, pool
         self._changes = -1
-        """The number of the pool's last change that was taken in."""
+        """The pool's change count at the last refresh."""
         self._kept: dict[ExpertId, Expert] = {}
         self.rows_max = ROWS_MAX
         layers = (LayerTable * len(model.layers))(*model.layers)
@@ -419,18 +420,18 @@ class ResidentExperts:
 
     @property
     def placed(self) -> dict[ExpertId, int]:
-        """Experts on a card, too, and their bytes."""
+        """The experts that are also on a GPU, and their sizes in bytes."""
         return {}
 
     def memory(self, blocks: int, block_bytes: int, *, states: bool = False) -> Memory:
-        """Where keys and values lie, or states."""
+        """Allocate the memory for KV blocks, or with `states` for recurrent states."""
         return HostMemory(blocks, block_bytes)
 
     def refresh(self) -> None:
-        """Take in what has changed."""
+        """Update the table if the pool has changed."""
         if self._changes == self._pool.changes:
             return
-        self._changes = self._pool.changes  # first: what changes from now on is taken in next time
+        self._changes = self._pool.changes  # read first, so that the next refresh sees any later change
         kept = self._pool.weights()
         self.addresses[:] = 0
         for expert, weights in kept.items():
@@ -443,20 +444,20 @@ class ResidentExperts:
 
     @property
     def run_by(self) -> tuple[c_void_p, int]:
-        """The library's function that does so, and where its first argument lies."""
+        """The C function behind `run`, and the address of its first argument."""
         return cast(library().meshmoe_run, c_void_p), addressof(self.model)
 
     def serve(self, workspace: WorkspaceTable, layer: int, told: Sequence[int]) -> int:
-        """Compute experts for a peer: see ``meshmoe_serve``, whose last arguments are ``told``."""
+        """Compute experts for a peer. `told` holds the last arguments of ``meshmoe_serve``."""
         return int(library().meshmoe_serve(byref(self.model), byref(workspace), *told))
 
     def called(self, chosen: NDArray[np.int32], first: int) -> None:
-        """Hear what rows have chosen: ``[MoE layers, rows, k]`` from the ``first`` layer on, -1 for none."""
+        """Record the router's choices: ``[MoE layers, rows, k]`` from the `first` layer on, with -1 for none."""
 
     def use(self) -> GpuUse | None:
-        """The use of a card's memory now; None without a card. On any thread."""
+        """Return the current use of GPU memory, or None without a GPU. Any thread may call this."""
         return None
 
     def after(self, error: GpuError) -> ResidentExperts:
-        """The residents to go on with after a `GpuError`: the same, or others without a card."""
+        """Return the table to continue with after a `GpuError`: this one, or a new one without the failed GPU."""
         raise error

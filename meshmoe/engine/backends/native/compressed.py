@@ -1,7 +1,7 @@
-"""Parts of DeepSeek-V4 and GLM-5.3-Flash as the C library takes them: compressed attention, hyper-connections.
+"""Describes compressed attention and hyper-connections (DeepSeek-V4, GLM-5.3-Flash) to the C library.
 
-See ``source/attention/compressed.h`` and ``source/blocks/hyper_connections.h``. The structures are field by
-field those of ``source/model.h``.
+See ``source/attention/compressed.h`` and ``source/blocks/hyper_connections.h``. The structures here match those in
+``source/model.h`` field by field.
 """
 
 from __future__ import annotations
@@ -55,13 +55,13 @@ class CompressedTable(Structure):
 
 
 def halves(rows: Tensor, rotated: int, before: int = 0) -> Tensor:
-    """Rows of heads, ``[heads, size]``, with neighbours that are rotated against each other in two halves."""
+    """Reorder row indices ``[heads, size]`` so that interleaved RoPE pairs become two halves."""
     own = rows[:, before : before + rotated]
     return torch.cat([rows[:, :before], own[:, ::2], own[:, 1::2], rows[:, before + rotated :]], 1)
 
 
 def block_numbers(layer: LayerTable) -> int:
-    """Numbers that a block of tokens has for a layer: of each token, and the entries that end there."""
+    """Return how many values a layer stores in one KV block, for its tokens and for the entries that end in it."""
     own = CompressedTable.from_address(layer.compressed)
     entry = layer.head_dim if own.own.kv.outputs else 0
     index = layer.gate.outputs // layer.beta.outputs if layer.beta.outputs else 0
@@ -70,18 +70,18 @@ def block_numbers(layer: LayerTable) -> int:
 
 
 def stream_count(layer: LayerTable) -> int:
-    """How many hidden states a token has behind a layer."""
+    """Return how many hidden states a token has after a layer."""
     return int(StreamsTable.from_address(layer.streams).count) if layer.streams else 1
 
 
 def by_token(layer: LayerTable) -> bool:
-    """Whether a layer has to know the tokens themselves."""
+    """Return whether a layer needs the token ids as well as the hidden states."""
     chosen = layer.compressed and CompressedTable.from_address(layer.compressed).fixed
     return bool(chosen or (layer.streams and StreamsTable.from_address(layer.streams).ngrams))
 
 
 def read_streams(weights: TrunkWeights, config: Any, block: Any, end: Any) -> int:
-    """Describe a layer's hyper-connections; ``end`` makes one hidden state of a token's behind the last layer."""
+    """Describe a layer's hyper-connections. `end` merges a token's streams after the last layer."""
     require(config.hc_mult <= STREAMS_MAX, f"{config.hc_mult} streams")
     return weights.hold(
         StreamsTable(
@@ -93,10 +93,10 @@ def read_streams(weights: TrunkWeights, config: Any, block: Any, end: Any) -> in
 
 
 def read_pools(row: LayerTable, weights: TrunkWeights, module: Any) -> None:
-    """Describe how an indexer makes one key of several tokens' (GLM-5.3-Flash); ``row`` has its matrices."""
+    """Describe how GLM-5.3-Flash's indexer pools several tokens into one key. `row` has its matrices already."""
     rate = module.index_kpool
-    require(not module.head_dim % PANEL and ROTATED % rate == 0, f"an indexer's key for every {rate} tokens")
-    require(module.index_kpool_always_select_tail, "tokens that do not see the last ones")
+    require(not module.head_dim % PANEL and ROTATED % rate == 0, f"an indexer that pools {rate} tokens")
+    require(module.index_kpool_always_select_tail, "an indexer that may skip the most recent tokens")
     gate = weights.pack(plain_matrix(module.index_kpool_compress_gate.data))
     index = CompressorTable(row.decay, gate, weights.keep(module.index_kpool_compress_ape.data))
     row.compressed = weights.hold(CompressedTable(index=index, rate=rate, span=rate, picks=row.window // rate))
@@ -106,24 +106,24 @@ def read_compressed(row: LayerTable, weights: TrunkWeights, config: Any, block: 
     """Describe DeepSeek-V4's attention.
 
     Args:
-        row: Of the layer; knows how its heads are rotated.
-        weights: Packs them.
-        config: The model's.
+        row: The layer's table, with its RoPE fields filled in.
+        weights: Packs the weights.
+        config: The model's configuration.
         block: The decoder layer.
 
     Raises:
-        UnsupportedModelError: It uses something that the library lacks.
+        UnsupportedModelError: The layer uses something that the library lacks.
     """
     module, own = block.self_attn, CompressedTable()
     heads, d, groups, rotated = module.num_heads, module.head_dim, config.o_groups, row.rotary_dim
     require(config.scoring_func == "sqrtsoftplus", f"a router that scores by {config.scoring_func}")
-    require(not any(size % PANEL for size in (config.hidden_size, d, config.o_lora_rank)), "heads of odd sizes")
-    require(d <= 512, f"heads of {d} numbers")
+    require(not any(size % PANEL for size in (config.hidden_size, d, config.o_lora_rank)), "heads with unaligned sizes")
+    require(d <= 512, f"a head size of {d}")
     row.mixer, row.heads, row.kv_heads, row.head_dim, row.value_dim = Mixer.COMPRESSED, heads, 1, d, d
     row.window, row.sinks = module.sliding_window, weights.numbers(module, "sinks")
     row.q_in, row.q_in_norm = weights.matrix(module.q_a_proj), weights.norm(module.q_a_norm)
     row.q, row.k = (weights.matrix(part, _order(part, d, rotated)) for part in (module.q_b_proj, module.kv_proj))
-    row.k_norm, row.o = _turned(weights, module.kv_norm.weight, d, rotated), weights.matrix(module.o_b_proj)
+    row.k_norm, row.o = _reordered_norm(weights, module.kv_norm.weight, d, rotated), weights.matrix(module.o_b_proj)
     grouped = weights.stored(module.o_a_proj)
     row.w_uv = weights.heads([grouped.rows(part) for part in torch.arange(grouped.outputs).chunk(groups)])
     own.groups = groups
@@ -136,13 +136,13 @@ def read_compressed(row: LayerTable, weights: TrunkWeights, config: Any, block: 
 
 def _compress(row: LayerTable, own: CompressedTable, weights: TrunkWeights, config: Any, module: Any) -> None:
     own.rate, rotated = module.compress_rate, row.rotary_dim
-    require(ROTATED % own.rate == 0, f"an entry for every {own.rate} tokens")
+    require(ROTATED % own.rate == 0, f"a compression rate of {own.rate}")
     own.span = own.rate * (module.kv_proj.out_features // module.head_dim)
     own.own = _compressor(weights, module, rotated)
     indexer = getattr(module, "indexer", None)
     if indexer is not None:
         heads, size = indexer.num_heads, indexer.head_dim
-        require(size <= 512 and not size % PANEL and config.index_topk > 0, f"an indexer with keys of {size} numbers")
+        require(size <= 512 and not size % PANEL and config.index_topk > 0, f"an indexer with key size {size}")
         own.picks, own.index = config.index_topk, _compressor(weights, indexer, rotated)
         row.gate = weights.matrix(indexer.q_b_proj, _order(indexer.q_b_proj, size, rotated))
         row.beta = weights.matrix(indexer.scorer.weights_proj, times=(heads * size) ** -0.5)
@@ -155,16 +155,16 @@ def _compressor(weights: TrunkWeights, module: Any, rotated: int) -> CompressorT
         weights.matrix(module.kv_proj, order),
         weights.matrix(module.gate_proj, order),
         weights.keep(module.position_bias.data[:, order]),
-        _turned(weights, module.kv_norm.weight, d, rotated),
+        _reordered_norm(weights, module.kv_norm.weight, d, rotated),
     )
 
 
 def _order(module: Any, d: int, rotated: int) -> Tensor:
-    """A matrix's outputs, heads of ``d``, as the library rotates the last numbers of each."""
+    """Return the row order for a matrix with heads of size `d`, whose last dimensions have interleaved RoPE."""
     return halves(torch.arange(module.out_features).view(-1, d), rotated, d - rotated).reshape(-1)
 
 
-def _turned(weights: TrunkWeights, norm: Tensor, d: int, rotated: int) -> int:
+def _reordered_norm(weights: TrunkWeights, norm: Tensor, d: int, rotated: int) -> int:
     return weights.keep(norm.data[halves(torch.arange(d)[None], rotated, d - rotated)[0]])
 
 

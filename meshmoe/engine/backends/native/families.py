@@ -1,4 +1,4 @@
-"""Families that the C library computes, with the facts that names and shapes of their modules do not show."""
+"""The model families that the native backend supports, and the settings that their modules do not reveal."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ _ACTIVATIONS = {
 
 @dataclass(frozen=True)
 class NativeFamily:
-    """The facts about a family that names and shapes of its modules do not show.
+    """The settings of a family that cannot be inferred from the names and shapes of its modules.
 
-    A text names the entry of the configuration that has the value.
+    Where a setting is a string, it names the configuration entry that has the value.
 
     Attributes:
-        router: How experts are chosen.
-        normalise: Whether the weights of the chosen experts add up to 1.
-        groups: Of experts.
-        top_groups: Groups that a token may choose from.
-        group_best: Whether a group ranks by its best expert (1) or by its best two (2).
-        routed_scale: Factor of the experts' outputs.
-        jitter: Of SparseMixer.
-        total_added: Added to the sum that those weights are divided by.
-        activation: Of experts, where the configuration does not name it.
-        window: Positions that a token sees (sliding window), where no layer says it.
-        whole_norm: Whether queries and keys are normalised over all heads, also where there is but one.
-        interleaved: Whether RoPE takes neighbouring numbers for a pair, and not those of two halves.
-        near_rotated: Whether only layers with a window have RoPE.
-        index_interleaved: The same in the indexers of sparse attention.
+        router: How experts are selected.
+        normalise: Whether the weights of the selected experts are divided by their sum.
+        groups: Number of expert groups.
+        top_groups: Number of groups that a token may select experts from.
+        group_best: Whether a group is ranked by its best expert (1) or by its best two (2).
+        routed_scale: Factor of the routed experts' outputs.
+        jitter: SparseMixer's jitter.
+        total_added: Epsilon added to the sum that `normalise` divides by.
+        activation: The experts' activation, if the configuration does not name it.
+        window: Size of the sliding window, if the attention modules do not have it.
+        whole_norm: Whether the QK norm spans all heads. Shapes do not show this in a model with one head.
+        interleaved: Whether RoPE pairs neighboring dimensions instead of the two halves of a head.
+        near_rotated: Whether only sliding-window layers have RoPE.
+        index_interleaved: Like `interleaved`, for the indexers of sparse attention.
         rope_by_layer: Name of a list in the configuration that is 0 for each layer without RoPE.
         softplus_gate: Whether attention outputs are gated by softplus instead of a sigmoid.
         parallel: Whether attention and the feed-forward block both read the layer's normalized input.
         scaled_embedding: Whether embeddings are multiplied by the square root of the hidden size.
         logit_scale: Factor of the logits, before soft-capping.
-        revision: Version of this family's native arithmetic; see `arithmetic_revision`.
+        revision: 1 if some release runs this family on the transformers backend; see `arithmetic_revision`.
     """
 
     router: Router
@@ -67,7 +67,7 @@ class NativeFamily:
 
 
 def _deepseek(**changes: Any) -> NativeFamily:
-    """DeepSeek-V3's router, which many have taken over."""
+    """Return a family with DeepSeek-V3's router, which many other models use too."""
     settings: dict[str, Any] = {
         "normalise": "norm_topk_prob",
         "groups": "n_group",
@@ -151,17 +151,17 @@ FAMILIES = {
     ),
     "hy_v3": NativeFamily(Router.SIGMOID, True, routed_scale="router_scaling_factor", revision=1),
 }
-"""By ``model_type``. A new family is a line here if it consists of parts that others have."""
+"""Keyed by ``model_type``. A new family needs only an entry here if the library has all of its parts."""
 
 
 def activation_of(config: Any) -> Activation | None:
-    """The activation between the projections of a model's experts; None for one that the library lacks."""
+    """Return the activation of a model's feed-forward blocks, or None if the library does not have it."""
     named = (getattr(config, name, None) for name in ("mlp_hidden_act", "hidden_activation", "hidden_act"))
     return _ACTIVATIONS.get(next((value for value in named if value), "silu"))
 
 
 def value_of(config: Any, setting: Any) -> Any:
-    """A setting, or the entry of the configuration that it names; 0 where that has none."""
+    """Resolve a setting. A string is looked up in the configuration, where a missing entry counts as 0."""
     return (getattr(config, setting, None) or 0) if isinstance(setting, str) else setting
 
 
@@ -190,10 +190,10 @@ def expert_share(config: Any) -> float:
 
 
 def describe(family: NativeFamily, config: Any, table: ModelTable, *, dense: bool) -> None:
-    """Write a family's settings into the library's table; those of a dense model, which calls all of its slices."""
+    """Write a family's router and activation into the library's table. A dense model uses all of its slices."""
     for name in ("router", "normalise", "groups", "top_groups", "group_best", "routed_scale", "jitter", "total_added"):
         setattr(table, name, value_of(config, getattr(family, name)))
-    if dense:  # also of a family that has experts
+    if dense:  # some MoE families have dense models too
         table.router, table.normalise, table.groups, table.top_groups = Router.NONE, 0, 1, 1
         table.routed_scale = getattr(config, "residual_multiplier", 1.0)
     if config.model_type == "deepseek_v2" and config.topk_method == "greedy":

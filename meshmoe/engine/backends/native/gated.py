@@ -1,7 +1,7 @@
-"""Describes parts of Qwen4's layers to the C library: gated streams, n-gram embeddings, block-sparse attention.
+"""Describes gated hyper-connections, n-gram embeddings and block-sparse attention (Qwen4) to the C library.
 
-See ``source/blocks/hyper_connections.h``, ``source/blocks/ngrams.h`` and ``source/attention/sparse_qsa.h``.
-The structures are field by field those there.
+See ``source/blocks/hyper_connections.h``, ``source/blocks/ngrams.h`` and ``source/attention/sparse_qsa.h``. The
+structures here match the C ones field by field.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ class BlocksTable(Structure):
 
 
 def read_gated(weights: TrunkWeights, config: Any, block: Any, end: Any) -> int:
-    """Describe a layer's hyper-connections; ``end`` makes one hidden state of a token's behind the last layer."""
+    """Describe a layer's gated hyper-connections. `end` merges a token's streams after the last layer."""
     count = config.hc_count
-    require(count <= STREAMS_MAX and not config.hidden_size % PANEL, f"{count} streams of {config.hidden_size} numbers")
+    require(count <= STREAMS_MAX and not config.hidden_size % PANEL, f"{count} streams of size {config.hidden_size}")
 
     def connection(part: Any) -> ConnectionTable:
         down, up = weights.matrix(part.input_mix_weight_down, times=1 / count), weights.matrix(part.input_mix_weight_up)
@@ -67,8 +67,8 @@ def _ngrams(weights: TrunkWeights, module: Any) -> NgramsTable:
     names, taps = module.ple_embedding, module.conv1d.weight.data.squeeze(1)
     parts = [*weights.parts(names.ngram_embedding).values()] or [weights.stored(names.ngram_embedding)]
     wide, rows = parts[0].inputs, parts[0].outputs
-    require(wide <= 512 and names.ngram_size > 1 and taps.shape[1] > 1, f"n-grams of {wide} numbers")
-    require(all(part.outputs == rows for part in parts[:-1]), "a table of n-grams in uneven parts")
+    require(wide <= 512 and names.ngram_size > 1 and taps.shape[1] > 1, f"n-gram embeddings of size {wide}")
+    require(all(part.outputs == rows for part in parts[:-1]), "an n-gram table with shards of unequal size")
     found = [described(part) for part in parts]
     for tensor in (one for _, _, *kept in found for one in kept if one is not None):
         weights.hold(tensor)
@@ -86,7 +86,7 @@ def _ngrams(weights: TrunkWeights, module: Any) -> NgramsTable:
 
 
 def read_indexer(row: LayerTable, weights: TrunkWeights, module: Any) -> None:
-    """Describe what picks the blocks of tokens that an attention layer sees."""
+    """Describe the indexer that selects the blocks of tokens that a layer attends to."""
     heads, size, rate = module.index_n_heads, module.index_head_dim, module.compress_ratio
     require(size <= 512 and not size % PANEL and not BLOCK_TOKENS % rate, f"blocks of {rate} tokens, keys of {size}")
     queries, key = torch.split(torch.arange((heads + 1) * size), [heads * size, size])
@@ -99,11 +99,11 @@ def read_indexer(row: LayerTable, weights: TrunkWeights, module: Any) -> None:
 
 
 def read_groups(row: LayerTable, weights: TrunkWeights, module: Any) -> None:
-    """Describe what picks the blocks that each group of heads sees (MiniMax-M3)."""
+    """Describe MiniMax-M3's indexer, which selects blocks for each group of heads separately."""
     groups, size, rate, picks = module.num_heads, module.head_dim, module.block_size, module.topk_blocks
-    require(size <= 512 and groups <= 48 and not row.heads % groups, f"{groups} groups, keys of {size} numbers")
+    require(size <= 512 and groups <= 48 and not row.heads % groups, f"{groups} groups, keys of size {size}")
     require(rate % BLOCK_TOKENS == 0 and rate * picks <= 32768, f"{picks} blocks of {rate} tokens")
-    require(0 < module.local_blocks <= picks and row.rotary_dim <= size, "tokens that do not see the last ones")
+    require(0 < module.local_blocks <= picks and row.rotary_dim <= size, "an indexer that may skip recent tokens")
     table = BlocksTable(
         *map(weights.matrix, (module.q_proj, module.k_proj)),
         *map(weights.norm, (module.q_norm, module.k_norm)),
@@ -113,6 +113,6 @@ def read_groups(row: LayerTable, weights: TrunkWeights, module: Any) -> None:
 
 
 def index_numbers(layer: LayerTable) -> int:
-    """Numbers that a block of keys and values has for them: a key for each token, and for each block of tokens."""
+    """Return how many indexer values one KV block holds: a key per token, and one per block of the indexer."""
     own = BlocksTable.from_address(layer.blocks)
     return int((BLOCK_TOKENS + BLOCK_TOKENS // own.rate) * own.k.outputs)

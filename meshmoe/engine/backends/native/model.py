@@ -1,9 +1,8 @@
-"""A model as the C library computes it: read off transformers' modules, packed, and described by data.
+"""Converts a transformers model into the tables and packed weights that the C library computes with.
 
-A family is a few settings (`meshmoe.engine.backends.native.families`); all else is found in the modules by
-the names that these
-families share. Whatever is not in that list, or uses something that the library lacks, is computed by transformers'
-modules (`meshmoe.engine.backends.transformers.model`).
+A family is described by a few settings (`meshmoe.engine.backends.native.families`). Everything else is found in the
+model's modules, by attribute names that the families share. A model that is not listed there, or that uses something
+the library lacks, runs on the transformers backend instead.
 """
 
 from __future__ import annotations
@@ -13,26 +12,20 @@ from ctypes import addressof, byref
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from meshmoe.engine.backends.native.compressed import (
     block_numbers,
     by_token,
-    halves,
-    read_compressed,
-    read_pools,
-    read_streams,
     stream_count,
 )
 from meshmoe.engine.backends.native.families import (
     FAMILIES,
-    NativeFamily,
     activation_of,
     describe,
-    expert_share,
     value_of,
 )
-from meshmoe.engine.backends.native.gated import index_numbers, read_gated, read_groups, read_indexer
+from meshmoe.engine.backends.native.gated import index_numbers
+from meshmoe.engine.backends.native.layers import LAYER_INPUT_SHARE, QUERY_NORMS, LayerReader, part
 from meshmoe.engine.backends.native.weights import (
     RopeTables,
     TrunkShapes,
@@ -40,61 +33,56 @@ from meshmoe.engine.backends.native.weights import (
     UnsupportedModelError,
     cache_bytes,
     require,
-    transposed,
 )
 from meshmoe.engine.backends.transformers.model import CacheTraits
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.model.architecture import ExpertsModule
 from meshmoe.native.library import (
-    ExpertTable,
-    Gating,
     Kind,
     LayerTable,
     Mixer,
     ModelTable,
     Norm,
     QkNorm,
-    Router,
     library,
 )
-from meshmoe.native.matrix import PANEL, StoredMatrix
+from meshmoe.native.matrix import StoredMatrix
 
 EXPERTS_MAX = 1024
-"""A layer's, for which the library's routers have room."""
+"""The most experts per layer that the library's routers support."""
 
 NUMBERS = {torch.float32: Kind.F32, torch.float16: Kind.F16, torch.bfloat16: Kind.BF16}
-"""Dtypes that hidden states, keys and values may have."""
-
-LAYER_INPUT_SHARE = 0.5**0.5
-"""Factor of both parts of a per-layer embedding: the row of the table, and the projected token embedding."""
+"""The dtypes that hidden states and the KV cache may have."""
 
 _LINE_BYTES = 64
 
 
 class NativeModel:
-    """See the module. Read-only, so several engines may share it; each has its own experts
+    """A model's trunk (everything but the routed experts), packed for the C library.
+
+    It is read-only, so several engines may share it. Each engine has its own table of experts
     (`meshmoe.engine.backends.native.backend`).
 
     Attributes:
-        table: For the library.
-        layers: One a layer.
-        dtype: Of hidden states, keys and values.
-        positions: Rotations of its queries and keys.
-        moe: For each layer the ordinal of its experts, -1 for a dense one.
-        gpu_unsupported: What cards do not compute of it, in words; empty if they compute all.
-        tied: Layers that need more of the one before them than what is between them: one node has to compute both.
+        table: The model's description for the library.
+        layers: The description of each layer.
+        dtype: The dtype of hidden states and of the KV cache.
+        positions: The RoPE tables.
+        moe: For each layer, its index among the MoE layers; -1 for a dense layer.
+        gpu_unsupported: The feature of this model that GPUs cannot compute, in words; empty if there is none.
+        tied: Layers that need more from the previous layer than its hidden state, so one node must compute both.
         shares_kv: Whether some layers read the KV cache of earlier ones, so that one GPU has to compute all layers.
-        top_k: Experts a token is routed to, at most of all layers.
-        hidden: Size of what is between two layers.
-        between: Where the workspace has that.
-        expert_hidden: Of what experts read and give.
-        vocabulary: Rows of the embedding.
-        logits: Outputs of the head.
-        cache: What its keys and values take.
-        block_bytes: Keys and values of a block of tokens.
-        token_bytes: Of one.
-        state_bytes: What recurrent layers know of a text, however long.
-        token_trunk_bytes: Weights of the trunk that a token reads: all but an embedding that is not the head, too.
+        top_k: The most experts that a token is routed to in any layer.
+        hidden: Number of values per token that pass from one layer to the next.
+        between: Name of the workspace buffer that holds those values.
+        expert_hidden: Size of the experts' inputs and outputs.
+        vocabulary: Number of rows of the embedding.
+        logits: Number of outputs of the head.
+        cache: The size and properties of the KV cache.
+        block_bytes: KV cache size of one block of tokens.
+        token_bytes: KV cache size of one token.
+        state_bytes: Size of one sequence's recurrent state, which does not depend on its length.
+        token_trunk_bytes: Trunk weights that are read for each token. Embeddings count only if tied to the head.
     """
 
     def __init__(
@@ -106,24 +94,24 @@ class NativeModel:
         rounded: Kind | None = None,
         kv_dtype: Kind | None = None,
     ) -> None:
-        """Pack a trunk; what has been packed is taken out of its modules.
+        """Pack a trunk. Packed weights are removed from its modules.
 
         Args:
-            trunk: The stripped causal language model.
+            trunk: The causal language model without its routed experts.
             experts: Its MoE layers.
-            dtype: To compute in.
-            quantized: Matrices by parameter name that the modules do not have.
-            rounded: What plain matrices are rounded to; routers, norms and biases never are.
-            kv_dtype: What keys and values are rounded to, ``Q8_0``; None for the dtype.
+            dtype: The compute dtype.
+            quantized: The quantized matrices, which the modules do not hold, by parameter name.
+            rounded: The format to quantize float matrices to, if any. Routers, norms and biases are never quantized.
+            kv_dtype: ``Q8_0`` to quantize the KV cache; None to keep it in `dtype`.
 
         Raises:
-            UnsupportedModelError: The family is not known, or this model uses something that the library lacks.
-            ValueError: The configuration or the weights are impossible.
+            UnsupportedModelError: The family is unknown, or this model uses something that the library lacks.
+            ValueError: The configuration or the weights are invalid.
         """
         config, model = trunk.config, trunk.model if hasattr(trunk, "model") else None
         family = FAMILIES.get(config.model_type)
         if family is None or model is None:
-            raise UnsupportedModelError(f"family {config.model_type} is not known to it")
+            raise UnsupportedModelError(f"the family {config.model_type} is not implemented")
         require(dtype in NUMBERS, f"dtype {dtype}")
         activation = activation_of(config)
         if activation is None:
@@ -142,7 +130,7 @@ class NativeModel:
         added_norm = part(model.layers[0], "post_feedforward_layernorm")
         table.out_norm_eps = part(added_norm, "variance_epsilon", "eps") or table.norm_eps
         table.clip_qkv = getattr(config, "clip_qkv", None) or 0.0
-        # As the module multiplies: by a number of the dtype.
+        # The module rounds this factor to the dtype before it multiplies.
         scale = part(embedding, "scalar_embed_scale") or getattr(config, "embedding_multiplier", 1.0)
         table.embedding_scale = float(torch.tensor(scale).to(dtype))
         if value_of(config, family.scaled_embedding):
@@ -153,7 +141,7 @@ class NativeModel:
         describe(family, config, table, dense=experts[0].kind == "slices")
         self._describe_attention(model, whole=family.whole_norm)
         ordinals = {id(layer.parent): layer for layer in experts}
-        for block in model.layers:  # what the library lacks shows before modules have lost their weights
+        for block in model.layers:  # a dry run finds unsupported parts while the modules still have their weights
             LayerReader(TrunkShapes(trunk), config, family, self.positions, model).read(block, ordinals)
         weights = self._weights = TrunkWeights(trunk, quantized, rounded)
         reader = LayerReader(weights, config, family, self.positions, model)
@@ -164,7 +152,7 @@ class NativeModel:
         for layer in self.layers:
             layer.cache_at, layer.state_at = self.block_bytes, self.state_bytes
             if table.kv_dtype == Kind.Q8_0 and (layer.compressed or layer.blocks):
-                raise ValueError("what sparse attention reads is not kept in q8_0: leave --kv-cache-type away")
+                raise ValueError("the KV cache of sparse attention cannot be stored in q8_0: omit --kv-cache-type")
             if layer.compressed:
                 self.block_bytes += block_numbers(layer) * dtype.itemsize
             else:
@@ -175,30 +163,32 @@ class NativeModel:
         self.token_bytes = self.block_bytes // BLOCK_TOKENS
         self.moe = [int(layer.moe) for layer in self.layers]
         self.expert_hidden = int(getattr(config, "moe_latent_size", None) or table.hidden)
-        picking = {at: layer for at, layer in enumerate(self.layers) if layer.mixer == Mixer.LATENT and layer.window}
+        sparse_layers = {
+            at: layer for at, layer in enumerate(self.layers) if layer.mixer == Mixer.LATENT and layer.window
+        }
         streams = stream_count(self.layers[0])
         lacking = {
             "hyper-connections": streams > 1,
             "sparse attention": any(layer.compressed for layer in self.layers),
-            "sparse attention in q8_0": table.kv_dtype == Kind.Q8_0 and bool(picking),
+            "sparse attention in q8_0": table.kv_dtype == Kind.Q8_0 and bool(sparse_layers),
         }
         self.gpu_unsupported = next((what for what, has in lacking.items() if has), "")
-        self.tied = {at for at, layer in picking.items() if not layer.decay.outputs}
-        if any(at - 1 not in picking for at in self.tied):
-            raise ValueError("config.json has a layer see what the one before picks, which picks none: indexer_types")
-        # Peers are not told the tokens by which some of the first layers choose.
+        self.tied = {at for at, layer in sparse_layers.items() if not layer.decay.outputs}
+        if any(at - 1 not in sparse_layers for at in self.tied):
+            raise ValueError("config.json: indexer_types has a shared layer that does not follow a sparse one")
+        # Some early layers need the token ids, and only the node that computes layer 0 receives those.
         self.tied |= set(range(1, max((at for at, layer in enumerate(self.layers) if by_token(layer)), default=0) + 1))
         self.shares_kv = any(layer.kv_distance for layer in self.layers)
         if self.shares_kv or self.layers[0].per_layer.up.outputs:
             self.tied |= set(range(1, len(self.layers)))
-        for layer in self.layers:  # the library believes it
+        for layer in self.layers:  # the library does not check this
             if layer.moe >= 0 and not 0 < layer.top_k <= (count := experts[layer.moe].n_experts):
-                raise ValueError(f"config.json routes a token to {layer.top_k} experts, and layers have {count}")
+                raise ValueError(f"config.json routes a token to {layer.top_k} experts, but a layer has only {count}")
         self.top_k = table.top_k = max(int(layer.top_k) for layer in self.layers)
         table.norm, table.norm_bias = weights.norm(norm), weights.numbers(norm, "bias")
         one, other = weights.stored(trunk.lm_head), weights.stored(embedding)
         tied = one.codes.data_ptr() == other.codes.data_ptr()
-        del one, other  # so that no more than one matrix is in memory twice
+        del one, other  # so that at most one matrix is in memory twice
         before = weights.size_bytes
         table.embedding = weights.matrix(embedding)
         embedding_bytes = weights.size_bytes - before
@@ -229,10 +219,10 @@ class NativeModel:
         return self._weights.size_bytes - before
 
     def _describe_attention(self, model: Any, *, whole: bool) -> None:
-        """Describe what all layers with attention have in common."""
+        """Fill in the settings that all attention layers share."""
         table = self.table
         for attention in (part(block, "self_attn", "mixer") for block in model.layers):
-            norm = part(attention, "kv_a_layernorm", *_QUERY_NORMS)
+            norm = part(attention, "kv_a_layernorm", *QUERY_NORMS)
             table.attention_scale = getattr(attention, "scaling", table.attention_scale)
             if norm is None:
                 continue
@@ -242,363 +232,3 @@ class NativeModel:
                 last = hasattr(attention, "query_layernorm")
                 table.qk_norm = QkNorm.ROTATED if last else QkNorm.WHOLE if whole else QkNorm.HEAD
             return
-
-
-_QUERY_NORMS = ("q_norm", "q_layernorm", "query_layernorm", "qk_norm")
-_KEY_NORMS = ("k_norm", "k_layernorm", "key_layernorm")
-
-
-def part(owner: Any, *names: str) -> Any:
-    """The first of these attributes that there is; None if there is none."""
-    return next((found for name in names if (found := getattr(owner, name, None)) is not None), None)
-
-
-class LayerReader:
-    """Reads one layer after the other; see `read`."""
-
-    def __init__(
-        self, weights: TrunkWeights, config: Any, family: NativeFamily, positions: RopeTables, model: Any
-    ) -> None:
-        self._weights, self._config, self._family, self._positions = weights, config, family, positions
-        self._model = model
-        self._added: float = getattr(config, "residual_multiplier", 1.0)
-        """A factor of all outputs that a layer adds to the hidden state."""
-
-    def read(self, block: Any, moe: Mapping[int, ExpertsModule]) -> LayerTable:
-        """Describe a layer and pack its weights, which its modules lose.
-
-        Args:
-            block: The decoder layer.
-            moe: The model's routed experts, by the id of the module that calls them.
-
-        Raises:
-            UnsupportedModelError: It uses something that the library lacks.
-        """
-        weights, row = self._weights, LayerTable(moe=-1, mixer=Mixer.NONE, scale=1.0, tempered=1)
-        mixer = part(block, "self_attn", "linear_attn", "mamba", "conv")
-        rest = part(block, "mlp", "block_sparse_moe", "feed_forward", "shared_mlp")
-        if mixer is None and rest is None:  # a layer that is one of both (nemotron_h)
-            mixer, rest = (
-                (None, block.mixer)
-                if hasattr(block.mixer, "up_proj") or id(block.mixer) in moe
-                else (block.mixer, None)
-            )
-        if hasattr(block, "attn_hc"):
-            row.streams = read_streams(weights, self._config, block, self._model.hc_head)
-        if hasattr(block, "attn_hyper_connection"):
-            last = block is self._model.layers[-1]
-            row.streams = read_gated(weights, self._config, block, self._model.hyper_connection_mixer if last else None)
-        if mixer is not None:
-            norm = part(block, "input_layernorm", "norm", "operator_norm")
-            row.in_norm, row.in_norm_bias = weights.norm(norm), weights.numbers(norm, "bias")
-            if hasattr(mixer, "o_a_proj"):
-                row.rotary, row.rotary_dim = self._positions.of(mixer)
-                read_compressed(row, weights, self._config, block)
-            elif hasattr(mixer, "kv_a_proj_with_mqa"):
-                self._latent(row, mixer)
-            elif hasattr(mixer, "conv1d"):
-                self._recurrent(row, mixer)
-            elif hasattr(mixer, "conv"):
-                self._convolution(row, mixer)
-            else:
-                self._attention(row, mixer)
-        if hasattr(block, "pre_feedforward_layernorm_2"):
-            self._beside(row, block, moe[id(block)])
-        elif rest is not None:
-            norm = self._norms(row, block)
-            row.post_norm, row.post_norm_bias = weights.norm(norm), weights.numbers(norm, "bias")
-            if norm is not None and row.post_norm is None:  # OLMo's have no weights
-                row.post_norm = weights.keep(torch.ones(self._config.hidden_size))
-            self._feed_forward(row, rest, moe.get(id(rest)), part(block, "shared_mlp"))
-        if hasattr(block, "per_layer_input_gate"):
-            self._per_layer_embedding(row, block)
-        weights.release()
-        return row
-
-    def _norms(self, row: LayerTable, block: Any) -> Any:
-        """The norm before a feed-forward; some layers normalise what they add, too."""
-        before, mixed, added = "post_attention_layernorm", None, None
-        if hasattr(block, "pre_feedforward_layernorm"):
-            mixed, before, added = before, "pre_feedforward_layernorm", "post_feedforward_layernorm"
-        elif hasattr(block, "pre_mlp_layernorm"):
-            mixed, before, added = before, "pre_mlp_layernorm", "post_mlp_layernorm"
-        elif self._family.parallel:
-            before, row.parallel = "input_layernorm", True
-        elif hasattr(block, "post_self_attn_layernorm"):
-            mixed, added = "post_self_attn_layernorm", "post_mlp_layernorm"
-        if mixed is not None and added is not None:
-            row.mixer_out_norm, row.out_norm = (self._weights.norm(getattr(block, name)) for name in (mixed, added))
-        row.scale = float(getattr(block, "layer_scalar", 1.0))
-        return part(block, before, "norm", "ffn_norm")
-
-    def _per_layer_embedding(self, row: LayerTable, block: Any) -> None:
-        """Describe the network that adds a layer's own embedding of the token (``source/blocks/embeddings.h``)."""
-        weights, model, config = self._weights, self._model, self._config
-        size, at = block.hidden_size_per_layer_input, block.layer_idx
-        require(size <= config.hidden_size, "per-layer embeddings that are wider than the model")
-        require(config.vocab_size_per_layer_input >= config.vocab_size, "tokens without per-layer embeddings")
-        projection, scale = model.per_layer_model_projection, model.per_layer_model_projection_scale
-        up = weights.matrix(projection, torch.arange(at * size, (at + 1) * size), times=scale)
-        if block is not model.layers[-1]:
-            weights.retain(projection)
-        gate, down = weights.matrix(block.per_layer_input_gate), weights.matrix(block.per_layer_projection)
-        row.per_layer = ExpertTable(gate, up, down)
-        row.per_layer_in_norm = weights.keep(model.per_layer_projection_norm.weight.data.float() * LAYER_INPUT_SHARE)
-        row.per_layer_out_norm = weights.norm(block.post_per_layer_input_norm)
-        row.per_layer_scale, row.scale = row.scale, 1.0
-
-    def _attention(self, row: LayerTable, module: Any) -> None:
-        weights, d = self._weights, module.head_dim
-        require(d <= 512 and d % 2 == 0, f"heads of {d} numbers")
-        row.mixer, row.head_dim, row.value_dim = Mixer.ATTENTION, d, getattr(module, "v_head_dim", d)
-        row.rotary, row.rotary_dim = self._positions.of(module)
-        require(row.rotary_dim <= d, f"rotations of {row.rotary_dim} numbers in heads of {d}")
-        output = part(module, "o_proj", "out_proj")
-        joint = getattr(module, "qkv_proj", None)
-        row.heads = output.in_features // row.value_dim
-        source = self._kv_source(module)
-        row.kv_heads = (joint.out_features // d - row.heads) // 2 if joint else source.k_proj.out_features // d
-        row.window = getattr(module, "sliding_window", value_of(self._config, self._family.window)) or 0
-        if self._family.near_rotated and not getattr(module, "is_sliding", row.window):
-            row.window = 0
-            row.rotary_dim *= getattr(module, "force_rope", False)
-        if self._family.rope_by_layer and not value_of(self._config, self._family.rope_by_layer)[module.layer_idx]:
-            row.rotary_dim = 0
-        if hasattr(module, "use_rope"):
-            self._near_and_far(row, module)
-        row.o = weights.matrix(output, times=self._added)
-        if joint is not None:
-            require(not self._family.interleaved, "queries, keys and values in one matrix, with neighbours rotated")
-            sizes = [row.heads * d, row.kv_heads * d, row.kv_heads * d]
-            rows = torch.split(torch.arange(joint.out_features), sizes)
-            row.q, row.k, row.v = (weights.matrix(joint, one) for one in rows)
-            return
-        if module.q_proj.out_features == 2 * row.heads * d:  # each head has a gate for its outputs
-            queries, gates = torch.arange(2 * row.heads * d).view(-1, 2, d).unbind(1)
-            row.q, row.gate = (weights.matrix(module.q_proj, rows.reshape(-1)) for rows in (queries, gates))
-        else:
-            row.q = weights.matrix(module.q_proj, self._halves(row.heads, d, row.rotary_dim))
-            row.gate = weights.matrix(part(module, "g_proj", "gate_proj"))
-        row.softplus_gate = self._family.softplus_gate
-        row.q_norm, row.k_norm = (weights.norm(part(module, *names)) for names in (_QUERY_NORMS, _KEY_NORMS))
-        if source is not module:
-            row.kv_distance = module.layer_idx - source.layer_idx
-            return
-        row.k = weights.matrix(module.k_proj, self._halves(row.kv_heads, d, row.rotary_dim))
-        row.v = row.k if module.v_proj is None else weights.matrix(module.v_proj, times=getattr(module, "v_scale", 1.0))
-        row.values_normed = hasattr(module, "v_norm")
-        if hasattr(module, "qk_norm"):
-            row.q_norm = weights.keep(torch.full([d], getattr(module, "qk_scale_factor", 1.0), dtype=torch.float32))
-            row.k_norm = weights.keep(torch.ones(d))
-        row.sinks = weights.numbers(module, "sinks")
-        if (indexer := getattr(module, "indexer", None)) is not None:
-            (read_groups if hasattr(indexer, "local_blocks") else read_indexer)(row, weights, indexer)
-
-    def _kv_source(self, module: Any) -> Any:
-        """Return the attention module whose keys and values a layer reads. Usually that is its own."""
-        if not getattr(module, "is_kv_shared_layer", False):
-            return module
-        modules = (block.self_attn for block in self._model.layers)
-        return next(one for one in modules if one.store_full_length_kv and one.layer_type == module.layer_type)
-
-    def _near_and_far(self, row: LayerTable, module: Any) -> None:
-        """Layers that know positions, in Llama 4 those of a chunk that they see; and those that see all, and none."""
-        config = self._config
-        if config.layer_types[module.layer_idx] == "chunked_attention":
-            row.window = -config.attention_chunk_size
-        row.tempered = getattr(config, "attn_temperature_tuning", False) and not module.use_rope
-        if not module.use_rope:
-            row.rotary_dim = 0
-
-    def _halves(self, heads: int, size: int, rotated: int, before: int = 0) -> Tensor | None:
-        """Rows of heads as the library rotates them, one half against the other; None if they are so.
-
-        Args:
-            heads: How many.
-            size: Of each.
-            rotated: How many of its numbers are.
-            before: How many stand before those.
-        """
-        if not value_of(self._config, self._family.interleaved):
-            return None
-        return halves(torch.arange(heads * size).view(heads, size), rotated, before).reshape(-1)
-
-    def _latent(self, row: LayerTable, module: Any) -> None:
-        weights, heads = self._weights, module.num_heads
-        own, shared, latent = module.qk_nope_head_dim, module.qk_rope_head_dim, module.kv_lora_rank
-        require(latent <= 512 and shared <= 256 and not latent % PANEL, f"latents of {latent} and {shared} numbers")
-        require(not module.v_head_dim % PANEL and not heads * (own + shared) % PANEL, "heads of odd sizes")
-        row.mixer, row.heads, row.kv_heads, row.value_dim = Mixer.LATENT, heads, 1, latent
-        row.head_dim = -(-(latent + shared) // PANEL) * PANEL
-        row.rotary, row.rotary_dim = self._positions.of(module)
-        require(row.rotary_dim <= shared, f"rotations of {row.rotary_dim} numbers in keys of {shared}")
-        rows = self._halves(heads, own + shared, shared, own)
-        first = part(module, "q_a_proj")
-        row.q_in, row.q_in_norm = weights.matrix(first), weights.norm(part(module, "q_a_layernorm"))
-        row.q = weights.matrix(module.q_proj if first is None else module.q_b_proj, rows)
-        row.k = weights.matrix(module.kv_a_proj_with_mqa, self._halves(1, latent + shared, shared, latent))
-        row.k_norm, row.o = weights.norm(module.kv_a_layernorm), weights.matrix(module.o_proj)
-        if parts := weights.parts(module.kv_b_proj):
-            keys, values = (
-                [part.rows(rows) for rows in torch.arange(part.outputs).view(heads, -1)]
-                for part in (parts["attn_k_b.weight"], parts["attn_v_b.weight"])
-            )
-        else:
-            both, size = weights.stored(module.kv_b_proj), own + module.v_head_dim
-            keys = [transposed(both.rows(slice(h * size, h * size + own))) for h in range(heads)]
-            values = [both.rows(slice(h * size + own, (h + 1) * size)) for h in range(heads)]
-        row.w_uk, row.w_uv = weights.heads(keys), weights.heads(values)
-        if hasattr(module, "indexer"):
-            row.window = self._config.index_topk
-            if module.indexer is not None:  # else the layer sees what the one before it has seen
-                self._indexer(row, module.indexer)
-
-    def _indexer(self, row: LayerTable, module: Any) -> None:
-        """Describe the indexer, which picks the latents that a token sees (``source/attention/sparse.h``)."""
-        weights, heads, size = self._weights, module.n_heads, module.head_dim
-        require(size <= 512 and row.window > 0, f"an indexer that picks {row.window} by keys of {size} numbers")
-        order = torch.arange(heads * size).view(heads, size)
-        if self._family.index_interleaved:
-            order = halves(order, row.rotary_dim)
-        row.gate, row.decay = weights.matrix(module.wq_b, order.reshape(-1)), weights.matrix(module.wk, order[0])
-        row.beta = weights.matrix(module.weights_proj, exact=True, times=(heads * size) ** -0.5)
-        norm = module.k_norm
-        row.mixed_norm = weights.keep(torch.stack([norm.weight.data[order[0]], norm.bias.data[order[0]]]))
-        if getattr(module, "index_kpool", 1) > 1:
-            read_pools(row, weights, module)
-
-    def _recurrent(self, row: LayerTable, module: Any) -> None:
-        row.mixer, row.corrects = Mixer.RECURRENT, 1
-        if hasattr(module, "ssm_state_size"):
-            self._mamba(row, module)
-        elif hasattr(module, "forget_gate"):
-            self._kimi_delta(row, module)
-        else:
-            self._gated_delta(row, module)
-        require(
-            row.head_dim <= 256 and not row.value_dim % PANEL, f"states of {row.head_dim} x {row.value_dim} numbers"
-        )
-        require(row.tap_count <= 8, f"a convolution over {row.tap_count} tokens")
-
-    def _convolution(self, row: LayerTable, module: Any) -> None:
-        """A short convolution alone: the inputs and outputs of x are multiplied with what has the place of q and k."""
-        weights, bias, wide = self._weights, module.conv.bias, module.out_proj.in_features
-        row.mixer, row.heads, row.value_dim, row.tap_count = Mixer.RECURRENT, 1, wide, module.conv_kernel_size
-        require(row.tap_count <= 8, f"a convolution over {row.tap_count} tokens")
-        row.q, row.k, row.v = (weights.matrix(module.in_proj, rows) for rows in torch.arange(3 * wide).chunk(3))
-        row.conv_weight, row.o = weights.keep(module.conv.weight.data.squeeze(1).T), weights.matrix(module.out_proj)
-        row.taps_bias = None if bias is None else weights.keep(bias.data)
-
-    def _gated_delta(self, row: LayerTable, module: Any) -> None:
-        """Gated DeltaNet, as Qwen has it."""
-        weights, keys, values = self._weights, module.num_k_heads, module.num_v_heads
-        d, e, each = module.head_k_dim, module.head_v_dim, values // keys
-        row.heads, row.kv_heads, row.head_dim, row.value_dim = values, keys, d, e
-        if hasattr(module, "in_proj_qkvz") and (parts := weights.parts(module.in_proj_qkvz)):
-            both = parts["attn_qkv.weight"]
-            rows = torch.split(torch.arange(both.outputs), [keys * d, keys * d, values * e])
-            row.q, row.k, row.v = (weights.pack(both.rows(one)) for one in rows)
-            row.gate = weights.pack(parts["attn_gate.weight"])
-        elif hasattr(module, "in_proj_qkvz"):  # all that belongs to a head of keys lies together
-            sizes = [d, d, each * e, each * e]
-            rows = torch.split(torch.arange(keys * sum(sizes)).view(keys, -1), sizes, 1)
-            row.q, row.k, row.v, row.gate = (weights.matrix(module.in_proj_qkvz, one.reshape(-1)) for one in rows)
-        if hasattr(module, "in_proj_ba"):
-            rows = torch.split(torch.arange(2 * values).view(keys, -1), each, 1)
-            row.beta, row.decay = (weights.matrix(module.in_proj_ba, one.reshape(-1)) for one in rows)
-        else:
-            rows = torch.split(torch.arange(2 * keys * d + values * e), [keys * d, keys * d, values * e])
-            row.q, row.k, row.v = (weights.matrix(module.in_proj_qkv, one) for one in rows)
-            row.gate, row.beta, row.decay = (weights.matrix(getattr(module, f"in_proj_{name}")) for name in "zba")
-        row.o = weights.matrix(module.out_proj)
-        gating = Gating.NORM_SIGMOID if getattr(module.norm, "activation", None) == "sigmoid" else Gating.NORM_SILU
-        self._state(row, module, module.norm, gating)
-
-    def _kimi_delta(self, row: LayerTable, module: Any) -> None:
-        """Kimi Delta Attention."""
-        weights, forget = self._weights, module.forget_gate
-        row.heads = row.kv_heads = module.num_heads
-        row.head_dim = row.value_dim = module.head_dim
-        row.q, row.k, row.v, row.o, row.beta = (weights.matrix(getattr(module, f"{name}_proj")) for name in "qkvob")
-        row.gate_in, row.gate = weights.matrix(module.g_a_proj), weights.matrix(module.g_b_proj)
-        row.decay_in, row.decay = weights.matrix(forget.f_a_proj), weights.matrix(forget.f_b_proj)
-        row.decay_floor = getattr(forget, "safe_gate_lower_bound", None) or 0.0
-        self._state(row, module, module.o_norm, Gating.NORM_SIGMOID, forget)
-
-    def _mamba(self, row: LayerTable, module: Any) -> None:
-        """Mamba 2: its B, C, x and time steps are keys, queries, values and how much of them is taken in."""
-        weights, wide, groups = self._weights, module.intermediate_size, module.n_groups
-        row.corrects, row.heads, row.kv_heads = 0, module.num_heads, groups
-        row.head_dim, row.value_dim = module.ssm_state_size, module.head_dim
-        size = groups * row.head_dim
-        sizes = [wide, wide, size, size, row.heads]
-        gate, x, b, c, steps = torch.split(torch.arange(sum(sizes)), sizes)
-        row.gate, row.v, row.k, row.q, row.decay = (
-            weights.matrix(module.in_proj, one) for one in (gate, x, b, c, steps)
-        )
-        row.o, row.skip = weights.matrix(module.out_proj, times=self._added), weights.numbers(module, "D")
-        self._state(row, module, module.norm, Gating.SILU_NORM, channels=torch.cat([c, b, x]) - wide)
-
-    def _state(
-        self, row: LayerTable, module: Any, norm: Any, gating: Gating, decay: Any = None, channels: Tensor | None = None
-    ) -> None:
-        """Describe what all recurrent layers have: a convolution (of ``channels`` of q, k and v), a decay, a norm."""
-        weights, taps, decay = self._weights, module.conv1d.weight.data.squeeze(1), decay or module
-        bias, scale = module.conv1d.bias, norm.weight.data
-        order = torch.arange(len(taps)) if channels is None else channels
-        row.conv_weight, row.tap_count = weights.keep(taps[order].T), taps.shape[1]
-        row.taps_bias = None if bias is None else weights.keep(bias.data[order])
-        row.decay_rate = weights.keep(-decay.A_log.data.float().exp().reshape(-1))
-        row.dt_bias, row.gating = weights.keep(decay.dt_bias.data), gating
-        row.norm_group = getattr(norm, "group_size", len(scale))
-        row.mixed_norm = weights.keep(scale.repeat(row.heads * row.value_dim // len(scale)))
-
-    def _beside(self, row: LayerTable, block: Any, experts: ExpertsModule) -> None:
-        """Gemma's dense block and experts, which read the same states, each through norms of its own."""
-        weights, router = self._weights, block.router
-        row.mixer_out_norm = weights.norm(block.post_attention_layernorm)
-        row.dense_norm, row.dense_out_norm = map(
-            weights.norm, (block.pre_feedforward_layernorm, block.post_feedforward_layernorm_1)
-        )
-        row.post_norm, row.experts_out_norm = map(
-            weights.norm, (block.pre_feedforward_layernorm_2, block.post_feedforward_layernorm_2)
-        )
-        row.out_norm, row.scale = weights.norm(block.post_feedforward_layernorm), float(block.layer_scalar)
-        row.moe, row.expert_count, row.top_k = experts.layer, experts.n_experts, self._config.top_k_experts
-        row.router = weights.matrix(router.proj, exact=True)
-        row.router_norm = weights.keep(router.scale.data.float() * router.scalar_root_size)
-        row.expert_scale = weights.numbers(router, "per_expert_scale")
-        row.dense = self._dense(block.mlp)
-
-    def _dense(self, module: Any, times: float = 1.0) -> ExpertTable:
-        weights, both = self._weights, part(module, "input_linear", "gate_up_proj")
-        if both is None:
-            gate, up = (weights.matrix(part(module, *names)) for names in (("gate_proj", "w1"), ("up_proj", "w3")))
-        else:
-            gate, up = (weights.matrix(both, rows) for rows in torch.arange(both.out_features).chunk(2))
-        down = part(module, "down_proj", "w2", "output_linear")
-        return ExpertTable(gate, up, weights.matrix(down, times=self._added * times))
-
-    def _feed_forward(self, row: LayerTable, module: Any, experts: ExpertsModule | None, beside: Any) -> None:
-        weights, dense = self._weights, module
-        if experts is not None and experts.kind == "slices":
-            row.moe, row.expert_count, row.top_k, dense = experts.layer, experts.n_experts, experts.n_experts, None
-        elif experts is not None:
-            router = part(module, "router", "gate")
-            row.moe, row.expert_count, row.top_k = experts.layer, experts.n_experts, router.top_k
-            require(self._family.router != Router.SIGMOID_OF_INPUT or row.top_k == 1, "inputs of several weights")
-            require(not getattr(router, "router_logit_softcapping", 0), "a router with soft-capped scores")
-            row.router = weights.matrix(part(router, "wg", "gate") or router, exact=True)
-            if latent := getattr(self._config, "moe_latent_size", None):
-                require(latent <= self._config.hidden_size, "experts that are wider than the model")
-                row.experts_in, row.experts_out = map(weights.matrix, (module.fc1_latent_proj, module.fc2_latent_proj))
-            owners = (router, module, part(router, "moe_statics"))
-            biases = (part(one, "e_score_correction_bias", "expert_bias") for one in owners)
-            correction = next((bias for bias in biases if bias is not None), None)
-            row.correction = None if correction is None else weights.keep(correction.data)
-            mix = part(module, "shared_expert_gate")
-            row.dense_mix = weights.matrix(mix, exact=True)
-            dense = part(module, "shared_expert", "shared_experts", "shared_mlp") or beside
-        if dense is not None:
-            row.dense = self._dense(dense, 1.0 if experts is None else expert_share(self._config))
-            row.dense.up.limit = getattr(dense, "limit", 0.0)

@@ -1,11 +1,12 @@
-"""Tokens guessed by the layer that a model has for it (multi-token prediction), and read by nothing else.
+"""Drafts tokens for speculative decoding with a model's own multi-token prediction (MTP) layer.
 
-The layer reads, for each token, its last hidden state and the embedding of the token that followed, and has keys and
-values of its own. It knows a sequence from any place on: from the last chunk of a prompt that this node has read to the
-end, from the first written token where peers compute the last layers. Of one whose guesses nobody asked for it reads
-what it has missed when somebody does. Beyond one token it reads its own guesses and outputs.
+For each token, the layer takes the model's last hidden state and the embedding of the following token. It has its own
+KV cache, which can start at any position: at the last chunk of a prompt that this node prefilled through all layers, or
+at the first generated token if peers compute the last layers. While no drafts are requested, hidden states are
+buffered, and the layer catches up later. For each draft token after the first, it takes its own previous output.
 
-What it says decides how fast a text is written, never which: so it is rounded more than the model, and may be absent.
+Drafts affect only the speed of generation, never its tokens. So the layer is quantized more coarsely than the model,
+and a model works without it.
 """
 
 from __future__ import annotations
@@ -50,36 +51,37 @@ Floats = NDArray[np.float32]
 
 
 MEMORY_SHARE_MAX = 1 / 8
-"""The part of a box's free memory that the layer may take; more of it serves better for the model's experts."""
+"""The fraction of the machine's free memory that the layer may use. Beyond that, experts are a better use for it."""
 
 
 _ROWS = 256 * PANEL
-"""Rows of a head that are rounded at once."""
+"""How many rows of a head are quantized at a time."""
 
 
 class MtpModel:
-    """The layer, ready to compute. Read-only, so several engines may share it.
+    """The MTP layer, packed for the C library. It is read-only, so several engines may share it.
 
     Attributes:
-        table: For the library: a model of two layers, because before its first one it reads embeddings.
+        table: Its description for the library. An empty layer comes first, because running layer 0 would overwrite the
+            input with embeddings.
         native: The layer as a model of its own.
-        size_bytes: Of what it has beside the model's embedding and head.
+        size_bytes: Size of its weights, without the embedding and the head.
     """
 
     def __init__(
         self, layer: MtpLayer, main: NativeModel, files: PackedFiles | None = None, *, rounded: bool = True
     ) -> None:
-        """Pack it.
+        """Pack the layer.
 
         Args:
             layer: Its tensors.
-            main: The model, whose embedding, head and last norm it uses.
-            files: Where packed weights are kept; None to pack them in memory.
-            rounded: Whether plain weights are rounded, those of experts to four bits and others to eight.
+            main: The model whose embedding, head and final norm it uses.
+            files: The on-disk cache of packed weights; None to pack them in memory.
+            rounded: Whether to quantize float weights: experts to 4 bits, and the rest to 8.
 
         Raises:
             CheckpointError: Tensors are missing or damaged.
-            UnsupportedModelError: It uses something that the library lacks, or too much memory.
+            UnsupportedModelError: The layer uses something that the library lacks, or needs too much memory.
         """
         kinds = (Kind.Q8_0, Kind.Q4_0) if rounded else (None, None)
         count = layer.checkpoint.layers[0].n_experts
@@ -112,13 +114,13 @@ class MtpModel:
         self.table.layers, self.table.layer_count = addressof(self._layers), 2
         self._head = Matrix(main.table.head)
         size_bytes = packed_bytes(Kind.Q4_0, self._head.outputs, self._head.inputs)
-        if rounded and self._head.size_bytes > 1.2 * size_bytes:  # others have some four bits
+        if rounded and self._head.size_bytes > 1.2 * size_bytes:  # smaller heads have about 4 bits already
             self._head = kept("mtp-head", size_bytes, lambda: {"head": quantize_head(self._head)})["head"]
         self.table.embedding, self.table.head, self._main = main.table.embedding, self._head.table, main
         self.size_bytes = self.native.token_trunk_bytes + sum(expert.size_bytes for expert in self._experts)
 
     def join(self, tokens: Sequence[int], hidden: Floats, threads: int) -> Tensor:
-        """The layer's input, ``[n, H]``: tokens, and the last states of those before them, both normalised."""
+        """Compute the layer's input ``[n, H]`` from tokens and the last hidden states of the tokens before them."""
         embeddings = np.empty_like(hidden)
         for row, token in zip(embeddings, tokens, strict=True):
             library().meshmoe_unpack(byref(self.table.embedding), token, token + 1, row.ctypes.data)
@@ -126,12 +128,12 @@ class MtpModel:
         return self._joining(torch.from_numpy(np.concatenate(parts, 1)), threads)
 
     def ended(self, hidden: Floats, table: ModelTable) -> Floats:
-        """Hidden states behind the last norm of a model: this one's or the main one."""
+        """Apply the final norm of `table`, which is this layer's or the main model's, to hidden states."""
         weight = np.ctypeslib.as_array(cast(table.norm, POINTER(c_float)), (self._main.hidden,))
         return self._normed(hidden, weight)
 
     def told(self, hidden: Floats) -> Floats:
-        """Turn the output of the main model's last layer into this layer's input."""
+        """Turn the output of the main model's last layer into the hidden states that `join` takes."""
         return self.ended(hidden, self._main.table)
 
     def _normed(self, x: Floats, weight: Floats) -> Floats:
@@ -140,7 +142,7 @@ class MtpModel:
 
 
 def quantize_head(head: Matrix) -> Matrix:
-    """A coarser head, which is read in half of the time or less: it is a large part of what a guess takes."""
+    """Quantize a head to 4 bits. Reading the head is a large part of a draft's cost, and this at least halves it."""
     panels = aligned_buffer(packed_bytes(Kind.Q4_0, head.outputs, head.inputs))
     each_bytes = len(panels) // -(-head.outputs // PANEL)
     for begin in range(0, head.outputs, _ROWS):
@@ -157,25 +159,25 @@ def _in_memory(_name: str, _size_bytes: int, make: Callable[[], Mapping[str, Mat
 
 
 class MtpSequence:
-    """The layer's own keys and values of a sequence, and the hidden states that it has not read yet."""
+    """One sequence's KV cache in the MTP layer, and the hidden states that the layer has not processed yet."""
 
     def __init__(self, drafts: MtpDrafts) -> None:
         self._drafts = drafts
         self._sequence = KvSequence(drafts.blocks)
         self._begin = self._end = 0
-        """The positions whose hidden states are here and were not read by the layer."""
+        """The range of positions whose hidden states are buffered."""
         self._hidden: list[Tensor] = []
 
     def note(self, begin: int, hidden: Tensor) -> None:
-        """Keep hidden states, ``[n, H]``, of the tokens from position ``begin`` on."""
-        if begin != self._end or begin + len(hidden) - self._begin > ROWS_MAX:  # others lie between, or too many wait
+        """Buffer the hidden states ``[n, H]`` of the tokens from position `begin` on."""
+        if begin != self._end or begin + len(hidden) - self._begin > ROWS_MAX:  # a gap, or the buffer is full
             self.close()
             self._begin = begin
         self._hidden.append(hidden)
         self._end = begin + len(hidden)
 
     def guess(self, ids: Sequence[int], choose: Callable[[Tensor, Sequence[int]], int], count: int) -> list[int]:
-        """Guess ``count`` tokens behind ``ids``, of which all but the last one have been read; or none."""
+        """Draft up to `count` tokens to follow `ids`. The model must have processed all of `ids` but the last."""
         if not self._hidden or self._end != len(ids) - 1:
             return []
         hidden = self._drafts.model.told(torch.cat(self._hidden).float().numpy())
@@ -189,24 +191,24 @@ class MtpSequence:
                 if len(found) == count:
                     break
                 tokens = found[-1:]
-        except (NoBlocksError, MemoryError):  # it goes on without guesses, too
+        except (NoBlocksError, MemoryError):  # generation continues without drafts
             self.close()
             return found
         self._sequence.truncate(length)
         return found
 
     def close(self) -> None:
-        """Forget the sequence."""
+        """Free the KV cache and the buffered hidden states."""
         self._sequence.close()
         self._hidden, self._begin = [], self._end
 
 
 class MtpDrafts:
-    """The layer within an engine; belongs to the compute thread.
+    """The MTP layer's working state in one engine. Only the compute thread may use it.
 
     Attributes:
         model: The layer.
-        blocks: Room for its keys and values.
+        blocks: The pool for its KV cache.
     """
 
     def __init__(self, model: MtpModel, kv_bytes: int, threads: ThreadPool) -> None:
@@ -219,14 +221,14 @@ class MtpDrafts:
         return MtpSequence(self)
 
     def read(self, sequence: KvSequence, tokens: Sequence[int], hidden: Floats) -> tuple[Tensor, Floats]:
-        """Read tokens, each beside the last state of the one before it.
+        """Run the layer on tokens, each paired with the last hidden state of the token before it.
 
         Returns:
-            Logits behind the last of them, ``[vocabulary]``, and what is the last state then, ``[1, H]``.
+            The logits after the last token, ``[vocabulary]``, and that token's normalized output, ``[1, H]``.
 
         Raises:
-            NoBlocksError: There is no room for keys and values.
-            MemoryError: The same of memory.
+            NoBlocksError: The KV cache is full.
+            MemoryError: The workspace cannot be allocated.
         """
         model, native, workspace, begin = self.model, self.model.native, self._workspace, sequence.length
         sequence.reserve(len(tokens))

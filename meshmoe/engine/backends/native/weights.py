@@ -1,4 +1,4 @@
-"""Weights of transformers' modules, packed for the C library, and the tables of RoPE that their modules compute."""
+"""Packs the weights of transformers' modules for the C library, and builds RoPE tables from their rotary modules."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from meshmoe.native.matrix import BLOCK, StoredMatrix, dequantize, pack, plain_m
 
 
 class UnsupportedModelError(Exception):
-    """The library cannot run a model; the message says what is in the way."""
+    """The native backend cannot run a model. The message names the unsupported feature."""
 
 
 def require(condition: bool, otherwise: str) -> None:
-    """Raise `UnsupportedModelError` unless a condition holds."""
+    """Raise `UnsupportedModelError` with the message `otherwise` unless the condition holds."""
     if not condition:
         raise UnsupportedModelError(otherwise)
 
 
 def cache_bytes(layer: LayerTable, kv_dtype: Kind) -> int:
-    """Bytes that a block of keys and values has for a layer. Raises `ValueError` where they cannot be of that kind."""
+    """Return a layer's share of one KV block, in bytes. Raises `ValueError` if its heads do not fit `kv_dtype`."""
     latent, d = layer.mixer == Mixer.LATENT, layer.head_dim
     if layer.kv_distance or (not latent and layer.mixer != Mixer.ATTENTION):
         return 0
@@ -42,23 +42,23 @@ def cache_bytes(layer: LayerTable, kv_dtype: Kind) -> int:
         return numbers * (4 if kv_dtype == Kind.F32 else 2)
     if odd := next((n for n in (d, layer.decay.outputs if latent else layer.value_dim) if n % BLOCK), 0):
         raise ValueError(f"heads of {odd} numbers are not kept in q8_0: leave --kv-cache-type away")
-    return numbers * (BLOCK + 2) // BLOCK  # two bytes of scale for each 32
+    return numbers * (BLOCK + 2) // BLOCK  # two bytes of scale per 32 values
 
 
 class TrunkWeights:
-    """Packs a trunk, and owns what comes of it.
+    """Packs a trunk's weights, and keeps the packed memory alive.
 
     Attributes:
-        size_bytes: Of all packed matrices so far.
+        size_bytes: Total size of the matrices packed so far.
     """
 
     def __init__(self, trunk: nn.Module, quantized: Mapping[str, StoredMatrix], rounded: Kind | None) -> None:
-        """Of a stripped model.
+        """Prepare to pack a model.
 
         Args:
-            trunk: The model.
-            quantized: Matrices by parameter name that the modules do not have.
-            rounded: What plain matrices are rounded to.
+            trunk: The model without its routed experts.
+            quantized: The quantized matrices, which the modules do not hold, by parameter name.
+            rounded: The format to quantize float matrices to, if any.
         """
         self._names = {id(module): name for name, module in trunk.named_modules()}
         self._quantized, self._rounded = quantized, rounded
@@ -67,19 +67,19 @@ class TrunkWeights:
         self.size_bytes = 0
 
     def stored(self, module: Any) -> StoredMatrix:
-        """A module's matrix as published."""
+        """Return a module's matrix in its published format."""
         weight = module.weight
         found = self._quantized.get(f"{self._names[id(module)]}.weight")
-        if found is None and (parts := self.parts(module)):  # which stand one after the other
+        if found is None and (parts := self.parts(module)):  # their rows follow each other
             found = stacked([parts[name] for name in parts_of(f"{self._names[id(module)]}.weight")])
         if found is None:
-            require(weight.device.type == "cpu", "weights that are not in this box's memory")
+            require(weight.device.type == "cpu", "weights that are not in CPU memory")
             found = plain_matrix(weight.data)
         self._used[id(module)] = module
         return found
 
     def parts(self, module: Any) -> dict[str, StoredMatrix]:
-        """The parts of a module's matrix by their names, where it is stored in two (GGUF); else none."""
+        """Return the parts of a module's matrix by name, if the checkpoint splits it; otherwise an empty dict."""
         name = f"{self._names[id(module)]}.weight/"
         return {whole.removeprefix(name): self._quantized[whole] for whole in self._quantized if whole.startswith(name)}
 
@@ -89,10 +89,10 @@ class TrunkWeights:
         """Pack a module's weight and bias.
 
         Args:
-            module: A linear layer, an embedding or a router; None for a matrix without outputs.
-            rows: Which outputs, and in which order; None for all.
-            exact: Whether its weights are never rounded.
-            times: What its outputs are multiplied with.
+            module: A linear layer, an embedding or a router. None gives an empty matrix.
+            rows: The output rows to pack, in order; None for all.
+            exact: Whether to keep float weights unquantized in any case.
+            times: Factor of the outputs.
         """
         if module is None:
             return MatrixTable()
@@ -112,28 +112,28 @@ class TrunkWeights:
         return packed.table
 
     def heads(self, matrices: Iterable[StoredMatrix]) -> int:
-        """Pack a matrix for each head; returns the address of their tables."""
+        """Pack one matrix per head. Returns the address of the array of their tables."""
         tables = [self.pack(matrix) for matrix in matrices]
         return self.hold((MatrixTable * len(tables))(*tables))
 
     def hold(self, thing: Any) -> int:
-        """Address of a structure or a tensor, which lives as long as this."""
+        """Keep a structure or tensor alive as long as this object, and return its address."""
         self._kept.append(thing)
         return int(thing.data_ptr()) if isinstance(thing, Tensor) else addressof(thing)
 
     def numbers(self, owner: Any, name: str = "weight") -> int | None:
-        """Address of a vector in float32; None where the module has none."""
+        """Return the address of a float32 copy of a module's vector, or None if the module has none."""
         tensor = getattr(owner, name, None)
         return None if tensor is None else self.keep(tensor.data)
 
     def norm(self, module: Any) -> int | None:
-        """Address of what a norm multiplies with; None where there is no norm, or it multiplies with nothing."""
+        """Return the address of a norm's effective weights, or None if there is no norm or it has no weights."""
         weight = getattr(module, "weight", None)
         return None if weight is None else self.keep(weight.data.float() + norm_offset(module.__class__))
 
     def keep(self, numbers: Tensor) -> int:
-        """Address of a copy in float32."""
-        # A copy also of what is float32 already: the trunk may go.
+        """Keep a float32 copy of a tensor, and return its address."""
+        # Copy even float32 tensors, because the trunk may be freed.
         copy = numbers.to(torch.float32, copy=True).contiguous()
         self._kept.append(copy)
         return int(copy.data_ptr())
@@ -143,48 +143,48 @@ class TrunkWeights:
         self._used.pop(id(module), None)
 
     def release(self) -> None:
-        """Give back the memory of the modules that have been packed."""
+        """Free the original weights of the modules that have been packed."""
         for module in self._used.values():
             module.weight = nn.Parameter(torch.empty(0), requires_grad=False)
         self._used.clear()
 
 
 class TrunkShapes(TrunkWeights):
-    """The same without any weights: nothing is read, packed or taken."""
+    """A `TrunkWeights` for dry runs, which reads, packs and frees nothing."""
 
     def __init__(self, trunk: nn.Module) -> None:
-        """Of a stripped model."""
+        """Prepare a dry run on a model without its routed experts."""
         super().__init__(trunk, {}, None)
 
     def stored(self, module: Any) -> StoredMatrix:
-        """A matrix of the module's shape."""
+        """Return a matrix with the module's shape and no data."""
         return plain_matrix(torch.empty(module.weight.shape, dtype=torch.float32, device="meta"))
 
     def pack(self, stored: StoredMatrix, bias: Tensor | None = None, *, exact: bool = False) -> MatrixTable:
-        """The table without panels."""
+        """Return a table that has only the shape."""
         return MatrixTable(outputs=stored.outputs, inputs=stored.inputs)
 
     def keep(self, numbers: Tensor) -> int:
-        """No address."""
+        """Return a null address."""
         return 0
 
 
 def stacked(parts: Sequence[StoredMatrix]) -> StoredMatrix:
-    """The outputs of all; where they are not stored alike they become floats, which changes none of them."""
+    """Concatenate the parts' rows. Parts in different formats are dequantized, which is lossless."""
     if len({part.scheme for part in parts}) > 1:
         return plain_matrix(torch.cat([torch.from_numpy(dequantize(part)) for part in parts]))
     return replace(parts[0], outputs=sum(part.outputs for part in parts), codes=torch.cat([one.codes for one in parts]))
 
 
 def transposed(matrix: StoredMatrix) -> StoredMatrix:
-    """``W'``; scales would no longer fit, so few-bit weights become floats, which changes none of them."""
+    """Transpose a matrix. A quantized one is dequantized first, losslessly, since its scales would no longer fit."""
     plain = matrix.scheme in ("F32", "F16", "BF16")
     return plain_matrix((matrix.codes if plain else torch.from_numpy(dequantize(matrix))).T)
 
 
 @cache
 def norm_offset(kind: Any) -> float:
-    """The number that a kind of norm adds to its weights: 1 where these are stored as differences from 1."""
+    """Return the number that a norm class adds to its weights: 1 if it stores them as offsets from 1, else 0."""
     probe = kind(1)
     with torch.no_grad():
         probe.weight.zero_()
@@ -192,7 +192,7 @@ def norm_offset(kind: Any) -> float:
 
 
 ROTATED = 256
-"""RoPE's tables are made for this many positions at a time, always the same ones, so that their bits are the same."""
+"""RoPE tables are computed in aligned blocks of this many positions, so that their bits never vary."""
 
 _KNOWN = ("default", "linear", "llama3", "yarn", "longrope", "proportional")
 
@@ -202,70 +202,70 @@ _HALVES = (
     "DeepseekV4RotaryEmbedding",
     "Llama4TextRotaryEmbedding",
 )
-"""These modules tell one half, which holds for both."""
+"""These modules return one half of each table, which applies to both halves of a head."""
 
-_NEIGHBOURS = ("Cohere2MoeRotaryEmbedding",)
+_INTERLEAVED = ("Cohere2MoeRotaryEmbedding",)
 """These modules return each number twice in a row."""
 
 
 class RopeTables:
-    """RoPE: the cosines and sines by which queries and keys are rotated, from a model's own module.
+    """The cosines and sines of RoPE, computed by the model's own rotary module.
 
-    For one kind of layers, or for two where they differ; without any for models that need none.
+    A model has one table, two if its layer types differ, or none if it does not use RoPE.
 
     Attributes:
         switch_tokens: See `CacheTraits`.
     """
 
     def __init__(self, config: Any, module: Any, dtype: torch.dtype) -> None:
-        """Of a model.
+        """Prepare the tables of a model. They are computed on first use.
 
         Args:
-            config: Its configuration.
-            module: What makes its rotations; None for none.
-            dtype: What it computes in.
+            config: The model's configuration.
+            module: Its rotary embedding module, or None.
+            dtype: The compute dtype.
 
         Raises:
-            UnsupportedModelError: They depend on more than a token's place.
+            UnsupportedModelError: The frequencies depend on more than a token's position.
         """
         rope = getattr(config, "rope_parameters", None) or {}
         for one in [rope, *(value for value in rope.values() if isinstance(value, dict))]:
             kind = one.get("rope_type", "default")
-            # Hunyuan calls a base that is stretched once "dynamic".
+            # Hunyuan calls its RoPE "dynamic", but with `alpha` the base is scaled only once.
             require(
                 kind in _KNOWN or bool(one.get("alpha")),
-                f"position frequencies of kind {kind}, which change with every token of a text",
+                f"RoPE of type {kind}, whose frequencies change with the sequence length",
             )
         self.switch_tokens = switch_tokens(config)
         self._module, self._dtype = module, dtype
-        self._sharpened = float(rope.get("llama_4_scaling_beta") or getattr(config, "attn_scale", 0) or 0)
-        self._sharpened_each: int = rope.get("original_max_position_embeddings") or 1
+        self._temperature_beta = float(rope.get("llama_4_scaling_beta") or getattr(config, "attn_scale", 0) or 0)
+        self._temperature_step: int = rope.get("original_max_position_embeddings") or 1
         self._counts_itself = hasattr(config, "floor_scale")
         if self._counts_itself:
-            self._sharpened_each = config.floor_scale
+            self._temperature_step = config.floor_scale
         by_layer = module is not None and "layer_type" in inspect.signature(module.forward).parameters
         self._types: list[str] = config.layer_types if by_layer else []
-        if "compress" in rope:  # DeepSeek-V4 names its kinds otherwise
+        if "compress" in rope:  # DeepSeek-V4 has other names for its layer types
             self._types = ["main" if one == "sliding_attention" else "compress" for one in self._types]
         self._kinds: list[str | None] = [*sorted(set(self._types))] or [None]
-        require(len(self._kinds) <= 2, "more than two kinds of positions")
+        require(len(self._kinds) <= 2, "more than two RoPE configurations")
         self._made: dict[tuple[str | None, bool], list[tuple[Tensor, Tensor]]] = {}
         self._tables: dict[tuple[int, bool], list[tuple[int, int]]] = {}
-        """Addresses of a block's tables, and the bytes of a position in each."""
+        """For each block: the addresses of its tables, and the bytes per position in each."""
 
     def of(self, attention: Any) -> tuple[int, int]:
-        """Which kind a layer has, and how many numbers of its heads are rotated."""
+        """Return the index of a layer's table, and how many dimensions of each head it rotates."""
         if self._module is None:
             return 0, 0
         kind = self._kinds.index(self._types[attention.layer_idx]) if len(self._kinds) > 1 else 0
         return kind, self._block(self._kinds[kind], 0, long=False)[0].shape[1]
 
     def rotations(self, position: int, *, long: bool) -> tuple[int, int, int, int]:
-        """Addresses of a position's RoPE tables, cosines and sines, each ``[rotary dim]`` float32, for both kinds.
+        """Return the addresses of one position's cosines and sines in both tables, each ``[rotary dim]`` float32.
 
         Args:
-            position: Of the token.
-            long: Whether with the frequencies of a text that is longer than the model's switch (LongRoPE).
+            position: The token's position.
+            long: Whether to use LongRoPE's frequencies for sequences longer than `switch_tokens`.
         """
         if self._module is None:
             return 0, 0, 0, 0
@@ -279,7 +279,7 @@ class RopeTables:
         return cos + row * size, sin + row * size, other_cos + row * other_size, other_sin + row * other_size
 
     def rotated(self, begin: int, end: int, *, long: bool) -> NDArray[np.int64]:
-        """The `rotations` of positions that follow each other: ``[4, end - begin]``."""
+        """Return the `rotations` of consecutive positions, as ``[4, end - begin]``."""
         found = np.zeros((4, end - begin), np.int64)
         for block in range(begin // ROTATED, -(-end // ROTATED) if self._module is not None else 0):
             first, last = max(begin, block * ROTATED), min(end, (block + 1) * ROTATED)
@@ -291,9 +291,9 @@ class RopeTables:
         return found
 
     def turned(self, positions: NDArray[np.int32]) -> tuple[NDArray[np.int64], object]:
-        """As `rotated`, of rows whose positions have three parts each: ``[3, n]``; and what has to live as long.
+        """Like `rotated`, for M-RoPE positions ``[3, n]``. Also returns the tensors that must outlive the addresses.
 
-        The numbers are those of tokens, so that a row has the same whatever is beside it.
+        The values are taken from the tables for text tokens, so a row's bits do not depend on its batch.
         """
         whole = [self._block(None, number, long=False) for number in range(int(positions.max()) // ROTATED + 1)]
         (first, second), made = self._parts, []
@@ -308,7 +308,7 @@ class RopeTables:
 
     @cached_property
     def _parts(self) -> list[Tensor]:
-        """Which frequencies follow the first part of a position, and which the second."""
+        """Masks of the frequencies that follow the first and the second component of an M-RoPE position."""
         turns = []
         for part in range(2):
             position = torch.zeros(3, 1, 1, dtype=torch.int64)
@@ -318,14 +318,14 @@ class RopeTables:
         return turns
 
     def query_scales(self, begin: int, end: int) -> float | list[float]:
-        """The `query_scale` of positions that follow each other."""
-        return [self.query_scale(at) for at in range(begin, end)] if self._sharpened else 1.0
+        """Return the `query_scale` of consecutive positions."""
+        return [self.query_scale(at) for at in range(begin, end)] if self._temperature_beta else 1.0
 
     def query_scale(self, position: int) -> float:
-        """A factor of a token's queries: some models sharpen them in long texts."""
-        if not self._sharpened:
+        """Return the factor of a token's queries. Some models raise it at long positions (temperature tuning)."""
+        if not self._temperature_beta:
             return 1.0
-        return 1.0 + self._sharpened * log(1 + (position + self._counts_itself) // self._sharpened_each)
+        return 1.0 + self._temperature_beta * log(1 + (position + self._counts_itself) // self._temperature_step)
 
     def _block(self, kind: str | None, number: int, *, long: bool) -> tuple[Tensor, Tensor]:
         blocks = self._made.setdefault((kind, long), [])
@@ -336,16 +336,16 @@ class RopeTables:
     def _rotate(self, kind: str | None, begin: int, *, long: bool) -> tuple[Tensor, Tensor]:
         positions = torch.arange(begin, begin + ROTATED)
         if self.switch_tokens is not None:
-            # The module looks at the highest position to tell how long the text is.
+            # The module infers the sequence's length from the highest position.
             last = torch.tensor([self.switch_tokens])
             positions = torch.cat([positions, last]) if long else positions.clamp(max=self.switch_tokens - 1)
         options = {} if kind is None else {"layer_type": kind}
         found = self._module(torch.zeros(1, 1, dtype=self._dtype), position_ids=positions.unsqueeze(0), **options)
-        if isinstance(found, Tensor):  # complex numbers, for neighbours
+        if isinstance(found, Tensor):  # complex numbers, for interleaved pairs
             found = found.real, found.imag
         cos, sin = (part[0, :ROTATED].float() for part in found)
-        if type(self._module).__name__ in _NEIGHBOURS:
+        if type(self._module).__name__ in _INTERLEAVED:
             cos, sin = cos[:, ::2], sin[:, ::2]
-        if type(self._module).__name__ in (*_HALVES, *_NEIGHBOURS):
+        if type(self._module).__name__ in (*_HALVES, *_INTERLEAVED):
             cos, sin = torch.cat([cos, cos], -1), torch.cat([sin, sin], -1)
         return cos.contiguous(), sin.contiguous()

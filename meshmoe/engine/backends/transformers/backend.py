@@ -1,10 +1,11 @@
-"""The engine for families that the C library does not know: transformers' modules compute their trunk.
+"""The transformers backend's forward passes, in which transformers' own modules compute the trunk.
 
-A text's rows go through the model's own forward, in a greenlet that stops between layers: where the next ones are
-computed by a peer, it goes on behind them with what comes back. Whatever may park the job, its own greenlet does.
+Each sequence's rows go through the model's ``forward`` in a greenlet that can pause between layers. If a peer computes
+the next layers, the greenlet resumes after them with the peer's output. Anything that may suspend the job is handed to
+the job's own greenlet.
 
-torch's products have other bits for other numbers of rows. So a text is always cut at the same places, its rows are
-computed apart from other texts', and no tokens are guessed ahead.
+torch's matrix products give different bits for different numbers of rows. So a prompt is always split at the same
+positions, each sequence is computed on its own, and there is no speculative decoding.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from meshmoe.model.architecture import ExpertsModule
 from meshmoe.native.library import ThreadPool
 
 _BLOCK_BYTES_MIN = 1024
-"""For models whose caches do not grow."""
+"""The block size for models whose caches do not grow with the context."""
 
 
 class TransformersBackend(Backend):
-    """See the module."""
+    """The backend for model families that the C library does not implement."""
 
     steady = False
 
@@ -70,7 +71,7 @@ class TransformersBackend(Backend):
 
 
 class _Caches(BlockPool):
-    """Counts the room that transformers' caches take: a text's own is its state, and the blocks hold nothing."""
+    """A pool that only accounts for memory. Its blocks are empty, and each sequence's real cache is its `State`."""
 
     def new_state(self) -> State:
         """See `BlockPool`."""
@@ -78,12 +79,12 @@ class _Caches(BlockPool):
 
 
 class _Cache(State):
-    """A text's cache; it cannot go back, nor be shared.
+    """One sequence's transformers cache. It cannot be rolled back or shared.
 
     Attributes:
-        cache: Of transformers; None before the first pass.
-        length: Tokens that all layers computed here have read.
-        reading: The same with those under way; -1 after a pass that has not ended.
+        cache: The transformers cache; None before the first pass.
+        length: Number of tokens that all local layers have processed.
+        reading: `length` plus the tokens in flight; -1 after a pass that did not finish.
     """
 
     possible = True
@@ -95,32 +96,32 @@ class _Cache(State):
         self.length = self.reading = 0
 
     def reserve(self) -> None:
-        """It has room."""
+        """Do nothing, because the cache grows by itself."""
 
     def begin(self, digests: Sequence[bytes]) -> int:
-        """Nothing is shared."""
+        """Return 0, because there is no prefix caching."""
         return 0
 
     def go_back(self, length: int) -> int:
-        """Forget all tokens, unless all are wanted."""
+        """Keep the cache if it has exactly `length` tokens, and otherwise clear it. Returns its length."""
         if length and length == self.length == self.reading:
             return length
         self.cache, self.length, self.reading = None, 0, 0
         return 0
 
     def publish(self, digests: Sequence[bytes], first: int, length: int) -> None:
-        """Nothing is shared."""
+        """Do nothing, because there is no prefix caching."""
 
 
 class TransformersBatch(Batch):
-    """See `Batch`."""
+    """A `Batch` that runs one `SequencePass` per sequence."""
 
     def __init__(self, engine: TransformersBackend, job: Job) -> None:
         super().__init__(engine, job)
         self.engine = engine
         self.hidden = torch.empty(0)
-        """``[R, H]``: the rows between two layers."""
-        self._readings: list[SequencePass] = []
+        """The hidden states between two layers, ``[R, H]``."""
+        self._passes: list[SequencePass] = []
         self._routed: NDArray[np.int32] = np.zeros((0, 0, 0), np.int32)
         self._held: NDArray[np.bool_] = np.zeros((0, 0, 0), np.bool_)
 
@@ -129,18 +130,18 @@ class TransformersBatch(Batch):
         self._routed = np.full((len(self.engine.layers), len(rows), model.top_k), -1, np.int32)
         self._held = np.zeros(self._routed.shape, np.bool_)
         self.hidden = torch.zeros(len(rows), model.hidden, dtype=model.dtype)
-        self._readings = []
+        self._passes = []
         for _, begin, end, position in runs:
-            self._readings.append(SequencePass(self, slice(begin, end), rows[begin:end], position))
+            self._passes.append(SequencePass(self, slice(begin, end), rows[begin:end], position))
 
     def _release(self) -> None:
-        for reading in self._readings:
+        for reading in self._passes:
             reading.close()
-        self._readings = []
+        self._passes = []
 
     def _compute(self, begin: int, end: int) -> None:
         began, waited_s = perf_counter(), self.peers.waited_s
-        for reading in self._readings:
+        for reading in self._passes:
             reading.compute(begin, end)
         self.computed_s += perf_counter() - began - (self.peers.waited_s - waited_s)
 
@@ -151,7 +152,7 @@ class TransformersBatch(Batch):
         return self.hidden
 
     def _logits(self) -> Sequence[Tensor]:
-        return [row for reading in self._readings if reading.logits is not None for row in reading.logits.float()]
+        return [row for reading in self._passes if reading.logits is not None for row in reading.logits.float()]
 
     def _chosen(self) -> NDArray[np.int32]:
         return self._routed
@@ -162,7 +163,7 @@ class TransformersBatch(Batch):
     def compute_experts(
         self, reading: SequencePass, experts: ExpertsModule, hidden: Tensor, index: Tensor, weights: Tensor
     ) -> Tensor:
-        """Compute a layer's experts for one text; see `LayerRunner.run`."""
+        """Compute a layer's experts for one sequence; see `LayerRunner.run`."""
         reading.in_job(self._look)
         layer, place, away = experts.layer, reading.place, list[int]()
 
@@ -180,18 +181,18 @@ class TransformersBatch(Batch):
 
 
 class SequencePass:
-    """One text's rows on their way through the model's forward; a `LayerRunner`.
+    """One sequence's run through the model's ``forward``. It implements `LayerRunner`.
 
     Attributes:
-        place: Of these rows in the batch.
-        logits: Of those that want them, once they are behind the last layer.
+        place: The slice of the batch that holds this sequence's rows.
+        logits: The logits of the rows that asked for them, once the last layer is done.
     """
 
     def __init__(self, batch: TransformersBatch, place: slice, rows: Sequence[Row], position: int) -> None:
         state = rows[0].sequence.state
         assert isinstance(state, _Cache)
         if state.reading != position:
-            raise PipelineError("what comes before is not remembered", forgotten=True)
+            raise PipelineError("the KV cache of this request's earlier tokens is gone", forgotten=True)
         self.place, self.position, self.threads = place, position, batch.engine.threads.address
         self.logits: Tensor | None = None
         self._batch, self._model, self._rows, self._state = batch, batch.engine.model, rows, state
@@ -201,7 +202,7 @@ class SequencePass:
         state.reading = position + len(rows)
 
     def compute(self, begin: int, end: int) -> None:
-        """Compute layers; behind the last of all the logits, too. On the job's greenlet."""
+        """Compute a range of layers, and the logits after the model's last. Call this on the job's greenlet."""
         self._begin, self._end = begin, end
         asked = self._forward.switch()
         while asked is not None:
@@ -213,7 +214,7 @@ class SequencePass:
                 asked = self._forward.switch(found)
 
     def close(self) -> None:
-        """End the forward; if not all of the text has been read by now, it has to be read again."""
+        """End the pass. If it started but did not finish, the sequence has to be prefilled again."""
         begun, until = bool(self._forward) or self._forward.dead, self.position + len(self._rows)
         if self._forward:
             self._forward.throw()
@@ -225,7 +226,7 @@ class SequencePass:
             self._state.reading = self.position
 
     def in_job(self, function: Callable[[], Any]) -> Any:
-        """Have the job's greenlet call a function, which may park it."""
+        """Call a function on the job's greenlet, where it may suspend the job."""
         return self._forward.parent.switch(function)
 
     def run(self, experts: ExpertsModule, hidden: Tensor, index: Tensor, weights: Tensor) -> Tensor:
@@ -233,7 +234,7 @@ class SequencePass:
         return self._batch.compute_experts(self, experts, hidden, index, weights)
 
     def enter(self, layer: int, hidden: Tensor, compute: Callable[[Tensor], Any]) -> Any:
-        """Compute the layer, or leave it out; stop before it where others have to be computed first."""
+        """Compute the layer, skip it if a peer has computed it, or pause first if it is past the current range."""
         between = self._batch.hidden
         if layer == self._end:
             between[self.place] = hidden[0]
@@ -243,7 +244,7 @@ class SequencePass:
         out = compute(hidden)
         if layer == len(self._model.moe) - 1 and not self._wanted:
             between[self.place] = out[0]
-            self._forward.parent.switch(None)  # for good: nobody wants what is behind
+            self._forward.parent.switch(None)  # never resumed, since no row needs logits
         return out
 
     def _read(self) -> None:

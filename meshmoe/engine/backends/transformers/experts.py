@@ -1,12 +1,12 @@
-"""One layer's experts, wherever they are, where transformers' modules compute the rest.
+"""Computes one layer's local and remote experts for the transformers backend.
 
-The order within a layer call: group the router's choice, take references to the resident experts' weights, send out one
-call for all missing experts, compute the resident ones, then wait for the rest, and sum.
+A layer groups the router's choices by expert and takes references to the resident experts' weights. It then sends one
+call for all missing experts, computes the resident ones, waits for the reply, and sums the outputs.
 
-Exactness. An expert computes exactly its own rows, gathered into fresh memory, here as at a peer: kernels choose their
-path by shape and alignment, so that is what makes the bits equal. The sum is stock eager's: each output times its
-router weight, rounded to the hidden dtype, added into zeros in ascending order of experts. The router's weights stay
-here.
+The result does not depend on where an expert runs. Each expert computes exactly its own rows, gathered into fresh
+memory, both here and on a peer; this matters because torch's kernels choose their code path by shape and alignment. The
+sum follows transformers' eager implementation: each output is multiplied by its router weight, rounded to the hidden
+dtype, and added to zeros in ascending order of experts. Router weights are never sent to peers.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from meshmoe.model.architecture import ExpertsModule, experts_kind, find_experts
 from meshmoe.model.formats.tensors import ALIGNMENT_BYTES
 
 CALL_ROWS_MAX = 8192
-"""Tokens in one step at most; peers accept no more in a call."""
+"""The most tokens in one step. Peers refuse calls with more."""
 
 
 class LayerRunner(Protocol):
-    """Computes the experts of a layer when a forward pass of transformers' modules comes to them.
+    """The callbacks that a forward pass of transformers' modules makes for each layer and its experts.
 
     Attributes:
-        position: Tokens of the text before those that it reads.
-        threads: See `meshmoe.native.library.ThreadPool`.
+        position: Number of tokens of the sequence before those in this pass.
+        threads: The address of a `meshmoe.native.library.ThreadPool`.
     """
 
     position: int
@@ -46,30 +46,30 @@ class LayerRunner(Protocol):
 
         Args:
             experts: The layer.
-            hidden: ``[T, H]``, its input.
-            index: ``[T, k]`` integer, the router's choice; from ``experts.n_experts`` on these are identity experts.
-            weights: ``[T, k]``, the router's weights.
+            hidden: Its input, ``[T, H]``.
+            index: The selected experts, ``[T, k]``. Indices from ``experts.n_experts`` on are identity experts.
+            weights: The router's weights, ``[T, k]``.
 
         Returns:
-            ``[T, H]`` in the dtype of ``hidden``.
+            ``[T, H]`` in the dtype of `hidden`.
         """
         ...
 
     def enter(self, layer: int, hidden: Tensor, compute: Callable[[Tensor], Any]) -> Any:
-        """Come to a layer with its input ``[1, T, H]``; returns its output, by ``compute`` or otherwise."""
+        """Return a layer's output for the input ``[1, T, H]``, either by calling `compute` or from elsewhere."""
         ...
 
 
 current_runner: ContextVar[LayerRunner] = ContextVar("current_runner")
-"""The runner of the forward pass under way. Each greenlet has a context of its own, so requests do not mix."""
+"""The runner of the current forward pass. Each greenlet has its own context, so requests do not mix."""
 
 
 class Answers(NamedTuple):
-    """A call to peers that is on its way.
+    """A call to peers that is in flight.
 
     Attributes:
-        wait: Returns the outputs of each expert, once they are there.
-        abandon: Nobody wants them any more.
+        wait: Waits for the reply, and returns each expert's outputs.
+        abandon: Cancels the call.
     """
 
     wait: Callable[[], dict[int, Tensor]]
@@ -85,7 +85,7 @@ def compute_layer(
     threads: int | None,
     ask: Callable[[dict[int, list[int]]], Answers],
 ) -> Tensor:
-    """See `LayerRunner.run`; ``ask`` has peers compute experts, told the rows of each that is not in the pool."""
+    """Implement `LayerRunner.run`. `ask` sends peers the rows of each expert that is not in the pool."""
     grouping = group_by_expert(index, weights)
     held, missing = list[tuple[Group, Expert | None]](), dict[int, list[int]]()
     for group in grouping.groups:
@@ -110,9 +110,10 @@ def compute_layer(
 
 
 def _sum_dtype(module: nn.Module, hidden: Tensor, weights: Tensor) -> torch.dtype:
-    """The dtype that stock eager sums in: the hidden states', but nemotron_h's in the router weights'.
+    """Return the dtype in which transformers sums the experts' outputs.
 
-    Slices are parts of one sum, which it rounds once.
+    That is the hidden states' dtype, except in nemotron_h, which uses the router weights'. Slices of a dense block are
+    summed in float32, because they are parts of one product that is rounded only once.
     """
     if experts_kind(module) == "slices":
         return torch.float32
@@ -123,14 +124,14 @@ IMPLEMENTATION = "meshmoe"
 
 
 def bind_experts(trunk: nn.Module) -> tuple[ExpertsModule, ...]:
-    """Make every MoE layer of ``trunk`` call `current_runner`: one function for every family.
+    """Make every MoE layer of `trunk` call `current_runner`.
 
-    Decorated families take it from transformers' own registry, under the name ``meshmoe``. Families without the
-    decorator get the same function bound on the instance. Llama 4 scales an expert's input by the router's weight
-    instead of its output, and gets its block's forward replaced. So does a dense block, whose slices are all called.
+    Families with transformers' experts decorator find the function in its registry, under the name ``meshmoe``. For
+    other families it is bound on the module. Llama 4 scales an expert's input by the router weight instead of its
+    output, so its whole block gets a new ``forward``. So does a dense block, which calls all of its slices.
 
     Args:
-        trunk: A stripped transformers model.
+        trunk: A transformers model without its routed experts' weights.
 
     Returns:
         The MoE layers, in the model's order.
@@ -164,7 +165,7 @@ def _all_slices(module: Any, hidden_states: Tensor) -> Tensor:
 
 
 def _llama4_block(block: Any, hidden_states: Tensor) -> tuple[Tensor, Tensor]:
-    """Llama4TextMoe.forward without the experts that it would compute on zeros."""
+    """``Llama4TextMoe.forward``, without running the unselected experts on zeros."""
     hidden = hidden_states.reshape(-1, block.hidden_dim)
     logits = functional.linear(hidden, block.router.weight)
     values, chosen = torch.topk(logits, block.top_k, dim=1)
@@ -196,11 +197,11 @@ class Group(NamedTuple):
 
 
 class Grouping(NamedTuple):
-    """A router's choice, in canonical order.
+    """A router's choices, in canonical order.
 
     Attributes:
-        groups: One an expert, ascending.
-        weights: ``[P, 1]``, the router's weights of the (token, slot) pairs, group after group, in the router's dtype.
+        groups: One group per expert, in ascending order.
+        weights: The router's weights of the (token, slot) pairs, ``[P, 1]``, group after group, in its dtype.
     """
 
     groups: list[Group]
@@ -210,7 +211,7 @@ class Grouping(NamedTuple):
 def group_by_expert(index: Tensor, weights: Tensor) -> Grouping:
     """Group the (token, slot) pairs of a router's choice by expert.
 
-    The one canonical order: experts ascend, and within an expert the pairs go by slot, then by token. It is the order
+    In the canonical order, experts ascend, and the pairs of one expert go by slot and then by token. It is the order
     of transformers' eager forward, which matters to the last bit: some kernels round a row of a matrix product
     differently in another place among its neighbours (seen with MKL on an AVX-512 machine, not on an older one).
 
@@ -231,12 +232,12 @@ def group_by_expert(index: Tensor, weights: Tensor) -> Grouping:
 
 
 def gather_rows(hidden: Tensor, rows: Tensor) -> Tensor:
-    """The rows of ``hidden`` (``[T, H]``) that an expert computes: contiguous and aligned, here as at a peer."""
+    """Gather an expert's rows of `hidden` (``[T, H]``) into contiguous, aligned memory, as a peer has them."""
     return aligned(hidden) if hidden.shape[0] == rows.shape[0] == 1 else hidden.index_select(0, rows)
 
 
 def aligned(hidden: Tensor) -> Tensor:
-    """``hidden`` itself where it is contiguous and aligned, else a copy that is."""
+    """Return `hidden` if it is contiguous and aligned, and otherwise a copy that is."""
     # Kernels choose their path by alignment, so inputs start on this boundary on every node (torch allocates so).
     if hidden.is_contiguous() and hidden.data_ptr() % ALIGNMENT_BYTES == 0:
         return hidden
@@ -244,21 +245,21 @@ def aligned(hidden: Tensor) -> Tensor:
 
 
 def combine(hidden: Tensor, grouping: Grouping, outputs: dict[int, Tensor], dtype: torch.dtype) -> Tensor:
-    """Sum the experts' outputs as stock eager does: weighted, rounded to ``dtype``, added in ascending order.
+    """Sum the experts' outputs as transformers does: weighted, rounded to `dtype`, and added in ascending order.
 
     Args:
-        hidden: ``[T, H]``, for shape and dtype of the result.
+        hidden: ``[T, H]``, which gives the result's shape and dtype.
         grouping: The layer's groups.
-        outputs: For each expert, ``[n, H]``: the outputs for its group's rows.
-        dtype: What the sums are kept in.
+        outputs: For each expert, the outputs for its group's rows, ``[n, H]``.
+        dtype: The dtype of the running sums.
 
     Returns:
-        ``[T, H]`` in the dtype of ``hidden``.
+        ``[T, H]`` in the dtype of `hidden`.
     """
     pairs = torch.cat([outputs[group.expert] for group in grouping.groups])
     weighted = (pairs * grouping.weights).to(dtype)
     total = torch.zeros_like(hidden, dtype=dtype)
-    # Expert by expert: one index_add_ of all pairs would round bfloat16 once a token, stock rounds once an expert.
+    # One index_add_ of all pairs would round bfloat16 once per token, while transformers rounds once per expert.
     if hidden.shape[0] == 1:
         for row in weighted.unbind():
             total += row

@@ -1,8 +1,8 @@
-"""A model as transformers' modules compute it: for families that the C library does not know.
+"""Prepares a transformers model for the transformers backend, and finds out how its layers and KV cache behave.
 
-What is needed of it is found by running it once on a few tokens, without its experts: whether its layers take a hidden
-state and give one, and nothing else, so that each can be computed apart from the others, at another node. Its linear
-layers compute few-bit weights by the library's products, in their own bits.
+The model is run once on a few tokens, without its experts. That shows whether each layer takes one hidden state and
+returns one, and nothing else, in which case other nodes can compute ranges of its layers. Linear layers with quantized
+weights use the C library's matrix products, so those weights are never expanded.
 """
 
 from __future__ import annotations
@@ -31,25 +31,25 @@ from meshmoe.native.matrix import Matrix, pack
 _log = logging.getLogger(__name__)
 
 _PROBED = (5, 7, 3)
-"""Tokens."""
+"""The token ids that a model is probed with."""
 
 
 class TransformersModel:
-    """See the module. Read-only, so several engines may share it.
+    """A trunk that transformers' modules compute. It is read-only, so several engines may share it.
 
     Attributes:
-        moe: For each layer the ordinal of its experts, -1 for a dense one; of a model that cannot be divided, only
-            layers with experts count.
-        divisible: Whether a run of layers can be computed apart from the others.
-        hidden: Size of a hidden state.
-        top_k: Experts a token is routed to, at most of all layers.
-        vocabulary: Rows of the embedding.
-        dtype: Of hidden states.
-        cache: How its caches behave.
+        moe: For each layer, its index among the MoE layers, or -1 for a dense layer. If the model is not divisible,
+            only MoE layers are listed.
+        divisible: Whether a range of layers can be computed separately from the others.
+        hidden: The hidden size.
+        top_k: The most experts that a token is routed to in any layer.
+        vocabulary: Number of rows of the embedding.
+        dtype: The dtype of hidden states.
+        cache: The size and properties of the KV cache.
     """
 
     def __init__(self, trunk: Trunk, experts: tuple[ExpertsModule, ...], config: Any, dtype: torch.dtype) -> None:
-        """Take a trunk whose MoE layers are bound (`meshmoe.engine.backends.transformers.experts`)."""
+        """Prepare a trunk on which `meshmoe.engine.backends.transformers.experts.bind_experts` was called."""
         self._trunk: Any = trunk.module
         accepted = inspect.signature(self._trunk.forward).parameters
         self._keeps_logits, self._takes_positions = "logits_to_keep" in accepted, "position_ids" in accepted
@@ -59,35 +59,35 @@ class TransformersModel:
         self.vocabulary = int(trunk.module.get_input_embeddings().num_embeddings)  # type: ignore[operator]
         layers, ordinals = _layers_of(self._trunk, experts)
         for at, layer in enumerate(layers):
-            layer.forward = _entered(at, layer.forward)
+            layer.forward = _through_runner(at, layer.forward)
         probe = _Probe()
         self._try(probe, _PROBED)
         self.top_k = probe.top_k
-        why = self._why_whole(probe, len(layers)) if self.cache.chunks else "its state is made of a whole prompt"
+        why = self._why_indivisible(probe, len(layers)) if self.cache.chunks else "its cache needs whole prompts"
         self.divisible = not why
         self.moe = ordinals if self.divisible else list(range(len(experts)))
         if why:
-            _log.info("%s: all layers are computed here, none by peers: %s", config.model_type, why)
+            _log.info("%s: peers cannot compute its layers, so this node computes them all: %s", config.model_type, why)
             for layer in layers:
                 del layer.forward
 
     def read(self, ids: Sequence[int], position: int, cache: Any, wanted: Sequence[int] = ()) -> tuple[Tensor, Any]:
-        """Read tokens, on the thread of the caller, under the `current_runner` of its context.
+        """Run a forward pass on the caller's thread, with the `current_runner` of its context.
 
         Args:
             ids: The tokens.
-            position: How many tokens were read before. Said here and not left to the model, because a cache whose
-                first layer is recurrent does not know.
-            cache: What was read before; grows by ``ids``.
-            wanted: Which of the tokens' logits are; at least one is computed.
+            position: Number of tokens before them. It is passed explicitly, because a cache whose first layer is
+                recurrent does not track its length.
+            cache: The sequence's cache, which grows by `ids`.
+            wanted: Indices of the tokens that need logits. If it is empty, the last token's are computed.
 
         Returns:
-            ``[tokens, V]`` in the model's dtype, those of the wanted tokens or of the last, and the cache.
+            The logits, ``[tokens, V]`` in the model's dtype, and the cache.
         """
         options: dict[str, Any] = {}
         rows = list(wanted) or [len(ids) - 1]
         if self._keeps_logits:
-            # Some know only a number; for one Gemma 4 E2B leaves out rows before the experts of its last layers.
+            # Some models accept only an int here. Given an int, Gemma 4 E2B drops rows before its last layers.
             one = rows == [len(ids) - 1] and not self._shares_keys
             options["logits_to_keep"] = 1 if one else torch.tensor(rows)
         if self._takes_positions:
@@ -97,7 +97,7 @@ class TransformersModel:
         return (logits if len(logits) == len(rows) else logits[rows]), out.past_key_values
 
     def _try(self, probe: _Probe, tokens: Sequence[int]) -> None:
-        """Read tokens as far as the head."""
+        """Run the model up to its head, with a probe as the runner."""
         token = current_runner.set(probe)
         try:
             with torch.no_grad():
@@ -105,29 +105,29 @@ class TransformersModel:
         finally:
             current_runner.reset(token)
 
-    def _why_whole(self, probe: _Probe, layers: int) -> str:
-        """The reason why layers cannot be computed apart from each other; empty if they can."""
+    def _why_indivisible(self, probe: _Probe, layers: int) -> str:
+        """Return the reason why layers cannot be computed separately, or an empty string if they can."""
         whole, before = probe.seen, None
         if [layer for layer, _, _ in whole] != list(range(layers)) or not layers:
-            return "its layers are not passed one after the other"
+            return "its layers do not run one after the other"
         for layer, hidden, out in whole:
             if not isinstance(out, Tensor) or out.shape != (1, len(_PROBED), self.hidden) or out.dtype != self.dtype:
-                return f"layer {layer} gives more than a hidden state"
+                return f"layer {layer} returns more than a hidden state"
             if before is not None and hidden is not before:
-                return f"layer {layer} does not take what the one before gives"
+                return f"layer {layer} does not take the previous layer's output"
             before = out
         for layer, hidden, out in whole:
             probe.only, probe.seen = (layer, hidden), []
             try:
-                self._try(probe, [0] * len(_PROBED))  # other tokens: who gets a hidden state does not know them
-            except Exception as error:  # whatever a layer makes of others' absence
-                return f"layer {layer} needs others: {error}"
+                self._try(probe, [0] * len(_PROBED))  # a peer gets hidden states, but not the token ids
+            except Exception as error:  # a layer may fail in any manner when others are skipped
+                return f"layer {layer} needs other layers: {error}"
             if not torch.equal(probe.seen[0][2], out):
                 return f"layer {layer} needs more than its input"
         return ""
 
     def _pack_trunk(self, trunk: Trunk, config: Any) -> None:
-        """Have few-bit weights computed as such, and find out about the cache; else in the dtype of the rest."""
+        """Pack the quantized weights and probe the cache. Weights that cannot be used packed are dequantized."""
         packed: dict[str, Matrix] = {}
         done = [module for name in trunk.matrices if (module := _packed(trunk, name, packed))]
         trunk.dequantize(name for name in trunk.matrices if _owner(trunk.module, name) not in done)
@@ -136,7 +136,7 @@ class TransformersModel:
         except (RuntimeError, NotImplementedError) as error:
             if not done:
                 raise
-            _log.info("%s: its trunk is computed in %s, since it needs more than products: %s", config.model_type,
+            _log.info("%s: its trunk is dequantized to %s, since packed weights fail in it: %s", config.model_type,
                       next(trunk.module.parameters()).dtype, error)  # fmt: skip
             for module in done:
                 del module.forward
@@ -149,7 +149,7 @@ def _owner(model: nn.Module, parameter: str) -> Any:
 
 
 def _packed(trunk: Trunk, name: str, known: dict[str, Matrix]) -> Any:
-    """Have a module compute with few-bit weights; returns it, or None if it does more than `nn.Linear`."""
+    """Make a module compute with packed weights and return it. Returns None unless it is a plain layer or embedding."""
     module = _owner(trunk.module, name)
     if type(module) not in (nn.Linear, nn.Embedding) or not name.endswith(".weight") or "/" in name:
         return None
@@ -173,7 +173,7 @@ def _look_up(weights: Matrix, dtype: torch.dtype, ids: Tensor) -> Tensor:
 
 
 def _layers_of(model: nn.Module, experts: tuple[ExpertsModule, ...]) -> tuple[list[Any], list[int]]:
-    """The list of layers that has all experts, and for each layer the ordinal of its own; nothing if there is none."""
+    """Return the decoder layers, and each one's index among the MoE layers. Both are empty if no list is found."""
     for name, module in model.named_modules():
         if isinstance(module, nn.ModuleList) and all(one.name.startswith(f"{name}.") for one in experts):
             places = [int(one.name.removeprefix(f"{name}.").partition(".")[0]) for one in experts]
@@ -183,8 +183,8 @@ def _layers_of(model: nn.Module, experts: tuple[ExpertsModule, ...]) -> tuple[li
     return [], []
 
 
-def _entered(at: int, forward: Callable[..., Any]) -> Callable[..., Any]:
-    """A layer's forward by way of the runner."""
+def _through_runner(at: int, forward: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a layer's ``forward`` so that it goes through the current runner."""
 
     @functools.wraps(forward)
     def enter(*args: Any, **kwargs: Any) -> Any:
@@ -196,12 +196,12 @@ def _entered(at: int, forward: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class _Probe:
-    """Experts answer zero; layers are watched, or all but one are left out.
+    """A runner whose experts return zeros. It records every layer, or computes one and skips the rest.
 
     Attributes:
-        seen: Each layer that was come to, its input and its output.
-        only: The one layer to compute, with its input.
-        top_k: Experts a token is routed to, at most.
+        seen: The index, input and output of each layer that was computed.
+        only: The one layer to compute, and its input; None for all layers.
+        top_k: The most experts that a token was routed to.
     """
 
     position = 0
@@ -225,10 +225,10 @@ class _Probe:
 
 
 PREFILL_CHUNK_TOKENS = 256
-"""Long enough that weights are read once for many tokens, short enough that others get their turn."""
+"""Large enough to read the weights once for many tokens, and small enough that other requests get their turn."""
 
 _GROWTH_TOKENS = 256
-"""Room is added for at least this many tokens at a time, and at least an eighth of what there is."""
+"""A cache grows by at least this many tokens at a time, and by at least an eighth of its length."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,14 +236,13 @@ class CacheTraits:
     """Properties of a model's KV cache, found by running the model on a few tokens without its experts.
 
     Attributes:
-        stock: Whether the model works with transformers' plain ``DynamicCache``; otherwise it makes its own.
-        chunks: Whether a prompt may be read in chunks. Recurrent state (linear attention, state space, convolution)
-            is computed over the whole prompt by other kernels than those that continue it, so there it may not.
-        token_bytes: Growth a token of context.
-        fixed_bytes: Size apart from that.
-        switch_tokens: A context longer than this has other position frequencies (LongRoPE, Ding et al. 2024) from its
-            first token on, so a cache that was made before the switch is useless after it; None where there is no such
-            switch.
+        stock: Whether the model works with transformers' plain ``DynamicCache``. Otherwise it creates its own.
+        chunks: Whether a prompt may be prefilled in chunks. That is not so with recurrent layers (linear attention,
+            state space, convolution), for which transformers uses different kernels to start and to continue a state.
+        token_bytes: Growth per token of context.
+        fixed_bytes: The size that does not depend on the context.
+        switch_tokens: A longer context uses other RoPE frequencies from its first token on (LongRoPE, Ding et al.
+            2024), so a cache from before the switch is useless after it. None if the model has no such switch.
     """
 
     stock: bool
@@ -253,16 +252,16 @@ class CacheTraits:
     switch_tokens: int | None = None
 
     def bytes_for(self, tokens: int) -> int:
-        """Estimated size at a context of ``tokens``; sliding windows make it smaller in the end."""
+        """Estimate the size for a context of `tokens`. With sliding windows, the real size ends up smaller."""
         return self.fixed_bytes + tokens * self.token_bytes
 
     def piece(self, begin: int, prompt: int, length: int) -> int:
-        """How many tokens of a text are read at once: always the same, whatever else happens, as bits depend on it.
+        """Return how many tokens the next pass processes. The bits depend on it, so it never depends on the load.
 
         Args:
-            begin: Tokens that have been read.
-            prompt: Tokens of the prompt; those behind it are read one by one, as they were when they were written.
-            length: Of the text.
+            begin: Number of tokens already processed.
+            prompt: The prompt's length. Later tokens are processed one by one, as they were when first generated.
+            length: The sequence's length.
         """
         long = self.switch_tokens is not None and length > self.switch_tokens
         until = max(prompt, (self.switch_tokens or 0) + 1) if long else prompt
@@ -271,25 +270,25 @@ class CacheTraits:
 
 
 class GrowingLayer(DynamicLayer):  # type: ignore[no-untyped-call]  # transformers' __init_subclass__
-    """A ``DynamicLayer`` with room to grow: a new token is written in place instead of copying the whole past."""
+    """A ``DynamicLayer`` with spare capacity, so that appending a token does not copy the whole cache."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._room: tuple[Tensor, Tensor] | None = None
+        self._storage: tuple[Tensor, Tensor] | None = None
         self._length = 0
 
     def update(self, key_states: Tensor, value_states: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
-        """Append keys ``[1, heads, T, d]`` and values ``[1, heads, T, d']``; returns views of all there are."""
+        """Append keys ``[1, heads, T, d]`` and values ``[1, heads, T, d']``. Returns views of the whole cache."""
         if not self.is_initialized:
             self.lazy_initialization(key_states, value_states)
         begin, end = self._length, self._length + key_states.shape[-2]
-        if self._room is None or end > self._room[0].shape[-2]:
+        if self._storage is None or end > self._storage[0].shape[-2]:
             capacity = end + max(_GROWTH_TOKENS, end // 8)
-            self._room = (
-                self._grown(key_states, self._room and self._room[0], capacity),
-                self._grown(value_states, self._room and self._room[1], capacity),
+            self._storage = (
+                self._grown(key_states, self._storage and self._storage[0], capacity),
+                self._grown(value_states, self._storage and self._storage[1], capacity),
             )
-        keys, values = self._room
+        keys, values = self._storage
         keys[..., begin:end, :] = key_states
         values[..., begin:end, :] = value_states
         self._length = end
@@ -297,21 +296,21 @@ class GrowingLayer(DynamicLayer):  # type: ignore[no-untyped-call]  # transforme
         return self.keys, self.values
 
     def _grown(self, new: Tensor, old: Tensor | None, capacity: int) -> Tensor:
-        room = new.new_empty((*new.shape[:-2], capacity, new.shape[-1]))
+        grown = new.new_empty((*new.shape[:-2], capacity, new.shape[-1]))
         if old is not None:
-            room[..., : self._length, :] = old[..., : self._length, :]
-        return room
+            grown[..., : self._length, :] = old[..., : self._length, :]
+        return grown
 
 
 class SequenceCache(DynamicCache):
-    """Goes by the text's length, not by a layer's: that may be at a peer, or further than others."""
+    """A cache that reports the sequence's position and not a layer's length, since a peer may hold that layer."""
 
     def get_seq_length(self, layer_idx: int = 0) -> int:
-        """Tokens before those that are read now."""
+        """Return the number of tokens before those in the current pass."""
         return current_runner.get().position
 
     def get_mask_sizes(self, query_length: int, layer_idx: int) -> tuple[int, int]:
-        """For a mask: how many keys a layer will have, and the position of the first."""
+        """Return how many keys a layer will have, and the position of the first, for building its mask."""
         layer, position = self.layers[layer_idx], current_runner.get().position
         if type(layer) not in (GrowingLayer, DynamicSlidingWindowLayer):
             found: tuple[int, int] = super().get_mask_sizes(query_length, layer_idx)
@@ -321,7 +320,7 @@ class SequenceCache(DynamicCache):
 
 
 def new_cache(config: Any, traits: CacheTraits) -> DynamicCache | None:
-    """An empty cache for one text; None where the model makes its own in its first pass."""
+    """Return an empty cache for one sequence, or None if the model creates its own in the first pass."""
     if not traits.stock:
         return None
     cache = SequenceCache(config=config)
@@ -330,14 +329,14 @@ def new_cache(config: Any, traits: CacheTraits) -> DynamicCache | None:
 
 
 def cache_bytes(cache: Any) -> int:
-    """Bytes of the memory that a cache holds on to, counted once however many views there are of it."""
+    """Return the bytes that a cache holds, counting shared storage only once."""
     storages: dict[int, int] = {}
     _collect(cache, storages)
     return sum(storages.values())
 
 
 def probe_cache(trunk: Any, config: Any) -> CacheTraits:
-    """Run the trunk on a few tokens, with experts that answer zero, and look at the cache that it makes."""
+    """Run the trunk on a few tokens, with experts that return zeros, and measure the cache that it creates."""
     token = current_runner.set(_Probe())
     try:
         with torch.no_grad():
@@ -360,7 +359,7 @@ def probe_cache(trunk: Any, config: Any) -> CacheTraits:
 
 
 def switch_tokens(config: Any) -> int | None:
-    """See `CacheTraits`."""
+    """Return the context length at which LongRoPE switches frequencies, or None; see `CacheTraits`."""
     rope = getattr(config, "rope_parameters", None) or {}
     kinds = [rope, *(value for value in rope.values() if isinstance(value, dict))]  # one for all layers, or by type
     lengths = [int(kind["original_max_position_embeddings"]) for kind in kinds if kind.get("rope_type") == "longrope"]
