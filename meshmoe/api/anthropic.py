@@ -1,6 +1,7 @@
-"""``POST /v1/messages``: a chat is answered, in the shape of Anthropic's API.
+"""``POST /v1/messages``: Anthropic's Messages API.
 
-A message is a list of blocks: thinking, text, uses of tools. Its stream tells of each when it begins, grows and ends.
+A message is a list of blocks: thinking, text and tool use. The stream has an event when a block begins, when it grows
+and when it ends.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from starlette.types import ASGIApp
 
 from meshmoe.api.errors import THREAD_UNSUPPORTED, JsonResponse, anthropic_error, wrong
 from meshmoe.api.openai.chat import arguments_object, ask, call_id
-from meshmoe.api.prompt.chat_template import (
+from meshmoe.api.prompt.chat_body import (
     CalledFunction,
     CalledTool,
     ChatBody,
@@ -25,8 +26,8 @@ from meshmoe.api.prompt.chat_template import (
     FunctionTool,
     NamedToolChoice,
     Tool,
-    has_assistant_prefill,
 )
+from meshmoe.api.prompt.chat_template import has_assistant_prefill
 from meshmoe.api.prompt.client_tools import anthropic_tool
 from meshmoe.api.prompt.content import Content, ContentPart, images_in, with_attached
 from meshmoe.api.prompt.reasoning import ON
@@ -39,7 +40,7 @@ from meshmoe.node.node import Node
 
 
 class ToolUse(msgspec.Struct, frozen=True):
-    """A block ``tool_use``."""
+    """A ``tool_use`` block."""
 
     name: str
     id: str | None = None
@@ -47,14 +48,14 @@ class ToolUse(msgspec.Struct, frozen=True):
 
 
 class ToolResult(msgspec.Struct, frozen=True):
-    """A block ``tool_result``."""
+    """A ``tool_result`` block."""
 
     tool_use_id: str | None = None
     content: Content | None = None
 
 
 class AnthropicMessage(msgspec.Struct, frozen=True):
-    """A message."""
+    """One message of the conversation."""
 
     role: Literal["user", "assistant", "system"]
     content: Content
@@ -62,7 +63,7 @@ class AnthropicMessage(msgspec.Struct, frozen=True):
 
 
 class OfferedTool(msgspec.Struct, frozen=True):
-    """A tool. Those that have a type of their own and run on Anthropic's servers are not offered to the model."""
+    """A tool definition. Server-side tools, which run at Anthropic, are not offered to the model."""
 
     name: str = ""
     type: str | None = None
@@ -72,7 +73,7 @@ class OfferedTool(msgspec.Struct, frozen=True):
 
 
 class Choice(msgspec.Struct, frozen=True):
-    """``tool_choice``."""
+    """The ``tool_choice`` field."""
 
     type: Literal["auto", "any", "tool", "none"]
     name: str = ""
@@ -80,19 +81,19 @@ class Choice(msgspec.Struct, frozen=True):
 
 
 class Thinking(msgspec.Struct, frozen=True):
-    """``thinking``; a budget is not held to."""
+    """The ``thinking`` field. A token budget is not enforced."""
 
     type: str
 
 
 class SchemaFormat(msgspec.Struct, frozen=True):
-    """``output_config.format``, which was ``output_format`` before."""
+    """The ``output_config.format`` field, formerly ``output_format``."""
 
     schema: dict[str, Any]
 
 
 class OutputConfig(msgspec.Struct, frozen=True):
-    """``output_config``."""
+    """The ``output_config`` field."""
 
     effort: str | None = None
     format: SchemaFormat | None = None
@@ -136,7 +137,7 @@ _TOOL_CHANGES = ("tool_addition", "tool_removal")
 
 
 def _offered(body: MessagesBody) -> list[OfferedTool]:
-    """The tools at the end of the conversation, in which system messages may have added and removed some."""
+    """Return the tools available at the end of the conversation. System messages can add and remove tools."""
     known = list(body.tools or ())
     removed = set[str]()
     for index, said in enumerate(body.messages):
@@ -171,14 +172,14 @@ _CHOICES: dict[str, Literal["auto", "required", "none"]] = {"auto": "auto", "any
 
 
 def as_chat(body: MessagesBody) -> ChatBody:
-    """The same request as a chat.
+    """Convert the request to a chat completion request.
 
     Raises:
-        RequestError: A block lacks what its type needs, or the request counts on a conversation that is kept here.
+        RequestError: A block lacks a required field, or the request relies on a server-side conversation.
     """
     if body.thread is not None:
         raise RequestError(
-            "thread: no conversations are kept here: send all of it, without `thread`",
+            "thread: this server does not store conversations: send the whole conversation, without `thread`",
             param="thread",
             code=THREAD_UNSUPPORTED,
         )
@@ -188,7 +189,7 @@ def as_chat(body: MessagesBody) -> ChatBody:
         effort = "none" if body.thinking.type == "disabled" else effort or ON
     shared = {name: getattr(body, name) for name in GenerationFields.__struct_fields__}
     shared["stop"] = body.stop_sequences or body.stop
-    if body.max_tokens == 0:  # the prompt is to be read, for requests to come; the token is not told
+    if body.max_tokens == 0:  # the client only wants to warm the prefix cache; the one token is not returned
         shared["max_tokens"] = 1
     if form := config.format or body.output_format:
         shared["response_format"] = JsonSchemaFormat(schema=form.schema)
@@ -213,7 +214,7 @@ def _system(system: Content | None) -> list[ChatMessage]:
 
 
 def _plain(said: AnthropicMessage, index: int) -> list[ChatMessage]:
-    """A message; results of tools, which are the user's here, are messages of their own."""
+    """Convert a message. Its ``tool_result`` blocks become separate messages of role ``tool``."""
     blocks = with_attached(said.content, said.images) or said.content
     if isinstance(blocks, str):
         return [ChatMessage(said.role, blocks)] if blocks or said.role != "system" else []
@@ -242,13 +243,13 @@ Json = dict[str, Any]
 
 
 class MessagesDialect(Dialect):
-    """One message.
+    """Formats one response of the Messages API.
 
     Args:
-        model: Who answers.
-        body: What was asked.
-        reader: Takes the text apart.
-        prompt_tokens: Tokens read.
+        model: The model's name.
+        body: The request.
+        reader: Splits the output into reasoning, content and tool calls.
+        prompt_tokens: The number of prompt tokens.
     """
 
     def __init__(self, model: str, body: MessagesBody, reader: MessageReader, prompt_tokens: int) -> None:
@@ -271,7 +272,7 @@ class MessagesDialect(Dialect):
         }
 
     def stream(self, ready: list[ChoiceEvent]) -> list[bytes]:
-        """Events for what came."""
+        """Convert engine events to stream events."""
         events = [] if self._begun else [_event("message_start", message=self._message)]
         self._begun = True
         for _, event in ready:
@@ -284,11 +285,11 @@ class MessagesDialect(Dialect):
         return events
 
     def stream_failure(self, error: BaseException) -> bytes:
-        """An event that Anthropic's clients raise."""
+        """Return an error event, which Anthropic's clients raise as an exception."""
         return _event(**anthropic_error(error))
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Json:
-        """The message."""
+        """Build the non-streaming response."""
         finish = finishes[0]
         self._grow(self._reader.read_tokens([event.text for event in tokens[0]]))
         self._grow(self._reader.finish(finish.text, finish.reason))
@@ -308,7 +309,7 @@ class MessagesDialect(Dialect):
                 continue
             kind, text = ("thinking", part.reasoning) if part.reasoning else ("text", part.content)
             if not self._open or self._blocks[-1]["type"] != kind:
-                # Signatures are Anthropic's way to know its own thoughts again.
+                # Anthropic signs thinking blocks to verify them later. Clients require the field.
                 events += self._begin({"type": kind, kind: "", **({"signature": ""} if kind == "thinking" else {})})
             self._blocks[-1][kind] += text
             events.append(self._delta(f"{kind}_delta", kind, text))
@@ -328,7 +329,7 @@ class MessagesDialect(Dialect):
         return [_event("content_block_stop", index=len(self._blocks) - 1)] if was_open else []
 
     def _end(self, finish: FinishEvent) -> Json:
-        """Why the message ends."""
+        """Return the stop reason and the stop sequence."""
         sequence = finish.stop if finish.stop in self._stop_sequences else None
         if sequence is not None:
             reason = "stop_sequence"
@@ -341,7 +342,7 @@ class MessagesDialect(Dialect):
         return {"stop_reason": reason, "stop_sequence": sequence}
 
     def _usage(self, stats: GenerationStats) -> Json:
-        """Tokens that were here already count apart."""
+        """Return the usage. Tokens from the prefix cache are counted separately from ``input_tokens``."""
         return {
             "input_tokens": stats.prompt_tokens - stats.shared_tokens,
             "cache_read_input_tokens": stats.shared_tokens,

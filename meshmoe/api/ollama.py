@@ -1,6 +1,6 @@
-"""``/api/...``: what programs ask that speak to Ollama. They find one model, which is there already.
+"""``/api/...``: the Ollama-compatible routes. Clients see one model, which is always pulled and loaded.
 
-Streams are lines of JSON, and on unless they are switched off.
+Responses stream as newline-delimited JSON unless the request sets ``stream`` to false.
 """
 
 from __future__ import annotations
@@ -19,14 +19,8 @@ from starlette.types import ASGIApp
 
 from meshmoe.api.errors import JsonResponse, error_answer, unsupported
 from meshmoe.api.openai.chat import arguments_object, ask, call_id, content_logprobs
-from meshmoe.api.prompt.chat_template import (
-    CalledFunction,
-    CalledTool,
-    ChatBody,
-    ChatMessage,
-    Tool,
-    has_assistant_prefill,
-)
+from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, Tool
+from meshmoe.api.prompt.chat_template import has_assistant_prefill
 from meshmoe.api.prompt.content import without_billing_line
 from meshmoe.api.prompt.reasoning import ON
 from meshmoe.api.prompt.request_body import (
@@ -44,7 +38,7 @@ from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.node.node import Node
 
 VERSION = "0.33.0"
-"""Of Ollama, as whose API this is meant: some programs insist on one that is new enough."""
+"""The Ollama version to report. Some clients require a minimum version."""
 
 NANOSECONDS = 1_000_000_000
 REPEAT_LAST_N_DEFAULT = 64
@@ -52,14 +46,14 @@ NEVER = "9999-12-31T23:59:59Z"
 
 
 class PastToolCall(msgspec.Struct, frozen=True):
-    """A call in the history."""
+    """A tool call in the history."""
 
     function: CalledFunction
     id: str | None = None
 
 
 class Message(msgspec.Struct, frozen=True):
-    """A message."""
+    """One message of a chat."""
 
     role: str
     content: str | None = None
@@ -71,14 +65,14 @@ class Message(msgspec.Struct, frozen=True):
 
 
 class Options(GenerationFields, kw_only=True):
-    """``options``: how to write, partly under names of their own. Those that are for Ollama's machine are ignored."""
+    """The ``options`` field: sampling settings, some under Ollama's own names. Runtime options are ignored."""
 
     num_predict: int | None = None
     repeat_penalty: float | None = None
 
 
 class OllamaBody(GenerationFields, kw_only=True):
-    """What the bodies of ``/api/chat`` and ``/api/generate`` share."""
+    """The fields that ``/api/chat`` and ``/api/generate`` share."""
 
     options: Options | None = None
     format: str | dict[str, Any] | None = None
@@ -122,7 +116,7 @@ async def tags(request: Request) -> JsonResponse:
 
 
 async def running(request: Request) -> JsonResponse:
-    """Answer ``GET /api/ps``: the model, which always runs."""
+    """Answer ``GET /api/ps`` with the model, which is always loaded."""
     service: Node = request.app.state.service
     service.require_ready()
     more = {"expires_at": NEVER, "size_vram": 0, "context_length": service.context_tokens}
@@ -130,7 +124,7 @@ async def running(request: Request) -> JsonResponse:
 
 
 async def pull(request: Request) -> JsonResponse:
-    """Answer ``POST /api/pull``: programs have a model fetched before they use it, and it is here."""
+    """Answer ``POST /api/pull``. Clients pull a model before using it, so pulling the served model succeeds at once."""
     await read_request(request, GenerationFields)
     return JsonResponse({"status": "success"})
 
@@ -196,13 +190,13 @@ async def chat(request: Request) -> ASGIApp:
 
 
 async def generate(request: Request) -> ASGIApp:
-    """Answer ``POST /api/generate``: as in a chat; raw, or by a model that was never taught to, a text goes on."""
+    """Answer ``POST /api/generate`` as a one-turn chat, or as a plain completion for ``raw`` and for base models."""
     service: Node = request.app.state.service
     body = await read_request(request, GenerateBody)
     if body.template:
-        raise unsupported("template", "the model's own is used; send raw: true and a prompt that has its form")
+        raise unsupported("template", "the model's own is used; send raw: true and an already formatted prompt")
     if body.raw and body.context:
-        raise unsupported("context", "it cannot be had together with raw")
+        raise unsupported("context", "it cannot be combined with raw")
     if body.images and (body.raw or not service.tokenizer.chat_template):
         why = "send the request without raw" if body.raw else "this model has none"
         raise unsupported("images", f"images are placed in the prompt by the chat template: {why}")
@@ -219,7 +213,7 @@ async def _answer(
 ) -> ASGIApp:
     service: Node = request.app.state.service
     service.require_ready()
-    if not messages:  # a way to have a model loaded, or unloaded, which one that others use is not
+    if not messages:  # Ollama's way to load or unload a model; a shared model is never unloaded
         return JsonResponse(OllamaDialect(service, body, None).loaded())
     asked = ChatBody(
         **_sampling(body),
@@ -264,7 +258,7 @@ async def _continue(request: Request, body: GenerateBody, text: str) -> ASGIApp:
 
 
 def _sampling(body: OllamaBody) -> dict[str, Any]:
-    """The fields that all endpoints share."""
+    """Convert a request's options to the fields of `GenerationFields`."""
     options = body.options or Options()
     fields = {name: getattr(options, name) for name in GenerationFields.__struct_fields__}
     if options.num_predict is not None:
@@ -279,13 +273,13 @@ def _sampling(body: OllamaBody) -> dict[str, Any]:
 
 
 def _plain(messages: list[Message]) -> list[ChatMessage]:
-    """Messages as others have them: a result that names neither its call nor its tool is that of the oldest call."""
+    """Convert Ollama's messages. A tool result that names neither its call nor its tool answers the oldest call."""
     plain: list[ChatMessage] = []
     waiting: list[tuple[str | None, str, str]] = []
     for index, message in enumerate(messages):
         calls: list[CalledTool] = []
         for call in message.tool_calls or ():
-            identity = f"call{index:03}{len(calls):02}"  # nine characters: Mistral's templates take no others
+            identity = f"call{index:03}{len(calls):02}"  # Mistral's templates require nine characters
             waiting.append((call.id, call.function.name, identity))
             calls.append(CalledTool(call.function, identity))
         role, answered = message.role.lower(), None
@@ -308,13 +302,13 @@ def _plain(messages: list[Message]) -> list[ChatMessage]:
 
 
 class OllamaDialect(Dialect):
-    """One answer.
+    """Formats one response of Ollama's API.
 
     Args:
         service: The node.
-        body: What was asked; of ``/api/generate``, the answer stands in ``response``, and not in a ``message``.
-        reader: Takes the text apart; None leaves it as it is.
-        prompt_ids: Token ids of the prompt, without its pictures.
+        body: The request. For ``/api/generate`` the output goes into ``response`` instead of ``message``.
+        reader: Splits the output into reasoning, content and tool calls. None leaves it unchanged.
+        prompt_ids: The prompt's token ids, without those of images.
     """
 
     media_type = b"application/x-ndjson"
@@ -327,15 +321,15 @@ class OllamaDialect(Dialect):
         self._reader = reader
         self._whole_text = isinstance(body, GenerateBody)
         self._ids = list(prompt_ids)
-        """Of all that was said, by which `/api/generate` goes on."""
+        """All token ids so far, which ``/api/generate`` returns as ``context``."""
         self._ended = False
 
     def still(self) -> bytes:
-        """A piece without text; nothing behind the last line."""
+        """Return a keep-alive line without text, or nothing after the final line."""
         return b"" if self._ended else encode_line({**self._said([]), "done": False}) + b"\n"
 
     def stream(self, ready: list[ChoiceEvent]) -> list[bytes]:
-        """Lines for what came; one for each call, as some programs read the first alone, and no text beside it."""
+        """Convert engine events to lines. Each call has a line of its own, since some clients read only the first."""
         finishes = [event for _, event in ready if isinstance(event, FinishEvent)]
         tokens = [event for _, event in ready if isinstance(event, TokenEvent)]
         parts = self._read(tokens)
@@ -348,16 +342,16 @@ class OllamaDialect(Dialect):
         return lines + [encode_line(self._end([], event)) + b"\n" for event in finishes]
 
     def stream_failure(self, error: BaseException) -> bytes:
-        """A line that Ollama's clients raise."""
+        """Return an error line, which Ollama's clients raise as an exception."""
         return encode_line({"error": error_answer(error).error.message}) + b"\n"
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> dict[str, Any]:
-        """The answer."""
+        """Build the non-streaming response."""
         parts = self._read(tokens[0]) + self._finish(finishes[0])
         return {**self._end(parts, finishes[0]), **self._logprobs(tokens[0])}
 
     def loaded(self) -> dict[str, Any]:
-        """What is said to somebody who asks nothing."""
+        """Build the response to a request without a prompt, which asks to load or unload the model."""
         unload = re.fullmatch(r"(0+(\.0+)?[a-z]*)+", str(self._body.keep_alive)) is not None
         return {**self._said([]), "done": True, "done_reason": "unload" if unload else "load"}
 

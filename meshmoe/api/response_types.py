@@ -1,6 +1,6 @@
-"""What clients get: OpenAI's response bodies and stream chunks, as structs that msgspec encodes.
+"""OpenAI's response bodies and stream chunks, as msgspec structs.
 
-UNSET fields do not appear in the JSON; None appears as null. OpenAI's shapes need both.
+UNSET fields are omitted from the JSON, and None becomes null. OpenAI's formats need both.
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ from msgspec import UNSET, UnsetType
 
 
 class PromptTokens(msgspec.Struct):
-    """Of the tokens read, those whose keys and values were here already."""
+    """The number of prompt tokens that came from the prefix cache."""
 
     cached_tokens: int
 
 
 class CompletionTokens(msgspec.Struct):
-    """Of the tokens written, those of the reasoning."""
+    """The number of generated tokens that were reasoning."""
 
     reasoning_tokens: int
 
 
 class Usage(msgspec.Struct):
-    """Tokens read and written; the details are for chats."""
+    """Token counts of a request. Only chat completions have the details."""
 
     prompt_tokens: int
     completion_tokens: int
@@ -38,7 +38,7 @@ class ChoiceExtension(msgspec.Struct):
 
 
 class CompletionLogprobs(msgspec.Struct):
-    """Log-probabilities in the shape of the older endpoint: parallel lists."""
+    """Log-probabilities in the format of ``/v1/completions``, as parallel lists."""
 
     tokens: list[str]
     token_logprobs: list[float | None]
@@ -47,7 +47,7 @@ class CompletionLogprobs(msgspec.Struct):
 
 
 class CompletionChoice(msgspec.Struct):
-    """One text of ``/v1/completions``, or a piece of it."""
+    """A choice of ``/v1/completions``, or a streamed piece of one."""
 
     index: int
     text: str
@@ -57,7 +57,7 @@ class CompletionChoice(msgspec.Struct):
 
 
 class TopLogprob(msgspec.Struct):
-    """A token that might have stood there."""
+    """One of the most likely tokens at a position."""
 
     token: str
     logprob: float
@@ -65,7 +65,7 @@ class TopLogprob(msgspec.Struct):
 
 
 class ContentLogprob(msgspec.Struct):
-    """A token that stands there, with those that might have."""
+    """A generated token with its most likely alternatives."""
 
     token: str
     logprob: float
@@ -74,28 +74,28 @@ class ContentLogprob(msgspec.Struct):
 
 
 class ChatLogprobs(msgspec.Struct):
-    """Log-probabilities in the shape of the chat endpoint."""
+    """Log-probabilities in the format of ``/v1/chat/completions``."""
 
     content: list[ContentLogprob]
     refusal: None = None
 
 
 class WrittenFunction(msgspec.Struct):
-    """A function that the model calls, or more of its arguments."""
+    """A function call that the model generated, or a streamed piece of its arguments."""
 
     arguments: str
     name: str | UnsetType = UNSET
 
 
 class WrittenCustom(msgspec.Struct):
-    """A custom tool that the model calls, and the text for it."""
+    """A custom tool call that the model generated, with its input."""
 
     name: str
     input: str
 
 
 class WrittenCall(msgspec.Struct):
-    """A call, or in a stream more of it; ``index`` is there only."""
+    """A tool call, or a streamed piece of one. ``index`` is set only in streams."""
 
     function: WrittenFunction | UnsetType = UNSET
     id: str | UnsetType = UNSET
@@ -105,7 +105,7 @@ class WrittenCall(msgspec.Struct):
 
 
 class AssistantMessage(msgspec.Struct):
-    """The whole answer of a chat."""
+    """The complete message of a chat completion."""
 
     content: str | None
     role: str = "assistant"
@@ -115,7 +115,7 @@ class AssistantMessage(msgspec.Struct):
 
 
 class ChatChoice(msgspec.Struct):
-    """One answer of a chat."""
+    """A choice of a chat completion."""
 
     index: int
     message: AssistantMessage
@@ -125,7 +125,7 @@ class ChatChoice(msgspec.Struct):
 
 
 class Delta(msgspec.Struct):
-    """What a chunk adds to an answer."""
+    """The increment that a stream chunk adds to a message."""
 
     role: str | UnsetType = UNSET
     content: str | UnsetType = UNSET
@@ -134,7 +134,7 @@ class Delta(msgspec.Struct):
 
 
 class ChunkChoice(msgspec.Struct):
-    """A piece of an answer of a chat."""
+    """A streamed piece of a chat completion's choice."""
 
     index: int
     delta: Delta
@@ -144,13 +144,13 @@ class ChunkChoice(msgspec.Struct):
 
 
 class PromptProgress(msgspec.Struct):
-    """How far a prompt has been read, under the names that llama.cpp's server gives it.
+    """The progress of the prefill, with the field names of llama.cpp's server.
 
     Attributes:
-        total: Tokens of the prompt.
-        cache: Those whose keys and values were here already.
-        processed: Those that are done, ``cache`` among them.
-        time_ms: Since the request began.
+        total: The number of prompt tokens.
+        cache: How many of them came from the prefix cache.
+        processed: How many are done, including the cached ones.
+        time_ms: The time since the request began.
     """
 
     total: int
@@ -160,7 +160,7 @@ class PromptProgress(msgspec.Struct):
 
 
 class Envelope(msgspec.Struct):
-    """What every response and chunk has around its choices."""
+    """The fields around the choices of every response and stream chunk."""
 
     id: str
     object: str
@@ -174,9 +174,9 @@ class Envelope(msgspec.Struct):
 
 
 class GenerationReport(msgspec.Struct, kw_only=True):
-    """The ``meshmoe`` object of a response: what the mesh did for it, all choices of the request together.
+    """The ``meshmoe`` object of a response: timings and mesh statistics over all choices of the request.
 
-    Counts are sums over the choices. Durations are the longest, because choices are written side by side.
+    Counts are sums over the choices. Durations are maxima, because the choices are generated concurrently.
     """
 
     prompt_tokens: int

@@ -1,7 +1,7 @@
-"""Runs an answer: generations of the engine on one side, a client who reads, or goes away, on the other.
+"""Runs a request's generations and sends their output to a client that may read slowly or disconnect.
 
-Here no dialect is spoken. An endpoint reads its request, says what the engine is asked for, and hands `respond` a
-`Dialect`, which puts what comes into the words that its clients expect.
+This module is independent of any one API. An endpoint parses its request, builds the engine requests, and passes them
+to `respond` with a `Dialect`, which formats the output for its clients.
 """
 
 from __future__ import annotations
@@ -23,66 +23,66 @@ from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRe
 from meshmoe.node.node import Node
 
 HEADERS_S_MAX = 1.0
-"""A stream's headers go out with its first event, or after this time: enough for a refusal (no place, no capacity, a
-text that the model cannot take), which is then an ordinary error response. What fails later is told in the stream."""
+"""A stream's headers are sent with its first event, or after this time. That is long enough for a refusal (full queue,
+missing capacity, invalid prompt) to be an ordinary error response. Later failures are reported inside the stream."""
 
 SILENCE_S_MAX = 15.0
-"""Proxies and clients give a silent connection up, the first of them after 30 s; comments keep it open."""
+"""The keep-alive interval. Some proxies and clients drop a connection after as little as 30 s of silence."""
 
 GENERATIONS_AT_ONCE_MAX = 8
-"""Of one request; the rest of its choices wait here, so that one request does not fill the engine's queue."""
+"""How many choices of one request run at once. The rest wait here, so that they do not fill the engine's queue."""
 
 EVENTS_WAITING_MAX = 64
-"""Events between the engine and a client that reads slowly; then that request, and only that one, waits for it."""
+"""How many events are buffered for a slow client. Beyond that its request pauses, and no other request does."""
 
 
 class ChoiceEvent(NamedTuple):
-    """Something happened to a choice, which is known by its number."""
+    """An engine event and the index of the choice that it belongs to."""
 
     choice: int
     event: GenerationEvent
 
 
 class Dialect(ABC):
-    """The words of one API for the answer to one request, streamed or whole; a stream is of server-sent events.
+    """Formats the response to one request for one API, streamed or not. Streams default to server-sent events.
 
     Attributes:
-        media_type: Of a stream.
+        media_type: The content type of a stream.
     """
 
     media_type = b"text/event-stream; charset=utf-8"
 
     def still(self) -> bytes:
-        """What says in a stream that nothing has happened: a comment."""
+        """Return a keep-alive message, by default a comment."""
         return b": still at it\n\n"
 
     @abstractmethod
     def stream(self, ready: list[ChoiceEvent]) -> list[bytes]:
-        """Events for what the engine has done since the last call."""
+        """Convert the engine events since the last call to stream events."""
 
     def stream_end(self) -> bytes:
-        """What follows the last of them: nothing, where it says that it is the last."""
+        """Return the end-of-stream marker. It is empty by default, for APIs whose last event marks the end."""
         return b""
 
     @abstractmethod
     def stream_failure(self, error: BaseException) -> bytes:
-        """What ends a stream that fails."""
+        """Return the event that ends a failed stream."""
 
     @abstractmethod
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Any:
-        """The body of a response that comes all at once; one item a generation in both."""
+        """Build the body of a non-streaming response. Both arguments have one entry per generation."""
 
 
 async def respond(
     request: Request, generations: Sequence[GenerationRequest], dialect: Dialect, *, stream: bool
 ) -> ASGIApp:
-    """Answer a request.
+    """Run the generations of a request, and return the response.
 
     Args:
-        request: Of the client.
-        generations: What the engine is asked for, one a choice.
-        dialect: Words the answer.
-        stream: Whether to tell it as it comes.
+        request: The client's request.
+        generations: The engine requests, one per choice.
+        dialect: Formats the response.
+        stream: Whether to stream the output.
     """
     if stream:
         return AnswerStream(request, generations, dialect)
@@ -101,7 +101,7 @@ async def respond(
 
 
 class AnswerStream:
-    """The ASGI response that runs generations and writes them down as they come."""
+    """The ASGI response that runs generations and streams their output."""
 
     def __init__(self, request: Request, generations: Sequence[GenerationRequest], dialect: Dialect) -> None:
         self._request = request
@@ -109,7 +109,7 @@ class AnswerStream:
         self._dialect = dialect
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Write the stream; cancels the generations as soon as the client is gone."""
+        """Send the stream. The generations are cancelled as soon as the client disconnects."""
         pieces = StreamedResponse(send, self._dialect.media_type)
         try:
             async with (
@@ -123,7 +123,7 @@ class AnswerStream:
                 await pieces.send(self._dialect.stream_end(), more=False)
                 waiting.cancel_scope.cancel()
         except ClientGoneError:
-            if not pieces.ended:  # else it went because it had all
+            if not pieces.ended:  # a disconnect after the end of the stream is normal
                 raise
         except Exception as group:
             error = cause(group)
@@ -132,9 +132,9 @@ class AnswerStream:
             await pieces.send(self._dialect.stream_failure(error), more=False)
 
     async def _reassure(self, pieces: StreamedResponse) -> None:
-        """Tell the client that it is being served, while nothing else does.
+        """Send the headers and keep-alive messages while there is no output.
 
-        A task of its own, since a deadline for each token would double what waiting for one costs.
+        This is a separate task because a deadline on every token would double the cost of waiting for one.
         """
         await trio.sleep(HEADERS_S_MAX)
         if not pieces.started:
@@ -146,16 +146,16 @@ class AnswerStream:
 
 
 class StreamedResponse:
-    """A response that is sent piece by piece, by several tasks if need be; nothing follows its last piece.
+    """A response that is sent in chunks, possibly by several tasks. Anything sent after the last chunk is dropped.
 
     Args:
-        send: As ASGI has it.
-        media_type: Of the whole.
+        send: The ASGI send function.
+        media_type: The content type.
 
     Attributes:
-        started: Whether the headers have gone out.
-        ended: Whether the last piece has.
-        sent_s: When something was sent last, in trio's time.
+        started: Whether the headers have been sent.
+        ended: Whether the last chunk has been sent.
+        sent_s: The time of the latest send, on trio's clock.
     """
 
     def __init__(self, send: Send, media_type: bytes) -> None:
@@ -167,12 +167,12 @@ class StreamedResponse:
         self.sent_s = trio.current_time()
 
     async def send(self, data: bytes, *, more: bool = True) -> None:
-        """Send a piece, the last one if there is to be no ``more``."""
-        # Shielded, because a message that is cancelled half-way would leave hypercorn and its HTTP state of two minds.
-        # It cannot last: writes have a deadline, and a stopping server closes the socket.
+        """Send a chunk. It is the last one if ``more`` is false."""
+        # Shielded, because cancelling a message half-way would leave hypercorn's HTTP state inconsistent.
+        # This cannot block forever: writes have a deadline, and a stopping server closes the socket.
         with trio.CancelScope(shield=True):
             try:
-                self._turn.acquire_nowait()  # the other way takes a round of trio's loop
+                self._turn.acquire_nowait()  # acquire() would cost an iteration of trio's loop
             except trio.WouldBlock:
                 await self._turn.acquire()
             try:
@@ -184,7 +184,7 @@ class StreamedResponse:
                     headers = [
                         (b"content-type", self._media_type),
                         (b"cache-control", b"no-cache"),
-                        # Asks a proxy in front (nginx has made this name common) not to hold the pieces back.
+                        # Asks a reverse proxy such as nginx not to buffer the stream.
                         (b"x-accel-buffering", b"no"),
                     ]
                     await self._send({"type": "http.response.start", "status": 200, "headers": headers})
@@ -197,9 +197,9 @@ class StreamedResponse:
 async def run_choices(
     service: Node, generations: Sequence[GenerationRequest]
 ) -> AsyncIterator[trio.MemoryReceiveChannel[ChoiceEvent]]:
-    """Run ``generations``; the channel ends when all have finished. Leaving the context cancels those that have not.
+    """Run ``generations``, and yield a channel of their events that closes when all have finished.
 
-    The first error of any of them ends them all, and leaves the context in an exception group.
+    Leaving the context cancels unfinished generations. The first error cancels all and is raised in an exception group.
     """
     sender, receiver = trio.open_memory_channel[ChoiceEvent](EVENTS_WAITING_MAX)
     places = trio.CapacityLimiter(GENERATIONS_AT_ONCE_MAX)
@@ -211,7 +211,7 @@ async def run_choices(
                     sender.send_nowait(ChoiceEvent(index, event))
                 except trio.WouldBlock:
                     await sender.send(ChoiceEvent(index, event))
-        # Not closed after an error: the end of the channel says that all has gone well.
+        # Not closed after an error, because the end of the channel signals success.
         sender.close()
 
     async with trio.open_nursery() as nursery:
@@ -223,9 +223,9 @@ async def run_choices(
 
 
 async def receive_ready(events: trio.MemoryReceiveChannel[ChoiceEvent]) -> list[ChoiceEvent]:
-    """Wait for at least one event and take all that are there; an empty list means that there will be no more.
+    """Wait for at least one event, and return all that are ready. An empty list means that the channel has closed.
 
-    So what a pass wrote for a text stays together: events come and go without a round of trio's loop for each.
+    This keeps the tokens of one decode step together, and avoids an iteration of trio's loop for each event.
     """
     try:
         ready = [await events.receive()]
@@ -243,11 +243,10 @@ _LINE_ENDS = ((b"\xe2\x80\xa8", b"\\u2028"), (b"\xe2\x80\xa9", b"\\u2029"), (b"\
 
 
 def encode_line(content: Any) -> bytes:
-    """Encode ``content`` as JSON that stays on one line for every reader, without an end of the line.
+    """Encode ``content`` as JSON that is one line for every reader, without a trailing newline.
 
-    JSON leaves three characters unescaped that Unicode counts as line ends, and readers that split text with
-    ``str.splitlines`` (httpx does) would cut an event in two at them. They can only stand inside strings, where an
-    escape means the same.
+    JSON leaves three Unicode line separators unescaped, and clients that use ``str.splitlines``, as httpx does, would
+    split an event at them. They can occur only inside strings, so they are replaced by escapes.
     """
     encoded = msgspec.json.encode(content)
     for raw, escaped in _LINE_ENDS:
@@ -257,12 +256,12 @@ def encode_line(content: Any) -> bytes:
 
 
 def encode_event(content: Any, name: str = "") -> bytes:
-    """A server-sent event, of a ``name`` if it has one."""
+    """Encode a server-sent event, with an event name if ``name`` is given."""
     return (b"event: " + name.encode() + b"\n" if name else b"") + b"data: " + encode_line(content) + b"\n\n"
 
 
 def report(choices: Sequence[GenerationStats]) -> GenerationReport:
-    """Sum up what the choices of a request took."""
+    """Combine the statistics of a request's choices into one report."""
     total = GenerationStats()
     for stats in choices:
         for name in GenerationStats.__struct_fields__:
@@ -288,11 +287,11 @@ def report(choices: Sequence[GenerationStats]) -> GenerationReport:
 
 @asynccontextmanager
 async def watching(request: Request) -> AsyncIterator[None]:
-    """Cancel the body when nobody is interested in the answer any more: the client has gone, or the node stops.
+    """Cancel the enclosed block when the client disconnects or the node stops.
 
     Raises:
-        ClientGoneError: The first; nobody is left to be answered.
-        NotReadyError: The second.
+        ClientGoneError: The client disconnected.
+        NotReadyError: The node is stopping.
     """
     reasons: list[Callable[[], Exception]] = []
     complete = False

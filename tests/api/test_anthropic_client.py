@@ -214,7 +214,7 @@ def test_a_tools_loop_sends_whole_conversations(client: anthropic.Anthropic, cha
     assert loop.until_done().content[0].text == "Yes."
     assert "Cold in Oslo?" in chatty.service.prompt()
     assert "-3 in Oslo" in chatty.service.prompt()
-    with pytest.raises(anthropic.BadRequestError, match="no conversations are kept here"):
+    with pytest.raises(anthropic.BadRequestError, match="does not store conversations"):
         client.beta.messages.thread(model="chatty", max_tokens=5).send(ASK["messages"][0])
 
 

@@ -177,9 +177,9 @@ def test_arguments_are_text_where_a_template_wants_that() -> None:
         (
             chat(HI, continue_final_message=True, add_generation_prompt=True),
             "continue_final_message",
-            "together with add_generation_prompt",
+            "combined with add_generation_prompt",
         ),
-        (chat(HI, chat_template_kwargs={"tokenize": True}), "chat_template_kwargs", "'tokenize' is no variable"),
+        (chat(HI, chat_template_kwargs={"tokenize": True}), "chat_template_kwargs", "'tokenize' is reserved"),
     ],
 )
 def test_what_a_template_refuses_is_the_clients_error(body: ChatBody, param: str, words: str) -> None:
@@ -273,10 +273,10 @@ TOOL = {"type": "function", "function": {"name": "f"}}
 @pytest.mark.parametrize(
     ("message", "fields", "param", "words"),
     [
-        ({"role": "tool", "content": "x"}, {}, "messages[0].role", "no tools"),
+        ({"role": "tool", "content": "x"}, {}, "messages[0].role", "does not support tools"),
         ({"role": "king", "content": "x"}, {}, "messages[0].role", "is not one of"),
         ({"role": "user"}, {}, "messages[0].content", "no text"),
-        ({"role": "assistant", "tool_calls": [CALL]}, {}, "messages[0].role", "no tools"),
+        ({"role": "assistant", "tool_calls": [CALL]}, {}, "messages[0].role", "does not support tools"),
         ({"role": "user", "content": [{"type": "image_url"}]}, {}, "messages[0].content", "image_url"),
         ({"role": "user", "content": [{"type": "text"}]}, {}, "messages[0].content", "text"),
         (HI, {"tools": [TOOL]}, "tools", "no chat template"),

@@ -52,12 +52,12 @@ def test_files_of_a_directory(root: Path) -> None:
     place = parse_image_source(str(root / "photos"))
     assert asked(f"{place}/a%20cat.png", place) == b"cat"
     for other in ("/../private.png", "/link.png", "x/a.png"):
-        with pytest.raises(RequestError, match="not fetched from there"):
+        with pytest.raises(RequestError, match="not fetched from that URL"):
             asked(place + other, place)
     for other in ("/no.png", ""):
         with pytest.raises(RequestError, match="names no file"):
             asked(place + other, place)
-    with pytest.raises(RequestError, match="not fetched from there"):
+    with pytest.raises(RequestError, match="not fetched from that URL"):
         asked(f"{place}/a%20cat.png")
 
 
@@ -65,17 +65,17 @@ def test_files_of_a_site(site: str) -> None:
     place = parse_image_source(f"{site}/photos")
     assert asked(f"{site}/photos/a%20cat.png", place) == b"cat"
     for other in (f"{site}/private.png", f"{site}/photos/../private.png", f"{site}/photos/%2e%2e/private.png"):
-        with pytest.raises(RequestError, match="not fetched from there"):
+        with pytest.raises(RequestError, match="not fetched from that URL"):
             asked(other, place)
     with pytest.raises(RequestError, match="status 302"):
         asked(f"{site}/photos/elsewhere", place)
     with pytest.raises(RequestError, match="status 404"):
         asked(f"{site}/photos/no.png", place)
-    with pytest.raises(RequestError, match="not fetched from there"):
+    with pytest.raises(RequestError, match="not fetched from that URL"):
         asked(f"{site}/photos/a%20cat.png", "http://127.0.0.1:1/photos/")
 
 
 @pytest.mark.parametrize("text", ["https://", "photos-that-are-not-there", "ftp://example.org/"])
 def test_places_that_are_none(text: str) -> None:
-    with pytest.raises(ConfigError, match="--pictures-from"):
+    with pytest.raises(ConfigError, match="--images-from"):
         parse_image_source(text)

@@ -371,7 +371,7 @@ def test_a_template_that_fails_loses_nothing(caplog: pytest.LogCaptureFixture) -
     reader = MessageReader(model(response_template=template), None, "")
     parts = [*reader.read("a !!"), *reader.read("no number"), *reader.read("??b"), *reader.finish(" c", "stop")]
     assert together(parts)[1] == "ano number??b c"
-    assert "cannot read" in caplog.text
+    assert "cannot parse" in caplog.text
 
 
 NESTED = {

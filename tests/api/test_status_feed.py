@@ -162,7 +162,7 @@ def test_watchers_are_bounded(monkeypatch: pytest.MonkeyPatch, served: Served) -
     with served.client() as client:
         response = client.get("/mesh/events")
     assert response.status_code == OverloadedError.http_status
-    assert "watch this node already" in response.json()["error"]["message"]
+    assert "watchers: poll" in response.json()["error"]["message"]
 
 
 values = st.recursive(

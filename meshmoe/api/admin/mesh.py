@@ -1,4 +1,4 @@
-"""The node's own endpoints: its model and health, who belongs to the mesh, its use, its status, and leaving."""
+"""The node's own routes: the model list, health, membership, routing traces, status, and leaving the mesh."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def one_model(request: Request) -> JsonResponse:
 
 
 def _is_anthropics(request: Request) -> bool:
-    """Whether a client of Anthropic's API asks, which has this path, too, and needs more fields."""
+    """Return whether the client uses Anthropic's API, which has the same path but needs more fields."""
     return "anthropic-version" in request.headers
 
 
@@ -55,13 +55,13 @@ def _model(request: Request, name: str) -> dict[str, Any]:
         created = datetime.fromtimestamp(service.started_s, UTC).isoformat().replace("+00:00", "Z")
         model |= {"type": "model", "display_name": name, "created_at": created, "lifecycle": "active"}
     try:
-        # Only where it is so: clients then ask it to answer, and a base model to go on with a text.
+        # Present only if true. Clients use it to choose between chat and plain completion.
         taught_to_chat = {"chat_template": True} if service.tokenizer.chat_template else {}
         sampling = {"sampling": service.sampling} if service.sampling else {}
         takes_images = service.vision is not None and not service.vision.unsupported_reason
         sees = {"images": True, "pictures": True} if takes_images else {}  # "pictures" is the older name
         own = {"context_tokens": (tokens := service.context_tokens), **taught_to_chat, **sees, **sampling}
-        # Programs read where the context ends as vLLM and as llama.cpp tell it.
+        # Clients read the context length from vLLM's field or from llama.cpp's.
         if _is_anthropics(request):
             model["max_input_tokens"] = tokens
         return {**model, "max_model_len": tokens, "meta": {"n_ctx": tokens}, "meshmoe": own}
@@ -70,7 +70,7 @@ def _model(request: Request, name: str) -> dict[str, Any]:
 
 
 async def health(request: Request) -> JsonResponse:
-    """Answer ``GET /health``: 200 if a request would be served now, else 503 with the reason."""
+    """Answer ``GET /health``: 200 if the node can serve a request now, and otherwise 503 with the reason."""
     service: Node = request.app.state.service
     try:
         service.require_ready()
@@ -80,10 +80,10 @@ async def health(request: Request) -> JsonResponse:
 
 
 async def mesh_leave(request: Request) -> ASGIApp:
-    """Answer ``POST /mesh/leave``: leave the mesh, and tell how it goes, one JSON object a line.
+    """Answer ``POST /mesh/leave``: leave the mesh, and stream the progress as newline-delimited JSON.
 
-    The lines are `LeaveProgress`; the last one is ``{"done":true}``, or an error in OpenAI's shape. Leaving goes on if
-    the client stops listening: half-left is not a state that anybody would want to be in.
+    The lines are `LeaveProgress` objects. The last one is ``{"done":true}``, or an error in OpenAI's format. Leaving
+    continues if the client disconnects, so that the node is never left half-way out.
     """
 
     async def leave(scope: Scope, receive: Receive, send: Send) -> None:
@@ -108,7 +108,7 @@ Body = TypeVar("Body")
 
 
 class NewTokenBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Body of ``POST /mesh/tokens``; a lifetime of 0 is for ever."""
+    """Body of ``POST /mesh/tokens``. A lifetime of 0 means that the token never expires."""
 
     lifetime_s: Annotated[int, Meta(ge=0, le=LIFETIME_S_MAX)] = 24 * 3600
     label: Annotated[str, Meta(max_length=64)] = ""
@@ -149,10 +149,10 @@ async def expel(request: Request) -> JsonResponse:
 
 
 def _keeper(request: Request) -> AdmissionDriver:
-    """Who decides; for the Unix socket alone, whose file says who may ask."""
+    """Return the admission driver. Only clients on the Unix socket may use it, since its file mode controls access."""
     if request.scope["state"]["over_tcp"]:
         raise RequestError(
-            "who belongs to the mesh is decided on the Unix socket only", code="socket_only", http_status=403
+            "mesh membership can be managed on the Unix socket only", code="socket_only", http_status=403
         )
     keeper: AdmissionDriver = request.app.state.service.keeper()
     return keeper
@@ -162,16 +162,17 @@ async def _body(request: Request, kind: type[Body]) -> Body:
     try:
         return msgspec.json.decode(await request.body() or b"{}", type=kind)
     except msgspec.MsgspecError as error:
-        raise RequestError(f"the body is not right: {error}") from None
+        raise RequestError(f"the body is not valid: {error}") from None
 
 
 WINDOW_TOKENS_MAX = 512
 
 
 async def mesh_trace(request: Request) -> Response:
-    """Answer ``GET /mesh/trace``: what this node's own requests were routed to lately, as ``meshmoe plan`` reads it.
+    """Answer ``GET /mesh/trace`` with the experts that this node's recent requests used, for ``meshmoe plan``.
 
-    That is a numpy archive of one array, ``[windows, tokens, layers, top_k]``; ``window`` is its tokens.
+    The body is a numpy archive of one array, ``[windows, tokens, layers, top_k]``. The query parameter ``window`` sets
+    the number of tokens per window.
     """
     service: Node = request.app.state.service
     text = request.query_params.get("window", "64")
@@ -179,16 +180,16 @@ async def mesh_trace(request: Request) -> Response:
         raise RequestError(f"window is from 2 to {WINDOW_TOKENS_MAX} tokens, not {text[:20]!r}", param="window")
     sets = service.routing(int(text))
     if len(sets) < 2:
-        raise RequestError(f"this node has not written two windows of {text} tokens yet: ask it for text first")
+        raise RequestError(f"this node has not generated two windows of {text} tokens yet: send it some requests first")
     buffer = io.BytesIO()
     np.savez_compressed(buffer, allow_pickle=False, **{service.status().node: sets})
     return Response(buffer.getvalue(), media_type="application/octet-stream")
 
 
 async def mesh_events(request: Request) -> ASGIApp:
-    """Answer ``GET /mesh/events``: the status as server-sent events, whole at first, then what changes every second.
+    """Answer ``GET /mesh/events`` with server-sent events: the full status first, then the changes every second.
 
-    It ends when the client goes or the node stops.
+    The stream ends when the client disconnects or the node stops.
     """
 
     async def tell(scope: Scope, receive: Receive, send: Send) -> None:
@@ -217,13 +218,13 @@ async def mesh_history(request: Request) -> JsonResponse:
 
 INTERVAL_S = 1.0
 SHARED_S = 0.1
-"""The least time between two statuses, however many ask."""
+"""The minimum time between building two statuses, however many clients ask."""
 
 WATCHERS_MAX = 256
 
 
 class Watcher:
-    """Somebody who watches: a queue of one event; with the join command, which has a token, if it is private."""
+    """A subscriber to the status feed, with a queue of one event. Only a private one sees the join command's token."""
 
     def __init__(self, *, private: bool) -> None:
         self.private = private
@@ -231,7 +232,7 @@ class Watcher:
         self._arrived = trio.Event()
 
     def put(self, patch: bytes, whole: bytes) -> None:
-        """Leave ``patch`` for the watcher; ``whole`` where it has not fetched what was left before."""
+        """Queue ``patch``, or the full status ``whole`` if the watcher has not yet fetched the previous event."""
         self._pending = patch if self._pending is None else whole
         self._arrived.set()
 
@@ -245,13 +246,12 @@ class Watcher:
 
 
 class StatusFeed:
-    """The statuses of one node, one a second for everybody who watches.
+    """Publishes a node's status to all watchers once per second.
 
-    A status costs the node's loop a millisecond to make and to encode, so it is made once and shared: watchers get the
-    same bytes. What they get after the first whole status are *patches*: the members that have changed, objects within
-    objects likewise, lists whole (RFC 7386, but that null is a value: a status never loses a member). A watcher that
-    reads more slowly than statuses are made misses some, and then gets a whole one: its queue is one event long, and no
-    watcher costs the node more than that.
+    Building and encoding a status takes a millisecond on the event loop, so it is done once and all watchers get the
+    same bytes. After the first full status they get patches, which have only the changed fields: objects are patched
+    recursively and lists are replaced. This is RFC 7386, except that null is a value, since a status never loses a
+    field. A slow watcher misses some patches and then gets a full status, so it never has more than one event queued.
 
     Args:
         service: The node.
@@ -267,34 +267,34 @@ class StatusFeed:
         self._samples_end_s = 0.0
 
     def status(self) -> NodeStatus:
-        """The status, at most `SHARED_S` old."""
+        """Return the status, at most `SHARED_S` old."""
         now_s = trio.current_time()
         if self._status is None or now_s >= self._due_s:
             self._status, self._due_s = self._service.status(), now_s + SHARED_S
         return self._status
 
     async def next_status(self) -> NodeStatus:
-        """A status that is made after this call, so it shows all that the caller has done; waits `SHARED_S` at most."""
+        """Return a status built after this call, so it reflects the caller's actions. Waits at most `SHARED_S`."""
         await trio.sleep_until(self._due_s)
         return self.status()
 
     @contextmanager
     def watching(self, *, private: bool) -> Iterator[Watcher]:
-        """Watch; the first event is a whole status.
+        """Subscribe to the feed. The first event is a full status.
 
         Args:
-            private: Whether the watcher is this node's user.
+            private: Whether the watcher is the user who runs this node.
 
         Raises:
-            OverloadedError: Too many do.
+            OverloadedError: There are too many watchers.
         """
         if len(self._watchers) >= WATCHERS_MAX:
-            raise OverloadedError(f"{WATCHERS_MAX} watch this node already: ask for GET /mesh/status now and then")
+            raise OverloadedError(f"this node already has {WATCHERS_MAX} watchers: poll GET /mesh/status instead")
         watcher = Watcher(private=private)
         if not self._watchers:
             self._shown = msgspec.to_builtins(without_token(self.status()))
             self._someone.set()
-        # What the others were told last, so that the next patch fits everybody.
+        # Start from the status that the others received last, so that the next patch applies to everybody.
         whole = self._whole(private=private)
         watcher.put(whole, whole)
         self._watchers.add(watcher)
@@ -306,7 +306,7 @@ class StatusFeed:
                 self._someone = trio.Event()
 
     async def run(self) -> None:
-        """Make statuses while somebody watches, until cancelled."""
+        """Publish statuses whenever there are watchers, until cancelled."""
         while True:
             await self._someone.wait()
             await trio.sleep(INTERVAL_S)
@@ -336,12 +336,12 @@ class StatusFeed:
 
 
 def without_token(status: NodeStatus) -> NodeStatus:
-    """For clients that may be anybody: whoever can open a loopback port need not be this user."""
+    """Remove the join token from a status. A TCP client may be another user, even on a loopback port."""
     return msgspec.structs.replace(status, join_command="")
 
 
 def merge_patch(before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
-    """The members of ``after`` that ``before`` lacks or has otherwise; see `StatusFeed`."""
+    """Return the fields of ``after`` that are missing or different in ``before``; see `StatusFeed`."""
     patch: dict[str, Any] = {}
     for name, value in after.items():
         known = before.get(name)

@@ -47,7 +47,7 @@ from meshmoe.api.openai.completions import CompletionBody, completions
 from meshmoe.api.openai.response_input import ResponsesBody
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.responses import input_items, input_tokens, responses, stored_response
-from meshmoe.api.prompt.chat_template import ChatBody
+from meshmoe.api.prompt.chat_body import ChatBody
 from meshmoe.api.prompt.request_body import PromptEncoder
 from meshmoe.core.errors import RequestError, cause
 from meshmoe.node.instance.serving import HistorySample

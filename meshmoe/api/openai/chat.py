@@ -1,7 +1,7 @@
-"""``POST /v1/chat/completions``: a chat is answered.
+"""``POST /v1/chat/completions``: OpenAI's Chat Completions API.
 
-`ask` is for every dialect that answers chats: it takes the request as a `ChatBody`, into which other dialects translate
-theirs, and returns what the engine is asked for and who takes apart what it writes.
+Every chat API translates its request into a `ChatBody` and calls `ask`, which returns the engine requests and the
+parsers for their output.
 """
 
 from __future__ import annotations
@@ -19,17 +19,10 @@ from starlette.types import ASGIApp
 
 from meshmoe.api.errors import unsupported
 from meshmoe.api.openai.completions import ChoicesDialect, ChoiceShape, token_bytes
+from meshmoe.api.prompt.chat_body import ChatBody, CustomTool, NamedToolChoice, allowed, offered, settled
 from meshmoe.api.prompt.chat_encoder import ANSWER_SHARE as ANSWER_SHARE
 from meshmoe.api.prompt.chat_encoder import IMAGES_MAX as IMAGES_MAX
 from meshmoe.api.prompt.chat_encoder import encode_chat
-from meshmoe.api.prompt.chat_template import (
-    ChatBody,
-    CustomTool,
-    NamedToolChoice,
-    allowed,
-    offered,
-    settled,
-)
 from meshmoe.api.prompt.control_tokens import without_escapes
 from meshmoe.api.prompt.grammar import grammar
 from meshmoe.api.prompt.request_body import PromptEncoder, read_request, sampling_params, schema_of, tokens_max
@@ -56,12 +49,12 @@ _ID_CHARS = string.ascii_letters + string.digits
 
 
 def call_id() -> str:
-    """An id for a call. Nine letters and digits, because Mistral's templates take no others."""
+    """Create a tool call id. It has nine letters and digits, because Mistral's templates require that."""
     return "".join(secrets.choice(_ID_CHARS) for _ in range(9))
 
 
 def arguments_object(written: str) -> dict[str, Any]:
-    """The arguments of a call, for clients that take objects only; what is none is the argument ``arguments``."""
+    """Parse a call's arguments for clients that require an object. Anything else goes under the key ``arguments``."""
     try:
         found = json.loads(written)
     except ValueError:
@@ -70,7 +63,7 @@ def arguments_object(written: str) -> dict[str, Any]:
 
 
 def custom_input(written: str) -> str:
-    """The text for a custom tool in the arguments that a call has here."""
+    """Extract a custom tool's input from the arguments of the function that represents it."""
     found = arguments_object(written).get("input", written)
     return found if isinstance(found, str) else json.dumps(found, ensure_ascii=False)
 
@@ -97,17 +90,17 @@ async def chat_completions(request: Request) -> ASGIApp:
 async def ask(
     service: Node, encoder: PromptEncoder, body: ChatBody, *, truncate: bool = False, context: Sequence[int] = ()
 ) -> tuple[list[GenerationRequest], list[MessageReader]]:
-    """What the engine is asked for a chat, and who reads what it writes; one of each a choice.
+    """Build the engine request and the output parser for each choice of a chat.
 
     Args:
         service: The node.
-        encoder: Its own.
+        encoder: The node's prompt encoder.
         body: The chat.
-        truncate: Whether to leave out the oldest messages if it does not fit into the context.
-        context: Token ids of what was said before it.
+        truncate: Whether to drop the oldest messages if the chat does not fit into the context.
+        context: Token ids of an earlier conversation that the chat continues.
 
     Raises:
-        RequestError: The chat cannot be answered as it was asked for; the field is named.
+        RequestError: The request cannot be served as it is. The error names the field.
     """
     tokenizer, body = service.tokenizer, settled(body)
     prompt, ids = await encode_chat(service, encoder, body, truncate, context)
@@ -115,7 +108,7 @@ async def ask(
     own_template = getattr(tokenizer, "response_template", None) is not None
     tools, callable_tools = offered(body), allowed(body)
     if callable_tools and not own_template and (form is None or not form.calls_tools):
-        raise unsupported("tools", "this model calls tools in a way that is not known here")
+        raise unsupported("tools", "this model's tool call format is not supported")
     named = isinstance(body.tool_choice, NamedToolChoice)
     one_call = named or body.parallel_tool_calls is False
     schema = schema_of(body)
@@ -169,13 +162,13 @@ async def ask(
 
 
 class ChatShape(ChoiceShape):
-    """A choice of this endpoint.
+    """Formats a choice of ``/v1/chat/completions``.
 
     Args:
         index, tokenizer, token_ids: See `ChoiceShape`.
-        reader: Takes its text apart.
-        custom: Names of tools that take a text.
-        logprobs: Whether to show log-probabilities.
+        reader: Splits the output into reasoning, content and tool calls.
+        custom: The names of the custom tools, whose input is free text.
+        logprobs: Whether to report log-probabilities.
     """
 
     def __init__(
@@ -196,15 +189,15 @@ class ChatShape(ChoiceShape):
 
     @property
     def reasoning_tokens(self) -> int:
-        """How many there were."""
+        """The number of reasoning tokens so far."""
         return self._reader.reasoning_tokens
 
     def opening(self) -> ChunkChoice:
-        """The role comes first, alone."""
+        """Return the first chunk, which has only the role."""
         return ChunkChoice(self._index, Delta(role="assistant", content=""))
 
     def piece(self, events: list[TokenEvent]) -> list[ChunkChoice]:
-        """Tokens; without text of their own yet they are worth a chunk only to those who asked for more than text."""
+        """Return chunks for the tokens. Tokens without text get one only if logprobs or ids were requested."""
         parts = self._reader.read_tokens([event.text for event in events])
         choices = [ChunkChoice(self._index, delta) for part in parts for delta in self._deltas(part)]
         if self._logprobs or self._token_ids:
@@ -213,13 +206,13 @@ class ChatShape(ChoiceShape):
         return choices
 
     def ending(self, event: FinishEvent) -> list[ChunkChoice]:
-        """The rest of the text and the reason of the end."""
+        """Return the remaining text and the finish reason."""
         parts = self._reader.finish(event.text, event.reason)
         choices = [ChunkChoice(self._index, delta) for part in parts for delta in self._deltas(part)]
         return [*choices, ChunkChoice(self._index, Delta(), None, self._reason(event), self._extension([]))]
 
     def whole(self, tokens: list[TokenEvent], finish: FinishEvent) -> ChatChoice:
-        """The whole message."""
+        """Return the choice with the complete message."""
         parts = self._reader.read_tokens([event.text for event in tokens])
         parts += self._reader.finish(finish.text, finish.reason)
         calls = [self._written(part.call) for part in parts if part.call is not None]
@@ -259,7 +252,7 @@ class ChatShape(ChoiceShape):
 
 
 def content_logprobs(tokenizer: Any, tokens: Sequence[TokenEvent]) -> list[ContentLogprob]:
-    """Log-probabilities of tokens, and of those that might have stood there."""
+    """Return the log-probabilities of the generated tokens and of their most likely alternatives."""
 
     def written(token_id: int, text: str) -> list[int] | None:
         found = token_bytes(tokenizer, token_id, text)

@@ -1,4 +1,4 @@
-"""The body of ``POST /v1/responses``, and how it becomes the body of a chat."""
+"""The body of ``POST /v1/responses``, and its conversion to a chat completion request."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from meshmoe.api.errors import unsupported, wrong
 from meshmoe.api.openai.response_store import ResponseStore
-from meshmoe.api.prompt.chat_template import (
+from meshmoe.api.prompt.chat_body import (
     AllowedToolChoice,
     CalledFunction,
     CalledTool,
@@ -40,7 +40,7 @@ Json = dict[str, Any]
 
 
 class Item(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Something that was said or done before. Which fields there are depends on its type."""
+    """One item of the conversation, such as a message or a tool call. Its type decides which fields are set."""
 
     type: str | None = "message"
     id: str | None = None
@@ -63,11 +63,11 @@ class Item(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Something that the model may call. Which fields there are depends on its type.
+    """A tool definition. Its type decides which fields are set.
 
-    What the client runs can be called here: a ``function``, a ``custom`` tool, and those that have only a type, such as
-    ``shell``. Those in a ``namespace`` belong together: the model sees them under one name, with the group's before the
-    tool's. Others, such as ``web_search``, run on OpenAI's servers.
+    Tools that the client runs are supported: ``function``, ``custom``, and built-in types such as ``shell``. The model
+    sees a tool in a ``namespace`` under one name, with the namespace as a prefix. Tools such as ``web_search`` run on
+    OpenAI's servers and are not offered to the model.
     """
 
     type: str
@@ -81,10 +81,10 @@ class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
     tools: list[OfferedTool] | None = None
 
     def as_function(self, name: str) -> FunctionTool | None:
-        """The same as a function of this name; None if the client does not run it.
+        """Convert the tool to a function called ``name``. Returns None for a server-side tool.
 
         Raises:
-            RequestError: Its parameters are no schema.
+            RequestError: Its parameters are not a JSON schema.
         """
         if self.type == "function":
             return FunctionTool(name, self.description, self.parameters, self.strict)
@@ -97,7 +97,7 @@ class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class FlatToolChoice(msgspec.Struct, frozen=True, omit_defaults=True):
-    """``tool_choice``: this one, or one of these."""
+    """A ``tool_choice`` that names one tool or a set of allowed tools."""
 
     type: str
     name: str | None = None
@@ -105,12 +105,12 @@ class FlatToolChoice(msgspec.Struct, frozen=True, omit_defaults=True):
     tools: list[FlatToolChoice] | None = None
 
     def named(self) -> NamedToolChoice:
-        """The one; tools without a name are called by their type."""
+        """Convert a choice of one tool. A tool without a name is named after its type."""
         return NamedToolChoice(FunctionName(self.name or self.type))
 
 
 class FlatSchemaFormat(msgspec.Struct, frozen=True, tag_field="type", tag="json_schema"):
-    """``text.format``: a document that a JSON schema allows."""
+    """A ``text.format`` with a JSON schema."""
 
     schema: dict[str, Any]
     name: str | None = None
@@ -118,22 +118,22 @@ class FlatSchemaFormat(msgspec.Struct, frozen=True, tag_field="type", tag="json_
 
 
 class TextOptions(msgspec.Struct, frozen=True):
-    """``text``."""
+    """The ``text`` field."""
 
     format: TextFormat | JsonObjectFormat | FlatSchemaFormat | None = None
     verbosity: Any = None
 
 
 class ReasoningOptions(msgspec.Struct, frozen=True):
-    """``reasoning``; there are no summaries, as the whole reasoning is told."""
+    """The ``reasoning`` field. There are no summaries, because the full reasoning is returned."""
 
     effort: Annotated[str, Meta(max_length=32)] | None = None
 
 
 class ResponsesBody(GenerationFields, kw_only=True):
-    """Body of ``POST /v1/responses``. The conversation is ``input``, behind what it names of earlier responses.
+    """Body of ``POST /v1/responses``. The conversation is that of ``previous_response_id``, followed by ``input``.
 
-    There are no log-probabilities in this API here, and no prompts that are kept under a name.
+    Log-probabilities and stored prompt templates are not supported on this endpoint.
     """
 
     input: str | Annotated[list[Item], Meta(min_length=1)]
@@ -155,10 +155,10 @@ class ResponsesBody(GenerationFields, kw_only=True):
 
 
 def conversation(body: ResponsesBody, store: ResponseStore) -> list[Item]:
-    """All items before the answer, with those that a request only names.
+    """Return all items before the answer, including stored ones that the request refers to by id.
 
     Raises:
-        RequestError: One of them is not here any more.
+        RequestError: A stored response or item was not found.
     """
     before = store.conversation(body.previous_response_id) if body.previous_response_id else b"[]"
     items = [Item(content=body.input)] if isinstance(body.input, str) else body.input
@@ -174,7 +174,7 @@ _WITH_TOOLS = ("additional_tools", "tool_search_output")
 
 
 def found_tools(items: list[Item]) -> list[OfferedTool]:
-    """Tools that came up in the conversation, and can be called from there on."""
+    """Return the tools that items of the conversation added."""
     try:
         return [
             tool
@@ -187,17 +187,17 @@ def found_tools(items: list[Item]) -> list[OfferedTool]:
 
 
 def joined(namespace: str | None, name: str) -> str:
-    """The one name that a function has for the model."""
+    """Return the name under which the model sees a function in a namespace."""
     return f"{namespace}__{name}" if namespace else name
 
 
 def functions(body: ResponsesBody) -> dict[str, tuple[str | None, OfferedTool, FunctionTool]]:
-    """The tools that can be called here, by the names that they have for the model: namespace, tool, and function.
+    """Return the namespace, tool and function of each supported tool, keyed by the name that the model sees.
 
-    Agents offer others beside them, which the model does without.
+    Agents also offer server-side tools, which are skipped.
 
     Raises:
-        RequestError: A tool has no name; or there are others only, so one of them is what the request is about.
+        RequestError: A tool has no name, or all tools are server-side, so that the request depends on one of them.
     """
     found: dict[str, tuple[str | None, OfferedTool, FunctionTool]] = {}
     for tool in body.tools or ():
@@ -214,14 +214,14 @@ def functions(body: ResponsesBody) -> dict[str, tuple[str | None, OfferedTool, F
 
 
 def as_chat(body: ResponsesBody, items: list[Item]) -> ChatBody:
-    """The same request as a chat.
+    """Convert the request to a chat completion request.
 
     Args:
         body: The request.
         items: The conversation.
 
     Raises:
-        RequestError: An item of the input is of a type that is not known here.
+        RequestError: An input item has an unsupported type.
     """
     shared = {name: getattr(body, name) for name in GenerationFields.__struct_fields__}
     return ChatBody(
@@ -257,11 +257,11 @@ def _format(text: TextOptions | None) -> TextFormat | JsonObjectFormat | JsonSch
 
 
 def _messages(instructions: str | None, items: list[Item]) -> list[ChatMessage]:
-    """What a model says in one turn is several items here, and one message there."""
+    """Convert items to messages. The several items of one assistant turn become one message."""
     messages = [ChatMessage("system", instructions)] if instructions else []
     turn: dict[str, Any] = {}
     found: list[ContentPart] = []
-    """What the tools of a host told a model that was asked before, in this turn."""
+    """The results of server-side tools in this turn, from a hosted model that served the conversation earlier."""
 
     def end_turn() -> None:
         if found:
@@ -288,14 +288,14 @@ def _messages(instructions: str | None, items: list[Item]) -> list[ChatMessage]:
         elif kind.endswith("_output"):
             end_turn()
             messages.append(ChatMessage("tool", _output(item), tool_call_id=item.call_id or item.id))
-        elif kind.endswith("_call") and item.call_id:  # else a host has run it
+        elif kind.endswith("_call") and item.call_id:  # a call without an id was run by a server
             turn.setdefault("tool_calls", []).append(CalledTool(_called(item), item.call_id))
         elif kind == "image_generation_call" and item.result:
             found.append({"type": "image", "data": item.result})
         elif kind in _CONTENT_PARTS:
             raise wrong(f"input[{index}].type", f"{kind!r} is a content part: put it in the content of a message")
         elif kind in _REQUESTS:
-            raise unsupported(f"input[{index}].type", f"{kind!r} is not known here")
+            raise unsupported(f"input[{index}].type", f"{kind!r} is not supported")
         elif kind not in _WITH_TOOLS:
             found.append(msgspec.to_builtins(item))
     end_turn()
@@ -305,11 +305,11 @@ def _messages(instructions: str | None, items: list[Item]) -> list[ChatMessage]:
 _CONTENT_PARTS = ("input_text", "input_image", "input_file", "input_audio", "text", "image", "image_url", "file")
 
 _REQUESTS = ("compaction_trigger",)
-"""Items that ask for something else than an answer."""
+"""Item types that request something other than an answer."""
 
 
 def _output(item: Item) -> Content:
-    """What a tool returned: a text, parts, or, of some kinds of tools, an object."""
+    """Return a tool's output as message content. It is a string, a list of parts, or for some tools an object."""
     if item.type in _WITH_TOOLS:
         return "Found: " + ", ".join(tool.name or tool.type for tool in found_tools([item]))
     output = item.output if isinstance(item.output, str | list) else [item.output]
@@ -319,7 +319,7 @@ def _output(item: Item) -> Content:
 
 
 def _called(item: Item) -> CalledFunction:
-    """A call as that of a function, whatever kind of tool it was."""
+    """Convert a call of any kind of tool to a function call."""
     name = joined(item.namespace, item.name or str(item.type).removesuffix("_call"))
     if item.input is not None:
         return CalledFunction(name, {"input": item.input})

@@ -8,7 +8,8 @@ import trio
 from msgspec.structs import replace
 
 from meshmoe.api.errors import wrong
-from meshmoe.api.prompt.chat_template import ChatBody, ChatImages, ChatMessage, Prompt, last_user_message, render_chat
+from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
+from meshmoe.api.prompt.chat_template import ChatImages, Prompt, last_user_message, render_chat
 from meshmoe.api.prompt.content import ContentPart, images_in
 from meshmoe.api.prompt.image_files import image_file
 from meshmoe.api.prompt.request_body import PromptEncoder

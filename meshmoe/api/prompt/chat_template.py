@@ -1,7 +1,7 @@
-"""A chat as clients send it, and the one text that the model continues.
+"""Renders a chat as the prompt text that the model continues.
 
-A tokenizer that brings a chat template is asked to apply it. Base models bring none; for them a chat is written as the
-plainest transcript that a model trained on text continues sensibly, and the next speaker's label ends the answer:
+If the tokenizer has a chat template, it is applied. Base models have none. For them the chat becomes a plain transcript
+that a model trained on text can continue, and the next speaker's label is a stop string:
 
     <the system message, if any>
 
@@ -18,220 +18,68 @@ import inspect
 import json
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
-from typing import Annotated, Any, Literal, NamedTuple
-
-import msgspec
-from msgspec import Meta
-from msgspec.structs import replace
+from typing import Any, NamedTuple
 
 from meshmoe.api.errors import unsupported, wrong
-from meshmoe.api.prompt.content import IMAGE, Content, ContentPart, text_of, with_attached, without_billing_line
+from meshmoe.api.prompt.chat_body import (
+    AllowedToolChoice,
+    CalledCustom,
+    CalledFunction,
+    CalledTool,
+    ChatBody,
+    ChatMessage,
+    CustomFunction,
+    CustomTool,
+    CustomToolChoice,
+    FunctionName,
+    FunctionTool,
+    NamedToolChoice,
+    Schema,
+    SomeTools,
+    Tool,
+    ToolName,
+    allowed,
+    offered,
+    settled,
+    without_nulls,
+)
+from meshmoe.api.prompt.content import IMAGE, ContentPart, text_of, without_billing_line
 from meshmoe.api.prompt.control_tokens import said, with_images, without_escapes
 from meshmoe.api.prompt.reasoning import reasoning_variables
-from meshmoe.api.prompt.request_body import TOP_LOGPROBS_MAX, GenerationFields
 from meshmoe.api.tools.model_formats import ToolCallFormat, template_of, tool_format_of
 from meshmoe.core.errors import RequestError
 from meshmoe.model.vision.encoder import BLIND, PreparedImage
 
-ToolName = Annotated[str, Meta(pattern=r"^[\w.-]{1,128}$")]
-
-
-class Schema(msgspec.Struct, frozen=True):
-    """As much of a JSON schema as is looked at here."""
-
-    type: str | list[str] | None = None
-    properties: dict[str, Schema | bool] | None = None
-    required: list[str] | None = None
-    enum: list[Any] | None = None
-    anyOf: list[Schema | bool] | None = None  # noqa: N815
-    oneOf: list[Schema | bool] | None = None  # noqa: N815
-    allOf: list[Schema | bool] | None = None  # noqa: N815
-
-
-def without_nulls(schema: Any) -> Any:
-    """A schema without the keywords that are null, as some languages write what is not there."""
-    if isinstance(schema, list):
-        return [without_nulls(each) for each in schema]
-    if not isinstance(schema, dict):
-        return schema
-    kept = ("const", "default")
-    return {name: without_nulls(each) for name, each in schema.items() if each is not None or name in kept}
-
-
-class FunctionTool(msgspec.Struct, frozen=True):
-    """A function that the model may call.
-
-    Attributes:
-        name: Its name.
-        description: For the model.
-        parameters: A JSON schema of its arguments, which are an object; absent, there are none.
-        strict: Whether the schema is to be held to.
-
-    Raises:
-        RequestError: The schema is none.
-    """
-
-    name: ToolName
-    description: str | None = None
-    parameters: dict[str, Any] | None = None
-    strict: bool | None = None
-
-    def __post_init__(self) -> None:
-        """Check the schema."""
-        msgspec.structs.force_setattr(self, "parameters", without_nulls(self.parameters))
-        try:
-            msgspec.convert(self.parameters, Schema | None)
-        except msgspec.ValidationError as error:
-            raise wrong("tools", f"the parameters of {self.name} are no JSON schema: {error}") from None
-
-
-class Tool(msgspec.Struct, frozen=True, tag_field="type", tag="function"):
-    """OpenAI's wrapping of a function."""
-
-    function: FunctionTool
-
-
-class CustomFunction(msgspec.Struct, frozen=True):
-    """A tool that takes any text, or one that follows a grammar, which the model is told."""
-
-    name: ToolName
-    description: str | None = None
-    format: dict[str, Any] | None = None
-
-
-class CustomTool(msgspec.Struct, frozen=True, tag_field="type", tag="custom"):
-    """OpenAI's wrapping of a custom tool."""
-
-    custom: CustomFunction
-
-    @property
-    def function(self) -> FunctionTool:
-        """The same as a function that takes the text as ``input``."""
-        form = self.custom.format or {}
-        grammar = form.get("grammar", form)
-        told = [self.custom.description]
-        if isinstance(grammar, dict) and "definition" in grammar:
-            told.append(f"The input follows this {grammar.get('syntax')} grammar:\n{grammar['definition']}")
-        parameters = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
-        return FunctionTool(self.custom.name, "\n\n".join(filter(None, told)), parameters)
-
-
-class FunctionName(msgspec.Struct, frozen=True):
-    """Names a function."""
-
-    name: str
-
-
-class NamedToolChoice(msgspec.Struct, frozen=True, tag_field="type", tag="function"):
-    """``tool_choice``: this one."""
-
-    function: FunctionName
-
-
-class CustomToolChoice(msgspec.Struct, frozen=True, tag_field="type", tag="custom"):
-    """``tool_choice``: this custom tool."""
-
-    custom: FunctionName
-
-
-class SomeTools(msgspec.Struct, frozen=True):
-    """Some of a request's tools, and whether one of them must be called."""
-
-    tools: list[NamedToolChoice | CustomToolChoice]
-    mode: Literal["auto", "required"] = "auto"
-
-
-class AllowedToolChoice(msgspec.Struct, frozen=True, tag_field="type", tag="allowed_tools"):
-    """``tool_choice``: one of these."""
-
-    allowed_tools: SomeTools
-
-
-class CalledFunction(msgspec.Struct, frozen=True):
-    """A function, and its arguments: as JSON, or, as some programs have it, as the object itself."""
-
-    name: str
-    arguments: str | dict[str, Any] | None = None
-
-
-class CalledCustom(msgspec.Struct, frozen=True):
-    """A custom tool, and the text for it."""
-
-    name: str
-    input: str = ""
-
-
-class CalledTool(msgspec.Struct, frozen=True):
-    """A call that the model has made, of a function or of a custom tool."""
-
-    function: CalledFunction | None = None
-    id: str | None = None
-    custom: CalledCustom | None = None
-
-    @property
-    def called(self) -> CalledFunction:
-        """What was called, as a function.
-
-        Raises:
-            RequestError: Nothing was.
-        """
-        if self.function is not None:
-            return self.function
-        if self.custom is None:
-            raise wrong("messages", "one of the tool_calls has no function")
-        return CalledFunction(self.custom.name, {"input": self.custom.input})
-
-
-class ChatMessage(msgspec.Struct, frozen=True):
-    """One message of a chat.
-
-    Attributes:
-        role: Who speaks.
-        content: What is said; absent beside calls. `text_of` reads it.
-        tool_calls: Calls that the assistant has made.
-        tool_call_id: Which of them this message of role ``tool`` answers.
-        name: Of the tool that answers.
-        reasoning_content: What the assistant thought before.
-        reasoning: The same, under another name that is in use.
-        refusal: What the assistant said in place of an answer.
-        function_call: A call, as it was written before there were several.
-        images: Images attached as in Ollama's API. They are moved to the end of ``content``.
-    """
-
-    role: str
-    content: Content | None = None
-    tool_calls: list[CalledTool] | None = None
-    tool_call_id: str | None = None
-    name: str | None = None
-    reasoning_content: str | None = None
-    reasoning: str | None = None
-    refusal: str | None = None
-    function_call: CalledFunction | None = None
-    images: list[Any] | None = None
-
-    def __post_init__(self) -> None:
-        """Move attached images into the content."""
-        if self.images:
-            msgspec.structs.force_setattr(self, "content", with_attached(self.content, self.images))
-            msgspec.structs.force_setattr(self, "images", None)
-
-
-class ChatBody(GenerationFields, kw_only=True):
-    """Body of ``POST /v1/chat/completions``."""
-
-    messages: Annotated[list[ChatMessage], Meta(min_length=1)]
-    logprobs: bool | None = None
-    top_logprobs: Annotated[int, Meta(ge=0, le=TOP_LOGPROBS_MAX)] | None = None
-    tools: list[Tool | CustomTool] | None = None
-    tool_choice: Literal["none", "auto", "required"] | NamedToolChoice | CustomToolChoice | AllowedToolChoice | None = (
-        None
-    )
-    parallel_tool_calls: bool | None = None
-    reasoning_effort: Annotated[str, Meta(max_length=32)] | None = None
-    chat_template_kwargs: dict[str, Any] | None = None
-    continue_final_message: bool | None = None
-    add_generation_prompt: bool | None = None
-
+# The names from chat_body are part of this module's released interface.
+__all__ = [
+    "TRANSCRIPT_STOPS",
+    "AllowedToolChoice",
+    "CalledCustom",
+    "CalledFunction",
+    "CalledTool",
+    "ChatBody",
+    "ChatImages",
+    "ChatMessage",
+    "CustomFunction",
+    "CustomTool",
+    "CustomToolChoice",
+    "FunctionName",
+    "FunctionTool",
+    "Messages",
+    "NamedToolChoice",
+    "Prompt",
+    "Schema",
+    "SomeTools",
+    "Tool",
+    "ToolName",
+    "allowed",
+    "has_assistant_prefill",
+    "last_user_message",
+    "offered",
+    "render_chat",
+    "settled",
+    "without_nulls",
+]
 
 _LABELS = {"user": "User", "assistant": "Assistant"}
 _ROLES = {
@@ -247,16 +95,16 @@ TRANSCRIPT_STOPS = ("\nUser:",)
 """Added to the client's own stop strings when the default transcript is used."""
 
 Messages = list[dict[str, Any]]
-"""A chat as templates read it."""
+"""A chat in the form that templates take."""
 
 
 class ChatImages(NamedTuple):
-    """What a model sees of a chat.
+    """The images of a chat, prepared for the model.
 
     Attributes:
-        blindness: Why it sees nothing; empty if it does.
-        mark: What its template writes for a picture.
-        looks: Pictures that can be read, by the ids of their parts.
+        unsupported_reason: Why the model cannot take images. Empty if it can.
+        mark: The marker that the chat template emits for an image.
+        looks: The images that could be read, keyed by the ``id()`` of their content part.
     """
 
     unsupported_reason: str = BLIND
@@ -265,13 +113,13 @@ class ChatImages(NamedTuple):
 
 
 class Prompt(NamedTuple):
-    """A chat as text.
+    """A chat rendered as text.
 
     Attributes:
-        text: What the model continues; control tokens that were only said are marked in it.
-        opening: Its end, as far as it belongs to the message that the model writes.
-        stops: Stop strings that its format needs.
-        pictures: In it, in their order.
+        text: The text that the model continues. Control tokens in client input are escaped.
+        opening: The end of ``text`` that already belongs to the message being generated.
+        stops: Stop strings that the format needs.
+        images: The images in the prompt, in order.
     """
 
     text: str
@@ -281,17 +129,17 @@ class Prompt(NamedTuple):
 
 
 def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: ChatImages | None = None) -> Prompt:
-    """Write a chat as the text that the model continues.
+    """Render a chat as the prompt text that the model continues.
 
     Args:
-        tokenizer: The model's.
-        body: With the chat, oldest message first.
-        told: Whether who wrote the last message knows already what of it cannot be read.
-        sight: Of the model; None if it reads text.
+        tokenizer: The model's tokenizer.
+        body: The request, with the oldest message first.
+        told: Whether the unreadable parts of the last message were already refused once, and now become notes.
+        sight: The prepared images, or None for a text-only model.
 
     Raises:
-        RequestError: A message has a role or a content that this server cannot represent, or that the model's own
-            template refuses (some insist that roles alternate, say); or the template has no use for what was asked.
+        RequestError: A message has a role or content that this server cannot represent, or that the model's template
+            rejects (some require alternating roles, for example), or the template does not support a requested feature.
     """
     names: dict[str, str] = {}
     new = None if told else last_user_message(body.messages)
@@ -300,7 +148,7 @@ def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: Ch
     messages = _without_emptied(messages, body.messages)
     going_on = bool(body.continue_final_message)
     if going_on and body.add_generation_prompt:
-        raise unsupported("continue_final_message", "it cannot be had together with add_generation_prompt")
+        raise unsupported("continue_final_message", "it cannot be combined with add_generation_prompt")
     if going_on and messages[-1]["role"] != "assistant":
         raise unsupported("continue_final_message", "the last message is not the assistant's")
     messages = [{**said(tokenizer, message, message["role"]), "role": message["role"]} for message in messages]
@@ -347,9 +195,9 @@ def _written(
 
 
 def _with_tools(messages: Messages, tools: list[dict[str, Any]], form: ToolCallFormat | None) -> Messages:
-    """The chat with the tools in its system message: some templates write calls down, but not what can be called."""
+    """List the tools in the system message, for templates that render calls but not tool definitions."""
     if form is None or not form.calls_tools:
-        raise unsupported("tools", "this model's chat template knows none")
+        raise unsupported("tools", "this model's chat template does not support tools")
     listed = "\n".join(json.dumps(tool["function"], ensure_ascii=False) for tool in tools)
     example = form.written([{"name": "function", "arguments": {"argument": "value"}}])
     told = f"You may call these functions:\n{listed}\n\nA call is written like this:\n{example}"
@@ -361,7 +209,8 @@ def _with_tools(messages: Messages, tools: list[dict[str, Any]], form: ToolCallF
 def _with_short_ids(message: dict[str, Any]) -> dict[str, Any]:
     """Map a message's tool call ids to the nine letters and digits that Mistral's templates insist on."""
 
-    def short(call_id: str) -> str:
+    def short(call_id: str | None) -> str:
+        call_id = call_id or ""
         return call_id if len(call_id) == 9 else hashlib.sha256(call_id.encode()).hexdigest()[:9]
 
     if "tool_calls" in message:
@@ -370,7 +219,7 @@ def _with_short_ids(message: dict[str, Any]) -> dict[str, Any]:
 
 
 def _with_calls(message: dict[str, Any], form: ToolCallFormat) -> dict[str, Any]:
-    """A message with its calls in the text: some templates know nothing of messages but role and text."""
+    """Render a message's calls into its text, for templates that use only the role and the content."""
     if message["role"] == "tool":
         return {**message, "role": form.result_role}
     if "tool_calls" not in message:
@@ -382,7 +231,7 @@ def _with_calls(message: dict[str, Any], form: ToolCallFormat) -> dict[str, Any]
 
 
 def _in_parts(message: dict[str, Any]) -> dict[str, Any]:
-    """A message whose texts and pictures are a list, as templates of models that see want them."""
+    """Convert a message's content to a list of text and image parts, as the templates of vision models expect."""
     parts: list[dict[str, str]] = []
     for at, text in enumerate(message["content"].split(IMAGE)):
         parts += [{"type": "image"}] * (at > 0) + [{"type": "text", "text": text}] * bool(text)
@@ -391,21 +240,21 @@ def _in_parts(message: dict[str, Any]) -> dict[str, Any]:
 
 @lru_cache(maxsize=4)
 def _takes_parts_only(tokenizer: Any, template: str) -> bool:
-    """Whether a template leaves texts out that stand in no list."""
+    """Return whether a template drops content that is a plain string instead of a list of parts."""
     word = "mesh"
     try:
         return word not in tokenizer.apply_chat_template([{"role": "user", "content": word}], tokenize=False)
-    except Exception:  # it wants more than that
+    except Exception:  # the template needs more than one user message
         return False
 
 
 def _apply(tokenizer: Any, messages: Messages, options: dict[str, Any], mark: str) -> str:
-    """The chat in the first of its versions that the template takes and tells in full."""
+    """Render the first variant of the chat that the template accepts and renders completely."""
     refusal: Exception | None = None
     incomplete: str | None = None
     parts_only = _takes_parts_only(tokenizer, template_of(tokenizer))
     for version in _versions(messages):
-        # Templates are programs of the model's authors: whatever one raises says that it cannot represent this chat.
+        # A template is arbitrary code, and any exception from it means that it cannot represent this variant.
         try:
             given = [_in_parts(one) if parts_only or IMAGE in one["content"] else one for one in version]
             text = str(tokenizer.apply_chat_template(given, **options))
@@ -420,15 +269,15 @@ def _apply(tokenizer: Any, messages: Messages, options: dict[str, Any], mark: st
         incomplete = incomplete or text
     if incomplete is not None:
         return incomplete
-    if options["tools"] is None:  # which some go through all the same
+    if options["tools"] is None:  # some templates iterate over the tools even if there are none
         return _apply(tokenizer, messages, {**options, "tools": []}, mark)
     raise RequestError(f"messages: the model's chat template refuses them: {refusal}", param="messages") from refusal
 
 
 def _versions(messages: Messages) -> Iterator[Messages]:
-    """The chat, then what else templates can mean by the same: each of them only if there is a difference.
+    """Yield the chat, and then each distinct equivalent form that a stricter template may accept.
 
-    A chat that went well once must go on, whatever was said in it, so these are all that templates are known to take.
+    A conversation that has worked once must keep working, so this covers every form that templates are known to need.
     """
     seen: list[Messages] = []
     moved = _images_from_user(messages)
@@ -460,7 +309,7 @@ def _images_from_user(messages: Messages) -> Messages:
 
 
 def _one_call_each(messages: Messages) -> Messages:
-    """The chat as if calls that were made together had come one after the other, each with its result."""
+    """Rewrite parallel tool calls as consecutive single calls, each followed by its result."""
     apart: Messages = []
     waiting: dict[str, dict[str, Any]] = {}
     for message in messages:
@@ -480,9 +329,9 @@ def _one_call_each(messages: Messages) -> Messages:
 
 
 def _system_first(messages: Messages) -> Messages:
-    """System messages at the beginning become one; later ones are said by the user, where they stand.
+    """Merge the leading system messages into one, and turn later ones into user messages in place.
 
-    Moved to the front they would change the beginning of the prompt, which then had to be read again.
+    Moving later ones to the front would change the start of the prompt and invalidate the cached prefix.
     """
     count = next((at for at, message in enumerate(messages) if message["role"] != "system"), len(messages))
     first = {"role": "system", "content": "\n\n".join(message["content"] for message in messages[:count])}
@@ -491,7 +340,7 @@ def _system_first(messages: Messages) -> Messages:
 
 
 def _merged(messages: Messages, *as_user: str) -> Messages:
-    """What one side says in a row as one message; also what is said by those who are to be taken for the user."""
+    """Merge consecutive user messages and consecutive assistant messages. Roles in ``as_user`` count as the user."""
     merged: Messages = []
     for message in messages:
         if message["role"] in as_user:
@@ -507,7 +356,7 @@ def _merged(messages: Messages, *as_user: str) -> Messages:
 
 
 def _with_arguments(message: dict[str, Any], change: Callable[[Any], Any]) -> dict[str, Any]:
-    """A message with the arguments of its calls in another form."""
+    """Apply ``change`` to the arguments of each call in a message."""
     if "tool_calls" not in message:
         return message
     functions = [call["function"] for call in message["tool_calls"]]
@@ -521,16 +370,16 @@ def _as_text(arguments: Any) -> str:
 
 
 def _as_object(arguments: Any) -> dict[str, Any]:
-    """What is no object becomes the only argument of one."""
+    """Wrap arguments that are not an object in one."""
     return arguments if isinstance(arguments, dict) else {"arguments": arguments}
 
 
 def _variables(tokenizer: Any, template: str, body: ChatBody) -> dict[str, Any]:
-    """What the template gets beside the chat."""
+    """Return the extra variables for the template."""
     variables: dict[str, Any] = said(tokenizer, body.chat_template_kwargs or {}, "system")
     taken = set(inspect.signature(tokenizer.apply_chat_template).parameters) - {"documents", "kwargs"}
     if wrong := sorted(variables.keys() & (taken | {"messages"})):
-        raise unsupported("chat_template_kwargs", f"{wrong[0]!r} is no variable of the template")
+        raise unsupported("chat_template_kwargs", f"{wrong[0]!r} is reserved and cannot be a template variable")
     if body.reasoning_effort is None:
         return variables
     return {**reasoning_variables(template, body.reasoning_effort), **variables}
@@ -538,12 +387,12 @@ def _variables(tokenizer: Any, template: str, body: ChatBody) -> dict[str, Any]:
 
 def _transcript(messages: list[dict[str, Any]], body: ChatBody, tools: bool) -> Prompt:
     if tools:
-        raise unsupported("tools", "this model has no chat template, and was never taught to call any")
+        raise unsupported("tools", "this model has no chat template, so it cannot call tools")
     if body.chat_template_kwargs:
         raise unsupported("chat_template_kwargs", "this model has no chat template")
     for index, message in enumerate(messages):
         if message["role"] == "tool" or "tool_calls" in message:
-            raise _refusal("this model has no chat template, and knows no tools", index, "role")
+            raise _refusal("this model has no chat template, so it does not support tools", index, "role")
     system = "\n".join(m["content"] for m in messages if m["role"] == "system")
     turns = [f"{_LABELS[m['role']]}: {m['content']}" for m in messages if m["role"] != "system"]
     if not body.continue_final_message and body.add_generation_prompt is not False:
@@ -552,16 +401,16 @@ def _transcript(messages: list[dict[str, Any]], body: ChatBody, tools: bool) -> 
 
 
 def has_assistant_prefill(messages: list[ChatMessage]) -> bool:
-    """Whether the last message is the beginning of the answer, as those of some clients are."""
+    """Return whether the last message is the beginning of the answer, which the model should continue."""
     last = messages[-1]
     return last.role == "assistant" and bool(last.content) and not last.tool_calls
 
 
 def last_user_message(messages: list[ChatMessage]) -> int | None:
-    """The place of the message that somebody has just written; None if the last are a program's.
+    """Return the index of the message that a person has just written, or None if a program added the last messages.
 
-    Programs that run tools put pictures which these return into a message of the user's, behind the results. Claude
-    Code puts a system message behind what the user says; refused, it tries again without half of its features.
+    Agents put the images that a tool returned into a user message after the tool results. Claude Code appends a system
+    message after the user's, and if that request is refused it retries with half of its features turned off.
     """
     last = len(messages) - 1 - (messages[-1].role == "assistant")
     roles = [_ROLES.get(message.role) for message in messages[max(last - 1, 0) : last + 1]]
@@ -577,15 +426,15 @@ def _plain(
     *,
     new: bool,
 ) -> dict[str, Any]:
-    """A message as templates read it.
+    """Convert a message to the form that templates take.
 
     Args:
-        message: As the client sent it.
-        index: Its place.
-        names: Of the tools that were called so far, by the ids of the calls.
-        sight: Of the model.
-        pictures: Gets those that the message shows.
-        new: Whether somebody has just written it, who is told what of it cannot be read.
+        message: The message as the client sent it.
+        index: Its index in the chat.
+        names: The names of the tools called so far, by call id. This message's calls are added.
+        sight: The prepared images.
+        images: The message's images are appended to this list.
+        new: Whether a person has just written it. Unreadable parts are then refused instead of replaced by a note.
     """
     if message.role not in _ROLES:
         raise _refusal(f"role {message.role!r} is not one of {', '.join(_ROLES)}", index, "role")
@@ -608,7 +457,7 @@ def _plain(
 
 
 def _arguments(written: str | dict[str, Any] | None) -> Any:
-    """Templates take an object apart; what a model once wrote wrongly stays as it was."""
+    """Parse a call's arguments, since templates expect an object. Invalid JSON is returned unchanged."""
     if isinstance(written, dict):
         return written
     try:
@@ -620,7 +469,7 @@ def _arguments(written: str | dict[str, Any] | None) -> Any:
 
 def _text(message: ChatMessage, index: int, sight: ChatImages, images: list[PreparedImage], *, new: bool) -> str:
     if message.content is None:
-        if message.role in ("assistant", "tool", "function"):  # who may have had nothing to say
+        if message.role in ("assistant", "tool", "function"):  # these may be empty
             return message.refusal or ""
         raise _refusal("it has no text", index, "content")
 
@@ -631,9 +480,9 @@ def _text(message: ChatMessage, index: int, sight: ChatImages, images: list[Prep
             images.append(look)
             return IMAGE
         if new:
-            why = sight.unsupported_reason or f"{BLIND} and pictures"
+            why = sight.unsupported_reason or f"{BLIND} and images"
             raise _refusal(f"a part of type {kind!r} is not supported: {why}", index, "content")
-        # The conversation has to go on after it.
+        # Refusing an older message would block the conversation forever, so the model gets a note instead.
         return f"[{kind}: it cannot be read]" if image and not sight.unsupported_reason else f"[{kind}: {BLIND} only]"
 
     is_system = _ROLES[message.role] == "system"
@@ -642,53 +491,3 @@ def _text(message: ChatMessage, index: int, sight: ChatImages, images: list[Prep
 
 def _refusal(what: str, index: int, field: str) -> RequestError:
     return wrong(f"messages[{index}].{field}", what)
-
-
-def settled(body: ChatBody) -> ChatBody:
-    """A request whose ``tool_choice`` counts for all its tools: those that are not allowed are left out."""
-    choice = body.tool_choice
-    if isinstance(choice, CustomToolChoice):
-        return replace(body, tool_choice=NamedToolChoice(choice.custom))
-    if not isinstance(choice, AllowedToolChoice):
-        return body
-    some = choice.allowed_tools
-    names = {(tool.function if isinstance(tool, NamedToolChoice) else tool.custom).name for tool in some.tools}
-    return replace(
-        body, tools=[tool for tool in body.tools or () if tool.function.name in names], tool_choice=some.mode
-    )
-
-
-def allowed(body: ChatBody) -> list[FunctionTool]:
-    """The tools that the model may call.
-
-    Raises:
-        RequestError: One must be called, and there is none, or not that one.
-    """
-    tools = [tool.function for tool in body.tools or ()]
-    choice = body.tool_choice
-    if choice == "none":
-        return []
-    if isinstance(choice, NamedToolChoice):
-        tools = [tool for tool in tools if tool.name == choice.function.name]
-        if not tools:
-            raise wrong("tool_choice", f"there is no tool {choice.function.name!r} among the tools")
-    if choice == "required" and not tools:
-        raise wrong("tool_choice", "a call is required, and there are no tools")
-    return tools
-
-
-def offered(body: ChatBody) -> list[dict[str, Any]]:
-    """What the chat template gets: all tools, unless none may be called. Templates expect all three fields."""
-    allowed(body)
-    tools = [] if body.tool_choice == "none" else body.tools or []
-    return [
-        {
-            "type": "function",
-            "function": {
-                "name": tool.function.name,
-                "description": tool.function.description or "",
-                "parameters": tool.function.parameters or {"type": "object", "properties": {}},
-            },
-        }
-        for tool in tools
-    ]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshmoe.api.prompt.chat_template import FunctionTool
+from meshmoe.api.prompt.chat_body import FunctionTool
 
 _TEXT = {"type": "string"}
 _NUMBER = {"type": "integer"}

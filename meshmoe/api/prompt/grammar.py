@@ -1,10 +1,9 @@
-"""Answers of a prescribed form: tool calls that are required or have strict schemas, and documents after reasoning.
+"""Builds grammars for constrained decoding: required or strict tool calls, and JSON answers that follow reasoning.
 
-The engine draws from tokens that a grammar allows. Here it is written, in llguidance's dialect of Lark, in the model's
-own way of calling tools: what it writes is then read like any other answer.
+The engine samples only tokens that the grammar allows. The grammar is written in llguidance's dialect of Lark and uses
+the model's own tool call syntax, so the output is parsed like any other answer.
 
-llguidance matches text with ordinary tokens only. Those that were added to a vocabulary, as marks mostly are, have to
-be called by their number.
+llguidance matches text with ordinary tokens only. Added tokens, which most markers are, must be referenced by id.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from meshmoe.api.prompt.chat_template import FunctionTool
+from meshmoe.api.prompt.chat_body import FunctionTool
 from meshmoe.api.prompt.request_body import closed
 from meshmoe.api.tools.model_formats import ToolCallFormat
 from meshmoe.api.tools.schemas import simple_schemas, text_patterns, values_of, without_annotations
@@ -22,7 +21,7 @@ from meshmoe.api.tools.schemas import simple_schemas, text_patterns, values_of, 
 _SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 _ANY_OBJECT: dict[str, Any] = {"type": "object"}
 _NESTED_MAX = 4
-"""Lists and objects within each other that are written element by element; a schema may refer to itself."""
+"""How many levels of nested lists and objects are expanded. A limit is needed because a schema may be recursive."""
 _SPACES_MAX = 16
 """Whitespace characters allowed after the reasoning. Without a limit, a weak model could generate them forever."""
 _GEMMA_QUOTE = '<|"|>'
@@ -49,19 +48,19 @@ def grammar(
     required: bool,
     one_call: bool,
 ) -> str | None:
-    """What the text has to follow.
+    """Return the JSON schema or Lark grammar that the output must follow.
 
     Args:
-        tokenizer: The model's.
-        form: How it writes.
-        opening: What the chat template wrote of the message already.
-        tools: Those that may be called.
-        schema: What an answer that is no call has to follow.
-        required: Whether there has to be a call.
-        one_call: Whether there may be one only.
+        tokenizer: The model's tokenizer.
+        form: The model's output format.
+        opening: The start of the message that the chat template has already emitted.
+        tools: The tools that may be called.
+        schema: The schema for an answer that is not a tool call.
+        required: Whether a tool call is required.
+        one_call: Whether at most one call is allowed.
 
     Returns:
-        None if any text will do, or if no call could be told from text while it is written.
+        None if the output is unconstrained, or if the format has no token that marks the start of a call.
     """
     if schema is not None and (form is None or (not tools and not form.reasons(tokenizer))):
         return json.dumps(schema)
@@ -81,7 +80,7 @@ def grammar(
 
 
 class _Lark:
-    """Writes a grammar for one model."""
+    """Builds a Lark grammar for one model."""
 
     def __init__(self, tokenizer: Any, form: ToolCallFormat) -> None:
         self._form = form
@@ -94,15 +93,15 @@ class _Lark:
             self._rules += [f"quoted: {self.text(_GEMMA_QUOTE)} {self.up_to(_GEMMA_QUOTE)}", _GEMMA_VALUES]
 
     def grammar(self, start: str) -> str:
-        """The whole."""
+        """Return the complete grammar with ``start`` as its start rule."""
         return "\n".join([f"start: {start}", *self._rules])
 
     def text(self, text: str, **said: str) -> str:
-        """A text of the model's form, in which marks are tokens.
+        """Match a fixed string of the model's format, with its markers as tokens.
 
         Args:
-            text: The text.
-            said: What to put in for words in it; marks in that are text.
+            text: The string.
+            said: Values for the placeholders in it. Markers inside these values are matched as plain text.
         """
         words = {word: json.dumps(value, ensure_ascii=False) for word, value in said.items()}
         words["INDEX"] = "/[0-9]+/"
@@ -110,7 +109,7 @@ class _Lark:
         return " ".join(words.get(piece) or " ".join(map(self._part, self._parts(piece))) for piece in pieces)
 
     def _part(self, part: str) -> str:
-        """A mark, or a text; white space around it is left to the model, as siblings of a family differ in it."""
+        """Match a marker or a literal. Whitespace around a literal is optional, since related models differ in it."""
         if part in self._marks:
             return f"<[{self._marks[part]}]>"
         text = part.strip(" \n")
@@ -122,11 +121,11 @@ class _Lark:
         return [part for part in self._split.split(text) if part]
 
     def up_to(self, end: str, allowed: Sequence[str] = ()) -> str:
-        """Any text, until ``end`` has come.
+        """Match any text up to and including ``end``.
 
         Args:
-            end: What ends it.
-            allowed: Regular expressions of which the text has to match each.
+            end: The terminator.
+            allowed: Regular expressions that the text must all match.
         """
         parts = self._parts(end)
         marks = [at for at, part in enumerate(parts) if part in self._marks]
@@ -142,7 +141,7 @@ class _Lark:
         return f"{name} {self.text(end[len(end.rstrip(chr(10))) :])}"
 
     def thoughts(self, opening: str) -> str:
-        """Reasoning, if the model may still begin with it, or is in the middle of it."""
+        """Match the reasoning, if the model may still start it or the prompt ends inside it."""
         begin, end = self._form.thoughts
         if begin.strip() not in opening and not self._reasons:
             return ""
@@ -152,15 +151,15 @@ class _Lark:
         return "" if end in opening else f"({self.text(begin)} {rest})?"
 
     def first_mark(self) -> int | None:
-        """The token that every call begins with, if there is one."""
+        """Return the token that every call begins with, if there is one."""
         return self._marks.get(self._parts(self._form.around[0] + self._form.call[0])[0])
 
     def calls(self, tools: Sequence[FunctionTool], *, one_call: bool) -> str:
-        """Calls of these tools, at least one."""
+        """Match one or more calls of these tools."""
         first, between, last = self._form.around
         begin, rest = self._form.call[0].split("NAME")
         any_call = self._rule(" | ".join(self._call(tool, rest) for tool in tools))
-        # What comes before a call is one text with its beginning, or else it could not be told from what follows all.
+        # The separator and the start of a call form one literal. Otherwise the lexer confuses it with the closing text.
         more = "" if one_call or self._form.answer else f"({self.text(between + begin)} {any_call})*"
         return f"({self.text(first + begin)} {any_call} {more} {self.text(last)})"
 
@@ -180,7 +179,7 @@ class _Lark:
         return self._members(next(iter(simple_schemas(schema, schema)), {}), schema)
 
     def _members(self, simple: dict[str, Any], whole: dict[str, Any], depth: int = 0) -> str:
-        """What is listed of an object, in this order."""
+        """Match the listed properties of an object, in the schema's order."""
         required = simple.get("required", [])
         listed = simple.get("properties", {}).items()
         written = {name: self._parameter(name, of, whole, depth) for name, of in listed if of is not False}
@@ -195,12 +194,12 @@ class _Lark:
         return f"({' | '.join(begun)})?" if begun else "members" if _GEMMA_QUOTE in self._marks else ""
 
     def _parameter(self, name: str, schema: Any, whole: dict[str, Any], depth: int = 0) -> str:
-        """One argument: what is a text stands there as it is, all else as JSON or as the form has it."""
+        """Match one argument. Strings are unquoted, and other values are JSON or use the format's own syntax."""
         assert self._form.parameter is not None
         begin, end = self._form.parameter
         if _GEMMA_QUOTE in self._marks:
             return f"{self.text(begin, KEY=name)} {self._gemma_value(schema, whole, depth)}"
-        if not end:  # it is written in quotes
+        if not end:  # this format quotes its strings
             return f"{self.text(begin, KEY=name)} {_json(_with_definitions(schema, whole), lenient=True)}"
         last, texts, others, free = self.text(end, KEY=name), list[str](), list[str](), list[str]()
         for simple in simple_schemas(schema, whole):
@@ -215,7 +214,7 @@ class _Lark:
                     self._nested(simple, whole, depth) or _json(_with_definitions(simple, whole), lenient=True)
                 )
         as_text = free or [f"({' | '.join(texts)}) {last}"] * bool(texts)
-        # Where any text will do, it is one if the form does not tell.
+        # If any string is allowed and the format does not state the type, every value is parsed as a string.
         as_json = [f"({' | '.join(others)}) {last}"] * bool(others and ("IS_STRING" in begin or not free))
         if "IS_STRING" not in begin:
             return f"{self.text(begin, KEY=name)} ({' | '.join(as_text + as_json)})"
@@ -244,7 +243,7 @@ class _Lark:
         return f"({' | '.join(dict.fromkeys(found))})"
 
     def _nested(self, simple: dict[str, Any], whole: dict[str, Any], depth: int) -> str:
-        """A list or an object where a form writes what is in it like arguments; nothing where it is written as JSON."""
+        """Match a list or object in formats that nest their argument syntax. Returns "" for formats that use JSON."""
         if not self._form.nested or depth > _NESTED_MAX:
             return ""
         if simple.get("type") == "array":
@@ -258,7 +257,7 @@ def _with_definitions(schema: Any, whole: dict[str, Any]) -> dict[str, Any]:
 
 
 def _json(schema: dict[str, Any], *, lenient: bool = False) -> str:
-    """A document that a schema allows. What cannot be held to is refused, or, leniently, left to the model."""
+    """Match a JSON document. Keywords that cannot be enforced are an error, or are ignored if ``lenient``."""
     return "%json " + json.dumps(
         {**closed(without_annotations(schema)), "x-guidance": {**_SPACING, "lenient": lenient}}
     )

@@ -1,6 +1,4 @@
-"""Where the file of a picture is: in the request, or at an address that the node was told to ask
-(`parse_image_source`).
-"""
+"""Gets the bytes of an image: from the request itself, or from a URL or directory that the node may fetch from."""
 
 from __future__ import annotations
 
@@ -19,10 +17,10 @@ from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.model.vision.images import IMAGE_BYTES_MAX
 
 FETCH_TIMEOUT_S = 20.0
-"""For each part of an answer."""
+"""The timeout for each chunk of a download."""
 
 FETCH_S_MAX = 60.0
-"""For all of it."""
+"""The timeout for a whole download."""
 
 _SEND = "send the file itself, as a data: URL in base64"
 
@@ -31,7 +29,7 @@ _FILE_FIELDS = ("image_url", "source", "image", "url", "data", "file_data")
 
 
 def parse_image_source(text: str) -> str:
-    """Read a value of ``--pictures-from``: a web address, or a directory, which becomes one with ``file:``.
+    """Parse an allowed image source: a web URL, or a directory, which is converted to a ``file:`` URL.
 
     Raises:
         ConfigError: It is neither.
@@ -40,25 +38,25 @@ def parse_image_source(text: str) -> str:
         try:
             url = httpx.URL(text)
         except httpx.InvalidURL as error:
-            raise ConfigError(f"--pictures-from {text}: {error}") from None
+            raise ConfigError(f"--images-from {text}: {error}") from None
         if not url.host:
-            raise ConfigError(f"--pictures-from {text}: the host is missing, as in https://example.org/photos/")
+            raise ConfigError(f"--images-from {text}: the host is missing, as in https://example.org/photos/")
         return text if url.path.endswith("/") else f"{text}/"
     directory = Path(unquote(text.removeprefix("file://"))).expanduser()
     if not directory.is_dir():
-        raise ConfigError(f"--pictures-from {text} is neither a directory nor an address that begins with https://")
+        raise ConfigError(f"--images-from {text} is neither a directory nor a URL that begins with https://")
     return directory.resolve().as_uri()
 
 
 def image_file(image: ContentPart, places: Sequence[str] = ()) -> bytes:
-    """The file of a picture that `meshmoe.api.prompt.content.images_in` has found. Takes as long as the network does.
+    """Return the file of an image that `meshmoe.api.prompt.content.images_in` found. Blocks while it downloads.
 
     Args:
-        picture: As a client has sent it.
-        places: Below which addresses are asked for; see `parse_image_source`.
+        image: The content part as the client sent it.
+        places: The URL prefixes that may be fetched; see `parse_image_source`.
 
     Raises:
-        RequestError: It was not sent along, and is not to be had from there.
+        RequestError: The request does not contain the file, and it cannot be fetched.
     """
     found: Any = image
     while isinstance(found, dict):
@@ -79,22 +77,22 @@ def image_file(image: ContentPart, places: Sequence[str] = ()) -> bytes:
 
 def _refused() -> RequestError:
     return RequestError(
-        f"pictures are not fetched from there: {_SEND}, or start the node with --pictures-from for that address"
+        f"images are not fetched from that URL: {_SEND}, or allow the URL with `meshmoe join --images-from`"
     )
 
 
 def _file(address: str, places: Sequence[str]) -> bytes:
-    path = Path(unquote(urlsplit(address).path)).resolve()  # also of links that lead elsewhere
+    path = Path(unquote(urlsplit(address).path)).resolve()  # follows links, which may lead out of the directory
     directories = [Path(unquote(urlsplit(place).path)) for place in places if place.startswith("file:")]
     if not any(map(path.is_relative_to, directories)):
         raise _refused()
     try:
-        if not path.is_file():  # a pipe would be waited for
-            raise RequestError("a picture's file: address names no file")
+        if not path.is_file():  # reading a pipe would block
+            raise RequestError("an image's file: URL names no file")
         with path.open("rb") as file:
             return file.read(IMAGE_BYTES_MAX + 1)
     except OSError as error:
-        raise RequestError(f"a picture's file cannot be read: {error.strerror}") from None
+        raise RequestError(f"an image's file cannot be read: {error.strerror}") from None
 
 
 def _fetched(address: str, places: Sequence[str]) -> bytes:
@@ -103,18 +101,18 @@ def _fetched(address: str, places: Sequence[str]) -> bytes:
         if not any(_is_below(url, httpx.URL(place)) for place in places):
             raise _refused()
         content, until_s = b"", monotonic() + FETCH_S_MAX
-        # A place that sends elsewhere is not followed there: it was not told to be asked.
+        # Redirects are not followed, because their target is not among the allowed sources.
         with httpx.stream("GET", url, timeout=FETCH_TIMEOUT_S, follow_redirects=False) as response:
             if response.status_code != 200:
-                raise RequestError(f"a picture's address answers with status {response.status_code}, not with a file")
+                raise RequestError(f"an image's URL answered with status {response.status_code}")
             for part in response.iter_bytes():
                 content += part
                 if len(content) > IMAGE_BYTES_MAX:
                     break
                 if monotonic() > until_s:
-                    raise RequestError(f"a picture's address has not sent it within {FETCH_S_MAX:.0f} s: {_SEND}")
+                    raise RequestError(f"an image was not downloaded within {FETCH_S_MAX:.0f} s: {_SEND}")
     except (httpx.HTTPError, httpx.InvalidURL) as error:
-        raise RequestError(f"a picture cannot be fetched: {type(error).__name__} {error}") from None
+        raise RequestError(f"an image cannot be fetched: {type(error).__name__} {error}") from None
     return content
 
 

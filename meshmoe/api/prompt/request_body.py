@@ -1,8 +1,8 @@
-"""A completion request, read and checked: from a body's bytes to what the engine is asked for.
+"""Parses and validates a generation request, and converts it to token ids and sampling parameters for the engine.
 
-`GenerationFields` are the fields that all endpoints share, whatever dialect their other fields are in. A field that
-nobody knows is ignored, as OpenAI's clients expect of compatible servers. What other servers know, and what would
-change the answer, is refused by name: to ignore it would be to answer another question than was asked.
+`GenerationFields` has the fields that all endpoints share. Unknown fields are ignored, as OpenAI's clients expect of
+compatible servers. Fields that other servers support and that would change the output are refused by name, because
+ignoring them would silently answer a different request.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ STOP_CHARS_MAX = 1000
 STOP_TOKENS_MAX = 1024
 
 TokensMax = Annotated[int, Meta(ge=-1, lt=1 << 31)]
-"""-1 stands for as many as fit, as in llama.cpp's server."""
+"""-1 means as many tokens as fit into the context, as in llama.cpp's server."""
 
 StopString = Annotated[str, Meta(max_length=STOP_CHARS_MAX)]
 
@@ -51,8 +51,9 @@ class Extensions(msgspec.Struct, frozen=True):
     """The ``meshmoe`` object of a request.
 
     Attributes:
-        token_ids: Report the ids of the written tokens beside their text.
-        drafts: As ``meshmoe join --drafts``: ``auto``, ``off``, ``lookup``, a number. Absent, what the node was told.
+        token_ids: Whether to report the ids of the generated tokens along with their text.
+        drafts: The speculative decoding mode, as for ``meshmoe join --drafts``: ``auto``, ``off``, ``lookup`` or a
+            number. Defaults to the node's setting.
     """
 
     token_ids: bool = False
@@ -60,11 +61,11 @@ class Extensions(msgspec.Struct, frozen=True):
 
 
 class TextFormat(msgspec.Struct, frozen=True, tag_field="type", tag="text"):
-    """``response_format``: any text."""
+    """A ``response_format`` that allows any text."""
 
 
 class JsonObjectFormat(msgspec.Struct, frozen=True, tag_field="type", tag="json_object"):
-    """``response_format``: any JSON object, or, as llama.cpp has it, one that a schema allows."""
+    """A ``response_format`` that requires a JSON object. As in llama.cpp, it may have a schema."""
 
     schema: dict[str, Any] | None = None
 
@@ -73,9 +74,9 @@ class JsonSchema(msgspec.Struct, frozen=True):
     """A schema and its name.
 
     Attributes:
-        name: Told by clients; of no use here.
-        schema: The schema itself, a JSON object; absent, any object will do.
-        strict: Whether the schema is to be held to; here it always is.
+        name: Accepted and ignored.
+        schema: The JSON schema. If absent, any object is allowed.
+        strict: Accepted and ignored, because the schema is always enforced.
     """
 
     name: str | None = None
@@ -84,14 +85,14 @@ class JsonSchema(msgspec.Struct, frozen=True):
 
 
 class JsonSchemaFormat(msgspec.Struct, frozen=True, tag_field="type", tag="json_schema"):
-    """``response_format``: a document that a JSON schema allows; llama.cpp has it here, OpenAI one level deeper."""
+    """A ``response_format`` with a JSON schema: in ``json_schema`` as for OpenAI, or in ``schema`` as for llama.cpp."""
 
     json_schema: JsonSchema | None = None
     schema: dict[str, Any] | None = None
 
 
 class GenerationFields(msgspec.Struct, kw_only=True):
-    """What all endpoints understand; None means absent, or null, which is the same to OpenAI."""
+    """The fields that all endpoints accept. None means absent or null, which OpenAI treats alike."""
 
     model: str | None = None
     temperature: Annotated[float, Meta(ge=0, le=100)] | None = None
@@ -107,7 +108,7 @@ class GenerationFields(msgspec.Struct, kw_only=True):
     stream: bool | None = None
     stream_options: StreamOptions | None = None
 
-    # Extensions that other servers of open models know under the same names.
+    # Extensions that other inference servers accept under the same names.
     top_k: Annotated[int, Meta(ge=-1, lt=1 << 31)] | None = None
     min_p: Annotated[float, Meta(ge=0, le=1)] | None = None
     repetition_penalty: Annotated[float, Meta(ge=0.01, le=10)] | None = None
@@ -129,10 +130,10 @@ _MISSING = re.compile(r"Object missing required field `(?P<field>\w+)`")
 
 
 async def read_request(request: Request, body_type: type[Body]) -> Body:
-    """Read a request's body, and check that it means the model that there is.
+    """Parse a request's body, and check that it names the served model.
 
     Raises:
-        RequestError: As `decode_body`; or another model is meant.
+        RequestError: See `decode_body` and `require_model`.
     """
     body = decode_body(await request.body(), body_type)
     service: Node = request.app.state.service
@@ -141,10 +142,10 @@ async def read_request(request: Request, body_type: type[Body]) -> Body:
 
 
 def require_model(service: Node, name: str | None) -> None:
-    """Check that a name means the model that there is; Ollama's clients may add a tag to it.
+    """Check that ``name`` refers to the served model. Ollama's clients may append ``:latest``.
 
     Raises:
-        RequestError: It does not.
+        RequestError: It names another model.
         MeshmoeError: The node is starting and has no model yet.
     """
     if not service.model_name:
@@ -160,22 +161,22 @@ def require_model(service: Node, name: str | None) -> None:
 
 
 def decode_body(data: bytes, body_type: type[Body]) -> Body:
-    """Read a request's JSON body.
+    """Parse a request's JSON body.
 
     Args:
-        data: What the client sent.
-        body_type: The struct to read it into.
+        data: The bytes that the client sent.
+        body_type: The struct to decode into.
 
     Raises:
-        RequestError: It is not JSON (the message says where), or a field has a wrong type or value (it is named), or
-            asks for something that is not supported.
+        RequestError: The body is not JSON, or a field has a wrong type or value or is not supported. The message gives
+            the position or the field.
     """
     encoding = json.detect_encoding(data)
     try:
-        # Only a file that an editor has saved is in anything but plain UTF-8.
+        # Other encodings, and byte order marks, occur only in files saved by an editor.
         text = data if encoding == "utf-8" else data.decode(encoding)
         body = _decode(text, body_type)
-        fields = msgspec.json.decode(text, type=dict[str, msgspec.Raw])  # looks at names that the first has skipped
+        fields = msgspec.json.decode(text, type=dict[str, msgspec.Raw])  # includes the fields that the struct ignores
     except msgspec.ValidationError as error:
         raise _wrong_field(str(error)) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -189,10 +190,10 @@ def decode_body(data: bytes, body_type: type[Body]) -> Body:
 
 
 def _decode(text: bytes | str, body_type: type[Body]) -> Body:
-    """Read JSON into a struct.
+    """Decode JSON into a struct, with lenient numbers.
 
-    Where a whole number is meant, 8.0 is one: some languages have no others. And "0.5" is a number where no text can be
-    meant: forms and templates fill such fields in.
+    8.0 is accepted as an integer, because some languages have no integer type. "0.5" is accepted as a number in fields
+    that cannot be strings, because forms and templates produce such values.
     """
     try:
         return msgspec.json.decode(text, type=body_type)
@@ -203,7 +204,7 @@ def _decode(text: bytes | str, body_type: type[Body]) -> Body:
 
 
 def _whole_characters(data: bytes) -> bytes:
-    """Replace halves of surrogate pairs, as browsers do: a program that cut a text between them sends it for ever."""
+    """Replace lone surrogates, as browsers do. A client that cut a string inside a pair would resend it forever."""
     try:
         text = json.dumps(json.loads(data), ensure_ascii=False)
     except (ValueError, RecursionError):
@@ -232,7 +233,7 @@ def _lower_first(text: str) -> str:
 
 
 def _position(data: bytes, error: Exception) -> str:
-    """Say where the JSON breaks; the standard library counts lines and columns, which msgspec does not."""
+    """Describe where the JSON is malformed. The standard library reports lines and columns, and msgspec does not."""
     if not data.strip():
         return "it is empty"
     try:
@@ -317,7 +318,7 @@ _REFUSED: dict[str, tuple[Any, ...]] = {
     "top_n_sigma": ("", -1, 0),
     "typical_p": ("", 1),
     "xtc_probability": ("", 0),
-    # What only some of the endpoints here have
+    # Fields that only some of our endpoints support
     "add_special_tokens": ("", False),
     "continue_final_message": ("", False),
     "echo": ("", False),
@@ -330,19 +331,19 @@ _REFUSED: dict[str, tuple[Any, ...]] = {
     "tools": ("they are for chats", []),
     "top_logprobs": ("send logprobs", 0),
 }
-"""What would change the answer and is not supported here: by name, what to send instead, and the values that ask for
-nothing beside null, since programs often send such fields switched off."""
+"""Unsupported fields that would change the output. Each entry has a hint on what to send instead, followed by the
+values that are accepted like null, because clients often send such fields with their "off" value."""
 
 
 def refuse_unsupported(fields: dict[str, msgspec.Raw], body_type: type[msgspec.Struct]) -> None:
-    """Check that a request asks for nothing that would be ignored.
+    """Check that a request sets no field that would change the output but be ignored.
 
     Args:
-        fields: Of its body.
-        body_type: Knows those that are supported.
+        fields: All top-level fields of the body.
+        body_type: The struct of the endpoint, whose own fields are supported.
 
     Raises:
-        RequestError: It does; the field is named.
+        RequestError: Such a field is set. The message names it.
     """
     for name in fields.keys() & _REFUSED.keys() - set(body_type.__struct_fields__):
         instead, *off = _REFUSED[name]
@@ -353,15 +354,15 @@ def refuse_unsupported(fields: dict[str, msgspec.Raw], body_type: type[msgspec.S
 
 
 TEXT_INLINE_CHARS_MAX = 4_000
-"""Shorter texts are tokenized in place, which takes a millisecond; longer ones in a thread, since this loop also
-answers the peers of this node."""
+"""Shorter prompts are tokenized on the event loop, which takes a millisecond. Longer ones use a thread, because the
+loop also answers this node's peers."""
 
 
 class PromptEncoder:
-    """Turns prompts into token ids for one service, one long text at a time.
+    """Tokenizes the prompts of one node, one at a time.
 
     Attributes:
-        refusals: Of what could not be read in them.
+        refusals: The message parts that were refused recently.
     """
 
     def __init__(self, service: Node) -> None:
@@ -372,16 +373,16 @@ class PromptEncoder:
         self._token_chars_max: int | None = None
 
     async def encode(self, text: str, *, special_tokens: bool, param: str) -> tuple[int, ...]:
-        """Token ids of ``text``.
+        """Return the token ids of ``text``.
 
         Args:
-            text: What to encode.
-            special_tokens: Whether the tokenizer adds its own (a beginning-of-text token, say). Chat templates write
-                them out, plain prompts do not.
-            param: The field of the request that an error is to name.
+            text: The prompt.
+            special_tokens: Whether the tokenizer adds its special tokens, such as BOS. Chat templates spell them out,
+                and plain prompts do not.
+            param: The request field to name in an error.
 
         Raises:
-            RequestError: The text does not fit into the context.
+            RequestError: The prompt does not fit into the context.
         """
         tokenizer, is_long = self._service.tokenizer, len(text) > TEXT_INLINE_CHARS_MAX
 
@@ -391,7 +392,7 @@ class PromptEncoder:
             return tuple(encode_escaped(tokenizer, text, special_tokens=special_tokens))
 
         if is_long:
-            # Abandoned on cancellation, or else a stopping node would wait for it; the limiter does.
+            # Abandoned on cancellation so that a stopping node need not wait. The limiter stays held until it ends.
             ids = await trio.to_thread.run_sync(encode, abandon_on_cancel=True, limiter=self._one_at_a_time)
         else:
             async with self._one_at_a_time:
@@ -401,7 +402,7 @@ class PromptEncoder:
         return ids
 
     def _require_plausible(self, tokenizer: Any, length_chars: int, param: str) -> None:
-        """Refuse a text that cannot fit whatever its tokens are, before half a minute is spent on counting them."""
+        """Refuse a prompt that cannot fit however it is tokenized. Tokenizing it could take half a minute."""
         if self._token_chars_max is None:
             self._token_chars_max = max(map(len, tokenizer.get_vocab()))
         context = self._service.context_tokens
@@ -414,10 +415,10 @@ class PromptEncoder:
             )
 
     def check_ids(self, token_ids: list[int]) -> tuple[int, ...]:
-        """Token ids that a client sent as ``prompt``, as they are.
+        """Validate token ids that a client sent as ``prompt``.
 
         Raises:
-            RequestError: One of them is no token of this model, or they do not fit into the context.
+            RequestError: One of them is outside the vocabulary, or they do not fit into the context.
         """
         self._require_fit(token_ids, "prompt")
         vocabulary = self._service.vocabulary_size
@@ -427,7 +428,7 @@ class PromptEncoder:
         return self._not_empty(tuple(token_ids))
 
     def _require_fit(self, token_ids: Sequence[int], param: str) -> None:
-        """Refuse a prompt that leaves no room for one more token.
+        """Refuse a prompt that leaves no space in the context for one generated token.
 
         Raises:
             RequestError: It is too long; the message says by how much.
@@ -442,7 +443,7 @@ class PromptEncoder:
             )
 
     def _not_empty(self, token_ids: tuple[int, ...]) -> tuple[int, ...]:
-        """An empty prompt means "from the beginning", which is what the beginning-of-text token stands for."""
+        """Replace an empty prompt with the BOS token, or with EOS if the model has no BOS."""
         if token_ids:
             return token_ids
         tokenizer: Any = self._service.tokenizer
@@ -453,16 +454,16 @@ class PromptEncoder:
 
 
 TEMPERATURE_DEFAULT = 1.0
-"""OpenAI's, as all defaults here."""
+"""OpenAI's default, like all defaults here."""
 
 TOP_P_MIN = 1e-6
-"""OpenAI allows 0, which can only mean the likeliest token; so does any share that is as small as this."""
+"""OpenAI allows a top_p of 0, which can only mean the most likely token. A value this small has the same effect."""
 
 _ANY_OBJECT = {"type": "object"}
 
 SEED_MASK = (1 << 63) - 1
 SEED_OF_CHANCE = -1
-"""What programs send that always send a seed."""
+"""The seed that means "random", for clients that always send a seed."""
 
 
 def sampling_params(
@@ -476,26 +477,25 @@ def sampling_params(
     template_stops: tuple[str, ...] = (),
     grammar: str | None = None,
 ) -> SamplingParams:
-    """How one choice is to be sampled.
+    """Build the sampling parameters of one choice.
 
     Args:
         body: The request.
-        own: How the model wants to be sampled, which counts where the request says nothing. Greedy stays greedy.
-        copy: Which of the ``n`` choices of a prompt; each draws from a seed of its own, the first from the client's.
-        max_tokens: Tokens to write at most; None and -1 mean as many as fit.
-        room_tokens: Tokens that fit into the context behind the prompt. A larger ``max_tokens`` is cut to it, as the
-            text could not be longer anyway.
-        logprobs: As the engine takes it.
-        template_stops: Stop strings of the chat's format, beside the client's.
-        grammar: What the text has to follow, as the engine takes it.
+        own: The model's recommended sampling settings. They fill in what the request omits, unless it is greedy.
+        copy: The index among the ``n`` choices of a prompt. It is added to the client's seed.
+        max_tokens: The most tokens to generate. None and -1 mean as many as fit.
+        room_tokens: How many tokens fit into the context after the prompt. A larger ``max_tokens`` is reduced to this.
+        logprobs: How many alternatives to report for each token, or None for no log-probabilities.
+        template_stops: The stop strings of the chat format, added to the client's.
+        grammar: The JSON schema or Lark grammar that the output must follow.
 
     Raises:
-        RequestError: Too many stop strings, or drafts of no known kind.
+        RequestError: There are too many stop strings, or ``drafts`` is invalid.
     """
     if max_tokens == 0:
         raise RequestError("max_tokens: expected at least 1, or -1 for as many as fit", param="max_tokens")
     stop = tuple(filter(None, (body.stop,) if isinstance(body.stop, str) else body.stop or ()))
-    # The client's own come first, so that those of the format give way if there are too many.
+    # The client's stop strings come first, so that those of the format are dropped if there are too many.
     stop = (stop + template_stops)[: max(len(stop), STOP_STRINGS_MAX)]
     if len(stop) > STOP_STRINGS_MAX:
         raise wrong("stop", f"at most {STOP_STRINGS_MAX} strings")
@@ -537,20 +537,20 @@ def _drafts(body: GenerationFields) -> DraftMode | None:
 
 
 def _logit_bias(named: dict[str, float]) -> tuple[tuple[int, float], ...]:
-    """Biases by token; of two spellings of one id the later counts, as of a name that JSON has twice."""
+    """Return the biases sorted by token id. If an id is spelled twice the later one wins, as for repeated JSON keys."""
     return tuple(sorted({int(token): bias for token, bias in named.items()}.items()))
 
 
 def tokens_max(body: GenerationFields) -> int | None:
-    """Tokens to write at most, under either of the names."""
+    """Return the most tokens to generate, from ``max_completion_tokens`` or ``max_tokens``."""
     return body.max_tokens if body.max_completion_tokens is None else body.max_completion_tokens
 
 
 def schema_of(body: GenerationFields) -> dict[str, Any] | None:
-    """The schema that the text must follow; the engine says whether it can be held to.
+    """Return the schema that the output must follow, or None. The engine checks whether it can be enforced.
 
     Raises:
-        RequestError: There is to be one, and there is none.
+        RequestError: The format is ``json_schema`` but the schema is missing.
     """
     match body.response_format:
         case JsonObjectFormat(schema=schema) | JsonSchemaFormat(json_schema=JsonSchema(schema=schema)):
@@ -566,19 +566,20 @@ def schema_of(body: GenerationFields) -> dict[str, Any] | None:
 
 
 _OPEN = {"additionalProperties", "unevaluatedProperties", "patternProperties", "anyOf", "oneOf", "if", "$ref"}
-"""What says that an object may have more properties than are listed beside it."""
+"""Keywords that may allow an object more properties than it lists."""
 
 
 def closed(schema: dict[str, Any]) -> dict[str, Any]:
-    """A schema without invented properties: where some are listed and nothing is said of others, there are no others.
+    """Forbid additional properties in objects that list their properties and do not mention others.
 
-    A schema that joins objects with ``allOf`` stays as it is, since each of them lists a part only.
+    This keeps the model from inventing properties. A schema that combines objects with ``allOf`` is left unchanged,
+    because each of those objects lists only some of the properties.
     """
     return schema if _joins_objects(schema) else dict(_closed(schema))
 
 
 def _joins_objects(schema: Any) -> bool:
-    """Whether an ``allOf`` is there that is more than pydantic's way to say something about a reference."""
+    """Return whether a schema has an ``allOf`` that combines objects, as opposed to one that annotates a reference."""
     if isinstance(schema, list):
         return any(map(_joins_objects, schema))
     if not isinstance(schema, dict):

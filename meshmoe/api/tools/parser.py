@@ -1,4 +1,4 @@
-"""Takes a model's text apart while it is written: reasoning, answer and tool calls."""
+"""Splits a model's output into reasoning, content and tool calls while it is being generated."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from meshmoe.api.tools.schemas import typed
 _log = logging.getLogger(__name__)
 
 REASONING = ("reasoning_content", "thinking", "reasoning")
-"""Names that templates give to the region."""
+"""The names that response templates use for the reasoning region."""
 
 _TAIL_CHARS = 64
 
 
 class ToolCall(NamedTuple):
-    """A tool's name, and its arguments as JSON; they are what the model wrote, and may be wrong."""
+    """A tool's name and its JSON arguments. Both are as the model generated them, and may be invalid."""
 
     name: str
     arguments: str
 
 
 class Part(NamedTuple):
-    """A piece of one of the three; the others are empty."""
+    """A piece of content, a piece of reasoning, or a tool call. Only one field is set."""
 
     content: str = ""
     reasoning: str = ""
@@ -37,19 +37,19 @@ class Part(NamedTuple):
 
 
 class MessageReader:
-    """Takes one message apart as it comes: reasoning, answer, tool calls.
+    """Incrementally splits one message into reasoning, content and tool calls.
 
-    transformers' parser finds the regions. This decides what of them a client sees: no space around the parts, calls
-    when they are complete, and what cannot be read as the text that it is.
+    transformers' parser finds the regions. This class decides what the client sees: whitespace around the parts is
+    trimmed, calls are emitted once they are complete, and anything that cannot be parsed is emitted as text.
 
     Args:
-        tokenizer: The model's.
-        form: What the model writes in, if its tokenizer does not say that itself.
-        opening: What the chat template wrote of the message already.
-        tools: As the template got them; arguments that are written as text get their types from there.
-        going_on: Whether the message continues one that has text already.
-        one_call: Whether to leave out all calls but the first.
-        special_tokens: What to leave out of what is shown.
+        tokenizer: The model's tokenizer.
+        form: The model's output format, used if the tokenizer has no response template.
+        opening: The start of the message that the chat template has already emitted.
+        tools: The tools as the template received them. Their schemas give the types of unquoted arguments.
+        going_on: Whether the message continues an assistant prefill.
+        one_call: Whether to drop all calls after the first.
+        special_tokens: A pattern for the special tokens to hide from the client.
         json_answer: Whether a grammar forces the answer to be one JSON document. Once the answer has begun it is passed
             through unchanged, because a string in it may spell a marker such as ``</think>``.
     """
@@ -83,18 +83,18 @@ class MessageReader:
         self._special = special_tokens
         self._calls_max = 1 if one_call else None
         self._calls = 0
-        """How many there were."""
+        """The number of calls so far."""
         self._unread = ""
-        """Of a region that is told when it is complete: its text so far."""
+        """The text so far of a tool call region, which is emitted only when it is complete."""
         self._spaces = {"content": "", "reasoning": ""}
-        """White space at the end of each, which is shown if more comes."""
+        """Trailing whitespace of each kind of text, held back until more text follows."""
         self._begun = {"content": going_on, "reasoning": going_on}
         self._reasoning = False
-        """Whether the text is in the middle of it."""
+        """Whether the output is currently inside the reasoning."""
         self.reasoning_tokens = 0
 
     def read_tokens(self, texts: Sequence[str]) -> list[Part]:
-        """Take what came with each of some tokens, and count those of the reasoning."""
+        """Parse the text of several tokens, and count the reasoning tokens among them."""
         parts: list[Part] = []
         for text in texts:
             for part in self.read(text):
@@ -107,7 +107,7 @@ class MessageReader:
         return parts
 
     def read(self, text: str) -> list[Part]:
-        """Take more text; returns what became certain."""
+        """Parse more text, and return the parts that are now certain."""
         if self._parser is None:
             return [Part(text)] if text else []
         try:
@@ -121,7 +121,7 @@ class MessageReader:
                     self._parser = None
                     return parts + self.read(self._spaces["content"] + text[at + 1 :])
             return parts
-        except Exception as error:  # templates are programs of the model's authors
+        except Exception as error:  # a tokenizer's own template may raise anything
             return self._give_up(error, text)
 
     def _feed(self, piece: str) -> list[Part]:
@@ -141,11 +141,11 @@ class MessageReader:
         return parts
 
     def finish(self, text: str, reason: str) -> list[Part]:
-        """Take the rest.
+        """Parse the end of the output, and return the remaining parts.
 
         Args:
-            text: What was held back until now.
-            reason: Why the text ends, as `FinishEvent` has it.
+            text: The text that the engine held back until the end.
+            reason: The finish reason from `FinishEvent`.
         """
         parts = self.read(text)
         if self._parser is None:
@@ -192,12 +192,12 @@ class MessageReader:
         return [Part(call=call) for call in allowed]
 
     def _complete(self, arguments: str, at_end: str) -> str:
-        """Arguments, such that they are no JSON if their end is missing: no tool must be called with a half.
+        """Return a call's arguments, made invalid JSON if the call was cut off, so that no tool runs on half of them.
 
         Args:
-            arguments: As they were read.
-            at_end: Why the text ended if the call ended only with it. Marks of the forms here always end theirs, but
-                for those that are JSON as the model wrote it.
+            arguments: The parsed arguments.
+            at_end: The finish reason if the call was ended only by the end of the output, and otherwise empty. In the
+                built-in formats a complete call always has a closing marker, unless its arguments are plain JSON.
         """
         if self._structured and at_end and (self._form is not None or at_end == "length"):
             return arguments[:-1]
@@ -213,8 +213,8 @@ class MessageReader:
         return [Part(shown) if which == "content" else Part(reasoning=shown)] if shown else []
 
     def _give_up(self, error: Exception, text: str) -> list[Part]:
-        """The rest is shown as the model writes it."""
-        _log.warning("the tokenizer's response template cannot read what the model writes: %s", error)
+        """Stop parsing, and pass the rest of the output through as content."""
+        _log.warning("the tokenizer's response template cannot parse the model's output: %s", error)
         self._parser = None
         unread, self._unread = self._unread, ""
         return [Part(unread + text)] if unread + text else []
@@ -235,7 +235,7 @@ def _answer_template(form: ToolCallFormat) -> dict[str, Any] | None:
 
 
 def _lenient(template: dict[str, Any]) -> dict[str, Any]:
-    """A tokenizer's template that takes a text as it is, also one that was cut off."""
+    """Make a tokenizer's response template accept any output, including truncated output."""
     template = deepcopy(template)
     for field in template["fields"].values():
         field["optional"] = True
