@@ -208,7 +208,7 @@ class Batch(ABC):
         """Return a writable ``[MoE layers, rows, k]`` array of the experts selected in the last pass; -1 for none."""
 
     @abstractmethod
-    def _here(self, chosen: NDArray[np.int32]) -> NDArray[np.bool_] | None:
+    def _resident_mask(self, chosen: NDArray[np.int32]) -> NDArray[np.bool_] | None:
         """Return a mask of the selected experts that are resident, or None if none was missing."""
 
     # -- shared by all backends --------------------------------------------------------------------------------------
@@ -317,7 +317,7 @@ class Batch(ABC):
         """Convert a range of layers to the corresponding range of MoE layer indices."""
         return slice(self._moe_before[begin], self._moe_before[end])
 
-    def _look(self) -> None:
+    def _yield_to_scheduler(self) -> None:
         """Yield to more urgent jobs. Raises `BatchAbandonedError` if the batch has been abandoned."""
         self._job.checkpoint()
         if self.peers.abandoned:
@@ -329,7 +329,7 @@ class Batch(ABC):
 
     def _count(self, chosen: NDArray[np.int32], counters: Sequence[GenerationStats]) -> None:
         """Record the selected experts in the node's routing log and in each request's counters."""
-        held = self._here(chosen)
+        held = self._resident_mask(chosen)
         if held is None and chosen.item(chosen.argmin()) >= 0:
             calls, away = chosen.size // len(counters), len(self._away) * chosen.shape[2]
             for stats in counters:

@@ -294,7 +294,7 @@ class NativeBatch(Batch):
     def _compute(self, begin: int, end: int) -> None:
         at = begin
         while True:
-            self._look()
+            self._yield_to_scheduler()
             if self._memory is not self._engine.blocks.memory:
                 raise PipelineError("the GPU lost this request's KV cache", forgotten=True)
             residents = self._engine.residents
@@ -377,7 +377,7 @@ class NativeBatch(Batch):
     def _chosen(self) -> NDArray[np.int32]:
         return self._chosen_view
 
-    def _here(self, chosen: NDArray[np.int32]) -> NDArray[np.bool_] | None:
+    def _resident_mask(self, chosen: NDArray[np.int32]) -> NDArray[np.bool_] | None:
         if not self._lacked:
             return None
         addresses = self._engine.residents.addresses

@@ -157,14 +157,14 @@ class TransformersBatch(Batch):
     def _chosen(self) -> NDArray[np.int32]:
         return self._routed
 
-    def _here(self, chosen: NDArray[np.int32]) -> NDArray[np.bool_]:
+    def _resident_mask(self, chosen: NDArray[np.int32]) -> NDArray[np.bool_]:
         return self._held
 
     def compute_experts(
         self, reading: SequencePass, experts: ExpertsModule, hidden: Tensor, index: Tensor, weights: Tensor
     ) -> Tensor:
         """Compute a layer's experts for one sequence; see `LayerRunner.run`."""
-        reading.in_job(self._look)
+        reading.in_job(self._yield_to_scheduler)
         layer, place, away = experts.layer, reading.place, list[int]()
 
         def ask(wanted: dict[int, list[int]]) -> Answers:
