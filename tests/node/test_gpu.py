@@ -77,7 +77,7 @@ def test_a_node_serves_once_its_gpu_is_ready(tmp_path):
             while not (status := node.status().serving).ready:
                 reasons.add(status.reason)
                 await trio.sleep(0.001)
-            assert "node card is preparing its card: try again in a moment" in reasons
+            assert "node card is preparing its GPU: try again in a moment" in reasons
             assert node.status().gpu.experts == len(node.worker.model.experts)
             known = list(compiled)
             await written(node, PROMPT, GREEDY)
