@@ -1,27 +1,27 @@
-"""The member list of a mesh as one node has it, what members tell each other of it, and how admission is proved.
+"""One node's copy of the mesh's member list, the messages that synchronize it, and how admission is proved.
 
-Every node has a key pair, and the transport tells which key a message came from. The mesh has a secret, which every
-member knows. A *token* carries a secret derived from it; a newcomer shows its key, its name and a *proof* made with the
-token's secret. The member that lets it in writes a *record* (name, key, proof), and records travel to all members; each
-checks the proof for itself before it accepts the key. `MemberList` is the set of records of one node, merged like this:
+Every node has a key pair, and the transport reports which key a message came from. All members share the mesh secret.
+A *token* carries a secret derived from it. A newcomer presents its key, its name and a *proof* made with the token's
+secret. The member that admits it writes a *record* (name, key, proof), which spreads to all members; each verifies the
+proof itself before it accepts the key. `MemberList` is one node's set of records, merged by these rules:
 
-- One key a name, one name a key; the later admission wins, but never over a key that is being heard right now.
+- A name has one key and a key one name. The later admission wins, but never over a key that is connected right now.
 - An expelled key stays out for good.
-- The secret is numbered by *epoch*. A new one comes with `MemberList.rotate`; every member then proves all records that
-  it holds anew under it, all in the same way, so that lists stay equal without a word. What was proved under an earlier
-  secret is not accepted any more: tokens of before the rotation, and newcomers of those who were not told the new one.
+- Secrets are numbered by *epoch*. After `MemberList.rotate`, every member proves all its records again under the new
+  secret, deterministically, so the lists stay equal without messages. Proofs under an earlier secret are refused:
+  tokens from before the rotation, and newcomers admitted by members that did not receive the new secret.
 
-Members are trusted with the secret: one that turns bad can let others in and expel; it cannot speak under another
-member's name. Expelling changes the secret for that reason. See docs/security.md.
+Members are trusted with the secret. A malicious one can admit and expel others, but cannot send under another member's
+name. That is why expelling a member also changes the secret. See docs/security.md.
 
 A proof is HMAC-SHA256, with a label in front of every use of a key::
 
     token secret = HMAC(mesh secret, "token", id, expiry) cut to 16 bytes
     proof        = HMAC(token secret, "join", public key, name)
 
-So a token needs no list to be checked against: every member derives its secret anew. The expiry is part of what is
-derived, so that nobody can push it back. The proof covers the public key, and CURVE shows that the newcomer has the
-private one: what somebody else overhears or is shown proves nothing for another key or another name.
+So a token needs no list to be checked against: every member derives its secret again. The expiry is part of the
+derivation, so it cannot be extended. The proof covers the public key, and CURVE shows that the newcomer has the private
+one, so an overheard proof is useless for another key or another name.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from meshmoe.core.messages import Endpoints, Message, NodeName
 from meshmoe.core.token import PublicKey, Ticket, TokenId, WallClockS
 
 EPOCHS_AHEAD_MAX = 64
-"""How far ahead a secret may be that news bring: a bad member must not use up all numbers at once."""
+"""How far ahead a received secret's epoch may be, so that a malicious member cannot use up all epochs at once."""
 
 RECORDS_MAX = 512
 """Members of one mesh, dead ones that nobody expelled included."""
@@ -144,11 +144,11 @@ ADMISSION_MESSAGES = (MemberListDigest, MemberListNews)
 
 
 class SecretStaleError(Exception):
-    """The sender of news has not heard of the present secret: tell it, and take nothing from it."""
+    """The sender has an outdated secret. Its list is ignored, and it should be sent the current one."""
 
 
 class MemberListState(msgspec.Struct, frozen=True, array_like=True):
-    """What a node keeps on disk of its mesh: the list, and where members were met last, for coming back to them."""
+    """A node's stored state of its mesh: the member list, and the members' last addresses for rejoining."""
 
     secret: MeshSecret
     records: list[AdmissionRecord] = []
@@ -158,17 +158,17 @@ class MemberListState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MemberList:
-    """Who belongs to the mesh. Plain state without any I/O.
+    """The members of the mesh. This is plain state without I/O.
 
     Attributes:
-        secret: The present one.
-        records: Members by name; changed in here only.
+        secret: The current mesh secret.
+        records: The members by name. Only this class changes it.
         contacts: Where members were met last.
         changes: Grows whenever it changes.
     """
 
     def __init__(self, state: MemberListState, heard_now: Callable[[NodeId], bool] = lambda _: False) -> None:
-        """Take up what was kept.
+        """Restore a stored list.
 
         Args:
             state: From disk, or with nothing but a secret.
@@ -189,7 +189,7 @@ class MemberList:
 
     @property
     def state(self) -> MemberListState:
-        """For the disk."""
+        """Return the state to store on disk."""
         contacts = sorted(self.contacts.items())
         return MemberListState(self.secret, list(self.records.values()), list(self._expelled), self.tokens, contacts)
 
@@ -198,15 +198,15 @@ class MemberList:
         return key in self._expelled
 
     def digest(self) -> bytes:
-        """Equal on two nodes whose member lists are."""
+        """Return a digest that is equal on two nodes if their member lists are."""
         told = [[r.node, r.key, r.admitted_ms] for r in sorted(self.records.values(), key=lambda r: r.node)]
-        # Of tokens only the revoked ones: the others are forgotten when they expire, by clocks that differ.
+        # Only revoked tokens count, because the others are forgotten on expiry, by clocks that differ.
         revoked = sorted(note.token for note in self._tokens.values() if note.revoked)
         content = (self.secret.rank, told, sorted(self._expelled), revoked)
         return hashlib.sha256(msgspec.msgpack.encode(content)).digest()
 
     def news(self) -> Iterator[MemberListNews]:
-        """All of it, in as many messages as it takes."""
+        """Yield the whole list, in as many messages as it takes."""
         left = iter(self.records.values())
         tokens, records = self.tokens, list(islice(left, RECORDS_PER_MESSAGE))
         while True:
@@ -216,7 +216,7 @@ class MemberList:
                 return
 
     def objection(self, ticket: Ticket, now_s: float) -> str | None:
-        """Why a token admits nobody, in words; None when it does. The proof is checked by `admit`."""
+        """Return why a token is invalid, or None if it is valid. `admit` checks the proof."""
         note = self._tokens.get(ticket.token)
         if note is not None and note.revoked:
             return "its token was revoked: make a new one with `meshmoe token new`"
@@ -227,10 +227,10 @@ class MemberList:
         return None
 
     def admit(self, record: AdmissionRecord) -> str | None:
-        """Take in a newcomer or a record of another member.
+        """Add the record of a newcomer or of another member.
 
         Returns:
-            Why not, in words; None when the member list now has it (or already had).
+            The reason for refusing it, or None if the list now has it.
         """
         node = NodeId(record.node)
         if record.key in self._expelled:
@@ -257,7 +257,7 @@ class MemberList:
         return None
 
     def admit_without_token(self, node: NodeId, key: bytes, now_ms: int) -> None:
-        """Enter the founder of a mesh, or a member of it that was forgotten; the secret itself is what it shows."""
+        """Add the mesh's founder, or a member that was forgotten. Knowing the mesh secret is its proof."""
         known = self.records.pop(node, None)
         self.records = {name: record for name, record in self.records.items() if record.key != key}
         admitted_ms = max(now_ms, known.admitted_ms + 1 if known is not None else 0)
@@ -266,10 +266,10 @@ class MemberList:
         self.changes += 1
 
     def merge(self, news: MemberListNews) -> None:
-        """Take in what another member's list has.
+        """Merge another member's list.
 
         Raises:
-            SecretStaleError: The sender's secret is an earlier one; nothing was taken but who was expelled.
+            SecretStaleError: The sender's secret is outdated. Only its expulsions were applied.
         """
         for key in news.expelled:
             self._expel_key(key)
@@ -283,18 +283,18 @@ class MemberList:
             self.note_token(note)
 
     def adopt(self, secret: MeshSecret) -> None:
-        """Go over to another secret, proving every record anew under it."""
+        """Switch to another secret, and prove every record again under it."""
         self.secret = secret
         self.records = {node: self._proved(record) for node, record in self.records.items()}
         self._tokens = {token: note for token, note in self._tokens.items() if note.epoch == secret.epoch}
         self.changes += 1
 
     def rotate(self) -> None:
-        """Make a new secret; tokens of before admit nobody any more."""
+        """Make a new secret, which invalidates all earlier tokens."""
         self.adopt(new_secret(self.secret.epoch + 1))
 
     def expel(self, node: NodeId) -> bytes | None:
-        """Strike a member out for good, and change the secret that it knows.
+        """Remove a member for good, and change the secret that it knows.
 
         Returns:
             Its key; None if there is no such member, or too many were expelled already.
@@ -307,7 +307,7 @@ class MemberList:
         return record.key
 
     def note_token(self, note: TokenNote) -> None:
-        """Take in that a token was issued or revoked."""
+        """Record that a token was issued or revoked."""
         known = self._tokens.get(note.token)
         if note.epoch != self.secret.epoch or (known is not None and (known.revoked or not note.revoked)):
             return
@@ -319,7 +319,7 @@ class MemberList:
         self.changes += 1
 
     def forget_expired_tokens(self, now_s: float) -> None:
-        """Drop from the list what admits nobody any more by itself, an hour after it expired (clocks differ)."""
+        """Drop tokens an hour after they expired, which allows for clocks that differ."""
         for note in self.tokens:
             if not note.revoked and note.expires_s and note.expires_s + 3600 < now_s:
                 del self._tokens[note.token]
@@ -357,12 +357,12 @@ def ticket_of(secret: MeshSecret, token: bytes, expires_s: int) -> Ticket:
 
 
 def admission_proof(ticket: Ticket, key: bytes, node: str) -> bytes:
-    """What shows that whoever has the private half of ``key`` was given the ticket, and wants to be called ``node``."""
+    """Return the proof that the owner of ``key`` was given the ticket and wants the name ``node``."""
     return _hmac(ticket.secret, b"join", key + node.encode("ascii"))
 
 
 def is_proof_of(proof: bytes, ticket: Ticket, key: bytes, node: str) -> bool:
-    """Whether it is; takes the same time whatever differs."""
+    """Verify a proof in constant time."""
     return hmac.compare_digest(proof, admission_proof(ticket, key, node))
 
 

@@ -1,8 +1,8 @@
-"""No expert is ever lost: who promises to keep which one, as a machine without I/O.
+"""Custody guarantees that no expert is lost: for each one, some nodes promise to keep it. A state machine without I/O.
 
-`CustodyMachine` (`machine`) is driven with events and the time, and answers with effects (`events`). After each event
-it has the `custodian` think about every expert that may be concerned: whether to claim it, to fetch it (`intake`), or
-to ask another custodian and let go. The `context` has a survey of what the others gossip, and names each expert's
-guardians; this node's own promises and memory are in the `records`. `rule` says when a promise may be given up, and why
-that is safe; nothing else decides it. `former` speaks with nodes of the former release.
+`CustodyMachine` (`machine`) takes events and the time, and returns effects (`events`). After each event, the
+`custodian` reviews every expert that may be affected, and decides whether to claim it, to fetch it (`intake`), or to
+query another custodian and release it. The `context` indexes what the other nodes gossip and assigns each expert's
+guardians, the nodes that should have custody of it. This node's own claims and memory budget are in `records`. Only
+`rule` decides when a claim may be released. `former` interoperates with nodes of the former release.
 """

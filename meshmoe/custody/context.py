@@ -1,4 +1,4 @@
-"""What the parts of the custody machine share: numbers, the others as gossip shows them, guardians, an agenda."""
+"""State that the parts of the custody machine share: parameters, the view of other nodes, guardians and the agenda."""
 
 from __future__ import annotations
 
@@ -25,37 +25,37 @@ NEVER_S = float("inf")
 
 @dataclass(frozen=True, slots=True)
 class CustodyConfig:
-    """Numbers of `meshmoe.custody.machine.CustodyMachine`, with what they trade; the same on all nodes.
+    """The parameters of `meshmoe.custody.machine.CustodyMachine`. They must be the same on all nodes.
 
     Safety rests on ``ask_timeout_s`` alone: it is the suspicion timeout of the custody rule, and thereby the least
     length of a repair window (docs/decisions/custody-rule.md).
 
     Attributes:
         slots: Custodians wanted for an expert, on distinct nodes, wherever capacity allows. One survives no crash.
-        ask_timeout_s: A question whether a claim stands is answered within this time, or not believed. No longer than
-            membership takes to declare a silent node dead (5 s in the ``lan`` preset at 10 nodes).
-        ask_retry_s: Pause before a custodian asks again about the same expert. While a question is out its asker
-            answers none, so it must leave time for others' questions.
-        grace_s: A slot must have been vacant in this node's view so long before anyone fills it: longer than urgent
-            gossip takes, so that claims on their way are not taken for missing ones.
-        succeed_after_s: So long a guardian leaves an expert to a custodian that is none, the first time; twice as long
-            each further time, until guardians change. Where views differ for good, nodes overtake each other ever more
-            slowly.
-        note_s: What a minter has told in person is believed so long, until gossip shows it too.
-        stagger_s, stagger_bytes_per_s: Of those who could fill a vacant slot each waits
-            ``stagger_s + expert_bytes / stagger_bytes_per_s`` longer than the one before it in the order of succession.
-            Shorter repairs sooner after a second failure, and lets more nodes load the same expert for nothing.
-        lost_after_s: An expert that nobody present holds or stores is reported as lost after this time.
-        intakes_max: Experts on their way in at once.
-        loads_max: The same where only those from this node's disk follow: each takes a wait for the disk that holds
-            the custody file, which all at once share.
-        credit: Pieces requested ahead, of all intakes together: 4 MiB in flight fill 500 Mbit/s at 60 ms.
-        piece_bytes: Of one request; the wire allows no more than this.
-        piece_timeout_s: A piece that has not come by then is asked for again.
-        intake_tries: Pieces lost in a row, or units found damaged, before an intake is given up.
-        intake_retry_s: Pause before an expert that could not be brought in is tried again.
-        leave_idle_s: A leaving node waits so long for anybody to take anything where the others have no room.
-        leave_patience_s: The same where they have; the time that an expert takes on the slowest link comes on top.
+        ask_timeout_s: An answer about a claim is ignored if it takes longer than this. It must not exceed the time that
+            membership takes to declare a silent node dead (5 s in the ``lan`` preset with 10 nodes).
+        ask_retry_s: The pause before a custodian asks again about the same expert. A node answers no question while its
+            own is outstanding, so it must leave time for those of others.
+        grace_s: How long a slot must be vacant in this node's view before it is filled. This is longer than urgent
+            gossip takes, so that claims in transit are not mistaken for missing ones.
+        succeed_after_s: How long a guardian waits before it takes an expert over from a custodian that is no guardian.
+            The wait doubles each time until the guardians change, so nodes whose views differ permanently take experts
+            from each other ever more slowly.
+        note_s: How long a claim that its minter has confirmed directly is trusted before gossip shows it.
+        stagger_s, stagger_bytes_per_s: Each candidate for a vacant slot waits ``stagger_s + expert_bytes /
+            stagger_bytes_per_s`` longer than the one before it in the order of succession. A shorter wait repairs
+            sooner after a second failure, but makes more nodes load the same expert in vain.
+        lost_after_s: An expert that no present node holds or stores is reported as lost after this time.
+        intakes_max: The most experts that are fetched at once.
+        loads_max: The same limit for experts from this node's disk. Each waits for the custody file to be written, and
+            concurrent loads share that wait.
+        credit: The pieces requested ahead by all intakes together. 4 MiB in flight fill 500 Mbit/s at 60 ms.
+        piece_bytes: The size of one piece, which is the most that the wire protocol allows.
+        piece_timeout_s: A piece that has not arrived after this time is requested again.
+        intake_tries: The consecutive lost pieces or damaged units after which an intake is abandoned.
+        intake_retry_s: The pause before an abandoned intake is tried again.
+        leave_idle_s: How long a leaving node waits for any progress if the others lack the memory to take over.
+        leave_patience_s: The same if they have the memory. One expert's transfer time on the slowest link is added.
     """
 
     slots: int = SLOTS_MAX
@@ -92,10 +92,10 @@ DEFAULT = CustodyConfig()
 
 
 class Survey:
-    """The others, as gossip shows them, indexed by expert.
+    """The other nodes' gossiped claims and holdings, indexed by expert.
 
-    It is made from `NodeView` structs. These are immutable, and parts that did not change stay the same objects, so an
-    update looks only at what changed and names the experts that must be thought about again.
+    It is built from `NodeView` structs, whose unchanged parts stay the same objects. So an update examines only what
+    changed, and returns the experts that must be reviewed again.
     """
 
     def __init__(self, me: NodeId, expert_bytes: Mapping[ExpertId, int]) -> None:
@@ -109,7 +109,7 @@ class Survey:
         self._unclaimed_bytes: dict[NodeId, tuple[NodeView, int]] = {}
 
     def note(self, expert: ExpertId, slot: int, claim: Claim, until_s: float) -> None:
-        """A minter has said itself that its claim stands: believe it until gossip should have shown it."""
+        """Trust a claim that its minter has confirmed directly, until gossip should have shown it."""
         self._notes[expert] = (slot, claim, until_s)
 
     def expire(self, now_s: float) -> list[ExpertId]:
@@ -120,11 +120,11 @@ class Survey:
         return old
 
     def next_s(self) -> float:
-        """When the next note is old."""
+        """Return when the next note expires."""
         return min((until_s for _, _, until_s in self._notes.values()), default=float("inf"))
 
     def update(self, nodes: Mapping[NodeId, NodeView]) -> set[ExpertId]:
-        """Take in a new view; returns the experts of which something changed."""
+        """Apply a new view, and return the experts that it affects."""
         changed: set[ExpertId] = set()
         for node in [node for node in self.nodes if node not in nodes]:
             changed |= _stranded_of(self.nodes[node])
@@ -139,7 +139,7 @@ class Survey:
         return {expert for expert in changed if expert in self._expert_bytes}
 
     def claims(self, expert: ExpertId) -> list[tuple[int, Claim]]:
-        """The others' standing claims with their slots, one a node."""
+        """Return the other nodes' standing claims with their slots, at most one per node."""
         claims = self._claims.get(expert, {})
         if expert in self._notes:
             slot, claim, _ = self._notes[expert]
@@ -153,7 +153,7 @@ class Survey:
         return frozenset(self._holders.get(expert, ()))
 
     def unclaimed_bytes(self, node: NodeId) -> int:
-        """What another node offers beyond the experts that it is custodian of."""
+        """Return another node's capacity minus the experts in its custody."""
         view = self.nodes[node]
         known = self._unclaimed_bytes.get(node)
         if known is None or known[0] is not view:  # asked for thousands of experts at a time
@@ -175,7 +175,7 @@ class Survey:
         )
 
     def is_leaving(self, node: NodeId) -> bool:
-        """Whether a node has said that it will go."""
+        """Return whether a node has announced that it is leaving."""
         view = self.nodes.get(node)
         return view is not None and view.info is not None and view.info.state == "leaving"
 
@@ -208,7 +208,7 @@ class Survey:
         return changed
 
     def _add(self, node: NodeId, new: NodeView | None, old: NodeView | None) -> set[ExpertId]:
-        """Enter what ``new`` says in layers where it differs from ``old``."""
+        """Index the layers of ``new`` that differ from ``old``."""
         if new is None:
             return self._remove(old) if old is not None else set()
         changed = set()
@@ -260,18 +260,18 @@ def _holdings_of(view: NodeView, unlike: NodeView | None = None) -> Iterator[Exp
 
 
 class SlotPlan(msgspec.Struct, frozen=True):
-    """Who should be custodian of what.
+    """The nodes that should have custody of each expert.
 
     Attributes:
-        guardians: Of each expert, in the order of succession; as many as slots are wanted. Empty where capacity ends.
-        missing_bytes: What the mesh lacks to hold every expert once.
+        guardians: By expert, one node per wanted slot in the order of succession; empty where capacity runs out.
+        missing_bytes: The memory that the mesh lacks to hold every expert once.
     """
 
     guardians: Mapping[ExpertId, tuple[NodeId, ...]]
     missing_bytes: int
 
     def slots(self, expert: ExpertId) -> int:
-        """How many custodians are wanted: at least one, capacity or not."""
+        """Return how many custodians are wanted, which is at least one even without capacity."""
         return max(1, len(self.guardians.get(expert, ())))
 
 
@@ -281,22 +281,22 @@ def planned_slots(
     slots: int,
     planned: Mapping[ExpertId, tuple[NodeId, ...]],
 ) -> SlotPlan:
-    """Name the guardians of all experts: how many slots each has, who should fill them, and who is next.
+    """Assign the guardians of all experts: how many slots each has, and which nodes should fill them.
 
-    Planned holders are the guardians, so that copies for speed and copies for safety are the same ones as far as they
-    can be. Weighted rendezvous hashing within byte budgets names guardians for what nobody plans to hold, and second
-    ones in the room that plans leave: nodes that have heard the same name the same. Where there is room for all slots
-    of every expert, planned copies beyond the slots get what is left. Where there is not, some crash loses copies
-    anyhow, and planned copies take their room before second guardians of others, which would keep them out for ever.
+    Planned holders become guardians, so that the copies for speed and for safety coincide where they can. Weighted
+    rendezvous hashing within byte budgets assigns guardians to unplanned experts, and second guardians in the memory
+    that plans leave; nodes with the same view get the same result. If all slots of every expert fit, planned copies
+    beyond the slots get what is left. If not, some crash loses copies anyway, so planned copies get their memory before
+    second guardians, which would otherwise keep them out forever.
 
-    One place of every node that cannot hold all is left free, as long as every expert has a guardian without it: full
-    nodes could not take over anything from each other.
+    Every node that cannot hold all experts keeps space for one expert free, as long as every expert has a guardian
+    without it, because full nodes could not take anything over from each other.
 
     Args:
-        expert_bytes: Size of every expert.
-        capacity_bytes: Of every node that takes part, as gossiped; planned holders that do not are passed over.
-        slots: Most slots an expert may have.
-        planned: Who is to hold each expert, in the order of succession; empty where nodes have not agreed on anything.
+        expert_bytes: The size of every expert.
+        capacity_bytes: The gossiped capacity of every participating node. Other planned holders are skipped.
+        slots: The most slots that an expert may have.
+        planned: Each expert's planned holders in the order of succession; empty while nodes have agreed on no plan.
     """
     total_bytes, place_bytes = sum(expert_bytes.values()), max(expert_bytes.values(), default=0)
     room = {
@@ -308,7 +308,7 @@ def planned_slots(
         guardians[expert] = [node for node in planned.get(expert, ()) if node in room][:slots]
         for node in guardians[expert]:
             room[node] -= size
-    # Large experts choose first, while there is room for them.
+    # Large experts choose first, while there is memory for them.
     experts, nodes = sorted(expert_bytes, key=lambda expert: (-expert_bytes[expert], expert)), sorted(room)
     scores = rendezvous_scores(experts, nodes, [max(1, room[node]) for node in nodes])
     preference = dict(zip(experts, (-scores).argsort(axis=1, kind="stable").tolist(), strict=True))
@@ -338,7 +338,7 @@ def planned_slots(
     for node, capacity in capacity_bytes.items():
         room[node] += min(capacity, place_bytes) if capacity < total_bytes else 0
     fill(experts, 1)  # the spare places, where there is nothing else
-    # Memory is lost where a node's rest is smaller than an expert, so bytes alone do not say that everything fits.
+    # A remainder smaller than an expert is unusable, so total bytes alone do not show that everything fits.
     unguarded_bytes = sum(size for expert, size in expert_bytes.items() if not guardians[expert])
     missing_bytes = max(unguarded_bytes, total_bytes - sum(capacity_bytes.values()), 0)
     return SlotPlan({expert: tuple(named) for expert, named in guardians.items() if named}, missing_bytes)
@@ -346,11 +346,11 @@ def planned_slots(
 
 @lru_cache(maxsize=65_536)
 def succession(expert: ExpertId, nodes: Collection[NodeId]) -> tuple[NodeId, ...]:
-    """All of ``nodes`` in the expert's own order (rendezvous hashing, unweighted): the same on every node.
+    """Order ``nodes`` for an expert by unweighted rendezvous hashing, which gives the same order on every node.
 
     Args:
-        expert: Whose successors are named.
-        nodes: A frozenset (results are remembered).
+        expert: The expert.
+        nodes: A frozenset, because results are cached.
     """
 
     def score(node: NodeId) -> bytes:
@@ -360,18 +360,18 @@ def succession(expert: ExpertId, nodes: Collection[NodeId]) -> tuple[NodeId, ...
 
 
 class Agenda:
-    """Experts to think about, now or at a time. Thinking is idempotent: once too often costs time and nothing else."""
+    """The experts to review, now or at a later time. A review is idempotent, so an extra one only costs time."""
 
     def __init__(self) -> None:
         self._now: dict[ExpertId, None] = {}
         self._later: Timers[ExpertId] = Timers()
 
     def add(self, experts: Iterable[ExpertId]) -> None:
-        """Think about these while the present event is handled."""
+        """Review these while the present event is handled."""
         self._now.update(dict.fromkeys(experts))
 
     def at(self, expert: ExpertId, when_s: float) -> None:
-        """Think about this one then; if it has an earlier date, that stands."""
+        """Review this one at the given time, unless it is scheduled earlier."""
         if when_s < self._later.at_s(expert):
             self._later.set(expert, when_s)
 
@@ -381,7 +381,7 @@ class Agenda:
             self._now[expert] = None
 
     def take(self) -> list[ExpertId]:
-        """The experts due now; they are off the agenda then."""
+        """Remove and return the experts that are due now."""
         experts = list(self._now)
         self._now.clear()
         return experts
@@ -393,21 +393,21 @@ class Agenda:
 
 @dataclass(slots=True)
 class Context:
-    """One for each machine.
+    """The state of one custody machine.
 
     Attributes:
-        config: Numbers.
+        config: The protocol's parameters.
         expert_bytes: Size of every expert of the model.
         book: Our records.
-        memory: Our room for experts.
-        survey: The others.
+        memory: Our memory budget for experts.
+        survey: The other nodes' claims and holdings.
         plan: Guardians and wanted slots, from the present view.
         now: Time of the event.
-        agenda: Experts to think about.
+        agenda: Experts to review.
         on_disk: Experts whose whole unit is on our disk.
         wants: Experts that placement wants here, most wanted first.
         leaving: Whether this node is handing everything over.
-        any_slot_will_do: Whether it gives an expert up, then, for any other custodian.
+        any_slot_will_do: Whether a leaving node releases an expert to a custodian of any slot.
         out: Effects of the event so far.
     """
 
@@ -431,7 +431,7 @@ class Context:
         return self.book.life.node
 
     def slots(self, expert: ExpertId) -> int:
-        """How many custodians this node thinks that an expert should have."""
+        """Return how many custodians an expert should have in this node's view."""
         return 1 if self.any_slot_will_do else self.plan.slots(expert)
 
     def send(self, peer: NodeId, message: Message) -> None:

@@ -1,25 +1,24 @@
 """The policy of custody: which claims to mint, to ask about, and to repair; which experts to load and to drop.
 
-`Custodian.review` thinks about one expert, and is called whenever something about it may have changed. What it may do
-is limited by the custody rule; what it does do is meant to bring about, from any state and without agreement between
-views:
+`Custodian.review` decides about one expert, and is called whenever something about it may have changed. The custody
+rule limits what it may do. Its policy is meant to reach these goals from any state, even while views disagree:
 
-- **Every slot filled.** A slot without a claim of a node that stays, for longer than a grace, is vacant. Those who
-  could fill it stand in one order (`_candidates`): whoever has the expert resident already, the guardians, everybody
-  else, each kind in the order of succession. The first ones go ahead at once; each later one waits a while longer, so
-  that not everybody loads the same expert, yet a failed successor does not leave the slot vacant.
-- **Claims where the plan has them.** A guardian that is no custodian fetches the expert, and then makes a greater claim
-  in the slot of a custodian that is no guardian. Nobody is asked beforehand, and who is overtaken finds out by itself.
-- **One claim a slot.** Where several stand, all but the greatest ask it and are released. Views may lag: whoever asks
-  in error is told so.
-- **No more slots than capacity allows.** When only one is wanted, the custodian of the higher slot asks the one of the
-  lower; a leaving node asks whoever stands.
-- **Nothing unwanted.** Residents without a claim that placement does not want are dropped, but not while a slot is
-  vacant in our view; and they make room for what custody needs.
+- **Every slot filled.** A slot is vacant once it has had no claim of a staying node for a grace period. The candidates
+  to fill it have one order (`_candidates`): nodes where the expert is resident, then guardians, then all others, each
+  group in the order of succession. The first start at once and each later one waits longer, so that not every node
+  loads the same expert, yet a failed successor does not leave the slot vacant.
+- **Claims where the plan has them.** A guardian that is no custodian fetches the expert, and then mints a greater claim
+  in the slot of a custodian that is no guardian. It asks no one first; the overtaken node finds out through gossip.
+- **One claim per slot.** Where several stand, the lesser ones query the greatest and are released. A node that asks
+  because of an outdated view gets a negative answer.
+- **No more slots than capacity allows.** When only one is wanted, the custodian of the higher slot queries that of the
+  lower. A leaving node queries any custodian.
+- **Nothing unwanted.** Unclaimed resident experts that placement does not want are dropped, but not while a slot is
+  vacant in our view. They are also evicted when custody needs their memory.
 
-So a node leaves by saying so: its slots are vacant to the others, who fill them, and it waits (`HandingOver`).
+So a node leaves by announcing it: its slots count as vacant, the others fill them, and it waits (`HandingOver`).
 
-Invariant S3: nothing is loaded without room reserved for it. A vacancy that finds no room waits for it.
+Invariant S3: nothing is loaded without memory reserved for it. A vacancy waits until there is memory.
 """
 
 from __future__ import annotations
@@ -39,14 +38,14 @@ from meshmoe.custody.rule import AskId, Claim
 from meshmoe.gossip.messages import STRANDED_MAX
 
 Claims = list[tuple[int, Claim]]
-"""Of one expert, with their slots."""
+"""The claims on one expert, with their slots."""
 
 LOOK_S = 1.0
-"""How often a leaving node looks whether it waits in vain."""
+"""How often a leaving node checks whether it is waiting in vain."""
 
 
 class Custodian:
-    """One for each machine."""
+    """Applies the custody policy to each expert, for one custody machine."""
 
     def __init__(self, context: Context, intakes: Intakes, questions: Questions) -> None:
         self._context = context
@@ -55,20 +54,20 @@ class Custodian:
         self._vacant_since_s: dict[ExpertId, float] = {}
         self._vacant_bytes = 0
         self.to_take_over: dict[ExpertId, float] = {}
-        """Experts that others keep and this node should, and since when."""
+        """Experts that this node should take over from others, and since when."""
         self.taken_over: Counter[ExpertId] = Counter()
-        """How often, since guardians have changed."""
+        """How often each expert was taken over since the guardians last changed."""
         self._vacancies: dict[ExpertId, None] = {}
-        """Those that we are to fill and have not begun to, for want of room or of an intake."""
+        """Vacancies that we should fill, which wait for memory or for a free intake."""
         self._legacies: dict[ExpertId, None] = {}
-        """Experts that we are to take over, likewise."""
+        """Experts that we should take over, which wait likewise."""
         self._awaited: dict[ExpertId, None] = {}
-        """What is wanted and not resident, most wanted first: a look at all that is wanted takes a millisecond."""
+        """Wanted experts that are not resident, most wanted first. Scanning all wanted ones takes a millisecond."""
         self._lost: set[ExpertId] = set()
         self._dropping: set[ExpertId] = set()
 
     def review(self, expert: ExpertId) -> None:
-        """Think about one expert."""
+        """Decide what to do about one expert."""
         context = self._context
         record = context.book[expert]
         self._vacancies.pop(expert, None)
@@ -87,11 +86,11 @@ class Custodian:
             self._question(expert, record.slot, record.claim, staying)
             return
         if context.leaving:
-            self._intakes.cancel(expert)  # what it holds it goes on computing until it goes
+            self._intakes.cancel(expert)  # a leaving node keeps computing only what it already holds
             return
         missing = context.plan.slots(expert) - len({slot for slot, _ in staying})
         if missing > 0:
-            # What a leaver keeps is surely vacant; other claims may only not have been heard of yet.
+            # A leaving node's slot is certainly vacant; another claim may just not have arrived yet.
             grace_s = context.config.grace_s if len(staying) == len(claims) else 0.0
             self._repair(expert, staying, missing, grace_s)
             return
@@ -104,7 +103,7 @@ class Custodian:
             self._drop(expert)
 
     def want(self, experts: Iterable[ExpertId]) -> None:
-        """Placement wants these here, most wanted first, and no others."""
+        """Replace the experts that placement wants here, most wanted first."""
         context = self._context
         wants = dict.fromkeys(expert for expert in experts if expert in context.book)
         context.agenda.add(context.wants.keys() ^ wants.keys())
@@ -117,12 +116,12 @@ class Custodian:
         self._context.memory.free(expert)
         self._context.agenda.add([expert])
 
-    # -- what is brought in ------------------------------------------------------------
+    # -- starting intakes ------------------------------------------------------------
 
     def start_intakes(self) -> None:
-        """Begin what there is room for: vacancies, then what is to be taken over, then what placement wants.
+        """Start the intakes that fit in memory: vacancies, then takeovers, then what placement wants.
 
-        Only for the first two replicas are dropped; what is wanted waits until something else goes.
+        Only the first two evict replicas. An expert that placement wants waits until memory is free.
         """
         context, config = self._context, self._context.config
         needed = [*self._vacancies, *self._legacies]
@@ -145,12 +144,12 @@ class Custodian:
                 self._legacies.pop(expert, None)
 
     def _has_source(self, expert: ExpertId) -> bool:
-        """Whether the weights can be had from this disk, or from anybody."""
+        """Return whether the weights are on this disk or on any peer."""
         survey = self._context.survey
         return expert in self._context.on_disk or bool(survey.holders(expert) or survey.disks(expert))
 
     def stranded(self) -> tuple[ExpertId, ...]:
-        """Vacancies that this node has on disk and no room for, and that others would not know where to fetch."""
+        """Return vacancies that are on this disk but do not fit in memory, and for which peers know no source."""
         context = self._context
         if len(context.on_disk) == len(context.expert_bytes) or context.survey.storers():
             return ()
@@ -159,7 +158,7 @@ class Custodian:
         return tuple(sorted(found)[:STRANDED_MAX])
 
     def _make_room(self, expert: ExpertId) -> bool:
-        """Whether there is room for an expert; if not, begin to drop replicas that nobody relies on."""
+        """Return whether an expert fits. If not, start dropping replicas that no node relies on."""
         context = self._context
         if expert in context.memory:
             return expert not in self._dropping
@@ -175,7 +174,7 @@ class Custodian:
         return False
 
     def _replicas(self) -> list[ExpertId]:
-        """Residents that may go, least wanted first: no claim of ours, nor one that we are about to make."""
+        """Return the residents that we neither claim nor are about to claim, least wanted first."""
         context = self._context
         replicas = context.book.spare - self._vacant_since_s.keys() - self.to_take_over.keys()
         importance = {expert: -place for place, expert in enumerate(context.wants)} if replicas else {}
@@ -189,7 +188,7 @@ class Custodian:
     # -- with a claim ------------------------------------------------------------
 
     def _question(self, expert: ExpertId, slot: int, claim: Claim, staying: Claims) -> None:
-        """Our claim stands: ask those who could relieve us of it."""
+        """Query the custodians that could relieve us of our standing claim."""
         context = self._context
         rivals = [other for where, other in staying if where == slot and other > claim]
         if rivals:
@@ -210,7 +209,7 @@ class Custodian:
     # -- without a claim, and the plan has one ------------------------------------------------------------
 
     def _take_over(self, expert: ExpertId, staying: Claims, since_s: float) -> bool:
-        """Whether we are to be custodian instead of a node that is no guardian: then fetch the expert, and claim it."""
+        """Fetch and claim an expert whose custodian is no guardian, if that falls to us. Returns whether it does."""
         context = self._context
         guardians = context.plan.guardians.get(expert, ())
         misplaced = {slot for slot, _ in staying} - {slot for slot, claim in staying if claim.node in guardians}
@@ -247,7 +246,7 @@ class Custodian:
         if context.now < due_s:
             context.agenda.at(expert, due_s)
             if self._was_ours(expert) and not context.book[expert].resident and expert not in self._intakes:
-                self._vacancies[expert] = None  # weights are read at once, and promised when views are known
+                self._vacancies[expert] = None  # load the weights at once, and claim them when the view is complete
             return
         if context.book[expert].resident:
             filled = {slot for slot, _ in staying}
@@ -257,7 +256,7 @@ class Custodian:
             self._vacancies[expert] = None
 
     def _candidates(self, expert: ExpertId, claimants: set[NodeId]) -> list[NodeId]:
-        """Who could fill a slot, this node included, in the order in which they should."""
+        """Return the nodes that could fill a slot, including this one, in the order in which they should."""
         context = self._context
         serving = frozenset(context.survey.capacities()) | {context.me}
         holders = context.survey.holders(expert) & serving
@@ -265,7 +264,7 @@ class Custodian:
             holders |= {context.me}
         guardians = context.plan.guardians.get(expert, ())
         others = list(dict.fromkeys([*guardians, *succession(expert, serving)]))
-        if not claimants:  # nobody has it: else there is time for the guardians to make room
+        if not claimants:  # with a claimant, the guardians have time to free memory
             others.sort(key=partial(self._is_full, expert))
         first = [node for node in guardians if node in holders]
         order = dict.fromkeys([*first, *succession(expert, holders), *others])
@@ -293,11 +292,11 @@ class Custodian:
         )
 
     def _was_ours(self, expert: ExpertId) -> bool:
-        """Whether an earlier life of this node had the expert in custody, and the weights are on this disk."""
+        """Return whether an earlier run of this node had custody of the expert, and its weights are on this disk."""
         return expert in self._context.book.restored and expert in self._context.on_disk
 
     def _can_be_had(self, expert: ExpertId, since_s: float) -> bool:
-        """Whether there is any source of the weights; says so when there has been none for long."""
+        """Return whether the weights have any source. Reports the expert as lost after long without one."""
         context = self._context
         if context.book[expert].resident or expert in self._intakes or self._has_source(expert):
             self._found(expert)
@@ -323,7 +322,7 @@ class Custodian:
 
 
 class HandingOver:
-    """A leave: others take over what this node is custodian of, and it waits; or says what nobody has taken."""
+    """Tracks a leave: waits for others to take over this node's experts, or reports those that no node has taken."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -333,7 +332,7 @@ class HandingOver:
         self._ended = False
 
     def begin(self) -> None:
-        """Take nothing more, and promise nothing; a second time changes nothing."""
+        """Stop fetching and claiming experts. A second call changes nothing."""
         context = self._context
         if not context.leaving:
             context.leaving = True
@@ -341,7 +340,7 @@ class HandingOver:
             self._total = len(context.book.standing())
 
     def advance(self) -> None:
-        """Tell of progress; see whether all is done, or nothing comes of it any more."""
+        """Report progress, and end the hand-over when it is complete or has stalled."""
         context = self._context
         if not context.leaving or self._ended:
             return
@@ -379,7 +378,7 @@ class HandingOver:
             full = "no other node has room for it"
             self._end({expert: reason if alone or sizes[expert] <= room_bytes else full for expert in standing})
         elif waited_s >= 2 * config.leave_idle_s:
-            context.any_slot_will_do = True  # others may think that one is enough, and never fill ours
+            context.any_slot_will_do = True  # others may want only one slot, and so never fill ours
             context.agenda.add(standing)
 
     def _end(self, kept: dict[ExpertId, str]) -> None:
@@ -421,10 +420,10 @@ class Questions:
         self._outbox.clear()
 
     def answer(self, peer: NodeId, message: ClaimQuestions) -> None:
-        """Tell ``peer`` which of our claims stand now; once we are leaving, none that anybody should rely on.
+        """Send ``peer`` those of our claims that stand now. A leaving node confirms none.
 
-        A leave may end with claims that nobody took over. Whoever was relieved by one of them would be missed.
-        What was answered before is believed no longer than a question waits, and a leave takes longer to give up.
+        A leave may end with claims that no node took over, and a custodian released by one of them would be missing.
+        Earlier answers are trusted only for a question's timeout, which is shorter than the time a leave waits.
         """
         book, leaving = self._context.book, self._context.leaving
         answers = []
@@ -436,7 +435,7 @@ class Questions:
         self._context.send(peer, ClaimAnswers(message.generation, answers))
 
     def answered(self, peer: NodeId, generation: int, message: ClaimAnswers) -> None:
-        """Take in the answers of one life of ``peer``."""
+        """Apply the answers of one run of ``peer``."""
         context = self._context
         for answer in message.answers:
             expert = ExpertId(answer.layer, answer.index)
@@ -455,11 +454,11 @@ class Questions:
             context.agenda.add([expert])
 
     def _pause_s(self, expert: ExpertId) -> float:
-        """Between questions about one expert: one to two times the retry time, so that no two nodes keep step."""
+        """Return the pause between questions about one expert, jittered so that no two nodes stay in step."""
         me, asks = self._context.me, self._context.book[expert].asks
         jitter = zlib.crc32(f"{me} {expert} {asks}".encode()) / (1 << 32)
         return self._context.config.ask_retry_s * (1.0 + jitter)
 
     def expire(self) -> None:
-        """Forget questions that were not answered in time, and think again about their experts."""
+        """Forget questions that have timed out, and review their experts again."""
         self._context.agenda.add(self._context.book.expire(self._context.now))

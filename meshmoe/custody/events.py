@@ -1,8 +1,8 @@
-"""What the runtime tells the custody machine (events), and what the machine asks of it (effects).
+"""The events that the runtime sends to the custody machine, and the effects that the machine returns.
 
-Effects are carried out in their order, which matters twice: `Persist` must be on disk before anything after it is
-begun, and a `Drop` comes before the `OpenUnit` that needs its room. What concerns one unit (`OpenUnit`, `StorePiece`,
-`LoadUnit`, `AbandonUnit`) is done one after the other.
+Effects are executed in order, which matters twice: `Persist` must reach the disk before anything after it starts, and a
+`Drop` comes before the `OpenUnit` that needs its memory. The effects on one unit (`OpenUnit`, `StorePiece`, `LoadUnit`,
+`AbandonUnit`) run sequentially.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from meshmoe.membership.events import Received, Send, Tick
 
 
 class ViewChanged(msgspec.Struct, frozen=True):
-    """What gossip shows of all present nodes: a copy of `View.nodes`. This node's own entry is not looked at."""
+    """A copy of `View.nodes`, the gossiped state of all present nodes. This node's own entry is ignored."""
 
     nodes: Mapping[NodeId, NodeView]
 
@@ -31,35 +31,35 @@ class Want(msgspec.Struct, frozen=True):
 
 
 class Planned(msgspec.Struct, frozen=True):
-    """Who should hold what by the plans that nodes have agreed on, the owner first; replaces the last.
+    """Each expert's holders by the agreed plans, the owner first; replaces the last such event.
 
-    Empty while there are no such plans: then custody goes by rendezvous hashing alone.
+    Empty while there are no plans, in which case custody uses rendezvous hashing alone.
     """
 
     holders: Mapping[ExpertId, tuple[NodeId, ...]]
 
 
 class OnDisk(msgspec.Struct, frozen=True):
-    """Experts whose whole unit is on the local disk; replaces what was told earlier."""
+    """Experts whose whole unit is on the local disk; replaces the last such event."""
 
     experts: frozenset[ExpertId]
 
 
 class UnitEvent(msgspec.Struct, frozen=True):
-    """Something has become of an expert's weights: one of the next six."""
+    """The base of the events about one expert's weights."""
 
     expert: ExpertId
 
 
 class UnitOpened(UnitEvent, frozen=True):
-    """Answer to `OpenUnit`: so much of the unit is on disk; equal numbers mean all of it."""
+    """Answer to `OpenUnit`: how much of the unit is on disk. Equal numbers mean that it is complete."""
 
     offset_bytes: int
     total_bytes: int
 
 
 class PieceArrived(UnitEvent, frozen=True):
-    """A piece came in; the runtime holds its bytes until the effects of this event say what to do with them."""
+    """A piece has arrived. The runtime keeps its bytes until this event's effects store or discard them."""
 
     peer: NodeId
     offset: int
@@ -87,13 +87,13 @@ class Dropped(UnitEvent, frozen=True):
 
 
 class SetCapacity(msgspec.Struct, frozen=True):
-    """The node's budget for experts has changed. What is promised stays, even above it."""
+    """The node's budget for experts has changed. Claimed experts stay, even above the budget."""
 
     capacity_bytes: int
 
 
 class SetRate(msgspec.Struct, frozen=True):
-    """How fast weights may come in from now on (`meshmoe.node.instance.custody_driver.Pacer`)."""
+    """Sets the rate limit of incoming weights (`meshmoe.node.instance.custody_driver.Pacer`)."""
 
     bytes_per_s: float
 
@@ -121,13 +121,13 @@ class PublishClaims(msgspec.Struct, frozen=True):
 
 
 class ExpertEffect(msgspec.Struct, frozen=True):
-    """Something is to be done about an expert, or to be told: one of those that follow."""
+    """The base of the effects that concern one expert."""
 
     expert: ExpertId
 
 
 class OpenUnit(ExpertEffect, frozen=True):
-    """See how much of an expert's unit is on the local disk, and make ready to append; answer with `UnitOpened`."""
+    """Measure how much of an expert's unit is on the local disk and open it for appending; answer with `UnitOpened`."""
 
 
 class RequestPiece(ExpertEffect, frozen=True):
@@ -139,7 +139,7 @@ class RequestPiece(ExpertEffect, frozen=True):
 
 
 class StorePiece(ExpertEffect, frozen=True):
-    """Append the piece that has just arrived to the unit. A piece that is not answered by this is thrown away."""
+    """Append the piece that has just arrived to the unit. Without this effect, the piece is discarded."""
 
     offset: int
 
@@ -147,7 +147,7 @@ class StorePiece(ExpertEffect, frozen=True):
 class LoadUnit(ExpertEffect, frozen=True):
     """Verify the unit's digest and make the expert resident; answer with `UnitLoaded` or `UnitFailed`.
 
-    Room for it is reserved. A unit with a wrong digest is deleted from the store.
+    Its memory is already reserved. A unit with a wrong digest is deleted from the store.
     """
 
 
@@ -156,7 +156,7 @@ class AbandonUnit(ExpertEffect, frozen=True):
 
 
 class Drop(ExpertEffect, frozen=True):
-    """Take no more calls for the expert, let those at work end, free the memory; answer with `Dropped`."""
+    """Refuse new calls for the expert, let running ones finish, and free the memory; answer with `Dropped`."""
 
 
 class Adopted(ExpertEffect, frozen=True):
@@ -174,22 +174,22 @@ class Released(ExpertEffect, frozen=True):
 
 
 class Lost(ExpertEffect, frozen=True):
-    """Nobody present holds or stores the expert: requests that need it must fail with its name."""
+    """No present node holds or stores the expert. Requests that need it must fail with its name."""
 
 
 class Found(ExpertEffect, frozen=True):
-    """An expert that was lost can be had again."""
+    """An expert that was lost is available again."""
 
 
 class HandOverProgress(msgspec.Struct, frozen=True):
-    """So many of the experts in custody have been taken over."""
+    """Reports how many of the experts in custody have been taken over."""
 
     done: int
     total: int
 
 
 class HandOverEnded(msgspec.Struct, frozen=True):
-    """Others have taken over all but ``kept``, with the reasons; the node may say farewell."""
+    """Others have taken over all experts except ``kept``, which gives the reasons. The node may leave."""
 
     kept: tuple[tuple[ExpertId, str], ...] = ()
 

@@ -1,4 +1,4 @@
-"""Nodes of the former release in the same mesh: they take nothing over unasked, and ask before they give.
+"""Interoperates with nodes of the former release, which take over an expert only when it is offered to them.
 
     custodian                  receiver
     offer ------------------>
@@ -7,9 +7,9 @@
     (asks whether it stands, by the custody rule)
     acked ------------------>
 
-To them this node offers what others should have taken over from it, and have not for a while. From them it takes
-nothing on account of an offer: what it is to take over it finds out by itself, and says only whether it is at it. Nodes
-of this release refuse offers, too. No expert's safety hangs on any of these messages, which may be lost.
+This node offers them the experts that should have been taken over from it and have not been for a while. Their offers
+never make it take anything: it works out by itself what to take over, and only replies whether it is doing so. Nodes of
+this release refuse offers in the same way. No expert's safety depends on these messages, which may be lost.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ from meshmoe.custody.messages import (
 from meshmoe.custody.rule import Claim
 
 LOOK_S = 2.0
-"""How often this node looks for what should have been taken over from it."""
+"""How often this node checks for experts that should have been taken over from it."""
 
 OFFER_AFTER_S = 4.0
-"""What nobody has taken over for so long is offered: nodes of this release have the weights by then, or are at it."""
+"""An expert is offered after this delay, by which a node of this release would have begun to take it over."""
 
 ANSWER_S, SILENCE_S = 3.0, 30.0
-"""An offer is given up after so long without an answer; and after so long without news of weights that come in."""
+"""An offer is abandoned after this long without an answer, and after this long without progress of the transfer."""
 
 OFFERS_MAX = 4
-"""At once: no node of the former release takes more."""
+"""The most offers at once. A node of the former release accepts no more."""
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class _Offer:
 
 
 class FormerRelease:
-    """One for each machine; what others are doing about an expert they show by their claims."""
+    """Sends and answers the offers of one custody state machine. Other nodes' progress shows in their claims."""
 
     def __init__(self, context: Context, questions: Questions) -> None:
         self._context = context
@@ -61,10 +61,10 @@ class FormerRelease:
         self._tries: Counter[ExpertId] = Counter()
         self._next_id = context.book.life.generation << 20
         self._look_s = context.now + LOOK_S
-        self._changed = False  # since the last look
+        self._changed = False  # since the last check
 
     def received(self, peer: NodeId, generation: int, message: Message) -> None:
-        """One of them speaks."""
+        """Handle a message of the offer protocol."""
         context = self._context
         match message:
             case MigrationOffer():
@@ -126,7 +126,7 @@ class FormerRelease:
         )
 
     def _takers(self, expert: ExpertId) -> list[NodeId]:
-        """Who should have taken a misplaced expert over from this node by itself; nobody if somebody has."""
+        """Return the nodes that should have taken over a misplaced expert by themselves; none if one has."""
         context, record = self._context, self._context.book[expert]
         assert record.claim is not None
         guardians = context.plan.guardians.get(expert, ())

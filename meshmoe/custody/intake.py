@@ -1,6 +1,6 @@
-"""Bringing experts' weights in: from the local disk as far as they are there, then piece by piece from peers.
+"""Fetches and loads experts' weights: from the local disk as far as they are there, then piece by piece from peers.
 
-Each expert on its way has one intake, whoever wanted it (repair, a take-over, placement). Its states:
+Each incoming expert has one intake, whether repair, a takeover or placement wants it. Its states are:
 
     state     what happens             next      effects
     --------  -----------------------  --------  ----------------------------------------------
@@ -14,13 +14,12 @@ Each expert on its way has one intake, whoever wanted it (repair, a take-over, p
     LOADING   digest wrong             OPENING   OpenUnit, the next source first
     any       too many failures        (over)    AbandonUnit
 
-- Pieces are stored in order (go back N): what is on disk of a unit is always a prefix, so that an attempt goes on where
-  the last one ended, even after a crash.
-- At most ``credit`` pieces are outstanding, of all intakes together (the first ones first), and a token bucket paces
-  the requests: what is asked for in advance stands before expert calls in the queues of a slow link, and has to come
-  before it counts as late.
-- Any peer may send any piece: weights are immutable, and the digest of the whole unit decides.
-- The room is reserved before the first step and given back only when nothing of the expert can be in memory.
+- Pieces are stored in order (go-back-N). The stored part of a unit is always a prefix, so an attempt resumes where the
+  last one ended, even after a crash.
+- At most ``credit`` pieces are outstanding over all intakes, the oldest intakes first, and a token bucket paces the
+  requests. Requested pieces delay expert calls in a slow link's queues, and must arrive before their timeout.
+- Any peer may send any piece: weights are immutable, and the whole unit's digest is verified.
+- Memory is reserved before the first step, and released only when no part of the expert can be in memory.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ RATE_MAX_BYTES_PER_S = 1.25e9
 
 
 class IntakeState(Enum):
-    """See the module's table."""
+    """The states in the module's table."""
 
     OPENING = auto()
     FETCHING = auto()
@@ -64,12 +63,12 @@ class IntakeState(Enum):
 
 @dataclass(slots=True)
 class Intake:
-    """One expert on its way in.
+    """The progress of one incoming expert.
 
     Attributes:
         stored_bytes: Length of the prefix that is on disk.
         requested_bytes: Pieces up to here are on disk or on their way.
-        total_bytes: Of the unit on disk.
+        total_bytes: The unit's size on disk.
         tries: Failures since the last piece.
         turn: Failures in all; each moves on to the next source.
         ready_s: When a pause ends, or the bucket lets another request go.
@@ -106,22 +105,22 @@ class Intakes:
         return iter(self._intakes)
 
     def resting_until_s(self, expert: ExpertId) -> float:
-        """An expert that could not be brought in is not tried again before this time."""
+        """Return the time before which an abandoned intake is not tried again."""
         return self._resting_until_s.get(expert, 0.0)
 
     def start(self, expert: ExpertId) -> bool:
-        """Begin to bring an expert in, if there is room; returns whether it is on its way now."""
+        """Start an intake if the expert fits in memory, and return whether one is running."""
         context = self._context
         if expert in self._intakes:
             return True
         if expert in context.memory or not context.memory.reserve(expert, context.expert_bytes[expert]):
-            return False  # still being dropped, or no room
+            return False  # still being dropped, or no memory
         self._intakes[expert] = Intake()
         context.out.append(OpenUnit(expert))
         return True
 
     def cancel(self, expert: ExpertId) -> bool:
-        """Stop bringing an expert in; returns whether that was possible (it is not once it is being loaded)."""
+        """Cancel an intake, and return whether that was possible. It is not once loading has begun."""
         intake = self._intakes.get(expert)
         if intake is None or intake.state is IntakeState.LOADING:
             return False
@@ -131,7 +130,7 @@ class Intakes:
     # -- events ------------------------------------------------------------
 
     def opened(self, event: UnitOpened) -> None:
-        """How much there is on disk."""
+        """Load a complete unit, or fetch the rest of a partial one."""
         intake = self._intakes.get(event.expert)
         if intake is None or intake.state is not IntakeState.OPENING:
             return
@@ -144,7 +143,7 @@ class Intakes:
             self._request(event.expert, intake)
 
     def arrived(self, event: PieceArrived) -> None:
-        """A piece: keep it if it is the next one and whole."""
+        """Store a piece if it is the next one and complete."""
         intake = self._intakes.get(event.expert)
         if intake is None or intake.state is not IntakeState.FETCHING or event.offset != intake.stored_bytes:
             return
@@ -162,7 +161,7 @@ class Intakes:
         self._request_more()
 
     def peer_failed(self, event: PieceFailed) -> None:
-        """A source is none."""
+        """Count a source that lacks the unit or is unreachable as a failure."""
         intake = self._intakes.get(event.expert)
         if (
             intake is not None
@@ -172,12 +171,12 @@ class Intakes:
             self._failed(event.expert, intake)
 
     def loaded(self, expert: ExpertId) -> None:
-        """The end of it: the room is the resident's from now on."""
+        """End an intake. Its reservation now belongs to the resident expert."""
         self._intakes.pop(expert, None)
         self._resting_until_s.pop(expert, None)
 
     def unit_failed(self, event: UnitFailed) -> None:
-        """The disk's fault, or wrong bytes: begin again, from another source."""
+        """Start over from another source after a disk error or a wrong digest."""
         intake = self._intakes.get(event.expert)
         if intake is None or intake.state is IntakeState.FETCHING:
             return
@@ -185,7 +184,7 @@ class Intakes:
         self._failed(event.expert, intake)
 
     def set_rate(self, bytes_per_s: float) -> None:
-        """How fast weights may come in."""
+        """Set the rate limit of incoming weights."""
         rate = min(RATE_MAX_BYTES_PER_S, max(RATE_MIN_BYTES_PER_S, bytes_per_s))
         self._bucket.set_rate(rate, self._burst_bytes, self._context.now)
 
@@ -209,7 +208,7 @@ class Intakes:
     # -- parts ------------------------------------------------------------
 
     def _source(self, expert: ExpertId, intake: Intake) -> NodeId | None:
-        """Whom to ask for pieces: after each failure the next of those who have it."""
+        """Return the peer to request pieces from. Each failure moves on to the next one that has the expert."""
         survey = self._context.survey
         holders = survey.holders(expert)
         sources = list(succession(expert, holders)) + list(succession(expert, survey.disks(expert) - holders))
@@ -221,7 +220,7 @@ class Intakes:
         return outstanding_bytes < config.credit * config.piece_bytes
 
     def _request_more(self) -> None:
-        """Go on with those that wait for nothing but credit."""
+        """Continue the intakes that wait only for credit."""
         for expert, intake in list(self._intakes.items()):
             if intake.state is IntakeState.FETCHING and intake.ready_s == NEVER_S:
                 self._request(expert, intake)

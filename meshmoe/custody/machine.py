@@ -1,17 +1,17 @@
-"""Custody as one machine without I/O: events and the time go in, effects come out, in the order to be carried out.
+"""The custody state machine. It does no I/O: it takes events and the time, and returns effects in execution order.
 
-What an event changes puts experts on the agenda; after each event the custodian reviews them until the agenda is empty,
-intakes start, questions go out, and what the book has noted is put before everything else. The runtime's part::
+An event puts the experts that it affects on the agenda. The custodian then reviews them until the agenda is empty,
+intakes start, questions are sent, and changed records are persisted before all other effects. The runtime does this::
 
-    custody = CustodyMachine(DEFAULT, Life(node, generation), digest, expert_bytes, capacity_bytes, state, now)
+    custody = CustodyMachine(DEFAULT, NodeRun(node, generation), digest, expert_bytes, capacity_bytes, state, now)
     run(custody.handle(OnDisk(...), now))
     run(custody.handle(ViewChanged(dict(gossip.view.nodes)), now))    # whenever the view's version has grown
     run(custody.handle(Received(peer, generation, message), now))     # messages of CUSTODY_MESSAGES
     run(custody.handle(Tick(), now))                                  # at custody.next_deadline()
 
-and `run` does what `meshmoe.custody.events` says, in order, `Persist` to the end before what follows it. ``now`` is
-a monotonic clock that goes on while the box sleeps (CLOCK_BOOTTIME on Linux), or answers could look younger than they
-are.
+Here `run` executes the effects of `meshmoe.custody.events` in order, and completes `Persist` before what follows it.
+``now`` must be a monotonic clock that keeps running while the machine sleeps (CLOCK_BOOTTIME on Linux), or answers
+could look more recent than they are.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from meshmoe.membership.events import Received, Tick
 
 
 class Move(NamedTuple):
-    """Custody of an expert on its way from one node to another, as this one sees it."""
+    """Custody of an expert that is moving from one node to another, as this node sees it."""
 
     expert: ExpertId
     peer: NodeId
@@ -60,10 +60,10 @@ class Move(NamedTuple):
 
 
 class CustodyMachine:
-    """One node's part in keeping every expert. See the module's text for how to drive it.
+    """One node's part in keeping every expert. The module's docstring shows how to drive it.
 
     Attributes:
-        context: All that it knows; for the simulator and tests to look at.
+        context: Its whole state, exposed for the simulator and tests.
     """
 
     def __init__(
@@ -80,12 +80,12 @@ class CustodyMachine:
         """Start with nothing resident.
 
         Args:
-            config: See there; the same on all nodes.
+            config: The protocol's parameters, which are the same on all nodes.
             life: This node's name and generation (`meshmoe.custody.records.next_generation`).
-            model_digest: Of the model that the mesh serves.
-            expert_bytes: Room that each expert of the model takes when resident.
+            model_digest: The digest of the model that the mesh serves.
+            expert_bytes: The memory that each expert takes when resident.
             capacity_bytes: This node's budget for experts.
-            state: What an earlier life left on disk; None if nothing usable.
+            state: The file of an earlier run; None if there is no usable one.
             now: Monotonic seconds.
             rule: The custody rule; only tests give another one.
         """
@@ -102,7 +102,7 @@ class CustodyMachine:
         self._former = FormerRelease(self.context, self._questions)
         self.context.agenda.add(expert_bytes)
 
-    # -- what others may ask ------------------------------------------------------------
+    # -- queries ------------------------------------------------------------
 
     @property
     def resident(self) -> list[ExpertId]:
@@ -116,7 +116,7 @@ class CustodyMachine:
 
     @property
     def moves(self) -> list[Move]:
-        """Custody under way: experts that come in while others are custodians, and claims that greater ones relieve."""
+        """Custody in transit: experts being fetched from their custodians, and our claims that greater ones replace."""
         context = self.context
         moves = [Move(expert, peer, "giving") for expert, peer in self.questions.items()]
         taking = [expert for expert in self._custodian.to_take_over if expert in self._intakes]
@@ -124,27 +124,27 @@ class CustodyMachine:
 
     @property
     def to_take_over(self) -> Collection[ExpertId]:
-        """Experts that others keep and this node should: it waits a moment, or for weights, or for room."""
+        """Experts that this node should take over from others. It waits for a delay, for weights or for memory."""
         return self._custodian.to_take_over.keys()
 
     @property
     def stranded(self) -> tuple[ExpertId, ...]:
-        """For `NodeInfo.stranded`."""
+        """The experts to gossip as `NodeInfo.stranded`."""
         return self._custodian.stranded()
 
     @property
     def intakes(self) -> int:
-        """Experts on their way in."""
+        """The number of experts being fetched or loaded."""
         return len(self._intakes)
 
     @property
     def missing_bytes(self) -> int:
-        """What the nodes in view lack to hold every expert once."""
+        """The memory that the visible nodes lack to hold every expert once."""
         return self.context.plan.missing_bytes
 
     @property
     def questions(self) -> dict[ExpertId, NodeId]:
-        """Experts about which a question of this node is out, and whom it asks."""
+        """Experts with an outstanding question, and the node that was asked."""
         asks = ((expert, self.context.book[expert].ask) for expert in self.context.book.asking)
         return {expert: ask.peer for expert, ask in asks if ask is not None}
 
@@ -157,14 +157,14 @@ class CustodyMachine:
     # -- the machine ------------------------------------------------------------
 
     def handle(self, event: CustodyEvent, now: float) -> list[CustodyEffect]:
-        """Take in one event.
+        """Handle one event.
 
         Args:
-            event: What happened.
+            event: The event.
             now: Monotonic seconds, never less than before.
 
         Returns:
-            What to do about it, in order.
+            The effects to execute, in order.
         """
         context = self.context
         context.now = max(now, context.now)
@@ -196,7 +196,7 @@ class CustodyMachine:
                 storers = context.survey.storers()
                 context.agenda.add(context.survey.update(event.nodes))
                 if context.survey.storers() != storers:
-                    context.agenda.add(context.expert_bytes)  # what could be had, or not, may be otherwise now
+                    context.agenda.add(context.expert_bytes)  # any expert's availability may have changed
                 self._replan()
             case Want():
                 self._custodian.want(event.experts)
@@ -240,14 +240,14 @@ class CustodyMachine:
     def _loaded(self, expert: ExpertId) -> None:
         context = self.context
         if expert not in self._intakes:
-            context.out.append(Drop(expert))  # not ours to have asked for; let the memory go
+            context.out.append(Drop(expert))  # no intake wants it, so free the memory
             return
         self._intakes.loaded(expert)
         context.book.loaded(expert)
         context.agenda.add([expert])
 
     def _replan(self) -> None:
-        """Name guardians anew if the nodes that take part, their capacities, or their plans have changed."""
+        """Reassign guardians if the participating nodes, their capacities or their plans have changed."""
         context = self.context
         capacities = context.survey.capacities()
         if not context.leaving:

@@ -1,16 +1,15 @@
-"""What one node keeps about all experts: its records, the file that outlives a life, and its room in memory.
+"""One node's custody records for all experts, the state file that survives a restart, and its memory budget.
 
-Nobody else touches a record. Every change goes through the custody rule and is noted in the `CustodyRecords`;
-`CustodyRecords.flush` says
-what must be written and told on account of it, and the machine does so before everything else that the same event
-caused. So the file is on disk
+Only this module changes a record. Every change goes through the custody rule. `CustodyRecords.flush` returns what must
+be persisted and published as a result, and the state machine does that before any other effect of the same event. So
+the file is on disk
 
-- before anything is sent in a new life, because a generation must never be used twice;
-- before a claim is published or answered with, because a node's claims only rise (invariant S4).
+- before a new process run sends anything, because a generation must never be used twice;
+- before a claim is published or used in an answer, because a node's claims only rise (invariant S4).
 
-No expert's safety hangs on the file: a node whose disk is lost or damaged rejoins empty, as the exhaustive check allows
-it to. A release need not be written before anything: a claim that the file wrongly shows as standing only lets the next
-life load that expert first.
+No expert's safety depends on the file: a node whose disk is lost or damaged rejoins empty, which the exhaustive check
+covers. A release need not be written first: a claim that the file wrongly shows as standing only makes the next run
+load that expert first.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _DIGEST_BYTES = 20
 
 
 class MintedClaim(msgspec.Struct, frozen=True, array_like=True):
-    """The last claim that this node minted for one expert in one slot; five bytes mostly."""
+    """The last claim that this node minted for one expert in one slot. It usually encodes to five bytes."""
 
     index: ExpertIndex
     slot: Slot
@@ -45,9 +44,9 @@ class CustodyState(msgspec.Struct, frozen=True, array_like=True):
     """The file's contents.
 
     Attributes:
-        model_digest: Of the model that the claims speak of.
-        node: Whose claims they are.
-        generation: The last life that wrote.
+        model_digest: The digest of the model that the claims refer to.
+        node: The node that minted them.
+        generation: The last process run that wrote the file.
         layers: Claims minted, by layer.
     """
 
@@ -57,12 +56,12 @@ class CustodyState(msgspec.Struct, frozen=True, array_like=True):
     layers: dict[LayerIndex, Annotated[list[MintedClaim], Meta(max_length=65_536 * SLOTS_MAX)]] = {}
 
     def encode(self) -> bytes:
-        """The file: a line that names the format, a digest of the rest, the rest."""
+        """Encode the file: a line that names the format, a digest of the payload, and the payload."""
         body = msgspec.msgpack.encode(self)
         return _MAGIC + hashlib.blake2b(body, digest_size=_DIGEST_BYTES).digest() + body
 
     def claims(self) -> dict[ExpertId, list[MintedClaim]]:
-        """By expert."""
+        """Return the claims by expert."""
         found: dict[ExpertId, list[MintedClaim]] = {}
         for layer, minted in self.layers.items():
             for claim in minted:
@@ -71,10 +70,10 @@ class CustodyState(msgspec.Struct, frozen=True, array_like=True):
 
 
 def decode_state(data: bytes) -> CustodyState:
-    """Read the file of an earlier life; see `check_state`.
+    """Decode the file of an earlier run; see `check_state`.
 
     Args:
-        data: All of the file.
+        data: The whole file.
 
     Raises:
         CheckpointError: The file is damaged; the node then starts without it.
@@ -93,8 +92,8 @@ def check_state(state: CustodyState, *, model_digest: str, node: str) -> None:
     """Check that a state is this node's, for this model.
 
     Args:
-        state: As read.
-        model_digest: Of the model that the mesh serves.
+        state: The decoded file.
+        model_digest: The digest of the model that the mesh serves.
         node: This node's name.
 
     Raises:
@@ -109,9 +108,9 @@ def check_state(state: CustodyState, *, model_digest: str, node: str) -> None:
 
 
 def next_generation(state: CustodyState | None, wall_ms: int) -> int:
-    """The generation of a life that begins now: wall-clock milliseconds, but above that of the last life on disk.
+    """Return the generation of a run that starts now: wall-clock milliseconds, but above the last one on disk.
 
-    A box without a battery-backed clock may wake up in the past.
+    A machine without a battery-backed clock may boot with a time in the past.
     """
     return wall_ms if state is None else max(wall_ms, state.generation + 1)
 
@@ -120,7 +119,7 @@ _BLANK = Custody()
 
 
 class CustodyRecords:
-    """The records; see the module's text."""
+    """This node's `Custody` record of every expert, and the changes that are not yet persisted or published."""
 
     def __init__(
         self,
@@ -130,20 +129,20 @@ class CustodyRecords:
         rule: CustodyRule,
         state: CustodyState | None,
     ) -> None:
-        """Open the book of a new life.
+        """Create the records of a new process run.
 
         Args:
-            life: This node's; its generation is above that of ``state``.
-            model_digest: Of the model.
+            life: This run; its generation is above that of ``state``.
+            model_digest: The model's digest.
             expert_bytes: Size of every expert of the model.
             rule: The custody rule.
-            state: What an earlier life left on disk.
+            state: The file of an earlier run, if there is one.
         """
         self.life = life
         self.rule = rule
         self._model_digest = model_digest
         self.claimed_bytes = 0
-        """Of the experts in this node's custody."""
+        """The total size of the experts in this node's custody."""
         self._expert_bytes = expert_bytes
         self._records = dict.fromkeys(expert_bytes, _BLANK)
         self._minted: dict[int, list[MintedClaim]] = {}
@@ -153,9 +152,9 @@ class CustodyRecords:
         self._changed_layers: set[int] = set()
         self._must_persist = True  # the generation, before anything is sent
         self.restored: set[ExpertId] = set()
-        """Experts of which an earlier life was custodian when it ended."""
+        """Experts that were in this node's custody when its previous run ended."""
         self.asking: set[ExpertId] = set()
-        """Experts about which a question is out."""
+        """Experts with an outstanding question."""
         self._kept: set[ExpertId] = set()
         self.spare: set[ExpertId] = set()
         """Residents that are not in this node's custody."""
@@ -186,11 +185,11 @@ class CustodyRecords:
         self._put(expert, self.rule.loaded(self._records[expert]))
 
     def dropped(self, expert: ExpertId) -> None:
-        """The expert is about to go: from now on nobody is answered for it."""
+        """Record that the expert is being dropped. From now on no question about it is answered with yes."""
         self._put(expert, self.rule.dropped(self._records[expert]))
 
     def see(self, expert: ExpertId, slot: int, claim: Claim) -> None:
-        """A claim of somebody was heard of."""
+        """Record another node's claim."""
         self._records[expert] = self.rule.see(self._records[expert], slot, claim)
 
     def mint(self, expert: ExpertId, slot: int) -> None:
@@ -202,7 +201,7 @@ class CustodyRecords:
         self._must_persist = True
 
     def ask(self, expert: ExpertId, slot: int, peer: NodeId, until_s: float) -> AskId:
-        """Put a question to ``peer``; returns its name."""
+        """Record a question to ``peer`` and return its id."""
         record = self._records[expert] = self.rule.ask(self._records[expert], slot, peer, self.life, until_s)
         assert record.ask is not None
         self.asking.add(expert)
@@ -211,7 +210,7 @@ class CustodyRecords:
     def answered(
         self, expert: ExpertId, ask_id: AskId, slot: int, peer: NodeId, claim: Claim | None, now_s: float
     ) -> bool:
-        """An answer came; returns whether it released our claim."""
+        """Apply a positive answer, and return whether it released our claim."""
         before = self._records[expert]
         if claim is not None:
             self.see(expert, slot, claim)
@@ -228,7 +227,7 @@ class CustodyRecords:
         return released
 
     def expire(self, now_s: float) -> list[ExpertId]:
-        """Forget questions whose time is over; returns their experts."""
+        """Forget questions that have timed out, and return their experts."""
         over = []
         for expert in list(self.asking):
             record = self._records[expert] = self.rule.expire(self._records[expert], now_s)
@@ -238,14 +237,14 @@ class CustodyRecords:
         return over
 
     def ask_deadline_s(self) -> float:
-        """When the next question's time is over."""
+        """Return when the next question times out."""
         asks = (self._records[expert].ask for expert in self.asking)
         return min((ask.until_s for ask in asks if ask is not None), default=float("inf"))
 
-    # -- what must be written and told ------------------------------------------------------------
+    # -- persisting and publishing ------------------------------------------------------------
 
     def flush(self) -> tuple[CustodyState | None, tuple[Claims, ...]]:
-        """What the changes since the last time demand: what must be written, and then what must be told."""
+        """Return the state to persist, and the claims to publish after that, for the changes since the last call."""
         for layer in self._changed_layers:
             self._minted[layer] = self._minted_in(layer)
         state = None
@@ -263,7 +262,7 @@ class CustodyRecords:
         (self._kept.discard if record.claim is None else self._kept.add)(expert)
 
     def _minted_in(self, layer: int) -> list[MintedClaim]:
-        """What the state file says of one layer."""
+        """Return one layer's entries for the state file."""
         entries = []
         for expert in self._experts_of[layer]:
             record = self._records[expert]
@@ -274,7 +273,7 @@ class CustodyRecords:
         return entries
 
     def _claims_of(self, layer: int) -> Claims:
-        """What gossip says of one layer."""
+        """Return one layer's claims for gossip."""
         stamps = {}
         for expert in self._experts_of[layer]:
             record = self._records[expert]
@@ -293,9 +292,9 @@ class CustodyRecords:
 
 
 class Memory:
-    """Bytes taken by residents and by reservations, against the capacity: no room is promised that is not there (S3).
+    """Accounts for resident and reserved experts, so that reservations never exceed the capacity (invariant S3).
 
-    An expert that is to be dropped keeps its room until the runtime says that the memory is free.
+    An expert that is being dropped keeps its reservation until the runtime reports that the memory is free.
     """
 
     def __init__(self, capacity_bytes: int) -> None:
@@ -308,11 +307,11 @@ class Memory:
 
     @property
     def free_bytes(self) -> int:
-        """Room left; negative after the capacity was lowered below what is taken."""
+        """The unreserved capacity; negative if the capacity was lowered below what is reserved."""
         return self.capacity_bytes - self.taken_bytes
 
     def reserve(self, expert: ExpertId, size_bytes: int) -> bool:
-        """Take room for an expert; returns whether there is any. One that has its room already is fine."""
+        """Reserve memory for an expert, and return whether it fits. Reserving twice has no effect."""
         if expert in self._taken:
             return True
         if size_bytes > self.free_bytes:
@@ -322,5 +321,5 @@ class Memory:
         return True
 
     def free(self, expert: ExpertId) -> None:
-        """Give an expert's room back; one that has none is fine."""
+        """Release an expert's reservation, if it has one."""
         self.taken_bytes -= self._taken.pop(expert, 0)

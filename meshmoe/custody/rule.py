@@ -6,7 +6,7 @@ The rule in words:
    time; with an epoch above every epoch seen in the slot, and above every one that this node ever minted there.
 2. **Answer** a question about a slot with the claim that stands there *now*, never with one that stood once, never on
    the ground of merely holding the weights, and never while a question of one's own is out.
-3. **Release** a claim only when a question that this life asked is answered within the suspicion timeout, by its
+3. **Release** a claim only when a question from this process run is answered within the suspicion timeout, by its
    addressee, with a greater claim of the same slot; or, when one slot is all that is wanted, with any claim of another.
 4. **Drop** weights only while no claim stands.
 
@@ -39,16 +39,16 @@ Epoch = Annotated[int, Meta(ge=1, lt=1 << 53)]
 
 
 class Claim(NamedTuple):
-    """One promise of one life of one node, in one slot of one expert.
+    """A promise by one run of one node, in one slot of one expert.
 
     Claims of a slot are ordered as tuples: by epoch, then by name, then by generation. The epoch of a new claim exceeds
-    every epoch that its minter has seen in the slot, so that later claims win wherever news has travelled; where it has
-    not, any total order will do, as long as all nodes have the same one.
+    every epoch that its minter has seen in the slot, so a later claim wins wherever gossip has arrived. Elsewhere any
+    total order will do, as long as all nodes use the same one.
 
     Attributes:
         epoch: Grows with every claim of the slot; 0 only in `NO_CLAIM`.
         node: The minter.
-        generation: The minter's life: a claim ends with it.
+        generation: The minter's process run; a claim ends with it.
     """
 
     epoch: int
@@ -61,38 +61,38 @@ NO_CLAIM = Claim(0, NodeId(""), 0)
 
 
 def stamp_of(slot: int, claim: Claim) -> int:
-    """Slot and epoch as the one number that gossip's `Claims` have for an expert; their owner is the minter."""
+    """Encode slot and epoch as the one number per expert in gossip's `Claims`, whose owner is the minter."""
     return claim.epoch * SLOTS_MAX + slot
 
 
 def claim_of(stamp: int, node: NodeId, generation: int) -> tuple[int, Claim]:
-    """Slot and claim of a gossiped number."""
+    """Decode a gossiped number into its slot and claim."""
     epoch, slot = divmod(stamp, SLOTS_MAX)
     return slot, Claim(epoch, node, generation)
 
 
 class NodeRun(NamedTuple):
-    """Who a node is from one start to the next."""
+    """Identifies a node's process from one start to the next."""
 
     node: NodeId
     generation: int
 
 
 class AskId(NamedTuple):
-    """Names one question of one life about one expert; the answer repeats it, so that no other question can take it."""
+    """Identifies one question about one expert. The answer repeats it, so that it cannot match another question."""
 
     generation: int
     number: int
 
 
 class Ask(NamedTuple):
-    """The question that a custodian has put to another one, and waits to have answered.
+    """A question that a custodian has sent to another one and that is not answered yet.
 
     Attributes:
-        id: Names the question.
+        id: Identifies the question.
         slot: The slot asked about.
-        peer: Who was asked.
-        until_s: Answers that come then or later are not believed: the peer may have crashed meanwhile.
+        peer: The node that was asked.
+        until_s: Answers from this time on are ignored, because the peer may have crashed meanwhile.
     """
 
     id: AskId
@@ -102,16 +102,16 @@ class Ask(NamedTuple):
 
 
 class Custody(NamedTuple):
-    """What one node keeps about one expert. The empty record is that of a node that has never heard of the expert.
+    """One node's record of one expert. The default record is that of a node that has never seen the expert.
 
     Attributes:
         resident: Whether the weights are here, verified and ready to compute.
         slot: The slot in which a claim of ours stands; meaningless while ``claim`` is None.
-        claim: Our standing claim. At most one, in one slot: two slots on one node would fall in one crash.
-        minted: By slot, the greatest epoch that we ever minted; of earlier lives too, where a disk remembers.
-        seen: By slot, the greatest claim that we know of, ours or another's, standing or not. It only rises.
-        ask: The question that is out.
-        asks: How many questions this life has asked.
+        claim: Our standing claim. There is at most one, because two slots on one node would be lost in one crash.
+        minted: By slot, the greatest epoch that we ever minted, including earlier runs if the state file survived.
+        seen: By slot, the greatest claim that we have seen, ours or another's, standing or not. It only rises.
+        ask: The outstanding question.
+        asks: The number of questions that this run has asked.
     """
 
     resident: bool = False
@@ -124,14 +124,14 @@ class Custody(NamedTuple):
 
 
 class CustodyRule:
-    """Transitions of a `Custody` record; each returns a new one. ``may_...`` guards tell what is allowed."""
+    """The transitions of a `Custody` record, each returning a new one, and their ``may_...`` preconditions."""
 
     def loaded(self, custody: Custody) -> Custody:
         """The weights have become resident and their digest was verified."""
         return custody._replace(resident=True)
 
     def see(self, custody: Custody, slot: int, claim: Claim) -> Custody:
-        """Somebody's claim was heard of, by whatever way."""
+        """Record another node's claim, however it was received."""
         if claim <= custody.seen[slot]:
             return custody
         return custody._replace(seen=_put(custody.seen, slot, claim))
@@ -153,12 +153,12 @@ class CustodyRule:
         )
 
     def may_ask(self, custody: Custody, slot: int, claim: Claim, slots: int) -> bool:
-        """Whether to ask the minter of ``claim``, heard of in ``slot``, if it stands.
+        """Return whether to ask the minter of ``claim`` if it still stands.
 
         Args:
             custody: The record.
-            slot: Where the claim was made.
-            claim: The claim heard of.
+            slot: The slot of the claim.
+            claim: The other node's claim.
             slots: How many slots of the expert are wanted.
         """
         if custody.claim is None or claim.node == custody.claim.node:
@@ -166,26 +166,26 @@ class CustodyRule:
         return claim > custody.claim if slot == custody.slot else slots == 1
 
     def ask(self, custody: Custody, slot: int, peer: NodeId, life: NodeRun, until_s: float) -> Custody:
-        """Put a question; an earlier one is forgotten."""
+        """Record a new question, which replaces any earlier one."""
         number = custody.asks + 1
         return custody._replace(ask=Ask(AskId(life.generation, number), slot, peer, until_s), asks=number)
 
     def answer(self, custody: Custody, slot: int) -> Claim | None:
-        """What to say to whoever asks about ``slot``: our claim there, if it stands and no question of ours is out."""
+        """Answer a question about ``slot`` with our claim there, if it stands and we have no question outstanding."""
         return custody.claim if custody.slot == slot and custody.ask is None else None
 
     def confirmed(
         self, custody: Custody, ask_id: AskId, slot: int, peer: NodeId, claim: Claim, now_s: float
     ) -> Custody:
-        """An answer came: release our claim if the rule allows.
+        """Apply a positive answer: release our claim if the rule allows.
 
         Args:
             custody: The record.
             ask_id: The question, as the answer repeats it.
-            slot: The slot that the answer speaks of.
-            peer: Who answered.
+            slot: The slot that the answer refers to.
+            peer: The node that answered.
             claim: The claim that stood there when the peer answered.
-            now_s: Time now.
+            now_s: The current time.
 
         Returns:
             The record without a standing claim, or as it was.
@@ -200,17 +200,17 @@ class CustodyRule:
         return custody._replace(claim=None, ask=None)
 
     def denied(self, custody: Custody, ask_id: AskId) -> Custody:
-        """The answer to a question was no: it is over."""
+        """End a question that was answered with no."""
         return custody._replace(ask=None) if custody.ask is not None and custody.ask.id == ask_id else custody
 
     def expire(self, custody: Custody, now_s: float) -> Custody:
-        """Forget a question whose time is over."""
+        """Forget a question that has timed out."""
         if custody.ask is None or now_s < custody.ask.until_s:
             return custody
         return custody._replace(ask=None)
 
     def may_drop(self, custody: Custody) -> bool:
-        """Whether the weights may go."""
+        """Return whether the weights may be dropped."""
         return custody.claim is None
 
     def dropped(self, custody: Custody) -> Custody:
@@ -219,7 +219,7 @@ class CustodyRule:
         return custody._replace(resident=False)
 
     def restarted(self, custody: Custody, *, disk: bool) -> Custody:
-        """What a new life knows of the old one's record: with a disk, the epochs minted; else nothing."""
+        """Return the record after a restart: the minted epochs if the disk survived, and otherwise nothing."""
         return Custody(minted=custody.minted) if disk else Custody()
 
 

@@ -1,4 +1,4 @@
-"""Who knows what: single-writer versioned entries that spread through the mesh, as a machine without I/O.
+"""Shared state: single-writer versioned entries that spread through the mesh. A state machine without I/O.
 
-`Gossip` is driven with events and the time; `Gossip.view` is what this node believes of all nodes.
+`Gossip` is driven with events and the time. `Gossip.view` is this node's view of all nodes.
 """

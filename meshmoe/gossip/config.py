@@ -1,7 +1,7 @@
-"""Every number of the gossip protocol, with its formula and what happens when it is changed.
+"""The parameters of the gossip protocol, with their formulas and the effects of changing them.
 
-``n`` is the number of present nodes, this one included; ``c`` is what one node changes a second, in bytes (about 150:
-a load report a second, one layer's demand a second, links now and then). Measured traffic is in
+``n`` is the number of present nodes, including this one. ``c`` is the rate at which one node's entries change, about
+150 bytes/s: a load report and one layer's demand per second, and links occasionally. Measured traffic is in
 docs/decisions/gossip-entries.md.
 """
 
@@ -13,38 +13,37 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class GossipConfig:
-    """Knobs of `meshmoe.gossip.machine.Gossip`.
+    """The parameters of `meshmoe.gossip.machine.Gossip`.
 
     Attributes:
-        interval_s: Changes wait at most this long before they are pushed. Lower spreads sooner and merges fewer changes
-            of one key into one sending.
-        direct_max: Up to so many peers a node pushes its own changes straight to each of them, twice, and nobody passes
-            them on: one hop, and ``2 (n - 1) c`` bytes a second sent, which relaying cannot beat. Above it the number
-            of messages would grow too large, and changes spread epidemically instead.
-        fanout: Peers that each node pushes fresh entries to in an interval when they spread epidemically. Each node
-            passes an entry on once: about ``1 - exp(-fanout)`` of the nodes get it by pushes in about
-            ``log(n) / log(fanout)`` intervals, at ``fanout * n * c`` bytes a second sent by each; anti-entropy brings
-            it to the rest. 2 halves the bytes and leaves 14 % of the nodes to anti-entropy instead of 2 %.
-        urgent_mult: An urgent change (holdings, claims, leaving) is pushed at once, to everybody if there are at most
-            ``direct_max`` peers, else to ``ceil(urgent_mult * log2(n))`` random ones, who pass it on at once.
-        sync_interval_s: Each node compares digests with one random peer in this time: the repair of everything that
-            was lost. A digest takes about ``18 n`` bytes.
-        budget_base_bytes_per_s, budget_node_bytes_per_s, budget_max_bytes_per_s: What a node may send:
-            ``min(max, base + node * n)``: 15 kB/s at 10 nodes, 105 kB/s at 100. When changes would need more, pushes
-            wait and merge (a key's newer value replaces the one that waits), so entries become older, not more.
-            Urgent changes never wait: they overdraw, and the rest waits longer.
-        burst_s: Unused budget is saved up for so many seconds.
-        sync_reserve: This share of the saved budget is kept from pushes, so that repair is never starved.
-        message_bytes: A message is cut at this size; the rest follows in the next. Small enough not to hold up probes
-            on a slow link (16 kB takes 1.3 ms at 100 Mbit/s), large enough that a node's whole state mostly fits.
-        dead_retain_s: Entries of a dead node are kept (and hidden) so long, in case the death is refuted.
-        stranger_s: Entries of a node that membership has not (yet) spoken of are kept (and hidden) so long.
-        departed_s: The generation of a node that left is remembered so long, and its entries, still on their way, are
-            refused.
+        interval_s: The longest that a change waits before it is pushed. A lower value spreads changes sooner, and
+            merges fewer changes of one key into one message.
+        direct_max: With up to this many peers, a node pushes its own changes directly to each of them, twice, and no
+            node relays them. That takes one hop and ``2 (n - 1) c`` bytes/s, which relaying cannot beat. With more
+            peers there would be too many messages, so changes spread epidemically.
+        fanout: The peers that a node pushes fresh entries to per interval when they spread epidemically. Each node
+            relays an entry once, so about ``1 - exp(-fanout)`` of the nodes receive it within ``log(n) / log(fanout)``
+            intervals, and each node sends ``fanout * n * c`` bytes/s. Anti-entropy brings it to the rest. A fanout of 2
+            halves the traffic and leaves 14 % of the nodes to anti-entropy instead of 2 %.
+        urgent_mult: An urgent change (holdings, claims, leaving) is pushed at once: to all peers if there are at most
+            ``direct_max``, and otherwise to ``ceil(urgent_mult * log2(n))`` random ones, which relay it at once.
+        sync_interval_s: Each node compares digests with one random peer per interval, which repairs every loss. A
+            digest takes about ``18 n`` bytes.
+        budget_base_bytes_per_s, budget_node_bytes_per_s, budget_max_bytes_per_s: A node may send
+            ``min(max, base + node * n)``, which is 15 kB/s with 10 nodes and 105 kB/s with 100. When changes need more,
+            pushes wait and merge (a key's newer value replaces the waiting one), so entries get staler but no queue
+            grows. Urgent changes never wait: they overdraw the budget, and the others wait longer.
+        burst_s: Unused budget accumulates for this many seconds.
+        sync_reserve: The share of the accumulated budget that pushes may not use, so that repair is never starved.
+        message_bytes: The size at which a message is split. It is small enough not to delay probes on a slow link
+            (16 kB takes 1.3 ms at 100 Mbit/s), and large enough for most nodes' whole state.
+        dead_retain_s: How long a dead node's entries are kept, hidden, in case the death is refuted.
+        stranger_s: How long entries are kept, hidden, of a node that membership has not reported yet.
+        departed_s: How long the generation of a node that left is remembered, to refuse its entries still in transit.
         agreement_s: The digest of the holder map is computed and published at most once in this time.
-        nodes_max: Owners held; entries of further ones are refused.
-        keys_max: Keys held of one owner: four for each of 1,000 layers.
-        node_bytes_max: Bytes of values held of one owner.
+        nodes_max: The most owners whose entries are stored. Entries of further owners are refused.
+        keys_max: The most keys of one owner: four for each of 1,000 layers.
+        node_bytes_max: The most bytes of values of one owner.
     """
 
     interval_s: float = 0.5
@@ -67,11 +66,11 @@ class GossipConfig:
     node_bytes_max: int = 1 << 20
 
     def budget_bytes_per_s(self, n: int) -> float:
-        """What a node may send among ``n``."""
+        """Return the rate at which a node may send in a mesh of ``n`` nodes."""
         return min(self.budget_max_bytes_per_s, self.budget_base_bytes_per_s + self.budget_node_bytes_per_s * n)
 
     def urgent_peers(self, n: int) -> int:
-        """How many peers get an urgent change at once when they are too many to tell them all."""
+        """Return how many peers get an urgent change at once when there are too many to send it to all."""
         return math.ceil(self.urgent_mult * math.log2(max(2, n)))
 
 

@@ -1,14 +1,14 @@
-"""Gossip as one machine without I/O: events and the time go in, messages come out, and the view follows.
+"""The gossip state machine. It does no I/O: it takes events and the time, updates the view, and returns messages.
 
-Three ways for news to travel (epidemics after Demers et al. 1987, digests after scuttlebutt, van Renesse et al. 2008):
+Updates travel in three ways (epidemics after Demers et al. 1987, digests after scuttlebutt, van Renesse et al. 2008):
 
-1. *Push*: fresh entries each interval. In a small mesh straight to everybody, in a larger one to a few random peers
-   that pass on, once, what is new to them. Urgent changes do not wait for the interval.
-2. *Ask*: a push that leaves a gap (an earlier one was lost) is answered with a request for what is missing.
+1. *Push*: fresh entries are sent each interval. In a small mesh they go directly to all peers. In a larger one they go
+   to a few random peers, which relay once what is new to them. Urgent changes do not wait for the interval.
+2. *Ask*: a push that leaves a gap, because an earlier one was lost, is answered with a request for the missing entries.
 3. *Sync*: each node regularly compares digests with one random peer, and both repair what they lack.
 
-Everything but urgent pushes keeps within a byte budget (`meshmoe.gossip.config`). The runtime passes on what membership
-says of members, each after the `Connect` that came before it::
+Everything except urgent pushes stays within a byte budget (`meshmoe.gossip.config`). The runtime forwards membership's
+changes, each after the `Connect` that preceded it::
 
     gossip = Gossip(DEFAULT, node, generation, random.Random(), now)
     gossip.handle(Publish((NodeInfo(...), Holdings.of(3, {1, 5}))), now)
@@ -53,18 +53,18 @@ from meshmoe.gossip.store import Replica, Store, View
 from meshmoe.membership.events import MemberAlive, MemberChange, MemberDead, MemberSuspect, Received, Send, Tick
 
 _PART_BYTES_MIN = 1024
-"""Below this much budget a message is put off rather than cut to crumbs."""
+"""With less budget than this, a message is postponed instead of being split into tiny ones."""
 
 _LOOSE_MAX = 1024
-"""Deltas with a gap before them that wait to be passed on."""
+"""The most deltas with a gap before them that wait to be relayed."""
 
 
 class Publish(msgspec.Struct, frozen=True):
-    """Set some of this node's own entries. Values equal to what is already told cost nothing.
+    """Set some of this node's own entries. Values that are already published cost nothing.
 
     Attributes:
-        values: In one step: they travel together.
-        urgent: Whether to tell others at once. None: yes if holdings or claims change, or this node starts leaving.
+        values: The entries, which are set in one step and travel together.
+        urgent: Whether to push them at once. None does so if holdings or claims change, or this node starts leaving.
     """
 
     values: tuple[Value, ...]
@@ -75,7 +75,7 @@ GossipEvent = Tick | Received | MemberChange | Publish
 
 
 class _Backlog:
-    """What is left to push of one owner: its entries above ``after``, or one delta as it came."""
+    """One owner's entries that remain to be pushed: those above ``after``, or one delta as it was received."""
 
     __slots__ = ("after", "delta", "done", "replica")
 
@@ -97,16 +97,16 @@ class _Backlog:
 
 
 class Gossip:
-    """Who knows what. See the module's text for how to drive it."""
+    """One node's gossip state machine. The module's docstring shows how to drive it."""
 
     def __init__(self, config: GossipConfig, node: NodeId, generation: int, rng: Random, now: float) -> None:
-        """Start alone, with nothing told.
+        """Start without peers or entries.
 
         Args:
             config: See `meshmoe.gossip.config`; the same on all nodes.
             node: This node's name.
-            generation: Of this life; the same as membership's.
-            rng: All of the machine's chance.
+            generation: This process run's, the same as membership's.
+            rng: The source of all randomness.
             now: Monotonic seconds.
         """
         self._config = config
@@ -125,14 +125,14 @@ class Gossip:
         self._own_once = self._own_twice = 0
         """Own entries up to these versions have been pushed, and pushed twice."""
         self._passed: dict[NodeId, tuple[int, int]] = {}
-        """Generation and version up to which another owner's entries need no passing on."""
+        """By owner, the generation and version up to which entries need no relaying."""
         self._loose: deque[NodeDelta] = deque(maxlen=_LOOSE_MAX)
         self._asked_s: dict[NodeId, float] = {}
-        """When what is missing of an owner was last asked for."""
+        """By owner, when its missing entries were last requested."""
 
     @property
     def view(self) -> View:
-        """What is known of all nodes; the same object always."""
+        """The view of all nodes, which is always the same object."""
         return self._store.view
 
     def next_deadline(self) -> float:
@@ -142,14 +142,14 @@ class Gossip:
         return self._sync_at_s if idle else min(self._push_at_s, self._sync_at_s)
 
     def handle(self, event: GossipEvent, now: float) -> list[Send]:
-        """Take in one event.
+        """Handle one event.
 
         Args:
-            event: What has happened.
+            event: The event.
             now: Monotonic seconds, never less than at the call before.
 
         Returns:
-            What to send, in order, to present members only: these are connected.
+            The messages to send, in order. They go only to present members, which are connected.
         """
         self._out = []
         self._now = now
@@ -206,7 +206,7 @@ class Gossip:
             self._push_at_once()
 
     def _agree(self) -> None:
-        """Tell which holder map this node sees, when that changed."""
+        """Publish the digest of this node's holder map, if it has changed."""
         if self._now < self._agree_at_s:
             return
         digest = self.view.holder_digest()
@@ -215,7 +215,7 @@ class Gossip:
             self._publish([Agreement(digest)], urgent=False)
 
     def _outlive(self, generation: int, version: int) -> None:
-        """Others have this node's entries up to ``version``: write above what an earlier life left there."""
+        """Continue above ``version``, up to which others hold entries of an earlier run of this node."""
         if generation != self._own.generation or version <= self._own.upto:
             return
         entries = list(self._own.entries.values())
@@ -226,12 +226,12 @@ class Gossip:
 
     # -- pushing -------------------------------------------------------------------------------------------------------
     #
-    # Each node's own changes are pushed in two consecutive intervals, against loss; what comes from others is passed on
-    # once, in a mesh too large to tell everybody directly. A delta is a statement that holds by itself, so it is passed
-    # on even when this node misses something before it.
+    # A node pushes its own changes in two consecutive intervals, against loss. In a mesh too large to reach every node
+    # directly, it relays others' changes once. A delta is valid by itself, so it is relayed even if this node misses
+    # an earlier one.
 
     def _push(self) -> None:
-        """The push of an interval: own changes first, since nobody else has them, then what came from others."""
+        """Do an interval's push: own changes first, because no other node has them, then relayed ones."""
         peers = self._store.peers
         if not peers:
             return
@@ -247,7 +247,7 @@ class Gossip:
         self._own_twice = min(once_before, own.after)
 
     def _push_at_once(self) -> None:
-        """Own changes, whatever the budget says; the interval's push repeats them."""
+        """Push own changes regardless of the budget. The interval's push repeats them."""
         peers = self._store.peers
         if not peers or self._own.upto <= self._own_once:
             return
@@ -260,18 +260,18 @@ class Gossip:
         self._own_once = own.after
 
     def _pass_on_at_once(self, fresh: Iterable[Replica]) -> None:
-        """An urgent change of somebody else came by."""
+        """Relay another node's urgent change."""
         peers = self._store.peers
         chosen = self._rng.sample(peers, min(self._config.fanout, len(peers)))
         shareable = (self._store.shareable(replica.node) for replica in fresh)
         self._push_all(self._backlogs(shareable), chosen, relay=True, urgent=True)
 
     def _tells_directly(self, peers: list[NodeId]) -> bool:
-        """Whether everybody is told directly, and nobody passes on."""
+        """Return whether changes go directly to all peers, so that no node relays them."""
         return len(peers) <= self._config.direct_max
 
     def _from_others(self) -> list[_Backlog]:
-        """What is to be passed on, from a random owner on, so that under a tight budget none always comes last."""
+        """Return the entries to relay, starting at a random owner so that a tight budget starves none."""
         backlogs = self._backlogs(self._store.all_shareable())
         for delta in self._loose:
             replica = self._store.shareable(NodeId(delta.node))
@@ -293,7 +293,7 @@ class Gossip:
         return upto if generation == replica.generation else 0
 
     def _push_all(self, backlogs: list[_Backlog], peers: list[NodeId], *, relay: bool, urgent: bool) -> None:
-        """Send message after message; unless urgent, as far as the budget goes."""
+        """Send the backlogs in as many messages as needed; unless urgent, only as far as the budget allows."""
         reserve = self._config.sync_reserve * self._budget.rate_per_s
         waiting = deque(backlogs)
         while waiting:
@@ -311,7 +311,7 @@ class Gossip:
                     self._send(peer, GossipPush([delta for delta in deltas if delta.node != peer], relay, urgent))
 
     def _fill(self, waiting: deque[_Backlog], size_max: int) -> list[NodeDelta]:
-        """Deltas for one message; what was wholly taken leaves ``waiting``."""
+        """Take the deltas for one message, and remove exhausted backlogs from ``waiting``."""
         deltas: list[NodeDelta] = []
         room = size_max - MESSAGE_OVERHEAD_BYTES
         while waiting and len(deltas) < NODES_MAX and (not deltas or room >= _PART_BYTES_MIN // 4):
@@ -333,7 +333,7 @@ class Gossip:
         self._budget.overdraw(size_bytes, self._now)
         self._out.append(Send(peer, message))
 
-    # -- what comes in -------------------------------------------------------------------------------------------------
+    # -- receiving -----------------------------------------------------------------------------------------------------
 
     def _received(self, sender: NodeId, message: Message) -> None:
         match message:
@@ -375,7 +375,7 @@ class Gossip:
             elif replica.upto > outcome.had_upto:
                 fresh.append(replica)
                 if not relay and self._passed_upto(replica) >= outcome.had_upto:
-                    # Everybody was told, or this is old news that was missed here: it needs no passing on.
+                    # It was sent to all nodes, or is an old update that this node missed, so it needs no relaying.
                     self._passed[node] = (replica.generation, replica.upto)
         return fresh, gaps
 
@@ -399,7 +399,7 @@ class Gossip:
             self._send(self._rng.choice(peers), GossipDigest(digests, first, until))
 
     def _room(self) -> int:
-        """Bytes that a message may have now; 0 when too little is left for one."""
+        """Return the size that the budget allows a message now; 0 if that is too little for one."""
         available = min(self._config.message_bytes, int(self._budget.level(self._now)))
         return available if available >= _PART_BYTES_MIN else 0
 

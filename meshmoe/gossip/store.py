@@ -1,12 +1,12 @@
-"""What this node knows of all nodes: a replica of each one's entries, who of them counts, and the view made of that.
+"""This node's replicas of all nodes' entries, and the view that is built from those of present nodes.
 
-Only the owner writes; each write gets the owner's next version. Of two entries of one key the one with the higher
-``(generation, version)`` holds. That is a maximum over a total order, so merging is commutative, associative and
-idempotent: replicas that received the same entries, in whatever order and however often, are equal.
+Only the owner writes, and each write gets the owner's next version. Between two entries of one key, the one with the
+higher ``(generation, version)`` wins. That is a maximum over a total order, so merging is commutative, associative and
+idempotent: replicas that received the same entries are equal, in whatever order and however often they came.
 
-To repair losses cheaply, a replica also knows how much of the state it surely has (scuttlebutt, van Renesse et al.
-2008): *upto* is a version such that every entry that holds and has a version up to it is here. Deltas with ``after <=
-upto`` extend it; others leave a gap: their entries are kept, but *upto* stays, so that the gap is asked for.
+To repair losses cheaply, a replica tracks how much of the state it certainly has (scuttlebutt, van Renesse et al.
+2008): every current entry with a version up to *upto* is here. Deltas with ``after <= upto`` extend it. Others leave a
+gap: their entries are kept, but *upto* stays, so that the gap is requested.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class _Presence(msgspec.Struct, frozen=True):
 
 
 class Absorbed(NamedTuple):
-    """What a delta did: whether any value changed, whether a gap remains, and how far the replica was before."""
+    """The result of merging a delta: whether a value changed, whether a gap remains, and the earlier version."""
 
     changed: bool
     gap: bool
@@ -60,13 +60,13 @@ class Absorbed(NamedTuple):
 
 
 class Store:
-    """All owners' replicas. Membership alone decides who exists; there are three sorts of owners.
+    """All owners' replicas. Membership alone decides which nodes exist. An owner is in one of three states:
 
-    - *present*: membership holds them for alive or suspect in this generation. Shown in the view, and passed on.
-    - *absent*: dead (in case the death is refuted), or not yet heard of by membership. Kept for a while, hidden, and
-      not passed on: so what is known of the dead dies out.
-    - *departed*: left, or dead for long. Nothing is kept but the generation, below which everything is refused for a
-      while: this is the floor of departed nodes.
+    - *present*: membership reports it alive or suspect in this generation. It is shown in the view and relayed.
+    - *absent*: dead, or not yet reported by membership. It is kept for a while in case that changes, but is hidden and
+      not relayed, so the entries of dead nodes disappear from the mesh.
+    - *departed*: it left, or has long been dead. Only its generation is kept for a while, as a floor below which all
+      entries are refused.
     """
 
     def __init__(self, config: GossipConfig, node: NodeId, generation: int) -> None:
@@ -89,7 +89,7 @@ class Store:
         return node in self._present
 
     def appear(self, node: NodeId, generation: int, *, suspect: bool) -> bool:
-        """Membership holds a node for alive or suspect; returns whether it was not present before in this life."""
+        """Record that a node is alive or suspect, and return whether this run of it was not present before."""
         known = self._present.get(node)
         self._present[node] = _Presence(generation, suspect)
         self._absent_until_s.pop(node, None)
@@ -110,7 +110,7 @@ class Store:
             self.view.hide(node)
 
     def depart(self, node: NodeId, generation: int, now: float) -> None:
-        """A node is gone for good: drop its entries, and refuse what is still on its way."""
+        """Drop the entries of a node that is gone for good, and refuse those still in transit."""
         known = self._present.get(node)
         if known is not None and known.generation > generation:
             return
@@ -134,7 +134,7 @@ class Store:
                 del self._departed[node]
 
     def absorb(self, delta: NodeDelta, now: float) -> Absorbed | None:
-        """Merge a delta of another owner; None if nothing is kept of that owner or life."""
+        """Merge another owner's delta. Returns None if that owner or process run is not stored."""
         node = NodeId(delta.node)
         replica = self.replicas.get(node)
         if self.refuses(node, delta.generation) or (replica is None and len(self.replicas) >= self._config.nodes_max):
@@ -161,14 +161,14 @@ class Store:
         self.view.set(replica.node, key, unpack(key, entry.value) if entry is not None else None)
 
     def refuses(self, node: NodeId, generation: int) -> bool:
-        """Whether this life of a node is known to be over."""
+        """Return whether this run of a node is known to have ended."""
         departed, present = self._departed.get(node), self._present.get(node)
         return (departed is not None and generation <= departed[0]) or (
             present is not None and generation < present.generation
         )
 
     def shareable(self, node: NodeId) -> Replica | None:
-        """The replica of an owner if it may be passed on: this node's own, or that of a present node's present life."""
+        """Return an owner's replica if it may be relayed: this node's own, or that of a present node's current run."""
         if node == self.own.node:
             return self.own
         presence, replica = self._present.get(node), self.replicas.get(node)
@@ -182,7 +182,7 @@ class Store:
         yield from filter(None, map(self.shareable, self._present))
 
     def digests(self, pick: float) -> tuple[list[NodeDigest], NodeId | None, NodeId | None]:
-        """What is here, of at most `NODES_MAX` owners; ``pick`` in [0, 1) chooses the range of names if there are more.
+        """Summarize at most `NODES_MAX` replicas. If there are more, ``pick`` in [0, 1) chooses the range of names.
 
         Returns:
             The digests, the first name that they cover, and the first that they do not (None: no bound).
@@ -200,12 +200,12 @@ class Store:
         return Replica(node, generation, keys_max=self._config.keys_max, bytes_max=self._config.node_bytes_max)
 
     def _refresh(self, node: NodeId) -> None:
-        """Show a node as membership holds it, with the entries of that life."""
+        """Show a node in the state that membership reports, with the entries of that run."""
         presence, replica = self._present.get(node), self.replicas.get(node)
         if presence is None:
             return
         if replica is not None and replica.generation != presence.generation:
-            self.view.hide(node)  # there is a later life that membership has not spoken of yet
+            self.view.hide(node)  # there is a later run that membership has not reported yet
             return
         shown = self.view.nodes.get(node)
         values = {}
@@ -215,7 +215,7 @@ class Store:
 
 
 def newer(ours: Entry | None, theirs: Entry) -> bool:
-    """Whether ``theirs`` holds over ``ours`` within one generation.
+    """Return whether ``theirs`` replaces ``ours`` within one generation.
 
     At equal versions, which an owner never writes with different values, the greater value wins: a corrupt entry may be
     wrong, but not different from node to node.
@@ -239,7 +239,7 @@ class Replica:
         self._bytes_max = bytes_max
 
     def digest(self) -> NodeDigest:
-        """How much is here."""
+        """Summarize how much of the owner's state is here."""
         return NodeDigest(self.node, self.generation, self.upto)
 
     def start_generation(self, generation: int) -> set[str]:
@@ -302,7 +302,7 @@ class Replica:
         return NodeDelta(self.node, self.generation, 0, after, upto, chosen), used, cut
 
     def missing_after(self, digest: NodeDigest | None) -> int | None:
-        """From which version a holder of ``digest`` lacks something of this; None when it lacks nothing."""
+        """Return the version after which a node with ``digest`` lacks entries; None if it lacks none."""
         if digest is None or digest.generation < self.generation:
             return 0 if self.upto > 0 else None
         return digest.upto if digest.generation == self.generation and digest.upto < self.upto else None
@@ -323,20 +323,20 @@ class Replica:
 
 
 class NodeView(msgspec.Struct, frozen=True):
-    """One node, as its entries tell. What it has not (yet) told is None or empty.
+    """One node as its entries describe it. Fields that it has not published yet are None or empty.
 
     Attributes:
         node: Its name.
-        generation: Its life.
-        suspect: Whether membership suspects it: prefer others.
-        info: What it is.
-        load: How busy and full it is.
+        generation: Its process run.
+        suspect: Whether membership suspects it, in which case other nodes are preferred.
+        info: Its state, capacity and speed.
+        load: Its current load and memory use.
         links: Its measured links, by peer.
         agreement: Digest of the holder map that it sees.
         holdings: Bitmap of resident experts, by layer.
         claims: Epoch of each claimed expert, by layer.
-        demand: Quantised rates of its own requests, by layer.
-        plan: What it is to hold.
+        demand: The quantized expert usage rates of its own requests, by layer.
+        plan: The experts that it has agreed to hold.
     """
 
     node: NodeId
@@ -353,14 +353,13 @@ class NodeView(msgspec.Struct, frozen=True):
 
 
 class View:
-    """What this node believes of all nodes: the read side of gossip.
+    """This node's view of all nodes: the read side of gossip.
 
-    It shows the nodes that membership holds for present (alive or suspect), each with the entries of that very life,
-    and this node itself. It is kept up to date entry by entry, so that the question asked most (who holds this expert?)
-    is one dictionary look-up. Each `NodeView` is immutable: a copy of `View.nodes` is a snapshot, at the cost of a dict
-    copy.
+    It shows this node and those that membership reports present (alive or suspect), each with the entries of its
+    current run. It is updated entry by entry, so the most frequent query, `holders`, is one dictionary lookup. Each
+    `NodeView` is immutable, so a copy of `View.nodes` is a snapshot.
 
-    It belongs to the thread that drives the gossip machine. `holders` may be called by others, too, and gives what was
+    It belongs to the thread that drives the gossip machine. Other threads may call `holders`, and get a result that was
     true a moment ago.
     """
 
@@ -404,10 +403,10 @@ class View:
         return sorted(node for node, view in self._nodes.items() if view.agreement != digest)
 
     def limit(self, experts_by_layer: Sequence[int]) -> None:
-        """From now on, show nothing of experts that the model does not have, whoever tells of them.
+        """From now on, hide experts that the model does not have, whichever node reports them.
 
-        Values are checked when they come in, but what the model has is known only later; and everybody who looks at the
-        view may then count on it.
+        Values are validated on arrival, but the model's shape is known only later. After this call, readers of the view
+        can rely on it.
         """
         self._experts_by_layer = experts_by_layer
         for node, shown in list(self._nodes.items()):
@@ -419,7 +418,7 @@ class View:
                 self.set(node, f"demand/{layer}", Demand(layer, rates))
 
     def show(self, node: NodeId, generation: int, *, suspect: bool, values: Mapping[str, Value]) -> None:
-        """Let a node appear, or appear in a later life, or change its suspicion."""
+        """Add a node to the view, replace it by a later run, or change whether it is suspect."""
         shown = self._nodes.get(node)
         if shown is not None and shown.generation == generation:
             if shown.suspect != suspect:
@@ -446,7 +445,7 @@ class View:
         self.holders_version += 1
 
     def set(self, node: NodeId, key: str, value: Value | None) -> None:
-        """Take in one entry of a node that is shown; None removes it."""
+        """Apply one entry of a visible node; None removes it."""
         shown = self._nodes[node]
         name, _, layer_text = key.partition("/")
         layer = int(layer_text) if layer_text else -1
@@ -500,7 +499,7 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "agreement": {"agreement": None},
     "plan": {"plan": None},
 }
-"""What a `NodeView` has where an entry has been removed, by key."""
+"""By key, the value that a `NodeView` field gets when its entry is removed."""
 
 
 def holder_digest(nodes: Mapping[NodeId, NodeView]) -> bytes:
@@ -518,7 +517,7 @@ def holder_digest(nodes: Mapping[NodeId, NodeView]) -> bytes:
 
 
 def _within(experts_by_layer: Sequence[int], value: Value | None) -> Value | None:
-    """A value without what it says of experts that the model does not have; None if the layer is not there at all."""
+    """Strip a value of the experts that the model does not have. Returns None if it has no such layer."""
     if not isinstance(value, Holdings | Claims | Demand):
         return value
     if value.layer >= len(experts_by_layer):

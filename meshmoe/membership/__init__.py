@@ -1,4 +1,4 @@
-"""Who is here: SWIM failure detection with Lifeguard's local health, as a machine without I/O.
+"""Failure detection: SWIM with Lifeguard's local health. A state machine without I/O.
 
-`Membership` is driven with events and the time and answers with effects; `meshmoe.membership.config` has its numbers.
+`Membership` takes events and the time, and returns effects. `meshmoe.membership.config` has its parameters.
 """

@@ -1,4 +1,4 @@
-"""Every number of the failure detector, with its formula and what happens when it is changed.
+"""The parameters of the failure detector, with their formulas and the effects of changing them.
 
 Two presets, `LAN` and `WAN`; all nodes of a mesh should run the same one. ``n`` is the number of members believed alive
 or suspect, this node included; ``log10`` is the decimal logarithm. The shape of the knobs follows memberlist's
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class MembershipConfig:
-    """Knobs of `meshmoe.membership.machine.Membership`. The defaults are the ``lan`` preset.
+    """The parameters of `meshmoe.membership.machine.Membership`. The defaults are the ``lan`` preset.
 
     Attributes:
         probe_interval_s: A probe of the next member begins each ``probe_interval_s * (1 + health score)``, in a
@@ -24,8 +24,8 @@ class MembershipConfig:
         probe_window_s: A probe has failed when nobody answered within ``probe_window_s * (1 + health score)``. It is
             the unit of all suspicion times too. Longer than the interval, probes overlap.
         probe_timeout_s: Silence after which relays are asked to probe too. Set it above the 99th percentile of the
-            round trip, scheduling of a busy box included. It is not scaled by health (as in memberlist): waiting longer
-            does not bring a lost datagram back; the time after it is what grows.
+            round trip, including scheduling delays on a busy machine. As in memberlist, health does not scale it,
+            because waiting longer does not bring a lost datagram back; health stretches the time after it.
         probe_retry_s: While unanswered, the same probe is sent again after each such time until the window ends:
             ``probe_window_s / probe_retry_s`` attempts. SWIM sends one and memberlist adds a TCP ping, whose
             retransmissions do the same job. With a loss rate ``p`` each way all attempts fail with probability
@@ -33,8 +33,8 @@ class MembershipConfig:
             value costs nothing while peers answer, since answers end the retries.
         indirect_probes: How many relays are asked. More find a way around a broken link more often, at one message to
             each and one probe from each.
-        nack_share: A relay that has no answer says so (nack) after this share of the time that the prober has left.
-            Below one, or the nack comes too late to prove the relay's path sound.
+        nack_share: A relay without an answer sends a nack after this share of the prober's remaining time. It must be
+            below one, or the nack comes too late to prove that the relay's path works.
         suspicion_mult, suspicion_log_mult: The least time from suspicion to death:
             ``probe_window_s * (suspicion_mult + suspicion_log_mult * log10(n))``.
             The first term is time for the suspect's verification (every suspecting node probes it window after window),
@@ -53,26 +53,26 @@ class MembershipConfig:
         pause_s: An overdue timer by more than this means that the process stood still (SIGSTOP, suspended laptop):
             probes in flight are forgotten, suspicions start anew, nobody is accused on stale clocks. Must exceed what a
             busy but running loop is ever late.
-        gossip_interval_s, gossip_fanout: While there is news that has not been sent often enough, it goes to
-            ``gossip_fanout`` random members each interval, beside what rides on probes and acks.
-        retransmit_mult: Each node sends a piece of news ``retransmit_mult * ceil(log10(n + 1))`` times. With ``r``
-            sends each, all but a share ``exp(-r)`` of the nodes hear it without anti-entropy (at loss ``p``:
+        gossip_interval_s, gossip_fanout: Updates that have not been sent often enough go to ``gossip_fanout`` random
+            members each interval, in addition to those piggybacked on probes and acks.
+        retransmit_mult: Each node sends an update ``retransmit_mult * ceil(log10(n + 1))`` times. With ``r`` sends
+            each, all but a share ``exp(-r)`` of the nodes receive it without anti-entropy (at loss ``p``:
             ``exp(-r * (1 - p))``).
-        piggyback_bytes: News in one message, at most. Keeps a probe within one Ethernet frame.
+        piggyback_bytes: The most bytes of updates in one message, which keeps a probe within one Ethernet frame.
         sync_interval_s: Each node exchanges its whole table with a random member once in
             ``sync_interval_s * max(1, log2(n / 32) + 1)``: repairs what gossip missed. Costs about ``70 n`` bytes each
             way. After joining, and after somebody came back from the dead, it starts anew at ``probe_window_s`` and
             doubles each time: many may be joining, or a partition healing.
         dead_probe_interval_s: One random dead member is probed each interval, which heals partitions: with ``d`` dead
             and ``m`` living nodes the first contact takes about ``dead_probe_interval_s / m``.
-        left_probe_interval_s: One random member that left is probed each interval, at the address where it was: it may
-            be back, in a mesh of others who were away when it came (two nodes restarted at once that welcomed each
-            other). Costs a connection and a probe an interval for as long as somebody who left is remembered.
-        dead_retain_s: A dead member is remembered (and probed) so long, then forgotten.
-        left_retain_s: A member that left is remembered so long, so that stale news cannot bring it back.
-        conflict_grace_s: Messages of an earlier life within this time after its replacement were in flight; later ones
-            prove two living nodes of one name.
-        leave_repeats: A leaving node tells everybody so many times, ``gossip_interval_s`` apart.
+        left_probe_interval_s: One random member that left is probed each interval at its last address, because it may
+            be back in a separate mesh (two nodes that restarted together and welcomed each other). This costs a
+            connection and a probe per interval while any such member is remembered.
+        dead_retain_s: How long a dead member is remembered and probed.
+        left_retain_s: How long a member that left is remembered, so that stale updates cannot bring it back.
+        conflict_grace_s: Messages of an earlier process run within this time after its replacement count as in flight.
+            Later ones prove that two running nodes have one name.
+        leave_repeats: How many times a leaving node notifies all members, ``gossip_interval_s`` apart.
         members_max: Members remembered in any state; a full table first forgets those that left or died longest ago,
             then ignores newcomers.
         relays_max: Probes made for others at any time; more are refused with a nack.
@@ -114,7 +114,7 @@ class MembershipConfig:
         assert self.members_max >= 2 and self.health_max >= 1 and self.confirmations >= 0
 
     def retransmits(self, n: int) -> int:
-        """How often one node sends a piece of news: ``retransmit_mult * ceil(log10(n + 1))``."""
+        """Return how often one node sends an update: ``retransmit_mult * ceil(log10(n + 1))``."""
         return self.retransmit_mult * math.ceil(math.log10(n + 1))
 
     def sync_interval_at_s(self, n: int) -> float:

@@ -1,4 +1,4 @@
-"""What the parts of the machine share: who this node is, its clocks' deadlines, its health, its outgoing effects."""
+"""State that the parts of the membership machine share: this node's identity, timers, health and outgoing effects."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ K = TypeVar("K")
 
 
 class TimerKind(IntEnum):
-    """What a deadline is for; in brackets what its subject is, if it has one."""
+    """The purpose of a timer. The comments give its subject in parentheses, if it has one."""
 
     ROUND = auto()  # probe the next member
     RETRY = auto()  # send a probe again (probe id)
@@ -45,15 +45,15 @@ class Timer(NamedTuple):
 
 
 class Awareness:
-    """Local health: how far this node may trust its own silence about others.
+    """Local health: how far this node may trust that a silent peer is at fault, and not itself.
 
     Lifeguard (arXiv 1707.00788, section IV-A, LHA-Probe) keeps one score: failed probes whose relays also stay silent,
     and accusations that this node had to refute, raise it; answered probes lower it; it multiplies the probe interval.
 
     Here there are two scores, because they have different consequences. The *probe* score is Lifeguard's. The *lag*
-    score is the lateness of the event loop: a box saturated by compute. Both slow the probes down. Only lag stretches
-    suspicions: what this node did not hear while it was not listening proves nothing; whereas under packet loss
-    everybody's probe score rises, and stretching suspicions by it would leave real deaths undetected.
+    score is the lateness of the event loop, as on a machine saturated by compute. Both slow the probes down. Only lag
+    stretches suspicions, because silence proves nothing while this node was not listening. Under packet loss every
+    node's probe score rises, and stretching suspicions by it would leave real deaths undetected.
     """
 
     __slots__ = ("_config", "_lag", "_lag_since_s", "_probe")
@@ -162,11 +162,11 @@ class _Item:
 
 
 class BroadcastQueue:
-    """News waiting to be spread: one piece a member, with a count of its sendings.
+    """Updates waiting to be spread, one per member, each with the number of times it was sent.
 
-    SWIM, section 4.1, and memberlist's ``queue.go``: news rides on messages that are sent anyway; each node sends a
-    piece a number of times logarithmic in the mesh's size, the least sent first, and a newer piece about the same
-    member takes the older one's place. With the least sent first, fresh news is never starved by old.
+    As in SWIM, section 4.1, and memberlist's ``queue.go``, updates are piggybacked on messages that are sent anyway.
+    Each node sends an update a number of times logarithmic in the mesh's size, and a newer update about a member
+    replaces the older one. The least sent go first, so old updates never starve fresh ones.
     """
 
     __slots__ = ("_items", "_order")
@@ -179,7 +179,7 @@ class BroadcastQueue:
         return len(self._items)
 
     def put(self, update: MemberUpdate) -> None:
-        """Queue news, replacing what was queued about the same member."""
+        """Queue an update, replacing any queued one about the same member."""
         self._order += 1
         node = NodeId(update.node)
         self._items[node] = _Item(update, self._order)
@@ -193,12 +193,12 @@ class BroadcastQueue:
         self._items.clear()
 
     def take(self, budget_bytes: int, limit: int, *, first: MemberUpdate | None = None) -> list[MemberUpdate]:
-        """Choose news for one message and count it as sent.
+        """Choose the updates for one message and count them as sent.
 
         Args:
-            budget_bytes: Of all that is returned; ``first`` is included whatever its size.
-            limit: Sendings after which a piece is done with.
-            first: A piece that must go along and is not counted (the accusation of the very peer that is written to).
+            budget_bytes: The size limit of the result; ``first`` is included whatever its size.
+            limit: The number of sends after which an update is dropped.
+            first: An update that must be included and is not counted: the accusation of the recipient itself.
         """
         chosen: list[MemberUpdate] = []
         if first is not None:
@@ -238,7 +238,7 @@ class Local:
     silent: bool = False
 
     def update(self) -> MemberUpdate:
-        """This node's word on itself."""
+        """Return the update in which this node describes itself."""
         state = MemberState.LEFT if self.leaving else MemberState.ALIVE
         return MemberUpdate(self.node, self.generation, self.incarnation, state, self.endpoints)
 

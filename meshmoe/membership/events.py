@@ -1,10 +1,10 @@
-"""What the runtime tells the membership machine, and what the machine asks of it, to be done in order.
+"""The events that the runtime sends to the membership machine, and the effects that it returns, to be done in order.
 
-For each life ``(node, generation)`` the runtime sees: `MemberAlive` (or `MemberSuspect`, if that is how this node first
-hears of it), then any number of `MemberSuspect`, `MemberAlive` and `MemberDead` (a death can be refuted: partitions
-heal), and at the end `MemberLeft`, or `MemberForgotten` long after a death or farewell. A later life of the same name
-is preceded by `MemberDead` of the earlier one, if that was not gone already. After `MemberDead` and `MemberLeft` a life
-is not present; after `MemberAlive` and `MemberSuspect` it is.
+For each process run ``(node, generation)``, the runtime first sees `MemberAlive`, or `MemberSuspect` if that is the
+first report of it. Any number of `MemberSuspect`, `MemberAlive` and `MemberDead` follow, because a death can be refuted
+when a partition heals. The last is `MemberLeft`, or `MemberForgotten` long after a death or farewell. A later run of
+the same name is preceded by `MemberDead` of the earlier one, unless that was already gone. A run is present after
+`MemberAlive` and `MemberSuspect`, and not after `MemberDead` and `MemberLeft`.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ class Learned(msgspec.Struct, frozen=True):
 
 
 class Moved(msgspec.Struct, frozen=True):
-    """This node is reached elsewhere from now on."""
+    """This node's endpoints have changed."""
 
     endpoints: Endpoints
 
 
 class Doubted(msgspec.Struct, frozen=True):
-    """Something else than a probe makes the runtime doubt a member (its connection broke): probe it now."""
+    """The runtime has a reason to doubt a member, such as a broken connection, so it is probed now."""
 
     node: NodeId
 
 
 class Parted(msgspec.Struct, frozen=True):
-    """The runtime has found that a member's life has nothing to do here: only later ones are to be heard of."""
+    """The runtime has found that a member's run does not belong in this mesh. Only its later runs are accepted."""
 
     node: NodeId
     generation: int
@@ -62,7 +62,7 @@ class LocalHealth(msgspec.Struct, frozen=True):
 
 
 class Farewell(msgspec.Struct, frozen=True):
-    """Say farewell to everybody; the machine answers with `FarewellFinished` when it has."""
+    """Notify all members that this node is leaving. The machine returns `FarewellFinished` when it has."""
 
 
 MembershipEvent = Tick | Received | Learned | Moved | Doubted | Parted | LocalHealth | Farewell
@@ -89,7 +89,7 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class MemberChange(msgspec.Struct, frozen=True):
-    """This node believes something else of a member than before: one of those below."""
+    """The base of the effects that report a change of a member's state."""
 
     member: Member
 
@@ -99,15 +99,15 @@ class MemberAlive(MemberChange, frozen=True):
 
 
 class MemberSuspect(MemberChange, frozen=True):
-    """A member has been silent to somebody; it still counts as present."""
+    """A member has not answered some node's probe. It still counts as present."""
 
 
 class MemberDead(MemberChange, frozen=True):
-    """A member is held for dead, on this node's own evidence; or its name has begun a later life."""
+    """A member is considered dead on this node's own evidence, or a later run has taken its name."""
 
 
 class MemberLeft(MemberChange, frozen=True):
-    """A member has said farewell."""
+    """A member has announced that it left."""
 
 
 class MemberForgotten(MemberChange, frozen=True):
@@ -115,23 +115,23 @@ class MemberForgotten(MemberChange, frozen=True):
 
 
 class NameConflict(msgspec.Struct, frozen=True):
-    """Two nodes live under one name.
+    """Two running nodes have the same name.
 
-    On the node whose own name it is: ``yields`` says that a later life than this one exists, so this one must stop (or
-    come back with a higher generation, if ``other`` is dead or left and this node's clock was set back); the machine
-    has fallen silent. Elsewhere it is a warning for people.
+    On a node with that name, ``yields`` means that a later run exists, and the machine has fallen silent. This node
+    must then stop, or restart with a higher generation if ``other`` is dead or left and this node's clock was set back.
+    On other nodes it is a warning for the user.
     """
 
     node: NodeId
     generation: int
-    """Of the earlier life."""
+    """The earlier run's."""
     other: Member
-    """The later life."""
+    """The later run."""
     yields: bool = False
 
 
 class FarewellFinished(msgspec.Struct, frozen=True):
-    """Everybody has been told; the process may end."""
+    """All members have been notified, and the process may end."""
 
 
 MembershipEffect = Connect | Disconnect | Send | MemberChange | NameConflict | FarewellFinished

@@ -1,6 +1,6 @@
-"""SWIM with Lifeguard as one machine without I/O: events and the time go in, effects come out.
+"""The membership state machine: SWIM with Lifeguard. It does no I/O: it takes events and the time, and returns effects.
 
-The runtime's part::
+The runtime drives it like this::
 
     membership = Membership(LAN, node, generation, endpoints, random.Random(), now)
     effects = membership.handle(Learned(peer, generation, endpoints), now)   # after Welcome; do them in order
@@ -8,7 +8,7 @@ The runtime's part::
     effects = membership.handle(Tick(), now)
 
 Sources: SWIM (Das, Gupta, Motivala 2002), Lifeguard (arXiv 1707.00788), memberlist (states, buddy system, push-pull).
-What differs from them is listed in docs/decisions/membership-swim.md.
+docs/decisions/membership-swim.md lists the differences from them.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _SYNCS_AFTER_PAUSE = 2
 
 
 class Membership:
-    """Who is here. See the module's text for how to drive it."""
+    """One node's failure detector. The module's docstring shows how to drive it."""
 
     def __init__(
         self,
@@ -70,9 +70,9 @@ class Membership:
         Args:
             config: A preset of `meshmoe.membership.config`; the same on all nodes.
             node: This node's name.
-            generation: Of this life; higher than of every earlier one.
+            generation: This process run's, which is higher than that of every earlier one.
             endpoints: Where this node listens, as others should reach it.
-            rng: All of the machine's chance.
+            rng: The source of all randomness.
             now: Monotonic seconds.
         """
         self._local = Local(config, node, generation, endpoints, rng, Awareness(config, now))
@@ -87,7 +87,7 @@ class Membership:
         self._set(TimerKind.PROBE_DEAD, now + rng.uniform(0, config.dead_probe_interval_s))
         self._set(TimerKind.VISIT, now + rng.uniform(0, config.left_probe_interval_s))
 
-    # -- what others may ask -------------------------------------------------------------------------------------------
+    # -- queries -------------------------------------------------------------------------------------------------------
 
     @property
     def members(self) -> Mapping[NodeId, Member]:
@@ -104,14 +104,14 @@ class Membership:
         return self._local.timers.next_s() if not self._local.silent else math.inf
 
     def handle(self, event: MembershipEvent, now: float) -> list[MembershipEffect]:
-        """Take in one event.
+        """Handle one event.
 
         Args:
             event: See `meshmoe.membership.events`.
             now: Monotonic seconds, never less than at the call before.
 
         Returns:
-            What to do, in order.
+            The effects to execute, in order.
         """
         local = self._local
         if local.silent:
@@ -215,7 +215,7 @@ class Membership:
             self._prober.knock(member)
 
     def _move(self, endpoints: Endpoints) -> None:
-        """Tell a new place: to who is here at once, and by every probe, also to who holds this node for dead."""
+        """Announce new endpoints: at once to present members, and with every probe to those that think it dead."""
         local = self._local
         if endpoints != local.endpoints:
             local.endpoints = endpoints
@@ -224,7 +224,7 @@ class Membership:
             self._table.upheaval = True
 
     def _own_name(self, generation: int, message: Message) -> None:
-        """Somebody else signs with this node's name."""
+        """Handle a message that another process has sent under this node's name."""
         local = self._local
         if generation == local.generation:
             return
@@ -252,7 +252,7 @@ class Membership:
             return
         self._prober.abandon()
         self._table.restart_suspicions(now)
-        # Others may have buried this node meanwhile, or died: ask, rather than judge by clocks that ran alone.
+        # Others may have died or declared this node dead meanwhile, so ask them instead of trusting stale timers.
         present = self._table.present()
         for peer in local.rng.sample(present, min(_SYNCS_AFTER_PAUSE, len(present))):
             self._table.sync(peer, wants_reply=True)
@@ -303,7 +303,7 @@ class Membership:
             self._prober.knock(self._local.rng.choice(dead))
 
     def _visit(self) -> None:
-        """Whoever left may be back in another mesh, which nobody here has heard of: look where it was."""
+        """Probe the last address of a member that left, which may be back in a separate mesh."""
         self._table.end_visit()
         left = [member for member in self._table.members.values() if member.state is MemberState.LEFT]
         if left:

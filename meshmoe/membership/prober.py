@@ -137,7 +137,7 @@ class Prober:
         self._table.answered(probe.target, probe.generation, ack.incarnation, now)
 
     def _acked_late(self, sender: NodeId, generation: int, ack: ProbeAck, now: float) -> None:
-        """Proof of life all the same; for a dead member it is the way back."""
+        """Count a late ack as proof that the member is alive, which revives a dead one."""
         if self._over.get(ack.id) == sender:
             del self._over[ack.id]
             self._table.answered(sender, generation, ack.incarnation, now)
@@ -175,7 +175,7 @@ class Prober:
             self.end_relay(relay_id)
 
     def knock(self, member: Member) -> None:
-        """One probe that nobody waits for: if a dead member hears it, its answer is its refutation."""
+        """Send one probe without waiting for it. If a dead member receives it, its answer refutes its death."""
         probe_id = self._next_id()
         self._remember(probe_id, member.node)
         self._send_probe(probe_id, member.node, member.generation, 0)
@@ -183,7 +183,7 @@ class Prober:
     def answer(self, sender: NodeId, probe: Probe) -> None:
         """This node is the target of somebody's probe."""
         if probe.generation != self._local.generation:
-            # Meant for another life of this node: say which one lives.
+            # The probe is for another run of this node, so report the current one.
             self.send(sender, MemberNews([self._local.update()]))
             return
         known = self._table.members.get(sender)
@@ -229,7 +229,7 @@ class Prober:
         member = self._table.members.get(target)
         if member is None or member.generation != generation:
             return
-        # Lifeguard's buddy system: a suspect hears of it from whoever probes it, so it can refute at once.
+        # Lifeguard's buddy system: every probe of a suspect carries the accusation, so it can refute at once.
         accusation = self._table.update_of(target) if member.state is not MemberState.ALIVE else None
         news = self.news(accusation)
         self.send(target, Probe(probe_id, generation, self._local.update(), attempt, news))
@@ -240,7 +240,7 @@ class Prober:
             self._local.out.append(Send(peer, message))
 
     def news(self, first: MemberUpdate | None = None) -> list[MemberUpdate]:
-        """What rides on the next message; ``first`` goes along in any case."""
+        """Return the updates to piggyback on the next message; ``first`` is always included."""
         limit = self._local.config.retransmits(self._table.present_count)
         return self._local.queue.take(self._local.config.piggyback_bytes, limit, first=first)
 

@@ -1,10 +1,12 @@
-"""The members as this node believes them, and what each piece of news changes.
+"""The table of members, and how each update changes it.
 
-All changes of state go through `MemberTable.hear` (somebody's word) or `MemberTable.convict` (this node's own
-verdict). Invariants: what is held of a member only rises in the order of `MemberReport`; every suspect has a
-`Suspicion` and two timers (verify, judge); every member that is alive, suspect or dead is connected, one that left is
-not, but for a visit; a verdict is passed only by a node whose own probes of the suspect have failed during the
-suspicion.
+All state changes go through `MemberTable.hear` (another node's report) or `MemberTable.convict` (this node's own
+verdict). The invariants are:
+
+- A member's record only rises in the order of `MemberReport`.
+- Every suspect has a `Suspicion` and two timers (verify, judge).
+- Every member that is alive, suspect or dead is connected. One that left is connected only during a visit.
+- A node declares a suspect dead only if its own probes of it have failed during the suspicion.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ ALIVE, SUSPECT, DEAD, LEFT = MemberState
 
 
 class MemberTable:
-    """Everybody but this node itself."""
+    """All members except this node."""
 
     def __init__(self, local: Local) -> None:
         self.members: dict[NodeId, Member] = {}
@@ -66,7 +68,7 @@ class MemberTable:
         self._conflicts: dict[NodeId, int] = {}
         self._visited: NodeId | None = None
         self._parted: dict[NodeId, int] = {}
-        """The last life of a node that is not to be heard of any more."""
+        """By node, the last process run that is no longer accepted."""
 
     def present(self, *, but: NodeId | None = None, alive_only: bool = False) -> list[NodeId]:
         """Names of the members that count as here, in the order in which they were met."""
@@ -78,11 +80,11 @@ class MemberTable:
         return peer in self._connected
 
     def update_of(self, node: NodeId) -> MemberUpdate:
-        """This node's word on a member, fit to be sent."""
+        """Return this node's record of a member as an update to send."""
         return self._update(self.members[node])
 
     def hear(self, update: MemberUpdate, now: float, *, spread: bool = True) -> None:
-        """Take in one piece of news; ``spread`` says whether to pass it on."""
+        """Apply one update, and queue it for other nodes if ``spread`` is set."""
         node = NodeId(update.node)
         if node == self._local.node:
             self._hear_of_me(update)
@@ -99,7 +101,7 @@ class MemberTable:
             return
         is_later_life = known is not None and known.generation != merged.generation
         if is_later_life and merged.state.present and update.endpoints is None:
-            return  # nobody says where it listens, and the earlier life's place would stay for ever
+            return  # the update has no endpoints, so those of the earlier run would stay forever
         endpoints = update.endpoints or (known.endpoints if known else None)
         if endpoints is None or (known is None and not self._make_room()):
             return
@@ -108,10 +110,10 @@ class MemberTable:
         self._enter(known, member, accusers, now, spread=spread)
 
     def locate(self, own_word: MemberUpdate) -> None:
-        """Look for a member where it has just said that it is, in a hello, a welcome or a probe.
+        """Use the endpoints that a member has just reported itself, in a hello, a welcome or a probe.
 
-        The order of reports cannot settle that: a hello tells no incarnation, and an ack tells one without a place.
-        Where the word was out of date, the member's next probe corrects it.
+        The order of reports cannot decide this, because a hello has no incarnation and an ack has no endpoints. If the
+        endpoints were outdated, the member's next probe corrects them.
         """
         node, endpoints = NodeId(own_word.node), own_word.endpoints
         known = self.members.get(node)
@@ -125,13 +127,13 @@ class MemberTable:
             self._local.out.append(MemberAlive(self.members[node]))
 
     def answered(self, node: NodeId, generation: int, incarnation: int, now: float) -> None:
-        """A member has answered a probe: proof of life at ``incarnation``, which may refute what is held against it."""
+        """Record that a member answered a probe at ``incarnation``, which may refute its suspicion or death."""
         member = self.members.get(node)
         if member is None or member.generation != generation:
             return
         self.hear(MemberUpdate(node, generation, incarnation, ALIVE, member.endpoints), now)
         if node in self.suspicions:
-            # It answered before it heard of the accusation: what was held against it until now is refuted all the same.
+            # It answered before it received the accusation, but that still refutes everything until now.
             self._suspect(self.members[node], [], now)
 
     def accuse(self, node: NodeId, generation: int, now: float) -> None:
@@ -157,20 +159,20 @@ class MemberTable:
             self._local.timers.set(Timer(TimerKind.JUDGE, node), now + self._local.config.probe_retry_s)
 
     def convict(self, node: NodeId, now: float) -> None:
-        """Hold a member for dead."""
+        """Declare a member dead."""
         member = self.members[node]
         accusers = self.suspicions[node].accusers if node in self.suspicions else [self._local.node]
         self._enter(member, msgspec.structs.replace(member, state=DEAD, since_s=now), accusers, now, spread=True)
 
     def part(self, node: NodeId, generation: int, now: float) -> None:
-        """Hold one life of a node for over, whatever others say; they find out for themselves."""
+        """Treat one run of a node as ended, whatever others report. They find that out for themselves."""
         member = self.members.get(node)
         if member is not None and member.generation == generation and member.state.present:
             self._enter(member, msgspec.structs.replace(member, state=DEAD, since_s=now), [], now, spread=False)
         self._parted[node] = generation
 
     def has_parted(self, member: Member) -> bool:
-        """Whether that life of a member is not to be heard of any more."""
+        """Return whether that run of a member is no longer accepted."""
         return member.generation <= self._parted.get(member.node, -1)
 
     def restart_suspicions(self, now: float) -> None:
@@ -191,7 +193,7 @@ class MemberTable:
         self._local.out.append(MemberForgotten(member))
 
     def note_earlier_run(self, node: NodeId, generation: int, now: float) -> None:
-        """A message came from an earlier life than the one known: in flight, or are there two living nodes?"""
+        """Handle a message from an earlier run than the known one: it was in flight, or two nodes share a name."""
         member = self.members[node]
         settled = now - self._life_since_s[node] > self._local.config.conflict_grace_s
         if member.state.present and settled and self._conflicts.get(node) != generation:
@@ -199,7 +201,7 @@ class MemberTable:
             self._local.out.append(NameConflict(node, generation, member))
 
     def report_later_run(self, node: NodeId, endpoints: Endpoints) -> None:
-        """A node came under a generation lower than that of a life which is over: its clock was set back. Tell it."""
+        """Notify a node that its generation is below that of an ended run, because its clock was set back."""
         self._connect(node, endpoints)
         self._local.out.append(Send(node, MemberNews([self.update_of(node)])))
 
@@ -209,7 +211,7 @@ class MemberTable:
         self._connect(node, self.members[node].endpoints)
 
     def end_visit(self) -> None:
-        """Nobody has answered, or a later life has, which stays connected."""
+        """End a visit. The connection stays only if a later run has answered."""
         node, self._visited = self._visited, None
         if node is not None and node in self.members and self.members[node].state is LEFT:
             self._disconnect(node)
@@ -225,7 +227,7 @@ class MemberTable:
     def _enter(
         self, known: Member | None, member: Member, accusers: Iterable[NodeId], now: float, *, spread: bool
     ) -> None:
-        """Make ``member`` the truth, with all that follows from it."""
+        """Store ``member``, and update timers, connections and effects to match."""
         node, out = member.node, self._local.out
         new_life = known is None or known.generation != member.generation
         was = None if known is None or new_life else known.state
@@ -250,8 +252,8 @@ class MemberTable:
         if spread:
             self._local.queue.put(self._update(member, accusers))
         if member.state.present and (was is DEAD or (new_life and node == self._visited)):
-            # A partition may have healed: compare all, so that everybody wrongly buried on either side hears of it. Or
-            # two meshes have met.
+            # A partition may have healed, or two meshes have met. Compare whole tables, so that every node that was
+            # wrongly declared dead on either side finds out.
             self.upheaval = True
             self.sync(node, wants_reply=True)
 
@@ -266,7 +268,7 @@ class MemberTable:
         if known.state.present:
             self.present_count -= 1
             if known.endpoints != member.endpoints and node in self._connected:
-                # If the earlier life is in truth alive, this is the last that it hears from us: it should yield.
+                # If the earlier run is in fact alive, this is our last message to it, and makes it yield.
                 self._local.out.append(Send(node, MemberNews([self._update(member)])))
             self._local.out.append(MemberDead(msgspec.structs.replace(known, state=DEAD, since_s=now)))
 
@@ -277,7 +279,7 @@ class MemberTable:
             self._local.queue.put(self._update(member))
 
     def _suspect(self, member: Member, accusers: Iterable[NodeId], now: float) -> None:
-        """Open a case, or open it anew."""
+        """Start or restart a suspicion."""
         suspicion = Suspicion(now, accusers, min(ACCUSERS_MAX, self._local.config.confirmations + 1))
         self.suspicions[member.node] = suspicion
         self._judge_at(member.node)
@@ -331,7 +333,7 @@ class MemberTable:
         if local.leaving or update.generation < local.generation:
             return
         if update.generation > local.generation or update.state is LEFT:
-            # A later life of our name, or a farewell that we never said and that nobody will let us take back.
+            # A later run has our name, or there is a farewell in our name that cannot be refuted.
             endpoints = update.endpoints or local.endpoints
             other = Member(local.node, update.generation, update.incarnation, update.state, endpoints, 0.0)
             local.out.append(NameConflict(local.node, local.generation, other, yields=True))
@@ -357,7 +359,7 @@ _NOTICE: dict[MemberState, type[MemberChange]] = {
 
 
 def _is_old(known: Member, update: MemberUpdate) -> bool:
-    """Whether a look suffices to see that `hear` would change nothing: so it is with most news."""
+    """Check cheaply whether `hear` would change nothing, as is true of most updates."""
     if update.generation != known.generation or update.state is LEFT:
         return update.generation < known.generation
     return update.incarnation < known.incarnation or (update.incarnation == known.incarnation and update.state is ALIVE)
@@ -381,7 +383,7 @@ def timeout_s(confirmations: int, wanted: int, least: float, most: float) -> flo
 
 
 class Suspicion:
-    """The running case against one member: how long it has to refute, and how accusers shorten that time.
+    """The suspicion of one member: how long it has to refute, and how accusers shorten that time.
 
     Lifeguard (arXiv 1707.00788, section IV-B, LHA-Suspicion): a suspicion starts with a long timeout, and each
     independent accuser shortens it on a logarithmic scale, down to the least one. A node whose own links or loop are
@@ -390,7 +392,7 @@ class Suspicion:
 
     Attributes:
         started_s: When this node began to suspect.
-        accusers: Who found the member silent, in the order heard, at most ``limit`` of them.
+        accusers: The nodes that found the member silent, in the order received, at most ``limit`` of them.
         verified: Whether this node's own probe has failed since then: without that it passes no verdict.
     """
 
@@ -405,7 +407,7 @@ class Suspicion:
         self.accuse(accusers)
 
     def accuse(self, accusers: Iterable[NodeId]) -> bool:
-        """Add accusers; returns whether that is news worth telling others."""
+        """Add accusers, and return whether that is worth spreading."""
         before = len(self.accusers)
         for accuser in accusers:
             if len(self.accusers) < self._limit and accuser not in self.accusers:
@@ -421,7 +423,7 @@ class Suspicion:
 
 
 class Rotation:
-    """Whom to probe next: round robin over a shuffled list.
+    """The order of probes: round robin over a shuffled list.
 
     SWIM, section 4.3: probing in a random permutation, reshuffled after each round, bounds the time until a given node
     probes a given member by ``2n - 1`` intervals, where independent random choice has no bound. Newcomers are put at a
@@ -467,7 +469,7 @@ _WINDOW = 16
 
 
 class RttEstimate(msgspec.Struct, frozen=True):
-    """Round trip to a member in milliseconds, after ``samples`` measurements of this life of it."""
+    """The round-trip time to a member in milliseconds, from ``samples`` measurements of its current run."""
 
     median_ms: float
     min_ms: float
@@ -477,8 +479,8 @@ class RttEstimate(msgspec.Struct, frozen=True):
 class RttMeter:
     """Round-trip times to one member, from its acks.
 
-    The median is what to expect, because one late scheduling on a busy box moves a mean but not a median; the least
-    shows the link itself without queues. Karn's rule holds by construction: each sending of a probe carries its own
+    The median is what to expect, because one scheduling delay on a busy machine moves a mean but not a median. The
+    minimum shows the link without queues. Karn's rule holds by construction: each sending of a probe carries its own
     attempt number, so an ack is never matched with the wrong sending.
     """
 
