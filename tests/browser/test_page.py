@@ -93,17 +93,17 @@ def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
     expect(page.locator("#graph")).to_have_attribute("aria-label", re.compile("3 nodes: a alive, b alive, c alive"))
     expect(page.locator("#graph canvas").first).to_be_visible()
     expect(page.locator("#nodes")).to_contain_text("500 Mbit/s")
-    expect(page.locator("#legend")).to_contain_text("1 have no holder")
+    expect(page.locator("#legend")).to_contain_text("1 missing")
     expect(page.locator("#figure-p99")).to_have_text("9.5 ms")
     expect(page.locator("#figure-pass")).to_have_text("2.50")
-    expect(page.locator("#figure-drafts")).to_have_text("40 % of 3.8 drafts right")
+    expect(page.locator("#figure-drafts")).to_have_text("40 % of 3.8 drafts accepted")
     expect(page.locator("#moving")).to_contain_text("expert 1/2 from b-with-a-longer-name, fetching")
     expect(page.locator("#moved")).to_contain_text("expert 1/1 taken from b-with-a-longer-name")
     expect(page.locator("#moved")).to_contain_text(
-        "plan 4 with b: 2 experts more, 1 less here, saves 1.23 ms a token, 3 MiB"
+        "plan 4 with b: this node adds 2 experts and drops 1, saves 1.23 ms/token, 3 MiB"
     )
     expect(page.locator("#agreement")).to_have_text(
-        "placed by agreement (plan 4, nothing better found); c last told of other holders"
+        "placement follows plan 4 (no better plan found); waiting for updates from c"
     )
     expect(page.locator("#charts")).to_contain_text("up to 7.00")
     shown = page.evaluate("document.querySelector('.chart .line').getAttribute('d').length")
@@ -134,7 +134,7 @@ def test_a_chat_streams(url: str, opened: Opened, service: ThreeNodes, mode: str
     assert page.locator(".after").text_content() == ""  # it comes while it is written
     service.stays_at = None
     expect(page.locator(".after")).to_contain_text("40 tokens")
-    expect(page.locator(".after")).to_contain_text("2.00 rounds a token")
+    expect(page.locator(".after")).to_contain_text("2.00 round trips per token")
     expect(page.locator("#messages")).to_contain_text(given)
 
 
@@ -153,11 +153,11 @@ def test_images_go_with_a_message(url: str, opened: Opened, service: ThreeNodes)
         unsupported_reason="", places=(), look=look, mark=mark, place=lambda request, _: request
     )
     page = opened(url)
-    expect(page.locator("#add-picture")).to_be_visible()
+    expect(page.locator("#add-image")).to_be_visible()
     files = [{"name": f"{name}.png", "mimeType": "image/png", "buffer": name.encode()} for name in ("one", "two")]
-    page.locator("#picture").set_input_files(files)
+    page.locator("#image").set_input_files(files)
     expect(page.locator("#shown img")).to_have_count(2)
-    page.get_by_role("button", name="Remove picture 1").click()
+    page.get_by_role("button", name="Remove image 1").click()
     for kind, where in (("paste", "#prompt"), ("drop", "#chat-form")):
         page.evaluate(
             """([kind, where]) => {
@@ -188,7 +188,7 @@ def test_a_chat_stops_and_errors_are_words(url: str, opened: Opened, service: Th
     expect(page.locator(".after")).to_have_text("stopped")
     service.fail_after = (3, RuntimeError("it broke"))
     page.locator("#send").click()
-    expect(page.locator(".after").nth(1)).to_contain_text("the node's log says more")
+    expect(page.locator(".after").nth(1)).to_contain_text("see the node's log")
 
 
 def send(page: Page, text: str) -> None:
@@ -225,7 +225,7 @@ def test_a_conversation_goes_on_after_a_reload(opened: Opened, tmp_path: Path) -
         assert "What is a mesh?" in before
         assert "A *net*." in before
         assert "What was it?" not in before
-        page.get_by_role("button", name="Again").click()
+        page.get_by_role("button", name="Regenerate").click()
         expect(page.locator(".answer").nth(1)).to_have_text("Yes.")
         assert served.service.prompt() == before
         page.get_by_role("button", name="New chat").click()
@@ -246,7 +246,7 @@ def test_what_was_stopped_can_go_on(url: str, opened: Opened, service: ThreeNode
     expect(page.locator(".after")).to_have_text("stopped")
     written = page.locator(".answer").text_content() or ""
     page.locator("#max-tokens").fill("3")
-    page.get_by_role("button", name="Go on").click()
+    page.get_by_role("button", name="Continue").click()
     expect(page.locator(".after")).to_contain_text("3 tokens")
     prompt = tokenizer().decode(service.requests[1].prompt_ids)
     assert prompt == ("User: hello\nAssistant: " if mode == "chat" else "hello") + written
@@ -257,7 +257,7 @@ def test_how_far_the_prompt_is(url: str, opened: Opened, service: ThreeNodes) ->
     service.reads, service.stays_at = (0, 1), 2
     page = opened(url)
     send(page, "hello, you")
-    expect(page.locator(".after")).to_have_text(re.compile("reading: 1 of [0-9] tokens"))
+    expect(page.locator(".after")).to_have_text(re.compile("prefill: 1 of [0-9] tokens"))
 
 
 PARTS = [
@@ -365,7 +365,7 @@ def test_by_keyboard_alone(url: str, opened: Opened) -> None:
     page.keyboard.press("ArrowDown")
     page.keyboard.press("ArrowRight")
     page.keyboard.press("ArrowRight")
-    expect(page.locator("#heat-reading")).to_have_text("Layer 1, expert 3: nobody holds it")
+    expect(page.locator("#heat-reading")).to_have_text("Layer 1, expert 3: no node holds it")
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])

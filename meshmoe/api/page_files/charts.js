@@ -1,4 +1,4 @@
-// Three small curves over the last hour. A sample without a value (no request finished meanwhile) leaves a gap.
+// Three small charts of the last hour. A sample has no value if no request finished in its interval, and leaves a gap.
 
 import { element, percent, three } from "./format.js";
 
@@ -7,9 +7,9 @@ const WIDTH = 600, HEIGHT = 74;
 const SVG = "http://www.w3.org/2000/svg";
 
 const CURVES = [
-  { field: "rounds_per_token", name: "Rounds a token", top: (most) => Math.max(1, most), text: (v) => v.toFixed(2) },
+  { field: "rounds_per_token", name: "Round trips per token", top: (most) => Math.max(1, most), text: (v) => v.toFixed(2) },
   { field: "hit_ratio", name: "Hit ratio", top: () => 1, text: percent },
-  { field: "tokens_per_s", name: "Tokens a second", top: (most) => Math.max(1, most), text: three },
+  { field: "tokens_per_s", name: "Throughput (tokens/s)", top: (most) => Math.max(1, most), text: three },
 ];
 
 export class Charts {
@@ -62,7 +62,7 @@ export class Charts {
     this.samples.forEach((sample, i) => {
       const v = sample[field];
       if (v === null) return;
-      // A pause of a minute is a pause, not a line.
+      // Do not draw a line across a gap of a minute or more.
       pen = pen && sample.at_s - previous < 60;
       path += `${pen ? "L" : "M"}${x(i).toFixed(1)} ${y(v).toFixed(1)}${pen ? "" : "h0.01"}`;
       pen = true;

@@ -1,14 +1,15 @@
-// A conversation with the mesh, or a text that it goes on with; what it writes is shown as it comes.
+// The chat panel: a conversation or a plain completion, with the output streamed as it is generated.
 //
-// An exchange is what somebody asked and what came back: {mode, text, pictures, answer, reasoning, note, failed, cut}, the
-// last if there could be more; pictures are data URLs. The tab keeps them, so a conversation outlives a reload and a node that starts again.
+// An exchange is one request and its output: {mode, text, images, answer, reasoning, note, failed, cut}. `cut` is true if
+// the output can be continued, and images are data URLs. Exchanges are stored in the tab's sessionStorage, so a
+// conversation survives a page reload and a restart of the node.
 
 import { ask, events } from "./feed.js";
 import { element, percent } from "./format.js";
 import { Markdown, copyText } from "./markdown.js";
 
 const KEPT = "meshmoe-chat";
-const CONTINUED_TOKENS = 32; // a text has no end of its own, and a small model soon repeats itself; an answer has one
+const CONTINUED_TOKENS = 32; // unlike a chat answer, a completion does not end by itself, and a small model soon repeats itself
 
 export class Chat {
   constructor(root) {
@@ -23,9 +24,9 @@ export class Chat {
     this.stop = find("stop");
     this.fresh = find("new-chat");
     this.larger = find("larger");
-    this.addPicture = find("add-picture");
+    this.addImage = find("add-image");
     this.shown = find("shown");
-    this.pictures = []; // of the next message
+    this.images = []; // attached to the next message
     this.running = null;
     this.modeChosen = false;
     this.exchanges = restored();
@@ -41,8 +42,8 @@ export class Chat {
         this.say();
       }
     });
-    const file = find("picture");
-    this.addPicture.addEventListener("click", () => file.click());
+    const file = find("image");
+    this.addImage.addEventListener("click", () => file.click());
     file.addEventListener("change", () => {
       this.take(file.files);
       file.value = "";
@@ -52,7 +53,7 @@ export class Chat {
     });
     this.form.addEventListener("dragover", (event) => event.preventDefault());
     this.form.addEventListener("drop", (event) => {
-      if (event.dataTransfer.files.length) event.preventDefault(); // or the browser would leave the page for it
+      if (event.dataTransfer.files.length) event.preventDefault(); // otherwise the browser would navigate to the file
       this.take(event.dataTransfer.files);
     });
     this.mode.addEventListener("change", () => {
@@ -74,42 +75,42 @@ export class Chat {
     this.showState();
   }
 
-  /** Answer where the model was taught to, and else go on with texts, unless somebody has chosen. */
+  /** Adapt to the model. Unless the user has chosen a mode, use chat if it has a chat template and completion if not. */
   async suit() {
     const { data } = await (await ask("v1/models")).json();
-    const { chat_template: chats, pictures, sampling } = data[0]?.meshmoe ?? {};
-    this.addPicture.hidden = !pictures;
-    this.greedy = !chats && !sampling; // what a base model does best whose authors recommend nothing
+    const { chat_template: chats, images, sampling } = data[0]?.meshmoe ?? {};
+    this.addImage.hidden = !images;
+    this.greedy = !chats && !sampling; // greedy decoding suits a base model without recommended sampling settings
     if (this.modeChosen || this.exchanges.length) return;
     this.mode.value = chats ? "chat" : "continue";
     this.showMode();
   }
 
-  /** Show the model files with the next message, if it sees and they are pictures; returns whether there were any. */
+  /** Attach the images among `files` to the next message if the model takes images. Returns whether there were any. */
   take(files) {
-    const pictures = this.addPicture.hidden ? [] : [...files].filter((file) => file.type.startsWith("image/"));
-    for (const picture of pictures) {
+    const images = this.addImage.hidden ? [] : [...files].filter((file) => file.type.startsWith("image/"));
+    for (const image of images) {
       const reader = new FileReader();
       reader.addEventListener("load", () => {
-        this.pictures.push(reader.result);
-        this.showPictures();
+        this.images.push(reader.result);
+        this.showImages();
       });
-      reader.readAsDataURL(picture);
+      reader.readAsDataURL(image);
     }
-    return pictures.length > 0;
+    return images.length > 0;
   }
 
-  showPictures() {
-    if (this.pictures.length && this.mode.value !== "chat") {
+  showImages() {
+    if (this.images.length && this.mode.value !== "chat") {
       this.mode.value = "chat";
       this.showMode();
     }
-    this.shown.replaceChildren(...this.pictures.map((url, i) => {
-      const attributes = { type: "button", "aria-label": `Remove picture ${i + 1}` };
-      const button = element("button", { attributes, children: [pictureOf(url)] });
+    this.shown.replaceChildren(...this.images.map((url, i) => {
+      const attributes = { type: "button", "aria-label": `Remove image ${i + 1}` };
+      const button = element("button", { attributes, children: [imageOf(url)] });
       button.addEventListener("click", () => {
-        this.pictures.splice(i, 1);
-        this.showPictures();
+        this.images.splice(i, 1);
+        this.showImages();
       });
       return button;
     }));
@@ -118,23 +119,23 @@ export class Chat {
   say() {
     const mode = this.mode.value;
     const text = this.prompt.value || (mode === "continue" ? this.prompt.placeholder : "");
-    const pictures = mode === "chat" ? this.pictures : [];
-    if (!(text.trim() || pictures.length) || this.running) return;
+    const images = mode === "chat" ? this.images : [];
+    if (!(text.trim() || images.length) || this.running) return;
     this.prompt.value = "";
-    this.pictures = [];
-    this.showPictures();
-    this.begin(mode, text, pictures);
+    this.images = [];
+    this.showImages();
+    this.begin(mode, text, images);
   }
 
-  /** Have the last exchange written once more. */
+  /** Regenerate the last answer. */
   again() {
-    const { mode, text, pictures } = this.exchanges.pop();
+    const { mode, text, images } = this.exchanges.pop();
     this.views.pop().remove();
-    this.begin(mode, text, pictures);
+    this.begin(mode, text, images);
   }
 
-  begin(mode, text, pictures = []) {
-    this.exchanges.push({ mode, text, pictures, answer: "", reasoning: "" });
+  begin(mode, text, images = []) {
+    this.exchanges.push({ mode, text, images, answer: "", reasoning: "" });
     this.views.push(this.view(this.exchanges.at(-1)));
     this.write();
   }
@@ -149,7 +150,7 @@ export class Chat {
     this.prompt.focus();
   }
 
-  /** Write the last exchange's answer, or go on with it. */
+  /** Generate the answer of the last exchange, or continue it. */
   async write() {
     const exchange = this.exchanges.at(-1), view = this.views.at(-1), running = new AbortController();
     this.running = running;
@@ -161,7 +162,7 @@ export class Chat {
       view.end();
     } catch (error) {
       const stopped = error.name === "AbortError";
-      const words = error instanceof TypeError ? "the node does not answer" : error.message; // browsers have others
+      const words = error instanceof TypeError ? "the node does not answer" : error.message; // browsers word this differently
       view.end(stopped ? "stopped" : words, !stopped);
     }
     this.running = null;
@@ -188,16 +189,16 @@ export class Chat {
       if (chunk.error) throw new Error(chunk.error.message);
       yield chunk;
     }
-    throw new Error("the node broke its answer off");
+    throw new Error("the node ended the stream before the answer was complete");
   }
 
-  /** The conversation up to what is to be written; questions without an answer were not said. */
+  /** Build the messages of the next request. Earlier messages that got no answer are left out. */
   said() {
     const open = this.exchanges.at(-1);
     const exchanges = this.exchanges.filter((each) => each === open || (each.mode === "chat" && each.answer));
-    const messages = exchanges.flatMap(({ text, pictures = [], answer }) => [
-      { role: "user", content: pictures.length ? [
-        ...pictures.map((url) => ({ type: "image_url", image_url: { url } })), { type: "text", text },
+    const messages = exchanges.flatMap(({ text, images = [], answer }) => [
+      { role: "user", content: images.length ? [
+        ...images.map((url) => ({ type: "image_url", image_url: { url } })), { type: "text", text },
       ] : text },
       { role: "assistant", content: answer },
     ]);
@@ -208,7 +209,7 @@ export class Chat {
     return new Exchange(this.messages, exchange, () => this.write(), () => this.again());
   }
 
-  /** Change the messages, and stay at their end if that is where the reader is. */
+  /** Apply a change to the messages, and keep scrolling to the end if the reader is already there. */
   follow(change) {
     const { scrollHeight, scrollTop, clientHeight } = this.messages;
     change();
@@ -221,7 +222,7 @@ export class Chat {
     try {
       sessionStorage.setItem(KEPT, JSON.stringify(this.exchanges));
     } catch {
-      // Larger than what a tab may keep: it lasts as long as the page.
+      // The conversation exceeds the storage quota, so it lasts only until the page is reloaded.
     }
   }
 
@@ -237,7 +238,7 @@ export class Chat {
     this.stop.hidden = !busy;
     this.hint.hidden = this.exchanges.length > 0;
     this.fresh.hidden = !this.exchanges.length;
-    this.messages.setAttribute("aria-busy", String(busy)); // read aloud when it is whole
+    this.messages.setAttribute("aria-busy", String(busy)); // screen readers wait for the complete answer
     this.views.forEach((view, i) => view.showActions(!busy, i === this.views.length - 1));
   }
 }
@@ -260,16 +261,16 @@ class Exchange {
       return made;
     };
     this.copy = button("Copy", () => copyText(exchange.answer, this.copy));
-    this.goOn = button("Go on", onGoOn);
-    this.again = button("Again", onAgain);
+    this.goOn = button("Continue", onGoOn);
+    this.again = button("Regenerate", onAgain);
     const foot = element("div", { className: "foot", children: [this.after, this.copy, this.goOn, this.again] });
     const who = (name) => element("span", { text: name, className: "who" });
     this.parts = chatting
       ? [
         element("div", { className: "message mine", children: [
           who("you"),
-          ...(exchange.pictures?.length
-            ? [element("div", { className: "pictures", children: exchange.pictures.map(pictureOf) })] : []),
+          ...(exchange.images?.length
+            ? [element("div", { className: "images", children: exchange.images.map(imageOf) })] : []),
           exchange.text,
         ] }),
         element("div", { className: "message theirs", children: [who("the mesh"), this.fold, this.answer, foot] }),
@@ -293,7 +294,7 @@ class Exchange {
     this.report = chunk.meshmoe ?? this.report;
     const progress = chunk.prompt_progress;
     exchange.note = progress && progress.processed < progress.total
-      ? `reading: ${progress.processed.toLocaleString("en")} of ${progress.total.toLocaleString("en")} tokens`
+      ? `prefill: ${progress.processed.toLocaleString("en")} of ${progress.total.toLocaleString("en")} tokens`
       : "";
     for (const { text, delta, finish_reason: reason } of chunk.choices) {
       exchange.cut = reason === "length";
@@ -341,8 +342,8 @@ class Exchange {
   }
 }
 
-function pictureOf(url) {
-  return element("img", { attributes: { src: url, alt: "a picture" } });
+function imageOf(url) {
+  return element("img", { attributes: { src: url, alt: "attached image" } });
 }
 
 function restored() {
@@ -355,9 +356,9 @@ function restored() {
 
 function reportLine(report) {
   return [
-    `${report.completion_tokens} tokens`, `${report.tokens_per_s.toFixed(1)} a second`,
-    `${report.rounds_per_token.toFixed(2)} rounds a token`,
-    ...(report.acceptance === null ? [] : [`${report.tokens_per_pass.toFixed(2)} tokens a pass`]),
+    `${report.completion_tokens} tokens`, `${report.tokens_per_s.toFixed(1)} tokens/s`,
+    `${report.rounds_per_token.toFixed(2)} round trips per token`,
+    ...(report.acceptance === null ? [] : [`${report.tokens_per_pass.toFixed(2)} tokens per step`]),
     `hit ratio ${percent(report.hit_ratio)}`,
   ].join(" · ");
 }

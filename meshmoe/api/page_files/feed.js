@@ -7,7 +7,7 @@ export function setKey(value) {
   sessionStorage.setItem("meshmoe-key", value);
 }
 
-/** fetch from the node; throws an Error with the node's own words. */
+/** Fetch a path from the node. On failure, throws an Error with the node's message. */
 export async function ask(path, options = {}) {
   const headers = { ...options.headers, ...(key ? { authorization: `Bearer ${key}` } : {}) };
   const response = await fetch(path, { ...options, headers });
@@ -20,7 +20,7 @@ export async function ask(path, options = {}) {
   return response;
 }
 
-/** The events of a response: {name, data} with data as text. */
+/** Yield the server-sent events of a response as {name, data}, where data is a string. */
 export async function* events(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
@@ -36,7 +36,7 @@ export async function* events(response) {
           if (line.startsWith("event: ")) event.name = line.slice(7);
           if (line.startsWith("data: ")) event.data += line.slice(6);
         }
-        if (event.data) yield event; // a comment, which keeps the line open, has none
+        if (event.data) yield event; // keep-alive comments have no data
       }
     }
   } finally {
@@ -44,7 +44,7 @@ export async function* events(response) {
   }
 }
 
-/** Bring `shown` up to date: members that changed, objects likewise, lists whole. */
+/** Apply a status patch to `shown`. Objects are patched recursively, and lists are replaced. */
 export function applyPatch(shown, patch) {
   for (const [name, value] of Object.entries(patch)) {
     const known = shown[name];
@@ -55,7 +55,7 @@ export function applyPatch(shown, patch) {
 }
 
 /**
- * Follow the node for as long as the page is open.
+ * Follow the node's status feed for as long as the page is open, and reconnect when it ends.
  * @param {{status: function(object), sample: function(object), lost: function(Error)}} told
  */
 export async function follow(told) {

@@ -1,4 +1,4 @@
-// Sizes, rates and times as people write them; the words are those of `meshmoe status`.
+// Formats sizes, rates and times with the same units as `meshmoe status`.
 
 export function size(bytes) {
   let value = bytes;
@@ -40,7 +40,7 @@ export function three(value) {
   return String(Number(value.toPrecision(3)));
 }
 
-/** An element with text, attributes and children; text is never read as markup. */
+/** Create an element with text, attributes and children. The text is never parsed as markup. */
 export function element(name, { text = "", className = "", attributes = {}, children = [] } = {}) {
   const made = document.createElement(name);
   if (className) made.className = className;
@@ -50,7 +50,7 @@ export function element(name, { text = "", className = "", attributes = {}, chil
   return made;
 }
 
-/** The colour of the node with this place in the status. */
+/** Return the color of the node at this index in the status. */
 export function nodeColour(index) {
   return getComputedStyle(document.documentElement).getPropertyValue(`--node-${index % 8}`).trim();
 }
@@ -61,5 +61,5 @@ export function colour(name) {
 
 export const GONE = new Set(["dead", "left"]);
 
-/** What the parts of layers are called that nodes share: of a dense model they are slices. */
+/** Return the name of the units that are spread over nodes: experts, or slices for a dense model. */
 export const partWord = (status) => (status.model?.dense ? "slice" : "expert");

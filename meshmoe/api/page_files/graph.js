@@ -1,6 +1,6 @@
-// The mesh as a graph, drawn by Cytoscape.js: a disc for each node with its share of the experts as a ring, sized by
-// capacity, on a circle in the order of the status, so that nothing jumps when figures change. The table below it says
-// the same in words, for keyboards and screen readers.
+// The mesh as a graph, drawn by Cytoscape.js. Each node is a disc sized by its capacity, with a ring for its share of the
+// experts. Nodes sit on a circle in the order of the status, so nothing jumps when figures change. The table below the
+// graph has the same information for keyboards and screen readers.
 
 import { GONE, colour, duration, nodeColour, partWord, percent, rate } from "./format.js";
 
@@ -51,7 +51,7 @@ export class Graph {
     });
   }
 
-  /** On an ellipse that fills the room; names stand outside of it, so that links' figures have the inside. */
+  /** Place the nodes on an ellipse that fills the container. Names go outside, leaving the inside for link labels. */
   arrange() {
     const nodes = this.view.nodes();
     const count = nodes.length;
@@ -59,7 +59,7 @@ export class Graph {
     this.view.resize();
     const { clientWidth: width, clientHeight: height } = this.container;
     const largest = Math.max(...nodes.map((node) => node.data("diameter")));
-    // Three stand at the corners of a triangle, which takes but three quarters of its circle's height.
+    // Three nodes form a triangle, which takes only three quarters of its circle's height.
     const down = Math.max(20, height / 2 - largest / 2 - 50) * (count === 3 ? 4 / 3 : 1);
     const across = Math.min(Math.max(20, width / 2 - Math.max(70, largest / 2 + 10)), down * 2.2);
     const first = count === 2 ? Math.PI : count % 2 ? -Math.PI / 2 : -Math.PI / 2 - Math.PI / count;
@@ -94,7 +94,7 @@ function nodeElement(status, peer, index, picked) {
   };
 }
 
-/** Among many nodes only the links of the one that is picked, or of this one, are labelled. */
+/** Build the edges. In a large mesh, only the links of the selected node, or else of this node, are labeled. */
 function linkElements(status, picked) {
   const centre = picked ?? status.node;
   const gone = new Set(status.peers.filter((peer) => GONE.has(peer.state)).map((peer) => peer.node));
@@ -120,9 +120,9 @@ function summary(status) {
 }
 
 function style() {
-  const ink = colour("ink"), card = colour("card"), muted = colour("muted"), link = colour("link");
+  const ink = colour("ink"), panel = colour("panel"), muted = colour("muted"), link = colour("link");
   const ofNode = (node) => nodeColour(node.data("index"));
-  const text = { "font-family": "system-ui, sans-serif", color: ink, "text-wrap": "wrap", "text-background-color": card };
+  const text = { "font-family": "system-ui, sans-serif", color: ink, "text-wrap": "wrap", "text-background-color": panel };
   return [
     { selector: "node", style: {
       ...text, width: "data(diameter)", height: "data(diameter)", label: "data(label)", "font-size": 13, "line-height": 1.35,

@@ -1,5 +1,5 @@
-// Experts by holder: a row a layer, a column an expert, the colour of its holder; several holders share the cell in
-// stripes, and an expert without a holder is crossed out. On a canvas, because a large model has ten thousand cells.
+// The map of experts: one row per layer and one column per expert, in the color of the node that holds it. Replicas share
+// a cell in stripes, and a missing expert is crossed out. It uses a canvas because a large model has ten thousand cells.
 
 import { colour, element, nodeColour, partWord } from "./format.js";
 
@@ -37,7 +37,7 @@ export class HeatMap {
     const coverage = status.coverage;
     if (!coverage) return;
     const lacking = coverage.total - coverage.covered;
-    const words = lacking ? `${lacking} have no holder` : `each has ${coverage.replicas_mean.toFixed(2)} holders on average`;
+    const words = lacking ? `${lacking} missing` : `${coverage.replicas_mean.toFixed(2)} replicas on average`;
     this.legend.append(element("span", { text: words, className: lacking ? "word-bad" : "muted" }));
   }
 
@@ -120,7 +120,7 @@ export class HeatMap {
     this.at = at;
     if (at) {
       const holders = this.layers[at[0]][at[1]].map((i) => this.peers[i]?.node ?? "?");
-      this.reading.textContent = `Layer ${at[0]}, ${this.part} ${at[1]}: ${holders.join(", ") || "nobody holds it"}`;
+      this.reading.textContent = `Layer ${at[0]}, ${this.part} ${at[1]}: ${holders.join(", ") || "no node holds it"}`;
     } else {
       this.reading.textContent = "Point at a cell, or move with the arrow keys.";
     }

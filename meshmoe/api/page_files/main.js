@@ -1,4 +1,4 @@
-// The page: one status from the node at a time, shown in all its parts.
+// The page's entry point: follows the node's status feed and passes each status to all panels.
 
 import { Charts } from "./charts.js";
 import { Chat } from "./chat.js";
@@ -50,7 +50,7 @@ function show(status) {
   find("figure-pass").textContent = serving.tokens_per_pass === null ? "–" : serving.tokens_per_pass.toFixed(2);
   find("figure-drafts").textContent = serving.acceptance === null || serving.drafted_per_pass === null
     ? "no drafts"
-    : `${percent(serving.acceptance)} of ${serving.drafted_per_pass.toFixed(1)} drafts right`;
+    : `${percent(serving.acceptance)} of ${serving.drafted_per_pass.toFixed(1)} drafts accepted`;
   find("figure-hit").textContent = serving.hit_ratio === null ? "–" : percent(serving.hit_ratio);
   const p99 = serving.latency.token_ms_p99;
   find("figure-p99").textContent = p99 === null ? "–" : duration(p99 / 1000);
@@ -61,12 +61,12 @@ function show(status) {
   showMoves(find("moving"), find("moved"), status);
   const own = status.peers.find((peer) => peer.is_self);
   const where = own && /^(127\.|\[::1\])/.test(own.address) ? "this" : "another";
-  find("join").textContent = status.join_command ? `Join from ${where} box: ${status.join_command}` : "";
+  find("join").textContent = status.join_command ? `Join from ${where} machine: ${status.join_command}` : "";
 }
 
 function setState(text, kind) {
   const shown = find("state-text");
-  if (shown.textContent !== text) shown.textContent = text; // said aloud only when it changes
+  if (shown.textContent !== text) shown.textContent = text; // screen readers announce every assignment
   find("state").className = `state ${kind}`;
 }
 

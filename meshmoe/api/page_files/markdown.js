@@ -1,5 +1,5 @@
-// Markdown of a model, as elements. marked finds its parts; they are put together here from elements and text alone, so
-// that no HTML that a model writes is ever read as such. Nothing is loaded from elsewhere: pictures are links.
+// Renders a model's Markdown. marked only tokenizes it. The DOM is built here from elements and text nodes, so HTML in
+// the output is never interpreted. Nothing is loaded from other hosts: images become links.
 
 import { element } from "./format.js";
 import { lexer } from "./vendor/marked.esm.js";
@@ -7,12 +7,12 @@ import { lexer } from "./vendor/marked.esm.js";
 const DEPTH_MAX = 30;
 const ENTITIES = { amp: "&", lt: "<", gt: ">", quot: '"', apos: "'", nbsp: "\u00a0", ndash: "–", mdash: "—", hellip: "…", times: "×" };
 
-/** Text that grows in `container`. Only its end is read again, so what stands above keeps a reader's place and selection. */
+/** Streamed Markdown in `container`. Only its end is parsed again, which preserves the scroll position and selection. */
 export class Markdown {
   constructor(container) {
     this.container = container;
     this.text = "";
-    this.readChars = 0; // of the text, in parts that nothing that follows can change
+    this.readChars = 0; // the length of the prefix that later text can no longer change
     this.readParts = 0;
     this.waiting = false;
   }
@@ -21,10 +21,10 @@ export class Markdown {
     this.text += piece;
     if (this.waiting) return;
     this.waiting = true;
-    requestAnimationFrame(() => this.draw()); // several tokens a frame are drawn once
+    requestAnimationFrame(() => this.draw()); // draw once per frame, however many tokens arrive
   }
 
-  /** Read it all once more if it has references, whose links may stand below them. */
+  /** Parse the whole text again if it has reference links, whose definitions may come after them. */
   end() {
     if (!/^ {0,3}\[[^\]]+\]:/m.test(this.text)) return;
     this.readChars = this.readParts = 0;
@@ -36,7 +36,7 @@ export class Markdown {
     const parts = partsOf(this.text.replace(/\r\n?/g, "\n").slice(this.readChars));
     while (this.container.children.length > this.readParts) this.container.lastElementChild.remove();
     this.container.append(...parts.filter(isShown).map((part) => block(part)));
-    // The last part may grow, and the one before it be joined to it.
+    // The last block may still grow, and may merge with the one before it.
     while (parts.filter(isShown).length > 2) {
       const part = parts.shift();
       this.readChars += part.raw.length;
@@ -55,7 +55,7 @@ function partsOf(text) {
   }
 }
 
-/** One element for a part that stands by itself. What is nested more deeply than anybody could read stays as it is. */
+/** Render one block-level token. Content nested too deeply to be readable stays plain text. */
 function block(token, depth = 0) {
   if (depth > DEPTH_MAX) return element("p", { text: token.raw });
   switch (token.type) {
@@ -82,7 +82,7 @@ function block(token, depth = 0) {
 function blocks(tokens, depth) {
   return tokens.filter(isShown).flatMap((token) => {
     if (token.type === "checkbox") return inline([token]);
-    // The text of a tight list's item is no paragraph.
+    // Items of a tight list are not wrapped in paragraphs.
     return token.type === "text" ? inline(token.tokens ?? [token]) : [block(token, depth + 1)];
   });
 }
@@ -113,7 +113,7 @@ function link(address, children) {
   return element("a", { attributes: { href: address, target: "_blank", rel: "noopener noreferrer", title: address }, children });
 }
 
-/** Text with its entities read, as Markdown has it. */
+/** Decode the HTML entities in a text, as Markdown requires. */
 function characters(text) {
   return text.replace(/&(?:#(\d{1,7})|#x([0-9a-f]{1,6})|(\w+));/gi, (whole, decimal, hexadecimal, name) => {
     if (name) return ENTITIES[name] ?? whole;
@@ -132,7 +132,7 @@ function code({ lang, text }) {
   ] });
 }
 
-/** Copy `text`, and say so on `button`. Over plain HTTP from another box, browsers have only the old way. */
+/** Copy `text` and confirm it on `button`. Over plain HTTP from another machine, only the legacy clipboard API works. */
 export async function copyText(text, button) {
   const before = button.textContent;
   try {

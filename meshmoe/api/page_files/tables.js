@@ -1,4 +1,4 @@
-// The nodes as a table, and experts on the move as lists.
+// The table of nodes, and the lists of running and recent expert transfers.
 
 import { GONE, ago, duration, element, partWord, percent, rate, size } from "./format.js";
 
@@ -15,7 +15,7 @@ function nodeRow(status, peer, index, picked, onPick) {
     text: peer.node, className: "pick",
     attributes: {
       type: "button", "data-node": peer.node, "aria-pressed": String(peer.node === picked),
-      title: `Show this node's ${partWord(status)}s alone`,
+      title: `Highlight this node's ${partWord(status)}s`,
     },
   });
   pick.addEventListener("click", () => onPick(peer.node === picked ? null : peer.node));
@@ -33,10 +33,10 @@ function nodeRow(status, peer, index, picked, onPick) {
   return element("tr", { className: GONE.has(peer.state) ? "gone" : "", children: cells });
 }
 
-/** Which layers a node is to hold, and what that saves. */
+/** Describe which layers the plan assigns to a node, and how much time that saves. */
 function whyWords(peer) {
   if (!peer.layers) return "";
-  const why = peer.saves_ms === null ? "has what nobody else has" : `saves ${duration(peer.saves_ms / 1000)} a token`;
+  const why = peer.saves_ms === null ? "has the only copies" : `saves ${duration(peer.saves_ms / 1000)}/token`;
   return ` in layers ${peer.layers}: ${why}`;
 }
 
@@ -72,34 +72,34 @@ export function showMoves(moving, moved, status) {
       `${part} ${move.expert} ${move.outcome} ${move.outcome === "given" ? "to" : "from"} ${move.peer}`,
     ],
   }));
-  if (!ended.length && !exchanges.length && !moving.children.length) ended.push(element("li", { text: "Nothing moves, and nothing has moved here yet.", className: "muted" }));
+  if (!ended.length && !exchanges.length && !moving.children.length) ended.push(element("li", { text: "No transfers so far.", className: "muted" }));
   moved.replaceChildren(...exchanges, ...ended);
 }
 
-/** Why experts move: what a change of the plan saves, and what it costs. */
+/** Describe a change of the plan: the time that it saves, and the transfers that it costs. */
 function exchangeLine(exchange, part) {
   const partner = exchange.partner ? `with ${exchange.partner}` : "alone";
   const costs = exchange.cost_bytes ? `, ${size(exchange.cost_bytes)} to move in ${duration(exchange.cost_s)}` : "";
   return element("li", { children: [
     element("time", { text: ago(Math.max(0, Date.now() / 1000 - exchange.at_s)) }),
-    `plan ${exchange.plan_version} ${partner}: ${exchange.adds.length} ${part}s more, ${exchange.drops.length} less here`,
+    `plan ${exchange.plan_version} ${partner}: this node adds ${exchange.adds.length} ${part}s and drops ${exchange.drops.length}`,
     element("span", {
-      text: `, saves ${Number(exchange.gain_ms_per_token.toPrecision(3))} ms a token${costs}`, className: "muted",
+      text: `, saves ${Number(exchange.gain_ms_per_token.toPrecision(3))} ms/token${costs}`, className: "muted",
     }),
   ] });
 }
 
-/** Whether all see the same, and by which rule experts stand where they do. */
+/** Show which rule decides the placement, and whether all nodes agree on it. */
 export function showAgreement(line, status) {
   const words = [];
   if (status.placement) {
     const { rule, plan_version: plan, quiet, expected_ms: takes } = status.placement;
-    if (rule === "exchange") words.push(`placed by agreement (plan ${plan}${quiet ? ", nothing better found" : ""})`);
-    else words.push("placed by the guardian rule until there is a plan");
-    if (takes) words.push(`a token should take ${duration(takes / 1000)}`);
+    if (rule === "exchange") words.push(`placement follows plan ${plan}${quiet ? " (no better plan found)" : ""}`);
+    else words.push("default placement until there is a plan");
+    if (takes) words.push(`estimated ${duration(takes / 1000)}/token`);
   }
   if (status.agreement) {
-    words.push(status.agreement.equal ? "all nodes agree who holds what" : `${status.agreement.differ.join(", ")} last told of other holders`);
+    words.push(status.agreement.equal ? "all nodes agree on the placement" : `waiting for updates from ${status.agreement.differ.join(", ")}`);
   }
   if (!status.secured) words.push("connections are not encrypted (--insecure)");
   const text = words.join("; ");
