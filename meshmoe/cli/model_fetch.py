@@ -8,6 +8,7 @@ import shlex
 import shutil
 import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,7 @@ from meshmoe.core.config import Capacity, parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, WireError
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.units import format_size
+from meshmoe.model.hub.names import AmbiguousModelError
 from meshmoe.node.paths import (
     fetched_into,
     is_unfinished,
@@ -154,9 +156,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: _Ba
         from meshmoe.model.hub.download import fetch, look_up
 
         wanted = look_up(name, revision, directory)
-    # A link to a complete model is only replaced by one to another complete model.
-    if is_unfinished(directory) and needs_download(name):
-        remember(name, directory)
+    _remember_unfinished(name, directory)
     skipped = f", {format_size(wanted.skipped_bytes)} of other files left out" if wanted.skipped_bytes else ""
     count = len(wanted.all_files)
     progress.say(
@@ -168,6 +168,13 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: _Ba
     part = "slices" if found.architecture.dense else "experts"
     progress.say(f"complete: {len(found.layout.experts())} {part} in {len(found.layers)} layers")
     return fetched_into(directory, name) or directory
+
+
+def _remember_unfinished(name: str, directory: Path) -> None:
+    """Link a name to a download that is starting, so that it resumes there, unless the name has a complete model."""
+    with suppress(AmbiguousModelError):
+        if is_unfinished(directory) and needs_download(name):
+            remember(name, directory)
 
 
 def fetched(model: Path | str | None, console: Console) -> Path | None:
@@ -209,7 +216,7 @@ def _fetch_parts(
         probe = directory / ".hub"
         probe.mkdir(exist_ok=True)
         model = look_up(name, revision, probe)
-        remember(name, directory)
+        _remember_unfinished(name, directory)
         work = work_dir(directory, model.commit)
         if work.exists():
             shutil.rmtree(probe)
@@ -223,6 +230,7 @@ def _fetch_parts(
             f"{format_size(parts.wanted_bytes)}{first}"
         )
         store = fetch_parts(model, parts, directory, manifest, progress)
+    remember(name, directory)
     here = len(store.stored_experts())
     rest = "" if here == experts else f" of {experts}: other machines or a later fetch must supply the rest"
     console.print(f"model {store.model_digest}: stored the trunk and {here} {part}{rest}")

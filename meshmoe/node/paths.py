@@ -18,7 +18,7 @@ from meshmoe.core.errors import CheckpointError, ConfigError
 from meshmoe.core.files import PACKED, at_home, base_dir, cache_dir, decode_text, is_usable
 from meshmoe.model.hub import local
 from meshmoe.model.hub.local import is_unfinished
-from meshmoe.model.hub.names import HubName, parse_hub_name, stem_of
+from meshmoe.model.hub.names import AmbiguousModelError, HubName, parse_hub_name, stem_of
 from meshmoe.node.settings import default_node_name
 
 __all__ = [
@@ -306,7 +306,16 @@ def needs_download(named: str) -> bool:
         CheckpointError: The name fits several models on this machine.
     """
     name = parse_hub_name(named) if _split_path(named) is None else None
-    return name is not None and _complete_model(name) is None
+    if name is None:
+        return False
+    try:
+        return _complete_model(name) is None
+    except AmbiguousModelError:
+        from huggingface_hub import constants
+
+        if name.tag or constants.is_offline_mode():
+            raise
+        return True  # the hub may have the default quantization, which is not among those in the cache
 
 
 def place_for(named: str) -> Path:

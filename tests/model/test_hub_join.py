@@ -87,10 +87,10 @@ def test_another_machine_finds_the_model_on_the_hub_too(tmp_path: Path) -> None:
     make_tiny_checkpoint("qwen3_moe", repository)
     with open_hub(repository) as hub:
         first, said = join(hub, tmp_path / "first")
-        token = next(word for word in wait_for("look: ", first, said).split() if word.startswith("mm1-"))
+        token = next(word for word in wait_for("check it: ", first, said).split() if word.startswith("mm1-"))
         before = len(hub.gets("model.safetensors"))
         second, told = join(hub, tmp_path / "second", REPO, "--peer", token)
-        wait_for("look: ", second, told)
+        wait_for("check it: ", second, told)
         deadline_s = time.monotonic() + 60
         while len(hub.gets("model.safetensors")) < before + 2 and time.monotonic() < deadline_s:
             time.sleep(0.1)

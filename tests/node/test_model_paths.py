@@ -91,6 +91,17 @@ def test_a_tag_selects_the_same_file_in_the_cache_and_in_a_directory(tmp_path: P
         needs_download(f"{NAME}:Q2_K")
 
 
+def test_the_hub_decides_between_cached_quantizations_unless_offline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    touch(cached(tmp_path, "a" * 40), "T-Q2_K.gguf", "T-Q8_0.gguf")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    assert needs_download(NAME)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    with pytest.raises(CheckpointError, match="TAG of Q2_K, Q8_0"):
+        needs_download(NAME)
+
+
 def test_a_complete_snapshot_is_preferred_to_a_newer_partial_download(tmp_path: Path, data: Path) -> None:
     old, main = cached(tmp_path, "a" * 40), cached(tmp_path, "b" * 40)
     touch(main.parents[1], "refs/main")

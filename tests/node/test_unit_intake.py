@@ -49,7 +49,7 @@ def outcomes(seed, offsets, failing=()):
                 for expert in (EXPERT, OTHER):
                     intake.request(RequestPiece(expert, PEER, offset, PIECE))
             await trio.sleep(2)
-            assert not intake._told, "nothing is kept of what is over"
+            assert not intake._reported, "nothing is kept of what is over"
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

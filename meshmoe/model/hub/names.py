@@ -207,7 +207,7 @@ def choose_gguf(repository: str, files: Iterable[str], tag: str) -> list[str]:
     ggufs = {file for file in files if file.lower().endswith(".gguf")}
     named = {file for file in ggufs if not NO_MODEL.search(file)}
     # A model may have "imatrix" or "lora" in its own name.
-    models = gguf_models(named or {file for file in ggufs if "mmproj" not in file.lower() and _quantization(file)})
+    models = gguf_models(named or {file for file in ggufs if "mmproj" not in file.lower() and quantization_of(file)})
     if not models:
         what = f"no GGUF model {tag}" if tag else "no weights in safetensors or GGUF: other formats are not supported"
         raise CheckpointError(f"{repository} has {what}")
@@ -256,7 +256,7 @@ def _shortest_tags(models: dict[str, list[str]]) -> dict[str, str]:
     stems = Counter(stem_of(key).lower() for key in models)
     tags = {}
     for key, files in models.items():
-        short = _quantization(key)
+        short = quantization_of(key)
         if short and _tagged(models, short) == [key]:
             tags[key] = short
         else:
@@ -264,7 +264,7 @@ def _shortest_tags(models: dict[str, list[str]]) -> dict[str, str]:
     return tags
 
 
-def _quantization(file: str) -> str:
+def quantization_of(file: str) -> str:
     """Return the end of a name from its first word about quantization on, such as ``UD-Q4_K_XL``."""
     stem = stem_of(file)
     match = _FORMAT.search(stem.lower())

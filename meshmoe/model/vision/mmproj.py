@@ -12,6 +12,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.formats.tensors import SINGLE_FILE, aligned_buffer, bytes_of, view_as
 from meshmoe.model.gguf.files import GgufFiles, read_metadata
 from meshmoe.model.hub.local import read_record
-from meshmoe.model.hub.names import NO_MODEL, base_name, choose_mmproj, gguf_models, is_mmproj
+from meshmoe.model.hub.names import NO_MODEL, base_name, choose_mmproj, gguf_models, is_mmproj, quantization_of
 from meshmoe.model.store.manifest import fingerprint
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES, digest_of
 from meshmoe.native.matrix import Scheme, StoredMatrix, dequantize
@@ -395,12 +396,14 @@ def _mmproj_path(model: Path, hidden_size: int) -> Path | None:
     """Select the mmproj file that was downloaded with a model, or else the one that `choose_mmproj` picks."""
     for names in read_record(model.parent).values():
         paths = [model.with_name(name) for name in names if is_mmproj(name)]
-        if model.name in names and paths and paths[0].is_file():
+        if model.name in names and paths and paths[0].is_file() and _has_width(paths[0], hidden_size):
             return paths[0]
-    files = gguf_files(model.parent)
-    # Repositories keep split models in a directory named after the quantization, and the mmproj file one level up.
-    if not any(is_mmproj(file.name) for file in files) and not base_name(model.absolute().parent.name):
-        files += gguf_files(model.absolute().parents[1]) if len(model.absolute().parents) > 1 else []
+    directory, files = model.absolute().parent, []
+    with suppress(OSError):  # a directory that cannot be listed
+        files += gguf_files(model.parent)
+        # Repositories keep a split model in a directory named after its quantization, and the mmproj file above it.
+        if quantization_of(directory.name) == directory.name and not any(is_mmproj(file.name) for file in files):
+            files += gguf_files(directory.parent)
     paths_of = {file.name: file for file in files}
     mmprojs = [name for name, path in paths_of.items() if is_mmproj(name) and _has_width(path, hidden_size)]
     if not mmprojs:
@@ -408,7 +411,8 @@ def _mmproj_path(model: Path, hidden_size: int) -> Path | None:
     models = gguf_models([name for name in paths_of if not NO_MODEL.search(name)]).values()
     others = {base_name(shards[0]): shards[0] for shards in models if base_name(shards[0]) != base_name(model.name)}
     rivals = [name for name in others.values() if name in paths_of and _has_width(paths_of[name], hidden_size)]
-    chosen = choose_mmproj(model.name, rivals, mmprojs)
+    is_cached = any(part.startswith("models--") for part in directory.parts)  # one repository, in the hub's cache
+    chosen = choose_mmproj(model.name, rivals, mmprojs, published=is_cached)
     return None if chosen is None else paths_of[chosen]
 
 
