@@ -26,7 +26,7 @@ from meshmoe.lab.models import tiny
 from meshmoe.model.architecture import text_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.cluster.compatibility import arithmetic_of
-from tests.engine.support import complete, pool_of
+from tests.engine.support import Scattered, complete, pool_of
 from tests.engine.test_dense import TOKENS, greedy
 from tests.engine.test_gpu_kernels import outputs
 from tests.families import sample_ids, stock_model
@@ -154,3 +154,25 @@ def test_a_gpu_has_the_bits_of_the_cpu(variant, dtype, weights, tmp_path):
     expected = outputs(ResidentExperts(model.native, pool), passes)
     for counts, ours, theirs in zip(passes, outputs(residents, passes), expected, strict=True):
         assert torch.equal(ours, theirs), counts
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")
+@pytest.mark.parametrize(("variant", "gpus"), [("gemma4-e2b", 2), ("cohere2_moe-softmax-average", 1)])
+def test_the_cpu_finishes_a_gpus_layer_when_a_peer_has_experts(variant, gpus, tmp_path):
+    """Of two GPUs, a model with a shared KV cache uses one."""
+    checkpoint = make(tmp_path, *VARIANTS[variant])
+    plain = load_model(checkpoint, torch.float32)
+    model = load_model(checkpoint, torch.float32, device=[EmulatedGpu() for _ in range(gpus)])
+
+    async def main():
+        async with (
+            open_engine(plain, pool_of(checkpoint, plain, plain.experts)) as peer,
+            open_engine(model, pool_of(checkpoint, model, model.experts[::2]), Scattered([peer])) as engine,
+        ):
+            assert len(engine.backend.residents.gpus) == 1
+            return [await complete(one, PROMPT, max_tokens=6, ignore_eos=True, logprobs=0) for one in (engine, peer)]
+
+    found, expected = trio.run(main)
+    assert found.finish.stats.expert_calls_remote
+    assert (found.ids, found.logprobs) == (expected.ids, expected.logprobs)
