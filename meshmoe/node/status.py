@@ -85,7 +85,8 @@ class GpuStatus(msgspec.Struct, kw_only=True):
     Attributes:
         name: The vendor's name for it.
         memory_bytes: Its total memory.
-        room_bytes: GPU memory that experts may use.
+        capacity_bytes: GPU memory that experts may use.
+        room_bytes: The older name of ``capacity_bytes``.
         experts: Number of resident experts that are also in GPU memory.
         expert_bytes: GPU memory that those experts take.
         memory_bytes_per_s: The rate at which the CPU reads the other experts' weights; 0 until measured.
@@ -93,10 +94,15 @@ class GpuStatus(msgspec.Struct, kw_only=True):
 
     name: str
     memory_bytes: int
+    capacity_bytes: int = 0
     room_bytes: int = 0
     experts: int
     expert_bytes: int
     memory_bytes_per_s: int = 0
+
+    def __post_init__(self) -> None:
+        """Fill in both names of the capacity, since an older node sends only one."""
+        self.capacity_bytes = self.room_bytes = self.capacity_bytes or self.room_bytes
 
 
 class ModelStatus(msgspec.Struct, kw_only=True):

@@ -11,19 +11,22 @@ from pathlib import Path
 from typing import Any
 
 import httpx2
+import msgspec
 import ollama
 import openai
 import pytest
 import torch
 from PIL import Image
 
+from meshmoe.api.streaming import report
 from meshmoe.client.answer import NO_TLS
 from meshmoe.engine.engine import Engine, open_engine
-from meshmoe.engine.generation import GenerationEvent, GenerationRequest
+from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder
 from meshmoe.node.instance.vision import VisionService
+from meshmoe.node.status import GpuStatus
 from tests.api.engine_service import EngineService
 from tests.api.serving import Served
 from tests.engine.support import pool_of
@@ -217,6 +220,7 @@ QUESTION = {"type": "text", "text": SEE}
         {"content": [QUESTION, {"type": "computer_screenshot", "image_url": url(IMAGE)}]},
         {"content": SEE, "images": [encoded(IMAGE).replace("+", "-").replace("/", "_").rstrip("=")]},
         {"content": SEE, "images": [PART]},
+        {"content": SEE, "image_url": url(IMAGE)},
     ],
     ids=lambda message: str(message)[:90],
 )
@@ -224,6 +228,16 @@ def test_every_spelling_of_an_image_is_read(served: Served, message: dict[str, A
     assert (
         chat(served, {"role": "user", **message})[0] == chat(served, {"role": "user", "content": [QUESTION, PART]})[0]
     )
+
+
+def test_json_fields_have_their_standard_and_their_older_name(served: Served) -> None:
+    with served.client() as client:
+        about = client.get("/v1/models").json()["data"][0]["meshmoe"]
+    assert (about["images"], about["pictures"]) == (True, True)
+    timings = msgspec.to_builtins(report([GenerationStats(pictures_s=0.25)]))
+    assert (timings["images_s"], timings["pictures_s"]) == (0.25, 0.25)
+    gpu = GpuStatus(name="", memory_bytes=9, room_bytes=7, experts=0, expert_bytes=0)
+    assert (gpu.capacity_bytes, gpu.room_bytes) == (7, 7)
 
 
 def test_images_outside_user_messages_are_read(served: Served) -> None:
@@ -250,6 +264,7 @@ def test_images_outside_user_messages_are_read(served: Served) -> None:
     [
         ("/api/generate", {"prompt": SEE, "raw": True, "images": [encoded(IMAGE)]}, "images"),
         ("/api/chat", {"messages": [{"role": "user", "content": SEE}], "images": [encoded(IMAGE)]}, "images"),
+        ("/v1/chat/completions", {"messages": [shown()], "image": url(IMAGE)}, "image"),
         ("/v1/completions", {"prompt": SEE, "images": [encoded(IMAGE)]}, "images"),
         ("/v1/completions", {"prompt": SEE, "image_data": [{"data": encoded(IMAGE), "id": 1}]}, "image_data"),
         ("/v1/completions", {"prompt": SEE, "multi_modal_data": {"image": url(IMAGE)}}, "multi_modal_data"),

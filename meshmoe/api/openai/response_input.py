@@ -141,6 +141,7 @@ class ResponsesBody(GenerationFields, kw_only=True):
     instructions: str | None = None
     max_output_tokens: TokensMax | None = None
     metadata: Any = None
+    image: dict[str, Any] | None = None  # OpenAI's options for image input, which are ignored
     parallel_tool_calls: bool | None = None
     previous_response_id: str | None = None
     store: bool | None = None

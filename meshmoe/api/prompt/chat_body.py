@@ -175,6 +175,8 @@ class ChatMessage(msgspec.Struct, frozen=True):
         refusal: The assistant's refusal, given instead of an answer.
         function_call: A single call in OpenAI's deprecated format.
         images: Images attached as in Ollama's API. They are moved to the end of ``content``.
+        image: A single attached image, as some clients send it.
+        image_url: Another name for ``image``.
     """
 
     role: str
@@ -187,12 +189,15 @@ class ChatMessage(msgspec.Struct, frozen=True):
     refusal: str | None = None
     function_call: CalledFunction | None = None
     images: list[Any] | None = None
+    image: Any = None
+    image_url: Any = None
 
     def __post_init__(self) -> None:
         """Move attached images into the content."""
-        if self.images:
-            msgspec.structs.force_setattr(self, "content", with_attached(self.content, self.images))
-            msgspec.structs.force_setattr(self, "images", None)
+        if attached := [*(self.images or ()), *filter(None, (self.image, self.image_url))]:
+            msgspec.structs.force_setattr(self, "content", with_attached(self.content, attached))
+            for name in ("images", "image", "image_url"):
+                msgspec.structs.force_setattr(self, name, None)
 
 
 class ChatBody(GenerationFields, kw_only=True):

@@ -322,6 +322,8 @@ _REFUSED: dict[str, tuple[Any, ...]] = {
     "add_special_tokens": ("", False),
     "continue_final_message": ("", False),
     "echo": ("", False),
+    "image": ("put it in a chat message", ""),
+    "image_url": ("put it in a chat message", ""),
     "images": ("put them in a chat message", []),
     "instructions": ("send a system message", ""),
     "logprobs": ("", False),
