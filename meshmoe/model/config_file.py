@@ -56,9 +56,15 @@ def load_config(directory: Path) -> Any:
     _check_values(path, content)
     with in_utf8(directory) as clean:
         try:
-            return transformers.AutoConfig.from_pretrained(clean, local_files_only=True, trust_remote_code=False)
+            config = transformers.AutoConfig.from_pretrained(clean, local_files_only=True, trust_remote_code=False)
         except Exception as error:  # configuration classes raise all sorts of exceptions for bad values
             raise CheckpointError(f"{path} cannot be used: {brief(error)}; fix it or download it again") from error
+    # GGUF files turn these off with a 0, which transformers would take literally. The file stays as it is, because it
+    # is part of the model's digest.
+    for name in ("sliding_window", "final_logit_softcapping"):
+        if content.get(name) == 0 and f"use_{name}" not in content:  # Qwen has a flag for it, and uses 0 itself
+            setattr(config, name, None)
+    return config
 
 
 @contextmanager

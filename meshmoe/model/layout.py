@@ -1,15 +1,14 @@
-"""Which tensors of a checkpoint are routed experts, which are trunk, and which are not used.
+"""Divide a checkpoint's tensors into routed experts, the trunk, and unused tensors.
 
 An expert's *unit* is the concatenation of its raw tensor pieces in ascending order of their checkpoint keys (with
-``{}`` for the expert's index). Keys and contents decide a unit, and nothing else: the same weights in other shards give
-the same unit. A tensor that holds a whole layer's experts is cut along its first axis.
+``{}`` for the expert's index). A unit depends only on keys and contents, so the same weights give the same unit however
+they are sharded. A tensor that holds a whole layer's experts is cut along its first axis.
 
-A few-bit weight is stored in several tensors (`meshmoe.model.formats.quantization`); each of them belongs
-where its weight
-does.
+A quantized weight is stored in several tensors (`meshmoe.model.formats.quantization`), which all go where the weight
+goes.
 
-A dense layer's experts are slices of its feed-forward (`meshmoe.model.slices`): of its tensors they have rows, or
-columns, or all of a scale that holds for the whole.
+The experts of a dense layer are slices of its feed-forward block (`meshmoe.model.slices`). A slice has some rows or
+columns of each tensor, or all of a scale that applies to the whole matrix.
 """
 
 from __future__ import annotations
@@ -43,11 +42,11 @@ from meshmoe.model.slices import count_slices, cut_of
 
 INDEX_MARK = "{}"
 WHOLE = "-"
-"""Stands for the axis where all experts of a layer have the same tensor."""
+"""Replaces the axis in a piece's key if every expert of the layer has the whole tensor."""
 
 
 def split_axis(key: str) -> tuple[str, int | None]:
-    """A checkpoint key from a piece's, and the axis along which that tensor is cut; None where it is not."""
+    """Split a piece's key into the checkpoint key and the axis along which the tensor is cut (None if it is not)."""
     stored, _, axis = key.rpartition(":")
     if stored and (axis == WHOLE or axis in ("1", "2")):
         return stored, None if axis == WHOLE else int(axis)
@@ -55,7 +54,7 @@ def split_axis(key: str) -> tuple[str, int | None]:
 
 
 def is_table(key: str) -> bool:
-    """Whether a tensor is of a table of which a token reads few rows: it stays on the disk, however large it is."""
+    """Return whether a tensor is part of a lookup table that stays on disk, since a token reads only a few rows."""
     return ".ngram_embedding." in key
 
 
@@ -64,16 +63,16 @@ class Piece:
     """One tensor, or one slice of a tensor, of every expert of a layer.
 
     Attributes:
-        key: Checkpoint key; ``{}`` stands for the expert's index. Without it the tensor holds all experts of the layer,
-            and expert ``e`` has the ``e``-th of ``n_experts`` equal parts of its first axis; of another where the key
-            ends with ``:`` and its number, and all of the tensor where it ends with ``:-``.
+        key: The checkpoint key, with ``{}`` for the expert's index. Without ``{}``, the tensor holds all experts of the
+            layer, and expert ``e`` has the ``e``-th of ``n_experts`` equal parts of its first axis. A suffix ``:N``
+            selects axis N instead, and ``:-`` gives every expert the whole tensor.
         spec: Dtype and shape of one expert's part (of a fused ``[E, a, b]`` tensor: ``[1, a, b]``).
         parameter: Name of the model's parameter that it becomes (part of), relative to the experts module.
         pattern: The converter's source pattern that its weight matches; None when it is used as it is.
-        offset_bytes: Where it begins in the unit.
-        weight: Key of the weight that it is a part of, as a plain checkpoint calls it.
-        part: Which part of it.
-        runs: Equal parts of the tensor that follow each other, where an expert has its share of each.
+        offset_bytes: Its offset in the unit.
+        weight: The key that its weight would have in an unquantized checkpoint.
+        part: Its role in that weight, such as codes or scales.
+        runs: The number of equal consecutive sections in the tensor. An expert has its share of each.
     """
 
     key: str
@@ -95,7 +94,7 @@ class Piece:
         return split_axis(self.key)[0].replace(INDEX_MARK, str(index))
 
     def place_of(self, index: int, n_experts: int) -> Runs:
-        """Where the tensor has the bytes of expert ``index`` of ``n_experts``."""
+        """Return where the bytes of expert ``index`` of ``n_experts`` are in the tensor."""
         size_bytes = self.spec.size_bytes // self.runs
         if not self.fused or split_axis(self.key)[1] is None:
             return Runs(0, size_bytes, size_bytes)
@@ -107,15 +106,15 @@ class MoeLayer:
     """One layer with routed experts.
 
     Attributes:
-        ordinal: Counts such layers from 0; ``ExpertId.layer``.
+        ordinal: Its index among such layers, as in ``ExpertId.layer``.
         name: Path of the experts module in the model.
         n_experts: Routed experts.
-        top_k: Experts a token is routed to, where the model says so.
-        pieces: What an expert consists of, in the order of the unit.
-        expert_bytes: Size of one expert's unit; all experts of a layer are alike.
-        parameters: Shape of what an expert is loaded as, by parameter name.
-        bits: Of a weight where several are packed into a number, by parameter name; 0 where none are.
-        plain: Whether experts are stored as tensors that transformers' converters take.
+        top_k: The number of experts that a token is routed to, or None if the model does not expose it.
+        pieces: The pieces of an expert, in the order of the unit.
+        expert_bytes: The size of one expert's unit. All experts of a layer have the same size.
+        parameters: The shapes of a loaded expert, by parameter name.
+        bits: Bits per weight by parameter name, or 0 where the weights are not packed.
+        plain: Whether the experts are unquantized tensors, which transformers' converters accept.
     """
 
     ordinal: int
@@ -129,7 +128,7 @@ class MoeLayer:
     plain: bool
 
     def weights(self) -> list[str]:
-        """Keys of an expert's weights, as a plain checkpoint calls them, in the order of the unit."""
+        """Return the unquantized keys of an expert's weights, in the order of the unit."""
         return list(dict.fromkeys(piece.weight for piece in self.pieces))
 
 
@@ -138,12 +137,12 @@ class TrunkWeight:
     """A weight outside the routed experts.
 
     Attributes:
-        key: As a plain checkpoint calls it; in a GGUF model the parameter's name, with ``/`` and its own if it is one
-            of two parts.
+        key: Its key in an unquantized checkpoint. In a GGUF model it is the parameter's name, followed by ``/`` and
+            the part's name if the parameter is stored in parts.
         parameter: The model's parameter that it becomes (part of).
         pattern: The converter's source pattern that it matches; None when it is used as it is.
         parts: The checkpoint's tensors, by part.
-        rows: Which of a GGUF tensor's rows it is, from and to, where that has several parameters; None for all.
+        rows: Its first row and end row in a GGUF tensor that fuses several parameters, or None for all rows.
     """
 
     key: str
@@ -154,7 +153,7 @@ class TrunkWeight:
 
     @property
     def name(self) -> str:
-        """The parameter, and which part of it."""
+        """The parameter's name, followed by ``/`` and the part's name if the parameter is stored in parts."""
         if is_table(self.parameter):
             return f"{self.parameter}/{self.key}"
         return self.key if "/" in self.key else self.parameter
@@ -162,15 +161,15 @@ class TrunkWeight:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The division of a checkpoint.
+    """The division of a checkpoint into experts and trunk.
 
     Attributes:
         layers: The MoE layers in the model's order.
         trunk: Keys of all other tensors that the model uses, ascending; the trunk's bytes are theirs, in this order.
-        ignored: Keys that the model has no use for (multi-token prediction layers, say).
+        ignored: Keys that the model does not use, such as those of multi-token prediction layers.
         trunk_bytes: Size of the trunk as stored.
-        trunk_weights: What the trunk's tensors are.
-        gguf: How a GGUF model calls its tensors; None for all others.
+        trunk_weights: The weights that the trunk's tensors store.
+        gguf: The tensor name mapping of a GGUF model, or None for other formats.
     """
 
     layers: tuple[MoeLayer, ...]
@@ -209,7 +208,7 @@ class _Use(NamedTuple):
 
 
 def plan_layout(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin: str) -> Layout:
-    """Decide for every tensor what it is.
+    """Assign every tensor to an expert or the trunk, or mark it as unused.
 
     Args:
         architecture: The model's skeleton.
@@ -217,7 +216,7 @@ def plan_layout(architecture: Architecture, tensors: Mapping[str, TensorSpec], o
         origin: The checkpoint's name, for messages.
 
     Raises:
-        CheckpointError: Expert tensors are missing, have the wrong shape, or are named in no recognisable way; or there
+        CheckpointError: Expert tensors are missing, have the wrong shape, or are named in no recognizable way; or there
             are scales that nothing would use.
     """
     gguf = GgufNames(architecture) if EMBEDDING in tensors else None
@@ -238,7 +237,7 @@ def plan_layout(architecture: Architecture, tensors: Mapping[str, TensorSpec], o
     joint = _joint_weights(gguf, architecture, tensors) if gguf else []
     used = uses.keys() | {key for weight in joint for key in weight.parts.values()}
     layers, ignored = [], [key for key in tensors if key not in used]
-    # Groups of GPTQ's, in whatever order, unless they are said to be in their own.
+    # A GPTQ model's groups may be in any order unless its configuration rules that out.
     shuffled = architecture.quantization.config.get("desc_act") is not False
     plan = partial(_plan_slices, shuffled=shuffled) if architecture.dense else _plan_layer
     for ordinal, shape in enumerate(architecture.experts):
@@ -275,7 +274,7 @@ def _gguf_uses(names: GgufNames, tensors: Mapping[str, TensorSpec], origin: str)
 def _joint_weights(
     names: GgufNames, architecture: Architecture, tensors: Mapping[str, TensorSpec]
 ) -> list[TrunkWeight]:
-    """Weights of which several stand in one tensor."""
+    """Return the weights that share a fused tensor."""
     found = []
     for key in sorted(tensors):
         begin = 0
@@ -299,7 +298,7 @@ def _uses(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin:
             continue
         if weight not in packed:
             parameter, pattern = architecture.resolve(key)
-            if parameter is not None:  # also one that is only called like a part
+            if parameter is not None:  # includes parameters whose names only look like a quantization part
                 uses[key] = _Use(parameter, pattern, key, WEIGHT)
                 continue
             if part != WEIGHT:
@@ -308,7 +307,7 @@ def _uses(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin:
                 owner := next((one for one in owners_of_unknown(key) if architecture.resolve(one)[0]), None)
             ):
                 raise CheckpointError(
-                    f"{origin}: nothing would use the tensor {key}: {owner} is stored in a way that is not read; take "
+                    f"{origin}: nothing would use the tensor {key}: {owner} is stored in an unsupported format; use "
                     "the model in another format"
                 )
         parameter, pattern = packed.get(weight, (None, None))
@@ -334,7 +333,7 @@ def _check_parts(weight: str, parts: Mapping[str, TensorSpec], origin: str) -> N
     if len(parts) > 1 and parts.get(WEIGHT, TensorSpec("U8", ())).dtype in ("F64", "F32", "F16", "BF16"):
         raise CheckpointError(
             f"{origin}: {weight} is stored in {parts[WEIGHT].dtype}, and nothing would use its "
-            f"{min(part for part in parts if part != WEIGHT)}; take the model in another format"
+            f"{min(part for part in parts if part != WEIGHT)}; use the model in another format"
         )
 
 
@@ -345,7 +344,7 @@ def _plan_layer(
     tensors: Mapping[str, TensorSpec],
     origin: str,
 ) -> tuple[MoeLayer, list[str]]:
-    """Plan one layer; also returns the keys of experts that the model has no room for."""
+    """Plan one MoE layer. Also returns the keys of surplus experts, beyond the configured number."""
     if not uses:
         raise CheckpointError(
             f"{origin} has no weights for {shape.name}, though its configuration names {shape.n_experts} experts: it "
@@ -378,7 +377,7 @@ def _plan_layer(
         stored, bits[name] = count_weights(parts, math.prod(wanted))
         if stored != math.prod(wanted):
             raise CheckpointError(
-                f"{origin}: {shape.name}.{name} needs {math.prod(wanted)} numbers an expert, but the files hold "
+                f"{origin}: {shape.name}.{name} needs {math.prod(wanted)} numbers per expert, but the files hold "
                 f"{stored}; the checkpoint is incomplete, or does not fit its config.json"
             )
     pieces, offset_bytes = [], 0
@@ -403,7 +402,7 @@ def _plan_slices(
     *,
     shuffled: bool,
 ) -> tuple[MoeLayer, list[str]]:
-    """Plan a dense layer, whose experts are slices; nothing of it is unused."""
+    """Plan a dense layer, whose experts are slices. It never has unused tensors."""
     form, bits, cuts = shape.form, {}, {}
     for name, wanted in shape.parameters.items():
         own = {use.part: tensors[key] for key, use in uses.items() if use.parameter == name}
@@ -448,7 +447,7 @@ def _slice_shape(shape: tuple[int, ...], count: int, cut: int | None) -> tuple[i
 def _template(
     group: list[str], shape: ExpertsShape, tensors: Mapping[str, TensorSpec], origin: str
 ) -> tuple[str, list[str]]:
-    """Find where the expert's index stands in keys such as ``...experts.7.w1.weight``, and that none is missing."""
+    """Find the position of the expert index in keys like ``...experts.7.w1.weight``, and check that none is missing."""
     group = sorted(group, key=dot_natural_key)
     parts = [key.split(".") for key in group]
     varying = [i for i, column in enumerate(zip(*parts, strict=False)) if len(set(column)) > 1]

@@ -1,4 +1,4 @@
-"""The trunk, which is everything but the routed experts, from stored bytes to a stock transformers model."""
+"""Load the trunk, which is everything but the routed experts, into a stock transformers model."""
 
 from __future__ import annotations
 
@@ -23,14 +23,18 @@ from meshmoe.model.layout import TrunkWeight, is_table, trunk_weight_count
 from meshmoe.model.store.source import WeightSource
 from meshmoe.native.matrix import Scheme, StoredMatrix, dequantize
 
+_CHECKED_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
+_CHECKED_SIZE_MAX = 1 << 22
+"""Unquantized tensors up to this many elements (norms, biases and routers) are checked for NaN when they are read."""
+
 
 class QuantizedWeights(Mapping[str, StoredMatrix]):
-    """Matrices by the parameter's name, read when they are asked for: whoever packs them needs no room for all."""
+    """Quantized matrices by parameter name. They are read on demand, so they need not all be in memory at once."""
 
     def __init__(
         self, read: Callable[[TrunkWeight], StoredMatrix], weights: Mapping[str, TrunkWeight], tied: Mapping[str, str]
     ) -> None:
-        """Make them for a trunk; ``tied`` maps a parameter to the one whose weights it shares."""
+        """Index a trunk's weights. ``tied`` maps a parameter to the one whose weights it shares."""
         self._read, self._weights, self._tied = read, weights, tied
         self._held: WeakValueDictionary[str, StoredMatrix] = WeakValueDictionary()
 
@@ -48,7 +52,7 @@ class QuantizedWeights(Mapping[str, StoredMatrix]):
         return len(self._weights) + len(self._tied)
 
     def same(self, name: str) -> list[str]:
-        """All parameters that are the weights of one."""
+        """Return the names of all parameters that share their weights with `name`, including itself."""
         own = self._tied.get(name, name)
         return [own, *(other for other, theirs in self._tied.items() if theirs == own)]
 
@@ -59,15 +63,15 @@ class Trunk(NamedTuple):
     Attributes:
         module: The stock causal language model with its experts stripped, in evaluation mode. Parameters that are in
             ``matrices`` are on the meta device.
-        matrices: Few-bit weights by the parameter's name; tied ones under each of their names. Of a plain checkpoint,
-            none.
+        matrices: Quantized weights by parameter name. Tied weights appear under each of their names. Empty for an
+            unquantized checkpoint.
     """
 
     module: nn.Module
     matrices: QuantizedWeights
 
     def dequantize(self, names: Iterable[str]) -> None:
-        """Bring some few-bit weights into memory."""
+        """Dequantize the named weights into the module's parameters."""
         parted: dict[str, dict[str, torch.Tensor]] = defaultdict(dict)
         for name in names:
             whole, _, part = name.partition("/")
@@ -93,17 +97,17 @@ class Trunk(NamedTuple):
 def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
     """Load everything but the routed experts.
 
-    ``from_pretrained`` does the work, on a subclass whose constructor drops the parameters of experts and those that
-    are stored in few bits, and with a state dict that reads a tensor when it is asked for. So dtypes, tied weights,
-    buffers and generation settings are as in the stock model, and memory is the trunk's only. While it runs,
-    transformers changes torch's default dtype for the whole process: load the trunk before other threads compute.
+    ``from_pretrained`` does the work. It gets a subclass whose constructor drops the expert and quantized parameters,
+    and a state dict that reads tensors on demand. Dtypes, tied weights, buffers and generation settings are therefore
+    those of the stock model, while only the trunk uses memory. transformers changes torch's default dtype for the whole
+    process meanwhile, so load the trunk before other threads start computing.
 
     Args:
         source: A checkpoint or a partial store that has the trunk.
-        dtype: To compute in; None for the checkpoint's own.
+        dtype: The compute dtype, or None for the checkpoint's own.
 
     Returns:
-        The module, with every parameter in private, 64-byte aligned memory, and the few-bit weights.
+        The module, with every parameter in private, 64-byte aligned memory, and the quantized weights.
 
     Raises:
         CheckpointError: Trunk tensors are missing or do not fit the configuration, or cannot be read.
@@ -148,7 +152,7 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
             f"{source.origin}: {name} has the shape {list(stored)}, but config.json says {list(wanted)}; "
             "the files do not belong together"
         )
-    tables = getattr(source.config, "tables", None) or {}  # GGUF files have them among their metadata
+    tables = getattr(source.config, "tables", None) or {}  # buffers that GGUF files store as metadata
     for name in sorted(info["missing_keys"]):
         if (table := tables.get(name.rpartition(".")[2])) is None:
             raise CheckpointError(f"{source.origin}: tensors for {name} are missing; the checkpoint is incomplete")
@@ -164,13 +168,16 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
         shape, kind = parameter.shape, dtype or source.dtype
         empty = nn.Parameter(torch.empty(shape, dtype=kind, device="meta"), requires_grad=False)
         setattr(model.get_submodule(path), leaf, empty)
+    for module in {model.get_submodule(name.rpartition(".")[0]) for name in absent}:
+        if module._non_persistent_buffers_set:  # such as Gemma's embedding scale, which loading has skipped
+            model._init_weights(module)
     if tied:
         model.config.tie_word_embeddings = True
     return Trunk(model, QuantizedWeights(reader.matrix, is_quantized_kind, tied))
 
 
 def _named(architecture: Architecture, reader: _TrunkReader, apart: Container[str]) -> dict[str, Any]:
-    """The state dict for ``from_pretrained``, without the parameters that are kept ``apart``."""
+    """Build the state dict for ``from_pretrained``, leaving out the parameters in ``apart``."""
     found: dict[str, Any] = {}
     merged: dict[str, list[TrunkWeight]] = defaultdict(list)
     parted: dict[str, dict[str, torch.Tensor]] = defaultdict(dict)
@@ -194,7 +201,7 @@ def _named(architecture: Architecture, reader: _TrunkReader, apart: Container[st
 
 
 def _tied_names(source: WeightSource, is_quantized_kind: Mapping[str, TrunkWeight]) -> dict[str, str]:
-    """Parameters that are the same weights as a few-bit embedding, and that."""
+    """Map each parameter that is tied to a quantized embedding to that embedding."""
     if not getattr(source.config.get_text_config(), "tie_word_embeddings", False):  # not all families have it
         return {}
     tied: Any = getattr(source.architecture.model_class, "_tied_weights_keys", None) or {}
@@ -209,32 +216,39 @@ class _TrunkReader:
         self.weights = source.layout.trunk_weights
 
     def is_quantized(self, weight: TrunkWeight) -> bool:
-        """Whether it is a parameter of two axes that is stored in few bits, or a part of one."""
+        """Return whether a weight is a quantized matrix, or one part of a matrix that is stored in parts."""
         if len(self._source.architecture.parameters[weight.parameter]) != 2:
             return False
         return weight.name != weight.parameter or (weight.pattern is None and not self._is_plain(weight))
 
     def tensor(self, weight: TrunkWeight) -> torch.Tensor:
-        """A weight as a plain checkpoint has it, for transformers' converters."""
+        """Read a weight as an unquantized checkpoint would store it, for transformers' converters."""
         if not self._is_plain(weight):
             return torch.from_numpy(dequantize(self.matrix(weight)))
         stored, gguf = self._source.read_trunk_tensor(weight.parts[WEIGHT]), self._source.layout.gguf
         if weight.rows is not None:
             stored = stored[slice(*weight.rows)]
+        # Quantizing activations turns NaN into ordinary numbers, so the damage would not show in the logits. Minus
+        # infinity is valid in a router's bias.
+        if stored.dtype in _CHECKED_DTYPES and 0 < stored.numel() <= _CHECKED_SIZE_MAX and not stored.max() < math.inf:
+            raise CheckpointError(
+                f"{self._source.origin}: tensor {weight.parts[WEIGHT]} contains NaN or infinity; the file is damaged, "
+                "download or convert it again"
+            )
         if gguf is not None:
             return gguf.restore(weight.parameter, stored)
         architecture = self._source.architecture
         return architecture.quantization.restore(architecture.family, weight.parameter, stored)
 
     def matrix(self, weight: TrunkWeight) -> StoredMatrix:
-        """A few-bit weight."""
+        """Read a quantized weight without dequantizing it."""
         source, wanted = self._source, self._source.architecture.parameters[weight.parameter]
         specs = {part: source.trunk_spec(key) for part, key in weight.parts.items()}
         if is_table(weight.parameter):
             kind, (count, inputs) = specs.get(WEIGHT) or next(iter(specs.values()))
             fp8 = kind == "F8_E4M3" and "scales" in specs and math.prod(specs["scales"].shape) == 1
             if not fp8 and (kind not in Scheme.__members__ or len(specs) > 1):
-                raise CheckpointError(f"{source.origin}: {weight.key} is stored in {kind}, which is not read")
+                raise CheckpointError(f"{source.origin}: {weight.key} is stored in {kind}, which is not supported")
             codes = source.read_trunk_tensor(weight.parts[WEIGHT], mapped=True)
             if not fp8:
                 return StoredMatrix(Scheme(kind), count, inputs, codes)
@@ -268,7 +282,7 @@ class _TrunkReader:
 
 
 class _LazyTensor:
-    """A tensor that is read when ``from_pretrained`` asks for it, by ``[...]``."""
+    """A tensor that is read only when ``from_pretrained`` indexes it with ``[...]``."""
 
     def __init__(self, reader: _TrunkReader, weight: TrunkWeight) -> None:
         self._reader, self._weight = reader, weight
@@ -278,7 +292,7 @@ class _LazyTensor:
 
 
 def _generation_config(source: WeightSource) -> GenerationConfig:
-    """Read generation_config.json, else what config.json says of it, as ``from_pretrained`` does."""
+    """Read generation_config.json, falling back to config.json as ``from_pretrained`` does."""
     path, options = source.directory / "generation_config.json", dict[str, Any]()
     if not path.is_file():
         options = {"config_file_name": "config.json", "_from_model_config": True}
@@ -287,14 +301,14 @@ def _generation_config(source: WeightSource) -> GenerationConfig:
             found = GenerationConfig.from_pretrained(directory, local_files_only=True, **options)
             ends = found.eos_token_id if isinstance(found.eos_token_id, list) else [found.eos_token_id]
             if any(isinstance(end, str) for end in ends):
-                raise ValueError(f"eos_token_id is {found.eos_token_id!r}, not a token's number")
+                raise ValueError(f"eos_token_id is {found.eos_token_id!r}, not a token id")
             return found
-        except Exception as error:  # it says what ends a text: nothing may stand for it
-            raise CheckpointError(f"{path} cannot be used: {brief(error)}; mend it, or download it again") from error
+        except Exception as error:  # the file defines the end tokens, so no default may replace it
+            raise CheckpointError(f"{path} cannot be used: {brief(error)}; fix it or download it again") from error
 
 
 def _align(model: nn.Module) -> None:
-    """Give parameters that a converter cut out of a larger tensor an aligned memory of their own."""
+    """Copy parameters that a converter cut out of a larger tensor into aligned memory of their own."""
     for parameter in model.parameters():
         if parameter.data_ptr() % ALIGNMENT_BYTES or not parameter.is_contiguous():
             spec = TensorSpec(DTYPE_CODES[parameter.dtype], tuple(parameter.shape))

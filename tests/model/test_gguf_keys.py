@@ -157,3 +157,30 @@ def test_a_renamed_part_of_a_split_model_is_recognized(tiny: Any, tmp_path: Path
     renamed = sorted(tmp_path.glob("*.gguf"))[part].rename(tmp_path / "model.gguf")
     with pytest.raises(CheckpointError, match="is one of 2 parts of a split model"):
         Checkpoint.open(renamed)
+
+
+@pytest.mark.parametrize(
+    ("fixture", "key", "name"),
+    [
+        ("mixtral-Q4_0", f"llama.{WINDOW}", "sliding_window"),
+        ("gemma3-Q8_0", "gemma3.final_logit_softcapping", "final_logit_softcapping"),
+    ],
+)
+def test_zero_turns_a_setting_off(tmp_path: Path, fixture: str, key: str, name: str) -> None:
+    file = changed(FIXTURES / f"{fixture}.gguf", tmp_path / "a.gguf", **{key: 0 if WINDOW in key else 0.0})
+    assert getattr(Checkpoint.open(file).config, name) is None
+
+
+def test_a_quantized_embedding_keeps_its_scale() -> None:
+    checkpoint = Checkpoint.open(FIXTURES / "gemma3-Q8_0.gguf")
+    scale = load_trunk(checkpoint, torch.float32).module.get_buffer("model.embed_tokens.embed_scale")
+    assert float(scale) == pytest.approx(checkpoint.config.hidden_size**0.5)
+
+
+@pytest.mark.parametrize(("name", "value"), [("blk.1.attn_norm.weight", np.nan), ("blk.2.ffn_gate_inp.weight", np.inf)])
+def test_damaged_weights_are_refused(tiny: Any, tmp_path: Path, name: str, value: float) -> None:
+    tensors = plain_tensors(tiny("qwen3_moe"))
+    tensors[name].flat[3] = value
+    write_gguf(tmp_path / "a.gguf", tensors)
+    with pytest.raises(CheckpointError, match=f"tensor {name} contains NaN or infinity"):
+        load_trunk(Checkpoint.open(tmp_path / "a.gguf"))

@@ -182,5 +182,5 @@ def test_loading_leaves_torch_and_transformers_as_they_were(tiny, capfd):
 def test_a_damaged_generation_config_is_named(tiny, tmp_path, content):
     directory = shutil.copytree(tiny(), tmp_path / "model")  # others use that one, too
     (directory / "generation_config.json").write_text(content)
-    with pytest.raises(CheckpointError, match=r"generation_config.json cannot be used: .*mend it"):
+    with pytest.raises(CheckpointError, match=r"generation_config.json cannot be used: .*fix it"):
         load_trunk(Checkpoint.open(directory))
