@@ -6,6 +6,7 @@ The default one-screen summary is in `meshmoe.cli.status_summary`.
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -343,7 +344,7 @@ def watch_status(client: NodeClient, *, experts: bool, as_json: bool, verbose: b
     statuses = watched(client)
     if as_json:
         for status in statuses:
-            click.echo(msgspec.json.encode(without_join_token(status)).decode())
+            click.echo(msgspec.json.encode(without_join_token(status) if sys.stdout.isatty() else status).decode())
     elif not console.is_terminal:
         for status in statuses:
             click.echo(one_line(status))

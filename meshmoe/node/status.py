@@ -257,7 +257,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         custody: Experts that this node guarantees to keep; None until the model is loaded.
         loop_late_p99_ms: The 99th percentile of event loop lag over the last 30 s.
         join_command: The command that joins another machine. It contains a token, so only the Unix socket reports it,
-            and ``meshmoe status`` removes it with `without_join_token`.
+            and ``meshmoe status`` keeps it off the screen with `without_join_token`.
         faults: Error counters: invalid messages by kind, timeouts and retries.
         faults_by_peer: Counters of invalid messages, by the member that sent them.
         spot_checks: None without ``--spot-check``.

@@ -76,7 +76,11 @@ def test_details_are_under_verbose(served: Served, invoke: Invoke) -> None:
 
 
 @pytest.mark.parametrize("flags", ["", "-v", "--json", "--experts", "--watch", "--watch --json"])
-def test_no_mode_prints_the_join_token(invoke: Invoke, monkeypatch: pytest.MonkeyPatch, flags: str) -> None:
+@pytest.mark.parametrize("on_screen", [False, True])
+def test_only_json_in_a_pipe_has_the_join_token(
+    invoke: Invoke, monkeypatch: pytest.MonkeyPatch, flags: str, on_screen: bool
+) -> None:
+    monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: on_screen)
     status = ScriptedService().status()
     status.join_command = "meshmoe join --peer mm1-secret"
     monkeypatch.setattr(NodeClient, "get", lambda *_: msgspec.json.encode(status))
@@ -84,9 +88,10 @@ def test_no_mode_prints_the_join_token(invoke: Invoke, monkeypatch: pytest.Monke
     result = invoke("status", *flags.split())
     assert result.exit_code == 0
     assert result.stdout
-    assert "mm1-" not in result.output
     if "--json" in flags:
-        assert json.loads(result.stdout)["join_command"] == ""
+        assert json.loads(result.stdout)["join_command"] == ("" if on_screen else status.join_command)
+    else:
+        assert "mm1-" not in result.output
 
 
 def test_why_experts_move(monkeypatch: pytest.MonkeyPatch) -> None:
