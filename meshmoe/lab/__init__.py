@@ -1,1 +1,1 @@
-"""What measures, proves and simulates meshmoe, and makes models for tests. Only commands import it, when called."""
+"""Benchmarks, simulators, fault injection and test models. Only CLI commands import this package, and only lazily."""

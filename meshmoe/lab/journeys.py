@@ -1,15 +1,15 @@
-"""Which files one has to read to follow a token, or an expert that moves: ``python -m meshmoe.lab.journeys``.
+"""``python -m meshmoe.lab.journeys``: list the files that one must read to follow a token or a moving expert.
 
-Two nodes run in this process, with real sockets and a random model, of which each has room for a part. Two journeys are
-watched function by function:
+Two nodes run in this process with real sockets and a random model, of which each can hold only a part. Two code paths,
+called journeys, are traced function by function:
 
-- *a completion*: a program sends a prompt through the Unix socket of the node that has the first layers, and gets its
-  tokens one by one; the last layers are computed by the other node;
-- *a placement decision*: the second node has just joined, without a file of the model. Both agree on a plan, and
-  experts go where it wants them.
+- *a completion*: a client sends a prompt to the Unix socket of the node with the first layers, and streams the tokens.
+  The other node computes the last layers.
+- *a placement decision*: the second node has just joined without any model files. The nodes agree on a plan, and the
+  experts move accordingly.
 
-A file counts if one of its functions ran for the journey, which is told by where that began: at the call of the event
-loop, a thread or the transport. Module bodies do not count, nor do other packages than this one.
+A file counts if one of its functions ran for the journey. This is decided by where the call stack began: at the call
+from the event loop, a thread or the transport. Module bodies and other packages do not count.
 """
 
 from __future__ import annotations
@@ -40,23 +40,23 @@ from meshmoe.node.settings import NodeSettings
 
 SHAPE = BenchShape(hidden=128, layers=4, experts=16, top_k=4, expert_width=128)
 SHARE = 0.6
-"""Of the model's experts, that each of the two nodes has room for."""
+"""The share of the model's experts that each of the two nodes can hold."""
 
 COMPLETIONS = 3
-"""Watched, of which only what all have in common counts: the rest is due to something that happened meanwhile."""
+"""The number of traced completions. Only files common to all count, since the rest are due to background work."""
 
 REQUEST = {"model": "default", "prompt": "Once", "max_tokens": 6, "ignore_eos": True, "stream": True}
 TIMEOUT_S = 300.0
 
 
 class Journey(NamedTuple):
-    """What belongs to a journey, by the beginnings of paths in this package.
+    """The definition of a journey, in terms of path prefixes within this package.
 
     Attributes:
-        name: For people.
-        files_max: How many files it may lead through.
-        not_begun_in: What these begin is done for another reason.
-        left_out: These do not count.
+        name: A description.
+        files_max: The maximum number of files that it may pass through.
+        not_begun_in: Call stacks that begin under these prefixes belong to other work.
+        left_out: Files under these prefixes do not count.
     """
 
     name: str
@@ -101,7 +101,7 @@ EVENT_LOOP = f"{Path(trio.__file__).parent}/_core/_run.py"
 
 
 class Watch:
-    """Notes in which files functions run, in this thread and all that start while it is installed."""
+    """Records the files in which functions run, on this thread and on threads started while it is installed."""
 
     def __init__(self) -> None:
         self._journey: Journey | None = None
@@ -109,7 +109,7 @@ class Watch:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Have Python report every call, which makes it some times slower."""
+        """Have Python report every call, which makes it several times slower."""
         threading.setprofile(self._called)
         sys.setprofile(self._called)
         try:
@@ -120,7 +120,7 @@ class Watch:
 
     @contextmanager
     def during(self, journey: Journey) -> Iterator[dict[str, None]]:
-        """Gives the files that the journey leads through, in the order of their first use."""
+        """Yield the files that the journey passes through, in order of first use."""
         self._journey, self._files = journey, {}
         try:
             yield self._files
@@ -148,13 +148,13 @@ class Watch:
 
 
 async def watch_journeys(directory: Path) -> dict[Journey, list[str]]:
-    """Make both journeys.
+    """Run and trace both journeys.
 
     Args:
-        directory: An empty one for the model and all that nodes write.
+        directory: An empty directory for the model and the nodes' state.
 
     Returns:
-        For each the files that it leads through, in the order of first use.
+        The files that each journey passes through, in order of first use.
     """
     model, watch = make_bench_checkpoint(directory / "model", SHAPE, tokenizer_from=bundled_model_dir()), Watch()
     with watch.installed(), trio.fail_after(TIMEOUT_S):
@@ -166,7 +166,7 @@ async def watch_journeys(directory: Path) -> dict[Journey, list[str]]:
                 await _until(lambda: _at_rest(first, second))
             home = first if ExpertId(0, 0) in _held(first) else second
             await _until(lambda: bool(_worker(home).client.pipelines))
-            await _complete(home)  # the first one meets what is made once
+            await _complete(home)  # the first completion includes one-time setup
             seen = []
             for _ in range(COMPLETIONS):
                 with watch.during(COMPLETION) as files:
@@ -177,7 +177,7 @@ async def watch_journeys(directory: Path) -> dict[Journey, list[str]]:
 
 @asynccontextmanager
 async def _open_node(directory: Path, name: str, **given: Any) -> AsyncIterator[Node]:
-    """A node and its API, from when it is ready to get experts."""
+    """Run a node and its API. Yields the node once it is ready to receive experts."""
     settings = NodeSettings(
         node=NodeId(name),
         listen=("127.0.0.1", 0),

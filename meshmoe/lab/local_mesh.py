@@ -1,7 +1,7 @@
-"""A whole mesh on this box: every node of a topology file as a real process, on loopback, with emulated links.
+"""Run a whole mesh on this machine: one real process per node of a topology file, on loopback with emulated links.
 
-The demo, the benchmarks and the tests of the mesh use it. Processes die with whoever started them, also when that one
-is killed, and leave nothing behind but their logs. `adapt` uses a mesh until its experts stand where they are used.
+The demo, the benchmarks and the mesh tests use it. The processes exit with their parent, even if it is killed, and
+leave only their logs behind. `adapt` sends requests to a mesh until its placement has adapted to the workload.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from meshmoe.lab.topology import Topology
 from meshmoe.lab.wires.wires import Wires
 
 START_TIMEOUT_S = 300.0
-"""For one node to serve its socket; importing torch takes a slow box most of it."""
+"""How long a node may take to serve its socket. On a slow machine, importing torch takes most of this."""
 
 STOP_TIMEOUT_S = 10.0
 
 
 class NodeFailedError(MeshmoeError):
-    """A process of the local mesh ended or did not come up; the message has its last words."""
+    """A process of the local mesh exited or did not start. The message includes the end of its log."""
 
 
 class Running(Protocol):
@@ -58,8 +58,8 @@ class LocalNode:
     """One node process.
 
     Attributes:
-        name: Of the node.
-        directory: Its socket, state and log lie here.
+        name: The node's name.
+        directory: The directory of its socket, state and log.
         socket_path: Its local socket.
     """
 
@@ -69,24 +69,24 @@ class LocalNode:
         self.socket_path = directory / "node.sock"
         self.log_path = directory / "node.log"
         self.prefix: list[str] = []
-        """What the command is preceded by."""
+        """Arguments to put in front of the command, such as a wrapper that enters a namespace."""
         self._arguments = arguments
         self._environment = dict(environment)
         self._process: Running | None = None
 
     def listen(self, address: str) -> None:
-        """Listen there from the next start on."""
+        """Set the listen address. It takes effect at the next start."""
         self._arguments += ["--listen", address]
 
     @property
     def pid(self) -> int:
-        """Of the running process."""
+        """The id of the running process."""
         assert self._process is not None
         return self._process.pid
 
     @property
     def exit_code(self) -> int | None:
-        """None while it runs."""
+        """The exit code, or None while the process runs."""
         return None if self._process is None else self._process.poll()
 
     def start(self, *extra: str, stdin: int = subprocess.DEVNULL) -> None:
@@ -113,7 +113,7 @@ class LocalNode:
         return self._process.poll()
 
     async def stop(self) -> None:
-        """End the process, by force if it must be."""
+        """Stop the process, killing it if necessary."""
         if self._process is None:
             return
         with trio.CancelScope(shield=True):
@@ -127,7 +127,7 @@ class LocalNode:
         return httpx.AsyncClient(transport=transport, base_url="http://node", timeout=timeout_s)
 
     async def status(self) -> dict[str, Any]:
-        """What ``meshmoe status --json`` would print."""
+        """Return the node's status, as ``meshmoe status --json`` prints it."""
         async with self.client(10.0) as client:
             answer = await client.get("/mesh/status")
             answer.raise_for_status()
@@ -154,7 +154,7 @@ class LocalNode:
                         return status
                 except httpx.TransportError:
                     pass
-                # A status of thousands of experts takes a node's time from what is waited for.
+                # A status with thousands of experts is costly, and would slow down the work that we are waiting for.
                 await trio.sleep(min(1.0, max(0.05, 5 * (trio.current_time() - began_s))))
         reason = status.get("serving", {}).get("reason", "") or status.get("phase", "its socket does not answer")
         raise NodeFailedError(
@@ -162,7 +162,7 @@ class LocalNode:
         )
 
     def last_words(self) -> str:
-        """The last error in the log, and its last line."""
+        """Return the last error in the log, and the log's last line."""
         lines = self.log_path.read_text(errors="replace").strip().splitlines() if self.log_path.exists() else []
         errors = [line for line in lines[:-1] if " ERROR " in line]
         return " ... ".join([*errors[-1:], *lines[-1:]]) or "(its log is empty)"
@@ -179,7 +179,7 @@ class LocalNode:
             return result
 
     async def stream(self, body: Mapping[str, Any]) -> AsyncIterator[dict[str, Any]]:
-        """One completion, streamed: its chunks."""
+        """Stream one completion, yielding its chunks."""
         own = {"token_ids": True, **body.get("meshmoe", {})}
         asked = {**body, "stream": True, "stream_options": {"include_usage": True}, "meshmoe": own}
         async with self.client() as client, client.stream("POST", _route(body), json=asked) as answer:
@@ -208,14 +208,14 @@ class LocalMesh:
         self._prefix: tuple[str, ...] = ()
 
     def add(self, name: str, *arguments: str, environment: Mapping[str, str] | None = None) -> LocalNode:
-        """A node that is not started yet, listening on free loopback ports."""
+        """Add a node that will listen on free loopback ports, without starting it."""
         own = {"MESHMOE_SOCKET": "", **(environment or {})}
         node = LocalNode(name, self.directory / name, ["--listen", "127.0.0.1:0", *arguments], own)
         self.nodes[NodeId(name)] = node
         return node
 
     def follow(self, placement: Path) -> None:
-        """Have the nodes that `start_nodes` adds hold what a file says: see `meshmoe.lab.placement.following`."""
+        """Give the nodes that `start_nodes` adds a fixed placement file. See `meshmoe.lab.placement.following`."""
         self._prefix = (sys.executable, "-m", "meshmoe.lab.placement.following", str(placement))
 
     async def start_nodes(
@@ -229,11 +229,11 @@ class LocalMesh:
         """Start every node of a topology over its emulated links, and wait until they serve.
 
         Args:
-            topology: Who takes part, with what capacity.
-            topology_name: The file, for the nodes.
-            flags: Further flags of ``meshmoe join``, of all nodes.
-            first_flags: Further flags of the first node, which begins the mesh.
-            wires: Namespaces with the topology's links, in which nodes run then, instead of emulating links themselves.
+            topology: The nodes, their capacities and their links.
+            topology_name: The topology file, which is passed to the nodes.
+            flags: Extra ``meshmoe join`` flags for all nodes.
+            first_flags: Extra flags for the first node, which creates the mesh.
+            wires: Namespaces with the topology's links. If given, nodes run in them and do not emulate the links.
         """
         for name, node in topology.nodes.items():
             arguments = ["--links", topology_name] if wires is None else ["--no-discovery"]
@@ -260,10 +260,10 @@ class LocalMesh:
         settle_s: float | None = None,
         wires: Wires | None = None,
     ) -> bool:
-        """`start_nodes`, and wait until nothing moves: ``settle_s`` at most, or as long as a start may take.
+        """Call `start_nodes`, then wait for the placement to settle, for at most ``settle_s`` or the start timeout.
 
         Returns:
-            Whether nothing moves; without ``settle_s`` it raises if something does.
+            Whether the placement has settled. Without ``settle_s``, an unsettled placement raises an error instead.
         """
         await self.start_nodes(topology, topology_name, flags, first_flags, wires)
         try:
@@ -275,7 +275,7 @@ class LocalMesh:
         return True
 
     async def join_token(self, name: str) -> str:
-        """What another node's ``--peer`` takes to join through this one, as soon as it can."""
+        """Return the ``--peer`` value for joining through a node, waiting until the node can provide it."""
         node = self.nodes[NodeId(name)]
         status = await node.wait_status(lambda s: bool(s["model"] and s["peers"]), "listening", self.start_timeout_s)
         word: str = status["join_command"].split()[-1]
@@ -309,7 +309,7 @@ class LocalMesh:
 
 
 def _settled_digest(statuses: list[dict[str, Any]]) -> str | None:
-    """The digest of who holds what, where all nodes have the same, every expert is kept and nothing moves."""
+    """Return the placement digest if all nodes agree on it, every expert is in custody and none is moving."""
     if not all(status["custody"] and status["coverage"] for status in statuses):
         return None
     kept = sum(status["custody"]["experts"] for status in statuses)
@@ -323,11 +323,11 @@ def _settled_digest(statuses: list[dict[str, Any]]) -> str | None:
 
 @asynccontextmanager
 async def open_local_mesh(directory: Path, start_timeout_s: float = START_TIMEOUT_S) -> AsyncIterator[LocalMesh]:
-    """A mesh without nodes; whatever is added and started is stopped when the context is left.
+    """Create an empty mesh. All nodes started in it are stopped when the context exits.
 
     Args:
-        directory: For sockets (its path must be short), states and logs.
-        start_timeout_s: For its nodes to serve.
+        directory: The directory for sockets, state and logs. Its path must be short enough for Unix sockets.
+        start_timeout_s: How long its nodes may take to start serving.
     """
     mesh = LocalMesh(directory, start_timeout_s)
     try:
@@ -344,11 +344,11 @@ def start_process(
     """Start ``meshmoe``.
 
     Args:
-        prefix: What the command is preceded by.
-        arguments: Its arguments.
-        environment: All of it.
-        log_path: What it says is added there.
-        stdin: A descriptor, or what `subprocess` has for none.
+        prefix: Arguments to put in front of the command.
+        arguments: The command's arguments.
+        environment: The complete environment.
+        log_path: The file that its output is appended to.
+        stdin: A file descriptor, or `subprocess.DEVNULL`.
     """
     with log_path.open("ab") as log:
         return subprocess.Popen(
@@ -357,13 +357,13 @@ def start_process(
             stdout=log,
             stderr=log,
             env=environment,
-            start_new_session=True,  # Ctrl-C is for the one who started the mesh, who then stops the nodes
+            start_new_session=True,  # Ctrl-C goes only to the parent, which then stops the nodes
             preexec_fn=prepare,
         )
 
 
 launch: Callable[[Sequence[str], Sequence[str], Mapping[str, str], Path, int], Running] = start_process
-"""How nodes are started; tests have a way that imports less."""
+"""The function that starts nodes. Tests replace it with one that spends less time on imports."""
 
 
 _PR_SET_PDEATHSIG = 1
@@ -371,22 +371,22 @@ _LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 
 def prepare() -> None:
-    """In the child: end with the parent, and let no SIGHUP end it before it listens to them."""
+    """In the child process: exit with the parent, and survive a SIGHUP that arrives before its handler is set."""
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     if _LIBC is not None:
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 CALM_LOOKS = 3
-"""So many seconds in a row nothing may move."""
+"""The number of consecutive seconds without a move after which the placement counts as settled."""
 
 
 class Use(NamedTuple):
-    """What one node is asked for.
+    """The workload of one node.
 
     Attributes:
         node: The node.
-        prompts: The beginnings of its texts; endless.
+        prompts: An endless supply of prompts.
     """
 
     node: LocalNode
@@ -394,14 +394,14 @@ class Use(NamedTuple):
 
 
 async def adapt(uses: Sequence[Use], most_s: float) -> float | None:
-    """Have every node write texts, sampled, until the placement follows that use and has come to rest.
+    """Generate sampled completions on every node until the placement has adapted to this workload and settled.
 
     Args:
-        uses: One for each stream.
-        most_s: Not longer than this.
+        uses: The workload of each stream.
+        most_s: The time limit.
 
     Returns:
-        Seconds that it took; None if it did not come to rest in time.
+        The seconds that it took, or None if the placement did not settle in time.
     """
     began_s = trio.current_time()
 
@@ -424,7 +424,7 @@ async def adapt(uses: Sequence[Use], most_s: float) -> float | None:
 
 
 def _is_calm(statuses: list[dict[str, Any]]) -> bool:
-    """Whether weights have followed use, nothing moves or is still made, and all agree on who holds what."""
+    """Return whether the placement has adapted, no expert is moving or being prepared, and all nodes agree on it."""
     return all(
         status["placement"]["settled"]
         and not status["custody"]["intakes"]

@@ -1,7 +1,7 @@
-"""Topology files (``topology/*.toml``): boxes and the links between them, for emulated meshes and predicted ones.
+"""Topology files (``topology/*.toml``) describe machines and their links, for emulated and predicted meshes.
 
-``meshmoe demo``, ``plan`` and ``bench`` read them, and ``meshmoe join --links``. They are written and checked like
-profiles (`meshmoe.core.config`); a link to a node that is not there is one clear line, too.
+They are read by ``meshmoe demo``, ``plan``, ``bench`` and ``join --links``. They are written and validated like
+profiles (`meshmoe.core.config`). A link to an unknown node is also reported as a one-line error.
 """
 
 from __future__ import annotations
@@ -84,10 +84,10 @@ class TopologyNode(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """A node of a topology file.
 
     Attributes:
-        profile: Name of a file in ``nodes/`` without its ending.
-        capacity: Overrides the profile's.
-        threads: Overrides the profile's.
-        domain: What this box is mostly asked for; ``meshmoe demo`` picks its prompts by it.
+        profile: The name of a file in ``nodes/``, without its extension.
+        capacity: Overrides the profile's capacity.
+        threads: Overrides the profile's thread count.
+        domain: The kind of requests that this node mostly receives. ``meshmoe demo`` picks its prompts by it.
     """
 
     profile: str | None = None
@@ -100,11 +100,11 @@ class TopologyFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """A topology file as written; `parse_topology` checks it and gives a `Topology`.
 
     Attributes:
-        description: For people.
+        description: A human-readable description.
         source: Where the numbers come from.
-        default_link: The link of every pair that ``links`` does not name; without it such pairs are not linked.
-        nodes: By name, in the order of joining.
-        links: Named pairs.
+        default_link: The link of every pair that ``links`` does not name. Without it, such pairs are not linked.
+        nodes: The nodes by name, in the order in which they join.
+        links: The links between specific pairs of nodes.
     """
 
     description: str = ""
@@ -188,7 +188,7 @@ def emulated_links(topology: str | None, node: NodeId) -> dict[NodeId, LinkShape
 
 
 def links_of(topology: Topology) -> nx.Graph[NodeId]:
-    """The graph of a topology file, without boxes. Half of a link's greatest jitter, each way, is its mean."""
+    """Return a topology's graph, without machine attributes. A link's mean jitter, each way, is half its maximum."""
     graph: nx.Graph[NodeId] = nx.Graph()
     graph.add_nodes_from(topology.nodes)
     for (a, b), link in topology.links.items():

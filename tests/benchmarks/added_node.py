@@ -1,8 +1,8 @@
-"""``python -m tests.benchmarks.added_node [TURNS [FLAGS]]``: what tokens take before and after a box has joined.
+"""``python -m tests.benchmarks.added_node [TURNS [FLAGS]]``: the time per token before and after a node joins.
 
-Each mesh runs twice on this box, over emulated links: as it was, and with one more node, which has joined it. All who
-were there first write texts without drafts, on both in turns; ``FLAGS`` are more of ``meshmoe join``. Exits with 1
-if that made anybody's slower.
+Each mesh runs twice on this machine over emulated links: once as it is, and once after another node has joined. The
+original nodes generate without drafts on both meshes, in interleaved turns. ``FLAGS`` are passed to ``meshmoe join``.
+Exits with 1 if the new node made any of them slower.
 """
 
 import sys
@@ -21,20 +21,20 @@ from meshmoe.lab.topology import parse_topology
 
 TOKENS, ADAPT_S = 48, 60.0
 NOISE = 1.15
-"""Medians of one mesh, measured twice, differ by less."""
+"""Two measurements of the same mesh have medians that differ by less than this factor."""
 
 MESHES = {  # the last node joins
-    "one box, and an equal one": """
+    "one machine, plus an equal one": """
         default_link.preset = "lan"
         nodes.a = {capacity = "100%", threads = 1}
         nodes.b = {capacity = "100%", threads = 1}
     """,
-    "a fast box, and a slow one": """
+    "a fast machine, plus a slow one": """
         default_link.preset = "lan"
         nodes.a = {capacity = "100%", threads = 2}
         nodes.b = {capacity = "50%", threads = 1}
     """,
-    "two boxes of one site, and one far away": """
+    "two machines at one site, plus a distant one": """
         default_link.preset = "wan"
         links = [{between = ["a", "b"], preset = "lan"}]
         nodes.a = {capacity = "60%", threads = 1}
@@ -45,7 +45,7 @@ MESHES = {  # the last node joins
 
 
 async def start(stack, text, flags, joins):
-    """Start a mesh without its last node, which joins it then, or not; returns the first ones, in use and at rest."""
+    """Start a mesh, adding its last node only if ``joins``. Returns the original nodes, adapted and settled."""
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mm-", ignore_cleanup_errors=True)))
     mesh, file = await stack.enter_async_context(open_local_mesh(directory)), directory / "mesh.toml"
     file.write_text(text)
@@ -62,7 +62,7 @@ async def start(stack, text, flags, joins):
 
 
 async def measure(text, flags, turns):
-    """Milliseconds a token of everybody who was there first: ``{node: (before, after)}``."""
+    """Return the ms/token of each original node, as ``{node: (before, after)}``."""
     async with AsyncExitStack() as stack:
         meshes = [await start(stack, text, flags, joins) for joins in (False, True)]
         found = {node.name: ([], []) for node in meshes[0]}
@@ -77,7 +77,7 @@ async def measure(text, flags, turns):
 
 def main():
     turns, flags, slower = int((*sys.argv, "25")[1]), ("--drafts", "off", *sys.argv[2:]), 0
-    print("| mesh | node | before, ms a token | after | ratio |\n|---|---|---|---|---|", flush=True)
+    print("| mesh | node | before, ms/token | after | ratio |\n|---|---|---|---|---|", flush=True)
     for mesh, text in MESHES.items():
         for name, (before_ms, after_ms) in trio.run(measure, text, flags, turns).items():
             slower += after_ms > NOISE * before_ms

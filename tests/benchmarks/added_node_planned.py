@@ -1,7 +1,7 @@
-"""``python -m tests.benchmarks.added_node_planned [MESHES] [FIRST]``: adding a box never makes a token slower.
+"""``python -m tests.benchmarks.added_node_planned [MESHES] [FIRST]``: check that adding a node never slows a mesh.
 
-Random meshes of up to six boxes on up to three sites agree on a plan; then one more box joins. What tokens take those
-who were there before must not grow. Prints every mesh where it does.
+Random meshes of up to six machines on up to three sites agree on a plan, and then one more machine joins. The predicted
+time per token of the original nodes must not grow. Prints every mesh where it does.
 """
 
 import sys
@@ -30,7 +30,7 @@ def random_graph(seed, most=6):
 
 
 def before_and_after(seed, most=6):
-    """What a token takes those who were there first, in seconds: without another box, and with it."""
+    """Return the original nodes' seconds per token, without and with the added node."""
     graph = random_graph(seed, most)
     *first, last = graph
     mesh = PlannedMesh(MODEL, graph, seed=seed)
@@ -53,8 +53,8 @@ def main():
         before_s, after_s = before_and_after(seed)
         if after_s > TOLERANCE * before_s:
             slower += 1
-            print(f"mesh {seed}: {1e3 * before_s:.2f} ms a token before, {1e3 * after_s:.2f} after", flush=True)
-    print(f"{slower} of {count} meshes are slower with another box")
+            print(f"mesh {seed}: {1e3 * before_s:.2f} ms/token before, {1e3 * after_s:.2f} after", flush=True)
+    print(f"{slower} of {count} meshes are slower with another node")
     sys.exit(slower > 0)
 
 

@@ -1,7 +1,7 @@
-"""What encryption costs on this box: ``python -m tests.benchmarks.curve_cost``.
+"""Measure the cost of encryption on this machine: ``python -m tests.benchmarks.curve_cost``.
 
-Two transports of one process over loopback, in the clear and encrypted in turns: the round trip of a parcel of 8 KiB on
-the data lane, and the rate of chunks of 1 MiB on the bulk lane.
+Two transports in one process talk over loopback, alternating between plaintext and encrypted. It measures the round
+trip of an 8 KiB parcel on the data lane, and the throughput of 1 MiB chunks on the bulk lane.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def main() -> None:
     for encrypted, turns in found.items():
         trip_us, rate = median(t[0] for t in turns), median(t[1] for t in turns)
         name = "encrypted" if encrypted else "in the clear"
-        sys.stdout.write(f"{name:12}  8 KiB there and back {trip_us:.0f} us, bulk {rate:.0f} MB/s\n")
+        sys.stdout.write(f"{name:12}  8 KiB round trip {trip_us:.0f} us, bulk {rate:.0f} MB/s\n")
 
 
 if __name__ == "__main__":

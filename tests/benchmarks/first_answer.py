@@ -1,6 +1,6 @@
-"""``python -m tests.benchmarks.first_answer [MODEL]``: from empty caches to the first answer, and where it goes.
+"""``python -m tests.benchmarks.first_answer [MODEL]``: the time from empty caches to the first answer, step by step.
 
-A model of the hub, ibm-granite/granite-3.1-1b-a400m-instruct unless another is named, is fetched, served and asked.
+It downloads a Hugging Face model (default: ibm-granite/granite-3.1-1b-a400m-instruct), serves it and sends one prompt.
 """
 
 import os
@@ -17,7 +17,7 @@ STEPS = {
     "loading: ": "importing, digests, and the trunk",
     "try it: ": "loading experts",
 }
-"""What `join` says at the end of each."""
+"""Maps the text that `join` logs at the end of each step to the step's name."""
 
 QUESTION = "What is the capital of France?"
 MOST_S = 3600.0
@@ -35,7 +35,7 @@ def main():
             node = subprocess.Popen([*command, "join", *flags], stdout=log, stderr=log, env=environment)
         began_s = before_s = time.monotonic()
         before_cpu_s = 0.0
-        print("| step | s | of a processor, s |\n|---|---|---|")
+        print("| step | s | CPU time, s |\n|---|---|---|")
 
         def tell(step):
             nonlocal before_s, before_cpu_s

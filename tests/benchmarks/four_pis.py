@@ -1,7 +1,7 @@
-"""``python -m tests.benchmarks.four_pis``: what a token of Qwen3-30B-A3B takes on four Raspberry Pis.
+"""``python -m tests.benchmarks.four_pis``: predict the time per token of Qwen3-30B-A3B on four Raspberry Pis.
 
-By the planner's own measure, from the memory speed that the boxes' maker states, links of 0.3 ms and 1 Gbit/s, and what
-a call takes beside its link: nothing, or as much as plans reckon with.
+It uses the planner's cost model with the manufacturer's memory bandwidth and links of 0.3 ms and 1 Gbit/s. The overhead
+of a call beyond its link is either zero or the value that the planner assumes.
 """
 
 from dataclasses import replace
@@ -33,7 +33,7 @@ def main():
     who = np.arange(PIS)[:, None, None]
     spread = np.broadcast_to(np.arange(experts) % PIS == who, (PIS, layers, experts))
     chain = np.broadcast_to((np.arange(layers) * PIS // layers)[:, None] == who, (PIS, layers, experts))
-    print("| calls | each a quarter of the layers, ms | of every layer's experts, ms | agreed, ms | tokens a second |")
+    print("| calls | split by layers, ms | split by experts, ms | agreed plan, ms | tokens/s |")
     print("|---|---|---|---|---|")
     for words, call_ms in CALLS_MS.items():
         with mock.patch.object(costs, "HOP_S", call_ms / 2e3):

@@ -1,11 +1,11 @@
-"""What garbage costs who gets it: ``python -m tests.benchmarks.garbage_cost [--seconds N] [--turns N]``.
+"""Measure how junk traffic slows a node: ``python -m tests.benchmarks.garbage_cost [--seconds N] [--turns N]``.
 
-One node process holds the whole model and writes text for a client; beside it, in turns, nobody, or one process that
-sends garbage as fast as it can: without a key, with a key but no token, and as an admitted member. Prints tokens a
-second of each turn's text, and what share of the quiet rate is left.
+One node process holds the whole model and generates for a client. Turns alternate between no interference and a process
+that sends garbage as fast as it can: without a key, with a key but no token, and as an admitted member. Prints each
+turn's tokens/s, also as a share of the undisturbed rate.
 
-The sender runs on the victim's own box and takes a core of it, which a sender elsewhere would not. So there is a turn
-with a process that only computes, too: against that, what is left is what the garbage itself costs.
+The sender runs on the node's own machine and uses one of its cores, which a remote sender would not. One turn therefore
+runs a process that only computes. The difference from that turn is the cost of the garbage itself.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ async def _send(kind: str, word: str, endpoints: Endpoints, lasts_s: float) -> N
 
 
 def send(kind: str, word: str, endpoints: Endpoints, lasts_s: float) -> None:
-    """In a process of its own."""
+    """Send garbage of one kind. This runs in its own process."""
     if kind == "busy":
         ends_s = monotonic() + lasts_s
         while monotonic() < ends_s:
@@ -51,7 +51,7 @@ def send(kind: str, word: str, endpoints: Endpoints, lasts_s: float) -> None:
 
 
 async def tokens_per_s(node: LocalNode, lasts_s: float) -> float:
-    """How fast the node writes for one client, first tokens of each text left out."""
+    """Measure the node's decode rate for one client, excluding the start of each request."""
     tokens, took_s = 0, 0.0
     began_s = trio.current_time()
     while trio.current_time() - began_s < lasts_s:

@@ -29,11 +29,11 @@ RUNS = ((2, 0.0, 30), (10, 0.0, 60), (10, 0.5, 60), (40, 0.0, 20), (100, 0.0, 10
 
 
 class Traffic(NamedTuple):
-    """Bytes sent a second."""
+    """Bytes sent per second."""
 
     mean: float
     most: float
-    """Of the node that sent most."""
+    """The rate of the node that sent the most."""
     by_tag: Counter[str]
     stale_s: float
     """Age of load reports (made once a second) in others' views, on average."""
@@ -180,7 +180,7 @@ def main() -> None:
         out(f"{argument} nodes: {len(counts)} rounds, nodes that have the change after each: {counts}, {sent:.0f} B\n")
         out(f"{time.monotonic() - started:.0f} s\n")
         return
-    out("| nodes | loss | B/s a node: mean (most) | by message | load reports are old by |\n|---|---|---|---|---|\n")
+    out("| nodes | loss | B/s per node: mean (max) | by message | age of load reports |\n|---|---|---|---|---|\n")
     for n, loss, duration_s in (
         (2, 0.0, 30),
         (10, 0.0, 60),
@@ -200,7 +200,7 @@ def main() -> None:
                     f"  {n} {loss:.0%} {'urgent' if urgent else 'plain'}: median {statistics.median(times):.3f} s, "
                     f"99 % {sorted(times)[int(len(times) * 0.99)]:.2f} s, last {max(times):.2f} s\n"
                 )
-    out("\n| nodes | rounds: median (most) |\n|---|---|\n")
+    out("\n| nodes | rounds: median (max) |\n|---|---|\n")
     for n in (10, 100):
         rounds = [len(rounds_to_converge(n, seed)[0]) for seed in range(10 * argument)]
         out(f"| {n} | {statistics.median(rounds):.0f} ({max(rounds)}) |\n")

@@ -1,7 +1,7 @@
-"""Where a card's time goes, kernel by kernel: ``python -m tests.benchmarks.gpu_profile FILE``. Needs torch with CUDA.
+"""Profile GPU time kernel by kernel: ``python -m tests.benchmarks.gpu_profile FILE``. Needs torch with CUDA.
 
-Kernels overlap, so each is counted from the end of the one before to its own end. The first of a pass,
-``norm_row_``, thereby also has the time in which the card waits for the host.
+Kernels overlap, so each is timed from the end of the previous one to its own end. The first kernel of a pass,
+``norm_row_``, therefore includes the time in which the GPU waits for the host.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.library import ThreadPool
 
 PASSES = ((1, 64, 1), (1, 4096, 1), (4, 64, 1), (16, 64, 1), (1, 0, 2048), (1, 0, 4096))
-"""Texts, the tokens that each has read, and its rows in the pass."""
+"""The number of sequences, the context length of each, and its rows in the pass."""
 
 
 def print_kernels(events, layers):
@@ -38,7 +38,7 @@ def print_kernels(events, layers):
         times_us[event.name] += (event.time_range.end - before.time_range.end) / layers
     for name, time_us in times_us.most_common():
         sys.stdout.write(f"{time_us:10.1f} µs {calls[name]:5} x {name}\n")
-    sys.stdout.write(f"{times_us.total():10.1f} µs a layer\n")
+    sys.stdout.write(f"{times_us.total():10.1f} µs per layer\n")
 
 
 def main(path):
@@ -70,7 +70,7 @@ def main(path):
                     read(texts, rows)
                 for text in texts:
                     text.close()
-            sys.stdout.write(f"{count} x {rows} rows behind {behind} tokens\n")
+            sys.stdout.write(f"{count} x {rows} rows after {behind} tokens\n")
             print_kernels(profiled.events(), len(model.native.layers))
         batch.close()
 

@@ -1,9 +1,9 @@
-"""``python -m tests.benchmarks.half_memory FILE.gguf LLAMA_BENCH``: tokens a second where a model does not fit.
+"""``python -m tests.benchmarks.half_memory FILE.gguf LLAMA_BENCH``: decode speed when a model does not fit in memory.
 
-A cgroup gives each program, one after the other, memory for half of the file and 512 MiB for itself; the rest comes
-from the disk. Beside that, what they write with all in memory. Packed weights are made first, and removed. Needs root.
+A cgroup limits each program in turn to half of the file's size plus 512 MiB, so the rest is read from disk. Decode
+speed without a limit is measured too. Packed weights are created first and removed afterwards. Needs root.
 
-llama.cpp reads the file as it is then (``--repack 0``): its own order of weights is a copy, for which it is killed.
+Under the limit llama.cpp runs with ``--repack 0``, because repacking copies the weights and gets it killed.
 """
 
 import json
@@ -22,7 +22,7 @@ OWN_BYTES = 512 << 20
 
 
 def written_per_s(model_path, packed):
-    """Load the model, its experts mapped, and write."""
+    """Load the model with memory-mapped experts, and measure its decode rate."""
     import trio
 
     from meshmoe.engine.backends.expert_pool import ExpertPool
@@ -67,7 +67,7 @@ def limited(memory_bytes):
 
 
 def forget(paths):
-    """Have the system drop what it keeps of files: whoever reads them next is charged for it."""
+    """Evict files from the page cache, so that the next process to read them is charged for the memory."""
     for path in paths:
         with path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

@@ -1,7 +1,7 @@
-"""What the host takes between two native calls while a card would idle: ``python -m tests.benchmarks.host_time``.
+"""Measure the host time between two native calls, when a GPU would idle: ``python -m tests.benchmarks.host_time``.
 
-The model has Qwen3-30B-A3B's vocabulary, layers and experts, and tiny widths. In place of each pass the thread waits,
-without the interpreter's lock, for as long as a fast card computes, and copies logits as the card's host side does.
+The model has Qwen3-30B-A3B's vocabulary, layers and experts, but tiny widths. Instead of each forward pass, the thread
+sleeps without the GIL for as long as a fast GPU would compute, then copies logits as the GPU's host code does.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ LOGITS = np.stack([-1.6 * np.log1p(RNG.permutation(THIN.vocabulary), dtype=np.fl
 
 CHOSEN = RNG.integers(0, 128, 48 * 4096 * 8, np.int32)
 PASSES = []
-"""Rows, beginning and end; and these two by the time that the thread has computed."""
+"""Each pass's row count, its start and end in wall time, and its start and end in the thread's CPU time."""
 
 
 def timed_pass(_gpu, workspace, begin, end):
@@ -73,7 +73,7 @@ def timed_pass(_gpu, workspace, begin, end):
 
 
 def gaps(rows):
-    """Between passes of so many rows, since the last call."""
+    """Summarize the gaps between passes with this many rows, since the last call."""
     pairs = [(one, then) for one, then in pairwise(PASSES) if one[0] == then[0] == rows]
     found, busy = ([1e3 * (then[at] - one[at + 1]) for one, then in pairs] for at in (1, 3))
     PASSES.clear()
@@ -98,7 +98,7 @@ async def measure(model, pool, threads):
                 async with trio.open_nursery() as nursery:
                     for _ in range(texts):
                         nursery.start_soon(write, engine, 64, 30 + 160 // texts, how)
-                print(f"{name}, {texts} texts: {gaps(texts)}", flush=True)
+                print(f"{name}, {texts} requests: {gaps(texts)}", flush=True)
         around = []
         for _ in range(7):
             PASSES.clear()

@@ -1,6 +1,6 @@
-"""``python -m tests.benchmarks.idle [SECONDS]``: how much of a processor a node takes that nobody asks.
+"""``python -m tests.benchmarks.idle [SECONDS]``: the CPU usage of an idle node.
 
-One node alone, and a mesh of three on loopback; each has written a text before.
+It measures a single node and a mesh of three on loopback. Each node has served one request beforehand.
 """
 
 import sys
@@ -14,11 +14,11 @@ from meshmoe.lab.local_mesh import open_local_mesh
 from meshmoe.node.instance.calibration import AGAIN_S
 
 REST_S = sum(AGAIN_S) + 30.0
-"""A new node times its experts and calls for so long, and is not idle before."""
+"""A new node benchmarks its experts and calls for this long, and is idle only afterwards."""
 
 
 def processor_s(node):
-    """Processor time so far: of the event loop's thread, and of the whole process."""
+    """Return the CPU time so far of the event loop's thread and of the whole process."""
     process = psutil.Process(node.pid)
     loop = next(thread for thread in process.threads() if thread.id == node.pid)
     return loop.user_time + loop.system_time, sum(process.cpu_times()[:2])
@@ -47,7 +47,7 @@ async def measure(directory, count, duration_s):
 
 async def main():
     duration_s = float((*sys.argv, "120")[1])
-    print("| nodes | node | % of a processor | of which the event loop |\n|---|---|---|---|", flush=True)
+    print("| nodes | node | % of one core | of which the event loop |\n|---|---|---|---|", flush=True)
     with tempfile.TemporaryDirectory(prefix="mm-") as directory:
         async with trio.open_nursery() as nursery:
             for count in (1, 3):

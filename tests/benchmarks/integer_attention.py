@@ -1,8 +1,8 @@
-"""What attention in integers would lose: ``python -m tests.benchmarks.integer_attention DIRECTORY MODEL...``.
+"""Measure the accuracy of integer attention: ``python -m tests.benchmarks.integer_attention DIRECTORY MODEL...``.
 
-Tensor cores could compute it with a processor's bits. Its queries, keys and values have 8 bits and one scale a head,
-and its weights 16 bits and one scale for 64 positions. The yardstick is keys and values in Q8_0, with a scale for every
-32 numbers. Both are simulated in transformers' model in float32.
+Tensor cores could compute integer attention bit-identically to a CPU. Its Q, K and V have 8 bits with one scale per
+head, and its attention weights have 16 bits with one scale per 64 positions. The baseline is a Q8_0 KV cache, with one
+scale per 32 numbers. Both are simulated in the transformers model in float32.
 
 Prints the mean KL divergence from unrounded attention, and how often the likeliest next token is the same, over the
 second halves of two windows of each text (``*.txt``) of a directory.

@@ -1,8 +1,8 @@
-"""``python -m tests.benchmarks.mtp DIR [THREADS...]``: what a second row and a guess of the model's own layer take.
+"""``python -m tests.benchmarks.mtp DIR [THREADS...]``: the cost of a second row and of a multi-token-prediction draft.
 
-On the shape of Qwen3.6-35B-A3B with 8 of its 40 layers and a quarter of their experts, which is made in DIR (5 GB) if
-it is not there; experts in four bits, all else in eight. What that means for the whole model is reckoned, on one box
-and on three that each have a third of the layers: a pass then waits for three halves of a round trip.
+It uses the shape of Qwen3.6-35B-A3B with 8 of its 40 layers and a quarter of their experts, created in DIR (5 GB) if
+missing. Experts have 4 bits and all other weights 8. The results are extrapolated to the whole model, on one machine
+and on three with a third of the layers each, where a pass waits for one and a half round trips.
 """
 
 import json
@@ -35,7 +35,7 @@ from meshmoe.native.packed_files import PackedFiles
 
 LAYERS, ALL_LAYERS = 8, 40
 RIGHT = 0.88
-"""Of single guesses, for Qwen3.6-35B-A3B: https://github.com/ikawrakow/ik_llama.cpp/issues/1814."""
+"""Acceptance rate of one draft token for Qwen3.6-35B-A3B: https://github.com/ikawrakow/ik_llama.cpp/issues/1814."""
 
 TURNS, CONTEXT = 12, 64
 
@@ -74,7 +74,7 @@ def make(directory):
 
 
 def measure(job, engine):
-    """Median milliseconds of passes of one and two rows of a text, the head alone, and a guess."""
+    """Return the median milliseconds of passes with one and two rows, of the head alone, and of one draft."""
     parts, stats, rng = engine.backend, GenerationStats(), random.Random(0)
     batch, text, guesser = parts.batch(job), parts.sequence(), MtpSequence(parts.mtp)
     ids = [rng.randrange(3, 280) for _ in range(CONTEXT)]
@@ -132,11 +132,11 @@ def tell(found):
     """Print what was measured, and what it means for the whole model."""
     print({what: round(ms, 1) for what, ms in found.items()})
     one, two = ((found[f"rows {n}"] - found[f"head {n}"]) * ALL_LAYERS / LAYERS + found[f"head {n}"] for n in (1, 2))
-    print(f"all layers: {one:.0f} ms a token, {two:.0f} for two rows, {found['guess']:.0f} a guess")
-    waits_ms = {"one box": 0.0, **{name: 1.5e3 * link.rtt_s for name, link in LINK_PRESETS.items()}}
+    print(f"all layers: {one:.0f} ms/token, {two:.0f} for two rows, {found['guess']:.0f} per draft token")
+    waits_ms = {"one node": 0.0, **{name: 1.5e3 * link.rtt_s for name, link in LINK_PRESETS.items()}}
     for name, wait_ms in waits_ms.items():
         off, drafted = 1e3 / (one + wait_ms), 1e3 * (1 + RIGHT) / (two + found["guess"] + wait_ms)
-        print(f"{name:8} {off:5.2f} tokens a second, {drafted:5.2f} with guesses: {drafted / off:.2f}", flush=True)
+        print(f"{name:8} {off:5.2f} tokens/s, {drafted:5.2f} with drafts: {drafted / off:.2f}", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""``python -m tests.benchmarks.placement_over_time [NODES ...]``: how meshes of mixed boxes come to rest,
-whatever happens.
+"""``python -m tests.benchmarks.placement_over_time [NODES ...]``: how plans settle on mixed machines after changes.
 
-Nodes on sites of four, with room for the model twice, whose views of each other differ by 10 %. One after the other:
-they start, one dies, another one comes, and all are used for something else.
+The nodes are grouped in sites of four, can hold the model twice in total, and mismeasure each other by 10 %. Four
+events happen in order: the nodes start, one dies, another joins, and the workload of all changes.
 """
 
 import sys
@@ -26,7 +25,7 @@ def calls(seed):
 
 
 def main():
-    print("| nodes | what | covered again after | at rest after | changes a node | ms a token | longest thought |")
+    print("| nodes | event | covered after | settled after | changes per node | ms/token | longest planning pass |")
     print("|---|---|---|---|---|---|---|")
     for count in [int(word) for word in sys.argv[1:]] or [3, 8, 16, 64]:
         rng = np.random.default_rng(count)

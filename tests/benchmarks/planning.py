@@ -1,6 +1,4 @@
-"""``python -m tests.benchmarks.planning [MODEL] [STEPS]``: what meshes agree on, beside the best that
-annealing finds.
-"""
+"""``python -m tests.benchmarks.planning [MODEL] [STEPS]``: compare agreed plans with simulated annealing's best."""
 
 import sys
 import time
@@ -14,7 +12,7 @@ from tests.placement.meshes import MESHES, agreed_on, graph_of, model_of
 def main():
     model = model_of(sys.argv[1] if len(sys.argv) > 1 else "small")
     steps = int(sys.argv[2]) if len(sys.argv) > 2 else 3000
-    print("| mesh | annealed, ms a token | agreed | ratio | changes a node | at rest after | thought, s a node |")
+    print("| mesh | annealed, ms/token | agreed | ratio | changes per node | settled after | planning, s per node |")
     print("|---|---|---|---|---|---|---|")
     for name, what in MESHES.items():
         graph, started_s = graph_of(model, *what), time.thread_time()

@@ -1,7 +1,7 @@
-"""``python -m tests.benchmarks.predicted TOPOLOGY [MODEL]``: what nodes expect a token to take, and what it takes.
+"""``python -m tests.benchmarks.predicted TOPOLOGY [MODEL]``: compare nodes' predicted and measured time per token.
 
-The topology's nodes run on this box, over its links as real packets (root). Each writes texts without drafts, one after
-the other; before each it is asked what it expects.
+The topology's nodes run on this machine, with real packets over its links (needs root). One node at a time generates
+without drafts, and its prediction is read before each request.
 """
 
 import sys
@@ -18,7 +18,7 @@ from meshmoe.node.paths import read_data_file
 
 TEXTS, TOKENS = 4, 64
 LOOKS_S = 6.0
-"""Nodes look at their ways every five seconds."""
+"""Nodes update their routes every five seconds."""
 
 
 async def measure(topology, name, model, wires):
@@ -26,7 +26,7 @@ async def measure(topology, name, model, wires):
     with tempfile.TemporaryDirectory(prefix="meshmoe-", ignore_cleanup_errors=True) as directory:
         async with open_local_mesh(Path(directory)) as mesh:
             await mesh.start_topology(topology, name, flags, wires=wires)
-            print("| text | node | expected, ms | measured, ms | ratio |\n|---|---|---|---|---|")
+            print("| request | node | expected, ms | measured, ms | ratio |\n|---|---|---|---|---|")
             for text in range(TEXTS):
                 await trio.sleep(LOOKS_S)
                 for place, node in mesh.nodes.items():

@@ -1,11 +1,11 @@
-"""What rounding weights costs: ``python -m tests.benchmarks.rounding DIRECTORY MODEL...``.
+"""Measure the quality loss of quantized weights: ``python -m tests.benchmarks.rounding DIRECTORY MODEL...``.
 
-Prints the mean loss in nats a token on each text (``*.txt``) of a directory, and how often the likeliest next token is
-that of the first line. A MODEL is a checkpoint, read as published and in each way of ``meshmoe join --weights``, or a
-GGUF file, read as it is.
+Prints the mean loss in nats per token on each text (``*.txt``) of a directory, and how often the likeliest next token
+matches that of the first row. A MODEL is a checkpoint, which is loaded as published and with each value of
+``meshmoe join --weights``, or a GGUF file, which is loaded as it is.
 
-A loss is the logarithm of what ``llama-perplexity -m MODEL -f TEXT -c 512 --chunks 10`` prints: of each of the first 10
-windows of 512 tokens, the tokens of the second half but its first are scored.
+The loss is the logarithm of what ``llama-perplexity -m MODEL -f TEXT -c 512 --chunks 10`` prints. In each of the first
+10 windows of 512 tokens, the second half is scored, except for its first token.
 """
 
 import sys

@@ -1,7 +1,7 @@
-"""``python -m tests.benchmarks.wire``: ZeroMQ with CURVE, beside what a wire of our own would take.
+"""``python -m tests.benchmarks.wire``: compare the latency of ZeroMQ with CURVE to that of a custom transport.
 
-A row of 4 KiB goes to another process and back. The other wire is a TCP socket with ChaCha20-Poly1305 of the libsodium
-that pyzmq brings: no thread stands between the caller and the kernel. Both are asked in turns.
+A 4 KiB row is echoed by another process. The custom transport is a TCP socket with ChaCha20-Poly1305 from pyzmq's
+bundled libsodium, with no thread between the caller and the kernel. The two are measured in interleaved turns.
 """
 
 import ctypes
@@ -36,7 +36,7 @@ class Curve:
 
 
 class Tcp:
-    """For its time alone: key and nonce never change."""
+    """An encrypted TCP connection, for timing only: the key and nonce never change."""
 
     def __init__(self, keys, port=0):
         self._sodium = ctypes.CDLL(str(next((Path(zmq.__file__).parents[1] / "pyzmq.libs").glob("libsodium*"))))

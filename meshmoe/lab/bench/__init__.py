@@ -1,1 +1,1 @@
-"""Benches of the engine: the C library against memory, transformers' modules and llama.cpp."""
+"""Benchmarks: the native backend against memory bandwidth, transformers and llama.cpp, and meshes under load."""

@@ -1,11 +1,15 @@
-"""An expert call of 8 KiB on loopback, from raw ZeroMQ up to the whole node, in turns: where its microseconds go.
+"""Break down the latency of an 8 KiB expert call on loopback, from raw ZeroMQ up to a whole node.
 
-*raw* is two DEALER sockets with a blocking thread at each end, which is as fast as ZeroMQ gets in Python. *transport*
-is a parcel there and back through the product's transport on trio, *messages* the same with an expert call and its
-reply encoded, decoded and validated at both ends. *node* is the real thing: from a job on the compute thread of one
-node to that of another, which computes the expert, and back; *cold* the same after a layer's worth of weights has gone
-through the processor's caches, and taken the place of all that a call needs; *layers* a token's way through two small
-layers. Beside them, what single steps take alone in a tight loop.
+These round trips are measured in interleaved turns:
+
+- *raw*: two DEALER sockets with a blocking thread at each end, which is as fast as ZeroMQ gets in Python.
+- *transport*: a parcel sent and echoed through meshmoe's transport on trio.
+- *messages*: the same with an expert call and its reply, encoded, decoded and validated at both ends.
+- *node*: a real call from the compute thread of one node to that of another, which computes the expert.
+- *cold*: the same after a layer's worth of weights has evicted everything that a call needs from the CPU caches.
+- *layers*: one token through two small layers on the other node.
+
+The individual steps are also timed alone, in a tight loop.
 """
 
 from __future__ import annotations
@@ -64,16 +68,16 @@ _PAYLOAD = b"x" * (2 * HIDDEN)
 
 
 class CallFigure(msgspec.Struct, frozen=True):
-    """Medians of round trips, and of steps, in microseconds.
+    """Median times in microseconds. The module docstring describes each kind of round trip.
 
     Attributes:
-        raw: See the module's text.
-        transport: The same.
-        messages: The same.
-        node: The same.
-        cold: The same.
-        layers: The same.
-        steps: What single steps take alone; those of *messages* happen twice a round trip.
+        raw: The round trip over raw ZeroMQ.
+        transport: The round trip through the transport.
+        messages: The round trip including encoding, decoding and validation.
+        node: A real expert call between two nodes.
+        cold: A real expert call with cold CPU caches.
+        layers: One token through two layers of the other node.
+        steps: The time of each step alone. The steps of *messages* happen twice per round trip.
     """
 
     raw: float
@@ -86,12 +90,12 @@ class CallFigure(msgspec.Struct, frozen=True):
 
 
 def measure_calls(rounds: int, turns: int, progress: Progress) -> CallFigure:
-    """Measure all of it.
+    """Measure every kind of round trip and every individual step.
 
     Args:
-        rounds: Round trips in a turn; the first tenth does not count.
-        turns: Of which the medians are taken.
-        progress: Told what is going on.
+        rounds: Round trips per turn. The first tenth is warm-up.
+        turns: The number of turns to take the median over.
+        progress: Receives progress messages.
     """
     return trio.run(_measure, rounds, turns, progress)
 
@@ -172,11 +176,11 @@ async def _two_nodes(directory: Path, model: Path) -> AsyncIterator[Node]:
                 await node.ready.wait()
                 assert node.worker is not None
                 custody, calm = node.worker.custody, 0
-                while calm < _CALM_LOOKS:  # weights that come in would compete with the calls
+                while calm < _CALM_LOOKS:  # weight transfers would compete with the calls
                     await trio.sleep(0.5)
                     moves = custody.machine.intakes or custody.machine.questions
                     calm = calm + 1 if _lacking(node) and not moves else 0
-            gc.freeze()  # as a node that was joined does
+            gc.freeze()  # as `meshmoe join` does
             yield node
             node.stop()
         here.send(None)
@@ -199,12 +203,12 @@ def _ask_expert(node: Node, batch: PeerCalls) -> Callable[[], object]:
     direct, expert = node.worker.engine.backend.direct, _lacking(node)
     assert direct is not None and expert is not None
     chosen = cast(WorkspaceTable.from_address(batch.workspace).chosen, POINTER(c_int32))
-    chosen[expert.layer] = expert.index  # in the router's place
+    chosen[expert.layer] = expert.index  # overrides the router's choice
     return partial(direct.experts, batch, expert.layer, lambda: None)
 
 
 def _ask_layers(node: Node, batch: PeerCalls) -> Callable[[], object]:
-    """Read a text's second token, again and again."""
+    """Return a function that runs a sequence's second token each time it is called."""
     assert node.worker is not None and node.worker.engine.backend.direct is not None
     rows = StepRows([SequenceRows(batch.rows[0].sequence.name, 1, 1)], [5], True, [0], 1)
     return partial(node.worker.engine.backend.direct.layers, batch, _PIPELINE, rows)
@@ -213,7 +217,7 @@ def _ask_layers(node: Node, batch: PeerCalls) -> Callable[[], object]:
 async def _node_rounds(
     node: Node, rounds: int, ask: Callable[[Node, PeerCalls], Callable[[], object]], read_bytes: int = 0
 ) -> tuple[list[float], list[float]]:
-    """Seconds that each call has taken, and that the other node has computed single experts for it."""
+    """Return the duration of each call and the peer's compute time for single experts, in seconds."""
     assert node.worker is not None
     backend, weights = node.worker.engine.backend, torch.ones(read_bytes, dtype=torch.uint8)
     if backend.direct is None:
@@ -233,7 +237,7 @@ async def _node_rounds(
                     took_s.append(time.perf_counter() - began)
                     served_s.append(batch.peers.served_s)
         if rounds and not took_s:
-            raise PeerError("the other node has answered no call: try again when this box is less busy")
+            raise PeerError("the other node answered no calls: try again when this machine is less busy")
         return took_s, served_s
 
     async with trio.open_nursery() as nursery:
@@ -369,16 +373,16 @@ async def _steps(node: Node) -> dict[str, float]:
 
 
 def call_table(figure: CallFigure) -> str:
-    """The figures as Markdown tables."""
+    """Format the results as Markdown tables."""
     names = {
         "raw": "two blocking DEALER sockets (raw ZeroMQ)",
-        "transport": "a parcel there and back through the transport on trio",
+        "transport": "a parcel echoed through the transport on trio",
         "messages": "the same with an expert call and its reply, encoded, decoded and validated at both ends",
         "node": "from a node's compute thread to another's, which computes the expert, and back",
         "cold": "the same after 64 MiB of weights have been read",
         "layers": "a token through two small layers of another node",
     }
-    lines = ["| | round trip, us | of raw |", "|---|---|---|"]
+    lines = ["| | round trip, us | ratio to raw |", "|---|---|---|"]
     for kind, words in names.items():
         took_us = getattr(figure, kind)
         lines.append(f"| {words} | {took_us:.0f} | {took_us / figure.raw:.1f} |")

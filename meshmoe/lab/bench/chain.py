@@ -1,7 +1,7 @@
-"""``meshmoe bench chain``: one text on nodes with an equal part of the layers each, beside one node that has them all.
+"""``meshmoe bench chain``: one request on a pipeline of nodes with equal shares of the layers, against a single node.
 
-The nodes are processes of this box, and share its processors and cards. One text keeps one node of a chain busy at a
-time, so whatever the chain takes longer is the cost of passing a token on.
+The nodes are processes on this machine and share its CPUs and GPUs. A single request keeps only one node of a chain
+busy at a time, so any extra time that the chain takes is the cost of passing a token from node to node.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.placement.mesh import Mask, ModelBytes
 
 ROUTES_S = 15.0
-"""How long nodes may take to find the way through each other's layers."""
+"""How long nodes may take to find a route through each other's layers."""
 
 
 class ChainFigure(msgspec.Struct, frozen=True):
-    """Medians of the turns.
+    """The results for one chain and entry node, as medians over the turns.
 
     Attributes:
-        nodes: In the chain.
-        asked: Which of them was asked, from 1: the first has the first layers.
-        token_ms: From a text's first token to its last, a token.
+        nodes: The number of nodes in the chain.
+        asked: The node that received the request, counted from 1. The first node holds the first layers.
+        token_ms: The mean time per token between a request's first and last token.
         usual_ms: The median time between two tokens.
-        waited_ms: For which the asked node waited for the others, a token.
-        rounds: How often it did so, a token.
-        of_one: Tokens a second over those of one node in the same turn.
-        same: Whether all tokens were those of one node.
+        waited_ms: The time per token that the entry node waited for its peers.
+        rounds: The number of such waits per token.
+        of_one: Throughput relative to a single node in the same turn.
+        same: Whether all tokens matched those of the single node.
     """
 
     nodes: int
@@ -64,12 +64,12 @@ class ChainFigure(msgspec.Struct, frozen=True):
 def run_chain(
     model: Path | None, nodes: tuple[int, ...], split: str, join: str, max_tokens: int, turns: int, as_json: bool
 ) -> None:
-    """Do what ``meshmoe bench chain`` does, whose help tells it."""
+    """Run ``meshmoe bench chain``. Its ``--help`` describes the arguments."""
     counts, path = sorted({1, *(nodes or (2, 3))}), model or bundled_model_dir()
     checkpoint = Checkpoint.open(path, cache_dir=cache_dir())
     sizes = model_of(checkpoint)
     chains = [_parts(sizes, count, split) for count in counts]
-    checkpoint.manifest(cache_dir=cache_dir())  # once, and not by the first node of each chain
+    checkpoint.manifest(cache_dir=cache_dir())  # cached here so that each chain's first node need not compute it
     flags = ["--model", str(path), "--drafts", "off", "--kv-cache-disk", "off", *shlex.split(join)]
     flags += ["--no-spans"] if split == "experts" else []
     figures, load = trio.run(_measure, sizes, chains, flags, max_tokens, turns), psutil.getloadavg()
@@ -80,7 +80,7 @@ def run_chain(
 
 
 def _parts(sizes: ModelBytes, count: int, split: str) -> list[Mask]:
-    """What each of so many nodes holds: some ``layers``, or some ``experts`` of every layer."""
+    """Return the holdings of ``count`` nodes: a range of ``layers`` each, or some ``experts`` of every layer."""
     axis = ("layers", "experts").index(split)
     length = sizes.exists.shape[axis]
     if count > length:
@@ -114,12 +114,12 @@ async def _measure(
             for key, node in asked.items():
                 found[key].append(await _write(node, turn, max_tokens))
             rates = (f"node {at} of {count}: {1 / _token_s(own[-1]):.1f}" for (count, at), own in found.items())
-            tell(f"tokens a second at {', '.join(rates)}")
+            tell(f"tokens/s at {', '.join(rates)}")
     return [_figure(*key, answers, found[1, 1]) for key, answers in found.items()]
 
 
 async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: Sequence[str], tell: Progress) -> None:
-    """Start a chain. Its nodes are told what to hold, so that each run measures the same cuts."""
+    """Start a chain with a fixed placement, so that every run measures the same split."""
     count = len(parts)
     held: dict[str, Any] = {f"box-{at}": own for at, own in enumerate(parts, 1)}
     np.savez(mesh.directory / "held.npz", **held)
@@ -129,7 +129,7 @@ async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: S
         node = mesh.add(name, "--no-discovery", "--capacity", f"{percent}%", *flags)
         node.prefix = [sys.executable, "-m", "meshmoe.lab.placement.holding", str(mesh.directory / "held.npz")]
         node.start(*peer)
-    tell(f"the chain of {count} is started")
+    tell(f"started the chain of {count}")
     await mesh.wait_serving()
     for at, node in enumerate(mesh.nodes.values(), 1):
         status = await node.status()
@@ -138,14 +138,14 @@ async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: S
 
 
 async def _warm_up(node: LocalNode, most_s: float) -> None:
-    """Have a node write until its tokens go round the chain once."""
+    """Generate on a node until each token passes through the chain exactly once."""
     until_s = trio.current_time() + most_s
     while (await _write(node, 0, 8)).report["rounds_per_token"] > 1 and trio.current_time() < until_s:  # noqa: ASYNC110
         await trio.sleep(0.2)
 
 
 async def _write(node: LocalNode, number: int, max_tokens: int) -> StreamedAnswer:
-    """Continue a prompt so short that waiting for it does not count."""
+    """Complete a prompt that is short enough for its prefill time to be negligible."""
     answer = await ask(node_server(node.name, node.socket_path), f"{number}.", max_tokens)
     if answer.error:
         raise ServerError(f"{node.name}: {answer.error}; log: {node.last_words()}")
@@ -171,9 +171,9 @@ def _figure(nodes: int, asked: int, answers: list[StreamedAnswer], alone: list[S
 
 
 def chain_table(figures: Sequence[ChainFigure]) -> str:
-    """The figures as a Markdown table."""
+    """Format the results as a Markdown table."""
     lines = [
-        "| nodes | asked | tok/s | of one node | ms a token | median | waited for peers | rounds | tokens |",
+        "| nodes | entry node | tok/s | ratio to one node | ms/token | median | waited for peers | rounds | tokens |",
         "|---|---|---|---|---|---|---|---|---|",
     ]
     lines += [

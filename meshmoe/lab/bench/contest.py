@@ -1,7 +1,7 @@
-"""Contestants of a serving bench, measured in turns: meshes that it starts, and servers that run already.
+"""The contestants of a serving benchmark, measured in turns: meshes started here and servers that already run.
 
-Another program can run beside ours over the same links: a server in one node's namespace, and workers of it in the
-others'.
+Another program can be measured over the same links as meshmoe. Its server runs in one node's network namespace, and
+its workers run in the namespaces of the other nodes.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from meshmoe.lab.topology import Topology
 from meshmoe.lab.wires.wires import Wires
 
 START_S_MAX = 120.0
-"""For a server to load its model and answer."""
+"""How long a server may take to load its model and respond."""
 
 _SERVER_PORT, _WORKER_PORT = 8080, 50052
-"""Of the first server and its workers; the second ones have the next. Namespaces have their ports for themselves."""
+"""The ports of the first server and its workers. Later servers count up. Each namespace has its own ports."""
 
 _STOP_S_MAX = 3.0
 _LOOK_S = 0.2
@@ -43,14 +43,14 @@ _LOOK_S = 0.2
 
 @dataclass(frozen=True)
 class Rivals:
-    """What is wanted.
+    """Third-party servers to start for a comparison.
 
     Attributes:
-        commands: Of servers; ``{host}``, ``{port}`` and ``{workers}`` stand for where each one is to listen and for
-            ``HOST:PORT,HOST:PORT`` of its workers.
-        node: In whose namespace servers run; empty for the first one's.
-        worker_command: Run in every other node's namespace for each server, with ``{host}`` and ``{port}``; empty for
-            no workers.
+        commands: The servers' command lines. ``{host}`` and ``{port}`` are replaced by the address to listen on, and
+            ``{workers}`` by the ``HOST:PORT,HOST:PORT`` list of the server's workers.
+        node: The node in whose namespace the servers run. Empty means the first node.
+        worker_command: A command that runs once per server in every other node's namespace, with ``{host}`` and
+            ``{port}`` replaced. Empty means no workers.
     """
 
     commands: Sequence[str] = ()
@@ -58,15 +58,15 @@ class Rivals:
     worker_command: str = ""
 
     def check(self, topology: Topology, wires: bool) -> None:
-        """Refuse what cannot be meant.
+        """Validate the combination of flags.
 
         Raises:
-            ConfigError: One line that says what to do.
+            ConfigError: The flags are inconsistent.
         """
         if not self.commands and (self.node or self.worker_command):
-            raise ConfigError("--against-node and --worker-command go with --against-command")
+            raise ConfigError("--against-node and --worker-command require --against-command")
         if self.commands and not wires:
-            raise ConfigError("--against-command needs --links namespaces, to run in them")
+            raise ConfigError("--against-command needs --links namespaces, because the server runs in a namespace")
         if self.node and self.node not in topology.nodes:
             names = ", ".join(topology.nodes)
             raise ConfigError(f"--against-node: {topology.name} has no node {self.node}: it has {names}")
@@ -79,12 +79,12 @@ class Rivals:
 
 @dataclass(frozen=True)
 class Rival:
-    """A server that runs, with its workers.
+    """A running third-party server and its workers.
 
     Attributes:
-        name: For tables.
-        server: Where it is asked.
-        pids: Of all its processes.
+        name: The name shown in tables.
+        server: The address that requests go to.
+        pids: The ids of all its processes.
     """
 
     name: str
@@ -93,7 +93,7 @@ class Rival:
 
 
 def fill_in(command: str, **words: str) -> list[str]:
-    """A command's words with ``{name}`` replaced by what it stands for; other braces stay."""
+    """Split a command into arguments and substitute each ``{name}``. Other braces are left unchanged."""
     found = []
     for word in shlex.split(command):
         for name, meant in words.items():
@@ -106,17 +106,17 @@ def fill_in(command: str, **words: str) -> list[str]:
 async def open_rival(
     wanted: Rivals, number: int, topology: Topology, wires: Wires, directory: Path
 ) -> AsyncIterator[Rival]:
-    """Start one of the servers with workers of its own, and wait until it answers; all end with the block.
+    """Start one server with its own workers and wait until it responds. They are stopped when the block exits.
 
     Args:
-        wanted: All of them.
-        number: Which one.
-        topology: Whose nodes the namespaces are of.
+        wanted: All third-party servers.
+        number: The index of the server to start.
+        topology: The topology whose nodes own the namespaces.
         wires: The namespaces.
-        directory: For logs.
+        directory: The directory for logs.
 
     Raises:
-        ServerError: One does not come up; the message has its last words.
+        ServerError: A process did not start. The message includes the last line of its log.
     """
     command = wanted.commands[number]
     home = NodeId(wanted.node) if wanted.node else next(iter(topology.nodes))
@@ -185,13 +185,13 @@ class _Process:
     async def _stop(self) -> None:
         assert self._process is not None
         for number in (signal.SIGTERM, signal.SIGKILL):
-            with suppress(ProcessLookupError):  # what it has started ends with it
+            with suppress(ProcessLookupError):  # also ends its child processes
                 os.killpg(self.pid, number)
             with trio.move_on_after(_STOP_S_MAX):
                 await trio.to_thread.run_sync(self._process.wait, abandon_on_cancel=True)
 
     async def wait(self, look: Callable[[], Awaitable[str]]) -> None:
-        """Wait until ``look`` finds nothing wrong any more."""
+        """Poll ``look`` until it returns an empty string, which means that no problem remains."""
         wrong = "nothing yet"
         with trio.move_on_after(START_S_MAX):
             while True:
@@ -212,7 +212,7 @@ class _Process:
 
 
 READ_BYTES_PER_S = 200e6
-"""Less than what nodes that start together read of a model, also where they fetch it from each other."""
+"""A lower bound on how fast nodes that start together read a model, even if they fetch it from each other."""
 
 
 @dataclass(frozen=True)
@@ -220,10 +220,10 @@ class Contestant:
     """One side of a comparison.
 
     Attributes:
-        name: In tables.
-        servers: To put load on: the nodes of a mesh in the topology's order, or servers of another kind.
-        nodes: The same as processes of ours; empty for servers of another kind.
-        pids: Of those servers of another kind that were started for this, with their workers.
+        name: The name shown in tables.
+        servers: The servers to load: a mesh's nodes in topology order, or third-party servers.
+        nodes: The meshmoe processes behind ``servers``. Empty for third-party servers.
+        pids: The processes of third-party servers that the benchmark started, including their workers.
     """
 
     name: str
@@ -232,36 +232,36 @@ class Contestant:
     pids: tuple[int, ...] = ()
 
     def processor_s(self) -> float | None:
-        """What its processes have taken of processors until now; None of those that somebody else has started."""
+        """Return the CPU seconds that its processes have used, or None if the benchmark did not start them."""
         pids = [*self.pids, *(node.pid for node in self.nodes)]
         try:
             times = [psutil.Process(pid).cpu_times() for pid in pids]
-        except psutil.Error:  # one has died, which its answers tell
+        except psutil.Error:  # a process has died, which shows up as failed requests
             return None
         return sum([float(one.user + one.system) for one in times]) if pids else None
 
     async def loop_late_p99_ms(self) -> float | None:
-        """Of the worst node, in the last half minute."""
+        """Return the p99 event loop lag of the worst node over the last 30 seconds."""
         if not self.nodes:
             return None
         return max([float((await node.status())["loop_late_p99_ms"]) for node in self.nodes])
 
     async def count_tokens(self, text: str) -> int:
-        """How many tokens a text has for the first server."""
+        """Return the number of tokens in a text, as counted by the first server."""
         answer = await ask(self.servers[0], text, 1)
         if answer.error:
             raise ServerError(f"{self.name}: {answer.error}")
         if not answer.prompt_tokens:
-            raise ServerError(f"{self.name} does not say how many tokens a prompt has (usage.prompt_tokens)")
+            raise ServerError(f"{self.name} does not report how many tokens a prompt has (usage.prompt_tokens)")
         return answer.prompt_tokens
 
 
 def drafting_ways(contestants: Sequence[Contestant], modes: Sequence[str]) -> list[Contestant]:
-    """Every mesh once for each way of drafting: the same processes, experts and links for all of them.
+    """Repeat every mesh once per speculative decoding mode. The copies share their processes, experts and links.
 
     Args:
-        contestants: Servers of another kind stay what they are.
-        modes: As `meshmoe join --drafts` takes them; without any, contestants stay what they are.
+        contestants: The contestants. Third-party servers are returned unchanged.
+        modes: Values of `meshmoe join --drafts`. If empty, all contestants are returned unchanged.
     """
     found: list[Contestant] = []
     for one in contestants:
@@ -275,18 +275,18 @@ def drafting_ways(contestants: Sequence[Contestant], modes: Sequence[str]) -> li
 
 @dataclass(frozen=True)
 class Wanted:
-    """What takes part.
+    """The configuration of a comparison.
 
     Attributes:
-        model: A checkpoint; None for the bundled model.
-        join: Further flags of ``meshmoe join`` for all nodes.
-        compare: Sets of flags; for each of them another mesh takes part, with these flags besides.
-        against: Addresses of other servers.
-        on_every_disk: Whether each node has the checkpoint, or only the first.
+        model: A checkpoint, or None for the bundled model.
+        join: Extra ``meshmoe join`` flags for all nodes.
+        compare: Sets of flags. Each set adds a mesh that also gets those flags.
+        against: The addresses of servers that already run.
+        on_every_disk: Whether every node has the checkpoint, rather than only the first.
         settle_s: See `LocalMesh.start_topology`.
-        rivals: Other servers to start.
-        boxes: With more than one, a mesh of so many nodes with an equal part of the experts each takes part besides.
-        placements: By name, files of what nodes are to hold; for each of them another mesh takes part, whose nodes do.
+        rivals: Third-party servers to start.
+        machines: If above one, adds a mesh of this many nodes with equal shares of the experts.
+        placements: Placement files by name. Each adds a mesh whose nodes hold what the file specifies.
     """
 
     model: Path | None
@@ -301,7 +301,7 @@ class Wanted:
 
     @property
     def start_timeout_s(self) -> float:
-        """For the nodes of a mesh to serve: they read all of a model, for its digest, and then their parts of it."""
+        """How long a mesh may take to start. Its nodes read the whole model for its digest, then load their parts."""
         files = self.model.glob("*.safetensors") if self.model is not None else ()
         return START_TIMEOUT_S + sum(file.stat().st_size for file in files) / READ_BYTES_PER_S
 
@@ -314,14 +314,14 @@ async def open_contestants(
     progress: Progress,
     wires: Wires | None = None,
 ) -> AsyncIterator[list[Contestant]]:
-    """Start what has to be started and wait until all of it serves.
+    """Start the contestants and wait until all of them are serving.
 
     Args:
-        wanted: What takes part; ours comes first.
-        topology: Of each mesh; None for a single node that holds everything.
-        topology_name: The file, for the nodes.
-        progress: Told what is going on.
-        wires: Namespaces with the topology's links, for the nodes of all meshes.
+        wanted: The configuration. The default meshmoe contestant comes first in the result.
+        topology: The topology of each mesh, or None for a single node that holds everything.
+        topology_name: The topology file, which is passed to the nodes.
+        progress: Receives progress messages.
+        wires: Namespaces with the topology's links, shared by the nodes of all meshes.
     """
     async with AsyncExitStack() as stack:
         contestants = []
@@ -340,7 +340,7 @@ async def open_contestants(
                 settled = await mesh.start_topology(
                     topology, topology_name, flags, [] if every else own, wanted.settle_s, wires
                 )
-                progress(f"{name} serves" + ("" if settled else ", and experts still move"))
+                progress(f"{name} is serving" + ("" if settled else ", but experts are still moving"))
             else:
                 mesh.add("bench", "--capacity", "100%", *flags).start(*own)
                 await mesh.wait_serving()
@@ -364,9 +364,9 @@ async def open_contestants(
 
 
 async def _start_machines(mesh: LocalMesh, wanted: Wanted) -> Contestant:
-    """Nodes with an equal part of the experts each, of which the first one is asked."""
+    """Start nodes with equal shares of the experts. Requests go to the first one."""
     own = ["--model", str(wanted.model)] if wanted.model is not None else []
-    share = f"{100 / wanted.machines + 1:.0f}%"  # rounded up: all of the model has to find a place
+    share = f"{100 / wanted.machines + 1:.0f}%"  # rounded up so that the whole model fits
     for number in range(wanted.machines):
         peer = ["--peer", await mesh.join_token("box-1")] if number else []
         flags = ["--no-discovery", "--capacity", share, *shlex.split(wanted.join)]
@@ -384,17 +384,17 @@ async def in_turns(
     progress: Progress,
     wires: Wires | None = None,
 ) -> dict[str, LoadFigure]:
-    """Put a load on every contestant, one after the other, and again; one turn goes before and does not count.
+    """Load each contestant in turn, repeatedly, after one warm-up turn that is not counted.
 
     Args:
-        contestants: Each is at rest while another one is measured.
-        turns: Of which the medians are taken.
-        load: Gets the contestant and the number of the turn.
-        progress: Told which turn it is.
-        wires: The links between them, whose bytes are counted.
+        contestants: The contestants. Each is idle while another one is measured.
+        turns: The number of turns to take the median over.
+        load: Runs the load, given the contestant and the turn number.
+        progress: Receives a message for each turn.
+        wires: The links between the nodes, whose bytes are counted.
 
     Raises:
-        ServerError: A contestant answers nothing at all.
+        ServerError: A contestant returned no tokens at all.
     """
     found: dict[str, list[LoadFigure]] = {contestant.name: [] for contestant in contestants}
     for turn in range(turns + 1):
@@ -403,7 +403,7 @@ async def in_turns(
             before_s, before_mib = contestant.processor_s(), wires.figures().mebibytes if wires else 0.0
             outcome = await load(contestant, turn)
             if not any(answer.arrivals_s for answer in outcome.answers):
-                raise ServerError(f"{contestant.name}: {outcome.answers[0].error or 'no tokens came'}")
+                raise ServerError(f"{contestant.name}: {outcome.answers[0].error or 'no tokens were received'}")
             if turn:
                 after_s = contestant.processor_s()
                 took_s = after_s - before_s if after_s is not None and before_s is not None else None

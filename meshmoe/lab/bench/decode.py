@@ -1,6 +1,6 @@
-"""Decoding through the product's own generation loop: the C library and transformers' modules, and the roofline.
+"""Decode speed through meshmoe's own generation loop: the native backend, the transformers backend and the roofline.
 
-Beside it one box against llama.cpp: the same GGUF file, prompts read and tokens written, in turns.
+It also compares one node with llama.cpp on the same GGUF file, measuring prefill and decode in interleaved turns.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from meshmoe.model.checkpoint import Checkpoint
 
 
 class DecodeFigure(msgspec.Struct, frozen=True):
-    """What decoding reached, one request, all experts resident, one thread.
+    """Decode throughput for a single request on one thread, with all experts resident.
 
     Attributes:
-        model: Name of the checkpoint's directory.
-        dtype: Of the computation.
-        tokens: Written in a turn of the C library.
-        context: Tokens of the prompt.
-        lean: Tokens a second of the C library, median; None where it does not know the family.
-        generic: The same of transformers' modules.
-        token_bytes: Weights that a token touches.
-        read: Read bandwidth in the same turns, bytes a second.
-        agree: Of the tokens that both paths wrote, how many stand before the first difference.
-        compared: How many both wrote.
+        model: The name of the checkpoint's directory.
+        dtype: The compute dtype.
+        tokens: Tokens generated per turn by the native backend.
+        context: The prompt length in tokens.
+        lean: The median tokens/s of the native backend, or None if it does not support the family.
+        generic: The median tokens/s of the transformers backend.
+        token_bytes: The bytes of weights read per token.
+        read: The memory read bandwidth during the same turns, in bytes/s.
+        agree: The number of generated tokens before the two backends first differ.
+        compared: The number of tokens that both backends generated.
     """
 
     model: str
@@ -55,7 +55,7 @@ class DecodeFigure(msgspec.Struct, frozen=True):
 
     @property
     def roofline(self) -> float:
-        """Tokens a second if nothing but reading the weights took time."""
+        """The tokens/s that would be reached if only reading the weights took time."""
         return self.read / self.token_bytes
 
 
@@ -73,12 +73,12 @@ def measure_decode(
 
     Args:
         directory: A checkpoint.
-        dtype: To compute in; None for the checkpoint's own.
-        tokens: To write in a turn; the generic path, which is slow, writes a quarter of them.
-        context: Tokens of the prompt.
-        turns: Of which the median is taken.
-        progress: Told what is going on.
-        device: For the C library, see `load_model`; the roofline is that of the box's memory.
+        dtype: The compute dtype, or None for the checkpoint's own.
+        tokens: Tokens to generate per turn. The slower transformers backend generates a quarter as many.
+        context: The prompt length in tokens.
+        turns: The number of turns to take the median over.
+        progress: Receives progress messages.
+        device: The native backend's device, see `load_model`. The roofline always refers to host memory.
     """
     checkpoint = Checkpoint.open(directory)
     progress("loading")
@@ -138,7 +138,7 @@ async def _in_turns(
 
 
 async def write_text(engine: Engine, prompt: tuple[int, ...], tokens: int) -> tuple[list[int], GenerationStats]:
-    """Continue a prompt greedily by so many tokens; returns them, and what it took."""
+    """Generate ``tokens`` tokens greedily, and return them with the generation statistics."""
     request = GenerationRequest(prompt_ids=prompt, sampling=SamplingParams(max_tokens=tokens, ignore_eos=True))
     ids: list[int] = []
     async with engine.generate(request) as events:
@@ -151,7 +151,7 @@ async def write_text(engine: Engine, prompt: tuple[int, ...], tokens: int) -> tu
 
 
 def token_bytes(model: LoadedModel) -> int:
-    """Weights that a decode step reads: the trunk without the embedding table, the head, and the chosen experts."""
+    """Return the bytes of weights that a decode step reads: the trunk without embeddings, head and chosen experts."""
     experts = sum((layer.top_k or 0) * size for layer, size in zip(model.layers, model.expert_bytes, strict=True))
     if model.native is not None:
         return model.native.token_trunk_bytes + experts
@@ -164,8 +164,15 @@ def token_bytes(model: LoadedModel) -> int:
 
 
 def decode_table(figures: list[DecodeFigure]) -> str:
-    """The figures as a Markdown table."""
-    columns = ("lean, tok/s", "generic, tok/s", "lean / generic", "roofline, tok/s", "lean / roofline", "same tokens")
+    """Format the results as a Markdown table."""
+    columns = (
+        "native, tok/s",
+        "transformers, tok/s",
+        "native / transformers",
+        "roofline, tok/s",
+        "native / roofline",
+        "same tokens",
+    )
     lines = [f"| model | dtype | context | {' | '.join(columns)} |", "|---" * (3 + len(columns)) + "|"]
     for f in figures:
         head = f"| {f.model} | {f.dtype} | {f.context} "
@@ -181,22 +188,22 @@ def decode_table(figures: list[DecodeFigure]) -> str:
 
 
 WRITTEN = 32
-"""Tokens written in a turn."""
+"""Tokens generated per turn."""
 
 WARMING = 64
-"""Tokens of the prompt that comes before the first turn, at most: long ones take llama.cpp minutes."""
+"""The maximum length of the warm-up prompt in tokens. Long prompts take llama.cpp minutes."""
 
 
 class LlamaFigure(msgspec.Struct, frozen=True):
-    """Medians of the turns, tokens a second.
+    """One comparison with llama.cpp, as medians over the turns.
 
     Attributes:
-        file: The model's, without its ending.
-        threads: Of either.
-        what: ``read`` for a prompt, ``write`` for what follows it.
-        tokens: Of the prompt.
-        ours: meshmoe's.
-        theirs: llama.cpp's.
+        file: The model's file name without its extension.
+        threads: The number of threads that each program used.
+        what: ``read`` for prefill, ``write`` for decode.
+        tokens: The prompt length.
+        ours: meshmoe's tokens/s.
+        theirs: llama.cpp's tokens/s.
     """
 
     file: str
@@ -208,17 +215,17 @@ class LlamaFigure(msgspec.Struct, frozen=True):
 
 
 def quantised(directory: Path, kind: str, program: Path, converter: Path, into: Path) -> Path:
-    """Make a GGUF file of a checkpoint as its publishers do, with llama.cpp's converter and ``llama-quantize``.
+    """Convert a checkpoint to GGUF the way publishers do, with llama.cpp's converter and ``llama-quantize``.
 
     Args:
-        directory: Of the checkpoint.
-        kind: Of its weights, such as ``Q4_0``.
-        program: ``llama-bench``, beside which the other one lies.
-        converter: ``convert_hf_to_gguf.py``, in llama.cpp's sources.
-        into: Where files go; what was converted for another kind is used again.
+        directory: The checkpoint.
+        kind: The quantization format, such as ``Q4_0``.
+        program: The path of ``llama-bench``. ``llama-quantize`` must be in the same directory.
+        converter: The path of ``convert_hf_to_gguf.py`` in llama.cpp's sources.
+        into: The output directory. A conversion made for another format is reused.
 
     Raises:
-        ConfigError: One of the two does not work.
+        ConfigError: The converter or the quantizer failed.
     """
     whole, file = into / "BF16.gguf", into / f"{directory.name}-{kind}.gguf"
     commands = [[str(program.with_name("llama-quantize")), str(whole), str(file), kind]]
@@ -230,7 +237,7 @@ def quantised(directory: Path, kind: str, program: Path, converter: Path, into: 
             subprocess.run(command, capture_output=True, text=True, check=True)
         except (OSError, subprocess.CalledProcessError) as error:
             told = (getattr(error, "stderr", "") or str(error)).strip().splitlines()[-1]
-            raise ConfigError(f"{' '.join(command[:2])} does not make a GGUF file of {directory}: {told}") from None
+            raise ConfigError(f"{' '.join(command[:2])} could not convert {directory} to GGUF: {told}") from None
     return file
 
 
@@ -248,15 +255,15 @@ def measure_llama(
     Args:
         model_path: A GGUF file.
         program: llama.cpp's ``llama-bench``.
-        threads: Of either.
-        lengths: Of prompts.
-        turns: Of which the median is taken, after a prompt to warm up.
-        progress: Told what is going on.
-        device: See `load_model`; on a card llama.cpp has all layers there, too.
+        threads: The number of threads for each program.
+        lengths: The prompt lengths.
+        turns: The number of turns to take the median over, after one warm-up prompt.
+        progress: Receives progress messages.
+        device: See `load_model`. With a GPU, llama.cpp also runs all layers on it.
 
     Raises:
-        ConfigError: The program does not work.
-        CheckpointError: The file is of no use.
+        ConfigError: The program failed.
+        CheckpointError: The file cannot be loaded.
     """
     checkpoint = Checkpoint.open(model_path)
     progress("loading")
@@ -289,7 +296,7 @@ def measure_llama(
 
 
 async def _ours(engine: Engine, length: int, turn: int) -> tuple[float, float]:
-    # Another text each time: what has been read would not be read again.
+    # Use a different prompt each time, so that prefix caching does not skip the prefill.
     rng = random.Random(f"{length} {turn}")
     prompt = tuple(rng.randrange(3, engine.model.vocabulary_size) for _ in range(length))
     _, stats = await write_text(engine, prompt, WRITTEN + 1)
@@ -310,9 +317,9 @@ def _theirs(program: Path, model_path: Path, threads: int, length: int, layers: 
 
 
 def llama_table(figures: list[LlamaFigure]) -> str:
-    """The figures as a Markdown table."""
+    """Format the results as a Markdown table."""
     lines = ["| model | threads | | meshmoe, tok/s | llama.cpp, tok/s | ratio |", "|---" * 6 + "|"]
     for f in figures:
-        what = f"reads a prompt of {f.tokens:,}" if f.what == "read" else f"writes behind {f.tokens:,}"
+        what = f"prefill of {f.tokens:,} tokens" if f.what == "read" else f"decode after {f.tokens:,} tokens"
         lines.append(f"| {f.file} | {f.threads} | {what} | {f.ours:,.1f} | {f.theirs:,.1f} | {f.ours / f.theirs:.2f} |")
     return "\n".join(lines)

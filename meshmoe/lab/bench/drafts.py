@@ -1,9 +1,9 @@
-"""Drafts beside none: one node that holds a share of the experts, and all others behind a link, in one process.
+"""Speculative decoding against plain decoding, for one node that holds a share of the experts, in one process.
 
-The other side is an engine of its own with every expert, and an answer takes at least the link's round trip. That
-leaves out what the wire and the other node's queue cost (`meshmoe bench mesh` has them), and so shows what rounds cost.
-The node holds either the experts that its text uses most in each layer (*spread*), or whole layers (*layers*): the
-former make better drafts, the latter need fewer rounds a pass.
+The remote side is a second engine with every expert, and each reply takes at least the link's round trip. This leaves
+out the cost of the wire and of the peer's queue (`meshmoe bench mesh` includes them), so it isolates the cost of
+network rounds. The node holds either the experts that its prompts use most in each layer (*spread*) or whole layers
+(*layers*). The former gives better drafts, and the latter needs fewer rounds per forward pass.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ PROMPTS = (
 )
 
 WARM_TOKENS = 48
-"""Written before what is measured, so that ``auto`` knows the link."""
+"""Tokens generated before the measurement, so that ``auto`` has measured the link."""
 
 
 class DraftFigure(msgspec.Struct, frozen=True, kw_only=True):
     """Sums and medians over the prompts.
 
     Attributes:
-        rtt_ms: Round trip of the link.
-        held: What the node holds.
-        mode: How tokens were drafted.
-        tokens_per_s: Decoded tokens a second, one stream, median of the turns.
-        rounds_per_token: Rounds a decoded token.
-        tokens_per_pass: Tokens that a pass through the mesh told.
-        acceptance: Share of the drafted tokens that were right; None when none was drafted.
-        same: Whether all texts were those written without drafts.
+        rtt_ms: The link's round-trip time.
+        held: Which experts the node holds.
+        mode: The speculative decoding mode.
+        tokens_per_s: The decode throughput of one stream, as the median over the turns.
+        rounds_per_token: Network rounds per decoded token.
+        tokens_per_pass: Tokens produced per forward pass through the mesh.
+        acceptance: The share of draft tokens that were accepted, or None if there were none.
+        same: Whether all outputs matched those generated without drafts.
     """
 
     rtt_ms: float
@@ -67,7 +67,7 @@ class DraftFigure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Far:
-    """All experts behind a link."""
+    """An emulated peer that holds all experts behind a link."""
 
     def __init__(self, engine: Engine, rtt_s: float) -> None:
         self._engine = engine
@@ -93,13 +93,13 @@ def measure_drafts(
     """Measure every mode on every link, in turns.
 
     Args:
-        directory: A checkpoint of a family that the C library knows.
-        share: Of the experts that the node holds.
-        rtts_ms: Round trips.
-        modes: As `meshmoe join --drafts` takes them.
-        tokens: To write for each prompt.
-        turns: Of which the median is taken.
-        progress: Told what is going on.
+        directory: A checkpoint of a family that the native backend supports.
+        share: The share of the experts that the node holds.
+        rtts_ms: The round-trip times to measure.
+        modes: Values of `meshmoe join --drafts`.
+        tokens: Tokens to generate per prompt.
+        turns: The number of turns to take the median over.
+        progress: Receives progress messages.
     """
     checkpoint = Checkpoint.open(directory)
     progress("loading")
@@ -174,7 +174,7 @@ def _figure(
 
 
 def _pool(model: LoadedModel, whole: ExpertPool, used: Sequence[object], share: float, held: Held) -> ExpertPool:
-    """A pool with a share of the experts: those used most in each layer, or whole layers and what is left of one."""
+    """Build a pool with a share of the experts: the most used of each layer, or whole layers and one partial layer."""
     pool, left = ExpertPool(1 << 50), round(share * len(model.experts))
     for at, layer in enumerate(model.layers):
         order = [int(index) for index in used[at].argsort()[::-1]]  # type: ignore[attr-defined]  # arrays
@@ -188,8 +188,8 @@ def _pool(model: LoadedModel, whole: ExpertPool, used: Sequence[object], share: 
 
 
 def drafts_table(figures: Sequence[DraftFigure]) -> str:
-    """The figures as a Markdown table; times off is against the same holdings without drafts."""
-    columns = ("tok/s", "times off", "rounds a token", "tokens a pass", "right", "same text")
+    """Format the results as a Markdown table. The speedup is relative to the same holdings without drafts."""
+    columns = ("tok/s", "speedup", "rounds/token", "tokens/pass", "accepted", "same text")
     lines = [f"| RTT | holds | drafts | {' | '.join(columns)} |", "|---" * (3 + len(columns)) + "|"]
     off = {(f.rtt_ms, f.held): f.tokens_per_s for f in figures if f.mode == "off"}
     for f in figures:

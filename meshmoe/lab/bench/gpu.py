@@ -1,4 +1,7 @@
-"""A card on trial: the processor's bits for all families and for real models, then speed. Figures are told at once."""
+"""``meshmoe bench gpu``: check that a GPU matches the CPU bit for bit, then measure its speed.
+
+The check covers all families and real models. Each result is reported as soon as it is known.
+"""
 
 from __future__ import annotations
 
@@ -50,47 +53,47 @@ from meshmoe.node.node import SWITCH_S
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 _NOT_ON_GPUS = {"deepseek_v4", "glm5_next_text", "qwen4_exp_text"}
 GPU_FAMILIES = (*sorted(FAMILIES.keys() & set(TINY_FAMILIES) - _NOT_ON_GPUS), *TINY_VARIANTS)
-"""Those that cards compute."""
+"""The families that run on GPUs."""
 
 _FAR_SEEING = {"deepseek_v32", "glm_moe_dsa", "llama4_text", "minimax_m3_vl_text"}
-"""Those that compute long texts in another way."""
+"""The families that compute long contexts differently from short ones."""
 
 WRITTEN = 64
 STREAMS = ((1, 64), (1, 1000), (1, 4096), (2, 64), (4, 64), (16, 64))
-"""Texts at once, and the tokens that each is begun with."""
+"""The decode cases: the number of concurrent requests and the prompt length of each."""
 
 API_STREAMS = ((1, 64), (16, 64))
-"""Those of them that are asked for over the API, too."""
+"""The decode cases that are also measured through the API."""
 
 PROMPTS = (512, 2048, 4096, 8000)
 PART_STREAMS, PART_PROMPTS = ((1, 64), (4, 64)), (2048,)
-"""The same of a card that has room for half of the experts."""
+"""The decode cases and prompt lengths for a GPU that has memory for half of the experts."""
 
 BITS_PASSES = (1, 2, 4, 16, 700)
-"""Rows of passes whose bits are compared, each followed by a single token."""
+"""The row counts of the forward passes that are compared bit for bit. A single token follows each."""
 
 BITS_FAR = 4096
-"""Where in a text single tokens are compared besides."""
+"""A later position in the sequence at which single tokens are also compared."""
 
 _KV_BYTES = 16 << 20
 
 _MEMORY_SHARE = 0.7
-"""Of the box's free memory, for a random model."""
+"""The share of free host memory that a random model may use."""
 
 
 @dataclass(frozen=True)
 class GpuTrial:
-    """What is tried on a card.
+    """The checks and measurements to run on a GPU.
 
     Attributes:
-        families: Whose bits are compared with tiny models.
-        models: Files to compare bits and to measure with.
-        shape: Of random ones; None for none.
-        layers: That random ones have; 0 for as many as this box has room for.
-        threads: Of the processor beside the card.
-        turns: Medians of this many.
-        llama: The directory of llama.cpp's programs, which measure the same rows; None for none.
-        skip: Parts that are left out: ``bits``, ``whole`` (all experts on the card), ``api``, ``half``.
+        families: The families to compare bit for bit, using tiny models.
+        models: Model files to compare and measure.
+        shape: The shape of the random models, or None to use none.
+        layers: The number of layers in a random model. 0 means as many as fit in host memory.
+        threads: The number of CPU threads.
+        turns: The number of turns to take the median over.
+        llama: The directory of llama.cpp's programs, to measure the same cases with them. None skips this.
+        skip: The parts to skip: ``bits``, ``whole`` (all experts on the GPU), ``api``, ``half``.
     """
 
     families: Sequence[str] = ()
@@ -105,11 +108,11 @@ class GpuTrial:
 
 @dataclass
 class GpuReport:
-    """What came out.
+    """The results of a `GpuTrial`.
 
     Attributes:
-        differences: Where bits differed, by model or family; empty where they were equal.
-        figures: In the order of the table.
+        differences: The mismatches by model or family. A list is empty if the outputs were bit-identical.
+        figures: The measurements, in table order.
     """
 
     differences: dict[str, list[str]] = field(default_factory=dict)
@@ -117,7 +120,7 @@ class GpuReport:
 
     @property
     def equal(self) -> bool:
-        """Whether all bits were."""
+        """Whether all outputs were bit-identical."""
         return not any(self.differences.values())
 
 
@@ -125,14 +128,14 @@ class GpuFigure(msgspec.Struct, frozen=True):
     """A row of the table.
 
     Attributes:
-        model: Its file.
-        what: ``write`` or ``read``; ``api`` is ``write`` as a client of the API sees it.
-        texts: At once.
-        tokens: Of each prompt.
-        rate: Tokens a second, of all texts together; the median of the turns.
-        there: Share of the experts that lay on the card.
-        first_s: Until all texts had their first token.
-        theirs: llama.cpp's rate; None where it was not measured.
+        model: The model's file name.
+        what: ``write`` for decode, ``read`` for prefill, or ``api`` for decode as an API client sees it.
+        texts: The number of concurrent requests.
+        tokens: The length of each prompt.
+        rate: The total tokens/s of all requests, as the median over the turns.
+        there: The share of the experts that was on the GPU.
+        first_s: The time until every request had its first token.
+        theirs: llama.cpp's rate, or None if it was not measured.
         engine: For ``api``, the rate without the API.
     """
 
@@ -147,11 +150,11 @@ class GpuFigure(msgspec.Struct, frozen=True):
     engine: float | None = None
 
     def __str__(self) -> str:
-        texts = "one text" if self.texts == 1 else f"{self.texts} texts"
-        what = f"a prompt of {self.tokens:,}" if self.what == "read" else f"{texts} behind {self.tokens:,}"
+        requests = "one request" if self.texts == 1 else f"{self.texts} requests"
+        what = f"prefill of {self.tokens:,}" if self.what == "read" else f"decode of {requests} after {self.tokens:,}"
         parts = [f"{self.rate:,.1f} tokens/s"]
         if self.there != 1:
-            parts.append(f"{self.there:.0%} of the experts on the card")
+            parts.append(f"{self.there:.0%} of the experts on the GPU")
         if self.engine is not None:
             parts += [f"{self.rate / self.engine:.1%} of the engine's", f"first token after {self.first_s:.3f} s"]
         if self.theirs is not None:
@@ -163,7 +166,7 @@ class GpuFigure(msgspec.Struct, frozen=True):
 
 
 class _Alone:
-    """The job of a batch that has its thread for itself."""
+    """A stand-in job for a batch that does not share its thread."""
 
     stop = None
 
@@ -172,12 +175,12 @@ class _Alone:
 
 
 def outputs(residents: ResidentExperts, ids: Sequence[int], chunks: int = 0) -> Iterator[Tensor]:
-    """Logits and hidden states of a prompt, of single tokens, and after tokens that were taken back.
+    """Yield the logits and hidden states after a prompt, after single tokens, and after a rollback.
 
     Args:
-        residents: The model, on a card or not.
-        ids: 40 tokens at least.
-        chunks: So many times 256 tokens are read besides.
+        residents: The model, on a GPU or on the CPU.
+        ids: At least 40 token ids.
+        chunks: The number of extra 256-token chunks to prefill.
     """
     with ThreadPool(1) as threads:
         engine = NativeBackend(residents, None, _KV_BYTES, threads)
@@ -201,7 +204,7 @@ def outputs(residents: ResidentExperts, ids: Sequence[int], chunks: int = 0) -> 
 
 
 def equal_shares(model: NativeModel, room_bytes: int, *devices: Device) -> list[GpuShare]:
-    """As many layers for each card, and as much room for experts."""
+    """Give every GPU the same number of layers and the same memory for experts."""
     count, cuts = len(model.layers), range(len(devices) + 1)
     cuts_at = [at * count // len(devices) for at in cuts]
     return [
@@ -211,7 +214,7 @@ def equal_shares(model: NativeModel, room_bytes: int, *devices: Device) -> list[
 
 
 def differences(family: str, *devices: Device, chunks: int = 0) -> list[str]:
-    """Where cards differ from the processor, in words, for a tiny model of a family; empty if nowhere."""
+    """Describe where GPUs differ from the CPU for a tiny model of a family. The list is empty if they match."""
     number, found, chunks = GPU_FAMILIES.index(family), list[str](), chunks or int(family in _FAR_SEEING)
     rng = random.Random(9)
     ids = [rng.randrange(3, 288) for _ in range(400)]
@@ -227,18 +230,18 @@ def differences(family: str, *devices: Device, chunks: int = 0) -> list[str]:
             pairs = zip(outputs(residents, ids, chunks), expected, strict=True)
             found += [f"output {at}{where}" for at, (ours, theirs) in enumerate(pairs) if not torch.equal(ours, theirs)]
             if not residents.placed or (len(residents.placed) < len(model.experts)) != bool(where):
-                found.append(f"{len(residents.placed)} of {len(model.experts)} experts on the card{where}")
+                found.append(f"{len(residents.placed)} of {len(model.experts)} experts on the GPU{where}")
     return found
 
 
 def _kv_bytes(model: LoadedModel, tokens: int) -> int:
-    """Room for so many tokens, and for the states of 20 texts and their snapshots, which get half of it."""
+    """Size a KV cache for ``tokens`` tokens, and for the states and snapshots of 20 sequences, which get half of it."""
     assert model.native is not None
     return 2 * (model.cache.bytes_for(tokens) + 40 * model.native.state_bytes)
 
 
 def passes(residents: ResidentExperts, model: LoadedModel, threads: int) -> Iterator[tuple[str, Tensor, Tensor]]:
-    """What passes of all sizes give: their names, logits and hidden states."""
+    """Run forward passes of all sizes, and yield the name, logits and hidden states of each."""
     rng = random.Random(2)
     room_bytes = _kv_bytes(model, BITS_FAR + 2 * sum(BITS_PASSES) + 20 * BLOCK_TOKENS)
     with ThreadPool(threads) as pool:
@@ -261,18 +264,18 @@ def passes(residents: ResidentExperts, model: LoadedModel, threads: int) -> Iter
         try:
             for rows in BITS_PASSES:
                 yield read(f"a prompt of {rows}", rows)
-                yield read(f"a token behind {long.length}", 1)
+                yield read(f"a token after {long.length}", 1)
             for rows in (2, 4, 16):
                 yield read(f"{rows} texts", *[1] * rows)
                 yield read(f"{rows} texts", *[1] * rows)
             yield read(f"a prompt up to {BITS_FAR}", BITS_FAR - long.length)
-            yield read(f"a token behind {long.length}", 1)
+            yield read(f"a token after {long.length}", 1)
         finally:
             batch.close()
 
 
 def model_differences(model: LoadedModel, pool: ExpertPool, threads: int) -> list[str]:
-    """As `differences`, for a model as people use it."""
+    """Like `differences`, for a full-size model."""
     assert model.native is not None
     room_bytes = sum(device.free_bytes() - reserve_bytes(device) for device in model.gpus)
     residents = GpuResidentExperts(model.native, pool, equal_shares(model.native, room_bytes, *model.gpus))
@@ -291,7 +294,7 @@ def model_differences(model: LoadedModel, pool: ExpertPool, threads: int) -> lis
 
 
 def fill(residents: ResidentExperts) -> bool:
-    """Bring experts to the card; whether more may come."""
+    """Upload experts to the GPU. Returns whether more uploads may follow."""
     before = len(residents.placed)
     residents.refresh()
     return len(residents.placed) > before
@@ -301,7 +304,7 @@ def fill(residents: ResidentExperts) -> bool:
 
 
 def resident_pool(model: LoadedModel, checkpoint: Checkpoint) -> ExpertPool:
-    """All experts of a model, loaded by as many threads as there are processors."""
+    """Load all experts of a model, with one thread per CPU."""
     pool = ExpertPool(1 << 50)
     with ThreadPoolExecutor(os.cpu_count()) as workers:
         loaded = workers.map(lambda expert: model.load_expert(checkpoint, expert), model.experts)
@@ -311,7 +314,7 @@ def resident_pool(model: LoadedModel, checkpoint: Checkpoint) -> ExpertPool:
 
 
 class _Trial:
-    """One engine on a card, and what is measured with it."""
+    """Runs the measurements for one engine on a GPU."""
 
     def __init__(self, engine: Engine, name: str, turns: int, theirs: Mapping[RowName, float]) -> None:
         self._engine, self._name, self._turns, self._theirs = engine, name, turns, theirs
@@ -319,13 +322,13 @@ class _Trial:
         self._ours = dict[RowName, float]()
 
     async def row(self, what: str, texts: int, tokens: int, write: Write | None = None) -> GpuFigure:
-        """Measure with prompts that nobody has read; the engine continues them, or ``write``."""
+        """Measure one case with uncached prompts, generating with ``write`` if given and otherwise the engine."""
         model, rates, firsts_s = self._engine.model, list[float](), list[float]()
         vocabulary = range(3, min(model.vocabulary_size, model.tokenizer.vocab_size))
         for turn in range(self._turns + 1):
             prompts = [self._rng.choices(vocabulary, k=tokens) for _ in range(texts)]
             times = await (write or self._write)(prompts, 1 if what == "read" else WRITTEN)
-            if turn:  # a pass of a new size prepares something
+            if turn:  # the first pass of a new size includes one-time setup
                 firsts_s.append(max(own[0] for own in times))
                 rates.append(tokens / firsts_s[-1] if what == "read" else _rate(times))
         gpu, like = self._engine.backend.gpu, ("write" if what == "api" else what, texts, tokens)
@@ -335,7 +338,7 @@ class _Trial:
         return GpuFigure(self._name, what, texts, tokens, rate, there, median(firsts_s), *beside)
 
     async def _write(self, prompts: list[list[int]], written: int) -> list[list[float]]:
-        """See `Write`."""
+        """Implement `Write` directly on the engine."""
         sampling = SamplingParams(max_tokens=written, ignore_eos=True)
         times, began_s = [list[float]() for _ in prompts], perf_counter()
 
@@ -350,24 +353,24 @@ class _Trial:
 
 
 def _rate(times: Sequence[Sequence[float]]) -> float:
-    """Tokens a second from when all texts had begun until all had ended, of when each token of each came."""
+    """Compute tokens/s from token arrival times, from when all requests had started until all had finished."""
     begin, end = max(own[0] for own in times), max(own[-1] for own in times)
     begin = begin if begin < end else 0.0
     return sum(at > begin for own in times for at in own) / (end - begin)
 
 
 def try_gpus(open_gpus: Callable[[], list[Device]], trial: GpuTrial, tell: Progress) -> GpuReport:
-    """Compare bits, then measure.
+    """Compare the GPUs' outputs with the CPU's bit for bit, then measure their speed.
 
     Args:
-        open_gpus: Opens all of the box.
-        trial: What to try.
-        tell: Gets each line.
+        open_gpus: Opens all GPUs of this machine.
+        trial: The checks and measurements to run.
+        tell: Receives each line of output.
 
     Raises:
-        GpuError: They cannot be used.
-        CheckpointError: A model is of no use.
-        CapacityError: There is no room for a random one.
+        GpuError: The GPUs cannot be used.
+        CheckpointError: A model cannot be loaded.
+        CapacityError: There is not enough memory for a random model.
     """
     devices, report = open_gpus(), GpuReport()
     tell(f"{names_of(devices)}, {sum(device.free_bytes() for device in devices) / 2**30:.1f} GiB free")
@@ -389,7 +392,7 @@ def try_gpus(open_gpus: Callable[[], list[Device]], trial: GpuTrial, tell: Progr
             if part not in trial.skip:
                 report.figures += _measure(path, model, pool, trial, tell, half=part == "half")
         del model, pool
-        gc.collect()  # the next model needs the box's memory
+        gc.collect()  # the next model needs the host memory
 
     for path in trial.models:
         measure(path)
@@ -403,18 +406,18 @@ def try_gpus(open_gpus: Callable[[], list[Device]], trial: GpuTrial, tell: Progr
 
 
 def _layers_with_room(shape: GgufShape, weights: str) -> int:
-    """How many of a model's layers this box has memory for, beside its embedding and head."""
+    """Return how many of a model's layers fit in host memory, in addition to its embedding and head."""
     outside, whole = (shape.size_bytes(weights, layers) for layers in (0, shape.layers))
     room = (memory().available_bytes * _MEMORY_SHARE - outside) / (whole - outside)
     if room * shape.layers < 1:
-        raise CapacityError("this box has no memory for a layer of a real model: free some, or give --model")
+        raise CapacityError("this machine has no memory for a layer of a real model: free some, or pass --model")
     return min(shape.layers, int(room * shape.layers))
 
 
 def _measure(
     path: Path, model: LoadedModel, pool: ExpertPool, trial: GpuTrial, tell: Progress, *, half: bool
 ) -> list[GpuFigure]:
-    """Tell the rows of a card that has all experts, or ``half`` of them."""
+    """Measure and report the cases for a GPU that holds all experts, or ``half`` of them."""
     assert model.native is not None
     most = max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for texts, tokens in STREAMS)
     kv_bytes = _kv_bytes(model, max(most, *PROMPTS))
@@ -431,7 +434,7 @@ def _measure(
         began_s = perf_counter()
         async with open_engine(model, pool, limits=limits) as engine:
             if isinstance(engine.backend, NativeBackend) and isinstance(engine.backend.residents, GpuResidentExperts):
-                stack.callback(engine.backend.residents.close)  # whoever comes next needs the card's memory
+                stack.callback(engine.backend.residents.close)  # the next measurement needs the GPU memory
             await warm_up(engine)
             tell(f"{path.stem}: ready after {perf_counter() - began_s:.1f} s")
             measured = _Trial(engine, path.stem, trial.turns, theirs)
@@ -450,15 +453,15 @@ def _measure(
     needed_bytes = model.native.token_trunk_bytes + kv_bytes + pool.used_bytes // 2
     rooms = [device.free_bytes() - reserve_bytes(device) for device in model.gpus]
     if half and sum(rooms) <= needed_bytes and "whole" not in trial.skip:
-        return []  # those rows were of no more than half
-    if trial.llama is not None:  # first, while the card is free
+        return []  # the ``whole`` run already had at most half of the experts on the GPU
+    if trial.llama is not None:  # runs first, while the GPU is free
         offloaded = len(model.native.layers) // 2 if half else 0
         file = path if path.is_file() else next(iter(gguf_files(path)), path)
         llama = LlamaBench(trial.llama, file, trial.threads, offloaded, trial.turns, tell)
         theirs = llama.rates(streams, prompts, WRITTEN)
     with _as_in_a_node(), ExitStack() as stack:
         for device, free_bytes in zip(model.gpus, rooms, strict=True):
-            if half and free_bytes > needed_bytes:  # as if other programs had the rest
+            if half and free_bytes > needed_bytes:  # emulate other programs using the rest
                 stack.enter_context(closing(GpuMemory(device, free_bytes - needed_bytes)))
             needed_bytes -= min(needed_bytes, free_bytes)
         trio.run(run, stack)
@@ -467,7 +470,7 @@ def _measure(
 
 @contextmanager
 def _as_in_a_node() -> Iterator[None]:
-    """Have the interpreter switch threads and collect garbage as it does in a node."""
+    """Use a node's settings for thread switching and garbage collection."""
     before_s = sys.getswitchinterval()
     sys.setswitchinterval(SWITCH_S)
     gc.freeze()

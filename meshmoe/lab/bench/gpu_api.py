@@ -1,7 +1,7 @@
-"""The API before an engine that is measured, and a client of it.
+"""Serve a benchmarked engine through the HTTP API, and measure it with a client.
 
-The client is a process of its own, as people's are: in the server's it would take the interpreter's lock from the steps
-that it times.
+The client runs in its own process, as real clients do. In the server's process it would take the GIL from the decode
+steps that it is timing.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from meshmoe.node.node import Node
 
 Write = Callable[[list[list[int]], int], Awaitable[list[list[float]]]]
-"""Continues prompts at once, by so many tokens each; returns after how many seconds each token of each came."""
+"""Generates a number of tokens for several prompts concurrently. Returns each token's arrival time in seconds."""
 
 
 class _EngineAlone:
-    """What completions need of a node; a real one would load the model again."""
+    """The part of a node that the completion routes need. A real node would load the model again."""
 
     model_name, model_aliases, fingerprint = "default", (), "bench"
 
@@ -39,13 +39,13 @@ class _EngineAlone:
         self.vocabulary_size = engine.model.vocabulary_size
 
     def require_ready(self) -> None:
-        """It always is."""
+        """Do nothing, because the engine is always ready."""
 
 
 @asynccontextmanager
 async def open_api(engine: Engine) -> AsyncIterator[Write]:
-    """Serve an engine on a socket of its own; yields what asks it there, which raises `ServerError`."""
-    from meshmoe.api.http.server import serve_api  # the client does without torch
+    """Serve an engine on its own socket. Yields a client function, which raises `ServerError` on failure."""
+    from meshmoe.api.http.server import serve_api  # imported here so that the client does not load torch
 
     with tempfile.TemporaryDirectory(prefix="mm-") as directory:
         path = Path(directory) / "api.sock"
@@ -57,7 +57,7 @@ async def open_api(engine: Engine) -> AsyncIterator[Write]:
                 done = await trio.run_process(command, stdin=asked, capture_stdout=True, capture_stderr=True, cwd=home)
             except subprocess.CalledProcessError as error:
                 said = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-                raise ServerError(f"the API's client has failed: {said}") from None
+                raise ServerError(f"the API client failed: {said}") from None
             return msgspec.json.decode(done.stdout, type=list[list[float]])
 
         async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""llama.cpp's figures for the rows of ``meshmoe bench card``. Each start loads the model, so it measures many rows."""
+"""Run llama.cpp on the cases of ``meshmoe bench gpu``. Each run loads the model, so one run covers many cases."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.turns import Progress
 
 RUN_S_MAX = 600.0
-"""For one start of a program."""
+"""The time limit for one run of a llama.cpp program."""
 
 _SINGLE, _BATCHED = "llama-bench", "llama-batched-bench"
 
 RowName = tuple[str, int, int]
-"""``write`` or ``read``, texts at once, and the tokens of each prompt."""
+"""``write`` (decode) or ``read`` (prefill), the number of concurrent requests, and the length of each prompt."""
 
 
 def llama_directory(path: Path) -> Path:
-    """The directory with llama.cpp's benches, of which a path names one, or the directory itself.
+    """Return the directory of llama.cpp's benchmark programs, given that directory or one of the programs.
 
     Raises:
-        ConfigError: They are not there.
+        ConfigError: A program is missing or not executable.
     """
     directory = (path.parent if path.is_file() else path).absolute()
     for name in (_SINGLE, _BATCHED):
@@ -39,15 +39,15 @@ def llama_directory(path: Path) -> Path:
 
 @dataclass(frozen=True)
 class LlamaBench:
-    """llama.cpp with all layers of a model on the card.
+    """Runs llama.cpp with all layers of a model on the GPU.
 
     Attributes:
-        directory: Of its programs.
+        directory: The directory of its programs.
         model: A GGUF file.
-        threads: Of the processor beside the card.
-        offloaded: Layers whose experts stay in the box's memory.
-        turns: Medians of this many, behind one that does not count.
-        tell: Hears of each start, and of what fails; those rows are left out.
+        threads: The number of CPU threads.
+        offloaded: The number of layers whose experts stay in host memory.
+        turns: The number of turns to take the median over, after one warm-up turn.
+        tell: Receives a message for each run and each failure. Failed cases are left out of the results.
     """
 
     directory: Path
@@ -58,19 +58,19 @@ class LlamaBench:
     tell: Progress
 
     def rates(self, streams: Sequence[tuple[int, int]], prompts: Sequence[int], written: int) -> dict[RowName, float]:
-        """Tokens a second.
+        """Measure tokens/s for each case.
 
         Args:
-            streams: Texts at once, and the tokens that each is begun with.
-            prompts: Lengths of those that are read.
-            written: Tokens of each text.
+            streams: The decode cases: the number of concurrent requests and the prompt length of each.
+            prompts: The prompt lengths of the prefill cases.
+            written: Tokens to generate per request.
         """
         found, repeats = dict[RowName, list[float]](), self.turns + 1
         each = "-r", repeats, "-o", "jsonl"
         if depths := [tokens for texts, tokens in streams if texts == 1]:
             for row in self._run(_SINGLE, "-p", 0, "-n", written, "-d", _listed(depths), *each):
                 found["write", 1, row["n_depth"]] = row["samples_ts"]
-        if prompts:  # apart, since each prompt would be read at each depth
+        if prompts:  # a separate run, or each prompt would be prefilled at every depth
             for row in self._run(_SINGLE, "-p", _listed(prompts), "-n", 0, *each):
                 found["read", 1, row["n_prompt"]] = row["samples_ts"]
         if several := [pair for pair in streams if pair[0] > 1]:
@@ -96,7 +96,7 @@ class LlamaBench:
             said = " ".join(done.stderr.strip().splitlines()[-3:])
             self.tell(f"{program} has failed with exit code {done.returncode}: {said}")
         if any('"gpu_info": ""' in line for line in lines):
-            self.tell(f"{program} has found NO CARD: its figures are the processor's")
+            self.tell(f"{program} found NO GPU: its results are from the CPU")
         yield from map(msgspec.json.decode, lines)
 
 

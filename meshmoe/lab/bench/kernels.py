@@ -1,6 +1,6 @@
-"""Experts' kernels, in bytes of weights a second, beside the read bandwidth of the same minute.
+"""The throughput of expert kernels in bytes of weights per second, next to the memory read bandwidth.
 
-How fast one thread reads memory is what every kernel of few rows is measured against.
+One thread's read bandwidth, measured in the same turns, is the baseline for every kernel that computes few rows.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ SHAPES = ((256, 48), (1024, 512), (2048, 768))
 
 ROWS = (1, 2, 4, 8, 32)
 FORMATS: dict[str, Kind | None] = {"bfloat16": None, "float32": None, "Q8_0": Kind.Q8_0, "Q4_0": Kind.Q4_0}
-"""What weights are computed in."""
+"""The weight formats to measure."""
 
 TOGETHER = 8
 """Experts that the C library computes in one call."""
 
 
 class KernelFigure(msgspec.Struct, frozen=True):
-    """What one kernel reached.
+    """The throughput of one kernel.
 
     Attributes:
-        hidden: Width of the hidden state.
-        width: Of the expert.
-        dtype: Of the weights, or their few-bit format.
-        rows: Computed at once.
-        compiled: Bytes of weights a second, by the C library, `TOGETHER` experts a call as a layer of a step
-            calls them.
-        torch: The same, by ``F.linear`` twice with SiLU between; of few-bit formats, what bfloat16 weights would take.
-        read: Read bandwidth in the same turns, bytes a second.
+        hidden: The width of the hidden state.
+        width: The expert's intermediate width.
+        dtype: The weights' dtype or quantization format.
+        rows: The number of rows computed together.
+        compiled: The C library's bytes of weights per second, with `TOGETHER` experts per call as in a decode step.
+        torch: The same for two ``F.linear`` calls with SiLU between. For quantized formats it is based on the time
+            that bfloat16 weights take.
+        read: The memory read bandwidth during the same turns, in bytes/s.
     """
 
     hidden: int
@@ -61,10 +61,10 @@ def measure_kernels(
     """Measure experts of several shapes, dtypes and rows.
 
     Args:
-        turns: Of which the median is taken.
-        pool_bytes: Weights that are gone through, so that they come from memory and not from a cache.
-        shapes: Hidden width and expert width.
-        progress: Told what is being measured.
+        turns: The number of turns to take the median over.
+        pool_bytes: The size of the weights to cycle through, so that they come from memory and not from a CPU cache.
+        shapes: Pairs of hidden width and expert width.
+        progress: Receives progress messages.
     """
     read = readers()
     figures = []
@@ -83,7 +83,7 @@ def measure_kernels(
 
 
 def kernel_table(figures: list[KernelFigure]) -> str:
-    """The figures as a Markdown table, in GB/s."""
+    """Format the results as a Markdown table, in GB/s."""
     lines = [
         "| expert | dtype | rows | compiled | torch | read | compiled / torch | compiled / read |",
         "|---|---|---|---|---|---|---|---|",
@@ -96,7 +96,7 @@ def kernel_table(figures: list[KernelFigure]) -> str:
 
 
 def _pool(hidden: int, width: int, dtype: torch.dtype, pool_bytes: int) -> list[tuple[Tensor, Tensor, Tensor]]:
-    """Experts' gates, ups and downs."""
+    """Create the gate, up and down matrices of a pool of experts."""
     count = max(1, pool_bytes // (3 * hidden * width * dtype.itemsize) // TOGETHER) * TOGETHER
     shapes = ((width, hidden), (width, hidden), (hidden, width))
     return [tuple(torch.randn(shape).div_(shape[1] ** 0.5).to(dtype) for shape in shapes) for _ in range(count)]  # type: ignore[misc]
@@ -108,7 +108,7 @@ def _packed(weights: tuple[Tensor, Tensor, Tensor], kind: Kind | None) -> Expert
 
 
 def _compiled(pool: list[Expert], x: Tensor) -> Callable[[], float]:
-    """The library's part that computes a layer's experts; every one of them gets all rows."""
+    """Return a benchmark of the C function that computes a layer's experts. Every expert gets all rows."""
     rows, hidden = x.shape
     model, workspace, x = ModelTable(hidden=hidden), WorkspaceTable(count=rows), x.float().contiguous()
     y = torch.empty(rows * TOGETHER, hidden, dtype=torch.float32)
@@ -142,9 +142,9 @@ READ_BYTES = 256 << 20
 
 
 def readers(size_bytes: int = READ_BYTES) -> dict[str, Callable[[], float]]:
-    """Ways to read ``size_bytes`` of memory with one thread; each call measures once, in bytes a second.
+    """Return several methods of reading ``size_bytes`` of memory on one thread. Each call measures bytes/s once.
 
-    The fastest of them is what is called read bandwidth here.
+    The fastest of them defines the read bandwidth.
     """
     memory = aligned_buffer(size_bytes).view(torch.float32).fill_(1)
     whole = memory.view(-1, 1 << 16)

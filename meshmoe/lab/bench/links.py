@@ -1,8 +1,8 @@
-"""``meshmoe bench links``: what the links between boxes do, over plain TCP, in the words of a topology file.
+"""``meshmoe bench links``: measure the links between machines over plain TCP, and print them for a topology file.
 
-One box listens (`serve_links`), the other asks (`measure_link`). A round trip is a small message echoed on one
-connection without Nagle's delay, as an expert call of one token is; the rate is that of a stream of zeros for some
-seconds, each way. The listener serves one asker at a time, for a bounded time, and stores nothing.
+One machine listens (`serve_links`) and the other connects (`measure_link`). Latency is measured by echoing a small
+message with Nagle's algorithm off, like the expert call for one token. Bandwidth is measured by streaming zeros for a
+few seconds in each direction. The listener serves one client at a time, for a bounded time, and stores nothing.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class LinkFigures(msgspec.Struct):
         host: The other end.
         rtt_ms, rtt_p99_ms: Round trip of a message of `CALL_BYTES`, median and 99th percentile.
         jitter_ms: Half of the spread between the 5th and the 95th percentile of round trips, a one-way figure.
-        rate_out_bytes_per_s, rate_in_bytes_per_s: Bulk, to there and from there.
+        rate_out_bytes_per_s, rate_in_bytes_per_s: The bulk transfer rates to and from the host.
     """
 
     host: str
@@ -61,10 +61,10 @@ async def serve_links(
     """Answer measurements until cancelled.
 
     Args:
-        host: To listen on.
-        port: 0 takes a free one.
-        ready: Told the port.
-        handled: Told when somebody has been served.
+        host: The address to listen on.
+        port: The port to listen on. 0 picks a free one.
+        ready: Called with the port once it is listening.
+        handled: Called after each client has been served.
     """
     turn = trio.Lock()
 
@@ -85,7 +85,7 @@ async def serve_links(
 
 
 async def _visit(stream: trio.SocketStream) -> None:
-    """Do the one thing that is asked for; the connection's end then tells who still waits that nothing more comes."""
+    """Serve one measurement. Closing the connection afterwards signals the end to a client that is still waiting."""
     what = await stream.receive_some(1)
     if what == _ECHO:
         for _ in range(ROUND_TRIPS):
@@ -97,10 +97,10 @@ async def _visit(stream: trio.SocketStream) -> None:
 
 
 async def measure_link(host: str, port: int) -> LinkFigures:
-    """Measure the link to a box that listens.
+    """Measure the link to a machine that runs `serve_links`.
 
     Raises:
-        PeerError: Nobody listens there, or it went away.
+        PeerError: Nothing is listening there, or the connection was lost.
     """
     try:
         round_trips = np.array(await _connected(host, port, _round_trips)) * 1000
@@ -147,7 +147,7 @@ async def _push(stream: trio.SocketStream) -> float:
 async def _pull(stream: trio.SocketStream) -> float:
     await stream.send_all(_GIVE)
     begun, count = trio.current_time(), 0
-    while trio.current_time() < begun + BULK_S * 0.9:  # before the flood ends
+    while trio.current_time() < begun + BULK_S * 0.9:  # stop before the sender does
         data = await stream.receive_some(BULK_BYTES)
         if not data:
             break
@@ -180,14 +180,14 @@ async def _exactly(stream: trio.SocketStream, length: int) -> bytes:
 
 
 def run_links(hosts: tuple[str, ...], listen: str | None, as_json: bool) -> None:
-    """Do what ``meshmoe bench links`` does, whose help tells it."""
+    """Run ``meshmoe bench links``. Its ``--help`` describes the arguments."""
     if listen is not None:
         host, port = parse_address(listen, "--listen", port_min=0)
-        click.echo("listening; Ctrl-C ends it", err=True)
+        click.echo("listening; press Ctrl-C to stop", err=True)
         trio.run(serve_links, host, port, lambda got: click.echo(f"port {got}", err=True))
         return
     if not hosts:
-        raise click.UsageError("name the boxes to measure the links to, or --listen")
+        raise click.UsageError("name the machines to measure the links to, or pass --listen")
     addresses = [parse_address(host if ":" in host else f"{host}:{PORT}", "HOST") for host in hosts]
     figures: list[LinkFigures] = []
     for host, port in addresses:

@@ -1,6 +1,6 @@
-"""``meshmoe bench live``: a real mesh that serves while its experts move.
+"""``meshmoe bench live``: measure a real mesh that serves requests while its experts move.
 
-Its figures are the curve of rounds a token, and how far the experts' places are from a fresh plan.
+It reports network rounds per token over time, and how the placement compares with a fresh plan.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ LOOK_S = 1.0
 WINDOW_TOKENS = 32
 BIN_S = 10.0
 BESIDES_S_MAX = 300.0
-"""For the start of the mesh, and for judging."""
+"""The extra time allowed for starting the mesh and scoring its placement."""
 
 
 class TextPoint(msgspec.Struct, frozen=True):
-    """One finished text.
+    """One finished request.
 
     Attributes:
-        at_s: When it ended, since the first was asked for.
-        node: Which node wrote it.
-        rounds: A token.
-        tokens_per_s: As its client saw them, prompt included.
-        pauses_s: Between its tokens.
+        at_s: When it finished, in seconds since the first request.
+        node: The node that served it.
+        rounds: Network rounds per token.
+        tokens_per_s: The throughput that its client saw, including prefill.
+        pauses_s: The gaps between its tokens.
     """
 
     at_s: float
@@ -57,11 +57,11 @@ class TextPoint(msgspec.Struct, frozen=True):
 
 
 class PlacementScore(msgspec.Struct, frozen=True):
-    """A placement by recorded sets; means over nodes.
+    """A placement scored on recorded routing, averaged over the nodes.
 
     Attributes:
-        rounds: A token.
-        token_ms: Predicted time of a token.
+        rounds: Network rounds per token.
+        token_ms: The predicted time per token.
     """
 
     rounds: float
@@ -69,12 +69,12 @@ class PlacementScore(msgspec.Struct, frozen=True):
 
 
 class Against(msgspec.Struct, frozen=True):
-    """Where experts stand, against fresh plans, by the sets that the nodes recorded.
+    """The current placement compared with fresh plans, on the routing that the nodes recorded.
 
     Attributes:
-        live: Where they stand.
-        fresh: A fresh plan that was made for the very sets it is judged by.
-        unseen: One made for the other half of the sets, since no plan knows the tokens to come.
+        live: The current placement.
+        fresh: A fresh plan fitted to the same routing that it is scored on.
+        unseen: A fresh plan fitted to the other half of the routing, since no real plan sees future tokens.
     """
 
     live: PlacementScore
@@ -83,15 +83,15 @@ class Against(msgspec.Struct, frozen=True):
 
 
 class Phase(msgspec.Struct, frozen=True):
-    """One part of the run.
+    """One phase of the run.
 
     Attributes:
-        name: What it is.
-        begin_s, end_s: Of the run.
-        settled: How often plans came to rest, at the node where most often.
-        moves: Experts that became resident somewhere.
-        moving_s: From the first of them to the last, since the part began; 0 and 0 without any.
-        against: At the part's end; None where nodes have recorded too little.
+        name: A description of the phase.
+        begin_s, end_s: Its start and end, in seconds since the run began.
+        settled: How many times plans settled, on the node with the highest count.
+        moves: The number of experts that became resident on some node.
+        moving_s: The times of the first and last move since the phase began, or (0, 0) without moves.
+        against: The comparison at the end of the phase, or None if the nodes recorded too little routing.
     """
 
     name: str
@@ -104,7 +104,7 @@ class Phase(msgspec.Struct, frozen=True):
 
 
 class LiveRun(msgspec.Struct, frozen=True):
-    """All of it."""
+    """The results of a whole run."""
 
     points: list[TextPoint]
     phases: list[Phase]
@@ -127,7 +127,7 @@ class _Run:
         return trio.current_time() - self.started_s
 
     async def write(self, name: NodeId) -> None:
-        """Ask one node for text after text."""
+        """Send one request after another to a node."""
         seed = 0
         while True:
             seed += 1
@@ -156,7 +156,7 @@ class _Run:
                 try:
                     status = await self.mesh.nodes[name].status()
                 except httpx.TransportError:
-                    continue  # a busy box: the next look finds what has moved, too
+                    continue  # the machine is busy; the next poll will see these moves too
                 layers = status["coverage"]["holders_by_layer"]
                 held = {(i, j) for i, layer in enumerate(layers) for j, holders in enumerate(layer) if 0 in holders}
                 self.moves_s += [self.now_s()] * len(held - self.held.get(name, held))
@@ -164,7 +164,7 @@ class _Run:
             await trio.sleep(LOOK_S)
 
     async def settled(self) -> int:
-        """How often plans have come to rest so far."""
+        """Return how many times plans have settled so far."""
         counts: list[int] = []
         for name in self.topology.nodes:
             status = await self.mesh.nodes[name].status()
@@ -181,7 +181,7 @@ def run_live(
     drafts: str,
     as_json: bool,
 ) -> None:
-    """Do what ``meshmoe bench live`` does, whose help tells it."""
+    """Run ``meshmoe bench live``. Its ``--help`` describes the arguments."""
     parsed = parse_topology(*read_data_file("topology", topology, "--topology"))
     if any(node.domain not in PROMPTS for node in parsed.nodes.values()):
         raise ConfigError(f"{parsed.name}: every node needs a domain: {', '.join(PROMPTS)}")
@@ -190,7 +190,7 @@ def run_live(
     try:
         run = trio.run(_live, parsed, topology, model, shape, seconds, flags, max_tokens)
     except trio.TooSlowError:
-        raise MeshmoeError(f"the mesh did not get through twice {seconds:g} s in time: this box is too busy") from None
+        raise MeshmoeError(f"two phases of {seconds:g} s did not finish in time: this machine is too busy") from None
     if as_json:
         sys.stdout.write(msgspec.json.encode(run).decode() + "\n")
         return
@@ -244,7 +244,7 @@ async def _part(run: _Run, name: str, seconds: float, shape: ModelBytes) -> Phas
 
 
 async def _against(run: _Run, shape: ModelBytes) -> Against | None:
-    """Where experts stand now against a fresh plan for what the nodes have recorded."""
+    """Compare the current placement with fresh plans for the routing that the nodes have recorded."""
     graph = links_of(run.topology)
     halves: tuple[dict[NodeId, Calls], dict[NodeId, Calls]] = {}, {}
     held = np.zeros((len(run.topology.nodes), *shape.expert_bytes.shape), bool)
@@ -269,11 +269,11 @@ async def _against(run: _Run, shape: ModelBytes) -> Against | None:
 
 
 def against_fresh(setting: Setting, held: Mask) -> Against:
-    """Compare where experts stand with fresh plans.
+    """Compare a placement with fresh plans.
 
     Args:
-        setting: The running mesh; `fit` and `judge` are two halves of what its nodes have recorded.
-        held: ``[nodes, layers, experts]``.
+        setting: The running mesh. Its `fit` and `judge` are the two halves of the recorded routing.
+        held: The placement, ``[nodes, layers, experts]``.
     """
     everything = {name: np.concatenate([setting.fit[name], setting.judge[name]]) for name in setting.graph}
     known, turned = (replace(setting, fit=a, judge=b) for a, b in ((everything,) * 2, (setting.judge, setting.fit)))
@@ -288,7 +288,7 @@ def _judged(setting: Setting, held: Mask) -> PlacementScore:
 
 
 def curve_table(run: LiveRun, bin_s: float) -> str:
-    """Rounds a token by node over time, tokens a second, and the 99th percentile of pauses."""
+    """Format a table over time: rounds per token for each node, tokens/s, and the p99 gap between tokens."""
     nodes = sorted({point.node for point in run.points})
     rows = []
     end_s = max(point.at_s for point in run.points)
@@ -306,11 +306,11 @@ def curve_table(run: LiveRun, bin_s: float) -> str:
             + [f"{np.mean([point.tokens_per_s for point in some]):.1f}"]
             + [f"{1e3 * pauses_s[int(0.99 * (len(pauses_s) - 1))]:.0f}" if pauses_s else ""]
         )
-    return table(["seconds", "texts", *nodes, "mean rounds", "tokens/s of a text", "p99 pause ms"], rows)
+    return table(["seconds", "requests", *nodes, "mean rounds", "tokens/s per request", "p99 pause ms"], rows)
 
 
 def phase_table(phases: Sequence[Phase]) -> str:
-    """What each part came to."""
+    """Format a table with the results of each phase."""
     rows = []
     for phase in phases:
         row = [
@@ -323,5 +323,5 @@ def phase_table(phases: Sequence[Phase]) -> str:
             row += [f"{one.rounds:.2f} / {one.token_ms:.1f}" for one in (found.live, found.fresh, found.unseen)]
             row += [f"{found.live.token_ms / one.token_ms - 1:+.1%}" for one in (found.fresh, found.unseen)]
         rows.append(row + [""] * (9 - len(row)))
-    titles = ["part", "plans settled", "experts moved", "between", "rounds / ms", "fresh plan, same tokens"]
-    return table([*titles, "fresh plan, other tokens", "apart", "apart"], rows)
+    titles = ["phase", "plans settled", "experts moved", "between", "rounds / ms", "fresh plan, same tokens"]
+    return table([*titles, "fresh plan, other tokens", "gap, same tokens", "gap, other tokens"], rows)

@@ -1,7 +1,7 @@
-"""Putting a load on servers: requests at given moments, whatever becomes of earlier ones, and prompts beside them.
+"""An open-loop load generator: requests are sent on schedule whether or not earlier ones have finished.
 
-What it comes to are rates, waits and percentiles, medians over turns, and ratios between servers; of a mesh also what
-its links alone would cost, and what is ours.
+Background prompts can be prefilled alongside them. The results are throughput, latency percentiles, medians over turns
+and ratios between servers. For a mesh, the time per token is also split into link latency and meshmoe's overhead.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ class TimedRequest:
     """A request and when it is due.
 
     Attributes:
-        server: Who is asked.
-        prompt: What.
-        max_tokens: To write.
+        server: The server to send it to.
+        prompt: The prompt.
+        max_tokens: The number of tokens to generate.
         due_s: Seconds after the load began.
     """
 
@@ -36,14 +36,14 @@ class TimedRequest:
 
 @dataclass(slots=True)
 class LoadResult:
-    """What came of a load.
+    """The raw results of one load.
 
     Attributes:
-        answers: In the order of the requests.
-        beside: Of the prompts that were read beside them.
-        took_s: From the first request to the last token.
-        late_s: By how much this client sent each request too late.
-        beside_began_s: When the first prompt beside them was sent, by trio's clock; None without.
+        answers: The responses, in request order.
+        beside: The responses to the background prompts.
+        took_s: The time from the first request to the last token.
+        late_s: How late this client sent each request.
+        beside_began_s: When the first background prompt was sent, on trio's clock. None if there was none.
     """
 
     answers: list[StreamedAnswer]
@@ -54,7 +54,7 @@ class LoadResult:
 
 
 def poisson_due_s(count: int, rate_per_s: float, seed: int) -> list[float]:
-    """Moments of a Poisson process: ``count`` arrivals, ``rate_per_s`` of them a second on average."""
+    """Return ``count`` arrival times of a Poisson process with a mean rate of ``rate_per_s``."""
     chance, now_s, due_s = random.Random(seed), 0.0, []
     for _ in range(count):
         now_s += chance.expovariate(rate_per_s)
@@ -68,9 +68,9 @@ async def run_load(
     """Send every request when it is due, and wait for all answers.
 
     Args:
-        requests: At least one.
-        beside: Prompts to have read one after the other, one token each, from when every request that was due at the
-            beginning has its first token until all requests are answered. The first is always read to its end.
+        requests: At least one request.
+        beside: Background prompts, sent one at a time for one token each. They start once every request due at time
+            zero has its first token, and stop when all requests are done. The first one always runs to completion.
     """
     began_s = trio.current_time()
     outcome = LoadResult([StreamedAnswer(began_s) for _ in requests], late_s=[0.0] * len(requests))
@@ -106,31 +106,31 @@ async def run_load(
 
 
 class LoadFigure(msgspec.Struct, frozen=True, kw_only=True):
-    """A load on one server, or on the nodes of one mesh; of several turns each field is the median.
+    """The results of a load on one server or one mesh. Over several turns, each field is the median.
 
     Attributes:
-        requests: Sent.
-        refused: Answered with 429.
-        failed: Not answered to the end for another reason.
-        tokens: Written, of all answers.
-        tokens_per_s: Those, a second from the first request to the last token.
-        first_p50_ms: From a request to its first token.
-        first_p99_ms: The same.
-        gap_p50_ms: Between two tokens of a stream; only those while prompts were read beside them, if any were.
-        gap_p99_ms: The same.
-        gap_max_ms: The same.
-        token_ms: From the first token of a stream to its last, a token, mean of all streams.
-        beside_p50_ms: From a prompt beside the streams to its first token; 0 without.
-        client_late_p99_ms: By how much the measuring client sent requests too late.
-        loop_late_p99_ms: Lateness of our nodes' event loops in the last half minute, the worst node; None of others.
-        rounds_per_token: Layers a decoded token that waited for a peer; None of others.
-        hit_ratio: Share of expert calls served where the request was; None of others.
-        accepted: Share of drafted tokens that were right; None of others, and without drafts.
-        tokens_per_pass: Decoded tokens that a forward pass told; None of others.
-        remote_wait_ms: Of a decoded token and its share of the prompt, with nothing to do but to wait for peers.
-        processor_ms: A token of the processes that are measured, prompts included; None where they are not known.
-        wire_bytes: A token on the links, in whole packets: prompts, gossip and acknowledgements included; None where
-            nobody counts them.
+        requests: The number of requests sent.
+        refused: The number of requests rejected with status 429.
+        failed: The number of requests that did not complete for another reason.
+        tokens: The total number of generated tokens.
+        tokens_per_s: The throughput from the first request to the last token.
+        first_p50_ms: The median time to first token.
+        first_p99_ms: The 99th percentile of the time to first token.
+        gap_p50_ms: The median inter-token latency. With background prompts, only gaps during them count.
+        gap_p99_ms: The 99th percentile of the inter-token latency.
+        gap_max_ms: The maximum inter-token latency.
+        token_ms: The time per token between a stream's first and last token, averaged over streams.
+        beside_p50_ms: The median time to first token of the background prompts, or 0 without any.
+        client_late_p99_ms: How late the load generator sent requests.
+        loop_late_p99_ms: The event loop lag of the worst node over the last 30 seconds. None for other servers.
+        rounds_per_token: Layers per decoded token that waited for a peer. None for other servers.
+        hit_ratio: The share of expert calls served by the node that got the request. None for other servers.
+        accepted: The share of draft tokens that were accepted. None for other servers and without drafts.
+        tokens_per_pass: Decoded tokens per forward pass. None for other servers.
+        remote_wait_ms: The idle time spent waiting for peers per decoded token, including its share of the prefill.
+        processor_ms: The servers' CPU time per token, including prefill. None if their processes are unknown.
+        wire_bytes: Bytes on the links per token, counting whole packets and including prompts, gossip and
+            acknowledgements. None if the links are not metered.
     """
 
     requests: int
@@ -168,7 +168,7 @@ def summarise(
     processor_s: float | None = None,
     wire_bytes: float | None = None,
 ) -> LoadFigure:
-    """The figure of one turn, for which servers took ``processor_s`` and links carried ``wire_bytes``."""
+    """Summarize one turn, in which servers used ``processor_s`` of CPU time and links carried ``wire_bytes``."""
     whole = [answer for answer in outcome.answers if not answer.error]
     since_s = outcome.beside_began_s or 0.0
     first_ms = [1e3 * (a.arrivals_s[0] - a.asked_s) for a in whole if a.arrivals_s]
@@ -198,11 +198,11 @@ def summarise(
 
 
 def medians(figures: Sequence[LoadFigure]) -> LoadFigure:
-    """Field by field; counts of refused and failed requests are summed."""
+    """Take the median of each field. The counts of refused and failed requests are summed instead."""
     found: dict[str, float | None] = {}
     for name in LoadFigure.__struct_fields__:
         values = [value for figure in figures if (value := getattr(figure, name)) is not None]
-        counts = all(isinstance(value, int) for value in values)  # of two turns there is no count in the middle
+        counts = all(isinstance(value, int) for value in values)  # the median of two counts must stay an integer
         found[name] = (median_low if counts else median)(values) if values else None
     for name in ("refused", "failed"):
         found[name] = sum(getattr(figure, name) for figure in figures)
@@ -210,11 +210,11 @@ def medians(figures: Sequence[LoadFigure]) -> LoadFigure:
 
 
 def load_table(figures: dict[str, LoadFigure]) -> str:
-    """A Markdown table, a line a contestant, and beneath it the ratios to the first one."""
+    """Format a Markdown table with one row per contestant, followed by ratios to the first one."""
     lines = [
         (
-            "| | tok/s | first token p50 / p99, ms | between tokens p50 / p99 / most, ms | beside, ms "
-            "| loop late p99, ms | refused, failed |"
+            "| | tok/s | first token p50 / p99, ms | between tokens p50 / p99 / max, ms | background prompt, ms "
+            "| loop lag p99, ms | refused, failed |"
         ),
         "|---" * 7 + "|",
     ]
@@ -235,9 +235,9 @@ def _ratios(figures: dict[str, LoadFigure]) -> list[str]:
     for name, f in others:
         if f.tokens_per_s and f.first_p50_ms and f.gap_p99_ms:
             lines.append(
-                f"\n{first} / {name}: {base.tokens_per_s / f.tokens_per_s:.2f} times the tokens a second, "
-                f"{base.first_p50_ms / f.first_p50_ms:.2f} times the wait for the first token, "
-                f"{base.gap_p99_ms / f.gap_p99_ms:.2f} times the 99th percentile between tokens"
+                f"\n{first} / {name}: {base.tokens_per_s / f.tokens_per_s:.2f} times the throughput, "
+                f"{base.first_p50_ms / f.first_p50_ms:.2f} times the time to first token, "
+                f"{base.gap_p99_ms / f.gap_p99_ms:.2f} times the p99 inter-token latency"
             )
     return lines
 
@@ -247,7 +247,7 @@ def _token_ms(answer: StreamedAnswer) -> float:
 
 
 class _Reported(msgspec.Struct, frozen=True):
-    """Of requests, as our own nodes report them: see `LoadFigure`."""
+    """The request statistics that meshmoe nodes report. `LoadFigure` describes the fields."""
 
     rounds_per_token: float | None = None
     hit_ratio: float | None = None
@@ -279,12 +279,12 @@ class MeshFigure(msgspec.Struct, frozen=True, kw_only=True):
     """One contestant in one case.
 
     Attributes:
-        case: How many streams.
-        contestant: Who.
-        load: What was measured.
-        rtt_ms: Round trip of the links that the calls took, as the topology file has it; 0 for other servers.
-        link_ms: Rounds a token times the round trip.
-        overhead: Share of a token's time that is not `link_ms`: computing, queueing, encoding, waking up.
+        case: A description of the number of streams.
+        contestant: The contestant's name.
+        load: The measurements.
+        rtt_ms: The round-trip time of the links that the calls used, from the topology file. 0 for other servers.
+        link_ms: Rounds per token multiplied by the round-trip time.
+        overhead: The share of a token's time outside `link_ms`: compute, queueing, encoding and thread wake-ups.
     """
 
     case: str
@@ -294,22 +294,22 @@ class MeshFigure(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def link_ms(self) -> float:
-        """See above."""
+        """The time per token that link latency alone accounts for."""
         return (self.load.rounds_per_token or 0.0) * self.rtt_ms
 
     @property
     def overhead(self) -> float:
-        """See above."""
+        """The share of a token's time that is not link latency."""
         return 1 - self.link_ms / self.load.token_ms if self.load.token_ms else 0.0
 
 
 def mesh_table(figures: list[MeshFigure]) -> str:
-    """A Markdown table, and beneath it the ratios to the first contestant of each case."""
+    """Format a Markdown table, followed by ratios to the first contestant of each case."""
     lines = [
         (
-            "| streams | | tok/s in all | ms a token | tokens a pass, drafts right | rounds a token | rounds x RTT, ms "
-            "| everything else | hit ratio | first token p50 / p99, ms | processor ms a token | KB a token on links "
-            "| loop late p99, ms | refused, failed |"
+            "| streams | | total tok/s | ms/token | tokens/pass, drafts accepted | rounds/token | rounds x RTT, ms "
+            "| everything else | hit ratio | first token p50 / p99, ms | CPU ms/token | KB/token on links "
+            "| loop lag p99, ms | refused, failed |"
         ),
         "|---" * 14 + "|",
     ]
@@ -346,7 +346,7 @@ def _mesh_ratios(figures: list[MeshFigure]) -> list[str]:
         elif f is not base and f.load.tokens_per_s and f.load.first_p50_ms:
             lines.append(
                 f"\n{f.case}: {base.contestant} / {f.contestant}: "
-                f"{base.load.tokens_per_s / f.load.tokens_per_s:.2f} times the tokens a second, "
-                f"{base.load.first_p50_ms / f.load.first_p50_ms:.2f} times the wait for the first token"
+                f"{base.load.tokens_per_s / f.load.tokens_per_s:.2f} times the throughput, "
+                f"{base.load.first_p50_ms / f.load.first_p50_ms:.2f} times the time to first token"
             )
     return lines

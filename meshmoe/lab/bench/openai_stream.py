@@ -1,7 +1,7 @@
-"""Streamed completions of any OpenAI-compatible server, with the moment at which every token came.
+"""A streaming completions client for any OpenAI-compatible server, which records when each token arrived.
 
-The client runs on the box that it measures, so there is as little as possible between the socket and the clock: h11 on
-a trio stream, one request a connection, and of every event only the fields that are needed here.
+The client runs on the machine that it measures, so it is kept minimal: h11 on a trio stream, one request per
+connection, and only the needed fields of each event are decoded.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.lab.wires.namespaces import inside
 
 ANSWER_TIMEOUT_S = 300.0
-"""For one answer as a whole."""
+"""The time limit for a whole response."""
 
 _LINE_BYTES_MAX = 8 << 20
 
 
 class ServerError(MeshmoeError):
-    """A server that is measured cannot be reached, or answers with something else than a completion."""
+    """A benchmarked server is unreachable, or its response is not a completion."""
 
 
 class ServerAddress(msgspec.Struct, frozen=True):
     """Where an OpenAI-compatible server listens.
 
     Attributes:
-        name: For messages.
-        host: Of its port, where it has one.
-        port: The same.
-        socket_path: Of its Unix socket, where it has one.
-        prefix: What comes before ``/completions``.
-        model: To ask for.
-        drafts: What is said about drafts, to a node of ours; empty says nothing.
-        network: The network namespace in which its port is; empty for this process's own.
+        name: The name used in messages.
+        host: The host, for a TCP server.
+        port: The port, for a TCP server.
+        socket_path: The path of its Unix socket, if it has one.
+        prefix: The URL path before ``/completions``.
+        model: The model to request.
+        drafts: The speculative decoding mode to request from a meshmoe node. Empty omits it.
+        network: The network namespace of its port. Empty means this process's own.
     """
 
     name: str
@@ -57,14 +57,14 @@ class StreamedAnswer:
     """One completion as its client saw it.
 
     Attributes:
-        asked_s: When it was asked for, by trio's clock.
-        arrivals_s: When each token came; tokens that come together have the same time.
-        prompt_tokens: As the server counts them; 0 if it does not say.
-        ids: Of the tokens, where the server tells them.
-        report: The ``meshmoe`` object of our own server, else empty.
-        status: Of HTTP.
-        error: What went wrong, in words; empty for a whole answer.
-        begun: Set with the first token, or when there will be none.
+        asked_s: When the request was sent, on trio's clock.
+        arrivals_s: When each token arrived. Tokens that arrive together have the same time.
+        prompt_tokens: The server's count of prompt tokens, or 0 if it reports none.
+        ids: The token ids, if the server reports them.
+        report: The ``meshmoe`` object of the response. Empty for other servers.
+        status: The HTTP status code.
+        error: A description of the failure. Empty if the response is complete.
+        begun: Set when the first token arrives, or when it is clear that none will.
     """
 
     asked_s: float
@@ -106,10 +106,10 @@ _EVENT = msgspec.json.Decoder(_Event)
 
 
 def parse_server(url: str) -> ServerAddress:
-    """Read the address of a server, like ``http://127.0.0.1:8080`` or ``http://127.0.0.1:8080/v1``.
+    """Parse a server address such as ``http://127.0.0.1:8080`` or ``http://127.0.0.1:8080/v1``.
 
     Raises:
-        ConfigError: It is not one.
+        ConfigError: The address is invalid.
     """
     parts = urlsplit(url)
     try:
@@ -122,23 +122,23 @@ def parse_server(url: str) -> ServerAddress:
 
 
 def node_server(name: str, socket_path: Path) -> ServerAddress:
-    """A node of this box by its socket."""
+    """Return the address of a local node, given its Unix socket."""
     return ServerAddress(name, socket_path=str(socket_path))
 
 
 async def ask(
     server: ServerAddress, prompt: str | list[int], max_tokens: int, answer: StreamedAnswer | None = None
 ) -> StreamedAnswer:
-    """Have a prompt continued greedily, by exactly ``max_tokens`` tokens if the server can be told so.
+    """Request a greedy completion of exactly ``max_tokens`` tokens, if the server supports a fixed length.
 
     Args:
-        server: Who is asked.
+        server: The server to send the request to.
         prompt: A text, or token ids.
-        max_tokens: To write.
-        answer: Filled as tokens come, for whoever looks on meanwhile.
+        max_tokens: The number of tokens to generate.
+        answer: Filled in as tokens arrive, so that other tasks can watch the progress.
 
     Returns:
-        The answer; what went wrong is in it, so that one bad answer does not end a measurement.
+        The response. Failures are recorded in it, so that one bad response does not end a measurement.
     """
     body = {
         "model": server.model,
@@ -156,11 +156,11 @@ async def ask(
         with trio.fail_after(ANSWER_TIMEOUT_S):
             await _exchange(server, msgspec.json.encode(body), answer)
     except trio.TooSlowError:
-        answer.error = f"no whole answer within {ANSWER_TIMEOUT_S:.0f} s"
+        answer.error = f"no complete response within {ANSWER_TIMEOUT_S:.0f} s"
     except (OSError, trio.BrokenResourceError, h11.RemoteProtocolError) as error:
         answer.error = f"{server.name} cannot be reached: {error}"
     except msgspec.MsgspecError as error:
-        answer.error = f"{server.name} answers with something that is no completion: {error}"
+        answer.error = f"{server.name} sent a response that is not a completion: {error}"
     finally:
         answer.begun.set()
     return answer
@@ -176,7 +176,7 @@ async def open_stream(server: ServerAddress) -> trio.SocketStream:
         return await trio.open_unix_socket(server.socket_path)
     if server.network:
         with inside(server.network):
-            socket = trio.socket.socket()  # stays there, so that nothing stands between client and server
+            socket = trio.socket.socket()  # it stays in the namespace, so no proxy is needed
         try:
             await socket.connect((server.host, server.port))
         except BaseException:
@@ -209,7 +209,7 @@ async def _exchange(server: ServerAddress, body: bytes, answer: StreamedAnswer) 
             elif isinstance(event, h11.Data):
                 text += event.data
                 if len(text) > _LINE_BYTES_MAX:
-                    raise h11.RemoteProtocolError("it sends a line without an end")
+                    raise h11.RemoteProtocolError("a line is not terminated")
                 if answer.status == 200:
                     _take_lines(text, came_s, answer)
                     if answer.arrivals_s:
@@ -236,7 +236,7 @@ def _take_lines(text: bytearray, came_s: float, answer: StreamedAnswer) -> None:
             if choice.meshmoe is not None:
                 answer.ids += choice.meshmoe.token_ids
                 answer.arrivals_s += [came_s] * len(choice.meshmoe.token_ids)
-            elif choice.text or choice.finish_reason is None:  # other servers send a token an event; some have no text
+            elif choice.text or choice.finish_reason is None:  # other servers send one token per event, maybe empty
                 answer.arrivals_s.append(came_s)
 
 

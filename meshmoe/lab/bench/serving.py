@@ -42,7 +42,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.paths import read_data_file
 
 ADAPT_TEXTS_FROM = 1000
-"""Numbers of the texts that a mesh writes to show its nodes' use: none that is measured."""
+"""The first number of the prompts used to adapt the placement, chosen so that no measured prompt is among them."""
 
 
 def _progress(words: str) -> None:
@@ -72,7 +72,7 @@ def run_serve(
     prefill: int,
     seed: int,
 ) -> None:
-    """Do what ``meshmoe bench serve`` does, whose help tells it."""
+    """Run ``meshmoe bench serve``. Its ``--help`` describes the arguments."""
 
     async def run() -> dict[str, LoadFigure]:
         async with open_contestants(Wanted(model, join, compare, against), None, "", _progress) as contestants:
@@ -111,7 +111,7 @@ def run_prefill(
     tokens: tuple[int, ...],
     machines: int,
 ) -> None:
-    """Do what ``meshmoe bench prefill`` does, whose help tells it."""
+    """Run ``meshmoe bench prefill``. Its ``--help`` describes the arguments."""
 
     async def run() -> list[dict[str, Any]]:
         found: list[dict[str, Any]] = []
@@ -148,7 +148,7 @@ def run_prefill(
 
 
 def _prefill_table(figures: list[dict[str, Any]]) -> str:
-    lines = ["| prompt, tokens | | first token, ms | tok/s | of the first line |", "|---|---|---|---|---|"]
+    lines = ["| prompt, tokens | | first token, ms | tok/s | ratio to first row |", "|---|---|---|---|---|"]
     base = figures[0]
     for f in figures:
         base = f if f["contestant"] == base["contestant"] else base
@@ -182,7 +182,7 @@ def run_mesh(
     policies: tuple[str, ...],
     trace: str,
 ) -> None:
-    """Do what ``meshmoe bench mesh`` does, whose help tells it."""
+    """Run ``meshmoe bench mesh``. Its ``--help`` describes the arguments."""
     for mode in drafts:
         parse_draft_mode(mode)
     parsed = parse_topology(*read_data_file("topology", topology, "--topology"))
@@ -200,7 +200,7 @@ def run_mesh(
                 await _adapt(contestant, parsed, adapt_s)
             contestants = drafting_ways(contestants, drafts)
             characters = await characters_for(prompt_tokens, contestants[0].count_tokens) if prompt_tokens else 0
-            first = 0  # every case has texts of its own: servers that keep prompts have not seen them
+            first = 0  # every case has its own prompts, so that prefix caching does not help
             for case in dict.fromkeys((0, *(streams or (1, 4)))):
 
                 async def load(contestant: Contestant, turn: int, case: int = case, first: int = first) -> LoadResult:
@@ -232,7 +232,7 @@ def run_mesh(
 def write_placements(
     topology: Topology, model: Path | None, policies: Sequence[str], trace: str, directory: Path
 ) -> dict[str, Path]:
-    """Write down what each policy has each node hold, for `meshmoe.lab.placement.following`.
+    """Write each policy's placement to a file for `meshmoe.lab.placement.following`.
 
     Raises:
         ConfigError: There is no such policy, or the recorded routing is of another model.
@@ -255,7 +255,7 @@ def _other_prompts(domain: str) -> Iterator[str]:
 
 
 async def _adapt(contestant: Contestant, topology: Topology, most_s: float) -> None:
-    """Have experts move to where they are used: other texts than those of the measurement, of the same domains."""
+    """Let the placement adapt to the workload, using prompts of the measured domains that are not measured."""
     if not contestant.nodes:
         return
     uses = [
@@ -263,18 +263,18 @@ async def _adapt(contestant: Contestant, topology: Topology, most_s: float) -> N
         for node, place in zip(contestant.nodes, topology.nodes.values(), strict=True)
     ]
     took_s = await adapt(uses, most_s)
-    rest = (
-        f"stand where they are used after {took_s:.0f} s" if took_s is not None else f"still move after {most_s:.0f} s"
+    state = (
+        f"adapted to the load after {took_s:.0f} s" if took_s is not None else f"still changing after {most_s:.0f} s"
     )
-    _progress(f"{contestant.name}: experts {rest} of use")
+    _progress(f"{contestant.name}: placement {state}")
 
 
 async def _mesh_load(
     contestant: Contestant, topology: Topology, case: int, first: int, max_tokens: int, characters: int
 ) -> LoadResult:
-    """One turn: ``case`` streams on each node at once, or, where it is 0, one on each node after the other.
+    """Run one turn: ``case`` concurrent streams on each node or, if ``case`` is 0, one stream on each node in turn.
 
-    Texts are numbered from ``first`` on; they have so many ``characters``, or are short ones of the nodes' domains.
+    Prompts are numbered from ``first``. They are ``characters`` long, or else short prompts from the nodes' domains.
     """
     per_node, nodes = max(1, case), list(topology.nodes.values())
     asked = []

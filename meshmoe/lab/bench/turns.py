@@ -1,6 +1,7 @@
-"""Measuring in turns: every candidate once, then all again, so that a busy machine slows them alike; medians.
+"""Interleaved measurements, and the prompts that benchmarks use.
 
-Servers are asked beginnings of several kinds of text, all different, of a wanted length.
+A turn measures every candidate once. Turns are repeated and the medians are taken, so that a busy machine slows all
+candidates equally. The prompts are distinct, cover several kinds of text, and can be made to a given length.
 """
 
 from __future__ import annotations
@@ -13,15 +14,15 @@ from typing import TypeVar
 Key = TypeVar("Key")
 
 Progress = Callable[[str], None]
-"""Told in words what is being measured."""
+"""A callback that receives progress messages."""
 
 
 def in_turns(candidates: Mapping[Key, Callable[[], float]], turns: int) -> dict[Key, float]:
     """Measure every candidate ``turns`` times, one after the other.
 
     Args:
-        candidates: Each measures itself once and returns its figure.
-        turns: Rounds; one more goes before them and is not counted.
+        candidates: Functions that each take one measurement and return it.
+        turns: The number of turns, after one warm-up turn that is not counted.
 
     Returns:
         Each candidate's median.
@@ -67,18 +68,18 @@ OPENINGS = {
         "5 + 5 = 10\n17 + 21 = 38\n40 + 2 =",
     ),
 }
-"""By kind of text, as topology files name it."""
+"""Prompts by domain. The keys are the domain names of topology files."""
 
 
 def short_prompt(domain: str, number: int) -> str:
-    """A beginning of some twenty tokens; other numbers give other texts."""
+    """Return a prompt of about twenty tokens. Different numbers give different prompts."""
     openings = OPENINGS.get(domain, OPENINGS["prose"])
     again, which = divmod(number, len(openings))
     return f"{again}\n{openings[which]}" if again else openings[which]
 
 
 def long_text(number: int, characters: int) -> str:
-    """A text of mixed kinds; texts of other numbers differ from the first word on, so no cache of prefixes helps."""
+    """Return a mixed-domain text. Each number starts with a different word, so that prefix caching does not help."""
     everything = [opening for openings in zip(*OPENINGS.values(), strict=True) for opening in openings]
     parts, length = [f"{number} {number * 7919 % 10007}"], 0
     for i in count(number):
@@ -90,12 +91,12 @@ def long_text(number: int, characters: int) -> str:
 
 
 async def characters_for(tokens: int, count_tokens: Callable[[str], Awaitable[int]]) -> int:
-    """How long a `long_text` must be to have about so many tokens.
+    """Return the length in characters at which a `long_text` has about ``tokens`` tokens.
 
     Args:
-        tokens: Wanted.
+        tokens: The target number of tokens.
         count_tokens: Asks a server how many tokens a text has.
     """
-    sample = long_text(1, min(2000, max(16, tokens)))  # so long a text has no more tokens than are wanted
+    sample = long_text(1, min(2000, max(16, tokens)))  # short enough not to exceed the target number of tokens
     found = await count_tokens(sample)
     return max(16, round(tokens * len(sample) / max(1, found)))

@@ -1,7 +1,7 @@
-"""``meshmoe bench watchers``: what people who look on cost those who wait for tokens.
+"""``meshmoe bench watchers``: measure how much status watchers and open dashboards slow down generation.
 
-Many follow a node's status on its socket, and many have its page open. They take what the node sends and do nothing
-with it, so that what is measured is what they cost the node, not what a browser costs the box that it runs on.
+Many clients follow a node's status on its socket, and many have its web page open. They discard what they receive, so
+the result is their cost to the node and not the cost of a browser running on the same machine.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _PAGE = re.compile(r"page: http://127\.0\.0\.1:(\d+)/")
 def run_watchers(
     watchers: int, pages: int, topology: str | None, streams: int, max_tokens: int, turns: int, as_json: bool
 ) -> None:
-    """Do what ``meshmoe bench watchers`` does, whose help tells it."""
+    """Run ``meshmoe bench watchers``. Its ``--help`` describes the arguments."""
 
     def progress(words: str) -> None:
         click.echo(words, err=True)
@@ -78,14 +78,14 @@ def run_watchers(
 
 
 async def _page_port(node: LocalNode) -> int:
-    """Of the node's page, as its log tells."""
+    """Find the port of the node's web page in its log."""
     with trio.move_on_after(10):
         while True:
             text = await trio.Path(Path(node.log_path)).read_text()
             if found := _PAGE.search(text):
                 return int(found[1])
             await trio.sleep(0.1)
-    raise ServerError(f"node {node.name} does not say where its page is: {node.last_words()}")
+    raise ServerError(f"node {node.name} did not log the address of its web page: {node.last_words()}")
 
 
 FIRST_EVENT_TIMEOUT_S = 20.0
@@ -95,11 +95,11 @@ _PAGE_PATHS = ("/", "/page/style.css", "/page/main.js", "/page/vendor/cytoscape.
 
 @dataclass(slots=True)
 class Watched:
-    """What watchers have received so far.
+    """The totals that all watchers have received so far.
 
     Attributes:
-        events: Server-sent events, of all of them.
-        received_bytes: Likewise, with what the pages are made of.
+        events: The number of server-sent events.
+        received_bytes: The bytes received, including the page's static files.
     """
 
     events: int = 0
@@ -108,13 +108,13 @@ class Watched:
 
 @asynccontextmanager
 async def looking_on(socket_path: Path, page: tuple[str, int], statuses: int, pages: int) -> AsyncIterator[Watched]:
-    """Let people look on while the block runs; it begins when every one of them has had a first event.
+    """Run watchers for the duration of the block, which starts once each has received its first event.
 
     Args:
-        socket_path: Of the node.
-        page: Host and port of its page.
-        statuses: How many follow the status on the socket.
-        pages: How many open the page: its files, the last hour, then the events.
+        socket_path: The node's socket.
+        page: The host and port of its web page.
+        statuses: The number of clients that follow the status on the socket.
+        pages: The number of clients that open the page: its files, the last hour of history, then the events.
 
     Raises:
         ServerError: The node does not serve one of them.
@@ -159,4 +159,4 @@ async def _follow(
             if not started and b"event: status" in data:
                 started = True
                 task_status.started()
-    raise ServerError("the node ended the events of a watcher")
+    raise ServerError("the node closed a watcher's event stream")

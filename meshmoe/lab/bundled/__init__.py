@@ -1,1 +1,1 @@
-"""The bundled model: how it was made, and how good it is."""
+"""Training and evaluation of the bundled model."""

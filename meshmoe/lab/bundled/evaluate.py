@@ -2,12 +2,12 @@
 
     python -m meshmoe.lab.bundled.evaluate --corpus DIR [--model DIR] [--split val] [--windows 64] [--json]
 
-Loss is in nats a token, in float32, on windows of 512 predicted tokens spread evenly over each domain's text.
+Loss is in nats per token, in float32, on windows of 512 predicted tokens spread evenly over each domain's text.
 
-Routing is counted on the same windows, a layer at a time, then averaged over layers.  *Entropy* is that of the
-domain's expert calls as a share of the uniform distribution's: 1 means that the domain uses all experts alike.
-*Coverage* answers what placement can gain: if a node keeps the 16 experts a layer that one domain calls most, what
-share of a domain's calls does it serve itself?
+Routing is counted per layer on the same windows, then averaged over layers.  *Entropy* is the entropy of a domain's
+expert calls relative to the uniform distribution, so 1 means that the domain uses all experts equally.  *Coverage*
+shows what placement can gain: if a node keeps the 16 experts per layer that one domain calls most, it is the share of a
+domain's calls that the node serves locally.
 
 The corpus is a directory of ``DOMAIN.train.txt.xz`` and ``DOMAIN.val.txt.xz``: UTF-8 text, a NUL between documents.
 Encoded once, a split is one array of uint16 ids in which id 0 (end of text) stands after every document.
@@ -36,7 +36,7 @@ from meshmoe.model.bundled import bundled_model_dir
 WINDOW_TOKENS = 512
 BATCH_ROWS = 8
 KEPT_EXPERTS = 16
-"""Half of the bundled model's 32 experts a layer."""
+"""Half of the bundled model's 32 experts per layer."""
 
 
 DOMAINS = ("prose", "python", "c", "dictionary", "arithmetic")
@@ -102,7 +102,7 @@ def even_windows(tokens: torch.Tensor, length: int, count_max: int) -> torch.Ten
 
     Args:
         tokens: The text, one-dimensional.
-        length: Tokens a window.
+        length: Tokens per window.
         count_max: The most windows to cut; a short text yields fewer.
 
     Returns:
@@ -151,7 +151,7 @@ class BatchSampler:
 
         Args:
             rows: Windows in the batch.
-            length: Tokens a window.
+            length: Tokens per window.
 
         Returns:
             Int64 ids of shape ``[rows, length]``.
@@ -165,12 +165,12 @@ class BatchSampler:
 
 @dataclass(frozen=True)
 class Report:
-    """What was measured.
+    """The results of an evaluation.
 
     Attributes:
-        loss: Nats a token, by domain.
+        loss: Nats per token, by domain.
         entropy: Entropy of the expert calls as a share of uniform, by domain.
-        coverage: ``coverage[held][asked]``: share of ``asked``'s calls that ``held``'s top 16 experts a layer serve.
+        coverage: ``coverage[held][asked]``: share of ``asked``'s calls that ``held``'s top 16 experts per layer serve.
     """
 
     loss: dict[str, float]
@@ -187,7 +187,7 @@ def measure_domain(model: Any, windows: torch.Tensor) -> tuple[float, torch.Tens
         windows: Int64 ids, ``[windows, WINDOW_TOKENS + 1]``.
 
     Returns:
-        The mean loss a token, and how often each expert was called, int64 ``[layers, experts]``.
+        The mean loss per token, and how often each expert was called, int64 ``[layers, experts]``.
     """
     config = model.config
     calls = torch.zeros(config.num_hidden_layers, config.num_experts, dtype=torch.int64)
@@ -206,7 +206,7 @@ def entropy_share(calls: torch.Tensor) -> float:
     """Return the mean over layers of the calls' entropy, as a share of the uniform distribution's.
 
     Args:
-        calls: Calls an expert, ``[layers, experts]``.
+        calls: Calls per expert, ``[layers, experts]``.
 
     Returns:
         A number from 0 (one expert does everything) to 1 (all alike).
@@ -222,7 +222,7 @@ def coverage_share(held_by: torch.Tensor, asked_by: torch.Tensor, kept: int = KE
     Args:
         held_by: Calls ``[layers, experts]`` of the domain that chooses which experts to keep.
         asked_by: Calls of the domain that is served.
-        kept: Experts kept a layer.
+        kept: Experts kept per layer.
 
     Returns:
         A share from 0 to 1, the mean over layers.
@@ -257,7 +257,7 @@ def format_report(report: Report) -> str:
     """Lay a report out as Markdown tables.
 
     Args:
-        report: What was measured.
+        report: The results.
 
     Returns:
         The text, with a line break at its end.
@@ -270,10 +270,10 @@ def format_report(report: Report) -> str:
     head = [row("", domains), row("---", ["---"] * len(domains))]
     lines = [
         *head,
-        row("validation loss, nats a token", [f"{report.loss[domain]:.3f}" for domain in domains]),
+        row("validation loss, nats per token", [f"{report.loss[domain]:.3f}" for domain in domains]),
         row("routing entropy, share of uniform", [f"{report.entropy[domain]:.2f}" for domain in domains]),
         "",
-        f"Share of a column's expert calls served by the row's top {KEPT_EXPERTS} experts a layer:",
+        f"Share of a column's expert calls served by the row's top {KEPT_EXPERTS} experts per layer:",
         "",
         *head,
         *(row(held, [f"{report.coverage[held][asked]:.2f}" for asked in domains]) for held in domains),
@@ -292,7 +292,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("--corpus", type=Path, required=True, help="directory of DOMAIN.SPLIT.txt.xz")
     parser.add_argument("--model", type=Path, help="checkpoint directory; the bundled model if absent")
     parser.add_argument("--split", choices=("val", "train"), default="val", help="which text to measure on")
-    parser.add_argument("--windows", type=int, default=64, help="the most windows a domain")
+    parser.add_argument("--windows", type=int, default=64, help="the most windows per domain")
     parser.add_argument("--cache", type=Path, help="directory in which to keep the encoded text")
     parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
     options = parser.parse_args(argv)

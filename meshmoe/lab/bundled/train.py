@@ -1,20 +1,20 @@
-"""Makes the bundled model: trains a small Qwen3-MoE on five domains, guided by larger or earlier models.
+"""Trains the bundled model, a small Qwen3-MoE, on five domains, with distillation from larger or earlier models.
 
     python -m meshmoe.lab.bundled.train --corpus DIR --teacher DIR --start DIR --out DIR --minutes M
 
-The text is small (18.5 M tokens) and is seen many times, so the enemy is memorising.  Against it: a large weight decay,
-dropout, and targets that are a blend of the text's next token and the teachers' mean distribution.
+The corpus is small (18.5 M tokens) and is seen many times, so the main risk is memorisation.  It is countered by a
+large weight decay, dropout, and targets that blend the text's next token with the teachers' mean distribution.
 ``--teacher`` may be given several times, or not at all; a teacher is any Qwen3-MoE with the same vocabulary.
 
-The learning rate follows the clock: a short warm-up, then a cosine down to nothing when the minutes are over.  Runs on
-CUDA with compiled layers and bfloat16 autocast, or, slowly, on a CPU in float32.
+The learning rate follows wall time: a short warm-up, then a cosine decay that reaches zero after ``--minutes``.  It
+runs on CUDA with compiled layers and bfloat16 autocast, or, slowly, on a CPU in float32.
 
 The network is Qwen3-MoE written for fast training, with all experts computed and then masked.  A token's router
 weights are spread over all experts, zero for those that it did not pick, so that a layer's experts are two large matrix
-products whatever the routing.  For experts this narrow that beats gathering tokens an expert, and the result is the
+products whatever the routing.  For experts this narrow that beats gathering tokens per expert, and the result is the
 same function that stock transformers computes.  Inference never uses this file.  Weights are kept as float32 with the
 experts stacked; ``load_checkpoint`` and ``save_checkpoint`` translate from and to the standard checkpoint layout, which
-has one key an expert projection.
+has one key per expert projection.
 """
 
 from __future__ import annotations
@@ -47,11 +47,11 @@ LOG_STEPS = 500
 WARMUP_STEPS = 200
 GRADIENT_NORM_MAX = 1.0
 VALIDATION_WINDOWS = 32
-"""Windows a domain for the log; ``evaluate`` measures on more."""
+"""Windows per domain for the log; ``evaluate`` measures on more."""
 
 
 _COPIED_FILES = ("config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json")
-"""What a checkpoint has beside its weights; copied where present."""
+"""The files of a checkpoint other than its weights. They are copied if present."""
 
 
 @dataclass(frozen=True)
@@ -294,11 +294,11 @@ def _weights(directory: Path) -> Path:
 
 @dataclass(frozen=True)
 class Recipe:
-    """What a run may vary; the defaults are those of the bundled model's first run.
+    """The hyperparameters of a run. The defaults are those of the bundled model's first run.
 
     Attributes:
-        rows: Windows a step.
-        window: Tokens predicted a window.
+        rows: Windows per step.
+        window: Tokens predicted per window.
         peak_lr: Learning rate after the warm-up.
         weight_decay: AdamW's decoupled decay of every matrix.
         dropout: Share of the embedding and of each residual addition that is dropped.
@@ -306,7 +306,7 @@ class Recipe:
         balance: Weight of the loss that keeps all experts in use.
         locality: Weight of the loss that concentrates each window's calls on some experts.
         locality_target: The concentration of a window's calls (see ``Experts.route``) from which that loss is zero.
-        seed: Of fresh weights, windows and dropout.
+        seed: The random seed for fresh weights, windows and dropout.
     """
 
     rows: int = 64
@@ -331,7 +331,7 @@ def blended_loss(logits: Tensor, targets: Tensor, teachers: Sequence[Tensor], di
         distill: Weight of the teachers.
 
     Returns:
-        The loss to descend, and the plain cross-entropy for the log.
+        The loss to minimise, and the plain cross-entropy for the log.
     """
     log_share = logits.flatten(0, 1).float().log_softmax(-1)
     plain = F.nll_loss(log_share, targets.flatten())
@@ -343,11 +343,11 @@ def blended_loss(logits: Tensor, targets: Tensor, teachers: Sequence[Tensor], di
 
 
 def routing_loss(concentration: Tensor, recipe: Recipe) -> Tensor:
-    """Ask that all experts are used over the batch, yet that each window keeps to some of them.
+    """Compute a loss that favours using all experts over the batch, but only some of them within each window.
 
     Args:
         concentration: Every layer's concentration over the batch and over a window, ``[layers, 2]``.
-        recipe: The weights of the two wishes.
+        recipe: Provides the weights of the two terms.
 
     Returns:
         The loss, a scalar.
@@ -371,7 +371,7 @@ def autocast(device: torch.device) -> AbstractContextManager[object]:
 
 @torch.no_grad()
 def validation_loss(net: Net, windows: dict[str, Tensor]) -> dict[str, float]:
-    """Return the loss a token on every domain's windows, in the precision of training."""
+    """Return the loss per token on every domain's windows, in the precision of training."""
     training = net.training
     net.eval()
     losses: dict[str, float] = {}
@@ -409,7 +409,7 @@ class Trainer:
         net.train()
 
     def step(self, rate: float) -> tuple[Tensor, Tensor]:
-        """Draw a batch and descend once.
+        """Draw a batch and take one optimizer step.
 
         Args:
             rate: The learning rate.
@@ -442,7 +442,7 @@ def train(trainer: Trainer, windows: dict[str, Tensor], seconds: float, out: Pat
         trainer: The network and what it learns from.
         windows: Validation windows by domain.
         seconds: Length of the run, not counting compilation.
-        out: Where checkpoints go, each over the last.
+        out: The checkpoint directory. Each checkpoint overwrites the previous one.
         like: A checkpoint of the same shape, for configuration and tokenizer.
 
     Returns:

@@ -1,1 +1,1 @@
-"""Placement on paper: what a mesh would do, and other policies beside ours."""
+"""Offline placement analysis: predict what a mesh would do, and compare meshmoe's planner with other policies."""

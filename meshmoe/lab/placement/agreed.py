@@ -1,7 +1,7 @@
-"""The plan that a mesh would really have: the planners of all its nodes, in virtual time, without weights or sockets.
+"""Compute the plan that a mesh would agree on, by running every node's planner in virtual time without weights or I/O.
 
-Nodes may come, leave and die, be used for something else, and measure each other wrongly. What is watched is whether
-plans come to rest, how much moves until then, and what a token takes.
+Nodes can join, leave, crash, change their workload and mismeasure each other. The simulation shows whether plans
+converge, how many experts move until then, and the resulting time per token.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ from meshmoe.placement.mesh import Machine, Mask, ModelBytes, OwnUse, PlannerVie
 from meshmoe.placement.planner import Changed, MessageReceived, Planner, PlannerEffect, PlannerEvent, PublishPlan, Wake
 
 DELAY_S = 0.05
-"""Of every message, and of gossip."""
+"""The delay of every message, including gossip."""
 
 REST_S_MAX = 3600.0
 
 
 class PlannedMesh:
-    """Virtual time begins at 0. All chance comes from the seed.
+    """A mesh of planners in virtual time, which starts at 0. All randomness comes from the seed.
 
     Attributes:
-        planners: Of the nodes that are there.
-        changes: Every change of a plan: when, whose, and why.
+        planners: The planners of the running nodes.
+        changes: The time, node and reason of every plan change.
     """
 
     def __init__(self, model: ModelBytes, graph: nx.Graph[NodeId], *, noise: float = 0.0, seed: int = 0) -> None:
-        """A mesh without nodes.
+        """Create a mesh with no running nodes.
 
         Args:
-            model: What is served.
-            graph: All boxes that may join, with links, as for `meshmoe.placement.mesh.mesh_of`.
-            noise: By how much each node measures all others wrongly (standard deviation of the logarithm).
-            seed: Of all chance.
+            model: The sizes of the served model.
+            graph: All machines that may join and their links, as for `meshmoe.placement.mesh.mesh_of`.
+            noise: The error of each node's measurements of the others, as the standard deviation of the logarithm.
+            seed: The random seed.
         """
         self.model, self._graph, self._noise, self._seed = model, graph, noise, seed
         self.planners: dict[NodeId, Planner] = {}
@@ -63,33 +63,33 @@ class PlannedMesh:
         self._tell_all()
 
     def leave(self, name: NodeId) -> None:
-        """A node goes, in whatever way."""
+        """Remove a node, whether it left or crashed."""
         del self.planners[name]
         self._plans.pop(name, None)
         self._tell_all()
 
     def used(self, uses: Mapping[NodeId, OwnUse]) -> None:
-        """Nodes are used for something else."""
+        """Change the workload of some nodes."""
         self._use |= uses
         self._tell_all()
 
     def rest(self) -> float:
-        """Let time pass until nobody has anything to think about.
+        """Advance time until no planner has pending work.
 
         Returns:
-            Seconds that it took.
+            The virtual seconds that passed.
 
         Raises:
-            TimeoutError: They never come to rest.
+            TimeoutError: The plans did not settle.
         """
         began_s = self.now
         self.wait(REST_S_MAX)
         if self._next_s() < np.inf:
-            raise TimeoutError(f"plans have not come to rest after {REST_S_MAX:.0f} s")
+            raise TimeoutError(f"plans have not settled after {REST_S_MAX:.0f} s")
         return self.now - began_s
 
     def wait(self, seconds: float) -> None:
-        """Let so much time pass, or less if nothing is left to happen."""
+        """Advance time by ``seconds``, or less if no events remain."""
         end_s = self.now + seconds
         while (at_s := self._next_s()) <= end_s and at_s < np.inf:
             self._clock.run_until(max(self.now, at_s))
@@ -99,11 +99,11 @@ class PlannedMesh:
             self._clock.run_until(end_s)
 
     def _next_s(self) -> float:
-        """When something happens next."""
+        """Return the time of the next event."""
         return float(min([self._clock.next_s, *(planner.next_deadline() for planner in self.planners.values())]))
 
     def held(self) -> Mask:
-        """What all nodes of the graph are to hold, in its order: ``[nodes, layers, experts]``."""
+        """Return the planned holdings of all nodes in graph order, as ``[nodes, layers, experts]``."""
         nothing = np.zeros(self.model.expert_bytes.shape, bool)
         return np.stack([self.planners[name].held if name in self.planners else nothing for name in self._graph])
 
@@ -123,7 +123,7 @@ class PlannedMesh:
                 self.changes.append((self.now, name, effect))
 
     def _tell_all(self) -> None:
-        """Gossip brings everybody what is so now."""
+        """Deliver the current state to every planner, as gossip would."""
         names, plans = list(self.planners), dict(self._plans)
         for name in names:
             self._clock.after(DELAY_S, partial(self._see, name, names, plans))
@@ -146,7 +146,7 @@ class PlannedMesh:
 
 
 def agreed(model: ModelBytes, graph: nx.Graph[NodeId], use: OwnUse | None = None, seed: int = 0) -> PlannedMesh:
-    """Have all nodes of a graph join, one a second, and come to rest."""
+    """Start all nodes of a graph, one per second, and wait for their plans to settle."""
     mesh = PlannedMesh(model, graph, seed=seed)
     for name in graph:
         mesh.join(name, use)

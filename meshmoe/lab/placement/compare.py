@@ -1,10 +1,10 @@
-"""The comparison of placement policies: every policy in every cell of redundancy, capacities, links and recorded text.
+"""Compare placement policies in every cell, that is, every combination of redundancy, capacities, link and trace.
 
-Policies are fitted to one half of the recorded windows and scored on the other. What the numbers stand for is set here
-and nowhere else; nothing in it was tuned to a result.
+Policies are fitted to one half of the recorded windows and scored on the other. All parameters of the comparison are
+set in this file, and none was tuned to a result.
 
-The best placement that is known for a small mesh comes from simulated annealing, which knows nothing of teams, runs in
-turn, or time.
+The best known placement for a small mesh comes from simulated annealing, which does not use the planner's teams, its
+assignment of layer ranges in turn, or any notion of time.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ REDUNDANCIES = (1.0, 1.13, 1.2, 1.4, 1.5, 2.0)
 CAPACITIES = {"equal": (1, 1, 1), "1:1:2": (1, 1, 2)}
 LINKS = tuple(LINK_PRESETS)
 KINDS = ("prose", "python", "dictionary")
-"""The text that each of the three nodes is asked for."""
+"""The domain of the requests that each of the three nodes receives."""
 
 
 class Shape(NamedTuple):
-    """What of a recorded model its routing does not tell.
+    """The dimensions of a recorded model that cannot be derived from its routing.
 
     Attributes:
-        hidden: Width of hidden states.
-        experts: Of a layer.
-        width: Of an expert.
-        attention: Weights of a layer's attention, in squares of ``hidden``.
+        hidden: The width of the hidden states.
+        experts: The number of experts per layer.
+        width: An expert's intermediate width.
+        attention: The number of attention weights per layer, in units of ``hidden`` squared.
     """
 
     hidden: int
@@ -52,7 +52,7 @@ class Shape(NamedTuple):
 GRANITE = "granite-3.1-1b-a400m"
 SHAPES = {GRANITE: Shape(1024, 32, 512, 3), "edge-12m": Shape(256, 32, 48, 4), "edge-28m": Shape(256, 32, 128, 4)}
 CALL_S = 2 * HOP_S
-"""Of a remote call, beyond the link."""
+"""The overhead of a remote call, in addition to the link's delay."""
 
 READ_BYTES_PER_S = 10e9
 
@@ -60,7 +60,7 @@ ANNEALING_STEPS = 2000
 
 
 class Cell(NamedTuple):
-    """A setting."""
+    """One combination of the parameters that the comparison varies."""
 
     trace: str
     redundancy: float
@@ -69,18 +69,18 @@ class Cell(NamedTuple):
 
 
 class Score(msgspec.Struct, frozen=True):
-    """A policy in a cell; means over the three nodes.
+    """A policy's results in one cell, averaged over the three nodes.
 
     Attributes:
         trace, redundancy, capacity, link: The cell.
-        policy: Its name.
-        rounds: Of a generated token: times that it waits for other nodes.
-        hit: Share of expert calls of generated tokens served at home.
-        token_bytes: Sent and received for a generated token.
-        token_ms, token_p99_ms: Of a generated token.
-        prompt_ms: Of a prompt of 128 tokens.
-        request_ms: Of a request: the prompt, and 128 tokens.
-        decide_s: What deciding took, in processor time.
+        policy: The policy's name.
+        rounds: How many times a generated token waits for other nodes.
+        hit: The share of generated tokens' expert calls that are served locally.
+        token_bytes: Bytes sent and received per generated token.
+        token_ms, token_p99_ms: The mean and 99th percentile of the time per generated token.
+        prompt_ms: The prefill time for 128 tokens.
+        request_ms: The time for that prefill and 128 generated tokens.
+        decide_s: The CPU time that the policy took to compute the placement.
     """
 
     trace: str
@@ -99,7 +99,7 @@ class Score(msgspec.Struct, frozen=True):
 
 
 def setting_of_cell(recorded: Recorded, cell: Cell) -> Setting:
-    """Three boxes, each asked for its own kind of text."""
+    """Build the setting of a cell: three machines, each receiving requests from its own domain."""
     hidden, experts, width, attention = SHAPES[recorded.name]
     expert_bytes, shares = 6 * hidden * width, CAPACITIES[cell.capacity]
     each = np.full((recorded.layers, experts), expert_bytes)
@@ -127,7 +127,7 @@ def setting_of_cell(recorded: Recorded, cell: Cell) -> Setting:
 
 
 def score_cell(setting: Setting, cell: Cell) -> list[Score]:
-    """Let every policy decide on one half, and judge it on the other; ours last."""
+    """Fit every policy to one half of the routing and score it on the other. meshmoe's policy comes last."""
     scores, started_s = [], time.thread_time()
     for name, held in placements(setting, all_policies()).items():
         decide_s, found = time.thread_time() - started_s, judged(setting, held)
@@ -150,7 +150,7 @@ def score_cell(setting: Setting, cell: Cell) -> list[Score]:
 
 
 def cells(traces: Sequence[str], *, quick: bool) -> list[Cell]:
-    """All settings, or a few that show the span."""
+    """Return all cells or, with ``quick``, a few that span the range."""
     if quick:
         return [Cell(traces[0], r, c, "edge") for r in (1.0, 1.2, 1.5) for c in CAPACITIES]
     return [Cell(t, r, c, k) for t in traces for c in CAPACITIES for k in LINKS for r in REDUNDANCIES]
@@ -160,8 +160,8 @@ def compare(recorded: Sequence[Recorded], *, quick: bool) -> Iterator[list[Score
     """Score every policy, one cell after the other.
 
     Args:
-        recorded: Routing of models in `SHAPES`.
-        quick: Only a few cells, of the first of them.
+        recorded: Recorded routing of models listed in `SHAPES`.
+        quick: Score only a few cells, of the first trace.
     """
     by_name = {one.name: one for one in recorded}
     for cell in cells(list(by_name), quick=quick):
@@ -169,14 +169,14 @@ def compare(recorded: Sequence[Recorded], *, quick: bool) -> Iterator[list[Score
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """How far a policy's tokens are from the best that is known, on the text it was fitted to.
+    """How far a policy's time per token is from the best known one, on the routing that it was fitted to.
 
     Attributes:
-        redundancy: The setting, otherwise edge links, equal capacities.
-        policy: Its name.
-        ratio: Its time over that of the best placement that simulated annealing finds; nothing is proven.
-        best_ms: That time.
-        layers, tokens: Of the case, tokens a node.
+        redundancy: The redundancy of the cell, which has ``edge`` links and equal capacities.
+        policy: The policy's name.
+        ratio: Its time divided by that of the best placement from simulated annealing, which is no proven optimum.
+        best_ms: The time per token of that best placement.
+        layers, tokens: The size of the case: its layers, and its tokens per node.
     """
 
     redundancy: float
@@ -200,16 +200,16 @@ def gaps(recorded: Recorded, redundancies: Sequence[float] = REDUNDANCIES[:3]) -
 
 
 SHARES = ((1, 0), (2, 0), (2, 1), (3, 0), (3, 1), (3, 2))
-"""A node holds the experts of a run of layers whose number leaves the second by the first."""
+"""Pairs ``(modulus, remainder)``. Within its layers, a node holds the experts whose index has that remainder."""
 
 
 def annealed(mesh: MeshCosts, steps: int, seed: int = 0) -> Mask:
-    """Find the placement; any one to three nodes take any run and any share at every step.
+    """Search for a placement by simulated annealing. Each step gives one to three nodes a random range and share.
 
     Args:
-        mesh: What is known.
-        steps: Tried; a few thousand for a few nodes.
-        seed: Of all chance.
+        mesh: The mesh's costs.
+        steps: The number of steps. A few thousand are enough for a few nodes.
+        seed: The random seed.
 
     Returns:
         ``[nodes, layers, experts]``.

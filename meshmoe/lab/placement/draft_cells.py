@@ -1,11 +1,12 @@
-"""Drafts in every cell of links and redundancy, with experts where the planner puts them, in reckoned seconds.
+"""Speculative decoding for every combination of link and redundancy, with planned placements and modeled link times.
 
-Three nodes, each with its own kind of text, hold what the placement policy gives them. Each node's texts are written by
-the real engine with every way to draft. What others would compute comes from an engine that has everything, at once;
-the link is not waited for but *reckoned*: a call takes its round trip, the handling at both ends and its bytes' time.
-The node's own computing counts in seconds of processor time. So other work on the box hardly disturbs the figures, and
-the chooser of ``auto`` sees the very clock that it is judged by. What is left out: that own experts are computed while
-a call is under way, and that other nodes are busy.
+Three nodes, each with its own domain, hold what the placement policy gives them. The real engine generates each node's
+requests in every draft mode. Remote experts are computed by a second engine that holds everything. The link is modeled
+rather than waited for: a call costs its round trip, the handling at both ends, and the transfer time of its bytes.
+
+The node's own compute is counted in CPU time. Other work on the machine therefore hardly affects the results, and the
+``auto`` mode decides by the same clock that it is scored by. Two effects are not modeled: local experts being computed
+while a call is in flight, and other nodes being busy.
 """
 
 from __future__ import annotations
@@ -40,31 +41,31 @@ from meshmoe.lab.topology import LINK_PRESETS
 from meshmoe.model.checkpoint import Checkpoint
 
 BEGINNING_TOKENS = 24
-"""Drawn at random before each text: greedy texts of a small model soon repeat themselves, which flatters drafts."""
+"""Tokens sampled at random before each request. A small model's greedy output soon repeats, which favors drafts."""
 
 WARM_TEXTS = 2
-"""Of each node, before those that count: ``auto`` learns what passes take."""
+"""Warm-up requests per node, during which ``auto`` learns how long forward passes take."""
 
 
 IDLE_LOOK_S = 0.0001
 
 
 class DraftCell(msgspec.Struct, frozen=True, kw_only=True):
-    """One way to draft in one cell; sums over the nodes' texts.
+    """The results of one draft mode in one cell, over the requests of all nodes.
 
     Attributes:
-        link: Of `LINK_PRESETS`.
-        redundancy: Experts that all nodes have room for, over those of the model.
-        policy: Who says where experts stand.
-        mode: How tokens were drafted.
-        tokens_per_s: Decoded tokens a reckoned second.
-        own_ms: Processor time of a token.
-        link_ms: Reckoned time of its calls.
-        rounds_per_token: Rounds a decoded token.
-        tokens_per_pass: Tokens that a pass through the mesh told.
-        drafted_per_pass: Tokens guessed for one: K.
-        acceptance: Share of the drafted tokens that were right; None when none was drafted.
-        same: Whether all texts were those of a node alone.
+        link: A key of `LINK_PRESETS`.
+        redundancy: The total expert capacity of all nodes divided by the model's experts.
+        policy: The placement policy.
+        mode: The speculative decoding mode.
+        tokens_per_s: Decoded tokens per second of modeled time.
+        own_ms: CPU time per token.
+        link_ms: The modeled time of remote calls per token.
+        rounds_per_token: Network rounds per decoded token.
+        tokens_per_pass: Tokens produced per forward pass through the mesh.
+        drafted_per_pass: Draft tokens per forward pass (K).
+        acceptance: The share of draft tokens that were accepted, or None if there were none.
+        same: Whether all outputs matched those of a single node.
     """
 
     link: str
@@ -82,7 +83,7 @@ class DraftCell(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Reckoned:
-    """All experts behind a link that is not waited for, and the clock that has its time; see the module."""
+    """An emulated peer with all experts. It adds the link's time to a virtual clock instead of waiting."""
 
     def __init__(self, engine: Engine, link: LinkShape) -> None:
         self._engine = engine
@@ -93,7 +94,7 @@ class _Reckoned:
         self.node: Engine | None = None
 
     def now_s(self) -> float:
-        """On the compute thread of the node."""
+        """Return the modeled time. Must be called on the node's compute thread."""
         return thread_time() + self.link_s
 
     async def compute(self, call: LayerCall) -> dict[int, Tensor]:
@@ -103,7 +104,7 @@ class _Reckoned:
         jitter_s = self._link.jitter_s * (self._random.random() + self._random.random())
         wire_s = (sent + sum(map(len, call.rows.values()))) * row_bytes / self._link.rate_bytes_per_s
         took_s = self._link.rtt_s + jitter_s + CALL_S + wire_s
-        # The node must have come to wait for it, or it would take the link's time for that of its own experts.
+        # The node must already be waiting, or it would attribute the link's time to its own experts.
         while self.node is not None and not self.node.compute.hub.idle:  # noqa: ASYNC110  # the thread tells nobody
             await trio.sleep(IDLE_LOOK_S)
         self.link_s += took_s
@@ -125,9 +126,9 @@ class DraftCells:
         links: Names of presets.
         redundancies: See `DraftCell`.
         policies: Names of placement policies.
-        modes: As `meshmoe join --drafts` takes them.
-        texts: Of each node, besides those that warm it up.
-        tokens: Of each text.
+        modes: Values of `meshmoe join --drafts`.
+        texts: Requests per node, not counting the warm-up.
+        tokens: Tokens to generate per request.
     """
 
     links: Sequence[str]
@@ -142,10 +143,10 @@ def measure_draft_cells(directory: Path, trace: str, wanted: DraftCells, progres
     """Measure every mode in every cell.
 
     Args:
-        directory: The checkpoint that ``trace`` was recorded with; of a family that the C library knows.
-        trace: Recorded routing that placement goes by.
+        directory: The checkpoint that ``trace`` was recorded with. The native backend must support its family.
+        trace: The recorded routing that placements are fitted to.
         wanted: The cells.
-        progress: Told what is going on.
+        progress: Receives progress messages.
     """
     checkpoint = Checkpoint.open(directory)
     progress("loading")
@@ -244,8 +245,8 @@ def _pool(whole: ExpertPool, held: NDArray[np.bool_]) -> ExpertPool:
 
 
 def draft_cells_table(cells: Sequence[DraftCell]) -> str:
-    """The figures as a Markdown table, and one of how ``auto`` does against no drafts and the best other mode."""
-    columns = ("tok/s", "times off", "own ms", "link ms", "rounds a token", "tokens a pass", "K", "right", "same text")
+    """Format the results as a Markdown table. A second table compares ``auto`` with ``off`` and the best other mode."""
+    columns = ("tok/s", "speedup", "own ms", "link ms", "rounds/token", "tokens/pass", "K", "accepted", "same text")
     lines = [f"| redundancy | link | placed by | drafts | {' | '.join(columns)} |", "|---" * (4 + len(columns)) + "|"]
     for c in cells:
         figures = (

@@ -1,7 +1,7 @@
-"""``python -m meshmoe.lab.placement.following FILE.npz python -m meshmoe.cli.main join ...``: a node with a given plan.
+"""``python -m meshmoe.lab.placement.following FILE.npz python -m meshmoe.cli.main join ...``: a node with a fixed plan.
 
-It holds what the file says under its name, ``[layers, experts]``, and agrees to nothing else. Custody, calls and the
-way of a token are as always, so meshes of such nodes differ by their placement alone.
+The node holds the ``[layers, experts]`` mask stored under its name in the file, and accepts no other plan. Custody,
+expert calls and routing work as usual, so meshes of such nodes differ only in their placement.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from meshmoe.placement.planner import Planner, PlannerEffect
 
 
 class Follower(Planner):
-    """Has one plan, and keeps it."""
+    """A planner that keeps one fixed plan."""
 
     def __init__(self, given: Mask, *planner: Any) -> None:
-        """Start with nothing.
+        """Create the planner.
 
         Args:
-            given: What to hold.
-            planner: As `Planner` takes them.
+            given: The experts to hold.
+            planner: The arguments of `Planner`.
         """
         super().__init__(*planner)
         self._given = given
@@ -43,7 +43,7 @@ class Follower(Planner):
 
 
 def main() -> None:
-    """Be the node."""
+    """Run the node."""
     from meshmoe.cli.main import main as join
 
     file, arguments = sys.argv[1], sys.argv[5:]

@@ -1,7 +1,7 @@
-"""Predicts what a mesh would do: a topology file, a checkpoint's sizes and recorded routing in, times by policy out.
+"""Predict a mesh's time per token under each policy, from a topology file, a checkpoint's sizes and recorded routing.
 
-All placements are judged by one measure, `meshmoe.placement.token_time`, on calls that no policy has seen: whatever
-holds the experts, tokens take the fastest way through layers and nodes.
+All placements are scored by the same cost model, `meshmoe.placement.token_time`, on routing that no policy has seen.
+Whatever the placement, tokens take the fastest route through layers and nodes.
 """
 
 from __future__ import annotations
@@ -43,24 +43,26 @@ from meshmoe.placement.token_time import Times, layers_held, token_times, worth
 OURS = "meshmoe"
 
 PROMPT_TOKENS = 128
-"""Of the prompt whose time is told."""
+"""The prompt length for which the prefill time is reported."""
 
 Calls = NDArray[np.int16]
 
 
 class NodeForecast(msgspec.Struct, frozen=True):
-    """A node under a policy.
+    """The prediction for one node under one policy.
 
     Attributes:
-        node: Its name.
-        token_ms, token_p99_ms: What a generated token takes.
-        prompt_ms: A prompt of 128 tokens.
-        rounds: Of a generated token: legs of its way through other nodes, and layers that wait for their experts.
-        hit: Share of its expert calls served at home.
-        token_bytes: Sent and received for it.
-        held_bytes, capacity_bytes: Experts in memory, and what it offers.
-        layers: Of which it holds experts, like ``0-11``.
-        saves_ms: What everybody's tokens would take more, on average, without it; None where experts would be lacking.
+        node: The node's name.
+        token_ms, token_p99_ms: The mean and 99th percentile of the time per generated token.
+        prompt_ms: The prefill time for 128 tokens.
+        rounds: Per generated token, the legs of its route through other nodes plus the layers that wait for remote
+            experts.
+        hit: The share of its expert calls that are served locally.
+        token_bytes: Bytes sent and received per generated token.
+        held_bytes, capacity_bytes: The size of its resident experts, and the memory that it offers.
+        layers: The layers in which it holds experts, such as ``0-11``.
+        saves_ms: How much the mesh's mean time per token would grow without this node. None if some experts would have
+            no holder.
     """
 
     node: str
@@ -91,12 +93,12 @@ class Forecast(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Setting:
-    """What is planned for.
+    """The inputs of a placement policy.
 
     Attributes:
-        model: What is served.
-        graph: Boxes and links.
-        fit, judge: Calls of each node's own tokens, ``[tokens, layers, k]``: to decide by, and to judge by.
+        model: The sizes of the served model.
+        graph: The machines and their links.
+        fit, judge: Each node's routing, ``[tokens, layers, k]``. Policies are fitted to one and scored on the other.
     """
 
     model: ModelBytes
@@ -105,12 +107,12 @@ class Setting:
     judge: Mapping[NodeId, Calls]
 
     def mesh(self, calls: Calls | None = None, prompt_rows: float = 0.0) -> MeshCosts:
-        """As policies see it, with everybody's calls; or with some."""
+        """Return the mesh's costs for the given routing. The default is that of all nodes, as policies see it."""
         return mesh_of(self.model, self.graph, mixed(self.fit) if calls is None else calls, prompt_rows=prompt_rows)
 
 
 def mixed(calls: Mapping[NodeId, Calls]) -> Calls:
-    """Everybody's calls in one sample."""
+    """Merge the routing of all nodes into one sample."""
     return np.random.default_rng(0).permutation(np.concatenate(list(calls.values())))
 
 
@@ -126,18 +128,18 @@ def model_of(checkpoint: Checkpoint) -> ModelBytes:
 
 
 def profiles_of(topology: Topology) -> dict[str, Profile]:
-    """Those that its nodes name; raises `ConfigError`."""
+    """Load the profiles that a topology's nodes name. Raises `ConfigError` if one cannot be loaded."""
     names = {node.profile for node in topology.nodes.values() if node.profile is not None}
     return {name: parse_profile(*read_data_file("nodes", name, "profile")) for name in sorted(names)}
 
 
 def setting_of(topology: Topology, profiles: Mapping[str, Profile], model: ModelBytes, recorded: Recorded) -> Setting:
-    """Boxes and links of a topology file, used for the two halves of recorded texts.
+    """Build a setting from a topology file and the two halves of recorded routing.
 
-    A node is asked for its domain's text, or for all kinds of text if it has none that was recorded.
+    A node gets the routing of its domain, or of all domains if none was recorded for it.
 
     Raises:
-        ConfigError: A node states no capacity, nodes do not reach each other, or the routing is of another model.
+        ConfigError: A node has no capacity, the nodes are not connected, or the routing is from another model.
     """
     layers, experts = model.expert_bytes.shape
     if not recorded.fits(model):
@@ -151,7 +153,7 @@ def setting_of(topology: Topology, profiles: Mapping[str, Profile], model: Model
         profile = profiles[node.profile] if node.profile is not None else Profile()
         capacity = parse_capacity(node.capacity) if node.capacity is not None else profile.parsed_capacity()
         if capacity is None:
-            raise ConfigError(f"{topology.name}: node {name} has no capacity: add one, or a profile that has")
+            raise ConfigError(f"{topology.name}: node {name} has no capacity: add one, or a profile that sets one")
         graph.nodes[name]["box"] = Machine(
             min(model.total_bytes, capacity.resolve(model.total_bytes)),
             1 / (profile.memory_rate_bytes_per_s or READ_BYTES_PER_S),
@@ -181,7 +183,7 @@ def _tokens(windows: Sequence[NDArray[np.integer]]) -> Calls:
 
 
 def placements(setting: Setting, policies: Sequence[Policy] | None = None) -> dict[str, Mask]:
-    """Who holds what by each policy; the last one is what a mesh would agree on."""
+    """Return each policy's placement. The last one is the plan that a real mesh would agree on."""
     mesh = setting.mesh()
     demand = np.stack([count_calls(setting.model, setting.fit[name]) for name in mesh.nodes])
     found = {policy.name: policy.place(mesh, demand) for policy in (all_policies() if policies is None else policies)}
@@ -189,7 +191,7 @@ def placements(setting: Setting, policies: Sequence[Policy] | None = None) -> di
 
 
 class Judged(NamedTuple):
-    """A placement, for the tokens of each node: ``[nodes]``, seconds, rounds, shares and bytes of a token."""
+    """A placement's costs per token for each node, as ``[nodes]`` arrays of seconds, rounds, hit ratios and bytes."""
 
     token_s: Floats
     p99_s: Floats
@@ -200,7 +202,7 @@ class Judged(NamedTuple):
 
 
 def judged(setting: Setting, held: Mask) -> Judged:
-    """Find out what a placement is like for tokens that nobody has planned by."""
+    """Score a placement on routing that no policy was fitted to."""
     rows = []
     for home, name in enumerate(setting.graph):
         mesh = setting.mesh(setting.judge[name])
@@ -230,7 +232,7 @@ def _of_home(mesh: MeshCosts, held: Mask, times: Times, home: int) -> tuple[floa
 
 
 def forecast(setting: Setting) -> list[tuple[Forecast, Mask]]:
-    """What each policy would make of the mesh; ours last."""
+    """Predict the mesh's performance under each policy. meshmoe's policy comes last."""
     return [(_forecast(setting, name, held), held) for name, held in placements(setting).items()]
 
 

@@ -1,7 +1,7 @@
-"""As `meshmoe.lab.placement.following`, for a node that loads its part at once and promises nothing.
+"""Like `meshmoe.lab.placement.following`, but the node loads its experts immediately and makes no custody claims.
 
-Custody takes some milliseconds of one thread for each of thousands of experts, and no token waits for it. A bench whose
-nodes all have the model's files, and all stay, is spared that.
+Custody costs a few milliseconds on one thread for each of thousands of experts, and tokens never wait for it. A
+benchmark can skip that cost when all its nodes have the model's files and none leaves.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from meshmoe.node.instance.custody_driver import CustodyDriver
 from meshmoe.node.model_source import ModelSource
 
 _AT_ONCE = 256
-"""Experts that come to the pool between two turns of the event loop."""
+"""The number of experts added to the pool between two yields to the event loop."""
 
 
 class Holder(CustodyDriver):
-    """Loads what the first plan wants."""
+    """A custody driver that only loads the experts of the first plan."""
 
     def __init__(self, network: Network, source: ModelSource, model: LoadedModel, *others: Any) -> None:
         super().__init__(network, source, model, *others)

@@ -1,16 +1,16 @@
-"""The setting of DanceMoE's experiment (arXiv 2508.12851), as far as it is known, and what queues do to its requests.
+"""Reproduce the setting of DanceMoE's experiment (arXiv 2508.12851) as far as it is known, with a queueing simulation.
 
-Known: three servers with 1, 1 and 2 devices, 500 Mbit/s, one task a server, Poisson arrivals every 10 or 20 s, Mixtral
-with about 1.13 and DeepSeek-V2-Lite with about 1.40 times the experts' memory. Not known to us: round trip, device
-speed, cost of a call, lengths, and the tasks' routing. These are chosen here, not tuned to any result; how alike tasks
-are is swept.
+The paper gives three servers with 1, 1 and 2 devices, 500 Mbit/s links, one task per server, and Poisson arrivals every
+10 or 20 s. The servers have about 1.13 times the experts' memory for Mixtral and 1.40 times for DeepSeek-V2-Lite. We
+do not know its round-trip time, device speed, call overhead, request lengths or routing. They are chosen here without
+tuning to any result, and the similarity of the tasks is swept.
 
-Beside it a sweep: links of 100 to 1,000 Mbit/s, more servers (1, 1, 2, 1, 1, 2 ... devices, as many tasks, as much
-memory in all), and tasks that are recorded routing instead of drawn.
+A second sweep covers links of 100 to 1,000 Mbit/s, more servers (with 1, 1, 2, 1, 1, 2 ... devices, one task each and
+the same total memory), and tasks that use recorded instead of synthetic routing.
 
-Tasks are drawn: in each layer a base popularity from Dirichlet(5), and for each task its own from
-Dirichlet(``evenness * experts * base``). Low evenness means that a task uses few experts, and
-other ones than the other tasks.
+Synthetic tasks are sampled as follows. Each layer gets a base popularity from Dirichlet(5), and each task gets its own
+from Dirichlet(``evenness * experts * base``). With low evenness a task uses few experts, and different ones from the
+other tasks.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ from meshmoe.placement.token_time import token_times
 SHARES = (1, 1, 2)
 RTT_S = 1.2e-3
 READ_BYTES_PER_S, FLOPS_PER_S = 400e9, 50e12
-"""Of one device: about an inference card's memory, and half of its arithmetic."""
+"""The speed of one device: about the memory bandwidth of an inference GPU, and half of its peak arithmetic."""
 
 ROW_SHARE = READ_BYTES_PER_S / FLOPS_PER_S
-"""What a further row takes, of the first one: two operations a weight of two bytes."""
+"""The time of each further row relative to the first, assuming two operations per two-byte weight."""
 
 PROMPT_TOKENS, TOKENS = 128, 64
 FIT_TOKENS = 400
@@ -46,7 +46,7 @@ EVENNESS = (0.1, 0.3, 1.0)
 
 
 class PaperModel(msgspec.Struct, frozen=True):
-    """A model's shape: public configurations."""
+    """A model's shape, taken from its public configuration."""
 
     name: str
     layers: int
@@ -55,7 +55,7 @@ class PaperModel(msgspec.Struct, frozen=True):
     hidden: int
     width: int
     trunk_parameters: int
-    """Of a layer: attention, and shared experts."""
+    """Parameters per layer in attention and shared experts."""
     redundancy: float
 
 
@@ -66,11 +66,11 @@ MODELS = (
 
 
 RECORDED = PaperModel("edge-28m", 8, 32, 4, 256, 128, 260_000, 1.40)
-"""Whose tasks are recorded text of three kinds, with the arithmetic of this file's devices."""
+"""The model whose tasks are recorded routing from three domains. It runs on this file's devices."""
 
 
 class Servers(msgspec.Struct, frozen=True):
-    """What the sweep varies: servers, and the links between all of them."""
+    """The parameters that the sweep varies: the servers and the links between them."""
 
     servers: int = 3
     mbit_per_s: int = 500
@@ -113,7 +113,7 @@ def drawn_tasks(model: PaperModel, evenness: float, count: int, rng: np.random.G
 
 
 def as_task(model: PaperModel, popularity: NDArray[np.float64]) -> Task:
-    """A task that is drawn."""
+    """Return a synthetic task that samples experts by popularity."""
     return lambda rng, tokens: draw_sets(rng, popularity, tokens, model.top_k)
 
 
@@ -128,7 +128,7 @@ def recorded_task(windows: NDArray[np.integer]) -> Task:
 
 
 def setting(model: PaperModel, tasks: Sequence[Task], seed: int, mesh: Servers) -> Setting:
-    """The servers, each with a sample of its task to decide on."""
+    """Build the servers, each with a sample of its task's routing for the policies to fit."""
     rng = np.random.default_rng(seed)
     expert_bytes = 6 * model.hidden * model.width
     known = ModelBytes(
@@ -150,7 +150,7 @@ def setting(model: PaperModel, tasks: Sequence[Task], seed: int, mesh: Servers) 
 def requests_of(
     model: PaperModel, tasks: Sequence[Task], arrival_s: float, count: int, seed: int
 ) -> list[PaperRequest]:
-    """So many requests to each server, from routing that no policy has seen."""
+    """Generate the requests to each server, from routing that no policy has seen."""
     rng = np.random.default_rng(seed)
     found = []
     for node, task in enumerate(tasks):
@@ -164,14 +164,14 @@ def requests_of(
 
 
 def run_paper(count: int, arrivals_s: tuple[float, ...] = (10.0, 20.0), seed: int = 0) -> Iterator[PaperScore]:
-    """Simulate every model, evenness, arrival rate and policy, with ``count`` requests a server."""
+    """Simulate every model, evenness, arrival rate and policy, with ``count`` requests per server."""
     for model in MODELS:
         for evenness in EVENNESS:
             yield from _simulate(model, evenness, arrivals_s, count, seed, Servers())
 
 
 def run_sweep(count: int, servers: Sequence[int] = (4, 8, 16), seed: int = 0) -> Iterator[PaperScore]:
-    """Other links, more servers, recorded tasks; requests come every 10 s."""
+    """Simulate other links, more servers and recorded tasks, with a mean of 10 s between requests."""
     for mbit_per_s in (100, 1000):
         for model in MODELS:
             yield from _simulate(model, 0.3, (10.0,), count, seed, Servers(mbit_per_s=mbit_per_s))
@@ -212,13 +212,13 @@ def _simulate(
 
 @dataclass(frozen=True)
 class PaperRequest:
-    """A request.
+    """A simulated request.
 
     Attributes:
-        node: Where it arrives.
-        arrival_s: When.
-        steps: ``[layers, experts]`` rows for each expert, the prompt's chunk first, then one for each token.
-        tokens: Of each step.
+        node: The node that receives it.
+        arrival_s: Its arrival time.
+        steps: The rows per expert, ``[layers, experts]``, of each step: the prefill first, then one step per token.
+        tokens: The number of tokens in each step.
     """
 
     node: int
@@ -252,22 +252,22 @@ class Latencies:
 
 
 class Simulation:
-    """Requests on a mesh, event by event: what queues add to the time by which placement is decided.
+    """A discrete-event simulation of requests on a mesh. It shows what queueing adds to the planner's cost model.
 
-    A request is a prompt, read as one chunk, and then tokens, one after the other; each goes through all layers. A
-    layer is computed where the fastest way of its home's tokens leads: there the device reads the trunk, then hidden
-    states go to the holders of what is missing while the device computes its own experts; the layer ends when the last
-    reply is in. Each device, and each node's sending side, serves one thing at a time, in the order of arrival. Of
-    several holders one that serves the layer already is taken, then the one whose device is free first.
+    A request is one prefill chunk followed by single tokens, and each step passes through all layers. A layer is
+    computed on the node that the fastest route from the request's entry node assigns to it. That device reads the
+    trunk, sends hidden states to the holders of missing experts, and meanwhile computes its own experts. The layer ends
+    with the last reply. Each device and each node's uplink is a FIFO queue. If an expert has several holders, one that
+    already serves the layer is preferred, and then the one whose device is free first.
     """
 
     def __init__(self, mesh: MeshCosts, held: Mask, row_share: float) -> None:
         """Set the mesh up.
 
         Args:
-            mesh: Speeds and links, for tokens without prompts.
+            mesh: Speeds and links, with costs for decoding only.
             held: A placement.
-            row_share: What a further row takes, of the first one.
+            row_share: The time of each further row relative to the first.
         """
         self._mesh, self._held, self._row_share = mesh, held, row_share
         self._way = token_times(mesh, held).at
@@ -275,7 +275,7 @@ class Simulation:
         self._clock = Clock()
         nodes = len(mesh.nodes)
         self._device_s, self._up_s = [0.0] * nodes, [0.0] * nodes
-        """When they are free again."""
+        """When each device and each uplink is next free."""
         self.latencies = Latencies()
 
     def run(self, requests: Sequence[PaperRequest]) -> Latencies:
@@ -286,17 +286,17 @@ class Simulation:
         return self.latencies
 
     def _queue(self, free_s: list[float], node: int, work_s: float) -> float:
-        """When work that arrives now is done."""
+        """Enqueue work now, and return when it will be done."""
         free_s[node] = max(self._clock.now, free_s[node]) + work_s
         return free_s[node]
 
     def _sent_s(self, one: int, other: int, rows: int) -> float:
-        """When rows that are sent now arrive."""
+        """Send rows now, and return when they will arrive."""
         wire_s = rows * self._mesh.model.row_bytes * float(self._mesh.byte_s[one, other])
         return self._queue(self._up_s, one, wire_s) + HOP_S + float(self._half_s[one, other])
 
     def _layer(self, running: _Running) -> None:
-        """Have the next layer computed, where the hidden states may have to go first."""
+        """Start the next layer, first moving the hidden states to its node if necessary."""
         request = running.request
         rows, node = request.tokens[running.step], int(self._way[request.node, running.layer])
         work_s = float(self._mesh.trunk_s[node]) * (1 + (rows - 1) * self._row_share)
@@ -334,7 +334,7 @@ class Simulation:
         return parts
 
     def _remote(self, running: _Running, peer: int, work_s: float, rows: int) -> None:
-        """A peer computes its experts, and sends back what came of it."""
+        """Compute experts on a peer and send the result back."""
 
         def computed() -> None:
             self._clock.at(self._sent_s(peer, running.at, rows), partial(self._part, running))
@@ -363,6 +363,6 @@ class Simulation:
 
 
 def poisson_arrivals(rng: np.random.Generator, mean_s: float, count: int) -> Floats:
-    """Times of so many arrivals with this mean distance."""
+    """Return ``count`` arrival times with a mean interval of ``mean_s``."""
     times: Floats = np.cumsum(rng.exponential(mean_s, count))
     return times

@@ -1,7 +1,7 @@
-"""Other ways to place experts, to compare with: as their papers and public code say, adapted to unequal capacity.
+"""Baseline placement policies, implemented from their papers and public code and adapted to unequal capacities.
 
-Each is told everybody's calls at once, and decides layer by layer; none of them knows runs of layers, which
-`meshmoe.placement` is about. None of the authors' own programs was run.
+Each policy sees the routing of all nodes and places one layer at a time. None of them assigns contiguous layer ranges,
+which is the main idea of `meshmoe.placement`. The authors' own programs were not run.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from meshmoe.placement.mesh import Floats, Ints, Mask, MeshCosts, ModelBytes
 
 
 class Policy(Protocol):
-    """Decides who holds what."""
+    """A policy that decides which nodes hold which experts."""
 
     @property
     def name(self) -> str:
-        """As tables print it."""
+        """The name shown in tables."""
 
     def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Say who holds what: ``[nodes, layers, experts]``; each expert somewhere, and nowhere more than there is room.
+        """Return a ``[nodes, layers, experts]`` placement that covers every expert and exceeds no node's capacity.
 
         Args:
-            mesh: What is known.
-            demand: The same shape: how often each node calls each expert.
+            mesh: The mesh's sizes and costs.
+            demand: How often each node calls each expert, in the same shape.
 
         Raises:
             ValueError: The nodes cannot hold the model together.
@@ -52,15 +52,15 @@ def layer_bytes(model: ModelBytes) -> Ints:
 
 
 def spread_slots(mesh: MeshCosts, room_bytes: Ints) -> Ints:
-    """Share each node's room over the layers, so that all layers get the same relative number of slots.
+    """Divide each node's capacity among the layers, so that all layers get the same relative number of slots.
 
-    The published policies give every layer as many physical experts as every other. Here capacities are arbitrary, so
-    slot after slot goes to the layer that has least for its experts, and there to the node with the smallest share of
-    it by its capacity. A node needs no more slots in a layer than the layer has experts.
+    The published policies give every layer the same number of physical experts. Capacities here are arbitrary, so each
+    next slot goes to the layer with the fewest slots per expert, on the node whose share of that layer is smallest
+    relative to its capacity. A node never gets more slots in a layer than the layer has experts.
 
     Args:
-        mesh: For sizes.
-        room_bytes: ``[nodes]``.
+        mesh: Provides the sizes.
+        room_bytes: Each node's capacity, ``[nodes]``.
 
     Returns:
         ``[nodes, layers]``.
@@ -83,15 +83,15 @@ def spread_slots(mesh: MeshCosts, room_bytes: Ints) -> Ints:
 
 
 def balance(mesh: MeshCosts, demand: Floats, spread: Callable[[Floats, Ints, NDArray[np.bool_]], None]) -> Mask:
-    """Place layer by layer with an eye on load alone, as EPLB and SmartMoE do, and repair coverage.
+    """Place each layer by load alone, as EPLB and SmartMoE do, then repair coverage.
 
     Args:
-        mesh: Whose nodes get slots by `spread_slots`.
-        spread: Fills a layer's ``[nodes, experts]``; is told each expert's load, the sum over all nodes (who asks is
-            not looked at), and each node's slots.
+        mesh: The mesh. Its nodes get their slots from `spread_slots`.
+        spread: Fills one layer's ``[nodes, experts]`` mask, given each expert's load and each node's slots. The load is
+            summed over all nodes, so the origin of calls is ignored.
 
     Raises:
-        ValueError: There is no way to cover an expert.
+        ValueError: An expert cannot be covered.
     """
     holders = no_holders(mesh)
     slots = spread_slots(mesh, mesh.room_bytes)
@@ -103,12 +103,12 @@ def balance(mesh: MeshCosts, demand: Floats, spread: Callable[[Floats, Ints, NDA
 
 
 def cover(mesh: MeshCosts, holders: Mask, demand: Floats) -> Mask:
-    """Repair coverage: an expert without a holder goes where it is called most and something can make room for it.
+    """Repair coverage: give each expert without a holder to the node that calls it most and can free space for it.
 
-    Room is made by dropping the copies that their node calls least, of experts that others hold too.
+    A node frees space by dropping its least called experts among those that other nodes also hold.
 
     Raises:
-        ValueError: There is no way to cover an expert.
+        ValueError: An expert cannot be covered.
     """
     holders = holders.copy()
     model = mesh.model
@@ -132,18 +132,18 @@ def cover(mesh: MeshCosts, holders: Mask, demand: Floats) -> Mask:
 
 
 def pack(loads: Floats, room: Ints, allowed: NDArray[np.bool_] | None = None) -> list[list[int]]:
-    """Balanced packing: heaviest item first, each into the least loaded box that has room, relative to its room.
+    """Balanced packing: put each item, heaviest first, into the open bin with the lowest load relative to its size.
 
-    EPLB's ``balanced_packing`` and SmartMoE's greedy balance with boxes of equal room; with unequal ones (our
-    adaptation) a box's load is measured by its room, so that a box twice as large takes twice the load.
+    With equal bins this is EPLB's ``balanced_packing`` and SmartMoE's greedy balance. Our adaptation to unequal bins
+    divides a bin's load by its size, so that a bin twice as large takes twice the load.
 
     Args:
-        loads: ``[items]``.
-        room: ``[boxes]``, items that each may take.
-        allowed: ``[items, boxes]``; updated so that equal items (see EPLB) keep apart is the caller's business.
+        loads: The load of each item, ``[items]``.
+        room: The number of items that each bin can take, ``[bins]``.
+        allowed: The permitted bins of each item, ``[items, bins]``. The caller must keep copies of an item apart.
 
     Returns:
-        For each box its items; an item that found no box is in none.
+        The items of each bin. An item that fits nowhere is left out.
     """
     taken: list[list[int]] = [[] for _ in room]
     load = np.zeros(len(room))
@@ -165,7 +165,7 @@ class Uniform:
     name = "uniform"
 
     def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """One holder for every expert."""
+        """Give every expert exactly one holder."""
         model = mesh.model
         holders = no_holders(mesh)
         slots = spread_slots(mesh, mesh.room_bytes)
@@ -178,19 +178,19 @@ class Uniform:
 
 
 class Redundance:
-    """Uniform, with what memory is left filled by copies drawn at random.
+    """`Uniform`, with the remaining memory filled by random copies.
 
-    Source: the baseline of that name in DanceMoE (arXiv 2508.12851), as we read it: copies that do not look at use.
+    Source: the baseline of that name in DanceMoE (arXiv 2508.12851), which we read as copies that ignore usage.
     """
 
     name = "redundance"
 
     def __init__(self, seed: int = 0) -> None:
-        """Make copies repeatable."""
+        """Seed the random choice of copies."""
         self._seed = seed
 
     def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Every node full."""
+        """Fill every node."""
         holders = Uniform().place(mesh, demand)
         rng = np.random.default_rng(self._seed)
         sizes = mesh.model.expert_bytes
@@ -214,7 +214,7 @@ class SmartMoE:
     name = "SmartMoE"
 
     def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """One holder for every expert."""
+        """Give every expert exactly one holder."""
         return balance(mesh, demand, _spread_load)
 
 
@@ -259,7 +259,7 @@ class GlobalEplb:
     name = "EPLB global"
 
     def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Every node full, as far as copies are of use."""
+        """Fill every node, as long as more copies are useful."""
         return balance(mesh, demand, _spread)
 
 
@@ -277,7 +277,7 @@ class HierarchicalEplb:
     name = "EPLB hierarchical"
 
     def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Every node full, as far as copies are of use."""
+        """Fill every node, as long as more copies are useful."""
         return balance(mesh, demand, _spread_groups)
 
 
@@ -287,13 +287,13 @@ def _spread_groups(load: Floats, slots: Ints, held: NDArray[np.bool_]) -> None:
     for node, packed in enumerate(pack(load[members].sum(axis=1), slots // members.shape[1])):
         held[node, members[packed].ravel()] = True
     copies = replicate(load, int(slots.sum()), len(slots))
-    left_out = np.where(held.any(axis=0), 0, 1)  # groups that no node had whole room for are split
+    left_out = np.where(held.any(axis=0), 0, 1)  # groups that fit on no single node are split
     place_copies(load, np.maximum(left_out, held.sum(axis=0)), held, slots)
     place_copies(load, np.maximum(copies, held.sum(axis=0)), held, slots)
 
 
 class DanceMoE:
-    """Experts a layer by entropy, then the most called ones, then repair of coverage.
+    """Allocate slots to layers by entropy, fill them with the most called experts, then repair coverage.
 
     Source: DanceMoE (arXiv 2508.12851), its two algorithms. First each node's slots are shared over the layers in
     proportion to the entropy of its activations there: where use is spread, more experts are needed for the same
@@ -308,7 +308,7 @@ class DanceMoE:
     name = "DanceMoE"
 
     def place(self, mesh: MeshCosts, demand: Floats) -> Mask:
-        """Every node full."""
+        """Fill every node."""
         share = demand / np.maximum(demand.sum(axis=2, keepdims=True), 1e-300)
         counts = self._counts(mesh, share)
         holders = no_holders(mesh)
@@ -372,5 +372,5 @@ class DanceMoE:
 
 
 def all_policies() -> tuple[Policy, ...]:
-    """Every one."""
+    """Return all baseline policies."""
     return (Uniform(), Redundance(), SmartMoE(), GlobalEplb(), HierarchicalEplb(), DanceMoE())

@@ -1,4 +1,4 @@
-"""``meshmoe plan``: what a mesh would do, before anyone builds it, in tables and as a picture."""
+"""``meshmoe plan``: predict a mesh's placement and speed before it is built, as tables and as an SVG diagram."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from meshmoe.placement.mesh import Mask
 
 
 def run_plan(topology: str, model: Path | None, trace: str | None, as_json: bool, graph: Path | None) -> None:
-    """Do what ``meshmoe plan`` does, whose help tells it."""
+    """Run ``meshmoe plan``. Its ``--help`` describes the arguments."""
     text, where = read_data_file("topology", topology, "TOPOLOGY")
     parsed = parse_topology(text, where)
     checkpoint = Checkpoint.open(model or bundled_model_dir())
@@ -33,10 +33,8 @@ def run_plan(topology: str, model: Path | None, trace: str | None, as_json: bool
     recorded = load_recorded(trace or "edge-12m")
     if trace is None and not recorded.fits(known):
         recorded = even_use(known)
-        if not dense:  # else every token calls all there is
-            click.echo(
-                "planned as if all experts were called alike: --trace FILE tells how this model calls them", err=True
-            )
+        if not dense:  # in a dense model every token uses all slices anyway
+            click.echo("assuming that all experts are used equally: pass --trace FILE for the real routing", err=True)
     setting = setting_of(parsed, profiles_of(parsed), known, recorded)
     found = forecast(setting)
     if graph is not None:
@@ -49,8 +47,8 @@ def run_plan(topology: str, model: Path | None, trace: str | None, as_json: bool
 
 def _show(name: str, found: list[Forecast], parts: str) -> None:
     console, ours = Console(highlight=False), found[-1]
-    table = Table(title=f"{name}: who holds what, and why")
-    for column in ("node", "layers", parts, "capacity", "saves everybody", "its own tokens", "rounds"):
+    table = Table(title=f"{name}: planned placement")
+    for column in ("node", "layers", parts, "capacity", "saves the mesh", "time per token", "rounds"):
         table.add_column(column, justify="left" if column in ("node", "layers") else "right", no_wrap=column == "node")
     for node in ours.nodes:
         table.add_row(
@@ -58,13 +56,13 @@ def _show(name: str, found: list[Forecast], parts: str) -> None:
             node.layers or "none",
             format_size(node.held_bytes),
             format_size(node.capacity_bytes),
-            "has what nobody else has" if node.saves_ms is None else f"{node.saves_ms:.2f} ms a token",
+            "needed to fit the model" if node.saves_ms is None else f"{node.saves_ms:.2f} ms/token",
             f"{node.token_ms:.2f} ms",
             f"{node.rounds:.2f}",
         )
     console.print(table)
-    table = Table(title="a generated token by policy, mean over nodes")
-    for column in ("policy", "ms", "p99 ms", "rounds", "at home", "bytes", "prompt ms"):
+    table = Table(title="cost per generated token by policy, mean over nodes")
+    for column in ("policy", "ms", "p99 ms", "rounds", "local calls", "bytes", "prefill ms"):
         table.add_column(column, justify="left" if column == "policy" else "right", no_wrap=column == "policy")
     for one in found:
         table.add_row(
@@ -82,20 +80,21 @@ def _show(name: str, found: list[Forecast], parts: str) -> None:
 WIDTH, HEIGHT, NODE_WIDTH = 900, 700, 150
 ROW = 8
 COLOURS = ("#0072b2", "#e69f00", "#009e73", "#d55e00", "#cc79a7", "#56b4e9")
-"""Of kinds of links, the fastest first; told apart by colour-blind people, too (Okabe and Ito 2008)."""
+"""Colours for the kinds of links, fastest first. The palette is colour-blind safe (Okabe and Ito 2008)."""
 
 
 def svg(topology: Topology, setting: Setting, forecast: Forecast, held: Mask) -> str:
     """Draw a placement.
 
     Args:
-        topology: For the links' own values.
-        setting: Sizes and boxes; its nodes are the topology's.
-        forecast: What the placement gives.
-        held: Who holds what.
+        topology: Provides the links' parameters.
+        setting: The model's sizes and the machines. Its nodes are those of the topology.
+        forecast: The prediction for the placement.
+        held: The placement.
 
     Returns:
-        An SVG document. In each box, a bar for every layer, the first on top, as long as the share that is held.
+        An SVG document. Each node has one bar per layer, with the first layer on top. A bar's length is the share of
+        the layer that the node holds.
     """
     names, exists = list(setting.graph), setting.model.exists
     graph = nx.complete_graph(len(names))
@@ -120,7 +119,7 @@ def svg(topology: Topology, setting: Setting, forecast: Forecast, held: Mask) ->
         parts.append(_text(places[name][0], y + 16, name, "#000"))
         sizes = f"{format_size(node.held_bytes)} of {format_size(node.capacity_bytes)}"
         parts.append(_text(places[name][0], y + 32, sizes, "#345"))
-        why = "holds what nobody else has" if node.saves_ms is None else f"saves {node.saves_ms:.3g} ms a token"
+        why = "needed to fit the model" if node.saves_ms is None else f"saves {node.saves_ms:.3g} ms/token"
         parts.append(_text(places[name][0], y + 47, why, "#345"))
         for layer in range(len(exists)):
             share = held[number, layer].sum() / exists[layer].sum()
@@ -132,7 +131,7 @@ def svg(topology: Topology, setting: Setting, forecast: Forecast, held: Mask) ->
 
 
 def _links(topology: Topology, places: Mapping[str, tuple[float, float]]) -> list[str]:
-    """The lines, one colour a kind of link, with a legend; where there are too many kinds, with words on each."""
+    """Draw the links with one colour per kind and a legend. If there are too many kinds, label each link instead."""
     kinds = {_words(link): link.rtt_s for link in topology.links.values()}
     few = len(kinds) <= len(COLOURS)
     colours = dict(zip(sorted(kinds, key=lambda words: kinds[words]), COLOURS, strict=False)) if few else {}
@@ -152,7 +151,7 @@ def _links(topology: Topology, places: Mapping[str, tuple[float, float]]) -> lis
 
 
 def _words(link: LinkShape) -> str:
-    """A link in words: two that read the same are drawn the same."""
+    """Return a link's label. Links with the same label are drawn alike."""
     return f"{format_duration(link.rtt_s)}, {format_rate(link.rate_bytes_per_s)}"
 
 

@@ -1,9 +1,9 @@
-"""Recorded routing: files of real routing sets, and the demand that they stand for.
+"""Routing traces: files of the experts that a real model chose, and the demand that they represent.
 
-A file is a numpy archive with one array for each kind of text: ``[windows, tokens, layers, top_k]``, the experts that a
-model's routers chose for each token of each window. Three ship with meshmoe: of the bundled model, ``edge-12m``, of the
-larger model that it was pruned from, ``edge-28m``, and of Granite 3.1 1B-A400M, which has written texts that go on with
-passages of three kinds.
+A trace is a numpy archive with one ``[windows, tokens, layers, top_k]`` array per domain, holding the experts that the
+routers chose for each token of each window. Three traces ship with meshmoe: one of the bundled model, ``edge-12m``;
+one of the larger model that it was pruned from, ``edge-28m``; and one of Granite 3.1 1B-A400M, recorded while it
+continued passages from three domains.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _SHIPPED = Path(__file__).parent / "data"
 
 @dataclass(frozen=True)
 class Recorded:
-    """A file's contents.
+    """The contents of a trace file.
 
     Attributes:
-        name: Of the file.
-        windows: By kind of text.
+        name: The file's name.
+        windows: The routing of each domain.
     """
 
     name: str
@@ -44,7 +44,7 @@ class Recorded:
 
     @property
     def experts_min(self) -> int:
-        """Experts that a layer has at least."""
+        """A lower bound on the number of experts per layer."""
         return 1 + max(int(sets.max()) for sets in self.windows.values())
 
     @property
@@ -53,7 +53,7 @@ class Recorded:
         return int(next(iter(self.windows.values())).shape[3])
 
     def fits(self, model: ModelBytes) -> bool:
-        """Whether it may be of this model."""
+        """Return whether the trace could have been recorded with this model."""
         layers, experts = model.expert_bytes.shape
         return (self.layers, self.top_k) == (layers, model.top_k) and self.experts_min <= experts
 
@@ -65,7 +65,7 @@ def load_recorded(name: str) -> Recorded:
         name: A path, or one of those that ship with meshmoe.
 
     Raises:
-        ConfigError: There is none, or it is something else.
+        ConfigError: The file does not exist or is not a trace.
     """
     shipped = _SHIPPED / f"{name}.npz"
     path = shipped if shipped.is_file() else Path(name)
@@ -84,12 +84,12 @@ def load_recorded(name: str) -> Recorded:
 
 
 def even_use(model: ModelBytes) -> Recorded:
-    """Where nothing was recorded: every expert as often as any other."""
+    """Return a synthetic trace in which all experts are used equally, for a model without a recorded one."""
     calls = np.stack([uniform_calls(model, seed) for seed in range(EVEN_WINDOWS)])
     return Recorded("even use", {"any": calls})
 
 
 def halves(windows: Windows) -> tuple[Windows, Windows]:
-    """One half to fit, the other to score; whole windows, so that no text is in both."""
+    """Split windows into a half for fitting and a half for scoring. Windows stay whole, so no text is in both."""
     middle = len(windows) // 2
     return windows[:middle], windows[middle:]

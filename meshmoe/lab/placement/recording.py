@@ -1,4 +1,4 @@
-"""What the node of this box is used for, as a file that plans are tried with."""
+"""``meshmoe trace``: save the local node's recent routing as a trace file, for evaluating plans."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from meshmoe.core.errors import ConfigError
 
 
 def record_trace(out: Path, window: int, kind: str | None, add: bool, socket_path: Path) -> None:
-    """Do what ``meshmoe trace`` does, whose help tells it."""
+    """Run ``meshmoe trace``. Its ``--help`` describes the arguments."""
     data = NodeClient(socket_path).get(f"/mesh/trace?window={window}")
     with np.load(io.BytesIO(data), allow_pickle=False) as archive:
         ((node, sets),) = archive.items()

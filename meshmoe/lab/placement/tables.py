@@ -11,7 +11,7 @@ from meshmoe.lab.placement.paper import PaperScore
 
 
 def score_tables(scores: Iterable[Score]) -> str:
-    """One table for each trace, capacity and link: rounds / hit / ms a token, by policy and redundancy."""
+    """Format one table per trace, capacity and link, with the scores by policy and redundancy."""
     groups: dict[tuple[str, str, str], list[Score]] = defaultdict(list)
     for score in scores:
         groups[score.trace, score.capacity, score.link].append(score)
@@ -33,7 +33,7 @@ def _words(score: Score) -> str:
 
 
 def verdicts(scores: Sequence[Score]) -> str:
-    """In how many cells ours is best, and how many rounds it saves."""
+    """Report in how many cells meshmoe's policy is best, and how many rounds it saves."""
     by_cell: dict[tuple[str, float, str, str], dict[str, Score]] = defaultdict(dict)
     for score in scores:
         by_cell[score.trace, score.redundancy, score.capacity, score.link][score.policy] = score
@@ -63,13 +63,13 @@ def verdicts(scores: Sequence[Score]) -> str:
 
 
 def gap_table(gaps: Sequence[Gap]) -> str:
-    """Times over those of the best that is known."""
+    """Format each policy's time relative to the best known placement."""
     rows = [[f"{gap.redundancy:g}", gap.policy, f"{gap.ratio:.3f}", f"{gap.best_ms:.2f}"] for gap in gaps]
-    return table(["redundancy", "policy", "time / best known", "best known, ms a token"], rows)
+    return table(["redundancy", "policy", "time / best known", "best known, ms/token"], rows)
 
 
 def paper_table(outcomes: Iterable[PaperScore]) -> str:
-    """Seconds a request: mean / 99th percentile / mean to the first token, by setting and policy."""
+    """Format seconds per request (mean / 99th percentile / mean time to first token) by setting and policy."""
     groups: dict[tuple[str, str, str, str, str], list[PaperScore]] = defaultdict(list)
     for one in outcomes:
         evenness = f"{one.evenness:g}" if one.evenness else "recorded"

@@ -1,10 +1,10 @@
 """A seeded, deterministic simulator of whole meshes.
 
-It drives the product's membership, gossip and custody machines as the node drives them, through a virtual network,
-virtual processes and virtual time; weights are sizes.
+It drives the real membership, gossip and custody state machines as a node does, but with a virtual network, virtual
+processes and virtual time. Weights are represented only by their sizes.
 
-`run_seed` lets a mesh form, lets faults happen (the safety phase), heals everything, and demands that the mesh settles
-(the liveness phase). All chance comes from the seed, so a failure is replayed by its number.
+`run_seed` forms a mesh, injects faults (the safety phase), heals everything, and requires the mesh to settle (the
+liveness phase). All randomness comes from the seed, so a failure can be replayed from its seed number.
 """
 
 from meshmoe.lab.sim.checker import InvariantError

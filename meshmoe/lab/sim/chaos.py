@@ -1,4 +1,4 @@
-"""What happens to a simulated mesh in the safety phase of one seed: how bad it is, plans, and faults."""
+"""The safety phase of one simulation: fault rates, random plans, and fault injection."""
 
 from __future__ import annotations
 
@@ -16,41 +16,41 @@ from meshmoe.lab.sim.process import Weather
 from meshmoe.lab.sim.world import SimNode, World
 
 LOOK_S = 0.25
-"""How often the checker looks at everything."""
+"""The interval between full invariant checks."""
 
 STAYING_MIN = 2
-"""So many always run and mean to stay. When all have gone at once nobody remembers the mesh, and who meets whom again
-is decided by the addresses that people give to ``--peer``, not by the machines."""
+"""The minimum number of nodes that are running and not leaving. If all left at once, no node would remember the mesh,
+and re-forming it would depend on the addresses given to ``--peer`` rather than on the state machines."""
 
 SHARE = 0.2
-"""Of events in a seed with plans: a new plan."""
+"""The share of events that are a new plan, in seeds with random plans."""
 
 HEARS = 0.8
-"""Chance that a node hears of a new plan."""
+"""The probability that a node receives a new plan."""
 
 FORGETS = 0.1
-"""Share of new plans that are none: nodes go back to the guardian rule."""
+"""The share of new plans that are empty, which returns nodes to the guardian rule."""
 
 CLOCK_RATES = (0.0, 0.001, 0.05)
-"""How far clocks may run off, as a share: not at all, like cheap quartz, and much worse than any."""
+"""Maximum relative clock drifts: none, that of a cheap quartz, and far worse than any real clock."""
 
 
 @dataclass(frozen=True)
 class FaultRates:
-    """How bad the safety phase of one seed is, from nothing to more than any network of a house will show.
+    """The severity of one seed's safety phase, ranging from no faults to worse than any home network.
 
     Attributes:
-        weather: Loss, duplication, delay and jitter everywhere.
-        damage: Share of units found damaged when loaded.
-        weights: Of every kind of event, against each other.
-        event_gap_s: Mean time between two events.
-        wipe: Share of crashes after which the disk is new.
-        moves: Share of restarts at another address.
-        stays_down: Share of nodes that are down when all heals and are never started again.
-        one_way: Share of splits that cut one direction only.
-        beyond: Whether nodes may crash that hold the last standing claim; their disks are kept then.
-        skew: Clock rates differ from true time by up to this share.
-        wants_plan: Whether placement wants replicas in the liveness phase, as it does in the running node.
+        weather: Loss, duplication, delay and jitter on all links.
+        damage: The share of units that are found damaged when loaded.
+        weights: The relative frequency of each kind of event.
+        event_gap_s: The mean time between two events.
+        wipe: The share of crashes that also wipe the disk.
+        moves: The share of restarts that use a new address.
+        stays_down: The share of stopped nodes that are not restarted when the faults end.
+        one_way: The share of partitions that cut only one direction.
+        beyond: Whether a node that holds an expert's last valid claim may crash. Its disk is then kept.
+        skew: The maximum relative difference between a clock's rate and true time.
+        wants_plan: Whether placement requests replicas in the liveness phase, as it does in a real node.
     """
 
     weather: Weather
@@ -67,7 +67,7 @@ class FaultRates:
 
 
 def draw_rates(rng: Random) -> FaultRates:
-    """The rates of one seed."""
+    """Draw the fault rates for one seed."""
     weather = Weather(
         loss=rng.choice((0.0, 0.02, 0.1, 0.3)),
         duplication=rng.choice((0.0, 0.02, 0.2)),
@@ -77,7 +77,7 @@ def draw_rates(rng: Random) -> FaultRates:
     )
     kinds = ("crash", "restart", "move", "want", "leave", "split", "clog", "pause", "slow")
     usual = (1.0, 1.2, 1.5, 0.5, 0.3, 0.4, 0.4, 0.4, 0.2)
-    # Some kinds are left out in each seed: what always happens together hides what each does alone.
+    # Each seed omits some kinds of faults, because faults that always occur together hide each other's effects.
     weights = {kind: weight * rng.choice((0.0, 0.3, 1.0, 1.0, 3.0)) for kind, weight in zip(kinds, usual, strict=True)}
     weights["restart"] = max(weights["restart"], 0.3 * weights["crash"])
     weights["nothing"] = 0.1
@@ -97,10 +97,10 @@ def draw_rates(rng: Random) -> FaultRates:
 
 
 class Plans:
-    """Deals plans that come from nowhere and fit nothing: custody has to bear any.
+    """Hands out arbitrary random plans, because custody must stay safe under any plan.
 
-    Every expert gets a holder, some get copies, all within the nodes' budgets with a place kept free, and nodes hear of
-    a new plan or do not. In other seeds nodes agree by themselves (`meshmoe.lab.sim.parts.PlannerPart`).
+    Every expert gets a holder and some get copies, within each node's budget and with one slot kept free. A node may
+    miss a new plan. In other seeds the nodes run the real planner (`meshmoe.lab.sim.parts.PlannerPart`).
     """
 
     def __init__(self, world: World, rng: Random) -> None:
@@ -110,14 +110,14 @@ class Plans:
         self._dealt_to: frozenset[tuple[NodeId, int]] = frozenset()
 
     def maybe_deal(self) -> None:
-        """Something happens: now and then, a new plan."""
+        """Called for each event. Occasionally hands out a new plan."""
         if self._rng.random() < SHARE:
             nodes = self._serving()
             some = [node for node in nodes if self._rng.random() < HEARS]
             self._deal(nodes, some, none=self._rng.random() < FORGETS)
 
     def keep_up(self) -> None:
-        """After all faults: whenever nodes have come or gone, everybody hears of a plan for those that are there."""
+        """After the faults have ended, send all nodes a new plan whenever the set of nodes has changed."""
         nodes = self._serving()
         lives = frozenset((node.name, node.generation) for node in nodes)
         if lives != self._dealt_to:
@@ -139,7 +139,7 @@ class Plans:
             node.custody.feed(Want(tuple(expert for expert, named in holders.items() if node.name in named)))
 
     def _plan(self, nodes: list[SimNode]) -> dict[ExpertId, tuple[NodeId, ...]]:
-        """Random owners and copies, as far as there is room."""
+        """Choose random owners and copies within the nodes' capacities."""
         rng, sizes = self._rng, self._world.expert_bytes
         place_bytes, total_bytes = max(sizes.values()), sum(sizes.values())
         room = {
@@ -160,20 +160,20 @@ class Plans:
 
 
 class Chaos:
-    """Does things to a world, by chance."""
+    """Injects random faults into a world."""
 
     def __init__(self, world: World, checker: Checker, rates: FaultRates, rng: Random) -> None:
-        """Make one.
+        """Create a fault injector.
 
         Args:
-            world: To whom.
-            checker: Knows what may be done to it.
-            rates: How often.
-            rng: Decides what and when; not the world's own, so that both can be changed apart.
+            world: The simulated mesh.
+            checker: Decides which faults are permitted.
+            rates: The fault rates.
+            rng: Chooses the faults and their times. It is separate from the world's, so each can be varied alone.
         """
         self.counts: Counter[str] = Counter()
         self.plans: Plans | None = None
-        """Of placement, in seeds that have any."""
+        """The source of random plans, in seeds that have them."""
         self.down: dict[NodeId, Disk] = {}
         self._world = world
         self._checker = checker
@@ -211,7 +211,7 @@ class Chaos:
                     self.plans.maybe_deal()
 
     def heal(self) -> None:
-        """End all faults; most who are down are started again, whoever is leaving goes on."""
+        """End all faults. Most stopped nodes are restarted, and nodes that are leaving continue to leave."""
         world = self._world
         world.note("all is healed")
         world.network.heal()
@@ -244,13 +244,13 @@ class Chaos:
                     node.custody.feed(Want(()))
 
     def restart_all(self) -> None:
-        """Start whoever is down or has left."""
+        """Restart every node that is down or has left."""
         self._collect_left()
         for name in sorted(self.down):
             self._world.start(name, self.down.pop(name))
 
     def _want_plan(self) -> None:
-        """Placement wants what guardians are to keep."""
+        """Have placement request the experts that each guardian is assigned."""
         world = self._world
         capacities = {node.name: node.capacity_bytes for node in world.living()}
         plan = planned_slots(world.expert_bytes, capacities, DEFAULT.slots, {}).guardians
@@ -258,7 +258,7 @@ class Chaos:
             if node.custody is not None:
                 node.custody.feed(Want(tuple(expert for expert, named in plan.items() if node.name in named)))
 
-    # -- deeds ------------------------------------------------------------
+    # -- faults ------------------------------------------------------------
 
     def _crash(self) -> None:
         world, victim = self._world, self._victim()
@@ -281,7 +281,7 @@ class Chaos:
             self._world.start(name, self.down.pop(name), moves=self._rng.random() < self._rates.moves)
 
     def _move(self) -> None:
-        """Some experts are to have other guardians, and not everybody hears of it."""
+        """Assign some experts to other guardians, and notify only some of the nodes."""
         if self.plans is not None or self._world.plans:
             return
         for _ in range(self._rng.choice((1, 1, 5))):
@@ -310,7 +310,7 @@ class Chaos:
     def _split(self) -> None:
         world, rng = self._world, self._rng
         self.counts["splits"] += 1
-        # Long enough, mostly, that each side buries the other and repairs what it lacks.
+        # Usually long enough for each side to declare the other dead and repair its missing experts.
         duration_s = rng.choice((2.0, 8.0, 15.0)) * rng.uniform(0.5, 1.5)
         one_way = rng.random() < self._rates.one_way
         world.network.split(sorted(world.machines), world.clock.now + duration_s, one_way=one_way)
@@ -328,7 +328,7 @@ class Chaos:
         if node is not None:
             duration_s = self._rng.choice((0.5, 3.0, 12.0)) * self._rng.uniform(0.5, 1.5)
             self.counts["pauses"] += 1
-            self._world.note(f"{node.name} stands still for {duration_s:.1f} s")
+            self._world.note(f"{node.name} is paused for {duration_s:.1f} s")
             node.process.pause(duration_s)
 
     def _slow(self) -> None:
@@ -336,10 +336,10 @@ class Chaos:
         if node is not None:
             node.process.lag_s = self._rng.choice((0.0, 0.05, 0.4))
             self.counts["slow"] += 1
-            self._world.note(f"{node.name} is {node.process.lag_s} s late with everything")
+            self._world.note(f"{node.name} handles everything {node.process.lag_s} s late")
 
     def _victim(self) -> SimNode | None:
-        """Half of the time, one who is just being asked whether its claim stands: that is when a crash matters most."""
+        """Pick a node to crash. Half of the time it is one whose claim is being checked, when a crash matters most."""
         asked = {
             peer for node in self._world.living() if node.custody for peer in node.custody.machine.questions.values()
         }
@@ -355,7 +355,7 @@ class Chaos:
         return self._rng.choice(able) if able else None
 
     def _able(self) -> list[SimNode]:
-        """Nodes that run and mean to stay."""
+        """Return the nodes that are running and not leaving."""
         living = self._world.living()
         return [node for node in living if not node.process.paused and node.phase not in ("leaving", "parting")]
 

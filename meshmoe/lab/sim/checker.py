@@ -1,8 +1,8 @@
-"""The safety invariants, watched from outside while nodes run: what a node really has against what it says and does.
+"""Checks the safety invariants from outside, by comparing each node's real state with its messages and actions.
 
-S1 is checked with the repair windows of the custody rule: a window of an expert opens when a custodian crashes and
-closes when every wanted slot has a living custodian again and no question from before is out. `may_crash` tells the
-chaos whom it may crash without breaking the assumption that S1 is made under; what is crashed beyond that is forgiven.
+S1 is checked with the custody rule's repair windows. An expert's window opens when a custodian crashes. It closes when
+every wanted slot has a live custodian again and no earlier claim query is outstanding. `may_crash` decides which nodes
+can crash without breaking S1's assumption. Experts affected by crashes beyond that assumption are exempted.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from meshmoe.lab.sim.world import SimNode, Watcher, World
 from meshmoe.membership.events import MemberDead, MemberLeft, MemberSuspect, Send
 
 WINDOW_S = DEFAULT.ask_timeout_s / 0.9
-"""By then the questions that were out are over, also by the slowest clock."""
+"""The time after which outstanding claim queries have expired, even on the slowest clock."""
 
 CLAIMS_EVERY = 4
-"""Looks until all claims seen are compared again: they rise or they do not, and looking takes time."""
+"""Claims are compared only at every n-th check. The comparison is slow, and a violation stays visible."""
 
 
 class InvariantError(AssertionError):
@@ -32,12 +32,12 @@ class InvariantError(AssertionError):
 
 
 class Checker(Watcher):
-    """Watches one world."""
+    """Checks the invariants of one world."""
 
     def __init__(self, world: World) -> None:
         world.watcher = self
         self.is_calm = False
-        """Set when the mesh has settled without faults: from then on nobody may be accused."""
+        """Set once the mesh has settled without faults. From then on, no node may be suspected."""
         self.adopted: Counter[NodeId] = Counter()
         """How often each node has become custodian of an expert."""
         self._world = world
@@ -51,17 +51,17 @@ class Checker(Watcher):
         self._written: dict[tuple[str, int, str, int], bytes | None] = {}
         self._farewells: set[tuple[NodeId, int]] = set()
 
-    # -- what nodes do ------------------------------------------------------------
+    # -- node actions ------------------------------------------------------------
 
     def effect(self, node: SimNode, effect: CustodyEffect) -> None:
-        """Custody is about to have something done."""
+        """Check a custody effect before it is carried out."""
         assert node.custody is not None
         resident = node.custody.resident
         match effect:
             case Send(message=ClaimAnswers(answers=answers)):
                 for answer in answers:
                     if answer.epoch is not None and ExpertId(answer.layer, answer.index) not in resident:
-                        raise InvariantError(f"S2: {node.name} stands by {answer.layer}/{answer.index} without weights")
+                        raise InvariantError(f"S2: {node.name} confirms {answer.layer}/{answer.index} without weights")
             case PublishClaims(claims=claims):
                 for value in claims:
                     for index, stamp in value.epoch_of().items():
@@ -86,7 +86,7 @@ class Checker(Watcher):
         self._epochs[key] = epoch
 
     def news(self, node: SimNode, effect: object) -> None:
-        """Membership says something about somebody."""
+        """Check a membership change that a node reports."""
         if isinstance(effect, MemberLeft):
             life = (effect.member.node, effect.member.generation)
             if life not in self._farewells:
@@ -95,7 +95,7 @@ class Checker(Watcher):
             raise InvariantError(f"membership: {node.name} accuses {effect.member.node}, and nothing is wrong")
 
     def message(self, message: Message) -> None:
-        """A message arrives. S5: an entry has one writer, so one version of it has one value."""
+        """Check an arriving message for S5: an entry has one writer, so each version of it has one value."""
         if isinstance(message, GossipPush | GossipDelta):
             for delta in message.deltas:
                 for entry in delta.entries:
@@ -104,17 +104,17 @@ class Checker(Watcher):
                         raise InvariantError(f"S5: two values of {entry.key} of {delta.node}, version {entry.version}")
 
     def yielded(self, node: SimNode) -> None:
-        """A node was told that a later life has its name."""
-        raise InvariantError(f"membership: {node.name} is told to yield to a later life, and there is none")
+        """Fail: a node is giving up its name to a newer generation, which cannot exist in the simulation."""
+        raise InvariantError(f"membership: {node.name} is told to yield to a newer generation, but there is none")
 
     def has_ended(self, node: SimNode, custody: set[ExpertId]) -> None:
-        """A custodian of these has crashed, or left: what it could not hand over, and said so, nobody promises more."""
+        """Record that a custodian crashed or left. Experts that it reported as not handed over lose their guarantee."""
         for expert in custody:
             self._hit_s[expert] = self._world.clock.now
         self._kept -= {expert for expert, _ in node.kept} - self._covered()
         self.coverage()
 
-    # -- what is so ------------------------------------------------------------
+    # -- state ------------------------------------------------------------
 
     def custody_changed(self, node: SimNode) -> None:
         """A node has made or released claims."""
@@ -123,7 +123,7 @@ class Checker(Watcher):
         self.coverage()
 
     def look(self) -> None:
-        """Everything that can be seen at any moment."""
+        """Check all invariants that must hold at every moment."""
         self._looks += 1
         for node in self._world.living():
             if node.custody is not None:
@@ -165,20 +165,19 @@ class Checker(Watcher):
                 covered |= node.custody.custody().keys()
         return covered
 
-    # -- what may be done to nodes ------------------------------------------------------------
+    # -- permitted faults ------------------------------------------------------------
 
     def forgive(self, experts: Iterable[ExpertId]) -> None:
-        """A custodian crashes beyond what is promised to be survived.
+        """Exempt experts from S1, because their custodian crashes beyond what the mesh guarantees to survive.
 
-        These experts need not have a custodian, nor keep one that they have until answers of the dead are not believed
-        any more.
+        They need not have a custodian, nor keep their current one, until replies from the dead node have expired.
         """
         for expert in experts:
             self._kept.discard(expert)
             self._forgiven_until_s[expert] = self._world.clock.now + WINDOW_S
 
     def says_farewell(self, node: SimNode) -> None:
-        """A node begins to say that it goes."""
+        """Record that a node has begun to announce its departure."""
         self._farewells.add((node.name, node.generation))
 
     def may_crash(self, victim: SimNode) -> bool:
@@ -198,5 +197,5 @@ class Checker(Watcher):
                 if record.claim is not None and (
                     machine.context.slots(expert) == 1 or (record.ask is not None and record.ask.slot != record.slot)
                 ):
-                    return False  # one slot is thought enough: no crash is promised to be survived
+                    return False  # only one slot is wanted, so surviving a crash is not guaranteed
         return True

@@ -1,7 +1,7 @@
-"""The product's machines on one simulated node: what `meshmoe.node` drives with sockets, disks and threads.
+"""The real state machines of one simulated node, which `meshmoe.node` drives with sockets, disks and threads.
 
-`MeshPart` has membership and gossip, `CustodyPart` custody with memory and a `Disk`, `PlannerPart` placement. Weights
-are sizes. What they need of their node is `Surroundings`.
+`MeshPart` runs membership and gossip, `CustodyPart` runs custody with memory and a `Disk`, and `PlannerPart` runs
+placement. Weights are represented by their sizes. The parts reach their node through `Surroundings`.
 """
 
 from __future__ import annotations
@@ -53,20 +53,20 @@ from meshmoe.placement.mesh import ModelBytes
 from meshmoe.placement.planner import Follow, Planner, PlannerEvent, PublishPlan, Wake
 
 WRITE_S = 0.02
-"""Longest that writing the state file takes."""
+"""The maximum time to write the state file."""
 
 LOAD_S = 0.2
-"""Longest that verifying and loading a unit takes."""
+"""The maximum time to verify and load a unit."""
 
 DROP_S = 0.3
-"""Longest that calls at work hold on to a dropped expert."""
+"""The maximum time for which running calls keep a dropped expert in memory."""
 
 TRUNK_BYTES, ROW_BYTES, TOP_K = 4_000_000, 4096, 2
-"""Of models that plans are made for."""
+"""The sizes of the model that the planner sees."""
 
 
 class Surroundings(Protocol):
-    """What the parts need of their node."""
+    """The interface through which the parts use their node."""
 
     def connect(self, peer: NodeId, endpoints: Endpoints) -> None:
         """Open or re-point a connection."""
@@ -81,41 +81,41 @@ class Surroundings(Protocol):
         """Ask a peer for a piece of a unit."""
 
     def publish_claims(self, claims: tuple[Claims, ...]) -> None:
-        """Tell the mesh what this node has promised."""
+        """Publish this node's custody claims."""
 
     def publish_memory(self) -> None:
-        """Tell the mesh what is resident now."""
+        """Publish which experts are resident."""
 
     def publish_plan(self, plan: Plan) -> None:
-        """Tell the mesh what this node is to hold."""
+        """Publish this node's plan."""
 
     def follow(self, event: Planned | Want) -> None:
-        """Plans have changed: hand this to custody."""
+        """Pass a plan change to custody."""
 
     def heard(self, effect: object) -> None:
-        """For whoever watches: news of membership."""
+        """Report a membership change to the watcher."""
 
     def doing(self, effect: CustodyEffect) -> None:
-        """For whoever watches: custody is about to have this done."""
+        """Report to the watcher that a custody effect is about to be carried out."""
 
     def custody_changed(self) -> None:
-        """For whoever watches: claims were made or released."""
+        """Report to the watcher that claims were made or released."""
 
     def farewell_said(self) -> None:
-        """Membership has told everybody that this node goes."""
+        """Called when membership has announced this node's departure to all peers."""
 
     def yields(self) -> None:
-        """The node's name belongs to a later life."""
+        """Called when a newer generation has taken this node's name."""
 
     def handed_over(self, ended: HandOverEnded) -> None:
-        """A leave has come to its end."""
+        """Called when the handover of a leaving node has ended."""
 
     def is_damaged(self) -> bool:
         """Whether the unit that is now verified has a wrong digest."""
 
 
 class MeshPart:
-    """Who is here, and who knows what; driven as by `MembershipDriver` and `GossipDriver`."""
+    """Membership and gossip, driven as `MembershipDriver` and `GossipDriver` do."""
 
     def __init__(
         self,
@@ -161,7 +161,7 @@ class MeshPart:
         self._membership_alarm.set()
 
     def tell(self, event: GossipEvent) -> None:
-        """Hand an event to gossip, carry out what it asks for, and say so if the view has changed."""
+        """Pass an event to gossip, carry out its effects, and report any change of the view."""
         for effect in self.gossip.handle(event, self._process.now_s):
             self._node.send(effect.peer, effect.message, must_be_connected=True)
         self._gossip_alarm.set()
@@ -170,11 +170,11 @@ class MeshPart:
             self.on_view_change()
 
     def publish(self, *values: Value) -> None:
-        """Tell the mesh something about this node."""
+        """Publish values about this node."""
         self.tell(Publish(values))
 
     def publish_holdings(self, resident: Iterable[ExpertId]) -> None:
-        """Tell the mesh which experts are resident here; only layers that changed are sent."""
+        """Publish which experts are resident here. Only layers that changed are sent."""
         before, self._resident = self._resident, frozenset(resident)
         changed = {
             told.layer: told
@@ -204,7 +204,7 @@ class CustodyPart:
         self.machine = machine
         self.disk = disk
         self.memory: set[ExpertId] = set()
-        """Experts that take room: resident, loading, or being dropped."""
+        """The experts that occupy memory: resident, loading, or being dropped."""
         self.resident: set[ExpertId] = set()
         self.lost: set[ExpertId] = set()
         """Experts reported as lost."""
@@ -225,7 +225,7 @@ class CustodyPart:
             self._process.after(0.0, self._work)
 
     def answered(self, answer: PieceArrived | PieceFailed) -> None:
-        """A piece that was asked for has come, or will not."""
+        """Handle the arrival or failure of a requested piece."""
         for event in [answer] if isinstance(answer, PieceFailed) else self._pieces.arrived(answer):
             self.feed(event)
 
@@ -323,31 +323,31 @@ class CustodyPart:
 
 
 class PiecesInOrder:
-    """What becomes of pieces of units, in the order in which a life of a node has asked for them.
+    """Delivers the outcomes of piece requests in the order in which a node process made them.
 
-    The network lets messages overtake each other, and custody takes only the next piece of a unit. In the node a piece
-    that has come waits until the outcome of those before it is known (`meshmoe.node.weights.transfer`); without that,
-    whole units would stand still here until the deadline of a piece that came too early.
+    The network can reorder messages, and custody accepts only the next piece of a unit. A real node holds a piece back
+    until the outcomes of earlier ones are known (`meshmoe.node.weights.transfer`). Without the same here, a unit would
+    stall until the deadline of a piece that arrived too early.
     """
 
     def __init__(self) -> None:
         self._asked: dict[ExpertId, deque[int]] = {}
-        """Offsets whose outcome is not told."""
+        """The offsets whose outcome has not been delivered yet."""
         self._early: dict[tuple[ExpertId, int], PieceArrived] = {}
 
     def asked(self, request: RequestPiece) -> None:
-        """A piece is asked for; if again, whatever was asked for after it is given up."""
+        """Record a request. Repeating a request cancels all that were made after it."""
         offsets = self._asked.setdefault(request.expert, deque())
         while offsets and offsets[-1] >= request.offset:
             self._early.pop((request.expert, offsets.pop()), None)
         offsets.append(request.offset)
 
     def arrived(self, piece: PieceArrived) -> list[PieceArrived]:
-        """A piece has come; returns what can be told now."""
+        """Record an arrived piece, and return the pieces that can now be delivered."""
         expert = piece.expert
         offsets = self._asked.get(expert, ())
         if piece.offset not in offsets:
-            return []  # a second time, or not wanted any more
+            return []  # a duplicate, or no longer wanted
         assert isinstance(offsets, deque)
         self._early[expert, piece.offset] = piece
         told = []
@@ -357,13 +357,13 @@ class PiecesInOrder:
 
 
 class Disk:
-    """What survives a crash of a node: the custody state file, and the prefixes of experts' units."""
+    """The state that survives a crash: the custody state file, and the downloaded prefix of each expert's unit."""
 
     def __init__(self, serial: int, unit_bytes: Mapping[ExpertId, int], *, whole_model: bool) -> None:
         """A new disk.
 
         Args:
-            serial: Tells this disk from every other one in its world.
+            serial: A number that is unique among the world's disks.
             unit_bytes: Size of every expert's unit.
             whole_model: Whether the checkpoint is on it.
         """
@@ -400,7 +400,7 @@ def model_of(expert_bytes: Mapping[ExpertId, int]) -> ModelBytes:
 
 
 class PlannerPart:
-    """The planner, and what it has custody follow; thinking takes no time."""
+    """The planner, connected to custody. A planning pass takes no virtual time."""
 
     def __init__(self, process: Process, node: Surroundings, name: NodeId, generation: int, model: ModelBytes) -> None:
         self.model = model
@@ -410,7 +410,7 @@ class PlannerPart:
 
     @property
     def wants(self) -> frozenset[ExpertId]:
-        """What the node is to hold."""
+        """The experts that the plan assigns to this node."""
         return frozenset(self._last.wants)
 
     def feed(self, event: PlannerEvent) -> None:
@@ -427,6 +427,6 @@ class PlannerPart:
         self._alarm.set()
 
     def follow(self) -> None:
-        """Have weights where the plans say, whatever custody was told since."""
+        """Make custody follow the current plans again, overriding any targets that it was given since."""
         self._node.follow(Planned(self._last.holders))
         self._node.follow(Want(self._last.wants))

@@ -1,4 +1,4 @@
-"""What simulated nodes run on: virtual time, a network, and processes that can be late, stand still or die."""
+"""The runtime of simulated nodes: virtual time, a network, and processes that can lag, pause or crash."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from meshmoe.core.ids import NodeId
 NEVER_S = float("inf")
 
 STILL_MAX = 20_000
-"""Callbacks at one and the same time: more means that some timer is set for now again and again."""
+"""The maximum number of callbacks at one instant. More indicates a timer that keeps rescheduling itself for now."""
 
 
 class StandstillError(AssertionError):
@@ -22,7 +22,7 @@ class StandstillError(AssertionError):
 
 
 class Clock:
-    """Runs callbacks in the order of their times, ties in the order in which they were set; nothing happens between."""
+    """A virtual clock. It runs callbacks in time order, with ties in scheduling order, and skips the time between."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -37,11 +37,11 @@ class Clock:
         return self._queue[0][0] if self._queue else NEVER_S
 
     def at(self, when_s: float, call: Callable[[], None]) -> None:
-        """Call then; or now, if that is past."""
+        """Schedule a callback at a time, or now if that time has passed."""
         heapq.heappush(self._queue, (max(when_s, self.now), next(self._order), call))
 
     def after(self, delay_s: float, call: Callable[[], None]) -> None:
-        """Call so much later."""
+        """Schedule a callback after a delay."""
         self.at(self.now + delay_s, call)
 
     def run_until(self, end_s: float) -> None:
@@ -62,19 +62,19 @@ class Clock:
 
 
 Link = tuple[NodeId, NodeId]
-"""From whom to whom."""
+"""A directed link: the sender and the receiver."""
 
 
 @dataclass
 class Weather:
-    """How bad the network is everywhere; the default is a quiet LAN.
+    """The network conditions on all links. The default is a quiet LAN.
 
     Attributes:
-        loss: Share of messages that never arrive.
-        duplication: Share that arrive twice.
-        delay_s: Least time on the way.
-        jitter_s: Mean of what comes on top, exponentially distributed: messages overtake each other.
-        rate_bytes_per_s: Of each link, for weights.
+        loss: The share of messages that never arrive.
+        duplication: The share of messages that arrive twice.
+        delay_s: The minimum one-way delay.
+        jitter_s: The mean of an additional, exponentially distributed delay, which reorders messages.
+        rate_bytes_per_s: Each link's bandwidth for weights.
     """
 
     loss: float = 0.0
@@ -85,10 +85,10 @@ class Weather:
 
 
 class Network:
-    """Loses, repeats, delays, reorders and holds back what it carries, and can be cut one way or both.
+    """A network that drops, duplicates, delays, reorders and stalls messages, and can be cut in one or both directions.
 
-    What is carried are callbacks. The fates of a message are decided when it is sent, by the world's chance; only a cut
-    is looked at again on arrival. Weights additionally queue for the bandwidth of their link.
+    Messages are callbacks. A message's fate is drawn from the world's random generator when it is sent, and only cuts
+    are checked again on arrival. Weights also queue for their link's bandwidth.
     """
 
     def __init__(self, clock: Clock, rng: Random) -> None:
@@ -102,7 +102,7 @@ class Network:
         self._busy_until_s: dict[Link, float] = {}
 
     def carry(self, link: Link, deliver: Callable[[], None], size_bytes: int = 0) -> None:
-        """Deliver, perhaps, perhaps twice, some time; weights (``size_bytes``) after those before them."""
+        """Deliver a message zero, one or two times after a delay. Weights (``size_bytes``) queue behind others."""
         weather, now = self.weather, self._clock.now
         bulk_s = 0.0
         if size_bytes:
@@ -128,11 +128,11 @@ class Network:
         self._clock.at(until_s, lambda: self.cut.difference_update(links))
 
     def clog(self, link: Link, until_s: float) -> None:
-        """Hold back everything on a link until then, when it arrives at once."""
+        """Hold back all messages on a link until ``until_s``, when they arrive together."""
         self._clogged_until_s[link] = until_s
 
     def heal(self) -> None:
-        """Fair weather from now on; what is held back or on its way still comes."""
+        """End all network faults. Messages that are held back or in flight still arrive."""
         self.weather = Weather()
         self.cut.clear()
         self._clogged_until_s.clear()
@@ -143,10 +143,10 @@ class Network:
 
 
 class Process:
-    """One life of a process: runs callbacks as long as it lives.
+    """One run of a node's process. It runs callbacks until it ends.
 
-    Machines see its monotonic clock, which starts anywhere and runs at its own rate. A paused process (SIGSTOP) finds
-    on resuming what came in meanwhile, and its timers late; a slow one handles everything that much later.
+    The state machines see its monotonic clock, which has an arbitrary origin and its own rate. A paused process
+    (SIGSTOP) handles its queued input and overdue timers when it resumes. A slow one handles everything with a lag.
     """
 
     def __init__(self, clock: Clock, rng: Random, rate: float) -> None:
@@ -154,8 +154,8 @@ class Process:
 
         Args:
             clock: True time.
-            rng: The world's chance.
-            rate: Seconds of the process's clock in a true second.
+            rng: The world's random generator.
+            rate: Seconds on the process's clock per true second.
         """
         self.alive = True
         self.paused = False
@@ -194,7 +194,7 @@ class Process:
         self._clock.after(duration_s, self.resume)
 
     def resume(self) -> None:
-        """SIGCONT: what waits is handled, half of the time from a random place on: sockets and timers have no order."""
+        """SIGCONT: handle the backlog, half of the time from a random position, as sockets and timers are unordered."""
         if not self.alive or not self.paused:
             return
         self.paused = False
@@ -205,7 +205,7 @@ class Process:
             self._run(call)
 
     def end(self) -> None:
-        """SIGKILL, or the end by itself: nothing is handled any more."""
+        """End the process, by SIGKILL or a normal exit. It handles nothing afterwards."""
         self.alive = False
         self._backlog.clear()
 
@@ -219,7 +219,7 @@ class Process:
 
 
 class Alarm:
-    """Ticks a machine at its deadlines, as the node does; too early at times, which must not matter."""
+    """Ticks a state machine at its deadlines, as a node does. Some ticks come early, which must be harmless."""
 
     def __init__(self, process: Process, next_deadline: Callable[[], float], tick: Callable[[], None]) -> None:
         self._process = process
@@ -228,7 +228,7 @@ class Alarm:
         self._at_s = NEVER_S
 
     def set(self) -> None:
-        """The deadline may have moved."""
+        """Reschedule the tick, because the deadline may have moved."""
         when_s = self._next_deadline()
         if when_s < self._at_s:
             self._at_s = when_s

@@ -13,7 +13,7 @@ from meshmoe.lab.sim import InvariantError, Outcome, run_seed
 
 
 def run_sim(seed: int, count: int, jobs: int, verbose: bool) -> None:
-    """Do what ``meshmoe sim`` does, whose help tells it."""
+    """Run ``meshmoe sim``. Its ``--help`` describes the arguments."""
     start_s = time.monotonic()
     settled_s: dict[str, list[float]] = {}
     moves: list[int] = []
@@ -30,20 +30,20 @@ def run_sim(seed: int, count: int, jobs: int, verbose: bool) -> None:
         for name, at_s in result.settled_s.items():
             settled_s.setdefault(name, []).append(at_s)
     took_s = time.monotonic() - start_s
-    click.echo(f"{count} seeds, {len(failed)} failed, {60 * count / took_s:.0f} a minute")
+    click.echo(f"{count} seeds, {len(failed)} failed, {60 * count / took_s:.0f} seeds/min")
     for name, times_s in settled_s.items():
         times_s.sort()
         median_s, late_s = times_s[len(times_s) // 2], times_s[len(times_s) * 99 // 100]
-        click.echo(f"{name} settled after {median_s:.1f} s (median), {late_s:.1f} s (99 %), {times_s[-1]:.1f} s (most)")
+        click.echo(f"{name} settled after {median_s:.1f} s (median), {late_s:.1f} s (p99), {times_s[-1]:.1f} s (max)")
     if moves:
-        click.echo(f"then custody came to a node {sum(moves) / len(moves):.1f} times (mean), {max(moves)} (most)")
+        click.echo(f"custody moves per node after the faults: {sum(moves) / len(moves):.1f} (mean), {max(moves)} (max)")
     if failed:
         click.echo(f"replay: meshmoe sim --seed {failed[0]} --verbose")
         sys.exit(1)
 
 
 def _results(seeds: range, jobs: int, *, verbose: bool) -> Iterator[Outcome | str]:
-    """What became of each seed, in their order."""
+    """Yield the result of each seed, in order."""
     if jobs == 1:
         for seed in seeds:
             yield _run(seed, verbose=verbose)
@@ -53,7 +53,7 @@ def _results(seeds: range, jobs: int, *, verbose: bool) -> Iterator[Outcome | st
 
 
 def _run(seed: int, *, verbose: bool = False) -> Outcome | str:
-    """One seed; its failure as text."""
+    """Run one seed. Returns its outcome, or the error message if it failed."""
     try:
         return run_seed(seed, say=click.echo if verbose else None)
     except InvariantError as error:

@@ -1,4 +1,4 @@
-"""One seed of the simulator: a mesh forms, faults happen, all heals, everything settles; or an invariant is broken."""
+"""Simulate one seed: form a mesh, inject faults, heal them, and check that it settles with no invariant broken."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from meshmoe.lab.sim.world import Machine, World
 from meshmoe.membership.messages import MemberState
 
 PLANNED_SHARE, AGREED_SHARE = 0.3, 0.08
-"""Of seeds: plans that fit nothing come from nowhere; and nodes agree on plans by themselves."""
+"""The share of seeds with arbitrary random plans, and the share in which nodes run the real planner."""
 
 FORM_S = 12.0
 FAULTS_S = 45.0
@@ -29,17 +29,17 @@ LOG_LINES = 60
 
 
 class Outcome(NamedTuple):
-    """What a clean seed was like.
+    """The statistics of a seed that passed.
 
     Attributes:
-        seed: Which.
-        nodes: How many boxes.
-        experts: How many experts.
-        counts: What happened, how often.
-        settled_s: When each condition came to hold for good, after the faults had ended.
-        virtual_s: Virtual time in all.
-        messages: Carried by the network.
-        moves: How often each node has become custodian of an expert since the faults had ended.
+        seed: The seed.
+        nodes: The number of nodes.
+        experts: The number of experts.
+        counts: How often each kind of event occurred.
+        settled_s: The time from the end of the faults until each condition held permanently.
+        virtual_s: The total virtual time.
+        messages: The number of messages that the network carried.
+        moves: How often each node became an expert's custodian after the faults ended.
     """
 
     seed: int
@@ -64,7 +64,7 @@ def run_seed(seed: int, *, rule: CustodyRule | None = None, say: Callable[[str],
     Args:
         seed: Everything random comes from it.
         rule: The custody rule; only tests give another one.
-        say: Hears what happens, line by line.
+        say: Receives the event log, line by line.
 
     Raises:
         InvariantError: An invariant is broken; the message has the command that replays the seed, and what happened.
@@ -75,17 +75,17 @@ def run_seed(seed: int, *, rule: CustodyRule | None = None, say: Callable[[str],
     world.note(f"seed {seed}: {len(world.machines)} nodes, {len(world.expert_bytes)} experts, {rates}")
     checker = Checker(world)
     chaos = Chaos(world, checker, rates, Random(rng.random()))
-    plans_rng = Random(f"meshmoe plans {seed}")  # of its own: seeds that are known for something stay what they are
+    plans_rng = Random(f"meshmoe plans {seed}")  # a separate generator, so that regression seeds keep their faults
     if plans_rng.random() < PLANNED_SHARE:
         chaos.plans = Plans(world, plans_rng)
     else:
         world.plans = plans_rng.random() < AGREED_SHARE / (1 - PLANNED_SHARE)
     try:
-        with _rubbish_lies_until_the_end():
+        with _gc_disabled():
             _form(world, checker, rng)
             chaos.run(FAULTS_S)
             settled_s = _settle(world, checker, chaos)
-    except Exception as error:  # a machine that breaks down is a finding like any other
+    except Exception as error:  # an exception in a state machine is a failure like any other
         log = "\n".join(world.log[:1] + world.log[1:][-LOG_LINES:])
         replay = f"replay: meshmoe sim --seed {seed} --verbose"
         what = str(error) if isinstance(error, AssertionError) else f"{type(error).__name__}: {error}"
@@ -103,7 +103,7 @@ def run_seed(seed: int, *, rule: CustodyRule | None = None, say: Callable[[str],
 
 
 def _world(rng: Random, rates: FaultRates, rule: CustodyRule | None, say: Callable[[str], None] | None) -> World:
-    """Boxes of unequal size, which together hold everything once to thrice; rarely, not even once."""
+    """Create machines of unequal size that together hold the model one to three times, or rarely less than once."""
     layers, per_layer = rng.choice(((1, 4), (1, 8), (2, 3), (2, 6), (2, 10)))
     size_bytes = rng.choice(((300_000,), (2_500_000,), (1_000_000, 1_600_000)))
     expert_bytes = {
@@ -126,11 +126,11 @@ def _world(rng: Random, rates: FaultRates, rule: CustodyRule | None, say: Callab
 
 
 @contextmanager
-def _rubbish_lies_until_the_end() -> Iterator[None]:
-    """No cyclic garbage collection in the meantime.
+def _gc_disabled() -> Iterator[None]:
+    """Disable cyclic garbage collection for the duration of the block.
 
-    A seed leaves a few megabytes that only the collector frees; looking for them again and again on the way was
-    a fifth of its time. Collection comes by itself after the seed, when the first object is made.
+    A seed creates a few megabytes of cyclic garbage, and collecting during the run would take a fifth of its time. The
+    collector runs by itself at the first allocation after the seed.
     """
     was_on = gc.isenabled()
     gc.disable()
@@ -142,7 +142,7 @@ def _rubbish_lies_until_the_end() -> Iterator[None]:
 
 
 def _form(world: World, checker: Checker, rng: Random) -> None:
-    """The boxes start one after the other, in fair weather; the first one has the checkpoint."""
+    """Start the nodes one after another on a healthy network. The first one has the checkpoint."""
     for i, name in enumerate(world.machines):
         world.start(name, world.new_disk(whole_model=i == 0 or rng.random() < 0.3))
         world.clock.run_until(world.clock.now + rng.choice((0.0, 0.3, 2.0)))
@@ -153,7 +153,7 @@ def _form(world: World, checker: Checker, rng: Random) -> None:
 
 
 def _settle(world: World, checker: Checker, chaos: Chaos) -> dict[str, float]:
-    """Heal, and watch everything come about."""
+    """End all faults and wait for every liveness condition to hold."""
     chaos.heal()
     settling = Settling(world)
     while not settling.is_over(STABLE_S):
@@ -169,13 +169,13 @@ def _settle(world: World, checker: Checker, chaos: Chaos) -> dict[str, float]:
     return settling.held_since_s
 
 
-# -- what must come about when all faults have ended -------------------------------------------------------------------
+# -- liveness conditions, which must hold once all faults have ended ---------------------------------------------------
 #
-# Each condition is a function that says what is still wrong, in words, or None; `Settling` measures since when.
+# Each condition is a function that describes what is still wrong, or returns None. `Settling` times them.
 
 
 def membership_problem(world: World) -> str | None:
-    """L1: every node holds exactly the living for alive, each in its present life."""
+    """L1: every node considers exactly the running nodes alive, each with its current generation."""
     staying = [node for node in world.living() if node.phase != "parting"]
     lives = {node.name: node.generation for node in staying}
     for node in staying:
@@ -185,18 +185,18 @@ def membership_problem(world: World) -> str | None:
             wrong = sorted(name for name in lives.keys() | seen.keys() if seen.get(name) != lives.get(name))
             return f"L1: {node.name} is wrong about {', '.join(n for n in wrong if n != node.name)}"
         if any(member.state is MemberState.SUSPECT for member in members):
-            return f"L1: {node.name} suspects somebody"
+            return f"L1: {node.name} suspects a peer"
     return None
 
 
 def gossip_problem(world: World) -> str | None:
-    """S5's consequence: every node shows of every other one what that one last told, and all see the same holders."""
+    """A consequence of S5: every node sees the latest state that each peer published, and all see the same holders."""
     for node in world.living():
         view = node.mesh.gossip.view
         for other in world.living():
             own, seen = _lasting(other.mesh.gossip.view.nodes[other.name]), view.nodes.get(other.name)
             if seen is None or _lasting(seen) != own:
-                return f"gossip: {node.name} has not what {other.name} tells"
+                return f"gossip: {node.name} lacks the latest state of {other.name}"
         disagreeing = view.disagreeing()
         if disagreeing:
             return f"gossip: {node.name} and {', '.join(disagreeing)} see different holders"
@@ -204,14 +204,14 @@ def gossip_problem(world: World) -> str | None:
 
 
 def custody_problem(world: World) -> str | None:
-    """L2, and every expert in custody in as many slots as capacity allows, once in each; plans, and nothing beside."""
+    """L2: each expert has one custodian per slot, as capacity allows. Nodes hold their plans and nothing more."""
     machines = {}
     for node in world.living():
         if node.custody is None:
             return f"custody: {node.name} has not joined"
         machine = machines[node.name] = node.custody.machine
         if node.phase in ("leaving", "parting"):
-            return f"L2: {node.name} does not come to leave"
+            return f"L2: {node.name} does not finish leaving"
         if machine.intakes or machine.questions:
             return f"L2: {node.name} has intakes or questions that do not end"
         late = [each for each in machine.to_take_over if _can_hold(world, machine, each)]
@@ -236,7 +236,7 @@ def _expert_problem(world: World, expert: ExpertId, machines: Iterable[CustodyMa
     living = world.living()
     if not any(node.custody and (expert in node.custody.resident or node.disk.has(expert)) for node in living):
         silent = [node.name for node in living if node.custody and expert not in node.custody.lost]
-        return f"custody: {expert} is gone for good, and {silent} do not say so" if silent else None
+        return f"custody: {expert} is permanently lost, and {silent} do not report it" if silent else None
     slots = sorted(machine.custody[expert] for machine in machines if expert in machine.custody)
     wanted = {machine.context.slots(expert) for machine in machines}
     if len(wanted) != 1:
@@ -256,10 +256,10 @@ def _expert_problem(world: World, expert: ExpertId, machines: Iterable[CustodyMa
 
 
 def _has_room(world: World, expert: ExpertId, machines: Iterable[CustodyMachine]) -> bool:
-    """Whether some node without this expert has room for it, or can make some.
+    """Return whether some node that lacks this expert has memory for it, or can free some.
 
-    Experts of one size can always be moved until they fit, if the mesh holds every expert once. Experts of several
-    sizes may not fit into what room the others leave; packing them better is nobody's duty.
+    Equally sized experts can always be moved until they fit, if the mesh can hold every expert once. Experts of
+    different sizes may not fit into the gaps that others leave, and custody is not required to repack them.
     """
     size_bytes = world.expert_bytes[expert]
     same_size = len(set(world.expert_bytes.values())) == 1
@@ -271,12 +271,12 @@ def _has_room(world: World, expert: ExpertId, machines: Iterable[CustodyMachine]
 
 
 def _lasting(view: NodeView) -> NodeView:
-    """What a node tells, without suspicion and load, which change all the time."""
+    """Return a node's published state without suspicion and load, which change constantly."""
     return NodeView(view.node, view.generation, info=view.info, holdings=view.holdings, claims=view.claims)
 
 
 class Condition(NamedTuple):
-    """What must come about within ``limit_s`` after the faults have ended, and after the last node came or went."""
+    """A condition that must hold within ``limit_s`` of the end of the faults and of the last join or departure."""
 
     name: str
     problem: Callable[[World], str | None]
@@ -290,23 +290,23 @@ CONDITIONS = (
 )
 
 QUIET_S = 10.0
-"""A membership that has been right for so long has no reason to accuse anybody."""
+"""Once membership has been correct for this long, no node has a reason to suspect another."""
 
 OVER_S = 400.0
-"""And all of them within this, whoever comes and goes."""
+"""All conditions must hold within this time, regardless of joins and departures."""
 
 
 class Settling:
-    """Watches conditions come to hold."""
+    """Tracks since when each condition has held."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._start_s = world.clock.now
         self.held_since_s: dict[str, float] = {}
-        """For each condition that holds, how long after the beginning it came to."""
+        """For each condition that holds, the seconds from the start until it began to hold."""
 
     def problem(self) -> str | None:
-        """Look once; returns what is wrong beyond its time."""
+        """Check all conditions once. Returns the problem of one that is past its time limit, or None."""
         passed_s = self._world.clock.now - self._start_s
         since_s = self._world.clock.now - max(self._start_s, self._world.last_change_s)
         for condition in CONDITIONS:
@@ -326,6 +326,6 @@ class Settling:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether membership has held for long enough that nobody can be under an old suspicion."""
+        """Whether membership has been correct for long enough that no old suspicion can remain."""
         passed_s = self._world.clock.now - self._start_s
         return passed_s - self.held_since_s.get("membership", passed_s) >= QUIET_S

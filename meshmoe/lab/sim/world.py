@@ -1,4 +1,4 @@
-"""The simulated mesh: nodes with the product's machines on virtual processes, and what is between them."""
+"""The simulated mesh: nodes that run the real state machines on virtual processes, and the network between them."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ Phase = Literal["joining", "serving", "leaving", "parting", "gone"]
 
 
 class Machine(NamedTuple):
-    """What stays the same from life to life of a node.
+    """The properties of a node that survive restarts.
 
     Attributes:
-        capacity_bytes: Its budget for experts.
-        clock_rate: Of its clocks, against true time.
+        capacity_bytes: Its memory budget for experts.
+        clock_rate: The rate of its clocks relative to true time.
         wall_ahead_s: How far its wall clock is ahead.
     """
 
@@ -61,7 +61,7 @@ class Machine(NamedTuple):
 
 
 class World:
-    """Nodes by name, the network between them, and what can be done to them. All chance is ``rng``'s."""
+    """The nodes by name, their network, and the operations on them. All randomness comes from ``rng``."""
 
     def __init__(
         self,
@@ -75,11 +75,11 @@ class World:
         """A world without running nodes.
 
         Args:
-            rng: Of everything that happens by chance.
-            expert_bytes: Size of every expert, on disk and in memory.
-            boxes: Those that there are.
-            rule: The custody rule; None for the product's.
-            say: Hears every note as it is made.
+            rng: The source of all randomness.
+            expert_bytes: The size of every expert, on disk and in memory.
+            machines: The machines that can run nodes.
+            rule: The custody rule, or None for the real one.
+            say: Receives each log line as it is written.
         """
         self.rng = rng
         self.clock = Clock()
@@ -92,11 +92,11 @@ class World:
         self.plans = False
         """Whether nodes agree on plans by themselves."""
         self.nodes: dict[NodeId, SimNode] = {}
-        """The last life of each."""
+        """The latest process run of each node."""
         self.watcher = Watcher()
         self.log: list[str] = []
         self.last_change_s = 0.0
-        """When a node was started last, crashed, or said farewell."""
+        """When a node last started, crashed or left."""
         self.left: dict[NodeId, SimNode] = {}
         """Nodes that have said farewell and were not started again."""
         self._say = say
@@ -110,30 +110,30 @@ class World:
         return [node for node in self.nodes.values() if node.alive]
 
     def note(self, text: str) -> None:
-        """For whoever reads a failure."""
+        """Add a line to the log that is shown on failure."""
         line = f"{self.clock.now:8.3f} {text}"
         self.log.append(line)
         if self._say is not None:
             self._say(line)
 
-    # -- lives ------------------------------------------------------------
+    # -- starting and stopping nodes ------------------------------------------------------------
 
     def new_disk(self, *, whole_model: bool) -> Disk:
         """An empty disk, or one with the checkpoint."""
         return Disk(next(self._serials), self.expert_bytes, whole_model=whole_model)
 
     def start(self, name: NodeId, disk: Disk, *, moves: bool = False) -> SimNode:
-        """Start a node, or its next life.
+        """Start or restart a node.
 
         Args:
-            name: Which.
-            disk: With what.
-            moves: Whether it listens elsewhere than its last life.
+            name: The node's name.
+            disk: Its disk.
+            moves: Whether it listens at a different address than before.
         """
         self.last_change_s = self.clock.now
         machine, last = self.machines[name], self.nodes.get(name)
         state = None if disk.state is None else decode_state(disk.state)
-        # A node whose disk is lost has only its wall clock to be later than its earlier lives.
+        # A node that lost its disk has only its wall clock to make its generation newer than its earlier ones.
         generation = next_generation(state, int((1e6 + self.clock.now + machine.wall_ahead_s) * 1000))
         endpoints = last.endpoints if last is not None and not moves else Endpoints("10.0.0.1", next(self._ports))
         self.note(f"{name} starts as {generation} with {len(disk.whole_units())} units on disk")
@@ -164,7 +164,7 @@ class World:
     # -- the network ------------------------------------------------------------
 
     def carry(self, sender: SimNode, peer: NodeId, endpoints: Endpoints, message: Message) -> None:
-        """Bring a message to whoever listens at ``endpoints`` when it arrives."""
+        """Deliver a message to the node that is listening at ``endpoints`` when it arrives."""
         if message is not self._last_packed[0]:  # the same message to several peers is packed once
             self._last_packed = (message, msgspec.msgpack.encode(message))
         packed, kind = self._last_packed[1], type(message)
@@ -204,7 +204,7 @@ class World:
         self.network.carry((asker.name, request.peer), deliver)
 
     def carry_piece(self, server: SimNode, asker: SimNode, answer: PieceArrived | PieceFailed) -> None:
-        """Bring a piece, or the word that there is none, to the life that asked for it."""
+        """Deliver a piece, or the reply that it is unavailable, to the process that requested it."""
 
         def deliver() -> None:
             if asker.custody is not None:
@@ -216,13 +216,13 @@ class World:
 
 
 class Watcher:
-    """Hears what nodes do; this one lets everything pass. See `meshmoe.lab.sim.checker`."""
+    """Observes what nodes do. This base class checks nothing. See `meshmoe.lab.sim.checker`."""
 
     def effect(self, node: SimNode, effect: CustodyEffect) -> None:
-        """Custody is about to have something done."""
+        """Called before a custody effect is carried out."""
 
     def news(self, node: SimNode, effect: object) -> None:
-        """Membership says something about somebody."""
+        """Called when a node reports a membership change."""
 
     def message(self, message: Message) -> None:
         """A message arrives."""
@@ -231,17 +231,17 @@ class Watcher:
         """A node has made or released claims."""
 
     def yielded(self, node: SimNode) -> None:
-        """A node was told that a later life has its name."""
+        """Called when a node learns that a newer generation has its name."""
 
     def says_farewell(self, node: SimNode) -> None:
-        """A node begins to say that it goes."""
+        """Called when a node begins to announce its departure."""
 
     def has_ended(self, node: SimNode, custody: set[ExpertId]) -> None:
         """A node has crashed with these in its custody, or has left."""
 
 
 class SimNode:
-    """One life of one node."""
+    """One process run of one node."""
 
     def __init__(
         self,
@@ -256,13 +256,13 @@ class SimNode:
         """Start the process.
 
         Args:
-            world: Where it lives.
-            name: Its name.
-            generation: Of this life.
+            world: The simulated mesh.
+            name: The node's name.
+            generation: The generation of this run.
             endpoints: Where it listens.
-            capacity_bytes: Its budget for experts.
+            capacity_bytes: Its memory budget for experts.
             disk: Its disk.
-            rate: Of its clock.
+            rate: The rate of its clock relative to true time.
         """
         self.world = world
         self.name = name
@@ -275,11 +275,11 @@ class SimNode:
         self.phase: Phase = "joining"
         self._peers: list[NodeId] = []
         self.kept: tuple[tuple[ExpertId, str], ...] = ()
-        """What a leave could not hand over."""
+        """The experts that it could not hand over when leaving."""
         self.mesh = MeshPart(self.process, self, name, generation, endpoints, world.rng)
         self.custody: CustodyPart | None = None
         self.placement: PlannerPart | None = None
-        """Where the world has its nodes plan."""
+        """The planner, in worlds where nodes run the real one."""
         self._planned_for: object = None
         self._view_is_news = False
         self._report()
@@ -332,7 +332,7 @@ class SimNode:
             self.custody.feed(HandOver())
 
     def handed_over(self, ended: HandOverEnded) -> None:
-        """Custody has given what it could."""
+        """Continue leaving, now that custody has handed over all that it could."""
         self.kept = ended.kept
         self.phase = "parting"
         self.world.last_change_s = self.world.clock.now
@@ -340,16 +340,16 @@ class SimNode:
         self.mesh.feed(Farewell())
 
     def farewell_said(self) -> None:
-        """All is done."""
+        """Finish leaving, now that the departure has been announced."""
         self.phase = "gone"
         self.world.departed(self)
 
     def yields(self) -> None:
-        """Another life has this name."""
+        """Report that a newer generation has taken this node's name."""
         self.world.watcher.yielded(self)
 
     def _begin(self) -> None:
-        """Take part: the model is known, custody begins."""
+        """Start custody, now that the model is known."""
         self.phase = "serving"
         world = self.world
         machine = CustodyMachine(
@@ -431,23 +431,23 @@ class SimNode:
         """Whether the unit that is now verified has a wrong digest."""
         return self.world.rng.random() < self.world.damage
 
-    # -- telling the mesh ------------------------------------------------------------
+    # -- publishing ------------------------------------------------------------
 
     def publish_claims(self, claims: tuple[Claims, ...]) -> None:
-        """Claims, urgently."""
+        """Publish this node's claims as an urgent update."""
         self.mesh.publish(*claims)
 
     def publish_plan(self, plan: Plan) -> None:
-        """What this node is to hold."""
+        """Publish this node's plan."""
         self.mesh.publish(plan)
 
     def follow(self, event: Planned | Want) -> None:
-        """Plans have changed."""
+        """Pass a plan change to custody."""
         if self.custody is not None:
             self.custody.feed(event)
 
     def publish_memory(self) -> None:
-        """What is resident, and what room that leaves."""
+        """Publish the resident experts and the remaining capacity."""
         if self.custody is not None:
             memory = self.custody.machine.context.memory
             self.mesh.publish_holdings(self.custody.resident)
@@ -467,14 +467,14 @@ class SimNode:
         self.mesh.publish(info)
 
     def _report(self) -> None:
-        """Regularly."""
+        """Send the periodic report."""
         if self.phase != "gone":
             self._publish_info()
             self.publish_memory()
             self.process.after(REPORT_S, self._report)
 
     def _measure_lag(self) -> None:
-        """What `MembershipDriver` measures: how late the loop is."""
+        """Measure the event loop lag, as `MembershipDriver` does."""
         if self.process.lag_s > 0.05:
             self.mesh.feed(LocalHealth(self.process.lag_s))
         self.process.after(LAG_PROBE_S, self._measure_lag)
@@ -496,7 +496,7 @@ class SimNode:
                 self.placement.feed(planner_view_of(self.name, self.placement.model, views, self._link, OwnUse()))
 
     def _link(self, peer: NodeId) -> Link | None:
-        """As probes have measured it; rates are not measured here."""
+        """Return the link to a peer as probes have measured it. The simulator does not measure bandwidth."""
         estimate = self.mesh.membership.rtt(peer)
         return None if estimate is None else (estimate.min_ms / 1000, 1e8)
 
