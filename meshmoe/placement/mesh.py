@@ -27,6 +27,9 @@ Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 
+MACHINE_KEY = "box"
+"""The networkx node attribute that holds a node's `Machine`. Callers that build their own graphs rely on its value."""
+
 HOP_S = 450e-6
 """The overhead of a message with hidden states, beyond the link's delay: encoding, sending, decoding and waking
 threads. An expert call and its reply are two messages."""
@@ -196,7 +199,7 @@ def mesh_of(
         ValueError: Two nodes do not reach each other.
     """
     names = tuple(graph)
-    machines: list[Machine] = [graph.nodes[name]["box"] for name in names]
+    machines: list[Machine] = [graph.nodes[name][MACHINE_KEY] for name in names]
     rtt_s, byte_s = _links(graph, 2 * model.row_bytes)
     whats = "read_s", "disk_s", "gpu_bytes", "gpu_s", "row_share"
     read_s, disk_s, gpu_bytes, gpu_s, row_share = (
@@ -375,7 +378,8 @@ def planner_view_of(
     for name, view in serving.items():
         assert view.info is not None
         tokens_per_s = float(demand[name].sum()) / (model.top_k * len(model.expert_bytes))
-        graph.add_node(name, box=_machine(model, view.info, usual, tokens_per_s))
+        machine = _machine(model, view.info, usual, tokens_per_s)
+        graph.add_node(name, **{MACHINE_KEY: machine})
     measured = {name: link(name) for name in views if name != me}
     own = {name: found or UNKNOWN for name, found in measured.items()}
     names = sorted(serving)

@@ -26,7 +26,16 @@ from meshmoe.core.messages import Message
 from meshmoe.core.rendezvous import rendezvous_scores
 from meshmoe.gossip.messages import Plan
 from meshmoe.membership.events import Send
-from meshmoe.placement.mesh import Mask, MeshCosts, ModelBytes, PlannerView, nearest, pack_held, unpack_held
+from meshmoe.placement.mesh import (
+    MACHINE_KEY,
+    Mask,
+    MeshCosts,
+    ModelBytes,
+    PlannerView,
+    nearest,
+    pack_held,
+    unpack_held,
+)
 from meshmoe.placement.messages import Answer, PlanAnswer, PlanDecision, PlanProposal, PlanRow
 from meshmoe.placement.plan import best_plan, cost_s, own_choice
 from meshmoe.placement.token_time import layers_held, token_times, worth
@@ -217,7 +226,11 @@ class Planner:
                 except ValueError:
                     self._rows[name] = plan, np.zeros_like(self.held)
         machines = {
-            name: (data["box"].memory_bytes, data["box"].spans, round(2 * math.log2(data["box"].read_s)))
+            name: (
+                data[MACHINE_KEY].memory_bytes,
+                data[MACHINE_KEY].spans,
+                round(2 * math.log2(data[MACHINE_KEY].read_s)),
+            )
             for name, data in sight.graph.nodes(data=True)
         }
         plans = {name: plan for name, (plan, _) in self._rows.items()}

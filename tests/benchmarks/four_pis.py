@@ -28,8 +28,8 @@ def main():
         model, "pi " * PIS, [pi.parsed_capacity().resolve(model.total_bytes) / model.total_bytes] * PIS, RTT_MS
     )
     for name in graph:
-        machine = graph.nodes[name]["box"]
-        graph.nodes[name]["box"] = replace(machine, read_s=1 / pi.memory_rate_bytes_per_s)
+        machine = graph.nodes[name][costs.MACHINE_KEY]
+        graph.nodes[name][costs.MACHINE_KEY] = replace(machine, read_s=1 / pi.memory_rate_bytes_per_s)
     who = np.arange(PIS)[:, None, None]
     spread = np.broadcast_to(np.arange(experts) % PIS == who, (PIS, layers, experts))
     chain = np.broadcast_to((np.arange(layers) * PIS // layers)[:, None] == who, (PIS, layers, experts))

@@ -19,7 +19,7 @@ WATCH_S = 30.0
 
 
 class Detection(NamedTuple):
-    """What one run showed."""
+    """The results of one run."""
 
     false_deaths: int
     """Up to the end, detection included."""
@@ -66,7 +66,7 @@ def detect(
 def table(sizes: list[int], losses: list[float], seeds: int, config: MembershipConfig, path: Path) -> list[str]:
     """Lines of the markdown table; suspicions and bytes sent are a node's, the former in a minute."""
     lines = [
-        "| nodes | loss | seeds | first node, s: median (most) | last node, s | suspicions | false deaths | B/s |",
+        "| nodes | loss | seeds | first node, s: median (max) | last node, s | suspicions | false deaths | B/s |",
         "|---|---|---|---|---|---|---|---|",
     ]
     for n in sizes:

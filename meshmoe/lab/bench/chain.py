@@ -121,11 +121,11 @@ async def _measure(
 async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: Sequence[str], tell: Progress) -> None:
     """Start a chain with a fixed placement, so that every run measures the same split."""
     count = len(parts)
-    held: dict[str, Any] = {f"box-{at}": own for at, own in enumerate(parts, 1)}
+    held: dict[str, Any] = {f"node-{at}": own for at, own in enumerate(parts, 1)}
     np.savez(mesh.directory / "held.npz", **held)
     for name, own in held.items():
         percent = min(100, math.ceil(100 * sizes.expert_bytes[own].sum() / sizes.expert_bytes.sum()) + 1)
-        peer = ["--peer", await mesh.join_token("box-1")] if mesh.nodes else []
+        peer = ["--peer", await mesh.join_token("node-1")] if mesh.nodes else []
         node = mesh.add(name, "--no-discovery", "--capacity", f"{percent}%", *flags)
         node.prefix = [sys.executable, "-m", "meshmoe.lab.placement.holding", str(mesh.directory / "held.npz")]
         node.start(*peer)

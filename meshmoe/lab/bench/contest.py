@@ -348,7 +348,7 @@ async def open_contestants(
             servers = tuple(node_server(node.name, node.socket_path) for node in nodes)
             contestants.append(Contestant(name, servers, nodes))
         if wanted.machines > 1:
-            progress(f"starting {wanted.machines} boxes")
+            progress(f"starting {wanted.machines} nodes")
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="mm-", ignore_cleanup_errors=True))
             mesh = await stack.enter_async_context(open_local_mesh(Path(directory), wanted.start_timeout_s))
             contestants.append(await _start_machines(mesh, wanted))
@@ -368,12 +368,13 @@ async def _start_machines(mesh: LocalMesh, wanted: Wanted) -> Contestant:
     own = ["--model", str(wanted.model)] if wanted.model is not None else []
     share = f"{100 / wanted.machines + 1:.0f}%"  # rounded up so that the whole model fits
     for number in range(wanted.machines):
-        peer = ["--peer", await mesh.join_token("box-1")] if number else []
+        peer = ["--peer", await mesh.join_token("node-1")] if number else []
         flags = ["--no-discovery", "--capacity", share, *shlex.split(wanted.join)]
-        mesh.add(f"box-{number + 1}", *flags).start(*own, *peer)
+        mesh.add(f"node-{number + 1}", *flags).start(*own, *peer)
     await mesh.wait_serving()
     await mesh.wait_settled()
     nodes = tuple(mesh.nodes.values())
+    # The name appears in --json output, where scripts match on it.
     return Contestant(f"{wanted.machines} boxes", (node_server(nodes[0].name, nodes[0].socket_path),), nodes)
 
 

@@ -29,7 +29,7 @@ from meshmoe.lab.topology import Topology, links_of, parse_topology
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.paths import read_data_file
-from meshmoe.placement.mesh import Machine, Mask, ModelBytes
+from meshmoe.placement.mesh import MACHINE_KEY, Machine, Mask, ModelBytes
 
 LOOK_S = 1.0
 WINDOW_TOKENS = 32
@@ -261,7 +261,7 @@ async def _against(run: _Run, shape: ModelBytes) -> Against | None:
         for half, calls in enumerate(halves):
             calls[name] = np.concatenate(windows[half::2]).astype(np.int16)
         status = await node.status()
-        graph.nodes[name]["box"] = Machine(int(status["peers"][0]["capacity_bytes"]))
+        graph.nodes[name][MACHINE_KEY] = Machine(int(status["peers"][0]["capacity_bytes"]))
         for layer, experts in enumerate(status["coverage"]["holders_by_layer"]):
             for index, who in enumerate(experts):
                 held[i, layer, index] = 0 in who

@@ -17,7 +17,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import Plan
 from meshmoe.lab.sim.process import Clock
 from meshmoe.membership.events import Send
-from meshmoe.placement.mesh import Machine, Mask, ModelBytes, OwnUse, PlannerView
+from meshmoe.placement.mesh import MACHINE_KEY, Machine, Mask, ModelBytes, OwnUse, PlannerView
 from meshmoe.placement.planner import Changed, MessageReceived, Planner, PlannerEffect, PlannerEvent, PublishPlan, Wake
 
 DELAY_S = 0.05
@@ -136,9 +136,9 @@ class PlannedMesh:
         wrong = np.random.default_rng([self._seed, 1, *me.encode()]).normal(0, self._noise, len(self._graph))
         for name, error in zip(self._graph, wrong, strict=True):
             if name in names:
-                machine: Machine = self._graph.nodes[name]["box"]
+                machine: Machine = self._graph.nodes[name][MACHINE_KEY]
                 read_s = machine.read_s * (1.0 if name == me else float(np.exp(error)))
-                graph.add_node(name, box=replace(machine, read_s=read_s))
+                graph.add_node(name, **{MACHINE_KEY: replace(machine, read_s=read_s)})
         graph.add_edges_from((a, b, link) for a, b, link in self._graph.edges(data=True) if a in graph and b in graph)
         return PlannerView(
             graph, {name: plan for name, plan in plans.items() if name in graph}, {}, self._use[me], True

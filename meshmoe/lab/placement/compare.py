@@ -22,7 +22,7 @@ from meshmoe.lab.placement.forecast import Setting, judged, placements
 from meshmoe.lab.placement.policies import all_policies
 from meshmoe.lab.placement.recorded import Recorded, halves
 from meshmoe.lab.topology import LINK_PRESETS
-from meshmoe.placement.mesh import HOP_S, Machine, Mask, MeshCosts, ModelBytes
+from meshmoe.placement.mesh import HOP_S, MACHINE_KEY, Machine, Mask, MeshCosts, ModelBytes
 from meshmoe.placement.plan import cost_s, filled
 from meshmoe.placement.token_time import token_times
 
@@ -109,7 +109,8 @@ def setting_of_cell(recorded: Recorded, cell: Cell) -> Setting:
     graph: nx.Graph[NodeId] = nx.Graph()
     for kind, share in zip(KINDS, shares, strict=True):
         places = min(each.size, -(-slots * share // sum(shares)))
-        graph.add_node(NodeId(kind), box=Machine(places * expert_bytes, 1 / READ_BYTES_PER_S))
+        machine = Machine(places * expert_bytes, 1 / READ_BYTES_PER_S)
+        graph.add_node(NodeId(kind), **{MACHINE_KEY: machine})
     for at, one in enumerate(KINDS):
         for other in KINDS[:at]:
             rtt_s = link.rtt_s + link.jitter_s

@@ -28,6 +28,7 @@ from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.paths import read_data_file
 from meshmoe.placement.mesh import (
     DISK_BYTES_PER_S,
+    MACHINE_KEY,
     READ_BYTES_PER_S,
     Floats,
     Machine,
@@ -154,7 +155,7 @@ def setting_of(topology: Topology, profiles: Mapping[str, Profile], model: Model
         capacity = parse_capacity(node.capacity) if node.capacity is not None else profile.parsed_capacity()
         if capacity is None:
             raise ConfigError(f"{topology.name}: node {name} has no capacity: add one, or a profile that sets one")
-        graph.nodes[name]["box"] = Machine(
+        graph.nodes[name][MACHINE_KEY] = Machine(
             min(model.total_bytes, capacity.resolve(model.total_bytes)),
             1 / (profile.memory_rate_bytes_per_s or READ_BYTES_PER_S),
             1 / (profile.disk_rate_bytes_per_s or DISK_BYTES_PER_S) if mapped else math.inf,
@@ -251,7 +252,7 @@ def _forecast(setting: Setting, policy: str, held: Mask) -> Forecast:
                 hit=float(found.hit[number]),
                 token_bytes=float(found.wire_bytes[number]),
                 held_bytes=int(setting.model.expert_bytes[held[number]].sum()),
-                capacity_bytes=setting.graph.nodes[name]["box"].memory_bytes,
+                capacity_bytes=setting.graph.nodes[name][MACHINE_KEY].memory_bytes,
                 layers=layers_held(held[number], setting.model.exists),
                 saves_ms=None if saves_s is None else 1e3 * saves_s,
             )

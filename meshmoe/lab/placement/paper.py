@@ -29,7 +29,7 @@ from meshmoe.lab.placement.forecast import Setting, placements
 from meshmoe.lab.placement.policies import DanceMoE, GlobalEplb
 from meshmoe.lab.placement.recorded import halves, load_recorded
 from meshmoe.lab.sim.process import NEVER_S, Clock
-from meshmoe.placement.mesh import HOP_S, Floats, Machine, Mask, MeshCosts, ModelBytes
+from meshmoe.placement.mesh import HOP_S, MACHINE_KEY, Floats, Machine, Mask, MeshCosts, ModelBytes
 from meshmoe.placement.token_time import token_times
 
 SHARES = (1, 1, 2)
@@ -138,7 +138,8 @@ def setting(model: PaperModel, tasks: Sequence[Task], seed: int, mesh: Servers) 
     graph: nx.Graph[NodeId] = nx.Graph()
     for number, share in enumerate(mesh.shares, 1):
         places = min(model.layers * model.experts, -(-slots * share // sum(mesh.shares)))
-        graph.add_node(NodeId(f"server-{number}"), box=Machine(places * expert_bytes, 1 / (share * READ_BYTES_PER_S)))
+        machine = Machine(places * expert_bytes, 1 / (share * READ_BYTES_PER_S))
+        graph.add_node(NodeId(f"server-{number}"), **{MACHINE_KEY: machine})
     names = list(graph)
     for at, one in enumerate(names):
         for other in names[:at]:

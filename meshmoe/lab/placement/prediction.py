@@ -48,7 +48,7 @@ def run_plan(topology: str, model: Path | None, trace: str | None, as_json: bool
 def _show(name: str, found: list[Forecast], parts: str) -> None:
     console, ours = Console(highlight=False), found[-1]
     table = Table(title=f"{name}: planned placement")
-    for column in ("node", "layers", parts, "capacity", "saves the mesh", "time per token", "rounds"):
+    for column in ("node", "layers", parts, "capacity", "benefit to the mesh", "time per token", "rounds"):
         table.add_column(column, justify="left" if column in ("node", "layers") else "right", no_wrap=column == "node")
     for node in ours.nodes:
         table.add_row(

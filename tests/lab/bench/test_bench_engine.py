@@ -114,4 +114,4 @@ def test_files_are_made_of_a_checkpoint_for_llama_cpp(tmp_path, monkeypatch):
         (f"tiny-{kind}", what) for kind in ("Q8_0", "Q4_0") for what in ("read", "write")
     ]
     failed = CliRunner().invoke(bench, [*asked, str(tmp_path / "none.py")])
-    assert "none.py does not make a GGUF file of" in str(failed.exception)
+    assert "none.py could not convert" in str(failed.exception)

@@ -121,7 +121,7 @@ def test_who_has_the_files_and_how_long_they_may_be_read(tmp_path, monkeypatch, 
     files = ["--model", str(tmp_path)]
     every, first = (files, []) if on_every_disk else ([], files)
     assert seen == [START_TIMEOUT_S + 100, (["--device", "cuda", *every], first, 9)]
-    assert words[-1] == "meshmoe serves" + (", and experts still move" if on_every_disk else "")
+    assert words[-1] == "meshmoe is serving" + (", but experts are still moving" if on_every_disk else "")
 
 
 @pytest.mark.parametrize("settle_s", [None, 0.2])

@@ -216,14 +216,14 @@ def test_medians_and_tables():
     assert found.tokens_per_s == pytest.approx(6)
     assert found.gap_p50_ms == found.token_ms == 500
     assert medians([figure(3.0), msgspec.structs.replace(figure(6.0), tokens=figure(3.0).tokens + 1)]).tokens > 0
-    assert "2.00 times the tokens a second" in load_table({"ours": found, "theirs": figure(3.0)})
+    assert "2.00 times the throughput" in load_table({"ours": found, "theirs": figure(3.0)})
     mine = MeshFigure(case="1 in all", contestant="ours", load=found, rtt_ms=100.0)
     assert mine.link_ms == pytest.approx(150)
     assert mine.overhead == pytest.approx(0.7)
     theirs = MeshFigure(case="1 in all", contestant="theirs", load=figure(3.0))
     table = mesh_table([mine, theirs, MeshFigure(case="4 on each node", contestant="ours", load=found)])
-    assert "1 in all: ours / theirs: 2.00 times the tokens a second" in table
-    assert table.count("times the tokens") == 1
+    assert "1 in all: ours / theirs: 2.00 times the throughput" in table
+    assert table.count("times the throughput") == 1
 
 
 def test_each_mesh_takes_part_once_for_each_way_to_draft():

@@ -69,7 +69,7 @@ def test_words_are_filled_in_and_other_braces_stay():
     ("flags", "words"),
     [
         (["--against-command", "serve"], "--against-command needs --links namespaces"),
-        (["--worker-command", "work"], "go with --against-command"),
+        (["--worker-command", "work"], "require --against-command"),
         (["--against-command", "serve 'x", "--links", "namespaces"], "No closing quotation"),
         (
             ["--against-command", "serve", "--links", "namespaces", "--against-node", "d"],
