@@ -272,11 +272,11 @@ def test_the_bench_says_what_it_finds(tmp_path, monkeypatch):
     assert report.equal and report.differences == {"qwen3_moe": [], "model": []}
     assert lines[1:3] == ["qwen3_moe: the same bits", "model: the same bits"]
     assert [line.rpartition(":")[0] for line in lines[3:] if "ready after" not in line] == [
-        "model: one text behind 8 tokens",
-        "model: 2 texts behind 8 tokens",
-        "model: a prompt of 16 tokens",
-        "model: 2 texts behind 8 tokens over the API",
-        "model: one text behind 8 tokens",
+        "model: decode of one request after 8 tokens",
+        "model: decode of 2 requests after 8 tokens",
+        "model: prefill of 16 tokens",
+        "model: decode of 2 requests after 8 tokens over the API",
+        "model: decode of one request after 8 tokens",
     ]
     assert [figure.there == 1 for figure in report.figures] == [True, True, True, True, False]
     assert report.figures[3].engine == report.figures[1].rate

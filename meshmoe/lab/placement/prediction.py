@@ -48,7 +48,7 @@ def run_plan(topology: str, model: Path | None, trace: str | None, as_json: bool
 def _show(name: str, found: list[Forecast], parts: str) -> None:
     console, ours = Console(highlight=False), found[-1]
     table = Table(title=f"{name}: planned placement")
-    for column in ("node", "layers", parts, "capacity", "benefit to the mesh", "time per token", "rounds"):
+    for column in ("node", "layers", parts, "capacity", "benefit", "per token", "rounds"):
         table.add_column(column, justify="left" if column in ("node", "layers") else "right", no_wrap=column == "node")
     for node in ours.nodes:
         table.add_row(
@@ -56,7 +56,7 @@ def _show(name: str, found: list[Forecast], parts: str) -> None:
             node.layers or "none",
             format_size(node.held_bytes),
             format_size(node.capacity_bytes),
-            "needed to fit the model" if node.saves_ms is None else f"{node.saves_ms:.2f} ms/token",
+            "needed to fit model" if node.saves_ms is None else f"saves {node.saves_ms:.2f} ms/token",
             f"{node.token_ms:.2f} ms",
             f"{node.rounds:.2f}",
         )
