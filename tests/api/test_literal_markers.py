@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from types import SimpleNamespace
 from typing import Any
 
@@ -75,3 +76,29 @@ def test_an_answer_may_mention_reasoning_tags(name: str, reasoning: str) -> None
     answer = "Use `<think>` and `</think>`, or only <think>."
     text = (f"<think>{reasoning}</think>" if reasoning else "") + answer + written(name, {"a": "b"})
     assert parsed(name, text, {}) == (reasoning, answer, ['{"a": "b"}'])
+
+
+@pytest.mark.parametrize("name", XML_FORMATS)
+def test_calls_are_complete_when_the_request_also_has_a_response_schema(name: str) -> None:
+    tokenizer = tokenizer_of(name)
+    reader = MessageReader(tokenizer, tool_format_of(tokenizer), "", json_answer=True)
+    parts = reader.read(written(name, {"a": "x"}, {"a": "y"})) + reader.finish("", "stop")
+    assert [part.call and part.call.arguments for part in parts] == ['{"a": "x"}', '{"a": "y"}']
+
+
+def test_special_tokens_are_hidden_in_the_reasoning_before_a_json_answer() -> None:
+    tokenizer = tokenizer_of("hermes")
+    reader = MessageReader(tokenizer, tool_format_of(tokenizer), "", special_tokens=re.compile("<x>"), json_answer=True)
+    parts = reader.read_tokens(["<think>", "H", "<x>", "m", "</think>", '["<x>"]']) + reader.finish("", "stop")
+    assert [(part.reasoning, part.content) for part in parts] == [("Hm", ""), ("", '["<x>"]')]
+
+
+@pytest.mark.parametrize("name", ["hermes", "mistral"])
+@pytest.mark.parametrize("answer", ["<<EOF", "<<<<<<< HEAD", "[[1, 2], [3]]"])
+@pytest.mark.parametrize("json_answer", [False, True])
+def test_an_answer_may_repeat_the_first_character_of_a_marker(name: str, answer: str, json_answer: bool) -> None:
+    tokenizer = tokenizer_of(name)
+    for pieces in (list(answer), [answer[:2], answer[2:]]):
+        reader = MessageReader(tokenizer, tool_format_of(tokenizer), "", json_answer=json_answer)
+        parts = reader.read_tokens(pieces) + reader.finish("", "stop")
+        assert "".join(part.content for part in parts) == answer

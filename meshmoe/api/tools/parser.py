@@ -114,12 +114,13 @@ class MessageReader:
             if not self._json_answer:
                 return [part for piece in re.split("(?=<)", text) for part in self._feed(piece)]
             parts: list[Part] = []
-            for at, character in enumerate(text):
-                parts += self._parts(self._parser.feed(character))
+            # A special token is fed whole, because it could not be hidden one character at a time.
+            for piece in re.finditer(f"{self._special.pattern}|." if self._special else ".", text, re.DOTALL):
+                parts += self._feed(piece[0])
                 if self._begun["content"]:
                     parts += self._parts(self._parser.finalize()[1])
                     self._parser = None
-                    return parts + self.read(self._spaces["content"] + text[at + 1 :])
+                    return parts + self.read(self._spaces["content"] + text[piece.end() :])
             return parts
         except Exception as error:  # a tokenizer's own template may raise anything
             return self._give_up(error, text)
@@ -130,14 +131,10 @@ class MessageReader:
         self._tail = (self._tail + piece)[-_TAIL_CHARS:]
         events = self._parser.feed(piece)
         parts = self._parts(events)
-        if self._answer_template and self._begun["content"] and events:
-            last = events[-1]
-            # The old parser must not be holding back text that may turn out to be a marker.
-            if (last["type"], last["field"]) == ("region_chunk", "content") and self._tail.endswith(
-                last["text"][-_TAIL_CHARS:]
-            ):
-                self._parser = ResponseParser(self._answer_template, "", tools=self._tools)
-                self._answer_template = None
+        in_answer = bool(events) and (events[-1]["type"], events[-1]["field"]) == ("region_chunk", "content")
+        if self._answer_template and self._begun["content"] and in_answer and not _holds_back(self._parser):
+            self._parser = ResponseParser(self._answer_template, "", tools=self._tools)
+            self._answer_template = None
         return parts
 
     def finish(self, text: str, reason: str) -> list[Part]:
@@ -218,6 +215,11 @@ class MessageReader:
         self._parser = None
         unread, self._unread = self._unread, ""
         return [Part(unread + text)] if unread + text else []
+
+
+def _holds_back(parser: ResponseParser) -> bool:
+    """Return whether a parser is holding back text that may turn out to be a marker."""
+    return any(event["type"] != "region_close" for event in deepcopy(parser).finalize()[1])
 
 
 def _answer_template(form: ToolCallFormat) -> dict[str, Any] | None:
