@@ -149,6 +149,35 @@ def test_what_is_no_text_is_refused(chatty: Served, part: dict[str, Any]) -> Non
     assert answer.json()["error"]["param"] == "messages[0].content"
 
 
+@pytest.mark.parametrize(
+    "unused",
+    [
+        {"file": {}},
+        {"source": {"type": "", "media_type": "", "data": ""}},
+        {"image_url": {"url": "", "detail": "auto"}},
+        {"input_audio": {"data": "", "format": "wav"}},
+    ],
+)
+def test_a_text_part_may_have_the_empty_fields_of_other_parts(chatty: Served, unused: dict[str, Any]) -> None:
+    asked = {"role": "user", "content": [{"type": "text", "text": "Hi", **unused}]}
+    assert "user\nHi<|im_end|>" in read(chatty, "/v1/chat/completions", asked)
+
+
+@pytest.mark.parametrize("image", [{"images": [PNG]}, {"inline_data": {"mime_type": "image/png", "data": PNG}}])
+def test_an_image_inside_a_text_part_is_not_ignored(chatty: Served, image: dict[str, Any]) -> None:
+    asked = {"role": "user", "content": [{"type": "text", "text": "See", **image}]}
+    assert ask(chatty, "/v1/chat/completions", asked).json()["error"]["param"] == "messages[0].content"
+
+
+@pytest.mark.parametrize("image", [{"image": "http://x/a.png"}, {"image_url": URL}, {"data": URL}])
+def test_a_search_result_with_a_thumbnail_keeps_its_text(chatty: Served, image: dict[str, str]) -> None:
+    page = {"type": "page", "title": "Mesh", "url": "http://x", "content": "A net.", **image}
+    called = {"role": "assistant", "content": None, "tool_calls": [CALL]}
+    result = {"role": "tool", "tool_call_id": "a", "content": [page]}
+    prompt = read(chatty, "/v1/chat/completions", USER, called, result)
+    assert "tool\nMesh\nhttp://x\nA net.\n[page: this model reads text only]<|im_end|>" in prompt
+
+
 BILLING = "x-anthropic-billing-header: cc_version=2.1.0.f3; cc_entrypoint=cli; cch=1a2b3;"
 RULES = "Never delete a file."
 

@@ -42,8 +42,22 @@ _TEXTS = (
 )
 """Fields that are text or contain text, in the order in which they appear in the prompt."""
 
-_PAYLOADS = ("data", "file_id", "file_url", "input_audio", "audio_url", "video_url", "image_embeds")
+_PAYLOADS = (
+    "data",
+    "file_id",
+    "file_url",
+    "input_audio",
+    "audio_url",
+    "video_url",
+    "image_embeds",
+    "images",
+    "inline_data",
+    "inlineData",
+)
 """Fields that carry or refer to something that cannot be read here."""
+
+_LABELS = ("type", "detail", "format", "media_type", "mime_type")
+"""Fields that only describe a payload, and may have a default value when there is none."""
 
 IMAGE = "\ufdd0"
 """Placeholder for an image in a message's text. It is a Unicode noncharacter, and is removed from user input."""
@@ -157,11 +171,13 @@ def _texts(value: Any) -> list[str | ContentPart | None]:
     if isinstance(value, list):
         return [text for each in value for text in _texts(each)]
     if isinstance(value, dict) and _is_image(value):
-        # Clients with one struct for all kinds of part send a text field beside the image.
-        return [caption, value] if isinstance(caption := value.get("text"), str) and caption else [value]
+        return [*_captions(value), value]
     if not isinstance(value, dict) or value.get("type") == "url":
         return [None]
-    found = [text for name in _TEXTS if value.get(name) is not None for text in _texts(value[name])]
+    fields = [value[name] for name in _TEXTS if value.get(name) is not None]
+    if isinstance(value.get("text"), str):
+        fields = [field for field in fields if isinstance(field, str) or _is_set(field)]
+    found = [text for field in fields for text in _texts(field)]
     if value.get("type") == "text" and isinstance(value.get("data"), str):
         found.append(value["data"])
     elif value.get("file_data") and isinstance(value["file_data"], str):
@@ -169,6 +185,14 @@ def _texts(value: Any) -> list[str | ContentPart | None]:
     elif any(_is_set(value.get(name)) for name in _PAYLOADS):
         found.append(None)
     return found or [None]
+
+
+def _captions(image: ContentPart) -> list[str]:
+    """Return the text that comes with an image, such as that of a search result with a thumbnail."""
+    # Clients with one struct for all kinds of part send a text field even beside a plain image.
+    names = ("text",) if image.get("type") in _IMAGES or image.get("type") == "text" else _TEXTS
+    texts = [text for name in names for text in _texts(image.get(name))]
+    return [text for text in texts if isinstance(text, str) and text and text[:11].lower() != "data:image/"]
 
 
 def _is_image(part: ContentPart) -> bool:
@@ -183,7 +207,9 @@ def _is_image(part: ContentPart) -> bool:
 
 def _is_set(value: Any) -> bool:
     """Return whether a field has content. Some clients send unused fields as empty structs, such as ``{"url": ""}``."""
-    return any(value.values()) if isinstance(value, dict) else bool(value)
+    if isinstance(value, dict):
+        return any(field for name, field in value.items() if name not in _LABELS)
+    return bool(value)
 
 
 def _text_file(data: str) -> str | None:
