@@ -108,8 +108,9 @@ class ProgressWatch:
         self._watched.pop(number, None)
         now_s = self._clock.current_time()
         for node in call.nodes:
-            if now_s - call.heard_s >= self._survived_s(node, now_s):
-                self._survived[node] = now_s - call.heard_s, now_s + REMEMBER_S
+            silent_s, survived_s = now_s - call.heard_s, self._survived_s(node, now_s)
+            if 2 * silent_s >= survived_s:  # a silence of similar length shows that the node is still this slow
+                self._survived[node] = max(silent_s, survived_s), now_s + REMEMBER_S
 
     async def run(self) -> None:
         """Fail silent calls with `LateError`, until cancelled."""

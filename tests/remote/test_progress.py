@@ -78,6 +78,20 @@ async def test_a_late_reply_buys_a_node_that_sends_no_reports_more_time_for_a_wh
 
 
 @mock_clock_test
+async def test_a_node_that_stays_slow_keeps_its_extra_time():
+    async with open_home() as home:
+        first = home.call()
+        await trio.sleep(40)
+        home.watch.replied("c", first)
+        for _ in range(int(2 * REMEMBER_S / 30)):
+            number = home.call()
+            await trio.sleep(30)
+            home.watch.replied("c", number)
+            home.calls.end(number)
+        assert list(home.failed_s) == [first]
+
+
+@mock_clock_test
 async def test_reports_go_only_to_a_home_node_that_asked_for_them():
     """A node of the first release would count them as bad messages, and finally ban the sender."""
     hub, reports = MemoryHub(), []
