@@ -84,7 +84,7 @@ def test_rotations_that_do_not_fit_are_not_computed(tmp_path, monkeypatch):
 
 def test_heads_that_do_not_fit_and_modules_are_refused(tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path, seed=5))
-    with pytest.raises(CheckpointError, match="heads of 16 numbers are not kept in q8_0: leave --kv-cache-type away"):
+    with pytest.raises(CheckpointError, match="head size 16 cannot be stored in q8_0: omit --kv-cache-type"):
         load_model(checkpoint, kv_cache_type="q8_0")
     with pytest.raises(CheckpointError, match="only the native backend supports --kv-cache-type: omit it"):
         load_model(checkpoint, decode="generic", kv_cache_type="q8_0")

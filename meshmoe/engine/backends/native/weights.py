@@ -41,7 +41,7 @@ def cache_bytes(layer: LayerTable, kv_dtype: Kind) -> int:
     if kv_dtype != Kind.Q8_0:
         return numbers * (4 if kv_dtype == Kind.F32 else 2)
     if odd := next((n for n in (d, layer.decay.outputs if latent else layer.value_dim) if n % BLOCK), 0):
-        raise ValueError(f"heads of {odd} numbers are not kept in q8_0: leave --kv-cache-type away")
+        raise ValueError(f"a KV cache with head size {odd} cannot be stored in q8_0: omit --kv-cache-type")
     return numbers * (BLOCK + 2) // BLOCK  # two bytes of scale per 32 values
 
 
