@@ -29,7 +29,7 @@ from meshmoe.api.prompt.chat_body import (
 )
 from meshmoe.api.prompt.chat_template import has_assistant_prefill
 from meshmoe.api.prompt.client_tools import anthropic_tool
-from meshmoe.api.prompt.content import Content, ContentPart, images_in, with_attached
+from meshmoe.api.prompt.content import Content, ContentPart, attachments_of, images_in, with_attached
 from meshmoe.api.prompt.reasoning import ON
 from meshmoe.api.prompt.request_body import GenerationFields, JsonSchemaFormat, read_request, tokens_max
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
@@ -60,6 +60,8 @@ class AnthropicMessage(msgspec.Struct, frozen=True):
     role: Literal["user", "assistant", "system"]
     content: Content
     images: list[Any] | None = None
+    image: Any = None
+    image_url: Any = None
 
 
 class OfferedTool(msgspec.Struct, frozen=True):
@@ -215,7 +217,7 @@ def _system(system: Content | None) -> list[ChatMessage]:
 
 def _plain(said: AnthropicMessage, index: int) -> list[ChatMessage]:
     """Convert a message. Its ``tool_result`` blocks become separate messages of role ``tool``."""
-    blocks = with_attached(said.content, said.images) or said.content
+    blocks = with_attached(said.content, attachments_of(said)) or said.content
     if isinstance(blocks, str):
         return [ChatMessage(said.role, blocks)] if blocks or said.role != "system" else []
     content, thoughts, calls, results = list[ContentPart](), list[str](), list[CalledTool](), list[ChatMessage]()

@@ -21,7 +21,7 @@ from meshmoe.api.errors import JsonResponse, error_answer, unsupported
 from meshmoe.api.openai.chat import arguments_object, ask, call_id, content_logprobs
 from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, Tool
 from meshmoe.api.prompt.chat_template import has_assistant_prefill
-from meshmoe.api.prompt.content import without_billing_line
+from meshmoe.api.prompt.content import attachments_of, without_billing_line
 from meshmoe.api.prompt.reasoning import ON
 from meshmoe.api.prompt.request_body import (
     TOP_LOGPROBS_MAX,
@@ -62,6 +62,8 @@ class Message(msgspec.Struct, frozen=True):
     tool_calls: list[PastToolCall] | None = None
     tool_name: str | None = None
     tool_call_id: str | None = None
+    image: Any = None
+    image_url: Any = None
 
 
 class Options(GenerationFields, kw_only=True):
@@ -295,7 +297,7 @@ def _plain(messages: list[Message]) -> list[ChatMessage]:
                 tool_call_id=answered and answered[2],
                 name=message.tool_name,
                 reasoning_content=message.thinking,
-                images=message.images,
+                images=attachments_of(message),
             )
         )
     return plain

@@ -348,7 +348,7 @@ def _plan_layer(
     if not uses:
         raise CheckpointError(
             f"{origin} has no weights for {shape.name}, though its configuration names {shape.n_experts} experts: it "
-            "is incomplete, or a dense model; choose another Mixture-of-Experts checkpoint"
+            "is incomplete, or a dense model; download it again, or choose another checkpoint"
         )
     groups: dict[tuple[str, str | None, str], list[str]] = defaultdict(list)
     for key, use in uses.items():

@@ -200,7 +200,9 @@ def prompt_tokens(served: Served, path: str, **body: Any) -> int:
         answer = client.post(path, json={**body, "max_tokens": 1})
     assert answer.status_code == 200, answer.text
     found = answer.json()
-    return int(found["usage"]["prompt_tokens"] if "usage" in found else found["input_tokens"])
+    return int(
+        found["usage"]["prompt_tokens"] if "usage" in found else found.get("input_tokens") or found["prompt_eval_count"]
+    )
 
 
 IMAGE = noise(9)
@@ -238,6 +240,25 @@ def test_json_fields_have_their_standard_and_their_older_name(served: Served) ->
     assert (timings["images_s"], timings["pictures_s"]) == (0.25, 0.25)
     gpu = GpuStatus(name="", memory_bytes=9, room_bytes=7, experts=0, expert_bytes=0)
     assert (gpu.capacity_bytes, gpu.room_bytes) == (7, 7)
+
+
+@pytest.mark.parametrize("field", ["image", "image_url"])
+def test_an_image_beside_the_content_is_read_on_every_api(served: Served, field: str) -> None:
+    def counts(**attached: Any) -> list[int]:
+        message = {"role": "user", "content": SEE, **attached}
+        call = {"type": "function_call", "call_id": "1", "name": "look", "arguments": "{}"}
+        output = {"type": "function_call_output", "call_id": "1", "output": "seen", **attached}
+        return [
+            prompt_tokens(served, "/v1/chat/completions", messages=[message]),
+            prompt_tokens(served, "/v1/messages/count_tokens", messages=[message]),
+            prompt_tokens(served, "/api/chat", messages=[message], stream=False, options={"num_predict": 1}),
+            prompt_tokens(served, "/v1/responses/input_tokens", input=[message]),
+            prompt_tokens(served, "/v1/responses/input_tokens", input=[{"role": "user", "content": SEE}, call, output]),
+        ]
+
+    gains = [found - plain for found, plain in zip(counts(**{field: url(IMAGE)}), counts(), strict=True)]
+    assert gains[0] > 0
+    assert gains == gains[:1] * len(gains)
 
 
 def test_images_outside_user_messages_are_read(served: Served) -> None:

@@ -25,7 +25,7 @@ from meshmoe.api.prompt.chat_body import (
     ToolName,
 )
 from meshmoe.api.prompt.client_tools import openai_tool
-from meshmoe.api.prompt.content import Content, ContentPart, with_attached
+from meshmoe.api.prompt.content import Content, ContentPart, attachments_of, with_attached
 from meshmoe.api.prompt.request_body import (
     GenerationFields,
     JsonObjectFormat,
@@ -60,6 +60,8 @@ class Item(msgspec.Struct, frozen=True, omit_defaults=True):
     tools: Any = None
     result: Any = None
     images: list[Any] | None = None
+    image: Any = None
+    image_url: Any = None
 
 
 class OfferedTool(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -282,13 +284,15 @@ def _messages(instructions: str | None, items: list[Item]) -> list[ChatMessage]:
         elif kind == "message" and item.role == "assistant":
             if turn.keys() - {"reasoning_content"}:
                 end_turn()
-            turn["content"] = with_attached(item.content, item.images)
+            turn["content"] = with_attached(item.content, attachments_of(item))
         elif kind == "message":
             end_turn()
-            messages.append(ChatMessage(item.role, item.content, images=item.images))
+            messages.append(ChatMessage(item.role, item.content, images=attachments_of(item)))
         elif kind.endswith("_output"):
             end_turn()
-            messages.append(ChatMessage("tool", _output(item), tool_call_id=item.call_id or item.id))
+            messages.append(
+                ChatMessage("tool", _output(item), tool_call_id=item.call_id or item.id, images=attachments_of(item))
+            )
         elif kind.endswith("_call") and item.call_id:  # a call without an id was run by a server
             turn.setdefault("tool_calls", []).append(CalledTool(_called(item), item.call_id))
         elif kind == "image_generation_call" and item.result:

@@ -9,7 +9,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from meshmoe.api.errors import wrong
-from meshmoe.api.prompt.content import Content, with_attached
+from meshmoe.api.prompt.content import Content, attachments_of, with_attached
 from meshmoe.api.prompt.request_body import TOP_LOGPROBS_MAX, GenerationFields
 
 ToolName = Annotated[str, Meta(pattern=r"^[\w.-]{1,128}$")]
@@ -194,7 +194,7 @@ class ChatMessage(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         """Move attached images into the content."""
-        if attached := [*(self.images or ()), *filter(None, (self.image, self.image_url))]:
+        if attached := attachments_of(self):
             msgspec.structs.force_setattr(self, "content", with_attached(self.content, attached))
             for name in ("images", "image", "image_url"):
                 msgspec.structs.force_setattr(self, name, None)

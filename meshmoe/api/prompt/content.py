@@ -12,7 +12,7 @@ import re
 from collections import OrderedDict
 from collections.abc import Callable
 from hashlib import sha256
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -86,6 +86,27 @@ def text_of(content: Content, instead: Callable[[str, ContentPart | None], str])
             result += "\n" * ((after_block or is_block) and result[-1:] not in ("", "\n")) + text
             after_block = is_block
     return result
+
+
+class HasAttachments(Protocol):
+    """A message of any API, with the fields in which clients attach images beside its content."""
+
+    @property
+    def images(self) -> list[Any] | None:
+        """Several images."""
+
+    @property
+    def image(self) -> Any:
+        """A single image."""
+
+    @property
+    def image_url(self) -> Any:
+        """Another name for `image`."""
+
+
+def attachments_of(message: HasAttachments) -> list[Any]:
+    """Return the images that are attached to a message outside its content."""
+    return [*(message.images or ()), *filter(_is_set, (message.image, message.image_url))]
 
 
 def with_attached(content: Content | None, images: list[Any] | None) -> Content | None:

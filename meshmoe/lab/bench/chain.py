@@ -133,7 +133,7 @@ async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: S
     await mesh.wait_serving()
     for at, node in enumerate(mesh.nodes.values(), 1):
         status = await node.status()
-        on_gpu = f", {status['card']['experts']} of them on {status['card']['name']}" if status["card"] else ""
+        on_gpu = f", {status['gpu']['experts']} of them on {status['gpu']['name']}" if status["gpu"] else ""
         tell(f"node {at} of {count} serves with {status['peers'][0]['experts_held']} experts{on_gpu}")
 
 
