@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import shutil
 import socket
 import subprocess
@@ -17,7 +18,7 @@ from click.testing import CliRunner
 
 from meshmoe.cli.main import cli
 from meshmoe.cli.setup import unit_for
-from meshmoe.native.build import kinds_of, machine
+from meshmoe.native.build import _compiler, kinds_of, machine
 from tests.docs.test_commands import check
 
 ROOT = Path(__file__).parents[2]
@@ -122,11 +123,14 @@ def test_what_the_container_is_given_makes_a_whole_wheel(tmp_path: Path) -> None
         elif source.exists():
             shutil.copy(source, target)
     build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
-    subprocess.run(build, cwd=tmp_path / "src", check=True, capture_output=True)
+    # Preprocessing finds a missing source; tests/native/test_processors.py compiles every variant in full.
+    environment = os.environ | {"CC": shlex.join([*_compiler(None), "-E"])}
+    subprocess.run(build, cwd=tmp_path / "src", env=environment, check=True, capture_output=True)
     (wheel,) = tmp_path.glob("*.whl")
     with zipfile.ZipFile(wheel) as packed:
         names = set(packed.namelist())
-    ours = [*(ROOT / "meshmoe").rglob("*.py"), *(ROOT / "meshmoe/model/bundled/edge-12m").iterdir()]
+    ours = [*(ROOT / "meshmoe").rglob("*.py"), *(ROOT / "meshmoe").rglob("*.[ch]")]
+    ours += [*(ROOT / "meshmoe/model/bundled/edge-12m").iterdir()]
     data = [*(ROOT / "nodes").iterdir(), *(ROOT / "topology").iterdir(), UNIT]
     assert {str(path.relative_to(ROOT)) for path in ours} <= names
     assert {f"meshmoe/data/{path.relative_to(ROOT)}" for path in data} <= names
