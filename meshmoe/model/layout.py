@@ -318,7 +318,8 @@ def _uses(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin:
 
 def trunk_weight_count(architecture: Architecture, weight: TrunkWeight) -> int:
     """Return how many numbers a weight has. One half of a split ``kv_b_proj`` has only its share of the parameter's."""
-    count, config = math.prod(architecture.parameters[weight.parameter]), architecture.config
+    count: int = math.prod(architecture.parameters[weight.parameter])
+    config = architecture.config
     half = weight.name.rpartition("/")[2]
     if half not in LATENT_PARTS.values():
         return count

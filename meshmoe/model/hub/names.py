@@ -188,7 +188,7 @@ def gguf_models(files: Collection[str]) -> dict[str, list[str]]:
     def rank(shards: tuple[str, ...]) -> tuple[bool, int, tuple[str, ...]]:
         return not all(shard in files for shard in shards), len(shards), shards
 
-    return {key: list(min(found, key=rank)) for key, found in sorted(sets.items())}
+    return {key: list(min(map(rank, found))[-1]) for key, found in sorted(sets.items())}
 
 
 def choose_gguf(repository: str, files: Iterable[str], tag: str) -> list[str]:
