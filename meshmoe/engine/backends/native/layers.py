@@ -190,7 +190,7 @@ class LayerReader:
             (read_groups if hasattr(indexer, "local_blocks") else read_indexer)(row, weights, indexer)
 
     def _kv_source(self, module: Any) -> Any:
-        """Return the attention module whose keys and values a layer reads. Usually that is its own."""
+        """Return the attention module whose KV cache a layer reads. Usually that is its own."""
         if not getattr(module, "is_kv_shared_layer", False):
             return module
         modules = (block.self_attn for block in self._model.layers)
