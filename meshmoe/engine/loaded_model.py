@@ -147,9 +147,11 @@ class LoadedModel:
             alike[_form_of(layer)] += [expert for expert in self.experts if expert.layer == layer.ordinal]
         pool = ExpertPool(sys.maxsize)
         for experts in alike.values():
+            weights = None
             if (stored := next(filter(source.has_expert, experts), None)) is not None:
-                weights = self.load_expert(source, stored)
-            else:
+                with contextlib.suppress(CheckpointError):  # the node fetches a damaged expert again once it runs
+                    weights = self.load_expert(source, stored)
+            if weights is None:
                 dtype = _kept_in(source, [source.layout.layer_of(experts[0])], self.dtype)
                 weights = Expert.of(random_expert(expert_shapes(source, experts[0].layer, dtype)), self.rounded)
                 weights.table.up.limit = getattr(self.layers[experts[0].layer].module, "limit", 0.0)

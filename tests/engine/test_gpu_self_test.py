@@ -8,6 +8,7 @@ import pytest
 import torch
 import trio
 
+from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.native import self_test
 from meshmoe.engine.engine import EngineLimits, open_engine
@@ -121,6 +122,30 @@ def test_a_gpu_that_fails_during_the_test_does_not_pass_it(checkpoint, short, mo
     used, warning, _ = start(checkpoint, as_auto(monkeypatch, gpu))
     assert not used
     assert "719" in warning
+
+
+def test_a_damaged_expert_does_not_keep_a_node_from_starting(checkpoint, short, monkeypatch):
+    gpu = EmulatedGpu()
+    model = load_model(checkpoint, device=gpu)
+
+    def damaged(*_):
+        raise CheckpointError("the expert was damaged and is deleted")
+
+    monkeypatch.setattr("meshmoe.engine.loaded_model.load_expert_matrices", damaged)
+    shares = [self_test.GpuShare(gpu, range(len(model.native.layers)), 1 << 30)]
+    assert self_test.verify(self_test.Subject(model.native, model.self_test_key, model.stand_in_pool, 1), shares) == ""
+
+
+def test_experts_leave_memory_for_the_kv_cache_of_the_test(checkpoint, short, monkeypatch):
+    memory, placed_before = self_test.GpuResidentExperts.memory, []
+
+    def watched(self, *arguments, **keywords):
+        placed_before.append(self.used_bytes)
+        return memory(self, *arguments, **keywords)
+
+    monkeypatch.setattr(self_test.GpuResidentExperts, "memory", watched)
+    assert start(checkpoint, EmulatedGpu()) == (True, "", None)
+    assert placed_before == [0, 0], "for the test, then for serving"
 
 
 def test_it_can_be_turned_off_with_a_warning(checkpoint, monkeypatch):

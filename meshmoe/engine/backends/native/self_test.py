@@ -147,10 +147,11 @@ def _first_difference(subject: Subject, pool: ExpertPool, shares: Sequence[GpuSh
     with ExitStack() as stack:
         threads = stack.enter_context(ThreadPool(subject.threads))
         residents = stack.enter_context(closing(GpuResidentExperts(model, pool, shares)))
+        # Recurrent states can make the test's KV cache larger than the one for serving, so experts get only the rest.
+        gpu = stack.enter_context(closing(_Runner(residents, threads)))
         residents.refresh()
         while any(one.filling for one in residents.gpus):
             residents.refresh()
-        gpu = stack.enter_context(closing(_Runner(residents, threads)))
         cpu = stack.enter_context(closing(_Runner(ResidentExperts(model, pool), threads)))
         for name, counts, compared in _PASSES:
             tokens = [[rng.randrange(model.vocabulary) for _ in range(count)] for count in counts]
@@ -182,9 +183,9 @@ class _Runner:
     def __init__(self, residents: ResidentExperts, threads: ThreadPool) -> None:
         model = residents.native
         blocks = _LONGEST_TOKENS // BLOCK_TOKENS + 2 * _SEQUENCES
-        # Recurrent states get half of the budget, and each sequence keeps snapshots of its own.
+        # Recurrent states get half of the budget, and each sequence has one state and one snapshot.
         budget = blocks * model.block_bytes
-        kv_bytes = 2 * max(budget, 4 * _SEQUENCES * model.state_bytes) if model.state_bytes else budget
+        kv_bytes = 2 * max(budget, 2 * _SEQUENCES * model.state_bytes) if model.state_bytes else budget
         self._backend = NativeBackend(residents, None, kv_bytes, threads)
         self._batch = self._backend.batch(cast(Job, _SoleJob()))
         self._sequences = [self._backend.sequence() for _ in range(_SEQUENCES)]
