@@ -114,6 +114,13 @@ def test_a_key_is_refused_by_name(fixture: str, key: str, value: Any) -> None:
         config_with(fixture, {key: value})
 
 
+def test_olmo3_may_state_the_attention_factor_of_yarn() -> None:
+    yarn = {"rope.scaling.type": "yarn", "rope.scaling.factor": 8.0, "rope.freq_base": 500000.0}
+    assert config_with("olmo3", yarn | {"rope.scaling.attn_factor": 1.2079441541679836}) == config_with("olmo3", yarn)
+    with pytest.raises(CheckpointError, match=r"attn_factor = 1\.5 is not supported"):
+        config_with("olmo3", yarn | {"rope.scaling.attn_factor": 1.5})
+
+
 def test_rotated_weights_are_refused(tmp_path: Path) -> None:
     file = changed(FIXTURES / "qwen3-Q8_0.gguf", tmp_path / "a.gguf", prism__hadamard__version=1)
     with pytest.raises(CheckpointError, match="Hadamard rotation"):

@@ -7,6 +7,7 @@ difference would generate wrong text without an error.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -84,7 +85,11 @@ def _rope(data: Metadata, config: Mapping[str, Any]) -> Iterator[str]:
     scaling = rope_scaling(data)
     if scaling and scaling["factor"] != 1 and rope.get("rope_type") != scaling["rope_type"]:
         yield "rope.scaling.factor" if data.get("rope.scaling.factor") else "rope.scale_linear"
-    if data.get("rope.scaling.attn_factor", 1) != 1 and rope.get("rope_type") != "longrope":
+    attention_factor = data.get("rope.scaling.attn_factor", 1)
+    # Published OLMo 3 files repeat the factor that YaRN derives anyway.
+    implied = 0.1 * math.log(rope["factor"]) + 1 if rope.get("rope_type") == "yarn" and "mscale" not in rope else 1
+    is_default = attention_factor == 1 or math.isclose(attention_factor, implied, rel_tol=1e-5)
+    if not is_default and rope.get("rope_type") != "longrope":
         yield "rope.scaling.attn_factor"
     rotated = data.get("rope.dimension_count")
     partial = any(name in config or name in rope for name in _PARTIAL_ROPE)
