@@ -137,6 +137,38 @@ def test_the_users_own_files_are_never_deleted(hub: Hub, revisions: dict[str, Pa
     assert visible(target) == visible(revisions["single"])
 
 
+@pytest.mark.parametrize("has_record", [True, False])
+@pytest.mark.parametrize("own", ["preprocessor_config.json", "converted-F16.gguf"])
+def test_an_update_keeps_the_files_that_the_user_added(
+    hub: Hub, revisions: dict[str, Path], own: str, has_record: bool
+) -> None:
+    hub.directory = revisions["sharded"]
+    run(REPO)
+    directory = find_model(REPO)
+    (directory / own).write_bytes(b"mine")
+    if not has_record:
+        (directory / local.RECORD_FILE).unlink()
+    hub.directory = revisions["retrained"]
+    run(REPO)
+    assert visible(directory) == visible(hub.directory) | {own: b"mine"}
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_a_gguf_download_does_not_make_the_users_checkpoint_stale(
+    hub: Hub, revisions: dict[str, Path], tmp_path: Path, has_record: bool
+) -> None:
+    target = shutil.copytree(revisions["single"], tmp_path / "mine")
+    hub.directory = revisions["Q4_0"]
+    run(f"{REPO}:Q4_0", "--to", target)
+    if not has_record:
+        (target / local.RECORD_FILE).unlink()
+    run(f"{REPO}:Q4_0", "--to", target)
+    hub.directory = revisions["sharded"]
+    with pytest.raises(CheckpointError, match="is not part of org/tiny-moe but would be loaded with it"):
+        run(REPO, "--to", target)
+    assert visible(target) == visible(revisions["single"]) | visible(revisions["Q4_0"])
+
+
 def test_gguf_models_share_a_directory_and_keep_their_own_encoders(hub: Hub, tmp_path: Path) -> None:
     target, (metadata, tensors) = tmp_path / "models", read_gguf(MMPROJ)
     encoders = {}

@@ -8,6 +8,7 @@ This module does not import torch.
 from __future__ import annotations
 
 import json
+import logging
 import shutil
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -30,6 +31,8 @@ from meshmoe.model.hub.names import (
     shards_of,
 )
 from meshmoe.model.store.unit_names import MANIFEST_NAME, MODEL_FILES, ORIGIN_FILE, PROCESSOR_FILES
+
+logger = logging.getLogger(__name__)
 
 STAGING = ".update"
 """The subdirectory into which a new revision is downloaded."""
@@ -242,26 +245,30 @@ def stale_files(directory: Path, name: str, files: Collection[str], *, is_gguf: 
         is_gguf: Whether the new revision is a GGUF model.
 
     Raises:
-        CheckpointError: Files that were not downloaded by meshmoe would be loaded as part of the model.
+        CheckpointError: Files that were not downloaded by meshmoe would be loaded as part of the model. In an update,
+            a small file such as the user's own chat template only causes a warning.
     """
     record, origin = read_record(directory), origin_of(directory)
     present = {path.name for path in directory.glob("*") if path.is_file()}
-    loaded = {INDEX_FILE, SINGLE_FILE, *MODEL_FILES, *PROCESSOR_FILES}
-    loaded |= {path.name for path in directory.glob("model-*-of-*.safetensors")}
+    weights = {INDEX_FILE, SINGLE_FILE, *(path.name for path in directory.glob("model-*-of-*.safetensors"))} & present
     earlier = set(record.get(name, ()))
-    if not record and origin is not None and str(HubName(origin.repository, origin.tag)) == name:
+    is_update = origin is not None and (name in record or str(HubName(origin.repository, origin.tag)) == name)
+    if is_update and not record:
+        # Without a record, a second format may be the user's own conversion of the download, or its source.
         models = gguf_models({file for file in present if file.endswith(".gguf") and not NO_MODEL.search(file)})
-        earlier = set(*models.values()) if len(models) == 1 else set()
-        earlier |= loaded if has_safetensors(directory) else set()
+        if not weights and len(models) == 1:
+            earlier = set(*models.values())
+        elif not is_gguf or not (models or ":" in name):
+            earlier = weights
     earlier -= {file for other, theirs in record.items() if other != name for file in theirs}
     if not is_gguf:
-        foreign = (loaded & present) - set(files)
-        if foreign and origin is None:
-            raise CheckpointError(
-                f"{directory} has {min(foreign)}, which is not part of {name} but would be loaded with it: remove the "
-                "file, or choose another directory with --to"
-            )
-        earlier |= foreign
+        loaded = (weights | present & {*MODEL_FILES, *PROCESSOR_FILES}) - set(files)
+        earlier |= loaded & {file for theirs in record.values() for file in theirs}
+        for file in sorted(loaded - earlier):
+            problem = f"{directory} has {file}, which is not part of {name} but would be loaded with it"
+            if file in weights or not is_update:
+                raise CheckpointError(f"{problem}: remove the file, or choose another directory with --to")
+            logger.warning("%s: remove the file unless you added it", problem)
     return sorted((earlier & present) - set(files))
 
 
