@@ -322,7 +322,7 @@ def trunk_weight_count(architecture: Architecture, weight: TrunkWeight) -> int:
     config = architecture.config
     half = weight.name.rpartition("/")[2]
     if half not in LATENT_PARTS.values():
-        return count
+        return int(count)
     own = config.qk_nope_head_dim if half == LATENT_PARTS["embed_q"] else config.v_head_dim
     return int(count * own // (config.qk_nope_head_dim + config.v_head_dim))
 
