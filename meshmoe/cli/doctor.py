@@ -34,13 +34,6 @@ from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
 from meshmoe.core.units import format_size
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.gpu import GpuError
-from meshmoe.native.gpu_probe import (
-    SELF_TEST_VARIABLE,
-    inexact_operations,
-    is_self_test_off,
-    known_problems,
-    load_probe,
-)
 from meshmoe.node.cluster.addresses import InterfaceKind, everywhere, local_addresses
 from meshmoe.node.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads
 from meshmoe.node.status import NodeStatus, PeerStatus
@@ -201,21 +194,24 @@ def _gpus() -> Iterator[Finding]:
 
 def _gpu(gpu: CudaGpu) -> Finding:
     """Check a GPU as a starting node does: compile a kernel, load it, and probe its arithmetic."""
+    from meshmoe.native import gpu_probe  # it imports numpy, which only a machine with a GPU should wait for
+
     words = gpu.name
     try:
         words += f", {format_size(gpu.free_bytes())} free of {format_size(gpu.memory_bytes)}"
         words += f" at {gpu.rate_bytes_per_s() / 1e9:,.0f} GB/s"
-        load_probe(gpu)
-        wrong = [] if is_self_test_off() else inexact_operations(gpu)
+        gpu_probe.load_probe(gpu)
+        wrong = [] if gpu_probe.is_self_test_off() else gpu_probe.inexact_operations(gpu)
     except GpuError as error:
         return Finding(_GPU, "note", f"{words}, not used", str(error))
     if wrong:
         return Finding(_GPU, "note", f"{words}, not used", f"its bits differ from the CPU's in {', '.join(wrong)}")
-    if problems := known_problems(gpu):
+    if problems := gpu_probe.known_problems(gpu):
         return Finding(_GPU, "note", words, problems[0])
     if gpu.integrated:
         return Finding(_GPU, "note", f"{words}, shared with the CPU", "it is used only with `--device cuda`")
-    return Finding(_GPU, "ok", words, f"its self-test is off ({SELF_TEST_VARIABLE})" if is_self_test_off() else "")
+    advice = f"its self-test is off ({gpu_probe.SELF_TEST_VARIABLE})" if gpu_probe.is_self_test_off() else ""
+    return Finding(_GPU, "ok", words, advice)
 
 
 def _memory() -> Finding:

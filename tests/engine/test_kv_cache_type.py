@@ -78,7 +78,7 @@ def test_rotations_that_do_not_fit_are_not_computed(tmp_path, monkeypatch):
     config.head_dim = 2 * config.qk_rope_head_dim
     monkeypatch.setattr(tiny_models, "tiny_config", lambda _family: config)
     checkpoint = Checkpoint.open(make_tiny_checkpoint("deepseek_v3", tmp_path, seed=5))
-    with pytest.raises(CheckpointError, match="rotations of 16 numbers in keys of 8"):
+    with pytest.raises(CheckpointError, match="RoPE on 16 dimensions with a shared key size of 8"):
         load_model(checkpoint, decode="lean")
 
 
