@@ -118,7 +118,7 @@ def check_placement(family, whole, share):
 def test_a_family_that_the_library_does_not_know(tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint("longcat_flash", tmp_path))
     assert load_model(checkpoint, torch.float32).native is None
-    with pytest.raises(CheckpointError, match="longcat_flash is not known"):
+    with pytest.raises(CheckpointError, match="longcat_flash is not implemented"):
         load_model(checkpoint, torch.float32, decode="lean")
 
 
