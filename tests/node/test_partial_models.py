@@ -110,7 +110,7 @@ def test_a_directory_in_use_or_incomplete_is_one_line(tmp_path, model):
 
     with pytest.raises(BaseExceptionGroup) as caught:
         trio.run(without_trunk)
-    assert caught.group_contains(CheckpointError, match="lacks the trunk: run the `meshmoe model fetch`")
+    assert caught.group_contains(CheckpointError, match="lacks the trunk: run the same `meshmoe model fetch`")
 
 
 def test_a_damaged_expert_is_not_claimed_but_fetched(tmp_path, model):
