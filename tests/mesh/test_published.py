@@ -15,7 +15,7 @@ import trio
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from meshmoe.lab.local_mesh import LocalMesh, open_local_mesh
-from meshmoe.node.paths import data_dir
+from meshmoe.node.paths import find_model
 
 pytestmark = [pytest.mark.mesh, pytest.mark.slow]  # `make test` needs no network
 
@@ -36,7 +36,7 @@ def fetched(name: str) -> Path:
     command = [sys.executable, "-m", "meshmoe.cli.main", "model", "fetch", name]
     done = subprocess.run(command, capture_output=True, text=True, timeout=1200, check=False)
     assert done.returncode == 0, done.stderr
-    return data_dir() / "models" / name.partition("/")[2]
+    return find_model(name)
 
 
 def _body(question: str) -> dict[str, Any]:
