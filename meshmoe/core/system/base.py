@@ -1,0 +1,339 @@
+"""The interface to the operating system. Methods raise `OSError` unless they say otherwise."""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import signal
+import socket
+import subprocess
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from enum import IntEnum
+from pathlib import Path
+from typing import IO, Literal, NamedTuple, NoReturn
+
+UserDir = Literal["state", "cache", "data"]
+Advice = Literal["random", "willneed", "dontneed"]
+
+TRANSFER_BYTES_MAX = 1 << 30
+"""The most that one system call reads or writes. macOS rejects 2 GiB and more, and Windows counts in 32 bits."""
+
+
+class Memory(NamedTuple):
+    """Total and available memory. The page cache is available, except for mapped pages, which hold nodes' weights."""
+
+    total_bytes: int
+    available_bytes: int
+
+
+class InterfaceKind(IntEnum):
+    """The kind of a network interface, ordered by how likely it is to reach other machines."""
+
+    NETWORK = 0
+    CABLE = 1  # a self-assigned address: a network without DHCP, or a cable between two machines
+    TUNNEL = 2  # WireGuard, Tailscale, a VPN: no multicast, and often a detour
+    INSIDE = 3  # a bridge to this machine's containers or virtual machines
+
+
+class System(ABC):
+    """One operating system.
+
+    Attributes:
+        name: ``Linux``, ``macOS`` or ``Windows``.
+        socket_path_bytes_max: The longest path of a Unix socket. None where Python has no Unix sockets, and the local
+            endpoint is a loopback port (`meshmoe.core.loopback`).
+        hangup_signal: The signal that a closing terminal sends, if there is one.
+        can_poll_streams: Whether `wait_writable` can tell that a write to a pipe or terminal would block.
+        pipe_encoding: The encoding for redirected output, or None if the locale's is right.
+        cuda_drivers: The names of NVIDIA's driver library. Empty where there is none.
+        nvrtc_pattern: A glob pattern for the file name of NVIDIA's runtime compiler.
+        nvrtc_names: Its names for the system's library search.
+    """
+
+    name: Literal["Linux", "macOS", "Windows"]
+    socket_path_bytes_max: int | None
+    hangup_signal: signal.Signals | None
+    can_poll_streams: bool
+    pipe_encoding: str | None = None
+    cuda_drivers: tuple[str, ...] = ()
+    nvrtc_pattern: str = "libnvrtc.so.*"
+    nvrtc_names: tuple[str, ...] = ()
+
+    # -- files ---------------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def open_to_read(self, path: Path) -> int:
+        """Open a file that can be replaced or removed while it is open. Returns its descriptor."""
+
+    @abstractmethod
+    def open_to_write(self, path: Path, mode: int = 0o666) -> int:
+        """Like `open_to_read`, for reading and writing. A missing file is created, and an existing one keeps its data.
+
+        Args:
+            path: The file.
+            mode: The permissions of a new file, before the umask. 0o600 makes it private on every system.
+        """
+
+    @abstractmethod
+    def read_into_at(self, descriptor: int, out: memoryview, offset_bytes: int) -> int:
+        """Read into writable bytes, on any thread and without the GIL. Returns the count, which may be too small.
+
+        Positional reads and writes leave the descriptor's own position undefined.
+        """
+
+    def read_at(self, descriptor: int, size_bytes: int, offset_bytes: int) -> bytes:
+        """Read up to ``size_bytes``. The result is empty at the end of the file."""
+        out = memoryview(bytearray(size_bytes))
+        return bytes(out[: self.read_into_at(descriptor, out, offset_bytes)])
+
+    def write_at(self, descriptor: int, data: bytes | memoryview, offset_bytes: int) -> None:
+        """Write all of ``data``, on any thread."""
+        rest = memoryview(data).cast("B")
+        while rest:
+            written = self._write_some_at(descriptor, rest[:TRANSFER_BYTES_MAX], offset_bytes)
+            rest, offset_bytes = rest[written:], offset_bytes + written
+
+    @abstractmethod
+    def _write_some_at(self, descriptor: int, data: memoryview, offset_bytes: int) -> int: ...
+
+    def sync(self, descriptor: int) -> None:
+        """Make a file's content survive a power failure."""
+        os.fsync(descriptor)
+
+    @abstractmethod
+    def sync_directory(self, directory: Path) -> None:
+        """Make the `replace` calls within a directory survive a power failure."""
+
+    @abstractmethod
+    def replace(self, source: Path, target: Path) -> None:
+        """Rename a file over another, which may be mapped, or open through `open_to_read`."""
+
+    @abstractmethod
+    def remove(self, path: Path) -> None:
+        """Remove a file if it exists. It may be mapped, or open through `open_to_read`."""
+
+    @abstractmethod
+    def set_modified(self, descriptor: int, at_ns: int) -> None:
+        """Set the modification time of a file that is open for writing."""
+
+    @abstractmethod
+    def changed_ns(self, path: Path) -> int:
+        """Return when a file's content or attributes last changed. Archives and copying tools do not set this time."""
+
+    def file_name(self, text: str) -> str:
+        """Percent-encode the characters other than ``/`` that this system forbids in file names."""
+        return text
+
+    # -- locks ---------------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def open_to_lock(self, directory: Path) -> int:
+        """Return a descriptor whose `lock` stands for an existing directory."""
+
+    @abstractmethod
+    def lock(self, descriptor: int, *, shared: bool = False, wait: bool = True) -> None:
+        """Take an advisory lock, which lasts until the descriptor is closed or the process dies.
+
+        Raises:
+            BlockingIOError: Another descriptor holds a conflicting lock, and ``wait`` is false.
+            OSError: The file system has no locks.
+        """
+
+    # -- links ---------------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def link_file(self, link: Path, target: Path) -> None:
+        """Make a file readable under a second, new name, without copying it where the file system allows that."""
+
+    @abstractmethod
+    def is_linked_file(self, path: Path) -> bool:
+        """Return whether a file is a link as `link_file` makes them, so that writing to it would change another."""
+
+    @abstractmethod
+    def write_pointer(self, pointer: Path, directory: Path) -> None:
+        """Make ``pointer`` refer to a directory, replacing an earlier pointer. Follow it with `read_pointer`."""
+
+    @abstractmethod
+    def read_pointer(self, pointer: Path) -> Path | None:
+        """Return the resolved path that a pointer refers to, which may no longer exist. None if it is no pointer."""
+
+    # -- privacy and directories ---------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def make_private_directory(self, directory: Path) -> None:
+        """Create a directory that only this user can access, and its parents. An existing one is left as it is."""
+
+    @abstractmethod
+    def is_private(self, path: Path) -> bool:
+        """Return whether a file or directory is no link, and is accessible only to this user and administrators."""
+
+    @abstractmethod
+    def restrict_to_owner(self, path: Path) -> str | None:
+        """Make a file private if other users have access to it. Returns a description of its former permissions."""
+
+    @abstractmethod
+    def user_dir(self, kind: UserDir) -> Path:
+        """Return meshmoe's default directory of a kind. Raises `RuntimeError` if the user has no home directory."""
+
+    @abstractmethod
+    def user_tag(self) -> str:
+        """Return a word that tells this user from the machine's others, for names in shared directories."""
+
+    # -- memory --------------------------------------------------------------------------------------------------------
+
+    huge_page_bytes: int | None = None
+    """The size of the pages that `advise_huge_pages` requests, or None if there are none."""
+
+    @abstractmethod
+    def map_memory(self, size_bytes: int, *, populate: bool = False) -> mmap.mmap:
+        """Map zeroed memory that is private to this process. ``populate`` asks for all pages at once."""
+
+    def map_file(self, descriptor: int, size_bytes: int = 0, offset_bytes: int = 0, *, copy: bool = False) -> mmap.mmap:
+        """Map a file. The mapping outlives the descriptor.
+
+        Args:
+            descriptor: From `open_to_read`.
+            size_bytes: The length, or 0 for the whole file.
+            offset_bytes: A multiple of ``mmap.ALLOCATIONGRANULARITY``.
+            copy: Whether the mapping is writable. Writes never reach the file.
+        """
+        access = mmap.ACCESS_COPY if copy else mmap.ACCESS_READ
+        return mmap.mmap(descriptor, size_bytes, access=access, offset=offset_bytes)
+
+    @abstractmethod
+    def advise(self, mapping: mmap.mmap, advice: Advice) -> None:
+        """Announce how a file's mapping will be used. Never fails."""
+
+    def advise_huge_pages(self, mapping: mmap.mmap, begin_bytes: int, size_bytes: int) -> None:
+        """Request huge pages for an aligned part of a `map_memory` mapping."""
+        raise OSError(errno.ENOTSUP, f"{self.name} has no transparent huge pages")
+
+    def memory(self) -> Memory:
+        """Return the most memory that this process may use, and how much of that is available now."""
+        import psutil
+
+        machine = psutil.virtual_memory()
+        return Memory(int(machine.total), int(machine.available))
+
+    # -- the machine ---------------------------------------------------------------------------------------------------
+
+    def cores(self) -> int:
+        """Return the number of logical cores that this process may use, at least one."""
+        return os.cpu_count() or 1
+
+    def compute_cores(self) -> int:
+        """Return the number of physical cores that are worth a compute thread, at most `cores`."""
+        import psutil
+
+        allowed = self.cores()
+        return min(psutil.cpu_count(logical=False) or allowed, allowed)
+
+    @abstractmethod
+    def cpu_flags(self) -> set[str]:
+        """Return the CPU's instruction set extensions under their Linux names. Empty if they cannot be detected."""
+
+    @abstractmethod
+    def machine_id(self) -> bytes:
+        """Return an id of this machine that survives a change of its host name. Empty if there is none."""
+
+    @abstractmethod
+    def uptime_s(self) -> float:
+        """Return seconds on a monotonic clock that keeps running while the machine sleeps."""
+
+    def is_clock_synchronized(self) -> bool | None:
+        """Return whether NTP keeps the wall clock right, or None if the system does not report it."""
+        return None
+
+    def cuda_driver_description(self) -> str:
+        """Return the text in which NVIDIA's kernel driver states its version. Empty if there is none."""
+        return ""
+
+    # -- the network ---------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def interface_kind(self, name: str, flags: Sequence[str], hardware_address: str) -> InterfaceKind | None:
+        """Classify a network interface by psutil's description of it. Returns None for loopback."""
+
+    @abstractmethod
+    def link_local_zones(self) -> list[str]:
+        """Return the zones, such as ``eth0`` in ``fe80::1%eth0``, in which a link-local IPv6 address may be."""
+
+    @abstractmethod
+    def prepare_listener(self, listener: socket.socket) -> None:
+        """Let a TCP socket bind a port that was in use a moment ago, but never share it with a running program."""
+
+    def limit_segment_size(self, listener: int, size_bytes: int) -> bool:
+        """Have a listening socket, given by its number, announce a small TCP segment size. False if it cannot."""
+        return False
+
+    def can_limit_retransmission(self) -> bool:
+        """Return whether ZeroMQ's ``TCP_MAXRT`` option is safe. If it fails, libzmq drops every new connection."""
+        return True
+
+    def unacknowledged_bytes(self, connection: socket.socket) -> int | None:
+        """Return how much sent data the other machine has not confirmed, or None if the system does not report it."""
+        return None
+
+    def peer_pid(self, connection: socket.socket) -> int | None:
+        """Return the process at the other end of a Unix socket, or None if the system does not report it."""
+        return None
+
+    @abstractmethod
+    def send_now(self, connection: int, data: bytes) -> int:
+        """Send on a non-blocking socket, given by its number, and return the count."""
+
+    @abstractmethod
+    def has_hung_up(self, connection: int) -> bool:
+        """Return whether the peer of a socket, given by its number, has closed both directions."""
+
+    # -- the process ---------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def descriptor_limit(self, wanted: int) -> int:
+        """Return how many files and sockets this process could open, at most ``wanted``."""
+
+    @abstractmethod
+    def raise_descriptor_limit(self, count: int) -> None:
+        """Allow this process ``count`` files and sockets, which is at most `descriptor_limit`."""
+
+    @abstractmethod
+    def stop_signals(self) -> set[signal.Signals]:
+        """Return the signals that ask a program to exit, other than `hangup_signal`. Closing a console raises one."""
+
+    @abstractmethod
+    def restart(self) -> NoReturn:
+        """Run this program again from its original command line, in place of this process."""
+
+    @abstractmethod
+    def start_child(
+        self,
+        command: Sequence[str],
+        log: IO[bytes],
+        environment: Mapping[str, str] | None = None,
+        stdin: int = subprocess.DEVNULL,
+    ) -> subprocess.Popen[bytes]:
+        """Start a process that Ctrl-C does not reach. Except on macOS, it dies with this one."""
+
+    @abstractmethod
+    def shell_word(self, text: str) -> str:
+        """Quote one argument of a command that is printed for the user to run."""
+
+    # -- standard streams ----------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def wait_readable(self, descriptor: int, timeout_s: float) -> bool:
+        """Wait until a file or pipe has data or has ended. Returns False if the time runs out."""
+
+    @abstractmethod
+    def wait_writable(self, descriptor: int, timeout_s: float) -> int:
+        """Wait until a stream accepts data, and return how many bytes it takes without blocking; 0 on timeout."""
+
+    @abstractmethod
+    def is_broken_pipe(self, descriptor: int) -> bool:
+        """Return whether a descriptor is a pipe that its reader has closed."""
+
+    def is_input_read_by_shell_loop(self) -> bool:
+        """Detect ``... | while read line; do PROGRAM; done``, where the pipe holds the loop's remaining lines."""
+        return False

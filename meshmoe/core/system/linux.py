@@ -1,0 +1,178 @@
+"""Linux.
+
+Containers and services are limited by cgroups (version 1 or 2), which the machine's own figures do not reflect. A node
+that planned with the whole machine's memory would be killed, and threads beyond a CPU quota would wait for each other.
+A cgroup's limit also applies to its descendants, so the tightest limit on the path to the root counts.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import mmap
+import os
+import signal
+import socket
+import struct
+import termios
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from meshmoe.core.system.base import Memory
+from meshmoe.core.system.posix import TIME_ERROR, Posix
+
+_PROC = Path("/proc/self")
+_INTERFACES = Path("/sys/class/net")
+
+_PR_SET_PDEATHSIG = 1
+
+_FORKED_ONLY = 0x40
+"""The flag PF_FORKNOEXEC, which marks a process that has forked but not called exec."""
+
+
+class Linux(Posix):
+    """Linux, including WSL2."""
+
+    name = "Linux"
+    socket_path_bytes_max = 107  # sockaddr_un has 108 bytes, including the terminating zero
+    huge_page_bytes = 2 << 20
+    cuda_drivers = ("libcuda.so.1",)
+    nvrtc_names = ("libnvrtc.so", "libnvrtc.so.13", "libnvrtc.so.12")
+
+    def __init__(self) -> None:
+        self._libc = ctypes.CDLL(None, use_errno=True)
+
+    def advise_huge_pages(self, mapping: mmap.mmap, begin_bytes: int, size_bytes: int) -> None:
+        mapping.madvise(mmap.MADV_HUGEPAGE, begin_bytes, size_bytes)
+
+    def memory(self) -> Memory:
+        total, available = super().memory()
+        lines = _text(_PROC.parent / "meminfo").splitlines()
+        mapped_kib = next((int(line.split()[1]) for line in lines if line.startswith("Mapped:")), 0)
+        available = max(0, available - mapped_kib * 1024)
+        for version, group in _groups("memory"):
+            limit, used = _memory_of_group(version, group)
+            if limit is not None:
+                total, available = min(total, limit), min(available, max(0, limit - used))
+        return Memory(total, available)
+
+    def cores(self) -> int:
+        count = float(len(os.sched_getaffinity(0)))
+        for version, group in _groups("cpu"):
+            if version == 2:
+                quota, _, period = _text(group / "cpu.max").partition(" ")
+            else:
+                quota, period = (_text(group / f"cpu.cfs_{name}_us") for name in ("quota", "period"))
+            if quota.isdigit() and period.isdigit() and int(period):
+                count = min(count, int(quota) / int(period))
+        return max(1, int(count))
+
+    def cpu_flags(self) -> set[str]:
+        lines = _text(_PROC.parent / "cpuinfo").splitlines()
+        named = next((line for line in lines if line.lower().startswith(("flags", "features"))), "")
+        return set(named.partition(":")[2].split())
+
+    def machine_id(self) -> bytes:
+        return _text(Path("/etc/machine-id")).encode()
+
+    def uptime_s(self) -> float:
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+    def is_clock_synchronized(self) -> bool | None:
+        state = self._libc.adjtimex(ctypes.create_string_buffer(256))
+        return None if state < 0 else state != TIME_ERROR
+
+    def cuda_driver_description(self) -> str:
+        return _text(_PROC.parent / "driver/nvidia/version")
+
+    def _leads_inside(self, interface: str) -> bool:
+        """Recognize a bridge without a physical port. A bridge with one leads to the network."""
+        listed = _INTERFACES / interface / "brif"
+        if not listed.is_dir():
+            return False
+        ports = [_INTERFACES / entry.name for entry in listed.iterdir()]
+        return not any((port / "device").exists() or any(port.glob("lower_*")) for port in ports)
+
+    def link_local_zones(self) -> list[str]:
+        interfaces = [line.split() for line in _text(_PROC / "net/if_inet6").splitlines()]
+        return [name for _, _, _, scope, _, name in interfaces if scope == "20"]
+
+    def limit_segment_size(self, listener: int, size_bytes: int) -> bool:
+        with socket.socket(fileno=os.dup(listener)) as copy:
+            copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, size_bytes)
+        return True
+
+    def unacknowledged_bytes(self, connection: socket.socket) -> int | None:
+        return int(struct.unpack("i", fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))[0])
+
+    def peer_pid(self, connection: socket.socket) -> int | None:
+        credentials = struct.Struct("3i")
+        raw = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, credentials.size)
+        return int(credentials.unpack(raw)[0])
+
+    def prepare_child(self) -> None:
+        """Also exit with the parent."""
+        super().prepare_child()
+        self._libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+    def is_input_read_by_shell_loop(self) -> bool:
+        # A shell runs such a loop in a forked copy of itself, which has read from standard input and from nothing else.
+        parent = _PROC.parent / str(os.getppid())
+        with suppress(OSError, ValueError, IndexError):
+            if not os.path.samestat((parent / "fd/0").stat(), os.fstat(0)):
+                return False
+            flags = int((parent / "stat").read_text().rpartition(")")[2].split()[6])
+            return bool(flags & _FORKED_ONLY) and not (parent / "io").read_text().startswith("rchar: 0\n")
+        return False
+
+
+def _memory_of_group(version: int, group: Path) -> tuple[int | None, int]:
+    """Return a cgroup's limit (None if it has none), and its usage without reclaimable caches."""
+    counts = dict(line.split(" ", 1) for line in _text(group / "memory.stat").splitlines() if " " in line)
+    if version == 2:
+        limits = [_text(group / name) for name in ("memory.max", "memory.high")]
+        used, cached = _text(group / "memory.current"), ["active_file", "inactive_file", "slab_reclaimable"]
+        mapped = "file_mapped"
+    else:
+        limits = [_text(group / "memory.limit_in_bytes")]
+        used, cached = _text(group / "memory.usage_in_bytes"), ["total_active_file", "total_inactive_file"]
+        mapped = "total_mapped_file"
+    limit = min((int(text) for text in limits if text.isdigit()), default=None)
+    return limit, int(used or 0) + int(counts.get(mapped, 0)) - sum(int(counts.get(name, 0)) for name in cached)
+
+
+def _groups(controller: str) -> Iterator[tuple[int, Path]]:
+    """Yield the version and directory of this process's cgroup and of all its visible ancestors."""
+    for line in _text(_PROC / "cgroup").splitlines():
+        _, controllers, own = line.split(":", 2)
+        if controllers and controller not in controllers.split(","):
+            continue
+        for root, mounted in _mounts(controller if controllers else None):
+            # A container may have only its own cgroup mounted, while the path is relative to the host's root.
+            below = own.removeprefix(root.rstrip("/")).strip("/") if own.startswith(root) else ""
+            group = mounted / below
+            while True:
+                yield 1 if controllers else 2, group
+                if group == mounted:
+                    break
+                group = group.parent
+
+
+def _mounts(controller: str | None) -> Iterator[tuple[str, Path]]:
+    """Yield the root and mount point of each cgroup mount with this controller, or of version 2 for None."""
+    for line in _text(_PROC / "mountinfo").splitlines():
+        before, _, after = line.partition(" - ")
+        kind, _, options = after.split(" ", 2)
+        if (kind == "cgroup2" and controller is None) or (kind == "cgroup" and controller in options.split(",")):
+            root, mounted = before.split(" ")[3:5]
+            yield root, Path(mounted)
+
+
+def _text(path: Path) -> str:
+    """Read a kernel file, or return an empty string if it cannot be read."""
+    try:
+        return path.read_text("utf-8", "replace").strip()
+    except OSError:
+        return ""

@@ -1,0 +1,106 @@
+"""macOS 14 and later. Comments name the files of Apple's kernel, XNU, that define each constant."""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import re
+import socket
+import time
+
+from meshmoe.core.system.posix import TIME_ERROR, Posix
+
+_F_FULLFSYNC = 51  # bsd/sys/fcntl.h
+_SOL_LOCAL, _LOCAL_PEERPID = 0, 2  # bsd/sys/un.h
+_SO_NWRITE = 0x1024  # bsd/sys/socket.h
+
+_OPEN_MAX = 10_240  # bsd/sys/syslimits.h
+
+_INSIDE = re.compile(r"bridge\d{3,}|(vmenet|vmnet|vboxnet|awdl|llw|anpi)\d+")
+"""Bridges to virtual machines, and Apple's private links. ``bridge0`` is Thunderbolt, and leads to other machines."""
+
+_CPU_FLAGS = {  # bsd/kern/kern_mib.c
+    "asimd": "neon",
+    "asimddp": "arm.FEAT_DotProd",
+    "ssse3": "supplementalsse3",
+    "avx2": "avx2_0",
+    "fma": "fma",
+    "f16c": "f16c",
+}
+
+
+class MacOS(Posix):
+    """macOS."""
+
+    name = "macOS"
+    socket_path_bytes_max = 103  # bsd/sys/un.h: 104 bytes, including the terminating zero
+
+    def __init__(self) -> None:
+        self._libc = ctypes.CDLL(None, use_errno=True)
+
+    def sync(self, descriptor: int) -> None:
+        # fsync leaves the data in the drive's cache.
+        try:
+            fcntl.fcntl(descriptor, _F_FULLFSYNC)
+        except OSError:  # network file systems lack it, and fsync reports any other error again
+            os.fsync(descriptor)
+
+    def compute_cores(self) -> int:
+        # Every parallel loop would wait for its last piece on an efficiency core, which is several times slower.
+        levels = [f"hw.perflevel{level}" for level in range(self._number("hw.nperflevels"))]
+        fast = [level for level in levels if self._sysctl(f"{level}.name").rstrip(b"\0") != b"Efficiency"]
+        return sum(self._number(f"{level}.physicalcpu") for level in fast) or super().compute_cores()
+
+    def cpu_flags(self) -> set[str]:
+        return {flag for flag, name in _CPU_FLAGS.items() if self._number(f"hw.optional.{name}")}
+
+    def machine_id(self) -> bytes:
+        uuid = ctypes.create_string_buffer(16)
+        timeout = (ctypes.c_int64 * 2)(1, 0)  # a timespec of one second
+        return b"" if self._libc.gethostuuid(uuid, timeout) else uuid.raw.hex().encode()
+
+    def uptime_s(self) -> float:
+        # Unlike Linux's clock of this name, and unlike time.monotonic(), it keeps running during sleep.
+        return time.clock_gettime(time.CLOCK_MONOTONIC)
+
+    def is_clock_synchronized(self) -> bool | None:
+        # Apple's time daemon need not update the kernel's NTP state, so only a positive answer means anything.
+        return True if 0 <= self._libc.ntp_adjtime(ctypes.create_string_buffer(256)) < TIME_ERROR else None
+
+    def _leads_inside(self, interface: str) -> bool:
+        return _INSIDE.fullmatch(interface) is not None
+
+    def link_local_zones(self) -> list[str]:
+        import psutil
+
+        return [
+            name
+            for name, addresses in psutil.net_if_addrs().items()
+            if name.startswith(("en", "bridge"))
+            and not self._leads_inside(name)
+            and any(one.address.startswith("fe80:") for one in addresses)
+        ]
+
+    def unacknowledged_bytes(self, connection: socket.socket) -> int | None:
+        return connection.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
+
+    def peer_pid(self, connection: socket.socket) -> int | None:
+        try:
+            return connection.getsockopt(_SOL_LOCAL, _LOCAL_PEERPID)
+        except OSError:  # the other end has closed already
+            return None
+
+    def descriptor_limit(self, wanted: int) -> int:
+        # The hard limit is infinite, but the kernel enforces this one (bsd/kern/kern_resource.c).
+        return super().descriptor_limit(min(wanted, self._number("kern.maxfilesperproc") or _OPEN_MAX))
+
+    def _sysctl(self, name: str) -> bytes:
+        """Return the value of a kernel variable, or nothing if it does not exist."""
+        value = ctypes.create_string_buffer(256)
+        size = ctypes.c_size_t(len(value))
+        failed = self._libc.sysctlbyname(name.encode(), value, ctypes.byref(size), None, ctypes.c_size_t(0))
+        return b"" if failed else value.raw[: size.value]
+
+    def _number(self, name: str) -> int:
+        return int.from_bytes(self._sysctl(name), "little")

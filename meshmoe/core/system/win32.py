@@ -1,0 +1,120 @@
+"""The functions and constants of the Windows API that `windows` uses, under Microsoft's names."""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+from collections.abc import Callable
+from ctypes import c_int, c_int64, c_size_t, c_void_p
+from typing import Any
+
+assert sys.platform == "win32"
+
+from ctypes.wintypes import BOOL, DWORD, HANDLE, LPCWSTR
+
+GENERIC_READ, GENERIC_WRITE, DELETE, FILE_READ_ATTRIBUTES = 0x8000_0000, 0x4000_0000, 0x1_0000, 0x80
+FILE_SHARE_ALL = 7
+OPEN_EXISTING, OPEN_ALWAYS = 3, 4
+FILE_ATTRIBUTE_NORMAL, FILE_FLAG_BACKUP_SEMANTICS = 0x80, 0x0200_0000
+MOVEFILE_REPLACE_EXISTING, MOVEFILE_WRITE_THROUGH = 1, 8
+FILE_BASIC_INFO, FILE_RENAME_INFO_EX = 0, 22
+FILE_RENAME_FLAG_REPLACE_IF_EXISTS, FILE_RENAME_FLAG_POSIX_SEMANTICS = 1, 2
+LOCKFILE_FAIL_IMMEDIATELY, LOCKFILE_EXCLUSIVE_LOCK = 1, 2
+ERROR_ACCESS_DENIED, ERROR_SHARING_VIOLATION, ERROR_LOCK_VIOLATION, ERROR_HANDLE_EOF = 5, 32, 33, 38
+ERROR_BROKEN_PIPE, ERROR_NO_DATA, ERROR_PIPE_NOT_CONNECTED, ERROR_USER_MAPPED_FILE = 109, 232, 233, 1224
+SE_FILE_OBJECT, OWNER_SECURITY_INFORMATION, DACL_SECURITY_INFORMATION = 1, 1, 4
+PROTECTED_DACL_SECURITY_INFORMATION = 0x8000_0000
+ACCESS_ALLOWED_ACE_TYPE, ACCESS_DENIED_ACE_TYPE = 0, 1
+TOKEN_QUERY, TOKEN_USER = 8, 1
+CTRL_CLOSE_EVENT = 2
+JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 9, 0x2000
+PROCESS_TERMINATE, PROCESS_SET_QUOTA = 1, 0x100
+TCP_MAXRT = 5
+
+FILETIME_OF_1970 = 116_444_736_000_000_000
+"""Windows counts time in units of 100 ns since 1601."""
+
+_INVALID_HANDLE = c_void_p(-1).value
+
+
+class Overlapped(ctypes.Structure):
+    """OVERLAPPED, which gives a position in a file."""
+
+    _fields_ = (("internal", c_size_t * 2), ("offset", ctypes.c_uint64), ("event", HANDLE))
+
+
+class SecurityAttributes(ctypes.Structure):
+    """SECURITY_ATTRIBUTES."""
+
+    _fields_ = (("length", DWORD), ("descriptor", c_void_p), ("inherit", BOOL))
+
+
+class BasicInfo(ctypes.Structure):
+    """FILE_BASIC_INFO."""
+
+    _fields_ = (*((name, c_int64) for name in ("created", "accessed", "written", "changed")), ("attributes", DWORD))
+
+
+class JobLimits(ctypes.Structure):
+    """JOBOBJECT_EXTENDED_LIMIT_INFORMATION, of which only the flags are used."""
+
+    _fields_ = (("times", c_int64 * 2), ("flags", DWORD), ("rest", c_int64 * 15))
+
+
+ConsoleHandler = ctypes.WINFUNCTYPE(BOOL, DWORD)
+
+
+def _library(name: str) -> Callable[..., Any]:
+    """Return a factory for a DLL's functions. By default, they raise `OSError` if they return zero or no handle."""
+    library = ctypes.WinDLL(name, use_last_error=True)
+
+    def check(result: int | None, *_: object) -> int:
+        if not result or result == _INVALID_HANDLE:
+            raise ctypes.WinError(ctypes.get_last_error())
+        return result
+
+    def declare(function_name: str, *arguments: Any, result: Any = BOOL, checked: bool = True) -> Any:
+        function = getattr(library, function_name)
+        function.argtypes, function.restype = arguments, result
+        if checked:
+            function.errcheck = check
+        return function
+
+    return declare
+
+
+_kernel, _security, _sockets = _library("kernel32"), _library("advapi32"), _library("ws2_32")
+
+AssignProcessToJobObject = _kernel("AssignProcessToJobObject", HANDLE, HANDLE)
+CloseHandle = _kernel("CloseHandle", HANDLE)
+CreateDirectory = _kernel("CreateDirectoryW", LPCWSTR, c_void_p)
+CreateFile = _kernel("CreateFileW", LPCWSTR, DWORD, DWORD, c_void_p, DWORD, DWORD, HANDLE, result=HANDLE)
+CreateJobObject = _kernel("CreateJobObjectW", c_void_p, LPCWSTR, result=HANDLE)
+GetCurrentProcess = _kernel("GetCurrentProcess", result=HANDLE, checked=False)
+GetFileInformationByHandleEx = _kernel("GetFileInformationByHandleEx", HANDLE, c_int, c_void_p, DWORD)
+IsProcessorFeaturePresent = _kernel("IsProcessorFeaturePresent", DWORD, checked=False)
+LocalFree = _kernel("LocalFree", c_void_p, result=c_void_p, checked=False)
+LockFileEx = _kernel("LockFileEx", HANDLE, DWORD, DWORD, DWORD, DWORD, c_void_p)
+MoveFileEx = _kernel("MoveFileExW", LPCWSTR, LPCWSTR, DWORD)
+OpenProcess = _kernel("OpenProcess", DWORD, BOOL, DWORD, result=HANDLE)
+PeekNamedPipe = _kernel("PeekNamedPipe", HANDLE, c_void_p, DWORD, c_void_p, c_void_p, c_void_p)
+ReadFile = _kernel("ReadFile", HANDLE, c_void_p, DWORD, c_void_p, c_void_p)
+SetConsoleCtrlHandler = _kernel("SetConsoleCtrlHandler", ConsoleHandler, BOOL)
+SetFileInformationByHandle = _kernel("SetFileInformationByHandle", HANDLE, c_int, c_void_p, DWORD)
+SetFileTime = _kernel("SetFileTime", HANDLE, c_void_p, c_void_p, c_void_p)
+SetInformationJobObject = _kernel("SetInformationJobObject", HANDLE, c_int, c_void_p, DWORD)
+WriteFile = _kernel("WriteFile", HANDLE, c_void_p, DWORD, c_void_p, c_void_p)
+
+ConvertSidToStringSid = _security("ConvertSidToStringSidW", c_void_p, c_void_p)
+ConvertStringSecurityDescriptorToSecurityDescriptor = _security(
+    "ConvertStringSecurityDescriptorToSecurityDescriptorW", LPCWSTR, DWORD, c_void_p, c_void_p
+)
+GetAce = _security("GetAce", c_void_p, DWORD, c_void_p)
+GetNamedSecurityInfo = _security(  # returns its error code
+    "GetNamedSecurityInfoW", LPCWSTR, c_int, DWORD, *[c_void_p] * 5, result=DWORD, checked=False
+)
+GetTokenInformation = _security("GetTokenInformation", HANDLE, c_int, c_void_p, DWORD, c_void_p)
+OpenProcessToken = _security("OpenProcessToken", HANDLE, DWORD, c_void_p)
+SetFileSecurity = _security("SetFileSecurityW", LPCWSTR, DWORD, c_void_p)
+
+send = _sockets("send", c_size_t, ctypes.c_char_p, c_int, c_int, result=c_int, checked=False)

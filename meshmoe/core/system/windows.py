@@ -1,0 +1,486 @@
+"""Windows 10 and 11.
+
+Three rules of Windows shape this file. Descriptors are in text mode unless they are opened otherwise. A file cannot be
+renamed or deleted while it is open, unless every opener has allowed that, and cannot be deleted while it is mapped.
+Symbolic links need a privilege that most users lack.
+"""
+
+from __future__ import annotations
+
+import sys
+
+assert sys.platform == "win32"
+
+import ctypes
+import errno
+import hashlib
+import mmap
+import msvcrt
+import os
+import re
+import secrets
+import shutil
+import signal
+import socket
+import stat
+import subprocess
+import time
+import winreg
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from ctypes import byref, c_void_p
+from ctypes.wintypes import DWORD, HANDLE
+from functools import cache
+from pathlib import Path
+from typing import IO, NoReturn
+
+from meshmoe.core.system import win32
+from meshmoe.core.system.base import TRANSFER_BYTES_MAX, Advice, InterfaceKind, System, UserDir
+
+BUSY_S_MAX = 2.0
+"""How long to wait for a file that a virus scanner or the search indexer has opened."""
+
+CLOSE_S_MAX = 30.0
+"""How long a closing console is held back. Windows itself ends the process after 5 s by default."""
+
+_BUSY = (win32.ERROR_ACCESS_DENIED, win32.ERROR_SHARING_VIOLATION, win32.ERROR_USER_MAPPED_FILE)
+_PIPE_CLOSED = (win32.ERROR_BROKEN_PIPE, win32.ERROR_NO_DATA, win32.ERROR_PIPE_NOT_CONNECTED)
+
+_REMOVED = ".removed-"
+"""The name prefix of a file that was still mapped when it was removed or replaced."""
+
+_POINTER = b"meshmoe pointer\n"
+
+_LOCKED_OFFSET = 1 << 62
+"""Locks are mandatory, so the locked byte is far beyond the end of any file."""
+
+_TRUSTED = {"S-1-5-18", "S-1-5-32-544", "S-1-3-0", "S-1-3-4"}
+"""SYSTEM and Administrators, who can read everything anyway, and the two placeholders for a file's owner."""
+
+_INSIDE_NAMES = re.compile(r"vEthernet \((WSL|Default Switch|nat\)|DockerNAT)")
+_INSIDE_HARDWARE = ("0A-00-27", "00-50-56-C0")
+"""The address prefixes of VirtualBox's and VMware's host adapters."""
+
+_PROCESSOR_FEATURES = {36: {"ssse3"}, 40: {"avx2", "fma", "f16c"}}
+_NUMPY_FLAGS = {"FMA3": "fma", "AVX512VNNI": "avx512_vnni"}
+
+
+class Windows(System):
+    """Windows on x86-64."""
+
+    name = "Windows"
+    socket_path_bytes_max = None
+    hangup_signal = None
+    can_poll_streams = False
+    pipe_encoding = "utf-8"  # the default is a legacy code page, which lacks most characters
+    cuda_drivers = ("nvcuda.dll",)
+    nvrtc_pattern = "nvrtc64_*_0.dll"
+    nvrtc_names = ("nvrtc64_130_0.dll", "nvrtc64_120_0.dll")
+
+    # -- files ---------------------------------------------------------------------------------------------------------
+
+    def open_to_read(self, path: Path) -> int:
+        handle = _open(path, win32.GENERIC_READ, win32.OPEN_EXISTING)
+        return msvcrt.open_osfhandle(handle, os.O_RDONLY | os.O_NOINHERIT)
+
+    def open_to_write(self, path: Path, mode: int = 0o666) -> int:
+        security = None if mode & 0o077 else byref(_private_attributes(inherited=False))
+        handle = _open(path, win32.GENERIC_READ | win32.GENERIC_WRITE, win32.OPEN_ALWAYS, security)
+        return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
+
+    def read_into_at(self, descriptor: int, out: memoryview, offset_bytes: int) -> int:
+        count, size_bytes = DWORD(), min(out.nbytes, TRANSFER_BYTES_MAX)
+        if not size_bytes:
+            return 0
+        address, position = byref(ctypes.c_char.from_buffer(out)), win32.Overlapped(offset=offset_bytes)
+        try:
+            win32.ReadFile(msvcrt.get_osfhandle(descriptor), address, size_bytes, byref(count), byref(position))
+        except OSError as error:
+            if error.winerror != win32.ERROR_HANDLE_EOF:
+                raise
+        return count.value
+
+    def _write_some_at(self, descriptor: int, data: memoryview, offset_bytes: int) -> int:
+        count, position = DWORD(), win32.Overlapped(offset=offset_bytes)
+        address = bytes(data) if data.readonly else byref(ctypes.c_char.from_buffer(data))
+        win32.WriteFile(msvcrt.get_osfhandle(descriptor), address, len(data), byref(count), byref(position))
+        return count.value
+
+    def sync_directory(self, directory: Path) -> None:
+        """Do nothing, because `replace` writes through."""
+
+    def replace(self, source: Path, target: Path) -> None:
+        def attempt() -> None:
+            try:
+                _move(source, target)
+            except OSError as error:
+                if error.winerror not in _BUSY or not target.is_file():
+                    raise
+                _replace_open_file(source, target)
+
+        _patiently(attempt)
+
+    def remove(self, path: Path) -> None:
+        def attempt() -> None:
+            try:
+                path.unlink(missing_ok=True)
+            except OSError as error:
+                if error.winerror not in _BUSY or not path.is_file():
+                    raise
+                _set_aside(path)
+
+        _patiently(attempt)
+
+    def set_modified(self, descriptor: int, at_ns: int) -> None:
+        when = ctypes.c_int64(at_ns // 100 + win32.FILETIME_OF_1970)
+        win32.SetFileTime(msvcrt.get_osfhandle(descriptor), None, byref(when), byref(when))
+
+    def changed_ns(self, path: Path) -> int:
+        # Python's st_ctime is the creation time here.
+        info = win32.BasicInfo()
+        with _closing(_open(path, win32.FILE_READ_ATTRIBUTES, win32.OPEN_EXISTING)) as handle:
+            win32.GetFileInformationByHandleEx(handle, win32.FILE_BASIC_INFO, byref(info), ctypes.sizeof(info))
+        changed = info.changed or max(info.written, info.created)  # FAT has no change time
+        return int(changed - win32.FILETIME_OF_1970) * 100
+
+    def file_name(self, text: str) -> str:
+        return re.sub(r'[<>:"\\|?*]|[. ]\Z', lambda found: f"%{ord(found[0]):02X}", text)
+
+    # -- locks and links -----------------------------------------------------------------------------------------------
+
+    def open_to_lock(self, directory: Path) -> int:
+        # Only files can be locked. One inside the directory would keep it from being removed under the lock.
+        name = os.path.normcase(directory.resolve(strict=True))
+        locks = self.user_dir("state").with_name("locks")
+        locks.mkdir(parents=True, exist_ok=True)
+        return self.open_to_write(locks / hashlib.sha256(os.fsencode(name)).hexdigest()[:32])
+
+    def lock(self, descriptor: int, *, shared: bool = False, wait: bool = True) -> None:
+        flags = (0 if shared else win32.LOCKFILE_EXCLUSIVE_LOCK) | win32.LOCKFILE_FAIL_IMMEDIATELY
+        position = win32.Overlapped(offset=_LOCKED_OFFSET)
+        while True:
+            try:
+                win32.LockFileEx(msvcrt.get_osfhandle(descriptor), flags, 0, 1, 0, byref(position))
+            except OSError as error:
+                if error.winerror != win32.ERROR_LOCK_VIOLATION:
+                    raise
+                if not wait:
+                    raise BlockingIOError(errno.EAGAIN, "another process holds the lock") from None
+                time.sleep(0.02)  # Ctrl-C could not interrupt a wait inside Windows
+            else:
+                return
+
+    def link_file(self, link: Path, target: Path) -> None:
+        try:
+            link.hardlink_to(target)
+        except FileExistsError:
+            raise
+        except OSError:  # another drive, or FAT
+            shutil.copyfile(target, link)
+
+    def is_linked_file(self, path: Path) -> bool:
+        return path.is_file() and path.stat().st_nlink > 1
+
+    def write_pointer(self, pointer: Path, directory: Path) -> None:
+        pointer.write_bytes(_POINTER + os.fsencode(directory.resolve()))
+
+    def read_pointer(self, pointer: Path) -> Path | None:
+        with suppress(OSError, ValueError), pointer.open("rb") as file:
+            if file.read(len(_POINTER)) == _POINTER:
+                return Path(os.fsdecode(file.read()))
+        return None
+
+    # -- privacy and directories ---------------------------------------------------------------------------------------
+
+    def make_private_directory(self, directory: Path) -> None:
+        if directory.is_dir():
+            return
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            win32.CreateDirectory(os.fspath(directory), byref(_private_attributes(inherited=True)))
+        except FileExistsError:
+            if not directory.is_dir():
+                raise
+
+    def is_private(self, path: Path) -> bool:
+        is_link = path.lstat().st_file_attributes & stat.FILE_ATTRIBUTE_REPARSE_POINT
+        return not is_link and not _other_users(path)
+
+    def restrict_to_owner(self, path: Path) -> str | None:
+        others = _other_users(path)
+        if not others:
+            return None
+        what = win32.DACL_SECURITY_INFORMATION | win32.PROTECTED_DACL_SECURITY_INFORMATION
+        win32.SetFileSecurity(os.fspath(path), what, _private_attributes(inherited=False).descriptor)
+        return f"access for {', '.join(sorted(others))}"
+
+    def user_dir(self, kind: UserDir) -> Path:
+        return Path(os.environ.get("LOCALAPPDATA") or Path.home() / "AppData/Local") / "meshmoe" / kind
+
+    def user_tag(self) -> str:
+        return _own_sid().rpartition("-")[2]
+
+    # -- memory and the machine ----------------------------------------------------------------------------------------
+
+    def map_memory(self, size_bytes: int, *, populate: bool = False) -> mmap.mmap:
+        return mmap.mmap(-1, size_bytes)
+
+    def advise(self, mapping: mmap.mmap, advice: Advice) -> None:
+        """Do nothing. Windows reads ahead in mapped files, and reclaims their unused pages, by itself."""
+
+    def cores(self) -> int:
+        import psutil
+
+        return max(1, len(psutil.Process().cpu_affinity()))
+
+    def cpu_flags(self) -> set[str]:
+        # Windows does not report the parts of AVX-512. NumPy asks the CPU, but is missing while a wheel is built.
+        try:
+            from numpy._core._multiarray_umath import __cpu_features__ as features
+        except ImportError:
+            present = (flags for code, flags in _PROCESSOR_FEATURES.items() if win32.IsProcessorFeaturePresent(code))
+            return set().union(*present)
+        return {_NUMPY_FLAGS.get(name, name.lower()) for name, is_present in features.items() if is_present}
+
+    def machine_id(self) -> bytes:
+        with suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, r"SOFTWARE\Microsoft\Cryptography") as key:
+            return str(winreg.QueryValueEx(key, "MachineGuid")[0]).encode()
+        return b""
+
+    def uptime_s(self) -> float:
+        # QueryPerformanceCounter includes sleep. Before Python 3.13, time.monotonic() advances in steps of 16 ms.
+        return time.perf_counter()
+
+    # -- the network ---------------------------------------------------------------------------------------------------
+
+    def interface_kind(self, name: str, flags: Sequence[str], hardware_address: str) -> InterfaceKind | None:
+        if name.startswith("Loopback"):
+            return None
+        if _INSIDE_NAMES.match(name) or hardware_address.upper().startswith(_INSIDE_HARDWARE):
+            return InterfaceKind.INSIDE
+        return InterfaceKind.NETWORK if hardware_address else InterfaceKind.TUNNEL
+
+    def link_local_zones(self) -> list[str]:
+        with suppress(OSError):
+            found = socket.getaddrinfo(socket.gethostname(), None, socket.AF_INET6)
+            return sorted({str(address[3]) for *_, address in found if address[0].startswith("fe80:") and address[3]})
+        return []
+
+    def prepare_listener(self, listener: socket.socket) -> None:
+        # SO_REUSEADDR would let a second program take over the port.
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
+
+    def can_limit_retransmission(self) -> bool:
+        with suppress(OSError), socket.socket() as probe:  # Wine lacks the option
+            probe.setsockopt(socket.IPPROTO_TCP, win32.TCP_MAXRT, 10)
+            return True
+        return False
+
+    def send_now(self, connection: int, data: bytes) -> int:
+        sent = win32.send(connection, data, min(len(data), TRANSFER_BYTES_MAX), 0)
+        if sent < 0:
+            raise ctypes.WinError(ctypes.get_last_error())
+        return int(sent)
+
+    def has_hung_up(self, connection: int) -> bool:
+        try:
+            self.send_now(connection, b"")  # fails once the peer has answered earlier data with a reset
+        except OSError as error:
+            return error.winerror != errno.EWOULDBLOCK
+        return False
+
+    # -- the process ---------------------------------------------------------------------------------------------------
+
+    def descriptor_limit(self, wanted: int) -> int:
+        return min(wanted, 8192)  # the C runtime's limit for files; sockets do not count
+
+    def raise_descriptor_limit(self, count: int) -> None:
+        """Do nothing, because the limit is fixed."""
+
+    def stop_signals(self) -> set[signal.Signals]:
+        _watch_console()
+        return {signal.SIGINT, signal.SIGTERM, signal.SIGBREAK}
+
+    def restart(self) -> NoReturn:
+        # Windows cannot replace a process's program. The new process inherits the console and the streams, and waits
+        # for the state directory's lock until this one is gone.
+        subprocess.Popen([sys.executable, *sys.orig_argv[1:]], stdin=0, stdout=1, stderr=2)
+        os._exit(0)
+
+    def start_child(
+        self,
+        command: Sequence[str],
+        log: IO[bytes],
+        environment: Mapping[str, str] | None = None,
+        stdin: int = subprocess.DEVNULL,
+    ) -> subprocess.Popen[bytes]:
+        flags = subprocess.CREATE_NEW_PROCESS_GROUP
+        child = subprocess.Popen(command, stdin=stdin, stdout=log, stderr=log, env=environment, creationflags=flags)
+        access = win32.PROCESS_SET_QUOTA | win32.PROCESS_TERMINATE
+        with suppress(OSError), _closing(win32.OpenProcess(access, False, child.pid)) as process:
+            win32.AssignProcessToJobObject(_job_of_children(), process)
+        return child
+
+    def shell_word(self, text: str) -> str:
+        return text if re.fullmatch(r"[\w.:/\\-]+", text) else f'"{text}"'
+
+    # -- standard streams ----------------------------------------------------------------------------------------------
+
+    def wait_readable(self, descriptor: int, timeout_s: float) -> bool:
+        deadline_s, waiting_bytes = time.monotonic() + timeout_s, DWORD()
+        while True:
+            try:
+                win32.PeekNamedPipe(msvcrt.get_osfhandle(descriptor), None, 0, None, byref(waiting_bytes), None)
+            except OSError:  # the pipe has ended, or this is a file
+                return True
+            if waiting_bytes.value or time.monotonic() >= deadline_s:
+                return bool(waiting_bytes.value)
+            time.sleep(0.01)
+
+    def wait_writable(self, descriptor: int, timeout_s: float) -> int:
+        return TRANSFER_BYTES_MAX
+
+    def is_broken_pipe(self, descriptor: int) -> bool:
+        try:
+            if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+                win32.WriteFile(msvcrt.get_osfhandle(descriptor), b"", 0, byref(DWORD()), None)
+        except OSError as error:
+            return error.winerror in _PIPE_CLOSED
+        return False
+
+
+def _open(path: Path, access: int, disposition: int, security: object = None) -> int:
+    """Open a file so that others may still rename and delete it. Returns its handle."""
+    try:
+        return int(
+            win32.CreateFile(
+                os.fspath(path), access, win32.FILE_SHARE_ALL, security, disposition, win32.FILE_ATTRIBUTE_NORMAL, None
+            )
+        )
+    except OSError as error:
+        error.filename = os.fspath(path)
+        raise
+
+
+@contextmanager
+def _closing(handle: int) -> Iterator[int]:
+    try:
+        yield handle
+    finally:
+        win32.CloseHandle(handle)
+
+
+def _move(source: Path, target: Path) -> None:
+    flags = win32.MOVEFILE_REPLACE_EXISTING | win32.MOVEFILE_WRITE_THROUGH
+    win32.MoveFileEx(os.fspath(source), os.fspath(target), flags)
+
+
+def _replace_open_file(source: Path, target: Path) -> None:
+    """Replace a file that is in use: atomically where the file system can, and otherwise in two renames."""
+    name = os.fspath(target.absolute()).encode("utf-16-le", "surrogatepass")
+    flags = win32.FILE_RENAME_FLAG_REPLACE_IF_EXISTS | win32.FILE_RENAME_FLAG_POSIX_SEMANTICS
+    info = (
+        flags.to_bytes(8, "little") + bytes(8) + len(name).to_bytes(4, "little") + name + bytes(4)
+    )  # FILE_RENAME_INFO
+    # Opening the source first keeps the target in place if it is the source that is busy.
+    with _closing(_open(source, win32.DELETE, win32.OPEN_EXISTING)) as handle, suppress(OSError):
+        win32.SetFileInformationByHandle(handle, win32.FILE_RENAME_INFO_EX, info, len(info))
+        return
+    _set_aside(target)
+    _move(source, target)
+
+
+def _set_aside(path: Path) -> None:
+    """Free the name of a mapped file, which can be renamed but not deleted. Deletes earlier such files if it can."""
+    _move(path, path.with_name(_REMOVED + secrets.token_hex(8)))
+    for removed in path.parent.glob(f"{_REMOVED}*"):
+        with suppress(OSError):
+            removed.unlink()
+
+
+def _patiently(attempt: Callable[[], None]) -> None:
+    """Repeat a file operation while another program holds the file."""
+    deadline_s = time.monotonic() + BUSY_S_MAX
+    while True:
+        try:
+            return attempt()
+        except OSError as error:
+            if error.winerror not in _BUSY or time.monotonic() > deadline_s:
+                raise
+        time.sleep(0.05)
+
+
+def _sid_text(sid: int | None) -> str:
+    """Convert the address of a security identifier to its usual form, such as ``S-1-5-18``."""
+    text = c_void_p()
+    win32.ConvertSidToStringSid(sid, byref(text))
+    try:
+        return ctypes.wstring_at(text)
+    finally:
+        win32.LocalFree(text)
+
+
+@cache
+def _own_sid() -> str:
+    token, user = HANDLE(), ctypes.create_string_buffer(256)
+    win32.OpenProcessToken(win32.GetCurrentProcess(), win32.TOKEN_QUERY, byref(token))
+    with _closing(token.value):
+        win32.GetTokenInformation(token, win32.TOKEN_USER, user, len(user), byref(DWORD()))
+    return _sid_text(c_void_p.from_buffer(user).value)
+
+
+@cache
+def _private_attributes(*, inherited: bool) -> win32.SecurityAttributes:
+    """Return an access list with only this user in it. A directory's list is ``inherited`` by its new files."""
+    descriptor = c_void_p()
+    text = f"D:P(A;{'OICI' if inherited else ''};FA;;;{_own_sid()})"
+    win32.ConvertStringSecurityDescriptorToSecurityDescriptor(text, 1, byref(descriptor), None)
+    return win32.SecurityAttributes(ctypes.sizeof(win32.SecurityAttributes), descriptor, False)
+
+
+def _other_users(path: Path) -> set[str]:
+    """Return the users and groups that own a file or have access to it, except this user and administrators."""
+    owner, access_list, descriptor, entry = c_void_p(), c_void_p(), c_void_p(), c_void_p()
+    what = win32.OWNER_SECURITY_INFORMATION | win32.DACL_SECURITY_INFORMATION
+    outputs = byref(owner), None, byref(access_list), None, byref(descriptor)
+    if code := win32.GetNamedSecurityInfo(os.fspath(path), win32.SE_FILE_OBJECT, what, *outputs):
+        raise ctypes.WinError(code)
+    try:
+        if not access_list.value or not owner.value:  # FAT has neither
+            return {"everyone"}
+        found = {_sid_text(owner.value)}
+        for index in range(ctypes.c_uint16.from_address(access_list.value + 4).value):  # ACL.AceCount
+            win32.GetAce(access_list, index, byref(entry))
+            kind = ctypes.c_uint8.from_address(entry.value).value
+            if kind == win32.ACCESS_ALLOWED_ACE_TYPE:
+                found.add(_sid_text(entry.value + 8))  # ACCESS_ALLOWED_ACE.SidStart
+            elif kind != win32.ACCESS_DENIED_ACE_TYPE:
+                found.add("users who meet a condition")
+        return found - _TRUSTED - {_own_sid()}
+    finally:
+        win32.LocalFree(descriptor)
+
+
+@cache
+def _job_of_children() -> int:
+    """Return a job whose processes Windows ends when this process exits, which closes the job's only handle."""
+    job, limits = win32.CreateJobObject(None, None), win32.JobLimits(flags=win32.JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE)
+    win32.SetInformationJobObject(
+        job, win32.JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, byref(limits), ctypes.sizeof(limits)
+    )
+    return int(job)
+
+
+@win32.ConsoleHandler
+def _on_console_event(event: int) -> bool:
+    """Turn the closing of the console into SIGTERM. Windows calls this on a new thread, and exits when it returns."""
+    if event < win32.CTRL_CLOSE_EVENT:  # Ctrl-C and Ctrl-Break, for which the C runtime raises signals
+        return False
+    signal.raise_signal(signal.SIGTERM)
+    time.sleep(CLOSE_S_MAX)
+    return True
+
+
+@cache
+def _watch_console() -> None:
+    win32.SetConsoleCtrlHandler(_on_console_event, True)
