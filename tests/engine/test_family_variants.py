@@ -124,19 +124,12 @@ def test_a_soft_capped_router_stays_on_the_transformers_backend(tmp_path):
     assert load_model(checkpoint, torch.float32).native is None
 
 
-@pytest.mark.parametrize(
-    ("family", "decode", "revision"),
-    [
-        ("gemma4_text-dense", "auto", ""),
-        ("gemma4_text-e2b", "auto", ".1"),
-        ("hy_v3", "auto", ".1"),
-        ("hy_v3", "generic", ""),
-    ],
-)
-def test_nodes_announce_another_arithmetic_only_where_the_bits_differ(family, decode, revision, tmp_path):
-    model = load_model(Checkpoint.open(tiny.make_tiny_checkpoint(family, tmp_path)), torch.float32, decode)
+@pytest.mark.parametrize(("decode", "backend"), [("auto", ""), ("generic", ", transformers backend with torch 2.99.1")])
+def test_nodes_announce_the_version_of_torch_only_where_it_decides_bits(decode, backend, tmp_path, monkeypatch):
+    model = load_model(Checkpoint.open(tiny.make_tiny_checkpoint("hy_v3", tmp_path)), torch.float32, decode)
+    monkeypatch.setattr(torch, "__version__", "2.99.1+cpu")
     announced = arithmetic_of(SimpleNamespace(weights="published"), model)
-    assert announced == f"published weights in float32 (arithmetic {ARITHMETIC}{revision})"
+    assert announced == f"published weights in float32 (arithmetic {ARITHMETIC}{backend})"
 
 
 @pytest.mark.slow

@@ -340,7 +340,7 @@ class Quantization:
 
     def _eight_bit_floats(self, weight: Tensor, scales: Tensor) -> StoredMatrix:
         outputs, inputs = weight.shape
-        scales = scales.int().sub(127).float().exp2() if scales.dtype == torch.uint8 else scales.float()
+        scales = _powers_of_two(scales) if scales.dtype == torch.uint8 else scales.float()
         if scales.dim() == 4:  # ModelOpt stores block scales as [o, 1, i, 1]
             scales = scales[:, 0, :, 0]
         rows, group = self.block or (128, 128)
@@ -384,7 +384,7 @@ class Quantization:
             if bits == 4 and group in (16, 32):
                 return _four_bit_floats(codes, parts if group == 32 else {**parts, "factor": torch.ones(())})
             if bits == 8 and group == 32:
-                powers = scales.int().sub(127).float().exp2()
+                powers = _powers_of_two(scales)
                 return StoredMatrix(Scheme.FP8, outputs, inputs, codes, powers, group=group)
         if parts["added"].shape != scales.shape or bits not in _AFFINE:
             raise IndexError(scales.shape)
@@ -481,6 +481,11 @@ def _four_bit_floats(codes: Tensor, parts: Mapping[str, Tensor]) -> StoredMatrix
         return StoredMatrix(Scheme.MXFP4, len(codes), inputs, codes, scales)
     factor = float(parts["factor"]) if "factor" in parts else 1 / float(parts["divisor"])
     return StoredMatrix(Scheme.NVFP4, len(codes), inputs, codes, scales, factor=factor)
+
+
+def _powers_of_two(exponents: Tensor) -> Tensor:
+    """Convert E8M0 scales to float32. They are its exponent bits, except that the smallest is a subnormal number."""
+    return (exponents.int() << 23).clamp(min=1 << 22).view(torch.float32)
 
 
 def _by_rows(scales: Tensor, outputs: int) -> Tensor:

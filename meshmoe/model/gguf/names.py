@@ -14,6 +14,7 @@ from torch import Tensor
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.gguf import dense
 from meshmoe.model.gguf.families import EXPERT_PARTS, FAMILIES
+from meshmoe.native.elementary import log
 from meshmoe.native.matrix import StoredMatrix
 
 if TYPE_CHECKING:
@@ -143,7 +144,7 @@ class _Change:
 
 
 def _rates(stored: Tensor) -> Tensor:
-    return torch.log(-stored)
+    return torch.from_numpy(log(-stored.numpy())).float()
 
 
 def _minus_one(stored: Tensor) -> Tensor:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 
-from meshmoe.engine.backends.native.families import arithmetic_revision
+import torch
+
 from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
 from meshmoe.gossip.messages import NodeInfo
 from meshmoe.node.settings import NodeSettings
@@ -42,7 +43,6 @@ class ModelFingerprint:
 
 
 def arithmetic_of(settings: NodeSettings, model: LoadedModel) -> str:
-    """The arithmetic of a node, in words."""
-    revision = arithmetic_revision(model.config, native=model.native is not None)
-    version = f"{ARITHMETIC}.{revision}" if revision else ARITHMETIC
-    return f"{settings.weights} weights in {model.numbers} (arithmetic {version})"
+    """Describe a node's arithmetic in words. Only the transformers backend's results depend on torch's version."""
+    backend = "" if model.native else f", transformers backend with torch {torch.__version__.partition('+')[0]}"
+    return f"{settings.weights} weights in {model.numbers} (arithmetic {ARITHMETIC}{backend})"

@@ -7,6 +7,7 @@ See ``source/attention/compressed.h`` and ``source/blocks/hyper_connections.h``.
 from __future__ import annotations
 
 from ctypes import Structure, c_float, c_int32, c_void_p
+from math import sqrt
 from typing import Any
 
 import torch
@@ -145,7 +146,7 @@ def _compress(row: LayerTable, own: CompressedTable, weights: TrunkWeights, conf
         require(size <= 512 and not size % PANEL and config.index_topk > 0, f"an indexer with key size {size}")
         own.picks, own.index = config.index_topk, _compressor(weights, indexer, rotated)
         row.gate = weights.matrix(indexer.q_b_proj, _order(indexer.q_b_proj, size, rotated))
-        row.beta = weights.matrix(indexer.scorer.weights_proj, times=(heads * size) ** -0.5)
+        row.beta = weights.matrix(indexer.scorer.weights_proj, times=1 / sqrt(heads * size))
 
 
 def _compressor(weights: TrunkWeights, module: Any, rotated: int) -> CompressorTable:

@@ -41,7 +41,6 @@ class NativeFamily:
         parallel: Whether attention and the feed-forward block both read the layer's normalized input.
         scaled_embedding: Whether embeddings are multiplied by the square root of the hidden size.
         logit_scale: Factor of the logits, before soft-capping.
-        revision: 1 if some release runs this family on the transformers backend; see `arithmetic_revision`.
     """
 
     router: Router
@@ -63,7 +62,6 @@ class NativeFamily:
     parallel: bool = False
     scaled_embedding: bool | str = False
     logit_scale: float | str = 1.0
-    revision: int = 0
 
 
 def _deepseek(**changes: Any) -> NativeFamily:
@@ -130,26 +128,16 @@ FAMILIES = {
     "granitemoe": _GRANITE,
     "granitemoeshared": _GRANITE,
     "granitemoehybrid": _GRANITE,
-    "qwen3_vl_text": NativeFamily(Router.NONE, revision=1),
-    "muse_glimmer_text": NativeFamily(
-        Router.NONE, rope_by_layer="layer_rope_theta", logit_scale="output_multiplier", revision=1
-    ),
-    "laguna": NativeFamily(
-        Router.SIGMOID, True, routed_scale="moe_routed_scaling_factor", softplus_gate=True, revision=1
-    ),
+    "qwen3_vl_text": NativeFamily(Router.NONE),
+    "muse_glimmer_text": NativeFamily(Router.NONE, rope_by_layer="layer_rope_theta", logit_scale="output_multiplier"),
+    "laguna": NativeFamily(Router.SIGMOID, True, routed_scale="moe_routed_scaling_factor", softplus_gate=True),
     "cohere2_moe": NativeFamily(
-        Router.SIGMOID,
-        "norm_topk_prob",
-        interleaved=True,
-        near_rotated=True,
-        parallel=True,
-        logit_scale="logit_scale",
-        revision=1,
+        Router.SIGMOID, "norm_topk_prob", interleaved=True, near_rotated=True, parallel=True, logit_scale="logit_scale"
     ),
     "afmoe": NativeFamily(
-        Router.SIGMOID, True, routed_scale="route_scale", near_rotated=True, scaled_embedding="mup_enabled", revision=1
+        Router.SIGMOID, True, routed_scale="route_scale", near_rotated=True, scaled_embedding="mup_enabled"
     ),
-    "hy_v3": NativeFamily(Router.SIGMOID, True, routed_scale="router_scaling_factor", revision=1),
+    "hy_v3": NativeFamily(Router.SIGMOID, True, routed_scale="router_scaling_factor"),
 }
 """Keyed by ``model_type``. A new family needs only an entry here if the library has all of its parts."""
 
@@ -163,23 +151,6 @@ def activation_of(config: Any) -> Activation | None:
 def value_of(config: Any, setting: Any) -> Any:
     """Resolve a setting. A string is looked up in the configuration, where a missing entry counts as 0."""
     return (getattr(config, setting, None) or 0) if isinstance(setting, str) else setting
-
-
-def arithmetic_revision(config: Any, *, native: bool) -> int:
-    """Return the version of one model's arithmetic. Nodes compare it, and do not work together if it differs.
-
-    It is 0 unless some release computes the model with other bits, as happens when a family moves from the transformers
-    backend to the native one. Unlike ``ARITHMETIC``, raising it does not separate nodes that serve other families.
-
-    Args:
-        config: Configuration of the text model.
-        native: Whether the native backend computes the model on this node.
-    """
-    if not native:
-        return 0
-    if config.model_type == "gemma4_text":
-        return int(bool(config.hidden_size_per_layer_input or config.num_kv_shared_layers))
-    return FAMILIES[config.model_type].revision
 
 
 def expert_share(config: Any) -> float:

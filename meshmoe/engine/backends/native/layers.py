@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import sqrt
 from typing import Any
 
 import torch
@@ -27,6 +28,7 @@ from meshmoe.engine.backends.native.weights import (
     transposed,
 )
 from meshmoe.model.architecture import ExpertsModule
+from meshmoe.native.elementary import exp
 from meshmoe.native.library import (
     ExpertTable,
     Gating,
@@ -36,7 +38,7 @@ from meshmoe.native.library import (
 )
 from meshmoe.native.matrix import PANEL
 
-LAYER_INPUT_SHARE = 0.5**0.5
+LAYER_INPUT_SHARE = sqrt(0.5)
 """Factor of both parts of a per-layer embedding: the row of the table, and the projected token embedding."""
 
 QUERY_NORMS = ("q_norm", "q_layernorm", "query_layernorm", "qk_norm")
@@ -256,7 +258,7 @@ class LayerReader:
         if self._family.index_interleaved:
             order = halves(order, row.rotary_dim)
         row.gate, row.decay = weights.matrix(module.wq_b, order.reshape(-1)), weights.matrix(module.wk, order[0])
-        row.beta = weights.matrix(module.weights_proj, exact=True, times=(heads * size) ** -0.5)
+        row.beta = weights.matrix(module.weights_proj, exact=True, times=1 / sqrt(heads * size))
         norm = module.k_norm
         row.mixed_norm = weights.keep(torch.stack([norm.weight.data[order[0]], norm.bias.data[order[0]]]))
         if getattr(module, "index_kpool", 1) > 1:
@@ -341,7 +343,7 @@ class LayerReader:
         order = torch.arange(len(taps)) if channels is None else channels
         row.conv_weight, row.tap_count = weights.keep(taps[order].T), taps.shape[1]
         row.taps_bias = None if bias is None else weights.keep(bias.data[order])
-        row.decay_rate = weights.keep(-decay.A_log.data.float().exp().reshape(-1))
+        row.decay_rate = weights.keep(torch.from_numpy(-exp(decay.A_log.data.float().reshape(-1).numpy())))
         row.dt_bias, row.gating = weights.keep(decay.dt_bias.data), gating
         row.norm_group = getattr(norm, "group_size", len(scale))
         row.mixed_norm = weights.keep(scale.repeat(row.heads * row.value_dim // len(scale)))

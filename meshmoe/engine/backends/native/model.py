@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from ctypes import addressof, byref
+from math import sqrt
 from typing import Any
 
 import torch
@@ -26,6 +27,7 @@ from meshmoe.engine.backends.native.families import (
 )
 from meshmoe.engine.backends.native.gated import index_numbers
 from meshmoe.engine.backends.native.layers import LAYER_INPUT_SHARE, QUERY_NORMS, LayerReader, part
+from meshmoe.engine.backends.native.rope import attention_scale
 from meshmoe.engine.backends.native.weights import (
     RopeTables,
     TrunkShapes,
@@ -134,7 +136,7 @@ class NativeModel:
         scale = part(embedding, "scalar_embed_scale") or getattr(config, "embedding_multiplier", 1.0)
         table.embedding_scale = float(torch.tensor(scale).to(dtype))
         if value_of(config, family.scaled_embedding):
-            table.embedding_scale = config.hidden_size**0.5
+            table.embedding_scale = sqrt(config.hidden_size)
         table.embedding_normed = hasattr(embedding, "embed_norm")
         table.logit_cap = getattr(config, "final_logit_softcapping", None) or 0.0
         table.soft_cap = getattr(config, "attn_logit_softcapping", None) or 0.0
@@ -223,7 +225,8 @@ class NativeModel:
         table = self.table
         for attention in (part(block, "self_attn", "mixer") for block in model.layers):
             norm = part(attention, "kv_a_layernorm", *QUERY_NORMS)
-            table.attention_scale = getattr(attention, "scaling", table.attention_scale)
+            if hasattr(attention, "scaling"):
+                table.attention_scale = attention_scale(attention)
             if norm is None:
                 continue
             table.qk_norm_eps = part(norm, "variance_epsilon", "eps")

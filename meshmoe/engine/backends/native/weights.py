@@ -1,4 +1,4 @@
-"""Packs the weights of transformers' modules for the C library, and builds RoPE tables from their rotary modules."""
+"""Packs the weights of transformers' modules for the C library, and builds a model's RoPE tables."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from ctypes import addressof
 from dataclasses import replace
 from functools import cache, cached_property
-from math import log
 from typing import Any
 
 import numpy as np
@@ -15,9 +14,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from meshmoe.engine.backends.native.rope import Rotation, rotation_of
 from meshmoe.engine.backends.transformers.model import switch_tokens
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.model.gguf.names import parts_of
+from meshmoe.native.elementary import log
 from meshmoe.native.library import Kind, LayerTable, MatrixTable, Mixer
 from meshmoe.native.matrix import BLOCK, StoredMatrix, dequantize, pack, plain_matrix
 
@@ -192,7 +193,7 @@ def norm_offset(kind: Any) -> float:
 
 
 ROTATED = 256
-"""RoPE tables are computed in aligned blocks of this many positions, so that their bits never vary."""
+"""RoPE tables are computed in aligned blocks of this many positions."""
 
 _KNOWN = ("default", "linear", "llama3", "yarn", "longrope", "proportional")
 
@@ -208,8 +209,13 @@ _INTERLEAVED = ("Cohere2MoeRotaryEmbedding",)
 """These modules return each number twice in a row."""
 
 
+@cache
+def _log_of(number: int) -> float:
+    return float(log(number))
+
+
 class RopeTables:
-    """The cosines and sines of RoPE, computed by the model's own rotary module.
+    """The cosines and sines of RoPE, with the same bits on every machine.
 
     A model has one table, two if its layer types differ, or none if it does not use RoPE.
 
@@ -226,7 +232,7 @@ class RopeTables:
             dtype: The compute dtype.
 
         Raises:
-            UnsupportedModelError: The frequencies depend on more than a token's position.
+            UnsupportedModelError: The frequencies depend on more than a token's position, or are not the module's.
         """
         rope = getattr(config, "rope_parameters", None) or {}
         for one in [rope, *(value for value in rope.values() if isinstance(value, dict))]:
@@ -237,7 +243,7 @@ class RopeTables:
                 f"RoPE of type {kind}, whose frequencies change with the sequence length",
             )
         self.switch_tokens = switch_tokens(config)
-        self._module, self._dtype = module, dtype
+        self._config, self._module, self._dtype = config, module, dtype
         self._temperature_beta = float(rope.get("llama_4_scaling_beta") or getattr(config, "attn_scale", 0) or 0)
         self._temperature_step: int = rope.get("original_max_position_embeddings") or 1
         self._counts_itself = hasattr(config, "floor_scale")
@@ -249,6 +255,8 @@ class RopeTables:
             self._types = ["main" if one == "sliding_attention" else "compress" for one in self._types]
         self._kinds: list[str | None] = [*sorted(set(self._types))] or [None]
         require(len(self._kinds) <= 2, "more than two RoPE configurations")
+        lengths = [] if module is None else [False] if self.switch_tokens is None else [False, True]
+        self._rotations = {(kind, long): self._rotation(kind, long=long) for kind in self._kinds for long in lengths}
         self._made: dict[tuple[str | None, bool], list[tuple[Tensor, Tensor]]] = {}
         self._tables: dict[tuple[int, bool], list[tuple[int, int]]] = {}
         """For each block: the addresses of its tables, and the bytes per position in each."""
@@ -325,7 +333,7 @@ class RopeTables:
         """Return the factor of a token's queries. Some models raise it at long positions (temperature tuning)."""
         if not self._temperature_beta:
             return 1.0
-        return 1.0 + self._temperature_beta * log(1 + (position + self._counts_itself) // self._temperature_step)
+        return 1.0 + self._temperature_beta * _log_of(1 + (position + self._counts_itself) // self._temperature_step)
 
     def _block(self, kind: str | None, number: int, *, long: bool) -> tuple[Tensor, Tensor]:
         blocks = self._made.setdefault((kind, long), [])
@@ -334,18 +342,28 @@ class RopeTables:
         return blocks[number]
 
     def _rotate(self, kind: str | None, begin: int, *, long: bool) -> tuple[Tensor, Tensor]:
-        positions = torch.arange(begin, begin + ROTATED)
-        if self.switch_tokens is not None:
-            # The module infers the sequence's length from the highest position.
-            last = torch.tensor([self.switch_tokens])
-            positions = torch.cat([positions, last]) if long else positions.clamp(max=self.switch_tokens - 1)
+        rotation, dtype = self._rotations[kind, long and self.switch_tokens is not None]
+        tables = rotation.tables(np.arange(begin, begin + ROTATED))
+        cos, sin = (torch.from_numpy(np.tile(half, 2)).to(dtype).float() for half in tables)
+        return cos, sin
+
+    def _rotation(self, kind: str | None, *, long: bool) -> tuple[Rotation, torch.dtype]:
+        """Return the rotation that the model's module computes, and the dtype that the module rounds its tables to."""
+        cos, sin = (table.numpy() for table in self._module_tables(kind, torch.float32, long=long))
+        for dim in (2 * len(cos), 2 * len(cos) - 1):  # a fraction of a head can be an odd number of dimensions
+            rotation = rotation_of(self._config, kind, dim, long=long)
+            if np.allclose(np.concatenate(rotation.tables(np.array([1]))), [cos, sin], rtol=1e-4, atol=1e-12):
+                return rotation, self._module_tables(kind, self._dtype, long=long)[0].dtype
+        raise UnsupportedModelError(f"the RoPE frequencies of {type(self._module).__name__}")
+
+    def _module_tables(self, kind: str | None, dtype: torch.dtype, *, long: bool) -> tuple[Tensor, Tensor]:
+        """Return the module's cosines and sines of position 1, one for each pair of dimensions."""
+        positions = torch.tensor([[1, self.switch_tokens if long else 1]])  # it infers the length from the highest
         options = {} if kind is None else {"layer_type": kind}
-        found = self._module(torch.zeros(1, 1, dtype=self._dtype), position_ids=positions.unsqueeze(0), **options)
+        found = self._module(torch.zeros(1, 1, dtype=dtype), position_ids=positions, **options)
         if isinstance(found, Tensor):  # complex numbers, for interleaved pairs
             found = found.real, found.imag
-        cos, sin = (part[0, :ROTATED].float() for part in found)
-        if type(self._module).__name__ in _INTERLEAVED:
-            cos, sin = cos[:, ::2], sin[:, ::2]
-        if type(self._module).__name__ in (*_HALVES, *_INTERLEAVED):
-            cos, sin = torch.cat([cos, cos], -1), torch.cat([sin, sin], -1)
-        return cos.contiguous(), sin.contiguous()
+        cos, sin = (part[0, 0] for part in found)
+        name = type(self._module).__name__
+        pairs = slice(0, None, 2) if name in _INTERLEAVED else slice(None if name in _HALVES else len(cos) // 2)
+        return cos[pairs], sin[pairs]
