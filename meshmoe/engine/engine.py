@@ -34,7 +34,7 @@ from meshmoe.engine.backends.transformers.backend import TransformersBackend
 from meshmoe.engine.backends.transformers.experts import CALL_ROWS_MAX
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
 from meshmoe.engine.kvcache.disk import KvDisk, KvFiles
-from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
 from meshmoe.engine.remote_interface import LayerCall, PeerStep, RemoteExperts, RemoteLayers
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeThread, open_compute
@@ -384,7 +384,7 @@ def _arithmetic(model: LoadedModel, backend: Backend) -> str:
     """Describe everything other than tokens and weights that determines the bits and layout of the KV cache."""
     blocks, library_file = backend.blocks, Path(library()._name).name
     sizes = blocks.block_bytes, blocks.states.block_bytes if blocks.states is not None else 0
-    return f"{__version__} {torch.__version__} {library_file} {type(blocks.memory).__name__} {model.dtype} {sizes}"
+    return f"{__version__} {ARITHMETIC} {library_file} {type(blocks.memory).__name__} {model.dtype} {sizes}"
 
 
 def _open_backend(

@@ -53,7 +53,7 @@ _TRUNK_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_
 _EXPERT_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_0, "4bit": Kind.Q4_0}
 
 
-ARITHMETIC = 1
+ARITHMETIC = 2
 """The arithmetic id. It grows with every change after which the same weights and tokens give other bits, and nodes with
 different ids do not compute for each other."""
 

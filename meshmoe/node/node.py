@@ -30,7 +30,7 @@ from meshmoe.core.units import format_size
 from meshmoe.custody.records import next_generation
 from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
-from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel, load_model
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.membership.events import Learned
 from meshmoe.model.bundled import bundled_model_dir
@@ -172,7 +172,7 @@ class Node:
             if welcome is not None and welcome.arithmetic not in ("", network.basis.arithmetic):
                 raise JoinError(
                     f"{welcome.node} computes with {welcome.arithmetic}, this node with {network.basis.arithmetic}: "
-                    "start it with the same --weights, --dtype and release"
+                    "run the same release on all nodes, with the same --weights, --dtype, --kv-cache-type and --decode"
                 )
             life = NodeRun(settings.node, self.generation)
             async with open_worker(settings, network, source, model, self.custody_file, life, nursery) as worker:
@@ -420,9 +420,10 @@ class Node:
 
     @property
     def fingerprint(self) -> str:
-        """Identifies the software version and the rounding options, which determine the bits of an answer."""
+        """Identifies the version, the arithmetic and the rounding options, which determine the bits of an answer."""
         rounded = self.settings.weights, self.settings.kv_cache_type
-        return "-".join([f"meshmoe-{__version__}", *(word for word in rounded if word not in ("published", "auto"))])
+        options = (word for word in rounded if word not in ("published", "auto"))
+        return "-".join([f"meshmoe-{__version__}-arithmetic{ARITHMETIC}", *options])
 
     @property
     def model_aliases(self) -> Sequence[str]:
