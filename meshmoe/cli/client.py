@@ -1,4 +1,4 @@
-"""The commands' client for this machine's node: HTTP over a Unix socket, with readable errors.
+"""The commands' client for this machine's node: HTTP over its local socket, with readable errors.
 
 It uses the standard library's ``http.client``, because importing httpx (with trio, h2 and half of rich) would take two
 thirds of the run time of ``meshmoe status``.
@@ -7,8 +7,6 @@ thirds of the run time of ``meshmoe status``.
 from __future__ import annotations
 
 import http.client
-import os
-import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from meshmoe.core import local_socket
 from meshmoe.core.errors import NoNodeError, raise_for, raise_if_error
 from meshmoe.core.files import check_length
 
@@ -93,7 +92,7 @@ class NodeClient:
     def _answer(
         self, method: str, path: str, body: bytes | None, timeout_s: float | None
     ) -> Iterator[http.client.HTTPResponse]:
-        connection = _UnixConnection(self._path)
+        connection = _LocalConnection(self._path)
         try:
             with self._socket_errors():
                 connection.connect()
@@ -131,14 +130,12 @@ class NodeClient:
             yield line.decode().rstrip("\r\n")
 
 
-class _UnixConnection(http.client.HTTPConnection):
-    """An HTTP connection over a Unix socket."""
+class _LocalConnection(http.client.HTTPConnection):
+    """An HTTP connection over a node's local socket."""
 
     def __init__(self, path: Path) -> None:
         super().__init__("localhost", timeout=CONNECT_S_MAX)
         self._path = path
 
     def connect(self) -> None:
-        self.sock = socket.socket(socket.AF_UNIX)
-        self.sock.settimeout(CONNECT_S_MAX)
-        self.sock.connect(os.fspath(self._path))
+        self.sock = local_socket.connect(self._path, CONNECT_S_MAX)

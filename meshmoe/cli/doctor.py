@@ -5,15 +5,11 @@ Each check is a function that returns findings. None of them changes anything.
 
 from __future__ import annotations
 
-import ctypes
-import fcntl
 import os
 import platform
 import shutil
 import socket
-import struct
 import sys
-import termios
 import time
 from collections.abc import Iterable, Iterator
 from importlib.metadata import PackageNotFoundError, version
@@ -29,8 +25,9 @@ from meshmoe import __version__
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
-from meshmoe.core.files import base_dir, check_length
+from meshmoe.core.files import check_length, user_dir
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
+from meshmoe.core.system import UserDir, system
 from meshmoe.core.units import format_size
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.gpu import GpuError
@@ -62,8 +59,6 @@ PROBE_BYTES = 6000
 RTT_MS_SLOW = 50.0
 _WIDE = ("avx512f", "avx2", "asimd")
 _BF16 = ("amx_bf16", "avx512_bf16", "bf16")
-_TIME_ERROR = 5
-"""The result of adjtimex(2) when the clock is not synchronized."""
 
 
 @click.command()
@@ -133,6 +128,8 @@ def machine_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
     yield _network()
     if ports:
         yield _own_ports()
+    if (advice := system.firewall_advice(range(DEFAULT_PORT, DEFAULT_PORT + 3))) is not None:
+        yield Finding("firewall", "note", "this system may keep other machines from reaching this one", advice)
 
 
 def mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
@@ -169,11 +166,9 @@ def _software() -> Finding:
 
 
 def _cpu() -> Finding:
-    try:
-        text = Path("/proc/cpuinfo").read_text()
-    except OSError:
+    flags = system.cpu_flags()
+    if not flags:
         return Finding("cpu", "note", platform.machine(), "its features cannot be detected on this system")
-    flags = set(text.split())
     wide = next((flag for flag in _WIDE if flag in flags), None)
     bf16 = next((flag for flag in _BF16 if flag in flags), None)
     words = f"{platform.machine()}, {auto_threads()} compute threads by default, "
@@ -230,13 +225,11 @@ def _directories(socket_path: Path) -> Iterator[Finding]:
         check_length(socket_path)
     except ConfigError as error:
         yield Finding("socket", "fail", str(error))
-    for what, variable, default in (
-        ("state", "XDG_STATE_HOME", ".local/state"),
-        ("cache", "XDG_CACHE_HOME", ".cache"),
-        ("socket", "", ""),
-    ):
+    kinds: tuple[UserDir | None, ...] = ("state", "cache", None)
+    for kind in kinds:
+        what = kind or "socket"
         try:
-            path = base_dir(variable, default) / "meshmoe" if variable else socket_path.parent
+            path = user_dir(kind) if kind else socket_path.parent
         except ConfigError as error:
             yield Finding(what, "fail" if what == "state" else "note", str(error), _PLACE_ADVICE[what])
             continue
@@ -267,11 +260,10 @@ def _clock() -> Finding:
     now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     if time.gmtime().tm_year < 2025:
         return Finding("clock", "fail", now, "set the clock: generations and tokens depend on it")
-    try:
-        state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(256))
-    except (OSError, AttributeError):
+    synchronized = system.is_clock_synchronized()
+    if synchronized is None:
         return Finding("clock", "note", now, "this system does not report whether the clock is synchronized")
-    if state == _TIME_ERROR:
+    if not synchronized:
         advice = "not synchronized: run an NTP client (chrony, systemd-timesyncd), because tokens expire by this clock"
         return Finding("clock", "note", now, advice)
     return Finding("clock", "ok", f"{now}, synchronized by NTP")
@@ -291,7 +283,7 @@ def _own_ports() -> Finding:
     taken = []
     for port in range(DEFAULT_PORT, DEFAULT_PORT + 3):
         with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            system.prepare_listener(probe)
             try:
                 probe.bind(("0.0.0.0", port))
             except OSError:
@@ -375,7 +367,7 @@ def loses_large_packets(address: str) -> bool:
             probe.sendall(bytes(PROBE_BYTES))
             for _ in range(20):
                 time.sleep(CONNECT_S_MAX / 20)
-                waiting = struct.unpack("i", fcntl.ioctl(probe, termios.TIOCOUTQ, bytes(4)))[0]
+                waiting = system.unacknowledged_bytes(probe)
                 if not waiting or probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                     return False
             return True

@@ -10,16 +10,17 @@ from __future__ import annotations
 import errno
 import io
 import os
-import select
 import sys
+import threading
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 
 from meshmoe.core.errors import CapacityError, ConfigError, MeshmoeError, cause
+from meshmoe.core.system import system
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -64,7 +65,7 @@ def _report(error: BaseException) -> int:
     if _is_interrupt(error):
         return EXIT_INTERRUPTED
     error = cause(error)
-    if isinstance(error, BrokenPipeError):
+    if isinstance(error, BrokenPipeError) or _is_write_to_closed_pipe(error):
         discard_output()  # the reader has closed the pipe
         return EXIT_BROKEN_PIPE
     if isinstance(error, OSError) and error.errno in _UNWRITABLE:
@@ -92,6 +93,11 @@ def _report(error: BaseException) -> int:
         return error.exit_code
     _print_error(f"internal error: {type(error).__name__}: {error} (MESHMOE_DEBUG=1 shows where)")
     return EXIT_INTERNAL
+
+
+def _is_write_to_closed_pipe(error: BaseException) -> bool:
+    """Recognize the error that Windows gives in place of `BrokenPipeError`."""
+    return isinstance(error, OSError) and error.errno == errno.EINVAL and stdout_is_broken()
 
 
 def _not_utf8() -> str:
@@ -130,19 +136,54 @@ class _StandardError(io.FileIO):
 
     def write(self, data: ReadableBuffer) -> int:
         """Write ``data``, or drop it if writing fails or would block for long."""
-        piece = memoryview(data).cast("B")[: select.PIPE_BUF]  # a writable pipe accepts this much without blocking
+        whole = memoryview(data).cast("B")
         try:
-            if not self.patient and not self._is_ready():
-                return len(memoryview(data).cast("B"))
-            return super().write(piece) or 0
+            if self.patient:
+                return super().write(whole) or 0
+            ready_bytes = system.wait_writable(self.fileno(), 0 if self._stuck else PATIENCE_S)
+            self._stuck = not ready_bytes
+            return len(whole) if self._stuck else super().write(whole[:ready_bytes]) or 0
         except OSError:
-            return len(memoryview(data).cast("B"))
+            return len(whole)
 
-    def _is_ready(self) -> bool:
-        poll = select.poll()
-        poll.register(self.fileno(), select.POLLOUT)
-        self._stuck = not poll.poll(0 if self._stuck else 1000 * PATIENCE_S)
-        return not self._stuck
+
+class _HandedOverError(io.RawIOBase):
+    """Like `_StandardError`, where a stream cannot be polled: a thread does the writes that must not block.
+
+    A Windows console blocks its writers for as long as the user has text selected.
+    """
+
+    patient = True
+
+    def __init__(self, stream: IO[bytes]) -> None:
+        self._stream = stream
+        self._writing: threading.Thread | None = None
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._stream.fileno()
+
+    def isatty(self) -> bool:
+        return self._stream.isatty()
+
+    def write(self, data: ReadableBuffer) -> int:
+        """Write ``data``, or drop it if writing fails or an earlier write is still blocked."""
+        whole = bytes(data)
+        if self.patient:
+            self._write_all(whole)
+        elif self._writing is None or not self._writing.is_alive():
+            with suppress(RuntimeError, MemoryError):  # no thread can be started
+                self._writing = threading.Thread(target=self._write_all, args=(whole,), daemon=True)
+                self._writing.start()
+                self._writing.join(PATIENCE_S)
+        return len(whole)
+
+    def _write_all(self, data: bytes) -> None:
+        with suppress(OSError):
+            while data and (written := self._stream.write(data)):
+                data = data[written:]
 
 
 def prepare() -> None:
@@ -158,26 +199,27 @@ def prepare() -> None:
         sys.stdout = open(1, "w", closefd=False)  # noqa: SIM115
     if isinstance(sys.stdout, io.TextIOWrapper):
         # The model may generate characters that the terminal's encoding lacks. A question mark is better than an error.
-        sys.stdout.reconfigure(errors="replace")
+        sys.stdout.reconfigure(encoding=system.pipe_encoding, errors="replace")
     if sys.stderr is None or (sys.stderr is sys.__stderr__ and _descriptor() == 2):
-        encoding = sys.stderr.encoding if sys.stderr is not None else "utf-8"
-        buffer = io.BufferedWriter(_StandardError())
-        sys.stderr = io.TextIOWrapper(buffer, encoding, "backslashreplace", line_buffering=True)
+        encoding = system.pipe_encoding or (sys.stderr.encoding if sys.stderr is not None else "utf-8")
+        if system.can_poll_streams or sys.stderr is None:
+            raw: io.RawIOBase = _StandardError()
+        else:  # Python's own stream knows how to write Unicode to a console
+            raw = _HandedOverError(getattr(sys.stderr.buffer, "raw", sys.stderr.buffer))
+        sys.stderr = io.TextIOWrapper(io.BufferedWriter(raw), encoding, "backslashreplace", line_buffering=True)
 
 
 def make_nonblocking() -> None:
     """From now on, drop log lines instead of blocking the process on them."""
     buffer = getattr(sys.stderr, "buffer", None)
     raw = getattr(buffer, "raw", None)
-    if isinstance(raw, _StandardError):
+    if isinstance(raw, _StandardError | _HandedOverError):
         raw.patient = False
 
 
 def stdout_is_broken() -> bool:
     """Return whether standard output is a pipe that its reader has closed."""
-    poll = select.poll()
-    poll.register(1, 0)
-    return any(event & select.POLLERR for _, event in poll.poll(0))
+    return system.is_broken_pipe(1)
 
 
 def discard_output() -> None:

@@ -8,10 +8,7 @@ from __future__ import annotations
 import dataclasses
 import ipaddress
 import logging
-import os
 import re
-import resource
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +27,7 @@ from meshmoe.core.errors import ConfigError, StartAgainError, cause
 from meshmoe.core.files import SOCKET_NAME, is_usable, private_dir
 from meshmoe.core.ids import NodeId, node_id
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit
+from meshmoe.core.system import system
 from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
 from meshmoe.core.units import parse_size
@@ -327,7 +325,7 @@ def join(  # noqa: D103 - the help text stands above
             if not isinstance(cause(error), StartAgainError):
                 raise
             logging.getLogger("meshmoe").warning("%s", cause(error))
-            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - the original command line
+            system.restart()
 
 
 def _kept_name(state: Path | None) -> NodeId | None:
@@ -394,10 +392,8 @@ def _host(text: str) -> str:
 
 def _allow_descriptors() -> None:
     """Raise the soft limit on open files. Each peer takes about a dozen descriptors, and each local client one."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = descriptor_limit()
-    if soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    system.raise_descriptor_limit(wanted)
     if wanted < DESCRIPTORS_MIN:
         raise ConfigError(
             f"this process may open only {wanted} files, and needs {DESCRIPTORS_MIN} for a small mesh: raise the limit "

@@ -7,7 +7,6 @@ import io
 import mimetypes
 import os
 import re
-import select
 import stat
 import sys
 import time
@@ -24,6 +23,7 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import FILE, sampling_options, socket_option
 from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import decode_text, text_lines
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 
 MAX_TOKENS_DEFAULT = 256
@@ -121,32 +121,18 @@ def _piped(between: str) -> str:
         begun = stat.S_ISREG(kind) and os.lseek(number, 0, os.SEEK_CUR) > 0  # a shell loop is reading its lines
     except (AttributeError, OSError, ValueError):  # standard input is closed
         return ""
-    if begun or _is_read_by_a_loop() or not (stat.S_ISREG(kind) or stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind)):
+    if (
+        begun
+        or system.is_input_read_by_shell_loop()
+        or not (stat.S_ISREG(kind) or stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind))
+    ):
         return ""
-    if not select.select([number], [], [], FIRST_PIPED_S)[0]:
+    if not system.wait_readable(number, FIRST_PIPED_S):
         click.echo("nothing arrived on standard input: continuing without it (use `-` as PROMPT to wait)", err=True)
         return ""
     with _stdin_errors():
         text = decode_text(sys.stdin.buffer.read())
     return text.rstrip("\n") + between if between and text.strip() else text
-
-
-_FORKED_ONLY = 0x40
-"""Linux's PF_FORKNOEXEC flag, which marks a process that has forked but not called exec."""
-
-
-def _is_read_by_a_loop() -> bool:
-    """Detect ``... | while read line; do meshmoe run ...; done``, where the pipe holds the loop's remaining lines.
-
-    A shell runs such a loop in a forked copy of itself, which has read from standard input and from nothing else.
-    """
-    parent = Path("/proc") / str(os.getppid())
-    with suppress(OSError, ValueError, IndexError):
-        if not os.path.samestat((parent / "fd/0").stat(), os.fstat(0)):
-            return False
-        flags = int((parent / "stat").read_text().rpartition(")")[2].split()[6])
-        return bool(flags & _FORKED_ONLY) and not (parent / "io").read_text().startswith("rchar: 0\n")
-    return False
 
 
 @contextmanager
@@ -283,7 +269,7 @@ def _write_messages(file: Path, messages: list[dict[str, Any]]) -> None:
         partial.unlink(missing_ok=True)
         partial.touch(mode=stat.S_IMODE(file.stat().st_mode) if file.exists() else 0o666)
         partial.write_bytes(msgspec.json.format(msgspec.json.encode(messages)) + b"\n")
-        partial.replace(file)
+        system.replace(partial, file)
     except OSError as error:
         raise ConfigError(f"--conversation {file}: cannot write it: {error.strerror}") from None
 
@@ -313,14 +299,14 @@ class _Output:
 
     def consume(self, events: Iterator[dict[str, Any]]) -> None:
         """Read the chunks of a completion or chat completion, then print the statistics."""
-        started_s = time.monotonic()
+        started_s = time.perf_counter()
         try:
             for event in events:
                 self._add(event)
         finally:
             self._show_progress("")
         if not self._show:
-            click.echo(msgspec.json.encode(self._summary(time.monotonic() - started_s)).decode())
+            click.echo(msgspec.json.encode(self._summary(time.perf_counter() - started_s)).decode())
         else:
             self._end()
 

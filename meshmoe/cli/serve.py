@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import gc
 import logging
-import shlex
 import signal
 import sys
 from collections.abc import Iterator
@@ -30,6 +29,7 @@ from meshmoe.cli.progress import (
 from meshmoe.core.errors import ConfigError, JoinError
 from meshmoe.core.files import default_socket_path
 from meshmoe.core.messages import Endpoints
+from meshmoe.core.system import system
 from meshmoe.core.token import Contact, parse_peer
 from meshmoe.core.units import format_size
 from meshmoe.node.cluster.addresses import WILDCARDS, endpoints_now, has_network, is_of_link, local_addresses
@@ -119,8 +119,8 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
     async with trio.open_nursery() as nursery:
         addresses: ApiAddresses = await nursery.start(api)
         nursery.start_soon(_handle_signals, node, console, nursery)
-        if settings.links_file is not None:
-            nursery.start_soon(_reload_links_on_hangup, node, settings.links_file)
+        if settings.links_file is not None and system.hangup_signal is not None:
+            nursery.start_soon(_reload_links_on_hangup, node, settings.links_file, system.hangup_signal)
         nursery.start_soon(_announce, node, addresses.http, console, beacon)
         await node.run()
         nursery.cancel_scope.cancel()
@@ -176,7 +176,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         console.print(f"  GPU: {status.gpu.name}, {format_size(status.gpu.memory_bytes)}", markup=False)
     print_join_command(console, status)
     socket = node.settings.socket_path
-    where = "" if socket == default_socket_path() else f" --socket {shlex.quote(str(socket))}"
+    where = "" if socket == default_socket_path() else f" --socket {system.shell_word(str(socket))}"
     example = first_request(status.model.name, chats=bool(node.tokenizer.chat_template))
     console.print(f"  try it: {example}{where}", markup=False, soft_wrap=True)
     console.print(f"  check it: meshmoe status{where}", markup=False, soft_wrap=True)
@@ -185,11 +185,11 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         console.print(f"  {hint}", markup=False, soft_wrap=True)
 
 
-async def _reload_links_on_hangup(node: Node, topology: str) -> None:
+async def _reload_links_on_hangup(node: Node, topology: str, hangup: signal.Signals) -> None:
     """Reload the file of ``--links`` on every SIGHUP. A link that is no longer in the file is blocked."""
     from meshmoe.lab.topology import emulated_links
 
-    with trio.open_signal_receiver(signal.SIGHUP) as signals:
+    with trio.open_signal_receiver(hangup) as signals:
         async for _ in signals:
             try:
                 node.reshape_links(emulated_links(topology, node.settings.node))
@@ -202,9 +202,9 @@ async def _handle_signals(node: Node, console: Console, nursery: trio.Nursery) -
 
     SIGHUP, which a closing terminal sends, counts too, except under ``nohup`` and with ``--links``, where it reloads.
     """
-    ends = {signal.SIGINT, signal.SIGTERM}
-    if node.settings.links_file is None and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        ends.add(signal.SIGHUP)
+    ends, hangup = system.stop_signals(), system.hangup_signal
+    if hangup is not None and node.settings.links_file is None and signal.getsignal(hangup) is not signal.SIG_IGN:
+        ends.add(hangup)
     with trio.open_signal_receiver(*ends) as signals:
         leaving = False
         async for _ in signals:

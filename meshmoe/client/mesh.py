@@ -22,6 +22,7 @@ from meshmoe.client.answer import (
     status_of,
     translate_errors,
 )
+from meshmoe.client.transport import async_transport_to, transport_to
 from meshmoe.core.errors import raise_for
 from meshmoe.node.status import NodeStatus
 
@@ -56,8 +57,7 @@ class Mesh:
 
     def __init__(self, place: Endpoint) -> None:
         self._place = place
-        transport = None if place.transport is None else httpx.HTTPTransport(**place.transport)
-        self._http = httpx.Client(transport=transport, **place.client)
+        self._http = httpx.Client(transport=transport_to(place), **place.client)
 
     def __enter__(self) -> Mesh:
         return self
@@ -183,8 +183,7 @@ class AsyncMesh:
 
     def __init__(self, place: Endpoint) -> None:
         self._place = place
-        transport = None if place.transport is None else httpx.AsyncHTTPTransport(**place.transport)
-        self._http = httpx.AsyncClient(transport=transport, **place.client)
+        self._http = httpx.AsyncClient(transport=async_transport_to(place), **place.client)
 
     async def __aenter__(self) -> AsyncMesh:
         return self

@@ -1,15 +1,13 @@
-"""File helpers: XDG base directories, the local socket's path, text encodings, atomic writes and locks."""
+"""File helpers: the user's directories, the local socket's path, text encodings, atomic writes and locks."""
 
 from __future__ import annotations
 
 import codecs
 import errno
-import fcntl
 import io
 import json
 import os
 import re
-import stat
 import tempfile
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -18,6 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from meshmoe.core.errors import CapacityError, CheckpointError, ConfigError
+from meshmoe.core.system import UserDir, system
 from meshmoe.core.units import format_size
 
 PACKED = "packed"
@@ -28,8 +27,10 @@ SOCKET_NAME = "meshmoe.sock"
 RUNTIME_DIRS = Path("/run/user")
 """The directory in which systemd creates each user's runtime directory."""
 
-PATH_BYTES_MAX = 107
-"""Maximum length of a Unix socket's path on Linux. sockaddr_un has 108 bytes, including the terminating zero."""
+PATH_BYTES_MAX = system.socket_path_bytes_max
+"""Maximum length of a Unix socket's path, or None on a system without Unix sockets."""
+
+DIR_VARIABLES: dict[UserDir, str] = {"state": "XDG_STATE_HOME", "cache": "XDG_CACHE_HOME", "data": "XDG_DATA_HOME"}
 
 _MARKS = (  # the longer first: UTF-32's little-endian mark begins with UTF-16's
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -55,13 +56,28 @@ def base_dir(variable: str, default: str) -> Path:
         raise ConfigError(f"this user has no home directory: set $HOME or ${variable}") from None
 
 
+def user_dir(kind: UserDir) -> Path:
+    """Return meshmoe's directory of a kind: under its XDG variable if that is absolute, or else the system's default.
+
+    Raises:
+        ConfigError: The variable is not set, and this user has no home directory.
+    """
+    named = os.environ.get(DIR_VARIABLES[kind])
+    if named and Path(named).is_absolute():
+        return Path(named) / "meshmoe"
+    try:
+        return system.user_dir(kind)
+    except RuntimeError:
+        raise ConfigError(f"this user has no home directory: set $HOME or ${DIR_VARIABLES[kind]}") from None
+
+
 def cache_dir() -> Path:
     """Return the cache directory, which all nodes of this user share for compiled code and digests of model files.
 
     If the user's cache is not writable, this falls back to a private temporary directory.
     """
     try:
-        usual = base_dir("XDG_CACHE_HOME", ".cache") / "meshmoe"
+        usual = user_dir("cache")
     except ConfigError:
         usual = None
     if usual is not None and is_usable(usual):
@@ -75,7 +91,7 @@ def cache_dir() -> Path:
 def is_usable(directory: Path) -> bool:
     """Create a directory if necessary, and return whether files can be created in it."""
     try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        system.make_private_directory(directory)
     except OSError:
         return False
     return os.access(directory, os.W_OK | os.X_OK)
@@ -87,13 +103,12 @@ def private_dir() -> Path:
         root = tempfile.gettempdir()
     except FileNotFoundError:  # no temporary directory is writable; the caller will report that
         root = "/tmp"  # noqa: S108 - callers check `is_private` before they store anything there
-    return Path(root) / f"meshmoe-{os.getuid()}"
+    return Path(root) / f"meshmoe-{system.user_tag()}"
 
 
 def is_private(directory: Path) -> bool:
     """Return whether only this user can access a directory. Another user could have created it, or a link, first."""
-    info = directory.lstat()
-    return stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid() and not info.st_mode & 0o077
+    return system.is_private(directory) and directory.is_dir()
 
 
 def default_socket_path() -> Path:
@@ -101,12 +116,15 @@ def default_socket_path() -> Path:
 
     This is ``$MESHMOE_SOCKET`` if set. Otherwise it is ``meshmoe/meshmoe.sock`` in the user's runtime directory, or
     ``meshmoe-UID/meshmoe.sock`` in the temporary directory if there is none. Shells started by cron, su and ssh differ
-    in ``$XDG_RUNTIME_DIR``, so a place that already has a socket is preferred.
+    in ``$XDG_RUNTIME_DIR``, so a place that already has a socket is preferred. On Windows it is
+    ``meshmoe.sock`` beside the default state directory.
     """
     named = os.environ.get(SOCKET_VARIABLE)
     if named:
         return at_home(named)
-    places = [RUNTIME_DIRS / str(os.getuid()) / "meshmoe", private_dir()]
+    if PATH_BYTES_MAX is None:
+        return system.user_dir("state").with_name(SOCKET_NAME)
+    places = [RUNTIME_DIRS / system.user_tag() / "meshmoe", private_dir()]
     runtime = os.environ.get("XDG_RUNTIME_DIR")
     if runtime and Path(runtime).is_absolute() and Path(runtime).is_dir():
         places.insert(0, Path(runtime) / "meshmoe")
@@ -129,7 +147,7 @@ def check_length(path: Path) -> None:
         ConfigError: It is too long.
     """
     length_bytes = len(os.fsencode(path))
-    if length_bytes > PATH_BYTES_MAX:
+    if PATH_BYTES_MAX is not None and length_bytes > PATH_BYTES_MAX:
         raise ConfigError(
             f"socket path {path} has {length_bytes} bytes, a Unix socket allows {PATH_BYTES_MAX}: "
             "give a shorter one with --socket"
@@ -144,7 +162,7 @@ def prepare_directory(path: Path) -> None:
     """
     directory = path.parent
     try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        system.make_private_directory(directory)
         private = is_private(directory)
     except OSError as error:
         raise ConfigError(
@@ -246,12 +264,12 @@ def write_whole(path: Path, content: bytes, mode: int = 0o666) -> None:
     partial = path.with_name(path.name + ".part")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        partial.unlink(missing_ok=True)  # a leftover file would keep its old mode
-        with open(partial, "wb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        system.remove(partial)  # a leftover file would keep its old mode
+        with os.fdopen(system.open_to_write(partial, mode), "wb") as file:
             file.write(content)
             file.flush()
-            os.fsync(file.fileno())
-        partial.replace(path)
+            system.sync(file.fileno())
+        system.replace(partial, path)
         sync_directory(path.parent)
     except OSError as error:
         raise_write_error(path, error, len(content))
@@ -259,13 +277,7 @@ def write_whole(path: Path, content: bytes, mode: int = 0o666) -> None:
 
 def sync_directory(directory: Path) -> None:
     """Make renames within a directory survive a power failure."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        # Some network file systems do not support this, and nothing more can be done there.
-        with suppress(OSError):
-            os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    system.sync_directory(directory)
 
 
 def raise_write_error(path: Path, error: OSError, needed_bytes: int) -> NoReturn:
@@ -323,11 +335,11 @@ def lock_directory(directory: Path, owner: object, waits: Callable[[], object] |
         CheckpointError: Another process holds the lock, or the directory cannot be opened.
     """
     try:
-        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        descriptor = system.open_to_lock(directory)
     except OSError as error:
         raise CheckpointError(f"{directory} cannot be opened: {error.strerror}") from error
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        system.lock(descriptor, wait=False)
     except BlockingIOError:
         if waits is None:
             os.close(descriptor)
@@ -336,7 +348,7 @@ def lock_directory(directory: Path, owner: object, waits: Callable[[], object] |
                 "directory"
             ) from None
         waits()
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        system.lock(descriptor)
     except OSError:  # the file system has no locks, so the user must avoid conflicts
         os.close(descriptor)
         return

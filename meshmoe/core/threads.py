@@ -7,10 +7,11 @@ event loop, so the node would neither respond nor exit, even after memory is fre
 
 from __future__ import annotations
 
-import mmap
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+from meshmoe.core.system import system
 
 THREAD_BYTES = 16 << 20
 """Address space for a thread's stack, usually 8 MiB, and its first frames, with a margin."""
@@ -23,7 +24,7 @@ def checked_thread_starts() -> Iterator[None]:
 
     def start(self: threading.Thread) -> None:
         try:
-            mmap.mmap(-1, THREAD_BYTES, mmap.MAP_PRIVATE).close()
+            system.map_memory(THREAD_BYTES).close()
         except OSError as error:
             raise MemoryError from error
         unchecked(self)

@@ -9,6 +9,8 @@ import click
 from rich.console import Console
 
 from meshmoe.cli.options import FILE, MODEL, MODEL_OR_NAME, PATH, socket_option
+from meshmoe.core.errors import ConfigError
+from meshmoe.core.system import system
 from meshmoe.lab.chaos.plan import KINDS
 
 
@@ -94,6 +96,8 @@ def chaos(**options: Any) -> None:
     that the seed determines. Every finished request must have the same tokens as on a single node, no expert may be
     lost, no request may hang, and all nodes must agree again afterwards.
     """
+    if system.name != "Linux":
+        raise ConfigError("chaos injects its faults with system calls that only Linux has: run it on Linux or in WSL2")
     from meshmoe.lab.chaos.run import run_chaos
 
     run_chaos(**options)

@@ -28,7 +28,7 @@ import trio
 
 import meshmoe
 from meshmoe.api.http.server import serve_api
-from meshmoe.client.answer import NO_TLS
+from meshmoe.client.transport import async_socket_transport
 from meshmoe.core.config import Capacity
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.token import parse_peer
@@ -223,7 +223,7 @@ def _at_rest(*nodes: Node) -> bool:
 
 async def _complete(home: Node) -> None:
     """Stream a completion through the node's socket."""
-    transport = httpx.AsyncHTTPTransport(verify=NO_TLS, uds=str(home.settings.socket_path))
+    transport = async_socket_transport(home.settings.socket_path)
     async with httpx.AsyncClient(transport=transport, base_url="http://node", timeout=TIMEOUT_S) as client:
         answer = await client.post("/v1/completions", json=REQUEST)
         answer.raise_for_status()

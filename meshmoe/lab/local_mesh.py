@@ -6,7 +6,6 @@ leave only their logs behind. `adapt` sends requests to a mesh until its placeme
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import signal
@@ -20,9 +19,11 @@ from typing import Any, NamedTuple, Protocol
 import httpx
 import trio
 
-from meshmoe.client.answer import NO_TLS
+from meshmoe.client.transport import async_socket_transport
+from meshmoe.core import local_socket
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
+from meshmoe.core.system import system
 from meshmoe.lab.topology import Topology
 from meshmoe.lab.wires.wires import Wires
 
@@ -117,13 +118,12 @@ class LocalNode:
         if self._process is None:
             return
         with trio.CancelScope(shield=True):
-            self.send_signal(signal.SIGCONT)
-            self.send_signal(signal.SIGKILL)
+            self.send_signal(system.kill_signal)
             await self.wait(STOP_TIMEOUT_S)
 
     def client(self, timeout_s: float = 120.0) -> httpx.AsyncClient:
         """An HTTP client on the node's socket."""
-        transport = httpx.AsyncHTTPTransport(verify=NO_TLS, uds=str(self.socket_path))
+        transport = async_socket_transport(self.socket_path)
         return httpx.AsyncClient(transport=transport, base_url="http://node", timeout=timeout_s)
 
     async def status(self) -> dict[str, Any]:
@@ -163,7 +163,9 @@ class LocalNode:
 
     def last_words(self) -> str:
         """Return the last error in the log, and the log's last line."""
-        lines = self.log_path.read_text(errors="replace").strip().splitlines() if self.log_path.exists() else []
+        lines = (
+            self.log_path.read_text("utf-8", errors="replace").strip().splitlines() if self.log_path.exists() else []
+        )
         errors = [line for line in lines[:-1] if " ERROR " in line]
         return " ... ".join([*errors[-1:], *lines[-1:]]) or "(its log is empty)"
 
@@ -351,30 +353,23 @@ def start_process(
         stdin: A file descriptor, or `subprocess.DEVNULL`.
     """
     with log_path.open("ab") as log:
-        return subprocess.Popen(
-            [*prefix, sys.executable, "-m", "meshmoe.cli.main", *arguments],
-            stdin=stdin,
-            stdout=log,
-            stderr=log,
-            env=environment,
-            start_new_session=True,  # Ctrl-C goes only to the parent, which then stops the nodes
-            preexec_fn=prepare,
-        )
+        command = [*prefix, sys.executable, "-m", "meshmoe.cli.main", *arguments]
+        return system.start_child(command, log, environment, stdin)
 
 
 launch: Callable[[Sequence[str], Sequence[str], Mapping[str, str], Path, int], Running] = start_process
 """The function that starts nodes. Tests replace it with one that spends less time on imports."""
 
 
-_PR_SET_PDEATHSIG = 1
-_LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
-
-
 def prepare() -> None:
-    """In the child process: exit with the parent, and survive a SIGHUP that arrives before its handler is set."""
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    if _LIBC is not None:
-        _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    """In a forked process: exit with the parent, and survive a SIGHUP that arrives before its handler is set."""
+    system.prepare_child()
+
+
+async def open_socket_stream(path: Path) -> trio.SocketStream:
+    """Connect to a node's local socket. Raises `OSError` if no node answers."""
+    connection = await trio.to_thread.run_sync(local_socket.connect, path, START_TIMEOUT_S)
+    return trio.SocketStream(trio.socket.from_stdlib_socket(connection))
 
 
 CALM_LOOKS = 3

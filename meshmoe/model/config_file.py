@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -83,7 +84,7 @@ def in_utf8(directory: Path) -> Iterator[Path]:
             if path.name in changed:
                 (Path(made) / path.name).write_text(changed[path.name], encoding="utf-8")
             elif path.is_file():
-                (Path(made) / path.name).symlink_to(path.resolve())
+                shutil.copyfile(path, Path(made) / path.name)
         yield Path(made)
 
 

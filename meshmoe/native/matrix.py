@@ -32,6 +32,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from meshmoe.core.system import system
 from meshmoe.native.library import Kind, MatrixTable, PublishedTable, library
 
 PANEL = 16
@@ -282,7 +283,7 @@ class Matrix:
         """Release the resident pages of a memory-mapped matrix. They are read from the file again on demand."""
         for kept in self._kept:
             if isinstance(kept, mmap.mmap):
-                kept.madvise(mmap.MADV_DONTNEED)
+                system.advise(kept, "dontneed")
 
     def unpack(self, begin: int = 0, end: int | None = None) -> NDArray[np.float32]:
         """Dequantize a range of output rows to float32 ``[end - begin, inputs]``."""

@@ -14,8 +14,6 @@ A file is validated by its length and modification time, and is rebuilt if it wa
 from __future__ import annotations
 
 import contextlib
-import fcntl
-import mmap
 import os
 import re
 import shutil
@@ -29,6 +27,7 @@ import msgspec
 import numpy as np
 
 from meshmoe.core.files import PACKED, cache_dir, close_with
+from meshmoe.core.system import system
 from meshmoe.native.library import MatrixTable
 from meshmoe.native.matrix import LAYOUT, Matrix
 
@@ -95,7 +94,7 @@ class PackedFiles:
         self._directory = next(iter(sorted(root.glob(f"*-{ending}"))), root / f"{name}-{ending}")
         self._directory.mkdir(exist_ok=True)
         os.utime(self._directory)
-        close_with(self, [_locked(self._directory, fcntl.LOCK_SH)])
+        close_with(self, [_locked(self._directory, shared=True)])
         self._full = False
         for other in packed_models(root):
             if other.layout < LAYOUT or other.used_s < time.time() - UNUSED_S:
@@ -123,7 +122,7 @@ class PackedFiles:
             return make()
         part = path.with_name(f"{name}.part")
         try:
-            descriptor = _locked(part, fcntl.LOCK_EX)
+            descriptor = _locked(part)
         except OSError:
             return make()
         try:
@@ -133,13 +132,14 @@ class PackedFiles:
             made = make()
             try:
                 _write(descriptor, made)
-                part.replace(path)
+                system.replace(part, path)
             except OSError:  # The disk is full after all, or the directory was removed.
                 self._full = True
                 return made
             return _map(path) or made
         finally:
-            part.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):
+                system.remove(part)
             os.close(descriptor)
 
     def _has_room(self, size_bytes: int) -> bool:
@@ -171,7 +171,7 @@ class PackedModel:
     def remove(self) -> bool:
         """Remove the directory unless a process uses it. Returns whether it was removed."""
         try:
-            descriptor = _locked(self.path, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            descriptor = _locked(self.path, wait=False)
         except OSError:
             return False
         try:
@@ -209,12 +209,11 @@ def packed_models(root: Path) -> list[PackedModel]:
         return []
 
 
-def _locked(path: Path, kind: int) -> int:
+def _locked(path: Path, *, shared: bool = False, wait: bool = True) -> int:
     """Lock a directory or a file, creating the file if necessary. Returns the descriptor that holds the lock."""
-    flags = os.O_RDONLY if path.is_dir() else os.O_RDWR | os.O_CREAT
-    descriptor = os.open(path, flags | os.O_CLOEXEC, 0o600)
+    descriptor = system.open_to_lock(path) if path.is_dir() else system.open_to_write(path, 0o600)
     try:
-        fcntl.flock(descriptor, kind)
+        system.lock(descriptor, shared=shared, wait=wait)
     except OSError:
         os.close(descriptor)
         raise
@@ -247,14 +246,14 @@ def _write(descriptor: int, matrices: Mapping[str, Matrix]) -> None:
         index = msgspec.msgpack.encode(_Index(written_ns, entries))
         file.write(index + len(index).to_bytes(_LENGTH_BYTES, "little"))
         file.flush()
-        os.utime(descriptor, ns=(written_ns, written_ns))
+        system.set_modified(descriptor, written_ns)
 
 
 def _map(path: Path) -> Mapping[str, Matrix] | None:
     """Map the matrices of a file. Returns None if it is missing, truncated or modified."""
     try:
-        with path.open("rb") as file:
-            mapping = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+        with os.fdopen(system.open_to_read(path), "rb") as file:
+            mapping = system.map_file(file.fileno())
             changed_ns = os.fstat(file.fileno()).st_mtime_ns
         end = len(mapping) - _LENGTH_BYTES
         index = _INDEX.decode(mapping[end - int.from_bytes(mapping[end:], "little") : end])
@@ -262,8 +261,7 @@ def _map(path: Path) -> Mapping[str, Matrix] | None:
         return None
     if index.written_ns != changed_ns:
         return None
-    with contextlib.suppress(OSError):
-        mapping.madvise(mmap.MADV_WILLNEED)
+    system.advise(mapping, "willneed")
     memory = np.frombuffer(mapping, np.uint8)
     base = memory.ctypes.data
     return {

@@ -1,8 +1,7 @@
-"""Where a node stores its state, caches and models, following the XDG base directory specification."""
+"""Where a node stores its state, caches and models. The XDG variables move them on every system."""
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import os
 import re
@@ -15,7 +14,8 @@ from pathlib import Path
 from urllib.parse import quote
 
 from meshmoe.core.errors import CheckpointError, ConfigError
-from meshmoe.core.files import PACKED, at_home, base_dir, cache_dir, decode_text, is_usable
+from meshmoe.core.files import PACKED, at_home, cache_dir, decode_text, is_usable, user_dir
+from meshmoe.core.system import system
 from meshmoe.model.hub import local
 from meshmoe.model.hub.local import is_unfinished
 from meshmoe.model.hub.names import AmbiguousModelError, HubName, parse_hub_name, stem_of
@@ -51,7 +51,7 @@ def state_dir(node: str) -> Path:
         ConfigError: The user has no home directory.
     """
     try:
-        return base_dir("XDG_STATE_HOME", ".local/state") / "meshmoe" / node
+        return user_dir("state") / node
     except ConfigError as error:
         raise ConfigError(f"{error}, or choose a directory for the node's key and weights with --state") from None
 
@@ -86,10 +86,8 @@ def _is_named_after(owner: Path, machine: str) -> bool:
 
 def _machine() -> str:
     """Return a hash of this machine's id, or an empty string. machine-id(5) advises against storing the id itself."""
-    with suppress(OSError):
-        if machine_id := Path("/etc/machine-id").read_bytes().strip():
-            return hashlib.sha256(b"meshmoe " + machine_id).hexdigest()[:16]
-    return ""
+    machine_id = system.machine_id()
+    return hashlib.sha256(b"meshmoe " + machine_id).hexdigest()[:16] if machine_id else ""
 
 
 ENDING_S = 5.0
@@ -110,7 +108,7 @@ def own_state(state: Path, socket_path: Path) -> Iterator[None]:
         ConfigError: A running node holds the lock.
     """
     try:
-        state.mkdir(mode=0o700, parents=True, exist_ok=True)
+        system.make_private_directory(state)
         file = (state / "owner").open("a+", encoding="utf-8", errors="replace")
     except OSError:  # an unwritable directory needs no protection, and the node reports the problem itself
         yield
@@ -119,7 +117,7 @@ def own_state(state: Path, socket_path: Path) -> Iterator[None]:
         deadline_s = time.monotonic() + ENDING_S
         while True:
             try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                system.lock(file.fileno(), wait=False)
                 break
             except BlockingIOError:
                 if time.monotonic() < deadline_s:
@@ -142,7 +140,7 @@ def own_state(state: Path, socket_path: Path) -> Iterator[None]:
 
 def data_dir() -> Path:
     """Return ``$XDG_DATA_HOME/meshmoe``, where downloaded models are stored."""
-    return base_dir("XDG_DATA_HOME", ".local/share") / "meshmoe"
+    return user_dir("data")
 
 
 def settle(state: Path) -> str | None:
@@ -162,10 +160,10 @@ def settle(state: Path) -> str | None:
         if is_usable(state / "tmp"):
             os.environ["TMPDIR"] = str((state / "tmp").absolute())
     try:
-        usual = base_dir("XDG_CACHE_HOME", ".cache")
-        if is_usable(usual / "meshmoe"):
+        usual = user_dir("cache")
+        if is_usable(usual):
             return None
-        why = f"{usual} cannot be written"
+        why = f"{usual.parent} cannot be written"
     except ConfigError:
         why = "this user has no home directory"
     cache = (state / "cache").absolute()
@@ -258,8 +256,8 @@ def find_model(named: str) -> Path:
     if (found := _complete_model(name)) is not None:
         return found
     begun = [] if name.tag else local.snapshots(_cache_folder(name), name.revision)
-    if _link(name).exists() and is_unfinished(_link(name)):
-        begun.insert(0, _link(name).resolve())
+    if (fetched := _linked(name)) is not None and is_unfinished(fetched):
+        begun.insert(0, fetched)
     if not begun:
         raise CheckpointError(
             f"there is no directory {named}, and no such model was fetched: `meshmoe model fetch {named}` gets it"
@@ -289,7 +287,8 @@ def _model_at(path: Path, tag: str) -> Path:
 
 
 def _complete_model(name: HubName) -> Path | None:
-    found = local.fetched_model(_link(name).resolve(), name) if _link(name).exists() else None
+    fetched = _linked(name)
+    found = None if fetched is None else local.fetched_model(fetched, name)
     return found or local.cached_model(_cache_folder(name), name)
 
 
@@ -321,12 +320,12 @@ def needs_download(named: str) -> bool:
 def place_for(named: str) -> Path:
     """Return the directory for a model from the hub: the one that it is already in, or one that no other model uses."""
     models, name = data_dir() / "models", _hub_name(named)
-    if _link(name).exists():
-        return _link(name).resolve()
+    if (fetched := _linked(name)) is not None:
+        return fetched
     owner, _, short = name.repository.rpartition("/")
     words = [stem_of(name.tag)] if name.tag.lower().endswith(".gguf") else [short, name.tag]
     plain = re.sub(r"[^\w.-]+", "-", "-".join(filter(None, [*words, name.revision])))
-    taken = {link.resolve() for link in models.glob("*/*") if link.is_symlink()}
+    taken = set(map(system.read_pointer, models.glob("*/*")))
     for place in (models / plain, models / f"{owner}-{plain}"):
         origin = local.origin_of(place)
         if place.resolve() not in taken and (origin is None or origin.repository == name.repository):
@@ -343,10 +342,8 @@ def remember(named: str, directory: Path) -> None:
     """Let `find_model` find a downloaded model by its name. Does nothing if the data directory is not writable."""
     with suppress(OSError, ConfigError):
         link = _link(_hub_name(named))
-        if link.is_symlink():
-            link.unlink()
         link.parent.mkdir(parents=True, exist_ok=True)
-        link.symlink_to(directory.resolve())
+        system.write_pointer(link, directory)
 
 
 def model_name(directory: Path) -> str:
@@ -365,7 +362,13 @@ def _hub_name(named: str) -> HubName:
     return parse_hub_name(named) or HubName(named)
 
 
+def _linked(name: HubName) -> Path | None:
+    """Return the directory that a model was downloaded into, if it still exists."""
+    place = system.read_pointer(_link(name)) or _link(name).resolve()
+    return place if place.exists() else None
+
+
 def _link(name: HubName) -> Path:
-    """Return the symbolic link from a model's name to the directory that it was downloaded into."""
+    """Return the pointer, a symbolic link where there are such, from a model's name to its directory."""
     owner, _, rest = str(name).partition("/")
-    return data_dir() / "models" / owner / quote(rest, safe=":@")
+    return data_dir() / "models" / owner / system.file_name(quote(rest, safe=":@"))

@@ -13,7 +13,8 @@ import psutil
 
 from meshmoe.core.config import Capacity, LinkShape, Profile
 from meshmoe.core.ids import NodeId, node_id
-from meshmoe.core.resources import cores, memory
+from meshmoe.core.resources import memory
+from meshmoe.core.system import system
 from meshmoe.core.token import Contact
 from meshmoe.engine.speculative import AUTO, DraftMode
 
@@ -132,9 +133,8 @@ def auto_capacity_bytes(trunk_bytes: int) -> int:
 
 
 def auto_threads() -> int:
-    """Return the default number of compute threads: the physical cores less one, but at least one."""
-    allowed = cores()
-    return max(1, min(psutil.cpu_count(logical=False) or allowed, allowed) - 1)
+    """Return the default number of compute threads: the physical (on a Mac, performance) cores less one."""
+    return max(1, system.compute_cores() - 1)
 
 
 def rss_bytes() -> int:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from time import monotonic
+from time import perf_counter
 from typing import TYPE_CHECKING
 
 import trio
@@ -130,7 +130,7 @@ class DirectCalls:
         return False
 
     def _pass_on(self, batch: PeerCalls, chain: Chain, rows: StepRows) -> bool:
-        relay, client, sent_s = self._relay, self._client, monotonic()
+        relay, client, sent_s = self._relay, self._client, perf_counter()
         budget_s = min(BATCH_BUDGET_S, rows.size * chain.times.deadline_s(chain.nodes[0], STEP_BUDGET_S))
         send = partial(relay.ask_layers, batch.workspace, chain.hops, rows.sequences)
         peer, answer = batch.wait(batch.job.call(self._ask, chain.nodes, budget_s, send))
@@ -167,7 +167,7 @@ class DirectCalls:
         chosen, budget_s = plan_calls(
             layer, counts, relay.row_bytes, holders, self._mesh, client.times, client.patience, decode=True
         )
-        calls, sent_s = list[Call[Outcome]](), monotonic()
+        calls, sent_s = list[Call[Outcome]](), perf_counter()
         try:
             for peer, experts in chosen.items():
                 send = partial(self._send_experts, batch, layer, experts, peer)

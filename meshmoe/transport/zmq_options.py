@@ -8,10 +8,8 @@ our own bounded queue (`meshmoe.transport.base.ParcelQueue`), and libzmq gets ju
 from __future__ import annotations
 
 import errno
-import os
 import re
 import secrets
-import socket
 import sys
 from dataclasses import dataclass
 
@@ -19,6 +17,7 @@ import zmq
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.messages import Endpoints, Lane
+from meshmoe.core.system import system
 from meshmoe.transport.base import LANE_LIMITS, UnreachableError
 from meshmoe.transport.codec import ENVELOPE_BYTES_MAX
 from meshmoe.transport.keyring import KeyPair, Keyring, zap_domain
@@ -114,7 +113,8 @@ class ZmqKnobs:
         raw.set(zmq.HEARTBEAT_TIMEOUT, self.heartbeat_timeout_ms)
         raw.set(zmq.HEARTBEAT_TTL, self.heartbeat_ttl_ms)
         # A ping queues behind any message that a frozen peer does not read, so in that case the kernel has to give up.
-        raw.set(zmq.TCP_MAXRT, self.heartbeat_interval_ms + self.heartbeat_timeout_ms)
+        if system.can_limit_retransmission():
+            raw.set(zmq.TCP_MAXRT, self.heartbeat_interval_ms + self.heartbeat_timeout_ms)
         # Peers must not write to a sending socket, and the transport disconnects one that does. Until then its messages
         # must never wait for queue space (see `heartbeat_ttl_ms`), so they are limited to the size of libzmq's own.
         raw.set(zmq.RCVHWM, 0)
@@ -202,8 +202,9 @@ def _bind(raw: zmq.Socket[bytes], host: str, port: int, lane: Lane) -> None:
             monitor.connect(channel)
             try:
                 raw.bind(zmq_address(host, port or "*"))
-                if monitor.poll(1000):
-                    _keep_packets_small(int.from_bytes(monitor.recv_multipart()[0][2:6], sys.byteorder))
+                if monitor.poll(1000):  # ZeroMQ has no option for the segment size, but its event names the socket
+                    listener = int.from_bytes(monitor.recv_multipart()[0][2:6], sys.byteorder)
+                    system.limit_segment_size(listener, SEGMENT_BYTES_MAX)
             finally:
                 raw.monitor(None, 0)
     except UnreachableError as error:
@@ -211,12 +212,6 @@ def _bind(raw: zmq.Socket[bytes], host: str, port: int, lane: Lane) -> None:
     except zmq.ZMQError as error:
         where = f"port {port} of {host} ({lane.name.lower()} lane)" if port else f"{host}"
         raise ConfigError(f"cannot listen on {where}: {_advice(error)}") from None
-
-
-def _keep_packets_small(descriptor: int) -> None:
-    """Make a listening socket advertise `SEGMENT_BYTES_MAX` as its MSS; ZeroMQ has no option for that."""
-    with socket.socket(fileno=os.dup(descriptor)) as listener:
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES_MAX)
 
 
 def _bound_to(raw: zmq.Socket[bytes]) -> tuple[str, int]:
@@ -228,11 +223,11 @@ def _bound_to(raw: zmq.Socket[bytes]) -> tuple[str, int]:
 
 def _advice(error: zmq.ZMQError) -> str:
     match error.errno:
-        case errno.EADDRINUSE:
+        case zmq.EADDRINUSE:
             return "another program has it; stop that one, or listen on another port (three in a row are needed)"
         case errno.EACCES:
             return "this user may not; ports from 1024 on are free for all"
-        case errno.EADDRNOTAVAIL | errno.ENODEV | errno.EINVAL:
+        case zmq.EADDRNOTAVAIL | errno.ENODEV | errno.EINVAL:
             return "this machine has no such address; 0.0.0.0 listens on all that it has"
         case _:
             return str(error)

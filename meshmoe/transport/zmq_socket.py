@@ -24,7 +24,6 @@ therefore has a dedicated thread that blocks in libzmq, decodes, and handles mos
 from __future__ import annotations
 
 import logging
-import os
 import secrets
 import socket
 import threading
@@ -245,7 +244,7 @@ def cut_off(frame: zmq.Frame, port: int) -> None:
     ZeroMQ has no API for this, so it uses the file descriptor. By the time a message is read, its connection may be
     gone and the descriptor reused. At worst that closes another connection to the same port, which soon reconnects.
     """
-    with suppress(OSError, zmq.ZMQError), socket.socket(fileno=os.dup(int(frame.get(zmq.SRCFD)))) as connection:
+    with suppress(OSError, zmq.ZMQError), socket.socket(fileno=socket.dup(int(frame.get(zmq.SRCFD)))) as connection:
         if connection.getsockname()[1] == port:
             connection.shutdown(socket.SHUT_RDWR)
 

@@ -6,9 +6,11 @@ import os
 from pathlib import Path
 from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from meshmoe.core import resources
+from meshmoe.core.system import linux
 
 GIB = 1 << 30
 
@@ -17,9 +19,9 @@ GIB = 1 << 30
 def kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A machine with 64 GiB, 50 of them available, and 8 processors; files are added by each test."""
     machine = SimpleNamespace(total=64 * GIB, available=50 * GIB)
-    monkeypatch.setattr(resources.psutil, "virtual_memory", lambda: machine)
-    monkeypatch.setattr(resources.os, "sched_getaffinity", lambda _: range(8), raising=False)
-    monkeypatch.setattr(resources, "_PROC", tmp_path)
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: machine)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
+    monkeypatch.setattr(linux, "_PROC", tmp_path)
     return tmp_path
 
 
@@ -43,7 +45,7 @@ def test_a_machine_without_limits(kernel: Path) -> None:
 
 
 def test_what_processes_have_mapped_is_taken(kernel: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resources, "_PROC", kernel / "self")
+    monkeypatch.setattr(linux, "_PROC", kernel / "self")
     (kernel / "meminfo").write_text("MemTotal: 67108864 kB\nMapped:    10485760 kB\n")
     assert resources.memory() == (64 * GIB, 40 * GIB)
 
@@ -95,7 +97,7 @@ def test_an_address_of_a_link_is_looked_for_on_each(tmp_path: Path, monkeypatch:
         "fe800000000000000042acfffe110002 02 40 20 80     eth0\n"
         "fe800000000000000042acfffe110003 05 40 20 80    wlan0\n"
     )
-    monkeypatch.setattr(resources, "_PROC", tmp_path)
+    monkeypatch.setattr(linux, "_PROC", tmp_path)
     assert resources.with_zone("fe80::7") == ["fe80::7%eth0", "fe80::7%wlan0"]
     for host in ("fe80::7%eth1", "fd00::7", "192.168.1.7", "desk"):
         assert resources.with_zone(host) == [host]

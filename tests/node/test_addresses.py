@@ -29,7 +29,7 @@ def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, tuple[
     def entry(address: str) -> SimpleNamespace:
         return SimpleNamespace(family=socket.AF_INET6 if ":" in address else socket.AF_INET, address=address)
 
-    monkeypatch.setattr(addresses, "_INTERFACES", tmp_path)
+    monkeypatch.setattr("meshmoe.core.system.linux._INTERFACES", tmp_path)
     monkeypatch.setattr(
         addresses.psutil,
         "net_if_stats",

@@ -2,7 +2,7 @@
 
 The socket file is private to this user. It is taken over from a dead node, never from a running one. Every step from
 checking an old file to listening happens under a lock on the directory, so that when two nodes start at the same moment
-the second cannot delete the new socket of the first.
+the second cannot delete the new socket of the first. On Windows the socket is a loopback port (`local_port`).
 
 The TCP port serves programs that cannot open a Unix socket. With an API key it may also serve other machines.
 """
@@ -10,20 +10,21 @@ The TCP port serves programs that cannot open a Unix socket. With an API key it 
 from __future__ import annotations
 
 import errno
-import fcntl
 import ipaddress
 import os
 import re
 import socket
 import stat
-import struct
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from meshmoe.api.http.local_port import listening_port
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import check_length, decode_text, prepare_directory
+from meshmoe.core.local_socket import uses_port
+from meshmoe.core.system import system
 
 LOCK_WAIT_S_MAX = 3.0
 PROBE_S_MAX = 1.0
@@ -46,6 +47,12 @@ def listening_unix_socket(path: Path) -> Iterator[socket.socket]:
     path = path.absolute()
     check_length(path)
     prepare_directory(path)
+    if uses_port():
+        with ExitStack() as stack:
+            with _locked(path.parent):
+                listener = stack.enter_context(listening_port(path, BACKLOG))
+            yield listener
+        return
     with _locked(path.parent):
         _clear(path)
         listener = _listen(path)
@@ -95,9 +102,8 @@ def _clear(path: Path) -> None:
                 f"socket {path} cannot be taken over ({error.strerror or error}): give another with --socket"
             ) from error
     else:
-        raise ConfigError(
-            f"socket {path} is in use by a running node (pid {_peer_pid(probe)}): give another with --socket"
-        )
+        pid = system.peer_pid(probe) or "unknown"
+        raise ConfigError(f"socket {path} is in use by a running node (pid {pid}): give another with --socket")
     finally:
         probe.close()
     try:
@@ -106,21 +112,15 @@ def _clear(path: Path) -> None:
         raise ConfigError(f"cannot remove the stale socket {path}: {error.strerror}") from error
 
 
-def _peer_pid(connected: socket.socket) -> str:
-    credentials = struct.Struct("3i")
-    raw = connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, credentials.size)
-    return str(credentials.unpack(raw)[0])
-
-
 @contextmanager
 def _locked(directory: Path) -> Iterator[None]:
     """Hold the lock on ``directory``; it is freed by the kernel if this process dies."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = system.open_to_lock(directory)
     try:
         deadline_s = time.monotonic() + LOCK_WAIT_S_MAX
         while True:
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                system.lock(descriptor, wait=False)
                 break
             except BlockingIOError:
                 if time.monotonic() > deadline_s:
@@ -197,7 +197,7 @@ def listen_http(host: str, port: int, *, keyed: bool = False) -> socket.socket:
     host, port = parse_http_address(f"[{host}]:{port}", keyed=keyed)
     listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
     try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        system.prepare_listener(listener)
         listener.bind((host, port))
         listener.listen(BACKLOG)
         listener.setblocking(False)

@@ -9,8 +9,7 @@ connection from outside: closing the socket wakes a shielded write.
 from __future__ import annotations
 
 import logging
-import os
-import select
+import socket
 from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -34,7 +33,10 @@ from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.errors import error_response
 from meshmoe.api.http.app import build_app
 from meshmoe.api.http.listeners import listen_http, listening_unix_socket
+from meshmoe.api.http.local_port import admit
 from meshmoe.core.errors import ConfigError, RequestError, cause
+from meshmoe.core.local_socket import find_port, uses_port
+from meshmoe.core.system import system
 from meshmoe.node.node import Node
 from meshmoe.transport.base import next_beat
 
@@ -98,12 +100,12 @@ async def serve_api(
         ConfigError: The socket or the port cannot be used.
     """
     with ExitStack() as stack:
-        sockets = [stack.enter_context(listening_unix_socket(socket_path))]
-        http_address = None
+        local = stack.enter_context(listening_unix_socket(socket_path))
+        listeners, http_address = [], None
         if http is not None:
-            sockets.append(stack.enter_context(listen_http(*http, keyed=api_key is not None)))
-            http_address = sockets[1].getsockname()[:2]
-        listeners = [trio.SocketListener(trio.socket.from_stdlib_socket(sock)) for sock in sockets]
+            port = stack.enter_context(listen_http(*http, keyed=api_key is not None))
+            listeners.append(trio.SocketListener(trio.socket.from_stdlib_socket(port)))
+            http_address = port.getsockname()[:2]
         server = _Server(service, api_key, origins)
         async with trio.open_nursery() as nursery:
             handlers = await nursery.start(server.host_handlers)
@@ -111,7 +113,11 @@ async def serve_api(
             nursery.start_soon(server.keep_socket, socket_path, handlers)
             try:
                 task_status.started(ApiAddresses(socket_path, http_address))
-                await trio.serve_listeners(server.handle, listeners, handler_nursery=handlers)
+                if listeners:
+                    nursery.start_soon(
+                        partial(trio.serve_listeners, server.handle, listeners, handler_nursery=handlers)
+                    )
+                await server.serve_local(local, socket_path, handlers)
             finally:
                 server.stopping.set()
 
@@ -145,15 +151,25 @@ class _Server:
                 await self._context.terminated.set()
                 nursery.start_soon(self._cut_off, nursery)
 
+    async def serve_local(self, listening: socket.socket, path: Path, handlers: trio.Nursery) -> None:
+        """Accept this user's connections on the result of `listening_unix_socket`, until cancelled."""
+        key = find_port(path).key if uses_port() else None
+
+        async def handle(stream: trio.SocketStream) -> None:
+            if key is None or await admit(stream, key):
+                await self.handle(stream, is_local=True)
+
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
+        await trio.serve_listeners(handle, [listener], handler_nursery=handlers)
+
     async def keep_socket(self, path: Path, handlers: trio.Nursery) -> None:
         """Recreate the socket whenever its file is deleted. systemd empties runtime directories at the last logout."""
         while True:
             await _deletion(path)
             with suppress(ConfigError), listening_unix_socket(path) as made:  # its directory may not be back yet
                 log.warning("%s was deleted and has been recreated", path)
-                listener = trio.SocketListener(trio.socket.from_stdlib_socket(made))
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(partial(trio.serve_listeners, self.handle, [listener], handler_nursery=handlers))
+                    nursery.start_soon(self.serve_local, made, path, handlers)
                     await _deletion(path)
                     nursery.cancel_scope.cancel()
 
@@ -165,8 +181,8 @@ class _Server:
             connection.abort()
         nursery.cancel_scope.cancel()
 
-    async def handle(self, stream: trio.SocketStream) -> None:
-        """Serve one connection."""
+    async def handle(self, stream: trio.SocketStream, *, is_local: bool = False) -> None:
+        """Serve one connection. ``is_local`` says that it came through the socket, and so from this user."""
         if len(self._connections) >= CONNECTIONS_MAX:
             idle = next((connection for connection, server in self._connections.items() if not server.answering), None)
             if idle is None:
@@ -176,7 +192,7 @@ class _Server:
                 return
             del self._connections[idle]
             idle.abort()
-        connection = Connection(stream)
+        connection = Connection(stream, is_local=is_local)
         server = self._connections[connection] = Http1Server(self._app, self._config, self._context, connection)
         try:
             await server.run()
@@ -209,15 +225,20 @@ class Connection:
 
     Args:
         stream: The accepted connection.
+        is_local: Whether it came through the loopback port that stands for the Unix socket on Windows.
 
     Attributes:
         socket: The connection's socket.
+        is_tcp: Whether that is a TCP socket.
+        is_local: Whether the client is a program of this user on this machine.
         gone: Set once the client can no longer be answered: it has closed, does not read, or was cut off.
     """
 
-    def __init__(self, stream: trio.SocketStream) -> None:
+    def __init__(self, stream: trio.SocketStream, *, is_local: bool = False) -> None:
         self._stream = stream
         self.socket = stream.socket
+        self.is_tcp = self.socket.family in (socket.AF_INET, socket.AF_INET6)
+        self.is_local = is_local or not self.is_tcp
         self.gone = trio.Event()
 
     async def send_all(self, data: bytes) -> None:
@@ -246,7 +267,7 @@ class Connection:
         if self.socket.did_shutdown_SHUT_WR:
             return 0
         try:
-            return os.write(self.socket.fileno(), data)
+            return system.send_now(self.socket.fileno(), data)
         except OSError:
             return 0
 
@@ -261,11 +282,7 @@ class Connection:
 
     def hung_up(self) -> bool:
         """Return whether the client has closed both directions. Over TCP this shows only after a write."""
-        if (number := self.socket.fileno()) < 0:
-            return True
-        poller = select.poll()
-        poller.register(number, 0)
-        return bool(poller.poll(0))
+        return (number := self.socket.fileno()) < 0 or system.has_hung_up(number)
 
     async def send_eof(self) -> None:
         """Half-close the connection."""
@@ -313,8 +330,7 @@ class Http1Server(TCPServer):
     """
 
     def __init__(self, app: ASGIWrapper, config: Config, context: WorkerContext, connection: Connection) -> None:
-        over_tcp = connection.socket.family != trio.socket.AF_UNIX
-        state = {"over_tcp": over_tcp, "connection": connection}  # requests find this in their scope
+        state = {"over_tcp": not connection.is_local, "connection": connection}  # requests find this in their scope
         super().__init__(app, config, context, state, connection)  # type: ignore[arg-type]  # typed as TLS needlessly
         self._connection = connection
 
@@ -396,7 +412,7 @@ class Http1Server(TCPServer):
         HTTP/1.1 lets a server send 100 (Continue) at any time. HTTP/1.0 does not, so such a client counts as gone.
         """
         state: h11.Connection = self.protocol.connection  # type: ignore[attr-defined]
-        if self._connection.socket.family != trio.socket.AF_UNIX and state.our_state is h11.SEND_RESPONSE:
+        if self._connection.is_tcp and state.our_state is h11.SEND_RESPONSE:
             if state.their_http_version != b"1.1":
                 raise trio.BrokenResourceError
             await self.protocol_send(RawData(state.send(h11.InformationalResponse(status_code=100, headers=[])) or b""))

@@ -12,7 +12,7 @@ hook uses it before any dependency is installed.
 
 import sys
 
-from meshmoe.core.system.base import InterfaceKind, Memory, System
+from meshmoe.core.system.base import InterfaceKind, Memory, System, UserDir
 
 system: System
 """The operating system of this process."""
@@ -30,4 +30,4 @@ else:
 
     system = Linux()
 
-__all__ = ["InterfaceKind", "Memory", "System", "system"]
+__all__ = ["InterfaceKind", "Memory", "System", "UserDir", "system"]

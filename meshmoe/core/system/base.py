@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import mmap
 import os
@@ -43,8 +44,9 @@ class System(ABC):
     Attributes:
         name: ``Linux``, ``macOS`` or ``Windows``.
         socket_path_bytes_max: The longest path of a Unix socket. None where Python has no Unix sockets, and the local
-            endpoint is a loopback port (`meshmoe.core.loopback`).
+            endpoint is a loopback port (`meshmoe.core.local_socket`).
         hangup_signal: The signal that a closing terminal sends, if there is one.
+        kill_signal: The signal with which `subprocess.Popen.send_signal` ends a process without warning.
         can_poll_streams: Whether `wait_writable` can tell that a write to a pipe or terminal would block.
         pipe_encoding: The encoding for redirected output, or None if the locale's is right.
         cuda_drivers: The names of NVIDIA's driver library. Empty where there is none.
@@ -55,6 +57,7 @@ class System(ABC):
     name: Literal["Linux", "macOS", "Windows"]
     socket_path_bytes_max: int | None
     hangup_signal: signal.Signals | None
+    kill_signal: signal.Signals
     can_poll_streams: bool
     pipe_encoding: str | None = None
     cuda_drivers: tuple[str, ...] = ()
@@ -97,6 +100,10 @@ class System(ABC):
 
     @abstractmethod
     def _write_some_at(self, descriptor: int, data: memoryview, offset_bytes: int) -> int: ...
+
+    def extend(self, descriptor: int, size_bytes: int) -> None:
+        """Lengthen a file with zeros that take no space on disk, where the file system allows that."""
+        os.ftruncate(descriptor, size_bytes)
 
     def sync(self, descriptor: int) -> None:
         """Make a file's content survive a power failure."""
@@ -250,6 +257,14 @@ class System(ABC):
         """Return the text in which NVIDIA's kernel driver states its version. Empty if there is none."""
         return ""
 
+    def load_library(self, name: str) -> ctypes.CDLL:
+        """Load a library that is installed on this machine, by its file name."""
+        return ctypes.CDLL(name)
+
+    def load_with_companions(self, path: Path, companions: str) -> ctypes.CDLL:
+        """Load a library that later loads others from its own directory. ``companions`` is a glob pattern for those."""
+        return ctypes.CDLL(str(path))
+
     # -- the network ---------------------------------------------------------------------------------------------------
 
     @abstractmethod
@@ -267,6 +282,10 @@ class System(ABC):
     def limit_segment_size(self, listener: int, size_bytes: int) -> bool:
         """Have a listening socket, given by its number, announce a small TCP segment size. False if it cannot."""
         return False
+
+    def firewall_advice(self, ports: range) -> str | None:
+        """Return how to let other machines reach a node's TCP ports, on a system that blocks them by default."""
+        return None
 
     def can_limit_retransmission(self) -> bool:
         """Return whether ZeroMQ's ``TCP_MAXRT`` option is safe. If it fails, libzmq drops every new connection."""
@@ -315,6 +334,10 @@ class System(ABC):
         stdin: int = subprocess.DEVNULL,
     ) -> subprocess.Popen[bytes]:
         """Start a process that Ctrl-C does not reach. Except on macOS, it dies with this one."""
+
+    @abstractmethod
+    def prepare_child(self) -> None:
+        """Give a process that was forked in another way the properties that `start_child` gives."""
 
     @abstractmethod
     def shell_word(self, text: str) -> str:

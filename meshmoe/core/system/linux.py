@@ -104,6 +104,14 @@ class Linux(Posix):
             copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, size_bytes)
         return True
 
+    def firewall_advice(self, ports: range) -> str | None:
+        if "microsoft" not in os.uname().release.lower():
+            return None
+        return (
+            "WSL2 has a private network by default: set `networkingMode=mirrored` in .wslconfig, and allow TCP ports "
+            f"{ports[0]}-{ports[-1]} with New-NetFirewallHyperVRule; or run meshmoe on Windows itself"
+        )
+
     def unacknowledged_bytes(self, connection: socket.socket) -> int | None:
         return int(struct.unpack("i", fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))[0])
 
@@ -113,7 +121,6 @@ class Linux(Posix):
         return int(credentials.unpack(raw)[0])
 
     def prepare_child(self) -> None:
-        """Also exit with the parent."""
         super().prepare_child()
         self._libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 

@@ -82,6 +82,12 @@ class MacOS(Posix):
             and any(one.address.startswith("fe80:") for one in addresses)
         ]
 
+    def firewall_advice(self, ports: range) -> str | None:
+        return (
+            "in System Settings, allow your terminal under Privacy & Security > Local Network (macOS 15 and later), "
+            "and allow incoming connections for Python under Network > Firewall if that is on"
+        )
+
     def unacknowledged_bytes(self, connection: socket.socket) -> int | None:
         return connection.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
 

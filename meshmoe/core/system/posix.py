@@ -30,6 +30,7 @@ class Posix(System):
     """The calls that POSIX and BSD define."""
 
     hangup_signal = signal.SIGHUP
+    kill_signal = signal.SIGKILL
     can_poll_streams = True
 
     def open_to_read(self, path: Path) -> int:
@@ -171,8 +172,7 @@ class Posix(System):
         )
 
     def prepare_child(self) -> None:
-        """In a forked process: survive a SIGHUP that arrives before its handler is set."""
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # it may arrive before the child has set its handler
 
     def shell_word(self, text: str) -> str:
         return shlex.quote(text)

@@ -15,9 +15,10 @@ from ctypes.wintypes import BOOL, DWORD, HANDLE, LPCWSTR
 GENERIC_READ, GENERIC_WRITE, DELETE, FILE_READ_ATTRIBUTES = 0x8000_0000, 0x4000_0000, 0x1_0000, 0x80
 FILE_SHARE_ALL = 7
 OPEN_EXISTING, OPEN_ALWAYS = 3, 4
-FILE_ATTRIBUTE_NORMAL, FILE_FLAG_BACKUP_SEMANTICS = 0x80, 0x0200_0000
+FILE_ATTRIBUTE_NORMAL = 0x80
 MOVEFILE_REPLACE_EXISTING, MOVEFILE_WRITE_THROUGH = 1, 8
-FILE_BASIC_INFO, FILE_RENAME_INFO_EX = 0, 22
+FILE_BASIC_INFO, FILE_END_OF_FILE_INFO, FILE_RENAME_INFO_EX = 0, 6, 22
+FSCTL_SET_SPARSE = 0x9_00C4
 FILE_RENAME_FLAG_REPLACE_IF_EXISTS, FILE_RENAME_FLAG_POSIX_SEMANTICS = 1, 2
 LOCKFILE_FAIL_IMMEDIATELY, LOCKFILE_EXCLUSIVE_LOCK = 1, 2
 ERROR_ACCESS_DENIED, ERROR_SHARING_VIOLATION, ERROR_LOCK_VIOLATION, ERROR_HANDLE_EOF = 5, 32, 33, 38
@@ -90,6 +91,7 @@ CloseHandle = _kernel("CloseHandle", HANDLE)
 CreateDirectory = _kernel("CreateDirectoryW", LPCWSTR, c_void_p)
 CreateFile = _kernel("CreateFileW", LPCWSTR, DWORD, DWORD, c_void_p, DWORD, DWORD, HANDLE, result=HANDLE)
 CreateJobObject = _kernel("CreateJobObjectW", c_void_p, LPCWSTR, result=HANDLE)
+DeviceIoControl = _kernel("DeviceIoControl", HANDLE, DWORD, c_void_p, DWORD, c_void_p, DWORD, c_void_p, c_void_p)
 GetCurrentProcess = _kernel("GetCurrentProcess", result=HANDLE, checked=False)
 GetFileInformationByHandleEx = _kernel("GetFileInformationByHandleEx", HANDLE, c_int, c_void_p, DWORD)
 IsProcessorFeaturePresent = _kernel("IsProcessorFeaturePresent", DWORD, checked=False)

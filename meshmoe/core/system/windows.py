@@ -71,6 +71,7 @@ class Windows(System):
     name = "Windows"
     socket_path_bytes_max = None
     hangup_signal = None
+    kill_signal = signal.SIGTERM  # which calls TerminateProcess
     can_poll_streams = False
     pipe_encoding = "utf-8"  # the default is a legacy code page, which lacks most characters
     cuda_drivers = ("nvcuda.dll",)
@@ -105,6 +106,13 @@ class Windows(System):
         address = bytes(data) if data.readonly else byref(ctypes.c_char.from_buffer(data))
         win32.WriteFile(msvcrt.get_osfhandle(descriptor), address, len(data), byref(count), byref(position))
         return count.value
+
+    def extend(self, descriptor: int, size_bytes: int) -> None:
+        # The C runtime would write every zero.
+        handle, end = msvcrt.get_osfhandle(descriptor), ctypes.c_int64(size_bytes)
+        with suppress(OSError):  # FAT has no sparse files
+            win32.DeviceIoControl(handle, win32.FSCTL_SET_SPARSE, None, 0, None, 0, byref(DWORD()), None)
+        win32.SetFileInformationByHandle(handle, win32.FILE_END_OF_FILE_INFO, byref(end), ctypes.sizeof(end))
 
     def sync_directory(self, directory: Path) -> None:
         """Do nothing, because `replace` writes through."""
@@ -182,6 +190,8 @@ class Windows(System):
         return path.is_file() and path.stat().st_nlink > 1
 
     def write_pointer(self, pointer: Path, directory: Path) -> None:
+        if pointer.exists() and self.read_pointer(pointer) is None:
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), os.fspath(pointer))
         pointer.write_bytes(_POINTER + os.fsencode(directory.resolve()))
 
     def read_pointer(self, pointer: Path) -> Path | None:
@@ -251,6 +261,23 @@ class Windows(System):
         # QueryPerformanceCounter includes sleep. Before Python 3.13, time.monotonic() advances in steps of 16 ms.
         return time.perf_counter()
 
+    def load_library(self, name: str) -> ctypes.CDLL:
+        # Python does not search PATH, which is where toolkits register their directories.
+        try:
+            return ctypes.CDLL(name)
+        except OSError:
+            places = (Path(place) / name for place in os.get_exec_path())
+            found = next((path for path in places if path.is_absolute() and path.is_file()), None)
+            if found is None:
+                raise
+            return ctypes.CDLL(str(found))
+
+    def load_with_companions(self, path: Path, companions: str) -> ctypes.CDLL:
+        # Windows does not search beside the library that asks, but finds one of the same name that is already loaded.
+        for companion in path.parent.glob(f"{companions}.dll"):
+            ctypes.CDLL(str(companion))
+        return ctypes.CDLL(str(path))
+
     # -- the network ---------------------------------------------------------------------------------------------------
 
     def interface_kind(self, name: str, flags: Sequence[str], hardware_address: str) -> InterfaceKind | None:
@@ -269,6 +296,14 @@ class Windows(System):
     def prepare_listener(self, listener: socket.socket) -> None:
         # SO_REUSEADDR would let a second program take over the port.
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
+
+    def firewall_advice(self, ports: range) -> str | None:
+        rule = "netsh advfirewall firewall add rule name=meshmoe dir=in action=allow profile=private"
+        return (
+            "set the network to Private, and allow Python when the firewall asks at the first start; or run as "
+            f"administrator `{rule} protocol=TCP localport={ports[0]}-{ports[-1]}`, and for discovery the same with "
+            "`protocol=UDP localport=5353`. A refused prompt leaves a blocking rule for Python: delete it in wf.msc"
+        )
 
     def can_limit_retransmission(self) -> bool:
         with suppress(OSError), socket.socket() as probe:  # Wine lacks the option
@@ -320,6 +355,9 @@ class Windows(System):
         with suppress(OSError), _closing(win32.OpenProcess(access, False, child.pid)) as process:
             win32.AssignProcessToJobObject(_job_of_children(), process)
         return child
+
+    def prepare_child(self) -> None:
+        """Do nothing, because Windows cannot fork."""
 
     def shell_word(self, text: str) -> str:
         return text if re.fullmatch(r"[\w.:/\\-]+", text) else f'"{text}"'

@@ -28,6 +28,7 @@ import trio
 from torch import Tensor
 
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.system import system
 from meshmoe.engine.kvcache.blocks import BlockPool
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeThread
@@ -204,13 +205,14 @@ class KvFiles:
         path, size_bytes = self._disk.directory / name, len(content) + _CHECKSUM_BYTES
         if not self._make_room(size_bytes, used_ns):
             return False
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        system.make_private_directory(path.parent)
         partial = path.with_suffix(_PARTIAL)
         try:
-            with open(partial, "wb", opener=lambda file, flags: os.open(file, flags, 0o600)) as file:
+            with os.fdopen(system.open_to_write(partial, 0o600), "wb") as file:
+                file.truncate()
                 file.write(content.numpy().data)
                 file.write(_checksum(content))
-            partial.replace(path)
+            system.replace(partial, path)
         except OSError:
             partial.unlink(missing_ok=True)
             raise

@@ -6,7 +6,6 @@ its workers run in the namespaces of the other nodes.
 
 from __future__ import annotations
 
-import os
 import shlex
 import signal
 import subprocess
@@ -24,10 +23,11 @@ import trio
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.ids import NodeId
+from meshmoe.core.system import system
 from meshmoe.lab.bench.load import LoadFigure, LoadResult, medians, summarise
 from meshmoe.lab.bench.openai_stream import ServerAddress, ServerError, ask, node_server, open_stream, parse_server
 from meshmoe.lab.bench.turns import Progress
-from meshmoe.lab.local_mesh import START_TIMEOUT_S, LocalMesh, LocalNode, open_local_mesh, prepare
+from meshmoe.lab.local_mesh import START_TIMEOUT_S, LocalMesh, LocalNode, open_local_mesh
 from meshmoe.lab.topology import Topology
 from meshmoe.lab.wires.wires import Wires
 
@@ -168,14 +168,7 @@ class _Process:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         with self._log_path.open("wb") as log:
-            self._process = subprocess.Popen(  # noqa: ASYNC220 - nothing else is going on while it starts
-                self._words,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-                preexec_fn=prepare,
-            )
+            self._process = system.start_child(self._words, log)
         try:
             yield
         finally:
@@ -184,9 +177,13 @@ class _Process:
 
     async def _stop(self) -> None:
         assert self._process is not None
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            with suppress(ProcessLookupError):  # also ends its child processes
-                os.killpg(self.pid, number)
+        family = []
+        with suppress(psutil.Error):
+            family = [psutil.Process(self.pid), *psutil.Process(self.pid).children(recursive=True)]
+        for number in (signal.SIGTERM, system.kill_signal):
+            for process in family:
+                with suppress(psutil.Error):
+                    process.send_signal(number)
             with trio.move_on_after(_STOP_S_MAX):
                 await trio.to_thread.run_sync(self._process.wait, abandon_on_cancel=True)
 
@@ -207,7 +204,7 @@ class _Process:
         )
 
     def _last_words(self) -> str:
-        lines = self._log_path.read_text(errors="replace").strip().splitlines()
+        lines = self._log_path.read_text("utf-8", errors="replace").strip().splitlines()
         return lines[-1] if lines else "(its log is empty)"
 
 

@@ -16,6 +16,7 @@ import msgspec
 import trio
 
 from meshmoe.core.errors import ConfigError, MeshmoeError
+from meshmoe.lab.local_mesh import open_socket_stream
 from meshmoe.lab.wires.namespaces import inside
 
 ANSWER_TIMEOUT_S = 300.0
@@ -173,7 +174,7 @@ async def open_stream(server: ServerAddress) -> trio.SocketStream:
         OSError: It cannot be reached.
     """
     if server.socket_path:
-        return await trio.open_unix_socket(server.socket_path)
+        return await open_socket_stream(Path(server.socket_path))
     if server.network:
         with inside(server.network):
             socket = trio.socket.socket()  # it stays in the namespace, so no proxy is needed

@@ -22,7 +22,7 @@ from meshmoe.lab.bench.contest import Contestant, Wanted, in_turns, open_contest
 from meshmoe.lab.bench.load import LoadFigure, LoadResult, TimedRequest, load_table, run_load
 from meshmoe.lab.bench.openai_stream import ServerError
 from meshmoe.lab.bench.turns import OPENINGS, short_prompt
-from meshmoe.lab.local_mesh import LocalNode
+from meshmoe.lab.local_mesh import LocalNode, open_socket_stream
 from meshmoe.lab.topology import parse_topology
 from meshmoe.node.paths import read_data_file
 
@@ -81,7 +81,7 @@ async def _page_port(node: LocalNode) -> int:
     """Find the port of the node's web page in its log."""
     with trio.move_on_after(10):
         while True:
-            text = await trio.Path(Path(node.log_path)).read_text()
+            text = await trio.Path(Path(node.log_path)).read_text("utf-8", "replace")
             if found := _PAGE.search(text):
                 return int(found[1])
             await trio.sleep(0.1)
@@ -123,7 +123,7 @@ async def looking_on(socket_path: Path, page: tuple[str, int], statuses: int, pa
     async with trio.open_nursery() as nursery:
         with trio.fail_after(FIRST_EVENT_TIMEOUT_S):
             for _ in range(statuses):
-                await nursery.start(_follow, await trio.open_unix_socket(str(socket_path)), watched)
+                await nursery.start(_follow, await open_socket_stream(socket_path), watched)
             for _ in range(pages):
                 for path in _PAGE_PATHS:
                     await _fetch(await trio.open_tcp_stream(*page), page, path, watched)

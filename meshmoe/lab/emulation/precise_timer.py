@@ -12,12 +12,13 @@ import contextlib
 import ctypes
 import math
 import os
-import sys
 import time
 from typing import Protocol
 
 import trio
 from trio.testing import MockClock
+
+from meshmoe.core.system import system
 
 _NEVER_S = math.inf
 
@@ -40,7 +41,7 @@ class PreciseTimer(Protocol):
 
 def open_precise_timer() -> PreciseTimer:
     """Return the most precise timer for this system and clock. Must be called inside trio."""
-    if sys.platform == "linux" and not isinstance(trio.lowlevel.current_clock(), MockClock):
+    if system.name == "Linux" and not isinstance(trio.lowlevel.current_clock(), MockClock):
         try:
             return TimerFd()
         except OSError:
@@ -81,7 +82,7 @@ class _Itimerspec(ctypes.Structure):
     _fields_ = (("interval", _Timespec), ("value", _Timespec))
 
 
-_TFD_FLAGS = os.O_NONBLOCK | os.O_CLOEXEC if sys.platform == "linux" else 0
+_TFD_FLAGS = os.O_NONBLOCK | os.O_CLOEXEC if system.name == "Linux" else 0
 
 
 class TimerFd:

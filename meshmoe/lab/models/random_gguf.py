@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from meshmoe.core.errors import CapacityError
 from meshmoe.core.resources import cores
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.formats.tensors import BLOCKS
 
@@ -264,17 +265,15 @@ def make_random_gguf(path: Path, shape: GgufShape, weights: str, layers: int = 0
     writer.write_ti_data_to_file()
     writer.close()
     begin = -(-path.stat().st_size // _ALIGNMENT) * _ALIGNMENT
-    descriptor = os.open(path, os.O_WRONLY)
+    descriptor = system.open_to_write(path)
 
     def write(number: int, name: str) -> None:
         rng = np.random.Generator(np.random.SFC64([seed, number]))
         data, at = _draw(name, kinds[name], tensors[name], rng).reshape(-1).view(np.uint8).data, begin + places[name]
-        while data:
-            written = os.pwrite(descriptor, data, at)
-            data, at = data[written:], at + written
+        system.write_at(descriptor, data, at)
 
     try:
-        os.ftruncate(descriptor, begin + end)
+        system.extend(descriptor, begin + end)
         with ThreadPoolExecutor(cores()) as pool:
             for _ in pool.map(write, range(len(tensors)), tensors):
                 pass

@@ -10,18 +10,18 @@ import ctypes
 import os
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from meshmoe.core.errors import ConfigError
+from meshmoe.core.system import system
 
 DIRECTORY = Path("/run/netns")
 """The directory in which ``ip netns`` keeps namespaces."""
 
 _CLONE_NEWNET = 0x40000000
-_LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
+_LIBC = ctypes.CDLL(None, use_errno=True) if system.name == "Linux" else None
 
 
 def require_namespaces(flag: str) -> None:

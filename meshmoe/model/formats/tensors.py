@@ -29,6 +29,7 @@ from safetensors import SafetensorError, safe_open
 
 from meshmoe.core.errors import CapacityError, CheckpointError
 from meshmoe.core.files import close_with, require_whole
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.hub import names
 from meshmoe.model.hub.local import read_index, require_one_revision, safetensors_in
@@ -37,8 +38,6 @@ from meshmoe.native.matrix import GGUF_BLOCKS
 ALIGNMENT_BYTES = 64
 
 _MAPPED_BYTES_MIN = 64 << 10
-_HUGE_PAGE_BYTES = 2 << 20
-_MAP_FLAGS = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | getattr(mmap, "MAP_POPULATE", 0)
 
 DTYPES: dict[str, torch.dtype] = {
     "F64": torch.float64,
@@ -107,22 +106,22 @@ def aligned_buffer(size_bytes: int) -> torch.Tensor:
     try:
         if size_bytes < _MAPPED_BYTES_MIN:
             return torch.empty(size_bytes, dtype=torch.uint8)
-        if size_bytes >= _HUGE_PAGE_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):
+        if system.huge_page_bytes is not None and size_bytes >= system.huge_page_bytes:
             with contextlib.suppress(OSError):  # the address space is limited: fall back to ordinary pages
-                return _buffer_of_huge_pages(size_bytes)
-        return torch.frombuffer(mmap.mmap(-1, size_bytes, flags=_MAP_FLAGS), dtype=torch.uint8)
+                return _buffer_of_huge_pages(size_bytes, system.huge_page_bytes)
+        return torch.frombuffer(system.map_memory(size_bytes, populate=True), dtype=torch.uint8)
     except (OSError, RuntimeError) as error:
         raise CapacityError(f"there is no memory for {format_size(size_bytes)} of weights: {error}") from error
 
 
-def _buffer_of_huge_pages(size_bytes: int) -> torch.Tensor:
+def _buffer_of_huge_pages(size_bytes: int, page_bytes: int) -> torch.Tensor:
     """Map a buffer aligned to a huge page. The padding around it is never touched, so it uses no memory."""
-    mapping = mmap.mmap(-1, size_bytes + _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    mapping = system.map_memory(size_bytes + page_bytes)
     whole = torch.frombuffer(mapping, dtype=torch.uint8)
-    begin = -whole.data_ptr() % _HUGE_PAGE_BYTES
+    begin = -whole.data_ptr() % page_bytes
     with contextlib.suppress(OSError):  # the kernel has no huge pages
         # Exclude the final partial page: a huge page there would use more memory than the weights need.
-        mapping.madvise(mmap.MADV_HUGEPAGE, begin, size_bytes // _HUGE_PAGE_BYTES * _HUGE_PAGE_BYTES)
+        system.advise_huge_pages(mapping, begin, size_bytes // page_bytes * page_bytes)
     return whole[begin : begin + size_bytes]
 
 
@@ -153,11 +152,9 @@ def view_as(buffer: torch.Tensor, spec: TensorSpec) -> torch.Tensor:
 def mapped_tensor(path: Path, begin_bytes: int, spec: TensorSpec) -> torch.Tensor:
     """Memory-map a tensor in its file, so that only the parts that are accessed are read."""
     before = begin_bytes % mmap.ALLOCATIONGRANULARITY
-    with path.open("rb") as file:
-        mapping = mmap.mmap(
-            file.fileno(), before + spec.size_bytes, access=mmap.ACCESS_COPY, offset=begin_bytes - before
-        )
-    mapping.madvise(mmap.MADV_RANDOM)
+    with os.fdopen(system.open_to_read(path), "rb") as file:
+        mapping = system.map_file(file.fileno(), before + spec.size_bytes, begin_bytes - before, copy=True)
+    system.advise(mapping, "random")
     return torch.frombuffer(mapping, dtype=spec.torch_dtype, offset=before).view(spec.torch_shape)
 
 
@@ -190,13 +187,13 @@ def read_range(path: Path, offset_bytes: int, length_bytes: int) -> memoryview:
         CheckpointError: It cannot be read.
     """
     try:
-        with path.open("rb", buffering=0) as file:
+        with os.fdopen(system.open_to_read(path), "rb", buffering=0) as file:
             size_bytes = os.fstat(file.fileno()).st_size
             end_bytes = max(offset_bytes, min(offset_bytes + length_bytes, size_bytes))
             out = bytes_of(aligned_buffer(end_bytes - offset_bytes))
             done = 0
             while done < len(out):
-                got = os.preadv(file.fileno(), [out[done:]], offset_bytes + done)
+                got = system.read_into_at(file.fileno(), out[done:], offset_bytes + done)
                 if got == 0:
                     raise CheckpointError(f"{path} has shrunk while it was read")
                 done += got
@@ -275,15 +272,13 @@ class TensorFiles:
         Raises:
             CheckpointError: A file cannot be read, ``scan`` rejects it, or a tensor occurs twice.
         """
-        descriptors: list[int] = []
-        close_with(self, descriptors)
         self._places: dict[str, TensorPlace] = {}
         for path in files:
             try:
-                descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                descriptor = system.open_to_read(path)
             except OSError as error:
                 raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
-            descriptors.append(descriptor)
+            close_with(self, [descriptor])
             for key, place in scan(path, descriptor):
                 if key in self._places:
                     raise CheckpointError(f"tensor {key} is in both {self._places[key].path} and {path}; remove one")
@@ -306,7 +301,7 @@ class TensorFiles:
         done = 0
         while done < len(out):
             try:
-                got = os.preadv(place.descriptor, [out[done:]], place.begin + offset_bytes + done)
+                got = system.read_into_at(place.descriptor, out[done:], place.begin + offset_bytes + done)
             except OSError as error:
                 raise CheckpointError(f"{place.path} cannot be read: {error.strerror}") from error
             if got == 0:
@@ -337,12 +332,7 @@ class TensorFiles:
             if there < place.begin + begin_bytes + size_bytes:
                 raise CheckpointError(f"{place.path} has shrunk since it was opened; restore it and start again")
             before = (place.begin + begin_bytes) % mmap.ALLOCATIONGRANULARITY
-            mapping = mmap.mmap(
-                place.descriptor,
-                before + size_bytes,
-                access=mmap.ACCESS_READ,
-                offset=place.begin + begin_bytes - before,
-            )
+            mapping = system.map_file(place.descriptor, before + size_bytes, place.begin + begin_bytes - before)
         except OSError as error:
             raise CheckpointError(f"{place.path} cannot be read: {error.strerror}") from error
         return np.frombuffer(mapping, np.uint8, offset=before)

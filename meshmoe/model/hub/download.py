@@ -26,6 +26,7 @@ from typing import Any
 from huggingface_hub import HfApi
 
 from meshmoe.core.errors import CheckpointError, ConfigError
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
@@ -236,14 +237,14 @@ def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint:
         outdated = [file.local for file in missing]
         outdated += stale if work == directory else [path.name for path in work.glob("[!.]*") if path.name not in names]
         for file_name in outdated:
-            (work / file_name).unlink(missing_ok=True)
+            system.remove(work / file_name)
         (work / ORIGIN_FILE).write_text(model.origin, "utf-8")
         _download(model, missing, directory, work, progress)
         if work != directory and (missing or stale):
             _check_staged(model, names, directory, work)
         local.commit(directory, name, names, model.origin, stale)
         for path in directory.glob(".*.part"):  # left by revisions that were never finished
-            path.unlink()
+            system.remove(path)
     return Checkpoint.open(directory / names[0] if model.is_gguf else directory)
 
 
@@ -267,7 +268,7 @@ def _missing(model: HubModel, directory: Path, work: Path, progress: Progress) -
         for file, path in paths.items():
             is_there = _is_there(file, path.parent, model.commit)
             if not is_there and path.parent != directory:  # staged for another revision
-                path.unlink()
+                system.remove(path)
                 is_there = _is_there(file, directory, model.commit)
             if is_there:
                 advance(file.size_bytes)
@@ -308,7 +309,7 @@ def _link_unchanged(names: Sequence[str], directory: Path, work: Path) -> None:
     for name in names:
         if not (work / name).exists():
             try:
-                (work / name).symlink_to((directory / name).resolve())
+                system.link_file(work / name, (directory / name).resolve())
             except OSError:  # a file system without symbolic links
                 shutil.copyfile(directory / name, work / name)
 

@@ -18,6 +18,7 @@ import msgspec
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import gguf_files, sync_directory, write_whole
+from meshmoe.core.system import system
 from meshmoe.model.hub.names import (
     INDEX_FILE,
     NO_MODEL,
@@ -230,8 +231,8 @@ def download_dir(directory: Path) -> Path:
     if is_unfinished(directory):
         return directory
     (directory / STAGING).mkdir(exist_ok=True)
-    for link in filter(Path.is_symlink, (directory / STAGING).iterdir()):  # to files that an earlier attempt reused
-        link.unlink()
+    for link in filter(system.is_linked_file, (directory / STAGING).iterdir()):  # files that an earlier attempt reused
+        system.remove(link)
     return directory / STAGING
 
 
@@ -283,7 +284,7 @@ def commit(directory: Path, name: str, files: list[str], origin: str, stale: lis
         stale: The result of `stale_files`.
     """
     staging = directory / STAGING
-    moved = [file for file in files if (staging / file).is_file() and not (staging / file).is_symlink()]
+    moved = [file for file in files if (staging / file).is_file() and not system.is_linked_file(staging / file)]
     changed = {*moved, *stale}
     record = {
         other: theirs
@@ -311,10 +312,10 @@ def finish_commit(directory: Path) -> None:
         return
     try:
         for file in journal.deleted:
-            (directory / file).unlink(missing_ok=True)
+            system.remove(directory / file)
         for file in journal.moved:
             with suppress(FileNotFoundError):  # moved before the interruption
-                (staging / file).replace(directory / file)
+                system.replace(staging / file, directory / file)
         sync_directory(directory)
         (staging / _JOURNAL_FILE).unlink(missing_ok=True)
     except OSError as error:

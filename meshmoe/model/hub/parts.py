@@ -27,6 +27,7 @@ from meshmoe.core.errors import CheckpointError, ConfigError, WireError
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.rendezvous import rendezvous_scores
+from meshmoe.core.system import system
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import load_config
@@ -158,8 +159,9 @@ def _fetch_head(reader: RangeReader, file: HubFile, work: Path) -> None:
     part = path.with_name(f".{path.name}.part")
     with part.open("wb") as out:
         reader.append_to(out, file.name, lambda _: None, head_bytes)
-        out.truncate(file.size_bytes)
-    part.replace(path)
+        out.flush()
+        system.extend(out.fileno(), file.size_bytes)
+    system.replace(part, path)
 
 
 def _open_remote(model: HubModel, reader: RangeReader, work: Path) -> Checkpoint:
@@ -245,7 +247,7 @@ def _forget_unwanted(directory: Path, wanted: Collection[ExpertId]) -> None:
     kept = {f"{UnitName.of_expert(expert).path}.part" for expert in wanted}
     for path in directory.glob("experts/*.part"):
         if f"experts/{path.name}" not in kept:
-            path.unlink()
+            system.remove(path)
 
 
 def _fill(name: str, parts: WantedParts, store: PartialStore, progress: Progress) -> None:
@@ -391,7 +393,7 @@ def _stream_unit(
     try:
         if part is not None:
             part.parent.mkdir(parents=True, exist_ok=True)
-            out = os.open(part, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            out = system.open_to_write(part, 0o644)
             state, done = _verified_prefix(out, {at: digest for at, digest in marks.items() if at <= there})
             os.ftruncate(out, done)
             advance(done)
@@ -401,7 +403,7 @@ def _stream_unit(
             chunk = remote.read_unit(unit, done, CHUNK_BYTES)
             state.update(chunk)
             if out >= 0:
-                _write(out, chunk, done)
+                system.write_at(out, chunk, done)
             before, done = done, done + len(chunk)
             if out >= 0 and before // MARK_BYTES != done // MARK_BYTES and done < size_bytes:
                 book.mark(unit, done, state.digest())
@@ -418,7 +420,7 @@ def _verified_prefix(file: int, marks: dict[int, bytes]) -> tuple[hashlib.blake2
     state, done, best, best_bytes = new_digest(), 0, new_digest(), 0
     for at in sorted(marks):
         while done < at:
-            chunk = os.pread(file, min(CHUNK_BYTES, at - done), done)
+            chunk = system.read_at(file, min(CHUNK_BYTES, at - done), done)
             if not chunk:
                 return best, best_bytes
             state.update(chunk)
@@ -428,12 +430,6 @@ def _verified_prefix(file: int, marks: dict[int, bytes]) -> tuple[hashlib.blake2
         best, best_bytes = state.copy(), done
     assert best.digest_size == DIGEST_BYTES
     return best, best_bytes
-
-
-def _write(file: int, chunk: memoryview, offset_bytes: int) -> None:
-    done = 0
-    while done < len(chunk):
-        done += os.pwrite(file, chunk[done:], offset_bytes + done)
 
 
 def parse_part(text: str) -> tuple[int, int, int]:

@@ -27,6 +27,7 @@ from msgspec import Meta
 from meshmoe.core.errors import CheckpointError, WireError
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.resources import cores
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.formats.tensors import BLOCKS, TensorSpec, read_range
 from meshmoe.model.layout import INDEX_MARK, Layout, MoeLayer, split_axis
@@ -333,10 +334,9 @@ def fingerprint(paths: list[Path]) -> tuple[tuple[str, int, int], ...]:
         CheckpointError: A file does not exist.
     """
     try:
-        stats = [(path.name, path.stat()) for path in paths]
+        return tuple((path.name, path.stat().st_size, system.changed_ns(path)) for path in paths)
     except OSError as error:
         raise CheckpointError(f"{error.filename} cannot be read: {error.strerror}") from error
-    return tuple((name, stat.st_size, stat.st_ctime_ns) for name, stat in stats)
 
 
 def recall(
@@ -363,7 +363,7 @@ def remember(cache_dir: Path, directory: Path, prints: tuple[tuple[str, int, int
         entry = _Remembered(prints, manifest.model_digest, manifest.encode())
         try:
             partial.write_bytes(msgspec.msgpack.encode(entry))
-            partial.replace(path)
+            system.replace(partial, path)
         finally:
             partial.unlink(missing_ok=True)  # a full disk leaves a partial file
 

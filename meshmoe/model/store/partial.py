@@ -24,6 +24,7 @@ import torch
 from meshmoe.core.errors import CapacityError, CheckpointError, WireError
 from meshmoe.core.files import raise_write_error, sync_directory, write_whole
 from meshmoe.core.ids import ExpertId
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
@@ -219,8 +220,8 @@ class PartialStore(WeightSource):
         if incoming is not None:
             incoming.discard()
         path = self.directory / unit.path
-        path.unlink(missing_ok=True)
-        path.with_name(path.name + ".part").unlink(missing_ok=True)
+        system.remove(path)
+        system.remove(path.with_name(path.name + ".part"))
 
     def close(self) -> None:
         """Close the files of partial units. They stay on disk, to be resumed."""
@@ -336,7 +337,7 @@ class PartialStore(WeightSource):
             if whole:
                 self._whole.add(unit)
             else:
-                path.unlink()
+                system.remove(path)
 
     def _plan(self) -> tuple[Architecture, Layout]:
         with self._plan_lock:
@@ -390,7 +391,7 @@ class IncomingUnit:
         self.received_bytes = 0
         try:
             self._part.parent.mkdir(parents=True, exist_ok=True)
-            self._file = os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            self._file = system.open_to_write(self._part, 0o644)
         except OSError as error:
             raise_write_error(self._part, error, size_bytes)
         try:
@@ -426,10 +427,8 @@ class IncomingUnit:
                 raise WireError(f"{self.unit}: got bytes from {offset_bytes} on, expected {self.received_bytes}")
             if offset_bytes + len(data) > self._size_bytes:
                 raise WireError(f"{self.unit}: got more than its {self._size_bytes} bytes")
-            done = 0
             try:
-                while done < len(data):
-                    done += os.pwrite(self._file, data[done:], offset_bytes + done)
+                system.write_at(self._file, data, offset_bytes)
             except OSError as error:
                 raise_write_error(self._part, error, self._size_bytes - offset_bytes)
             self._state.update(data)
@@ -450,8 +449,8 @@ class IncomingUnit:
                 self._discard()
                 raise WireError(f"{self.unit}: what was received does not have the right digest, and was thrown away")
             try:
-                os.fsync(self._file)
-                self._part.replace(self._final)
+                system.sync(self._file)
+                system.replace(self._part, self._final)
                 sync_directory(self._final.parent)
             except OSError as error:
                 raise_write_error(self._part, error, 0)
@@ -484,13 +483,13 @@ class IncomingUnit:
 
     def _discard(self) -> None:
         self._close()
-        self._part.unlink(missing_ok=True)
+        system.remove(self._part)
 
     def _resume(self) -> None:
         """Hash the bytes of an earlier attempt. Starts over if there are more than the unit has."""
         if os.fstat(self._file).st_size > self._size_bytes:
             os.ftruncate(self._file, 0)
-        while chunk := os.pread(self._file, _CHUNK_BYTES, self.received_bytes):
+        while chunk := system.read_at(self._file, _CHUNK_BYTES, self.received_bytes):
             self._state.update(chunk)
             self.received_bytes += len(chunk)
 
@@ -502,7 +501,7 @@ def _read_scattered(path: Path, outs: Sequence[memoryview]) -> bool:
         CheckpointError: It cannot be read.
     """
     try:
-        with path.open("rb", buffering=0) as file:
+        with os.fdopen(system.open_to_read(path), "rb", buffering=0) as file:
             for out in outs:
                 done = 0
                 while done < len(out):

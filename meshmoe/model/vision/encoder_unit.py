@@ -18,6 +18,7 @@ from pathlib import Path
 
 from meshmoe.core.errors import CheckpointError, WireError
 from meshmoe.core.files import write_whole
+from meshmoe.core.system import system
 from meshmoe.model.formats.tensors import (
     SINGLE_FILE,
     TensorFiles,
@@ -141,7 +142,7 @@ def verify_encoder(file: Path) -> bytes:
         problem = f"has the digest {state.hexdigest()[:12]} instead of the mesh's {expected[:12]}"
     else:
         return state.digest()
-    file.unlink()
+    system.remove(file)
     raise WireError(f"the vision encoder from a peer {problem}, and was deleted")
 
 
@@ -164,8 +165,8 @@ def unpack_encoder(received: Path, directory: Path) -> bytes:
         for name in MODEL_FILES:
             if (directory / name).is_file():
                 (place / name).unlink(missing_ok=True)
-                (place / name).symlink_to((directory / name).absolute())
-        received.replace(place / SINGLE_FILE)
+                system.link_file(place / name, (directory / name).absolute())
+        system.replace(received, place / SINGLE_FILE)
         files = TensorFiles(place)
         for name in PROCESSOR_FILES:
             (place / name).unlink(missing_ok=True)

@@ -8,28 +8,17 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-from enum import IntEnum
-from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 import psutil
 
 from meshmoe.core.messages import OTHERS_MAX, Endpoints, is_address
+from meshmoe.core.system import InterfaceKind as InterfaceKind
+from meshmoe.core.system import system
 
 WILDCARDS = ("0.0.0.0", "::")
 LOOPBACK = "127.0.0.1"
-
-_INTERFACES = Path("/sys/class/net")
-
-
-class InterfaceKind(IntEnum):
-    """The kind of a network interface, ordered by how likely it is to reach other machines."""
-
-    NETWORK = 0
-    CABLE = 1  # a self-assigned address: a network without DHCP, or a cable between two machines
-    TUNNEL = 2  # WireGuard, Tailscale, a VPN: no multicast, and often a detour
-    INSIDE = 3  # a bridge to this machine's containers or virtual machines
 
 
 class Address(NamedTuple):
@@ -55,16 +44,12 @@ def local_addresses() -> list[Address]:
         known = stats.get(name)
         if known is None or not known.isup:
             continue
-        flags = known.flags.split(",")
-        way = (
-            InterfaceKind.INSIDE
-            if _is_inside(name)
-            else InterfaceKind.NETWORK
-            if "broadcast" in flags
-            else InterfaceKind.TUNNEL
-        )
+        hardware_address = next((entry.address for entry in addresses if entry.family == psutil.AF_LINK), "")
+        way = system.interface_kind(name, known.flags.split(","), hardware_address)
+        if way is None:
+            continue
         for entry in addresses:
-            if entry.family not in (socket.AF_INET, socket.AF_INET6) or "loopback" in flags:
+            if entry.family not in (socket.AF_INET, socket.AF_INET6):
                 continue
             address = ipaddress.ip_address(entry.address.partition("%")[0])
             if address.is_loopback:
@@ -118,15 +103,3 @@ def endpoints_now(listening: Endpoints, advertise: str | None) -> Endpoints:
         [one.host for one in found if one.way is not InterfaceKind.INSIDE] or [one.host for one in found] or [LOOPBACK]
     )
     return msgspec.structs.replace(listening, host=outside[0], others=tuple(outside[1 : 1 + OTHERS_MAX]))
-
-
-def _is_inside(name: str) -> bool:
-    """Return whether an interface is a bridge without a physical port. A bridge with one leads to the network."""
-    ports = _INTERFACES / name / "brif"
-    if not ports.is_dir():
-        return False
-    return not any((port / "device").exists() or any(port.glob("lower_*")) for port in map(_port, ports.iterdir()))
-
-
-def _port(entry: Path) -> Path:
-    return _INTERFACES / entry.name

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import write_whole
+from meshmoe.core.system import system
 from meshmoe.node.cluster.security import member_keys, name_in_mesh
 from meshmoe.node.settings import NodeSettings
 
@@ -37,7 +38,7 @@ def remember_join(settings: NodeSettings) -> None:
     if not settings.insecure:
         return
     try:
-        settings.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        system.make_private_directory(settings.state_dir)
         write_whole(settings.state_dir / JOINED_FILE, "\n".join(_addresses(settings)).encode())
     except (MeshmoeError, OSError) as error:
         logger.warning("cannot record the join, so the next start needs a running peer: %s", error)

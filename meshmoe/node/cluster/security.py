@@ -7,7 +7,6 @@ secret and the member list, with which a node rejoins its mesh without a token.
 from __future__ import annotations
 
 import logging
-import stat
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,6 +18,7 @@ from meshmoe.admission.member_list import AdmissionRecord, MemberList, MemberLis
 from meshmoe.core.errors import ConfigError, MeshmoeError, should_log
 from meshmoe.core.files import decode_text, write_whole
 from meshmoe.core.ids import NodeId
+from meshmoe.core.system import system
 from meshmoe.node.paths import MESH_FILE
 from meshmoe.transport.keyring import KEY_BYTES, KeyPair, Keyring, new_key_pair
 
@@ -164,10 +164,8 @@ def own_key_pair(directory: Path) -> KeyPair:
     """
     path = directory / KEY_FILE
     try:
-        mode = path.stat().st_mode
-        if mode & 0o077:
-            logger.warning("%s could be read by others (mode %o): closed now", path, stat.S_IMODE(mode))
-            path.chmod(_PRIVATE)
+        if (former := system.restrict_to_owner(path)) is not None:
+            logger.warning("%s could be read by others (%s): closed now", path, former)
         content = bytes.fromhex(decode_text(path.read_bytes()))
         if len(content) != 2 * KEY_BYTES:
             raise ValueError("wrong length")
@@ -182,7 +180,7 @@ def own_key_pair(directory: Path) -> KeyPair:
         ) from None
     pair = new_key_pair()
     try:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        system.make_private_directory(path.parent)
         write_whole(path, (pair.public + pair.secret).hex().encode(), _PRIVATE)
     except (MeshmoeError, OSError) as error:
         reason = f"{path.parent}: {error.strerror}" if isinstance(error, OSError) else error

@@ -8,7 +8,6 @@ slow disk therefore delay custody and nothing else on the node. `Pacer` limits t
 from __future__ import annotations
 
 import logging
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -19,6 +18,7 @@ from meshmoe.core.errors import CheckpointError, MeshmoeError, should_log
 from meshmoe.core.files import write_whole
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
+from meshmoe.core.system import system
 from meshmoe.custody.context import DEFAULT as CUSTODY
 from meshmoe.custody.events import (
     AbandonUnit,
@@ -77,9 +77,7 @@ MOVES_KEPT = 32
 
 def now_s() -> float:
     """Return monotonic seconds that include suspend time. Otherwise a reply from before a suspend would look fresh."""
-    if hasattr(time, "CLOCK_BOOTTIME"):
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
-    return time.monotonic()
+    return system.uptime_s()
 
 
 class CustodyDriver:

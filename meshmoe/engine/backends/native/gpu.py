@@ -20,7 +20,7 @@ from contextlib import contextmanager, suppress
 from ctypes import POINTER, c_uint64, c_void_p, cast
 from functools import partial
 from itertools import accumulate, pairwise
-from time import monotonic
+from time import perf_counter
 from typing import NamedTuple
 
 import numpy as np
@@ -305,8 +305,8 @@ class GpuLayers:
         return int(WORKING_SHARE * reserve_bytes(self.device) / max(1, self.gpu.working_bytes) * rows)
 
     def fill(self, till_s: float) -> None:
-        """Copy experts to free VRAM until the monotonic time ``till_s``."""
-        while self._outside and monotonic() < till_s:
+        """Copy experts to free VRAM until the ``perf_counter()`` time ``till_s``."""
+        while self._outside and perf_counter() < till_s:
             if not self._place(self._outside.pop()):
                 self._outside.clear()
 
@@ -326,7 +326,7 @@ class GpuLayers:
             best = self._outside[-1] if self._outside else there
             if self._fits(best) or self._use(best) <= 1.5 * self._use(there) + 1:
                 return
-            if monotonic() > till_s:  # weights may have to come from a disk
+            if perf_counter() > till_s:  # weights may have to come from a disk
                 return
             self._drop([there])
             if not self._place(self._outside.pop()):
@@ -496,7 +496,7 @@ class GpuResidentExperts(ResidentExperts):
         super().refresh()
         for there in self._memories:
             there.check()
-        now = monotonic()
+        now = perf_counter()
         looks, changed = now - self._looked_s >= LOOK_S, self._seen is not self._kept
         self._seen = self._kept
         if looks:

@@ -21,7 +21,7 @@ from array import array
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from ctypes import Structure, c_char, c_int32, c_int64, c_void_p
-from pathlib import Path
+from importlib import import_module
 from typing import NamedTuple
 from weakref import finalize
 
@@ -95,7 +95,7 @@ class RelayAnswer(NamedTuple):
         call: The call's id.
         sender: The node that replied.
         content: The bytes after ``RelayHead``, or None if a node refused the call.
-        arrived_s: The ``monotonic()`` time of arrival, which may be earlier than when the compute thread saw it.
+        arrived_s: The ``perf_counter()`` time of arrival, which may be earlier than when the compute thread saw it.
     """
 
     call: int
@@ -355,9 +355,9 @@ def pack_hops(pipeline: Pipeline) -> bytes:
 
 def _zmq_functions() -> list[int | None]:
     """Return the addresses of the functions in pyzmq's libzmq. Raises `OSError` if they are not exposed."""
-    mapped = Path("/proc/self/maps").read_text(errors="replace").split("\n")
-    path = next((line.split(maxsplit=5)[5] for line in mapped if "/libzmq" in line), None)
-    if path is None:
-        raise OSError("the libzmq that pyzmq uses does not expose its functions")
-    found = ctypes.CDLL(path)
-    return [ctypes.cast(getattr(found, f"zmq_{name}"), c_void_p).value for name in _ZMQ]
+    # A search in pyzmq's extension module continues in the libraries that it depends on.
+    extension = ctypes.CDLL(import_module("zmq.backend.cython._zmq").__file__)
+    try:
+        return [ctypes.cast(getattr(extension, f"zmq_{name}"), c_void_p).value for name in _ZMQ]
+    except AttributeError:  # Windows wheels link it statically
+        raise OSError("the libzmq that pyzmq uses does not expose its functions") from None

@@ -1,0 +1,108 @@
+"""httpx transports to a node's local socket, on every system (see `meshmoe.core.local_socket`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import httpx
+
+from meshmoe.client.answer import CONNECT_S_MAX, NO_TLS, Endpoint
+from meshmoe.core.local_socket import LOOPBACK, TOKEN_BYTES, Handshake, find_port, uses_port
+
+_CONNECTED = "connection.connect_tcp.complete"
+"""httpcore's trace event for a new connection, which comes before the request is sent."""
+
+
+def socket_transport(path: Path) -> httpx.HTTPTransport:
+    """Return a transport that sends every request to the node at a socket path."""
+    return _PortTransport(path) if uses_port() else httpx.HTTPTransport(verify=NO_TLS, uds=str(path))
+
+
+def async_socket_transport(path: Path) -> httpx.AsyncHTTPTransport:
+    """Like `socket_transport`, for trio and asyncio."""
+    return _AsyncPortTransport(path) if uses_port() else httpx.AsyncHTTPTransport(verify=NO_TLS, uds=str(path))
+
+
+def transport_to(place: Endpoint) -> httpx.HTTPTransport | None:
+    """Return the transport for an endpoint, or None for httpx's default."""
+    if place.socket_path is not None:
+        return socket_transport(place.socket_path)
+    return None if place.transport is None else httpx.HTTPTransport(**place.transport)
+
+
+def async_transport_to(place: Endpoint) -> httpx.AsyncHTTPTransport | None:
+    """Like `transport_to`, for trio and asyncio."""
+    if place.socket_path is not None:
+        return async_socket_transport(place.socket_path)
+    return None if place.transport is None else httpx.AsyncHTTPTransport(**place.transport)
+
+
+class _PortTransport(httpx.HTTPTransport):
+    def __init__(self, path: Path) -> None:
+        super().__init__(verify=NO_TLS)
+        self._path = path
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        key = _redirect(request, self._path)
+
+        def trace(event: str, info: dict[str, Any]) -> None:
+            if event != _CONNECTED:
+                return
+            stream, handshake, message = info["return_value"], Handshake(key), b""
+            try:
+                stream.write(handshake.challenge, CONNECT_S_MAX)
+                while len(message) < 2 * TOKEN_BYTES and (more := stream.read(2 * TOKEN_BYTES, CONNECT_S_MAX)):
+                    message += more
+                with _as_connect_error():
+                    stream.write(handshake.answer_node(message), CONNECT_S_MAX)
+            except Exception:
+                stream.close()
+                raise
+
+        request.extensions["trace"] = trace
+        return super().handle_request(request)
+
+
+class _AsyncPortTransport(httpx.AsyncHTTPTransport):
+    def __init__(self, path: Path) -> None:
+        super().__init__(verify=NO_TLS)
+        self._path = path
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        key = _redirect(request, self._path)
+
+        async def trace(event: str, info: dict[str, Any]) -> None:
+            if event != _CONNECTED:
+                return
+            stream, handshake, message = info["return_value"], Handshake(key), b""
+            try:
+                await stream.write(handshake.challenge, CONNECT_S_MAX)
+                while len(message) < 2 * TOKEN_BYTES and (more := await stream.read(2 * TOKEN_BYTES, CONNECT_S_MAX)):
+                    message += more
+                with _as_connect_error():
+                    await stream.write(handshake.answer_node(message), CONNECT_S_MAX)
+            except BaseException:
+                await stream.aclose()
+                raise
+
+        request.extensions["trace"] = trace
+        return await super().handle_async_request(request)
+
+
+def _redirect(request: httpx.Request, path: Path) -> bytes:
+    """Point a request at the node's current port, which changes with every start. Returns the key."""
+    with _as_connect_error():
+        local = find_port(path)
+    request.url = request.url.copy_with(scheme="http", host=LOOPBACK, port=local.port)
+    return local.key
+
+
+@contextmanager
+def _as_connect_error() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise httpx.ConnectError(str(error)) from error
