@@ -13,6 +13,7 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
+from meshmoe.cli.model_admin import remove
 from meshmoe.cli.model_fetch import fetch
 from meshmoe.cli.options import MODEL, PATH
 from meshmoe.core.config import Profile, parse_profile
@@ -48,7 +49,7 @@ def show_list(as_json: bool) -> None:
     fetched: downloaded from a hub; `meshmoe join --model` accepts its name. peers: weights that a node received from
     its mesh. packed: a copy in the layout that the kernels use, which a node rebuilds when needed.
 
-    Any of these folders may be deleted while no node uses it.
+    `meshmoe model rm` deletes a model from all of them.
     """
     found = sorted(_folders(), key=lambda folder: (folder.kind, folder.model))
     if as_json:
@@ -132,7 +133,7 @@ class ModelInfo(msgspec.Struct):
 
 @click.group()
 def model() -> None:
-    """Inspect, list and download models."""
+    """Inspect, list, download, switch and delete models."""
 
 
 @model.command()
@@ -189,6 +190,7 @@ def manifest(directory: Path | None, target: Path | None) -> None:
 
 model.add_command(fetch)
 model.add_command(show_list)
+model.add_command(remove)
 
 
 def describe(checkpoint: WeightSource) -> ModelInfo:

@@ -23,6 +23,7 @@ from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
 from meshmoe.model.vision.encoder_unit import ENCODER, expect_digest, expected_digest
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.paths import MODELS, model_name
+from meshmoe.node.removal import mark_in_use
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.weights.transfer import UnitClient
 from meshmoe.transport.messages import Welcome
@@ -61,6 +62,7 @@ async def open_checkpoint(directory: Path, cache_dir: Path, progress: Progress) 
         CheckpointError: It is not usable. The message gives the reason.
     """
     checkpoint = await trio.to_thread.run_sync(partial(Checkpoint.open, directory, cache_dir=cache_dir))
+    await trio.to_thread.run_sync(mark_in_use, directory, checkpoint)
     total_bytes = checkpoint.trunk_bytes + sum(checkpoint.expert_bytes(e) for e in checkpoint.experts())
 
     def report(done_bytes: int) -> None:
@@ -128,6 +130,7 @@ async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSou
         return None
     try:
         store = await trio.to_thread.run_sync(PartialStore.open, directory, model_digest)
+        await trio.to_thread.run_sync(mark_in_use, directory, store)
         await _verify_trunk(store)
         if store.missing():
             return None
@@ -201,6 +204,7 @@ async def fetch_model(
             store = await trio.to_thread.run_sync(PartialStore, directory, manifest)
         else:
             store = await trio.to_thread.run_sync(PartialStore.open, directory, model_digest)
+        await trio.to_thread.run_sync(mark_in_use, directory, store)
         await _verify_trunk(store)
         for unit in store.missing():
             if unit.kind == "trunk":  # the configuration has arrived, so the hub's files can be compared with it

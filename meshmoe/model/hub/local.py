@@ -41,6 +41,9 @@ STAGING = ".update"
 RECORD_FILE = ".fetched"
 """Lists the files that were downloaded for each name, since several GGUF models may share a directory."""
 
+FOUND_FILE = ".found"
+"""Lists a model's files that were in the directory before the first download. They are the user's own."""
+
 _JOURNAL_FILE = ".commit"
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model", "tiktoken.model")
 
@@ -193,6 +196,21 @@ def read_record(directory: Path) -> dict[str, list[str]]:
         record = msgspec.json.decode((directory / RECORD_FILE).read_bytes(), type=dict[str, list[str]])
         return {name: files for name, files in record.items() if files and _are_plain(files)}
     return {}
+
+
+def files_found(directory: Path) -> set[str]:
+    """Return the names in a directory's `FOUND_FILE`."""
+    try:
+        return set((directory / FOUND_FILE).read_text("utf-8", "replace").splitlines())
+    except FileNotFoundError:
+        return set()
+
+
+def note_found(directory: Path, names: Iterable[str]) -> None:
+    """Before the first download into a directory, record which of these files are there already."""
+    found = [name for name in names if (directory / name).exists()]
+    if found and not (directory / ORIGIN_FILE).exists():
+        write_whole(directory / FOUND_FILE, "\n".join(found).encode())
 
 
 def _are_plain(names: Iterable[str]) -> bool:

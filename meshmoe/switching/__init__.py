@@ -1,0 +1,1 @@
+"""How a mesh changes its model without a leader. No I/O: `records` has the shared state, `machine` the protocol."""

@@ -1,0 +1,189 @@
+"""The state that nodes share about model switches: the `Ledger` of the whole mesh, and each node's `SwitchReport`.
+
+Every node keeps a copy of the ledger, and any node may advance it. Copies merge by taking maxima over a total order, so
+nodes that have received the same records agree, in whatever order and however often the records arrived.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from meshmoe.core.messages import ByteCount, Digest, Generation, NodeName
+
+EXPERTS_MAX = 40_000
+"""The most experts of a model that a mesh can switch to. A bitmap of them must fit into one gossip entry."""
+
+TEXT_CHARS_MAX = 200
+"""The limit on names and reasons, which keeps a ledger within one gossip entry."""
+
+Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
+
+Stage = Literal["preparing", "refused", "loading", "reverted", "held"]
+
+_STAGES: tuple[Stage, ...] = ("preparing", "refused", "loading", "reverted", "held")
+"""Of two records of one switch, the later stage wins. ``held`` beats ``reverted``, because the previous model may be
+deleted as soon as any node has seen the new one fully held."""
+
+
+class ModelRef(msgspec.Struct, frozen=True, array_like=True):
+    """A model, described well enough for a node to decide whether it fits and to fetch it from peers.
+
+    Attributes:
+        digest: The digest of its manifest.
+        name: The name under which the API lists it.
+        hub_name: ``owner/name[:tag]`` if it was downloaded from a hub.
+        manifest_bytes: The size of its manifest.
+        encoder_digest: The digest of its vision encoder, if it has one.
+        trunk_bytes: The memory that its trunk takes on every node.
+        experts: The number of its experts.
+        expert_bytes_total: The memory that all its experts take.
+        expert_bytes_max: The memory that its largest expert takes.
+    """
+
+    digest: Digest
+    name: Text
+    hub_name: Text
+    manifest_bytes: ByteCount
+    encoder_digest: Digest | None
+    trunk_bytes: ByteCount
+    experts: Annotated[int, Meta(ge=1, lt=1 << 32)]
+    expert_bytes_total: Annotated[int, Meta(ge=1, lt=1 << 50)]
+    expert_bytes_max: Annotated[int, Meta(ge=1, lt=1 << 50)]
+
+
+SwitchId = tuple[Generation, NodeName]
+"""A switch's number and the node that proposed it. The greater id is the later switch."""
+
+
+class Switch(msgspec.Struct, frozen=True, array_like=True):
+    """One ``meshmoe model use``, and how far it has come.
+
+    Attributes:
+        number: The proposer's wall clock in milliseconds, but greater than every number that it has seen.
+        by: The proposer.
+        model: The model to switch to.
+        previous: The model to return to if the switch fails.
+        forced: Whether the check of the mesh's memory is skipped.
+        stage: ``preparing`` and ``refused`` come before the decision, and the other stages after it.
+        failure: Why the switch was refused or reverted.
+    """
+
+    number: Generation
+    by: NodeName
+    model: ModelRef
+    previous: ModelRef
+    forced: bool = False
+    stage: Stage = "preparing"
+    failure: Text = ""
+
+    @property
+    def id(self) -> SwitchId:
+        """Identifies the switch through all its stages."""
+        return self.number, self.by
+
+    @property
+    def rank(self) -> tuple[SwitchId, int, bytes]:
+        """The order in which records replace each other. The encoding breaks ties, such as two reasons to refuse."""
+        return self.id, _STAGES.index(self.stage), msgspec.msgpack.encode(self)
+
+
+class Ledger(msgspec.Struct, frozen=True, array_like=True):
+    """The last decided switch, and any later proposal. Its gossip key is ``ledger``.
+
+    They are kept apart so that a proposal that fails cannot undo a switch that succeeded elsewhere at the same time.
+    """
+
+    decided: Switch | None = None
+    proposed: Switch | None = None
+
+    def __post_init__(self) -> None:
+        """Validate the stages. msgspec also calls this when it decodes."""
+        if self.decided is not None and self.decided.stage in ("preparing", "refused"):
+            raise ValueError("a decided switch cannot be preparing or refused")
+        if self.proposed is not None and self.proposed.stage not in ("preparing", "refused"):
+            raise ValueError("a proposed switch must be preparing or refused")
+        if self.proposed is not None and self.proposed.model.experts > EXPERTS_MAX:
+            raise ValueError("the proposed model has too many experts")
+
+    def merged(self, other: Ledger) -> Ledger:
+        """Return the ledger that has the later records of both."""
+        if other == self:
+            return self
+        decided, proposed = _later(self.decided, other.decided), _later(self.proposed, other.proposed)
+        if decided is not None and proposed is not None and proposed.id <= decided.id:
+            proposed = None
+        return Ledger(decided, proposed)
+
+    @property
+    def model(self) -> ModelRef | None:
+        """The model that the mesh should serve. None if the mesh has never switched, and serves what it began with."""
+        if self.decided is None:
+            return None
+        return self.decided.previous if self.decided.stage == "reverted" else self.decided.model
+
+    @property
+    def preparing(self) -> Switch | None:
+        """The proposal that nodes are preparing for, if there is one."""
+        return self.proposed if self.proposed is not None and self.proposed.stage == "preparing" else None
+
+    @property
+    def loading(self) -> Switch | None:
+        """The decided switch, while the mesh does not hold its model fully yet."""
+        return self.decided if self.decided is not None and self.decided.stage == "loading" else None
+
+    @property
+    def latest(self) -> Switch | None:
+        """The most recent switch, at whatever stage."""
+        return self.proposed or self.decided
+
+    def needed(self) -> set[str]:
+        """Return the digests of the models whose weights must be kept: the mesh's, and both sides of a switch."""
+        models = [self.model]
+        for switch in filter(None, (self.preparing, self.loading)):
+            models += [switch.model, switch.previous]
+        return {model.digest for model in models if model is not None}
+
+
+def _later(one: Switch | None, other: Switch | None) -> Switch | None:
+    return max(filter(None, (one, other)), key=lambda switch: switch.rank, default=None)
+
+
+class Preparation(msgspec.Struct, frozen=True, array_like=True):
+    """How far one node has prepared for a proposal.
+
+    Attributes:
+        switch: The proposal's id.
+        capacity_bytes: The memory that the node would have for the model's experts.
+        has_trunk: Whether peers can fetch the trunk and the small files from it.
+        stored: A little-endian bitmap of the experts on its disk, numbered layer by layer.
+        done_bytes: The bytes that it has fetched.
+        total_bytes: The bytes that it intends to fetch.
+        ready: Whether it has fetched its share and checked that the model loads.
+        arithmetic: How it would compute the model; empty if it has not loaded the model on trial.
+    """
+
+    switch: SwitchId
+    capacity_bytes: ByteCount
+    has_trunk: bool = False
+    stored: Annotated[bytes, Meta(max_length=EXPERTS_MAX // 8)] = b""
+    done_bytes: ByteCount = 0
+    total_bytes: ByteCount = 0
+    ready: bool = False
+    arithmetic: Text = ""
+
+
+class SwitchReport(msgspec.Struct, frozen=True, array_like=True):
+    """One node's part in a switch. Its gossip key is ``switch``.
+
+    Attributes:
+        model_digest: The model of the node's current run, if that is known.
+        drained: Whether it has stopped accepting requests for that model, and has none running.
+        preparation: Its progress on the current proposal.
+    """
+
+    model_digest: Digest | None = None
+    drained: bool = False
+    preparation: Preparation | None = None
