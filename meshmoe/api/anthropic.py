@@ -16,6 +16,7 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 
 from meshmoe.api.errors import THREAD_UNSUPPORTED, JsonResponse, anthropic_error, wrong
+from meshmoe.api.models import use_model
 from meshmoe.api.openai.chat import arguments_object, ask, call_id
 from meshmoe.api.prompt.chat_body import (
     CalledFunction,
@@ -31,12 +32,11 @@ from meshmoe.api.prompt.chat_template import has_assistant_prefill
 from meshmoe.api.prompt.client_tools import anthropic_tool
 from meshmoe.api.prompt.content import Content, ContentPart, attachments_of, images_in, with_attached
 from meshmoe.api.prompt.reasoning import ON
-from meshmoe.api.prompt.request_body import GenerationFields, JsonSchemaFormat, read_request, tokens_max
+from meshmoe.api.prompt.request_body import GenerationFields, JsonSchemaFormat, encoder_of, read_request, tokens_max
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
 from meshmoe.api.tools.model_formats import MessageReader, Part
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationStats, TokenEvent
-from meshmoe.node.node import Node
 
 
 class ToolUse(msgspec.Struct, frozen=True):
@@ -119,19 +119,19 @@ class MessagesBody(GenerationFields, kw_only=True):
 
 async def messages(request: Request) -> ASGIApp:
     """Answer ``POST /v1/messages``."""
-    service: Node = request.app.state.service
     body = await read_request(request, MessagesBody)
+    service = await use_model(request)
     service.require_ready()
-    generations, (reader,) = await ask(service, request.app.state.encoder, as_chat(body))
+    generations, (reader,) = await ask(service, encoder_of(request, service), as_chat(body))
     dialect = MessagesDialect(service.model_name, body, reader, len(generations[0].prompt_ids))
     return await respond(request, generations, dialect, stream=bool(body.stream))
 
 
 async def count_tokens(request: Request) -> JsonResponse:
     """Answer ``POST /v1/messages/count_tokens``."""
-    service: Node = request.app.state.service
     body = await read_request(request, MessagesBody)
-    generations, _ = await ask(service, request.app.state.encoder, as_chat(body))
+    service = await use_model(request)
+    generations, _ = await ask(service, encoder_of(request, service), as_chat(body))
     return JsonResponse({"input_tokens": len(generations[0].prompt_ids)})
 
 

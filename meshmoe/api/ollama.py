@@ -1,4 +1,4 @@
-"""``/api/...``: the Ollama-compatible routes. Clients see one model, which is always pulled and loaded.
+"""``/api/chat`` and ``/api/generate``: Ollama-compatible generation. `meshmoe.api.ollama_models` has the other routes.
 
 Responses stream as newline-delimited JSON unless the request sets ``stream`` to false.
 """
@@ -18,6 +18,15 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 
 from meshmoe.api.errors import JsonResponse, error_answer, unsupported
+from meshmoe.api.models import registry_of, selection_of, use_embedder, use_model
+from meshmoe.api.ollama_models import NEVER as NEVER
+from meshmoe.api.ollama_models import VERSION as VERSION
+from meshmoe.api.ollama_models import format_time
+from meshmoe.api.ollama_models import pull as pull
+from meshmoe.api.ollama_models import running as running
+from meshmoe.api.ollama_models import show as show
+from meshmoe.api.ollama_models import tags as tags
+from meshmoe.api.ollama_models import version as version
 from meshmoe.api.openai.chat import arguments_object, ask, call_id, content_logprobs
 from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, Tool
 from meshmoe.api.prompt.chat_template import has_assistant_prefill
@@ -27,22 +36,18 @@ from meshmoe.api.prompt.request_body import (
     TOP_LOGPROBS_MAX,
     GenerationFields,
     JsonObjectFormat,
-    PromptEncoder,
+    encoder_of,
     read_request,
     sampling_params,
     schema_of,
 )
-from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_line, respond
-from meshmoe.api.tools.model_formats import MessageReader, Part, tool_format_of
+from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_line, model_of, respond
+from meshmoe.api.tools.model_formats import MessageReader, Part
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
-from meshmoe.node.node import Node
-
-VERSION = "0.33.0"
-"""The Ollama version to report. Some clients require a minimum version."""
+from meshmoe.node.local.interface import ServedModel
 
 NANOSECONDS = 1_000_000_000
 REPEAT_LAST_N_DEFAULT = 64
-NEVER = "9999-12-31T23:59:59Z"
 
 
 class PastToolCall(msgspec.Struct, frozen=True):
@@ -103,102 +108,24 @@ class GenerateBody(OllamaBody, kw_only=True):
     template: str | None = None
 
 
-async def version(_request: Request) -> JsonResponse:
-    """Answer ``GET /api/version``."""
-    return JsonResponse({"version": VERSION})
-
-
-async def tags(request: Request) -> JsonResponse:
-    """Answer ``GET /api/tags``."""
-    service: Node = request.app.state.service
-    if service.status().model is None:  # `ollama list` crashes on a model without a digest
-        service.require_ready()
-    names = (service.model_name, *service.model_aliases)
-    return JsonResponse({"models": [{**_model(service), "name": name, "model": name} for name in names]})
-
-
-async def running(request: Request) -> JsonResponse:
-    """Answer ``GET /api/ps`` with the model, which is always loaded."""
-    service: Node = request.app.state.service
-    service.require_ready()
-    more = {"expires_at": NEVER, "size_vram": 0, "context_length": service.context_tokens}
-    return JsonResponse({"models": [{**_model(service), **more}]})
-
-
-async def pull(request: Request) -> JsonResponse:
-    """Answer ``POST /api/pull``. Clients pull a model before using it, so pulling the served model succeeds at once."""
-    await read_request(request, GenerationFields)
-    return JsonResponse({"status": "success"})
-
-
-async def show(request: Request) -> JsonResponse:
-    """Answer ``POST /api/show``."""
-    service: Node = request.app.state.service
-    asked = await read_request(request, GenerationFields)
-    tokenizer, model = service.tokenizer, _model(service)
-    form, family = tool_format_of(tokenizer), model["details"]["family"]
-    own = getattr(tokenizer, "response_template", None) is not None
-    capabilities = {
-        "completion": True,
-        "tools": tokenizer.chat_template and (own or (form is not None and form.calls_tools)),
-        "vision": service.vision is not None and not service.vision.unsupported_reason,
-        "thinking": own or (form is not None and form.reasons(tokenizer)),
-    }
-    return JsonResponse(
-        {
-            "modelfile": "",
-            "parameters": "\n".join(f"{name} {value}" for name, value in service.sampling.items()),
-            "template": str(tokenizer.chat_template or "{{ .Prompt }}"),
-            "details": model["details"],
-            "model_info": {
-                "general.architecture": family,
-                "general.basename": asked.model or service.model_name,
-                f"{family}.context_length": service.context_tokens,
-            },
-            "capabilities": [name for name, has in capabilities.items() if has],
-            "modified_at": model["modified_at"],
-        }
-    )
-
-
-def _model(service: Node) -> dict[str, Any]:
-    status = service.status().model
-    family = status.family if status else ""
-    return {
-        "name": service.model_name,
-        "model": service.model_name,
-        "modified_at": _time(service.started_s),
-        "size": status.trunk_bytes + status.expert_bytes_total if status else 0,
-        "digest": status.digest if status else "",
-        "details": {
-            "parent_model": "",
-            "format": "",
-            "family": family,
-            "families": [family],
-            "parameter_size": "",
-            "quantization_level": "",
-        },
-    }
-
-
-def _time(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, UTC).isoformat().replace("+00:00", "Z")
-
-
 async def chat(request: Request) -> ASGIApp:
     """Answer ``POST /api/chat``."""
     body = await read_request(request, OllamaChatBody)
-    return await _answer(request, body, _plain(body.messages or []), body.tools or ())
+    if not body.messages:
+        return await _load_or_unload(request, body)
+    return await _answer(request, body, _plain(body.messages), body.tools or ())
 
 
 async def generate(request: Request) -> ASGIApp:
     """Answer ``POST /api/generate`` as a one-turn chat, or as a plain completion for ``raw`` and for base models."""
-    service: Node = request.app.state.service
     body = await read_request(request, GenerateBody)
     if body.template:
         raise unsupported("template", "the model's own is used; send raw: true and an already formatted prompt")
     if body.raw and body.context:
         raise unsupported("context", "it cannot be combined with raw")
+    if not body.prompt and not body.images:
+        return await _load_or_unload(request, body)
+    service = await use_model(request)
     if body.images and (body.raw or not service.tokenizer.chat_template):
         why = "send the request without raw" if body.raw else "this model has none"
         raise unsupported("images", f"images are placed in the prompt by the chat template: {why}")
@@ -206,17 +133,36 @@ async def generate(request: Request) -> ASGIApp:
         instructions = str(without_billing_line(body.system or ""))
         return await _continue(request, body, "\n\n".join(filter(None, (instructions, body.prompt))))
     system = [ChatMessage("system", body.system)] if body.system else []
-    asked = [ChatMessage("user", body.prompt or "", images=body.images)] if body.prompt or body.images else []
-    return await _answer(request, body, system + asked if asked else [])
+    return await _answer(request, body, [*system, ChatMessage("user", body.prompt or "", images=body.images)])
+
+
+async def _load_or_unload(request: Request, body: OllamaBody) -> JsonResponse:
+    """Answer a request without a prompt, which is Ollama's way to load or unload a model. The mesh's stays loaded."""
+    selection, residency = selection_of(request), registry_of(request).residency
+    if selection.is_mesh_model:
+        model_of(request).require_ready()
+    elif not _unloads(body):
+        await use_embedder(request, selection.kind)
+    elif residency is not None:
+        await residency.unload(selection.name)
+    return JsonResponse(_loaded(selection.name, body))
+
+
+def _loaded(model: str, body: OllamaBody) -> dict[str, Any]:
+    text = {"response": ""} if isinstance(body, GenerateBody) else {"message": {"role": "assistant", "content": ""}}
+    about = {"model": model, "created_at": format_time(datetime.now(UTC).timestamp())}
+    return {**about, **text, "done": True, "done_reason": "unload" if _unloads(body) else "load"}
+
+
+def _unloads(body: OllamaBody) -> bool:
+    return re.fullmatch(r"(0+(\.0+)?[a-z]*)+", str(body.keep_alive)) is not None
 
 
 async def _answer(
     request: Request, body: OllamaBody, messages: list[ChatMessage], tools: Sequence[Tool] = ()
 ) -> ASGIApp:
-    service: Node = request.app.state.service
+    service = await use_model(request)
     service.require_ready()
-    if not messages:  # Ollama's way to load or unload a model; a shared model is never unloaded
-        return JsonResponse(OllamaDialect(service, body, None).loaded())
     asked = ChatBody(
         **_sampling(body),
         messages=messages,
@@ -228,7 +174,7 @@ async def _answer(
     )
     context = body.context if isinstance(body, GenerateBody) else None
     generations, (reader,) = await ask(
-        service, request.app.state.encoder, asked, truncate=body.truncate is not False, context=context or ()
+        service, encoder_of(request, service), asked, truncate=body.truncate is not False, context=context or ()
     )
     asked_for, shown = generations[0], {place for one in generations[0].images for place in one.places}
     said = [token for at, token in enumerate(asked_for.prompt_ids) if at not in shown]
@@ -237,9 +183,9 @@ async def _answer(
 
 
 async def _continue(request: Request, body: GenerateBody, text: str) -> ASGIApp:
-    service: Node = request.app.state.service
-    encoder: PromptEncoder = request.app.state.encoder
+    service = await use_model(request)
     service.require_ready()
+    encoder = encoder_of(request, service)
     begun = bool(body.context) or text.startswith(service.tokenizer.bos_token or "\0")
     ids = await encoder.encode(text, special_tokens=not begun, param="prompt")
     if body.context:
@@ -307,7 +253,7 @@ class OllamaDialect(Dialect):
     """Formats one response of Ollama's API.
 
     Args:
-        service: The node.
+        service: The model.
         body: The request. For ``/api/generate`` the output goes into ``response`` instead of ``message``.
         reader: Splits the output into reasoning, content and tool calls. None leaves it unchanged.
         prompt_ids: The prompt's token ids, without those of images.
@@ -316,7 +262,7 @@ class OllamaDialect(Dialect):
     media_type = b"application/x-ndjson"
 
     def __init__(
-        self, service: Node, body: OllamaBody, reader: MessageReader | None, prompt_ids: Sequence[int] = ()
+        self, service: ServedModel, body: OllamaBody, reader: MessageReader | None, prompt_ids: Sequence[int] = ()
     ) -> None:
         self._service = service
         self._body = body
@@ -354,8 +300,7 @@ class OllamaDialect(Dialect):
 
     def loaded(self) -> dict[str, Any]:
         """Build the response to a request without a prompt, which asks to load or unload the model."""
-        unload = re.fullmatch(r"(0+(\.0+)?[a-z]*)+", str(self._body.keep_alive)) is not None
-        return {**self._said([]), "done": True, "done_reason": "unload" if unload else "load"}
+        return _loaded(self._service.model_name, self._body)
 
     def _logprobs(self, tokens: Sequence[TokenEvent]) -> dict[str, Any]:
         if not self._body.logprobs:
@@ -380,7 +325,7 @@ class OllamaDialect(Dialect):
             if part.call is not None
         ]
         thought = {"thinking": thinking} if thinking else {}
-        about = {"model": self._service.model_name, "created_at": _time(datetime.now(UTC).timestamp())}
+        about = {"model": self._service.model_name, "created_at": format_time(datetime.now(UTC).timestamp())}
         if self._whole_text:
             return {**about, "response": text, **thought}
         called = {"tool_calls": calls} if calls else {}

@@ -20,7 +20,7 @@ from meshmoe.api.errors import ClientGoneError, JsonResponse
 from meshmoe.api.response_types import GenerationReport
 from meshmoe.core.errors import NotReadyError, cause
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
-from meshmoe.node.node import Node
+from meshmoe.node.local.interface import ServedModel
 
 HEADERS_S_MAX = 1.0
 """A stream's headers are sent with its first event, or after this time. That is long enough for a refusal (full queue,
@@ -73,6 +73,12 @@ class Dialect(ABC):
         """Build the body of a non-streaming response. Both arguments have one entry per generation."""
 
 
+def model_of(request: Request) -> ServedModel:
+    """Return the model that `meshmoe.api.models.use_model` has given a request, or else the mesh's."""
+    model: ServedModel = request.scope.get("model", request.app.state.service)
+    return model
+
+
 async def respond(
     request: Request, generations: Sequence[GenerationRequest], dialect: Dialect, *, stream: bool
 ) -> ASGIApp:
@@ -89,7 +95,7 @@ async def respond(
     tokens: list[list[TokenEvent]] = [[] for _ in generations]
     finishes: dict[int, FinishEvent] = {}
     try:
-        async with watching(request), run_choices(request.app.state.service, generations) as events:
+        async with watching(request), run_choices(model_of(request), generations) as events:
             async for choice, event in events:
                 if isinstance(event, FinishEvent):
                     finishes[choice] = event
@@ -115,7 +121,7 @@ class AnswerStream:
             async with (
                 watching(self._request),
                 trio.open_nursery() as waiting,
-                run_choices(self._request.app.state.service, self._generations) as events,
+                run_choices(model_of(self._request), self._generations) as events,
             ):
                 waiting.start_soon(self._reassure, pieces)
                 while ready := await receive_ready(events):
@@ -195,7 +201,7 @@ class StreamedResponse:
 
 @asynccontextmanager
 async def run_choices(
-    service: Node, generations: Sequence[GenerationRequest]
+    service: ServedModel, generations: Sequence[GenerationRequest]
 ) -> AsyncIterator[trio.MemoryReceiveChannel[ChoiceEvent]]:
     """Run ``generations``, and yield a channel of their events that closes when all have finished.
 

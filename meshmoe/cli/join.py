@@ -21,7 +21,7 @@ from meshmoe.api.http.listeners import (
     parse_origin,
     read_api_key,
 )
-from meshmoe.cli.options import MODEL_OR_NAME, PATH, RenamedOption, socket_option
+from meshmoe.cli.options import MODEL, MODEL_OR_NAME, PATH, RenamedOption, socket_option
 from meshmoe.core.config import parse_capacity, parse_profile
 from meshmoe.core.errors import ConfigError, StartAgainError, cause
 from meshmoe.core.files import SOCKET_NAME, is_usable, private_dir
@@ -30,11 +30,12 @@ from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit
 from meshmoe.core.system import system
 from meshmoe.core.threads import checked_thread_starts
 from meshmoe.core.token import parse_address, parse_peer
-from meshmoe.core.units import parse_size
+from meshmoe.core.units import parse_keep_alive_s, parse_size
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.node.cluster.addresses import everywhere, is_here_only
 from meshmoe.node.paths import (
     cache_dir,
+    data_dir,
     own_state,
     read_data_file,
     settle,
@@ -118,6 +119,32 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     multiple=True,
     metavar="NAME",
     help="An additional model name that the API accepts. Can be repeated.",
+)
+@click.option(
+    "--local-model",
+    "local_models",
+    type=MODEL,
+    multiple=True,
+    metavar="PATH",
+    help="A further model that requests may name, beside those from `meshmoe model fetch`. Can be repeated.",
+)
+@click.option(
+    "--local-memory",
+    metavar="SIZE",
+    help="Reserve this much memory for local models, which this node runs alone beside the mesh's model, and never "
+    "use more. `off` disables them.  [default: whatever is free]",
+)
+@click.option(
+    "--keep-alive",
+    default="5m",
+    metavar="DURATION",
+    help="How long an idle local model stays loaded, such as 30s or 1h. -1 keeps it until its memory is needed.",
+)
+@click.option(
+    "--allow-pull",
+    is_flag=True,
+    help="Let clients of a loopback --http address download and delete models without an API key, as `ollama pull` "
+    "and `ollama rm` do.",
 )
 @click.option(
     "--profile",
@@ -258,6 +285,8 @@ def join(  # noqa: D103 - the help text stands above
     threads: int | None,
     kv_cache: str | None,
     kv_cache_disk: str,
+    local_memory: str | None,
+    keep_alive: str,
     state: Path | None,
     links: str | None,
     discovery: bool | None,
@@ -294,6 +323,9 @@ def join(  # noqa: D103 - the help text stands above
         api_key=api_key,
         cors_origins=tuple(parse_origin(origin, keyed=api_key is not None) for origin in cors_origins),
         images_from=_places(images_from),
+        models_dir=_models_dir(),
+        local_memory_bytes=None if local_memory is None else 0 if local_memory == "off" else parse_size(local_memory),
+        keep_alive_s=parse_keep_alive_s(keep_alive),
         state_dir=state,
         cache_dir=cache_dir(),
         **unparsed,  # flags that need no parsing and have the same names as their settings
@@ -326,6 +358,14 @@ def join(  # noqa: D103 - the help text stands above
                 raise
             logging.getLogger("meshmoe").warning("%s", cause(error))
             system.restart()
+
+
+def _models_dir() -> Path | None:
+    """Return the directory of downloaded models, or None for a user without a home directory."""
+    try:
+        return data_dir() / "models"
+    except ConfigError:
+        return None
 
 
 def _kept_name(state: Path | None) -> NodeId | None:

@@ -6,6 +6,7 @@ bytes/s (``500Mbit/s``, ``30GB/s``), as is usual for links and for memory.
 
 from __future__ import annotations
 
+import math
 import re
 
 from meshmoe.core.errors import ConfigError
@@ -14,6 +15,10 @@ _PREFIX = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12, "ki": 2**10, 
 _SIZE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([kmgt]i?)?b?\s*\Z", re.IGNORECASE)
 _RATE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([kmgt]i?)?(bit|b)(/s|ps)\s*\Z", re.IGNORECASE)
 _SHARE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*%\s*\Z")
+_NUMBER = r"(?:\d+(?:\.\d*)?|\.\d+)"
+_UNIT_S = {"ns": 1e-9, "us": 1e-6, "\N{MICRO SIGN}s": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
+_DURATION_PART = f"({_NUMBER})({'|'.join(_UNIT_S)})"
+_FOREVER_S = 1e9
 
 
 def parse_size(text: str) -> int:
@@ -53,6 +58,22 @@ def parse_share(text: str) -> float:
     if match is None:
         raise ConfigError(f"{text!r} is not a share: write it like 40%")
     return float(match[1]) / 100
+
+
+def parse_keep_alive_s(text: str) -> float:
+    """Read Ollama's ``keep_alive``: seconds, or a duration such as ``1h30m``. A negative one is infinite.
+
+    Raises:
+        ConfigError: The text is not a duration.
+    """
+    sign, digits = (-1, text.strip()[1:]) if text.strip().startswith("-") else (1, text.strip())
+    if re.fullmatch(rf"{_NUMBER}(?:e[+-]?\d+)?", digits):
+        seconds = float(digits)
+    elif len(digits) < 100 and re.fullmatch(f"(?:{_DURATION_PART})+", digits):
+        seconds = sum(float(number) * _UNIT_S[unit] for number, unit in re.findall(_DURATION_PART, digits))
+    else:
+        raise ConfigError(f"{text[:40]!r} is not a duration: write it like 30s, 5m or 1h, or -1 for no limit")
+    return seconds if 0 <= sign * seconds < _FOREVER_S else math.inf
 
 
 def format_size(size_bytes: float) -> str:

@@ -40,6 +40,7 @@ STRANDED_MAX = 64
 
 Micros = Annotated[int, Meta(ge=0, lt=1 << 40)]
 PerSecond = Annotated[int, Meta(ge=0, lt=1 << 50)]
+UnixS = Annotated[int, Meta(ge=0, lt=1 << 37)]
 Bitmap = Annotated[bytes, Meta(max_length=8192)]
 
 
@@ -184,7 +185,34 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     """A compressed bitmap over all experts; see `meshmoe.placement.mesh.pack_held`."""
 
 
-Value = NodeInfo | Load | Links | Agreement | Holdings | Claims | Demand | Plan
+class LocalModelInfo(msgspec.Struct, frozen=True, array_like=True):
+    """A model that one node runs by itself. The fields are those of `meshmoe.node.status.LocalModelStatus`."""
+
+    name: ShortText
+    kind: Literal["generate", "embed", "rerank"]
+    size_bytes: ByteCount
+    modified_s: UnixS
+    stamp: Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")]
+    memory_bytes: ByteCount = 0
+    context_tokens: Annotated[int, Meta(ge=0, lt=1 << 40)] = 0
+    expires_s: UnixS | None = None
+
+
+class LocalModels(msgspec.Struct, frozen=True, array_like=True):
+    """The local models for which a node accepts forwarded requests. Its key is ``models``."""
+
+    models: tuple[LocalModelInfo, ...]
+
+    @classmethod
+    def of(cls, models: Iterable[LocalModelInfo]) -> LocalModels:
+        """Build the entry from as many models as fit, about 80. Loaded models come first."""
+        kept = sorted(models, key=lambda model: not model.memory_bytes)
+        while len(_ENCODER.encode([kept])) > VALUE_BYTES_MAX:
+            kept.pop()
+        return cls(tuple(kept))
+
+
+Value = NodeInfo | Load | Links | Agreement | Holdings | Claims | Demand | Plan | LocalModels
 
 _SINGLE: dict[str, type[Value]] = {
     "node": NodeInfo,
@@ -192,6 +220,7 @@ _SINGLE: dict[str, type[Value]] = {
     "links": Links,
     "agreement": Agreement,
     "plan": Plan,
+    "models": LocalModels,
 }
 _LAYERED: dict[str, type[Holdings | Claims | Demand]] = {
     "holdings": Holdings,

@@ -32,6 +32,8 @@ from meshmoe.gossip.messages import (
     Link,
     Links,
     Load,
+    LocalModelInfo,
+    LocalModels,
     NodeDelta,
     NodeDigest,
     NodeInfo,
@@ -337,6 +339,7 @@ class NodeView(msgspec.Struct, frozen=True):
         claims: Epoch of each claimed expert, by layer.
         demand: The quantized expert usage rates of its own requests, by layer.
         plan: The experts that it has agreed to hold.
+        models: The models that it runs by itself.
     """
 
     node: NodeId
@@ -350,6 +353,7 @@ class NodeView(msgspec.Struct, frozen=True):
     claims: Mapping[int, Mapping[int, int]] = MappingProxyType({})
     demand: Mapping[int, bytes] = MappingProxyType({})
     plan: Plan | None = None
+    models: tuple[LocalModelInfo, ...] = ()
 
 
 class View:
@@ -463,6 +467,8 @@ class View:
                 changed = msgspec.structs.replace(shown, agreement=value.digest)
             case Plan():
                 changed = msgspec.structs.replace(shown, plan=value)
+            case LocalModels():
+                changed = msgspec.structs.replace(shown, models=value.models)
             case Holdings() | None if name == "holdings":
                 resident = value and value.resident
                 self._index_holdings(node, layer, shown.holdings.get(layer, b""), resident or b"")
@@ -498,6 +504,7 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "links": {"links": MappingProxyType({})},
     "agreement": {"agreement": None},
     "plan": {"plan": None},
+    "models": {"models": ()},
 }
 """By key, the value that a `NodeView` field gets when its entry is removed."""
 

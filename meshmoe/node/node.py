@@ -54,6 +54,7 @@ from meshmoe.node.instance.custody_driver import CustodyFile
 from meshmoe.node.instance.serving import HistorySample, Meters
 from meshmoe.node.instance.vision import VisionService
 from meshmoe.node.instance.worker import Worker, open_worker
+from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.model_source import ModelSource, model_of_mesh, open_last_model, open_model
 from meshmoe.node.paths import PACKED
 from meshmoe.node.reporting import model_status, with_network, with_worker
@@ -95,6 +96,7 @@ class Node:
         model_source: The source of its weights; None until the model is known.
         unit_server: Sends weights to peers; None until the model is known.
         worker: The engine, custody and placement; None until the model is loaded.
+        models: Finds the model that a request names, and runs the local ones.
     """
 
     def __init__(
@@ -121,6 +123,7 @@ class Node:
         self.model_source: ModelSource | None = None
         self.unit_server: UnitServer | None = None
         self.worker: Worker | None = None
+        self.models = ModelRegistry(mesh=self, host=self)
         self._emulated: EmulatedTransport | None = None
         self.started_s, self._began_s = int(time.time()), time.monotonic()
         self._reading: TransferStatus | None = None
@@ -158,6 +161,8 @@ class Node:
             self.network, network.on_other_model = network, self._adopt_peer_model
             greeter = JoinClient(network.messenger, network.admission)
             JoinServer(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
+            await nursery.start(self.models.run)
+            self.models.connect(network, nursery)
             nursery.start_soon(network.run)
             nursery.start_soon(self._announce_regularly, network)
 
@@ -303,6 +308,7 @@ class Node:
                 async for step in self._hand_over(network, worker):
                     yield step
             await worker.serving.drain(timeout_s=DRAIN_TIMEOUT_S)
+            await self.models.drain(timeout_s=DRAIN_TIMEOUT_S)
         if network is not None:
             await network.membership.leave()
         yield LeaveProgress(0, 0, "left")
@@ -387,6 +393,7 @@ class Node:
     def _announce(self, network: Network) -> None:
         state: State = "leaving" if self.phase == "leaving" else "serving" if self.worker is not None else "starting"
         announce(network, state, self.model_source, self.worker)
+        self.models.announce()
 
     async def _announce_regularly(self, network: Network) -> None:
         while True:
@@ -509,6 +516,7 @@ class Node:
             join_command=f"meshmoe join {'--insecure ' * self.settings.insecure}--peer {word}" if word else "",
             secured=not self.settings.insecure,
             members=len(known.records) if known is not None else 0,
+            local_models=self.models.status(),
         )
         if self.network is not None:
             status = with_network(status, self.network, self.worker)

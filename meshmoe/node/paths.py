@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from meshmoe.core.errors import CheckpointError, ConfigError
 from meshmoe.core.files import PACKED, at_home, cache_dir, decode_text, is_usable, user_dir
@@ -344,6 +344,19 @@ def remember(named: str, directory: Path) -> None:
         link = _link(_hub_name(named))
         link.parent.mkdir(parents=True, exist_ok=True)
         system.write_pointer(link, directory)
+
+
+def fetched_models(models: Path) -> dict[str, Path]:
+    """Return the complete models that were downloaded, by name, given the directory that `remember` writes to."""
+    found = {}
+    with suppress(OSError):
+        for link in sorted(models.glob("*/*")):
+            with suppress(OSError, CheckpointError):
+                name = parse_hub_name(f"{link.parent.name}/{unquote(link.name)}")
+                directory = system.read_pointer(link) if name is not None else None
+                if name and directory and directory.is_dir() and (model := local.fetched_model(directory, name)):
+                    found[str(name)] = model
+    return found
 
 
 def model_name(directory: Path) -> str:

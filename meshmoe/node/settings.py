@@ -53,6 +53,12 @@ class NodeSettings:
         images_from: The locations from which requests may load images; see
             `meshmoe.api.prompt.image_files.parse_image_source`.
         served_model_names: Further names under which the model is served.
+        models_dir: The directory of downloaded models, which requests may name; None to offer none of them.
+        local_models: The paths of further models that requests may name.
+        local_memory_bytes: The memory that is reserved for local models. None lets them use what is free, and 0 turns
+            them off.
+        keep_alive_s: How long an idle local model stays loaded; may be infinite.
+        allow_pull: Whether clients on loopback may download and delete models without an API key.
         state_dir: Directory for data that must survive a restart.
         cache_dir: Directory for data that can be recomputed.
         membership: Preset of the failure detector: ``lan`` or ``wan``.
@@ -88,6 +94,11 @@ class NodeSettings:
     cors_origins: tuple[str, ...] = ()
     images_from: tuple[str, ...] = ()
     served_model_names: tuple[str, ...] = ()
+    models_dir: Path | None = None
+    local_models: tuple[Path, ...] = ()
+    local_memory_bytes: int | None = None
+    keep_alive_s: float = 300.0
+    allow_pull: bool = False
     state_dir: Path
     cache_dir: Path
     membership: str = "lan"

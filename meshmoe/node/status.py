@@ -134,6 +134,32 @@ class ModelStatus(msgspec.Struct, kw_only=True):
     dense: bool = False
 
 
+class LocalModelStatus(msgspec.Struct, kw_only=True):
+    """A model that one node runs by itself. A model that several nodes have is listed once for each.
+
+    Attributes:
+        name: The name under which the API lists it.
+        node: The node that has it.
+        kind: The requests that it answers: ``generate``, ``embed`` or ``rerank``.
+        size_bytes: The size of its weight files.
+        modified_s: The Unix time at which they were written.
+        stamp: 16 hex digits that change when its files do. Copies on different machines have different ones.
+        memory_bytes: The memory reserved for it; 0 unless it is loaded.
+        context_tokens: Maximum sequence length; 0 unless it is loaded.
+        expires_s: The Unix time at which it is unloaded if it stays idle; None if it is not loaded or stays loaded.
+    """
+
+    name: str
+    node: str
+    kind: str
+    size_bytes: int
+    modified_s: int
+    stamp: str
+    memory_bytes: int = 0
+    context_tokens: int = 0
+    expires_s: int | None = None
+
+
 class CoverageStatus(msgspec.Struct, kw_only=True):
     """Whether every expert has a reachable holder.
 
@@ -271,6 +297,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         waits: Waits for other nodes that have lasted a second or more, the longest first.
         gpu: None on a node without a GPU.
         gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
+        local_models: The models that single nodes run beside the mesh's, this node's first.
         shadows: Always None; kept for programs that read it.
     """
 
@@ -302,6 +329,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     agreement: AgreementStatus | None = None
     gpu: GpuStatus | None = None
     gpu_warning: str = ""
+    local_models: list[LocalModelStatus] = []
     shadows: None = None
     schema: int = SCHEMA
     card: GpuStatus | None = None  # the released spelling of gpu

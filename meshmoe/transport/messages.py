@@ -267,6 +267,54 @@ class UnitLacking(CallMessage, frozen=True, tag="lacking"):
     unit: Unit
 
 
+class RequestHead(msgspec.Struct, array_like=True, frozen=True):
+    """A forwarded HTTP request: its path, the local model that is to answer it, and the size of its JSON body."""
+
+    path: ShortText
+    model: ShortText
+    body_bytes: ByteCount
+
+
+class ResponseHead(msgspec.Struct, array_like=True, frozen=True):
+    """The status and the headers of the response to a forwarded request."""
+
+    status: Annotated[int, Meta(ge=200, le=599)]
+    headers: Annotated[list[tuple[ShortText, ShortText]], Meta(max_length=32)]
+
+
+ExchangeId = Annotated[int, Meta(ge=0, lt=1 << 62)]
+
+
+class ForwardCall(CallMessage, frozen=True, tag="forward"):
+    """One step of an API request for a local model of the receiver. Bulk lane, with one raw frame.
+
+    The frame is the next chunk of the request's body. Once that is complete, the call asks for more of the response.
+    Only nodes that announce local models receive it.
+    """
+
+    exchange: ExchangeId
+    """Is the same in all calls for one request."""
+    head: RequestHead | None = None
+    """Sent in the first call."""
+
+
+class ForwardReply(CallMessage, frozen=True, tag="forwarded"):
+    """Answers a `ForwardCall` within two seconds. Bulk lane, with a raw frame of the response's next bytes, if any."""
+
+    head: ResponseHead | None = None
+    """Sent with the first bytes."""
+    more: bool = True
+    """False if the response is complete."""
+    failure: ShortText = ""
+    """Why the response cannot be completed."""
+
+
+class ForwardCancel(Message, frozen=True, tag="unforward"):
+    """The sender no longer needs the response to a forwarded request. Bulk lane."""
+
+    exchange: ExchangeId
+
+
 RUNTIME_MESSAGES = (
     Hello,
     Welcome,
@@ -283,4 +331,7 @@ RUNTIME_MESSAGES = (
     UnitRequest,
     UnitChunk,
     UnitLacking,
+    ForwardCall,
+    ForwardReply,
+    ForwardCancel,
 )

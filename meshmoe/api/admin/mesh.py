@@ -17,30 +17,35 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshmoe.api.errors import JsonResponse, error_answer
+from meshmoe.api.models import local_models, registry_of
 from meshmoe.api.prompt.request_body import require_model
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching
 from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
 from meshmoe.node.node import Node
-from meshmoe.node.status import NodeStatus
+from meshmoe.node.status import LocalModelStatus, NodeStatus
 
 
 async def list_models(request: Request) -> JsonResponse:
-    """Answer ``GET /v1/models``."""
+    """Answer ``GET /v1/models``. The mesh's model comes first."""
     service: Node = request.app.state.service
     require_model(service, None)
-    names = (service.model_name, *service.model_aliases)
-    page = {"first_id": names[0], "last_id": names[-1], "has_more": False} if _is_anthropics(request) else {}
-    return JsonResponse({"object": "list", "data": [_model(request, name) for name in names], **page})
+    local = await local_models(request)
+    models = [_model(request, name) for name in (service.model_name, *service.model_aliases)]
+    models += [_local_model(request, model) for model in local]
+    ends = {"first_id": models[0]["id"], "last_id": models[-1]["id"], "has_more": False}
+    return JsonResponse({"object": "list", "data": models, **(ends if _is_anthropics(request) else {})})
 
 
 async def one_model(request: Request) -> JsonResponse:
     """Answer ``GET /v1/models/{id}``."""
     service: Node = request.app.state.service
-    name = request.path_params["name"]
-    require_model(service, name)
-    return JsonResponse(_model(request, name if name in service.model_aliases else service.model_name))
+    name, registry = request.path_params["name"], registry_of(request)
+    selection = await registry.select(name)
+    if selection.is_mesh_model:
+        return JsonResponse(_model(request, name if name in service.model_aliases else service.model_name))
+    return JsonResponse(_local_model(request, next(one for one in registry.status() if one.name == selection.name)))
 
 
 def _is_anthropics(request: Request) -> bool:
@@ -48,12 +53,22 @@ def _is_anthropics(request: Request) -> bool:
     return "anthropic-version" in request.headers
 
 
+def _listed(request: Request, name: str, created_s: int) -> dict[str, Any]:
+    model: dict[str, Any] = {"id": name, "object": "model", "created": created_s, "owned_by": "meshmoe"}
+    if _is_anthropics(request):
+        created = datetime.fromtimestamp(created_s, UTC).isoformat().replace("+00:00", "Z")
+        model |= {"type": "model", "display_name": name, "created_at": created, "lifecycle": "active"}
+    return model
+
+
+def _local_model(request: Request, model: LocalModelStatus) -> dict[str, Any]:
+    own = {"kind": model.kind, "node": model.node, "loaded": model.memory_bytes > 0}
+    return {**_listed(request, model.name, model.modified_s), "meshmoe": own}
+
+
 def _model(request: Request, name: str) -> dict[str, Any]:
     service: Node = request.app.state.service
-    model: dict[str, Any] = {"id": name, "object": "model", "created": service.started_s, "owned_by": "meshmoe"}
-    if _is_anthropics(request):
-        created = datetime.fromtimestamp(service.started_s, UTC).isoformat().replace("+00:00", "Z")
-        model |= {"type": "model", "display_name": name, "created_at": created, "lifecycle": "active"}
+    model = _listed(request, name, service.started_s)
     try:
         # Present only if true. Clients use it to choose between chat and plain completion.
         taught_to_chat = {"chat_template": True} if service.tokenizer.chat_template else {}

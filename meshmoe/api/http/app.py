@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from functools import cache
+from functools import cache, partial
 from hashlib import sha256
 from importlib import resources
 from importlib.resources.abc import Traversable
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import msgspec
 import trio
@@ -20,7 +21,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp
 
 from meshmoe import __version__
-from meshmoe.api import ollama
+from meshmoe.api import ollama, ollama_models
 from meshmoe.api.admin.mesh import (
     ExpelBody,
     NewTokenBody,
@@ -41,6 +42,7 @@ from meshmoe.api.admin.mesh import (
 from meshmoe.api.admin.metrics import metrics
 from meshmoe.api.anthropic import count_tokens, messages
 from meshmoe.api.errors import ErrorAnswer, JsonResponse, error_response
+from meshmoe.api.http.dispatch import model_route, serve_forwarded
 from meshmoe.api.http.middleware import Gate
 from meshmoe.api.openai.chat import chat_completions
 from meshmoe.api.openai.completions import CompletionBody, completions
@@ -48,9 +50,9 @@ from meshmoe.api.openai.response_input import ResponsesBody
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.openai.responses import input_items, input_tokens, responses, stored_response
 from meshmoe.api.prompt.chat_body import ChatBody
-from meshmoe.api.prompt.request_body import PromptEncoder
 from meshmoe.core.errors import RequestError, cause
 from meshmoe.node.instance.serving import HistorySample
+from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.node import Node
 from meshmoe.node.status import NodeStatus, TokenStatus
 
@@ -81,7 +83,10 @@ def build_app(
     app.state.feed = feed
     app.state.stopping = stopping
     app.state.responses = ResponseStore()
-    app.state.encoder = PromptEncoder(service)
+    app.state.tokenizers = WeakKeyDictionary()
+    # Anything that implements `ServedModel` can be served too, without local models.
+    app.state.models = getattr(service, "models", None) or ModelRegistry(service)
+    app.state.models.handler = partial(serve_forwarded, app)
     gate = Gate(app, api_key, origins)
     if not origins:
         return gate
@@ -227,7 +232,7 @@ def description() -> dict[str, Any]:
     listed = {"type": "object", "required": ["tokens"], "properties": {"tokens": _list(of[TokenStatus])}}
     paths = {
         "/health": {"get": operation("Check whether the node can serve a request now", _OBJECT)},
-        "/v1/models": {"get": operation("List the model that this mesh serves", _OBJECT)},
+        "/v1/models": {"get": operation("List the mesh's model and the local models", _OBJECT)},
         "/v1/models/{name}": {"get": operation("Get a model", _OBJECT, **named("name"))},
         "/v1/completions": {"post": operation("Create a completion", _OBJECT, of[CompletionBody])},
         "/v1/chat/completions": {"post": operation("Create a chat completion", _OBJECT, of[ChatBody])},
@@ -280,21 +285,21 @@ _ROUTES = [
     Route("/openapi.json", openapi),
     Route("/v1/models", list_models),
     Route("/v1/models/{name:path}", one_model),
-    Route("/v1/completions", completions, methods=["POST"]),
-    Route("/v1/chat/completions", chat_completions, methods=["POST"]),
-    Route("/v1/responses", responses, methods=["POST"]),
-    Route("/v1/responses/input_tokens", input_tokens, methods=["POST"]),
+    model_route("/v1/completions", completions),
+    model_route("/v1/chat/completions", chat_completions),
+    model_route("/v1/responses", responses),
+    model_route("/v1/responses/input_tokens", input_tokens),
     Route("/v1/responses/{id}", stored_response, methods=["GET", "DELETE"]),
     Route("/v1/responses/{id}/input_items", input_items),
-    Route("/v1/messages", messages, methods=["POST"]),
-    Route("/v1/messages/count_tokens", count_tokens, methods=["POST"]),
-    Route("/api/version", ollama.version),
-    Route("/api/tags", ollama.tags),
-    Route("/api/ps", ollama.running),
-    Route("/api/pull", ollama.pull, methods=["POST"]),
-    Route("/api/show", ollama.show, methods=["POST"]),
-    Route("/api/chat", ollama.chat, methods=["POST"]),
-    Route("/api/generate", ollama.generate, methods=["POST"]),
+    model_route("/v1/messages", messages),
+    model_route("/v1/messages/count_tokens", count_tokens),
+    Route("/api/version", ollama_models.version),
+    Route("/api/tags", ollama_models.tags),
+    Route("/api/ps", ollama_models.running),
+    Route("/api/pull", ollama_models.pull, methods=["POST"]),
+    model_route("/api/show", ollama_models.show),
+    model_route("/api/chat", ollama.chat),
+    model_route("/api/generate", ollama.generate),
     Route("/mesh/status", mesh_status),
     Route("/mesh/tokens", tokens, methods=["GET", "POST"]),
     Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),

@@ -18,6 +18,7 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 
 from meshmoe.api.errors import unsupported
+from meshmoe.api.models import use_model
 from meshmoe.api.openai.completions import ChoicesDialect, ChoiceShape, token_bytes
 from meshmoe.api.prompt.chat_body import ChatBody, CustomTool, NamedToolChoice, allowed, offered, settled
 from meshmoe.api.prompt.chat_encoder import ANSWER_SHARE as ANSWER_SHARE
@@ -25,7 +26,14 @@ from meshmoe.api.prompt.chat_encoder import IMAGES_MAX as IMAGES_MAX
 from meshmoe.api.prompt.chat_encoder import encode_chat
 from meshmoe.api.prompt.control_tokens import without_escapes
 from meshmoe.api.prompt.grammar import grammar
-from meshmoe.api.prompt.request_body import PromptEncoder, read_request, sampling_params, schema_of, tokens_max
+from meshmoe.api.prompt.request_body import (
+    PromptEncoder,
+    encoder_of,
+    read_request,
+    sampling_params,
+    schema_of,
+    tokens_max,
+)
 from meshmoe.api.response_types import (
     AssistantMessage,
     ChatChoice,
@@ -43,7 +51,7 @@ from meshmoe.api.tools.model_formats import MessageReader, Part, ToolCall, struc
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.engine.sampling.detokenizer import special_tokens, token_text
-from meshmoe.node.node import Node
+from meshmoe.node.local.interface import ServedModel
 
 _ID_CHARS = string.ascii_letters + string.digits
 
@@ -70,12 +78,12 @@ def custom_input(written: str) -> str:
 
 async def chat_completions(request: Request) -> ASGIApp:
     """Answer ``POST /v1/chat/completions``."""
-    service: Node = request.app.state.service
     body = await read_request(request, ChatBody)
     if body.top_logprobs and not body.logprobs:
         raise RequestError("top_logprobs needs logprobs: true", param="top_logprobs", code="invalid_value")
+    service = await use_model(request)
     service.require_ready()
-    generations, readers = await ask(service, request.app.state.encoder, body)
+    generations, readers = await ask(service, encoder_of(request, service), body)
     logprobs, token_ids = bool(body.logprobs), body.meshmoe is not None and body.meshmoe.token_ids
     custom = {tool.custom.name for tool in body.tools or () if isinstance(tool, CustomTool)}
     shapes = [
@@ -88,12 +96,12 @@ async def chat_completions(request: Request) -> ASGIApp:
 
 
 async def ask(
-    service: Node, encoder: PromptEncoder, body: ChatBody, *, truncate: bool = False, context: Sequence[int] = ()
+    service: ServedModel, encoder: PromptEncoder, body: ChatBody, *, truncate: bool = False, context: Sequence[int] = ()
 ) -> tuple[list[GenerationRequest], list[MessageReader]]:
     """Build the engine request and the output parser for each choice of a chat.
 
     Args:
-        service: The node.
+        service: The model.
         encoder: The node's prompt encoder.
         body: The chat.
         truncate: Whether to drop the oldest messages if the chat does not fit into the context.

@@ -23,11 +23,12 @@ from starlette.types import ASGIApp
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
 from meshmoe.api.errors import error_answer, wrong
+from meshmoe.api.models import use_model
 from meshmoe.api.prompt.request_body import (
     CHOICES_MAX,
     TOP_LOGPROBS_MAX,
     GenerationFields,
-    PromptEncoder,
+    encoder_of,
     read_request,
     sampling_params,
     schema_of,
@@ -51,7 +52,7 @@ from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, re
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, PromptProgressEvent, TokenEvent
 from meshmoe.engine.sampling.detokenizer import REPLACEMENT, token_text
-from meshmoe.node.node import Node
+from meshmoe.node.local.interface import ServedModel
 
 MAX_TOKENS_DEFAULT = 16
 """OpenAI's default for this endpoint."""
@@ -70,8 +71,6 @@ class CompletionBody(GenerationFields, kw_only=True):
 
 async def completions(request: Request) -> ASGIApp:
     """Answer ``POST /v1/completions``."""
-    service: Node = request.app.state.service
-    encoder: PromptEncoder = request.app.state.encoder
     body = await read_request(request, CompletionBody)
     if body.echo and body.logprobs is not None:
         raise RequestError(
@@ -79,7 +78,9 @@ async def completions(request: Request) -> ASGIApp:
             param="logprobs",
             code="unsupported_parameter",
         )
+    service = await use_model(request)
     service.require_ready()
+    encoder = encoder_of(request, service)
     prompts, copies, max_tokens = _prompts(body.prompt), body.n or 1, tokens_max(body)
     if len(prompts) * copies > CHOICES_MAX:
         raise RequestError(
@@ -268,7 +269,7 @@ class ChoicesDialect(Dialect):
     """Formats responses and stream chunks that consist of choices in an envelope.
 
     Args:
-        service: The node.
+        service: The model.
         body: The request.
         kind: The value of the response's ``object`` field.
         id_prefix: The prefix of the response's id.
@@ -278,7 +279,7 @@ class ChoicesDialect(Dialect):
 
     def __init__(
         self,
-        service: Node,
+        service: ServedModel,
         body: GenerationFields,
         kind: str,
         id_prefix: str,

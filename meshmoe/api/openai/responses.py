@@ -10,24 +10,23 @@ from starlette.responses import Response
 from starlette.types import ASGIApp
 
 from meshmoe.api.errors import JsonResponse
+from meshmoe.api.models import use_model
 from meshmoe.api.openai.chat import ask
 from meshmoe.api.openai.response_dialect import ResponsesDialect
 from meshmoe.api.openai.response_input import Item, ResponsesBody, as_chat, conversation, found_tools
 from meshmoe.api.openai.response_store import ResponseStore
-from meshmoe.api.prompt.request_body import read_request
-from meshmoe.api.streaming import respond
+from meshmoe.api.prompt.request_body import encoder_of, read_request
+from meshmoe.api.streaming import model_of, respond
 from meshmoe.api.tools.model_formats import MessageReader
 from meshmoe.engine.generation import GenerationRequest
-from meshmoe.node.node import Node
 
 Json = dict[str, Any]
 
 
 async def responses(request: Request) -> ASGIApp:
     """Answer ``POST /v1/responses``."""
-    service: Node = request.app.state.service
     body, items, generations, reader = await _asked(request)
-    dialect = ResponsesDialect(service.model_name, body, items, reader, request.app.state.responses)
+    dialect = ResponsesDialect(model_of(request).model_name, body, items, reader, request.app.state.responses)
     return await respond(request, generations, dialect, stream=bool(body.stream))
 
 
@@ -38,13 +37,13 @@ async def input_tokens(request: Request) -> JsonResponse:
 
 
 async def _asked(request: Request) -> tuple[ResponsesBody, list[Item], list[GenerationRequest], MessageReader]:
-    service: Node = request.app.state.service
     body = await read_request(request, ResponsesBody)
+    service = await use_model(request)
     service.require_ready()
     items = conversation(body, request.app.state.responses)
     body.tools = (body.tools or []) + found_tools(items) or None
     chat, truncate = as_chat(body, items), body.truncation == "auto"
-    generations, (reader,) = await ask(service, request.app.state.encoder, chat, truncate=truncate)
+    generations, (reader,) = await ask(service, encoder_of(request, service), chat, truncate=truncate)
     return body, items, generations, reader
 
 

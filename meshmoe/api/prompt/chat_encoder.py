@@ -16,7 +16,7 @@ from meshmoe.api.prompt.request_body import PromptEncoder
 from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.model.vision.encoder import BLIND, PreparedImage
 from meshmoe.node.instance.vision import VisionService
-from meshmoe.node.node import Node
+from meshmoe.node.local.interface import ServedModel
 
 ANSWER_SHARE = 0.25
 """The share of the context that truncation leaves free for the answer."""
@@ -29,12 +29,12 @@ _PREVIOUS_ANSWER = "what was said before"
 
 
 async def encode_chat(
-    service: Node, encoder: PromptEncoder, body: ChatBody, truncate: bool, context: Sequence[int]
+    service: ServedModel, encoder: PromptEncoder, body: ChatBody, truncate: bool, context: Sequence[int]
 ) -> tuple[Prompt, tuple[int, ...]]:
     """Return a chat's prompt as text and as token ids.
 
     Args:
-        service: The node.
+        service: The model.
         encoder: The node's prompt encoder.
         body: The chat.
         truncate: Whether to drop the oldest turns if the chat does not fit into the context. System messages stay.
@@ -100,13 +100,13 @@ class _ImageLoader:
     """Prepares the images of one chat, each at most once and only as many as can fit into the context.
 
     Args:
-        service: The node.
+        service: The model.
         messages: The chat.
         new: The index of the message that the user has just written. A bad image in it fails the request. Elsewhere a
             note replaces the image, so that the conversation can continue.
     """
 
-    def __init__(self, service: Node, messages: Sequence[ChatMessage], new: int | None) -> None:
+    def __init__(self, service: ServedModel, messages: Sequence[ChatMessage], new: int | None) -> None:
         self._service = service
         self._images = [images_in(message.content) for message in messages]
         self._new = new

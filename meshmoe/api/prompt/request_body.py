@@ -10,7 +10,9 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Annotated, Any, TypeVar
+from weakref import WeakKeyDictionary
 
 import msgspec
 import trio
@@ -24,7 +26,8 @@ from meshmoe.api.tools.schemas import without_annotations
 from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.engine.generation import LOGIT_BIAS_MAX, STOP_STRINGS_MAX, TEMPERATURE_MIN, SamplingParams
 from meshmoe.engine.speculative import DraftMode, parse_draft_mode
-from meshmoe.node.node import Node
+from meshmoe.node.local.interface import ServedModel
+from meshmoe.node.local.names import best_match, is_default, not_found
 
 CHOICES_MAX = 128
 TOP_LOGPROBS_MAX = 20
@@ -122,6 +125,7 @@ class GenerationFields(msgspec.Struct, kw_only=True):
 
 
 Body = TypeVar("Body", bound=GenerationFields)
+Decoded = TypeVar("Decoded")
 
 _AT_FIELD = re.compile(r"(?P<what>.*) - at (?:`key` in )?`\$\.?(?P<path>.*)`\Z", re.DOTALL)
 _NO_NUMBER = re.compile(r'"\s*[+-]?(?:nan|inf(?:inity)?)\s*"', re.IGNORECASE)
@@ -130,19 +134,19 @@ _MISSING = re.compile(r"Object missing required field `(?P<field>\w+)`")
 
 
 async def read_request(request: Request, body_type: type[Body]) -> Body:
-    """Parse a request's body, and check that it names the served model.
+    """Parse a request's body. On a route that has not selected a model, it must name the mesh's.
 
     Raises:
         RequestError: See `decode_body` and `require_model`.
     """
     body = decode_body(await request.body(), body_type)
-    service: Node = request.app.state.service
-    require_model(service, body.model)
+    if "lease" not in request.scope:
+        require_model(request.app.state.service, body.model)
     return body
 
 
-def require_model(service: Node, name: str | None) -> None:
-    """Check that ``name`` refers to the served model. Ollama's clients may append ``:latest``.
+def require_model(service: ServedModel, name: str | None) -> None:
+    """Check that ``name`` refers to the given model.
 
     Raises:
         RequestError: It names another model.
@@ -150,14 +154,8 @@ def require_model(service: Node, name: str | None) -> None:
     """
     if not service.model_name:
         service.require_ready()
-    names = ("default", service.model_name, *service.model_aliases)
-    if name and name not in names and name.removesuffix(":latest") not in names:
-        raise RequestError(
-            f"the model {name!r} does not exist here: this mesh serves {service.model_name!r}",
-            param="model",
-            code="model_not_found",
-            http_status=404,
-        )
+    if name and not is_default(name) and best_match(name, [(service.model_name, *service.model_aliases)]) is None:
+        raise not_found(name, service.model_name)
 
 
 def decode_body(data: bytes, body_type: type[Body]) -> Body:
@@ -171,25 +169,28 @@ def decode_body(data: bytes, body_type: type[Body]) -> Body:
         RequestError: The body is not JSON, or a field has a wrong type or value or is not supported. The message gives
             the position or the field.
     """
+    body = decode_json(data, body_type)
+    refuse_unsupported(decode_json(data, dict[str, msgspec.Raw]), body_type)  # includes fields that the struct ignores
+    return body
+
+
+def decode_json(data: bytes, body_type: type[Decoded]) -> Decoded:
+    """Parse a JSON body like `decode_body`, but ignore all fields that ``body_type`` does not have."""
     encoding = json.detect_encoding(data)
     try:
         # Other encodings, and byte order marks, occur only in files saved by an editor.
-        text = data if encoding == "utf-8" else data.decode(encoding)
-        body = _decode(text, body_type)
-        fields = msgspec.json.decode(text, type=dict[str, msgspec.Raw])  # includes the fields that the struct ignores
+        return _decode(data if encoding == "utf-8" else data.decode(encoding), body_type)
     except msgspec.ValidationError as error:
         raise _wrong_field(str(error)) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         if (whole := _whole_characters(data)) != data:
-            return decode_body(whole, body_type)
+            return decode_json(whole, body_type)
         raise RequestError(f"the body is not valid JSON: {_position(data, error)}", code="invalid_json") from None
     except RecursionError:
         raise RequestError("the body is not usable JSON: it is nested too deeply", code="invalid_json") from None
-    refuse_unsupported(fields, body_type)
-    return body
 
 
-def _decode(text: bytes | str, body_type: type[Body]) -> Body:
+def _decode(text: bytes | str, body_type: type[Decoded]) -> Decoded:
     """Decode JSON into a struct, with lenient numbers.
 
     8.0 is accepted as an integer, because some languages have no integer type. "0.5" is accepted as a number in fields
@@ -360,19 +361,38 @@ TEXT_INLINE_CHARS_MAX = 4_000
 loop also answers this node's peers."""
 
 
+@dataclass(slots=True)
+class TokenizerState:
+    """What the requests to one model share. It must not refer to the model, which would then never be freed.
+
+    Attributes:
+        refusals: The message parts that were refused recently.
+        one_at_a_time: transformers' tokenizers change their truncation state while encoding, so two threads must not
+            share one.
+        token_chars_max: The length of the longest token; None until it is needed.
+    """
+
+    refusals: Refusals = field(default_factory=Refusals)
+    one_at_a_time: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
+    token_chars_max: int | None = None
+
+
+def encoder_of(request: Request, model: ServedModel) -> PromptEncoder:
+    """Return an encoder for a request's prompts. Raises `MeshmoeError` if the model is not loaded."""
+    states: WeakKeyDictionary[Any, TokenizerState] = request.app.state.tokenizers
+    return PromptEncoder(model, states.setdefault(model.tokenizer, TokenizerState()))
+
+
 class PromptEncoder:
-    """Tokenizes the prompts of one node, one at a time.
+    """Tokenizes the prompts of one model, one at a time.
 
     Attributes:
         refusals: The message parts that were refused recently.
     """
 
-    def __init__(self, service: Node) -> None:
-        self.refusals = Refusals()
-        self._service = service
-        # transformers' tokenizers change their truncation state while encoding, so two threads must not share one.
-        self._one_at_a_time = trio.CapacityLimiter(1)
-        self._token_chars_max: int | None = None
+    def __init__(self, service: ServedModel, shared: TokenizerState | None = None) -> None:
+        self._service, self._shared = service, shared or TokenizerState()
+        self.refusals, self._one_at_a_time = self._shared.refusals, self._shared.one_at_a_time
 
     async def encode(self, text: str, *, special_tokens: bool, param: str) -> tuple[int, ...]:
         """Return the token ids of ``text``.
@@ -405,12 +425,12 @@ class PromptEncoder:
 
     def _require_plausible(self, tokenizer: Any, length_chars: int, param: str) -> None:
         """Refuse a prompt that cannot fit however it is tokenized. Tokenizing it could take half a minute."""
-        if self._token_chars_max is None:
-            self._token_chars_max = max(map(len, tokenizer.get_vocab()))
-        context = self._service.context_tokens
-        if length_chars > context * self._token_chars_max:
+        if self._shared.token_chars_max is None:
+            self._shared.token_chars_max = max(map(len, tokenizer.get_vocab()))
+        context, token_chars_max = self._service.context_tokens, self._shared.token_chars_max
+        if length_chars > context * token_chars_max:
             raise RequestError(
-                f"this model's maximum context length is {context} tokens, each of at most {self._token_chars_max} "
+                f"this model's maximum context length is {context} tokens, each of at most {token_chars_max} "
                 f"characters; the {param} has {length_chars} characters",
                 param=param,
                 code="context_length_exceeded",

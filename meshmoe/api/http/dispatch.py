@@ -1,0 +1,206 @@
+"""Sends a request to the model that it names: to a handler on this node, or to the peer that has the model.
+
+A forwarded request is the client's own HTTP request, so forwarding works alike for every route and API. The peer runs
+it through the same `ModelRoute`, for exactly the model that this node selected, and never forwards it again.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import trio
+from starlette.requests import Request
+from starlette.routing import Route
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from meshmoe.api.errors import ClientGoneError, anthropic_error, error_answer, error_response
+from meshmoe.api.models import Lease, registry_of
+from meshmoe.api.prompt.request_body import decode_json
+from meshmoe.api.streaming import encode_event, encode_line, watching
+from meshmoe.core.errors import CapacityError, MeshmoeError, PeerError, RequestError, cause
+from meshmoe.core.ids import NodeId
+from meshmoe.node.local.forwarding import Output, Write
+from meshmoe.node.local.registry import Selection
+from meshmoe.transport.messages import RequestHead, ResponseHead
+
+logger = logging.getLogger("meshmoe.api")
+
+Handler = Callable[[Request], Awaitable[ASGIApp]]
+
+NODE_HEADER = b"x-meshmoe-node"
+"""Names the node that answered a forwarded request."""
+
+_STREAM_TYPES = ("text/event-stream", "application/x-ndjson")
+
+
+class ModelFields(msgspec.Struct):
+    """The fields of a request that concern the choice of its model."""
+
+    model: str | None = None
+    name: Any = None
+    """Ollama's older spelling of ``model``, which its command line still sends."""
+    keep_alive: Any = None
+
+
+def model_route(path: str, handler: Handler) -> Route:
+    """Build a POST route whose JSON body names a model. Its handler may call `use_model` or `use_embedder`."""
+    return Route(path, ModelRoute(handler), methods=["POST"], name=path)
+
+
+class ModelRoute:
+    """The ASGI application of such a route."""
+
+    def __init__(self, handler: Handler) -> None:
+        self._handler = handler
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request here if this node has its model and the memory for it, and otherwise at a peer."""
+        request = Request(scope, receive, send)
+        fields = decode_json(await request.body(), ModelFields)
+        older = fields.name if scope["path"].startswith("/api/") and isinstance(fields.name, str) else None
+        registry = registry_of(request)
+        if (forwarded := scope.get("forwarded_model")) is not None:
+            selection = registry.select_own(forwarded)
+        else:
+            selection = await registry.select(fields.model or older)
+        if selection.is_mesh_model or selection.entry is not None:
+            async with AsyncExitStack() as stack:
+                scope["lease"] = Lease(selection, fields.keep_alive, stack)
+                if selection.is_mesh_model:  # held at once, so that the mesh cannot switch to a model of another name
+                    scope["model"] = await stack.enter_async_context(registry.use(selection))
+                try:
+                    response = await self._handler(request)
+                except CapacityError:
+                    if not selection.peers:
+                        raise
+                else:
+                    await response(scope, receive, send)
+                    return
+        await _forward(request, selection, send)
+
+
+async def _forward(request: Request, selection: Selection, send: Send) -> None:
+    """Have a peer answer. Until the response has begun, a peer that fails or is unavailable is replaced by the next."""
+    for peer in selection.peers:
+        relay = _Relay(request, send, peer)
+        try:
+            async with watching(request):
+                if await relay.run(selection.name, is_last=peer == selection.peers[-1]):
+                    return
+        except Exception as group:
+            error = cause(group)
+            if isinstance(error, PeerError):
+                error = PeerError(f"{selection.name} runs on another node, and {error}: try again")
+            if relay.ended:
+                return
+            if relay.head is not None and isinstance(error, MeshmoeError):
+                await relay.fail(error)
+                return
+            if not isinstance(error, PeerError) or peer == selection.peers[-1]:
+                raise error from None
+
+
+class _Relay:
+    """Passes one peer's response on to the client.
+
+    Attributes:
+        head: The response's head, once it has been sent.
+        ended: Whether all of the response has been sent.
+    """
+
+    def __init__(self, request: Request, send: Send, peer: NodeId) -> None:
+        self._request, self._send, self._peer = request, send, peer
+        self.head: ResponseHead | None = None
+        self.ended = False
+
+    async def run(self, model: str, *, is_last: bool) -> bool:
+        """Forward the request. Returns False, having sent nothing, if the peer is unavailable and is not the last."""
+        forwarding, body = registry_of(self._request).forwarding, await self._request.body()
+        assert forwarding is not None
+        async with forwarding.request(self._peer, RequestHead(self._request.url.path, model, len(body)), body) as read:
+            output = await read()
+            if output.head is None:
+                raise PeerError(f"{self._peer} sent an invalid reply")
+            if output.head.status in (429, 503) and not is_last:
+                return False
+            self.head = output.head
+            headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in self.head.headers]
+            headers.append((NODE_HEADER, self._peer.encode()))
+            await self._send_whole({"type": "http.response.start", "status": self.head.status, "headers": headers})
+            while True:
+                await self._write(output.data, more=output.more)
+                if self.ended:
+                    return True
+                output = await read()
+
+    async def fail(self, error: MeshmoeError) -> None:
+        """End a stream with its API's error event. Any other response is cut off, which the client notices."""
+        assert self.head is not None
+        path = self._request.url.path
+        if not dict(self.head.headers).get("content-type", "").startswith(_STREAM_TYPES):
+            self._request.scope["state"]["connection"].abort()
+        elif path.startswith("/api/"):
+            await self._write(encode_line({"error": str(error)}) + b"\n", more=False)
+        elif path.startswith("/v1/messages"):
+            await self._write(encode_event(anthropic_error(error), "error"), more=False)
+        elif path.startswith("/v1/responses"):
+            event = {"type": "error", "message": str(error), "error": error_answer(error).error}
+            await self._write(encode_event(event, "error"), more=False)
+        else:
+            await self._write(encode_event(error_answer(error)), more=False)
+
+    async def _write(self, data: bytes, *, more: bool) -> None:
+        self.ended = not more
+        await self._send_whole({"type": "http.response.body", "body": data, "more_body": more})
+
+    async def _send_whole(self, message: Message) -> None:
+        with trio.CancelScope(shield=True):  # as in `StreamedResponse.send`
+            await self._send(message)
+
+
+async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write) -> None:
+    """Answer a request that a peer has forwarded. Only routes that name a model can be reached this way.
+
+    Args:
+        app: The Starlette application.
+        head: The request's path and model.
+        body: Its body.
+        write: Sends a piece of the response.
+    """
+    # The request ends by cancellation when its client disconnects, so this event is never set.
+    state = {"over_tcp": True, "connection": SimpleNamespace(gone=trio.Event())}
+    scope = {"type": "http", "method": "POST", "path": head.path, "query_string": b"", "headers": []}
+    scope |= {"app": app, "state": state, "forwarded_model": head.model}  # type: ignore[dict-item]
+    response: ResponseHead | None = None
+    started = False
+
+    async def receive() -> Message:
+        return {"type": "http.request", "body": body, "more_body": False}
+
+    async def send(message: Message) -> None:
+        nonlocal response, started
+        if message["type"] == "http.response.start":
+            headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message["headers"]]
+            response, started = ResponseHead(message["status"], headers), True
+        else:
+            first, response = response, None
+            await write(Output(first, message["body"], message.get("more_body", False)))
+
+    try:
+        route = next((route.endpoint for route in app.routes if route.path == head.path), None)
+        if not isinstance(route, ModelRoute):
+            what = f"the node that has {head.model} does not support {head.path}: upgrade it"
+            raise RequestError(what, code="unknown_url", http_status=404)
+        with suppress(ClientGoneError):
+            await route(scope, receive, send)
+    except Exception as group:
+        error = cause(group)
+        if not isinstance(error, MeshmoeError):
+            logger.error("forwarded POST %s: %s: %s", head.path, type(error).__name__, error)
+        if not started:
+            await error_response(error, head.path)(scope, receive, send)

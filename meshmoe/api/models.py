@@ -1,0 +1,103 @@
+"""Gives a request its model: finds it by name, and holds it until the response has been sent.
+
+`meshmoe.api.http.dispatch` selects the model before a handler runs. The handler validates the body and then calls
+`use_model` or `use_embedder`, so an invalid request loads nothing.
+"""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from typing import Any
+
+from starlette.requests import Request
+
+from meshmoe.api.errors import wrong
+from meshmoe.api.streaming import watching
+from meshmoe.core.errors import ConfigError, RequestError, cause
+from meshmoe.core.units import parse_keep_alive_s
+from meshmoe.node.local.interface import ModelKind, ServedModel
+from meshmoe.node.local.registry import ModelRegistry, Selection
+from meshmoe.node.status import LocalModelStatus
+
+_PURPOSE = {"generate": "text generation", "embed": "embeddings", "rerank": "reranking"}
+
+
+@dataclass(slots=True)
+class Lease:
+    """A request's claim on a model of this node. It is stored in the request's scope as ``lease``.
+
+    Attributes:
+        selection: The model.
+        keep_alive: The request's field of that name, as it was sent.
+        stack: Releases the model when the response has been sent.
+    """
+
+    selection: Selection
+    keep_alive: object
+    stack: AsyncExitStack
+
+
+def registry_of(request: Request) -> ModelRegistry:
+    """Return the node's registry."""
+    registry: ModelRegistry = request.app.state.models
+    return registry
+
+
+async def local_models(request: Request) -> list[LocalModelStatus]:
+    """List the local models of the whole mesh. Each appears once, on the node that would answer for it."""
+    registry = registry_of(request)
+    await registry.refresh()
+    first: dict[str, LocalModelStatus] = {}
+    for model in registry.status():
+        first.setdefault(model.name, model)
+    return list(first.values())
+
+
+def selection_of(request: Request) -> Selection:
+    """Return the model that a request names, without loading it."""
+    lease: Lease | None = request.scope.get("lease")
+    return Selection(request.app.state.service.model_name) if lease is None else lease.selection
+
+
+async def use_model(request: Request) -> ServedModel:
+    """Return the text generation model that a request names, loading it if necessary.
+
+    Raises:
+        MeshmoeError: It is a model of another kind, does not fit, or cannot be loaded.
+    """
+    model: ServedModel = await _use(request, "generate")
+    return model
+
+
+async def use_embedder(request: Request, kind: ModelKind) -> Any:
+    """Return the `Embedder` that a request names, which must be of the given kind. Raises as `use_model`."""
+    return await _use(request, kind)
+
+
+async def _use(request: Request, kind: ModelKind) -> Any:
+    selection, registry = selection_of(request), registry_of(request)
+    if selection.kind != kind:
+        fitting = sorted({model.name for model in registry.status() if model.kind == kind})
+        fitting = [registry.mesh.model_name, *fitting] if kind == "generate" else fitting
+        advice = f"use {', '.join(fitting)}" if fitting else "download one with `meshmoe model fetch OWNER/NAME`"
+        what = f"{selection.name} is a model for {_PURPOSE[selection.kind]}, not for {_PURPOSE[kind]}"
+        raise RequestError(f"{what}: {advice}", param="model", code="model_not_supported")
+    lease: Lease | None = request.scope.get("lease")
+    if lease is None:
+        return request.app.state.service
+    if "model" not in request.scope:
+        try:
+            async with watching(request):
+                using = registry.use(selection, _keep_alive_s(lease.keep_alive))
+                request.scope["model"] = await lease.stack.enter_async_context(using)
+        except Exception as group:
+            raise cause(group) from None
+    return request.scope["model"]
+
+
+def _keep_alive_s(value: object) -> float | None:
+    try:
+        return None if value is None or value == "" else parse_keep_alive_s(str(value))
+    except ConfigError as error:
+        raise wrong("keep_alive", str(error)) from None

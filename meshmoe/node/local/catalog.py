@@ -1,0 +1,95 @@
+"""Lists the models on this machine that a request may name. It never contacts a hub."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+
+from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.files import gguf_files
+from meshmoe.model.hub.local import has_safetensors
+from meshmoe.model.hub.names import shards_of
+from meshmoe.model.store.unit_names import MANIFEST_NAME
+from meshmoe.node.local.interface import ModelKind
+from meshmoe.node.local.names import NAME_CHARS_MAX
+from meshmoe.node.paths import fetched_models, model_name
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class CatalogEntry:
+    """One revision of a model on disk. An update of its files gives a different entry.
+
+    Attributes:
+        name: ``owner/name[:tag]`` for a downloaded model, and otherwise the name of its file or directory.
+        path: Its directory or first GGUF file, with links resolved.
+        kind: The requests that it answers.
+        size_bytes: The size of its weight files.
+        modified_s: The Unix time at which they were last written.
+        stamp: 16 hex digits that change when its files do. It is not a digest of their contents.
+    """
+
+    name: str
+    path: Path
+    kind: ModelKind
+    size_bytes: int
+    modified_s: int
+    stamp: str
+
+
+class Catalog:
+    """Finds complete models on disk.
+
+    Args:
+        models_dir: The directory of downloaded models, or None to leave those out.
+        own: The paths of further models.
+    """
+
+    def __init__(self, models_dir: Path | None, own: Sequence[Path] = ()) -> None:
+        self._models_dir, self._own = models_dir, own
+        self._known: dict[str, CatalogEntry] = {}
+
+    def scan(self) -> dict[str, CatalogEntry]:
+        """Return the models by name. Blocks on the disk, and leaves out what cannot be read."""
+        fetched = fetched_models(self._models_dir) if self._models_dir is not None else {}
+        found = {}
+        for name, path in [*fetched.items(), *((None, path) for path in self._own)]:
+            try:
+                entry = self._entry(name or model_name(path), path.resolve())
+            except (OSError, MeshmoeError) as error:
+                logger.debug("%s is not listed: %s", path, error)
+                continue
+            if entry is not None:
+                found[entry.name] = entry
+        self._known = found
+        return found
+
+    def _entry(self, name: str, path: Path) -> CatalogEntry | None:
+        if len(name) > NAME_CHARS_MAX or (path / MANIFEST_NAME).exists():  # a store with only some of the experts
+            return None
+        stats = [file.stat() for file in _weight_files(path)]
+        if not stats:
+            return None
+        stamp = sha256(repr([name, *((stat.st_size, stat.st_mtime_ns) for stat in stats)]).encode()).hexdigest()[:16]
+        known = self._known.get(name)
+        if known is not None and (known.stamp, known.path) == (stamp, path):
+            return known
+        modified_s = max(0, *(int(stat.st_mtime) for stat in stats))
+        return CatalogEntry(name, path, "generate", sum(stat.st_size for stat in stats), modified_s, stamp)
+
+
+def _weight_files(path: Path) -> list[Path]:
+    if path.is_file():
+        return [path.with_name(name) for name in shards_of(path.name)]
+    return sorted(path.glob("*.safetensors") if has_safetensors(path) else gguf_files(path))
+
+
+def cached_repository(path: Path) -> str:
+    """Return ``owner/name`` for a path in the hub library's cache, and otherwise an empty string."""
+    found = re.search(r"/models--([^/]+?)--([^/]+)/snapshots/", path.as_posix())
+    return f"{found[1]}/{found[2]}" if found else ""

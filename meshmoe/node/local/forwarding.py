@@ -1,0 +1,225 @@
+"""Carries an HTTP request to the node that has its model, and the response back, on the bulk lane.
+
+The node that received the request drives the exchange, one call at a time: it uploads the body in chunks and then
+polls for output. That gives flow control, and each side notices when the other is gone. Every call is answered within
+`POLL_S`, so silence means a lost connection, and a request whose caller stops polling is cancelled.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, closing, suppress
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from meshmoe.core.errors import PeerError, WireError, cause
+from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Lane
+from meshmoe.remote.calls import CallTable
+from meshmoe.transport.base import Parcel
+from meshmoe.transport.codec import Decoded
+from meshmoe.transport.messages import CHUNK_BYTES, ForwardCall, ForwardCancel, ForwardReply, RequestHead, ResponseHead
+from meshmoe.transport.messenger import Messenger
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 2.0
+REPLY_S_MAX = 20.0
+ABANDONED_S = 60.0
+"""A request is cancelled after this long without a call. The caller may spend 30 s on a write to a slow client."""
+
+EXCHANGES_MAX = 128
+"""The most forwarded requests that a node serves at once."""
+
+BODY_BYTES_MAX = 64 << 20
+OUTPUT_BYTES_MAX = 64 << 10
+"""A response pauses while this much of it has not been collected."""
+
+
+class Output(NamedTuple):
+    """A piece of a response. The first one has the head, and the last one has ``more`` false."""
+
+    head: ResponseHead | None
+    data: bytes
+    more: bool
+
+
+Write = Callable[[Output], Awaitable[None]]
+Handler = Callable[[RequestHead, bytes, Write], Awaitable[None]]
+"""Answers a forwarded request, given its head and body."""
+
+
+class Forwarding:
+    """Both ends of forwarding.
+
+    Args:
+        messenger: Sends and receives messages.
+        calls: The calls in flight, which fail when their peer dies.
+        handler: Answers the requests of peers.
+        nursery: Runs those requests.
+    """
+
+    def __init__(self, messenger: Messenger, calls: CallTable, handler: Handler, nursery: trio.Nursery) -> None:
+        self._messenger, self._calls, self._handler, self._nursery = messenger, calls, handler, nursery
+        self._inboxes: dict[tuple[NodeId, int], trio.MemorySendChannel[tuple[int, bytes]]] = {}
+        self._scopes: dict[tuple[NodeId, int], trio.CancelScope] = {}
+        messenger.on(ForwardCall, self._on_call)
+        messenger.on(ForwardReply, self._on_reply)
+        messenger.on(ForwardCancel, self._on_cancel)
+
+    # -- the node that the client talks to ---------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def request(
+        self, peer: NodeId, head: RequestHead, body: bytes
+    ) -> AsyncIterator[Callable[[], Awaitable[Output]]]:
+        """Send a request, and yield a function that waits for the next piece of the response.
+
+        Leaving the block cancels the request at the peer.
+
+        Raises:
+            PeerError: The peer is unreachable, is overloaded, or has dropped the request.
+        """
+        exchange = secrets.randbits(62)
+        early: list[Output] = []
+
+        async def read() -> Output:
+            while True:
+                output = early.pop() if early else await self._call(peer, exchange, None, b"")
+                if output.head is not None or output.data or not output.more:
+                    return output
+
+        try:
+            for at in range(0, max(1, len(body)), CHUNK_BYTES):
+                early = [await self._call(peer, exchange, None if at else head, body[at : at + CHUNK_BYTES])]
+            yield read
+        finally:
+            self._messenger.try_post(peer, Lane.BULK, ForwardCancel(exchange))
+
+    async def _call(self, peer: NodeId, exchange: int, head: RequestHead | None, data: bytes) -> Output:
+        call = self._calls.open(peer, "a forwarded request")
+        try:
+            with trio.move_on_after(REPLY_S_MAX):
+                await self._messenger.send(peer, Lane.BULK, ForwardCall(call.id, exchange, head), data)
+                decoded = await call.answer()
+                reply = decoded.message
+                if not isinstance(reply, ForwardReply) or reply.failure:
+                    raise PeerError(f"{peer} {getattr(reply, 'failure', 'sent an invalid reply')}")
+                return Output(reply.head, b"".join(decoded.payload), reply.more)
+        finally:
+            self._calls.end(call.id)
+        raise PeerError(f"{peer} did not answer within {REPLY_S_MAX:.0f} s")
+
+    def _on_reply(self, parcel: Parcel, decoded: Decoded) -> None:
+        assert isinstance(decoded.message, ForwardReply)
+        self._calls.settle(decoded.message.id, parcel.sender, decoded)
+
+    # -- the node that has the model ---------------------------------------------------------------------------------
+
+    def _on_call(self, parcel: Parcel, decoded: Decoded) -> None:
+        call, peer = decoded.message, parcel.sender
+        assert isinstance(call, ForwardCall)
+        key = peer, call.exchange
+        if call.head is not None and key not in self._inboxes and len(self._inboxes) < EXCHANGES_MAX:
+            if call.head.body_bytes > BODY_BYTES_MAX:
+                raise WireError(f"a forwarded request of {call.head.body_bytes} bytes is too large")
+            self._inboxes[key], inbox = trio.open_memory_channel[tuple[int, bytes]](1)
+            self._scopes[key] = trio.CancelScope()
+            self._nursery.start_soon(self._serve, key, call.head, inbox)
+        if key not in self._inboxes:
+            why = "has dropped the request" if call.head is None else "serves too many forwarded requests"
+            self._messenger.try_post(peer, Lane.BULK, ForwardReply(call.id, failure=why))
+            return
+        try:
+            self._inboxes[key].send_nowait((call.id, b"".join(decoded.payload)))
+        except trio.WouldBlock:
+            raise WireError("several calls at once for one forwarded request") from None
+
+    def _on_cancel(self, parcel: Parcel, decoded: Decoded) -> None:
+        assert isinstance(decoded.message, ForwardCancel)
+        if (scope := self._scopes.get((parcel.sender, decoded.message.exchange))) is not None:
+            scope.cancel()
+
+    async def _serve(
+        self, key: tuple[NodeId, int], head: RequestHead, inbox: trio.MemoryReceiveChannel[tuple[int, bytes]]
+    ) -> None:
+        peer, scope = key[0], self._scopes[key]
+
+        async def next_call() -> tuple[int, bytes]:
+            scope.deadline = trio.current_time() + ABANDONED_S
+            return await inbox.receive()
+
+        try:
+            with scope, suppress(PeerError):
+                call, first = await next_call()
+                body = bytearray(first)
+                while len(body) < head.body_bytes:
+                    await self._messenger.send(peer, Lane.BULK, ForwardReply(call))
+                    call, data = await next_call()
+                    body += data
+                outbox = _Outbox()
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(outbox.fill, partial(self._handler, head, bytes(body)))
+                    with closing(outbox):
+                        while True:
+                            output, failure = await outbox.take()
+                            reply = ForwardReply(call, output.head, output.more, failure)
+                            await self._messenger.send(peer, Lane.BULK, reply, output.data)
+                            if not output.more:
+                                break
+                            call, _ = await next_call()
+        except Exception as group:
+            logger.info("a request from %s ended: %s", peer, cause(group))
+        finally:
+            del self._inboxes[key], self._scopes[key]
+
+
+class _Outbox:
+    """The part of a response that the caller has not collected yet."""
+
+    def __init__(self) -> None:
+        self._head: ResponseHead | None = None
+        self._data = bytearray()
+        self._more = True
+        self._failure = ""
+        self._closed = False
+        self._written, self._taken = trio.Event(), trio.Event()
+
+    async def fill(self, answer: Callable[[Write], Awaitable[None]]) -> None:
+        """Run a handler. A response that it leaves unfinished becomes a failure."""
+        try:
+            await answer(self._write)
+        finally:
+            if self._more:
+                self._more, self._failure = False, "could not finish the response: see its log"
+                self._written.set()
+
+    async def _write(self, output: Output) -> None:
+        self._head = self._head or output.head
+        self._data += output.data
+        self._more = output.more
+        self._written.set()
+        while self._more and len(self._data) > OUTPUT_BYTES_MAX and not self._closed:
+            self._taken = trio.Event()
+            await self._taken.wait()
+
+    def close(self) -> None:
+        """Wake a waiting write, which may be shielded from cancellation, because nobody collects any more."""
+        self._closed = True
+        self._taken.set()
+
+    async def take(self) -> tuple[Output, str]:
+        """Wait up to `POLL_S` for output. Returns it, and the reason if the response has failed."""
+        with trio.move_on_after(POLL_S):
+            await self._written.wait()
+        head, data = self._head, bytes(self._data[:CHUNK_BYTES])
+        self._head = None
+        del self._data[:CHUNK_BYTES]
+        if not self._data:
+            self._written = trio.Event()
+        self._taken.set()
+        return Output(head, data, self._more or bool(self._data)), self._failure

@@ -1,0 +1,191 @@
+"""Loads a local model, and runs it on the CPU with an engine of its own."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import trio
+
+from meshmoe import __version__
+from meshmoe.core.errors import CheckpointError, NotReadyError
+from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.engine import STATES_MIN, Engine, EngineLimits, open_engine
+from meshmoe.engine.generation import GenerationEvent, GenerationRequest
+from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.engine.runtime.thread import ComputeError
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.tokenizer import load_tokenizer
+from meshmoe.model.vision.encoder import unsupported_reason
+from meshmoe.model.vision.mmproj import find_mmproj
+from meshmoe.native.packed_files import PackedFiles
+from meshmoe.node.instance.serving import Meters, Serving
+from meshmoe.node.instance.vision import VisionService
+from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.model_source import open_checkpoint
+from meshmoe.node.paths import PACKED
+from meshmoe.node.settings import NodeSettings
+
+OVERHEAD_BYTES = 64 << 20
+"""Counted for every model beside its weights and KV cache: the tokenizer, activations and a compute thread."""
+
+KV_TOKENS_MIN = 4096
+"""Idle models are unloaded to give a new one a KV cache of this many tokens, or of its context if that is shorter."""
+
+KV_TOKENS_WANTED = 32_768
+KV_SPARE_SHARE = 0.25
+"""A KV cache grows to the model's context or to `KV_TOKENS_WANTED`, using at most this share of the spare memory."""
+
+
+class ModelCard(NamedTuple):
+    """What is known about a model without loading its weights. ``tokenizer`` is None unless it generates text."""
+
+    family: str
+    context_tokens: int
+    tokenizer: Any
+    sampling: Mapping[str, float]
+    has_vision: bool
+
+
+def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
+    """Read a model's configuration and tokenizer, which takes up to a few seconds.
+
+    Raises:
+        CheckpointError: It is damaged or not supported.
+    """
+    source = Checkpoint.open(entry.path, cache_dir=cache_dir)
+    has_vision = False
+    with suppress(CheckpointError):
+        has_vision = find_mmproj(source) is not None or not unsupported_reason(source)
+    return ModelCard(source.family, source.context_length, load_tokenizer(source.directory), {}, has_vision)
+
+
+class Reserve(Protocol):
+    """Reserves memory for the model that is being loaded."""
+
+    async def __call__(self, total_bytes: int, /) -> int:
+        """Set the model's reservation, unloading idle models if necessary. Returns the bytes that remain spare.
+
+        Raises:
+            CapacityError: It does not fit. The message says how many bytes are missing.
+        """
+
+
+class LocalModel:
+    """A `ServedModel` that this node runs alone. It refers to no weights once it is closed."""
+
+    model_aliases: Sequence[str] = ()
+    fingerprint = f"meshmoe-{__version__}"
+
+    def __init__(self, name: str, engine: Engine, serving: Serving) -> None:
+        self.model_name = name
+        self.vocabulary_size = engine.model.vocabulary_size
+        self.context_tokens = min(engine.model.context_length, engine.backend.tokens_max)
+        self.sampling: Mapping[str, float] = engine.model.sampling
+        self._parts: tuple[Engine, Serving] | None = engine, serving
+
+    @property
+    def tokenizer(self) -> Any:
+        """The transformers tokenizer."""
+        return self._open()[0].model.tokenizer
+
+    @property
+    def vision(self) -> VisionService:
+        """The service that encodes images."""
+        return self._open()[1].vision
+
+    @property
+    def unused_bytes(self) -> int:
+        """The memory that its KV cache has reserved but not yet taken from the operating system."""
+        return 0 if self._parts is None else unused_kv_bytes(self._parts[0])
+
+    def require_ready(self) -> None:
+        """Raise `NotReadyError` if the model has been unloaded."""
+        self._open()
+
+    def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[AsyncIterator[GenerationEvent]]:
+        """Run a generation; see `Engine.generate`."""
+        return self._open()[1].generate(request)
+
+    def close(self) -> None:
+        """Release the weights, even if a finished request still refers to this object."""
+        self._parts = None
+
+    def _open(self) -> tuple[Engine, Serving]:
+        if self._parts is None:
+            raise NotReadyError(f"{self.model_name} has been unloaded: try again")
+        return self._parts
+
+
+@asynccontextmanager
+async def open_local_model(
+    entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
+) -> AsyncIterator[LocalModel]:
+    """Load a model that generates text, and keep it loaded for the duration of the block.
+
+    The mesh's rounding options do not apply, so every node that has the model gives the same answer.
+
+    Args:
+        entry: The model's files.
+        settings: The node's settings.
+        reserve: Is called before memory is taken.
+        meters: Receives the statistics of its requests.
+
+    Raises:
+        CapacityError: It does not fit.
+        CheckpointError: It is damaged or not supported.
+        ComputeError: Its compute thread has failed. The block is cancelled.
+    """
+    fixed_bytes = entry.size_bytes + OVERHEAD_BYTES
+    spare_bytes = await reserve(fixed_bytes)
+    source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None)
+    files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
+    load = partial(load_model, source.source, files=files, mtp=settings.drafts.kind in ("auto", "fixed"))
+    model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
+    kv_bytes = _kv_cache_bytes(model, spare_bytes)
+    await reserve(fixed_bytes + kv_bytes)
+    pool = ExpertPool(sum(model.expert_bytes[expert.layer] for expert in model.experts))
+
+    def fill() -> None:
+        for expert in model.experts:
+            trio.from_thread.check_cancelled()
+            pool.add(expert, model.load_expert(source.source, expert))
+
+    await trio.to_thread.run_sync(fill)
+    limits = EngineLimits(threads=settings.threads, drafts=settings.drafts, kv_cache_bytes=kv_bytes)
+    async with open_engine(model, pool, limits=limits) as engine, trio.open_nursery() as nursery:
+        serving = Serving(engine, VisionService(source.source, model, _never_fetched, None, settings.images_from))
+        serving.meters = meters
+        local = LocalModel(entry.name, engine, serving)
+        nursery.start_soon(_raise_on_failure, engine)
+        try:
+            yield local
+        finally:
+            local.close()
+        nursery.cancel_scope.cancel()
+
+
+def unused_kv_bytes(engine: Engine) -> int:
+    """Return the RAM that an engine's KV cache may still take."""
+    blocks = engine.backend.blocks
+    return 0 if engine.backend.gpu is not None else blocks.capacity * blocks.block_bytes - blocks.used_bytes
+
+
+def _kv_cache_bytes(model: LoadedModel, spare_bytes: int) -> int:
+    cache, context = model.cache, model.context_length
+    states_bytes = STATES_MIN * cache.fixed_bytes
+    least_bytes = cache.bytes_for(min(2 * context, KV_TOKENS_MIN)) + states_bytes
+    most_bytes = cache.bytes_for(max(context, min(8 * context, KV_TOKENS_WANTED))) + states_bytes
+    return max(least_bytes, min(most_bytes, int(spare_bytes * KV_SPARE_SHARE)))
+
+
+async def _raise_on_failure(engine: Engine) -> None:
+    error = await engine.compute.wait_failed()
+    raise ComputeError(f"its compute thread failed ({type(error).__name__}: {error})")
+
+
+async def _never_fetched(_file: Path) -> None:
+    raise AssertionError("a complete checkpoint has its own vision encoder")

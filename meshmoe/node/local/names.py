@@ -1,0 +1,84 @@
+"""The rules by which the name in a request selects a model.
+
+Letter case does not matter, and neither do Ollama's ``hf.co/`` prefix and ``:latest`` suffix. The owner and the tag may
+be left out, but one that is given must be right: ``Other/Name`` is never answered by ``Owner/Name``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+
+from meshmoe.core.errors import RequestError
+from meshmoe.model.hub.names import listed
+
+DEFAULT_NAME = "default"
+"""Always means the mesh's model, as does an empty name."""
+
+NAME_CHARS_MAX = 200
+
+_HOST = re.compile(r"\A(?:https?://)?(?:hf\.co|huggingface\.co)/")
+
+
+def normalized(name: str) -> str:
+    """Return the form in which names are compared."""
+    return _HOST.sub("", name.strip().lower()).removesuffix(":latest")
+
+
+def _forms(name: str) -> tuple[str, ...]:
+    """Return the ways to write a model's name, most specific first."""
+    whole = normalized(name)
+    repository = re.split("[:@]", whole)[0]
+    owner, slash, _ = repository.partition("/")
+    start = len(owner) + 1 if slash else 0
+    return whole, whole[start:], repository, repository[start:]
+
+
+def is_default(name: str | None) -> bool:
+    """Return whether a name means the mesh's model, whichever that is."""
+    return normalized(name or "") in ("", DEFAULT_NAME)
+
+
+def is_among(name: str, names: Iterable[str]) -> bool:
+    """Return whether a name is one of ``names`` in full."""
+    return normalized(name) in map(normalized, names)
+
+
+def best_match(asked: str, groups: Sequence[Collection[str]]) -> tuple[int, str] | None:
+    """Select a model. The closest match wins, and among equally close ones the earliest group.
+
+    Args:
+        asked: The name in a request.
+        groups: The names of the mesh's model, followed by groups with one name for each model.
+
+    Returns:
+        The index of the group and the name in it, or None if no name matches.
+
+    Raises:
+        RequestError: Several models of one group match equally well.
+    """
+    wanted = normalized(asked)
+    for level in range(len(_forms(""))):
+        for index, names in enumerate(groups):
+            found = [name for name in names if _forms(name)[level] == wanted]
+            if len(found) > 1 and index > 0 and asked not in found:
+                raise RequestError(
+                    f"the name {asked!r} fits several models: use one of {listed(found)}",
+                    param="model",
+                    code="model_ambiguous",
+                )
+            if found:
+                return index, asked if asked in found else found[0]
+    return None
+
+
+def not_found(asked: str, mesh_name: str, others: Collection[str] = ()) -> RequestError:
+    """Build the error for a name that matches no model."""
+    also = f", and its nodes have {listed(others)}" if others else ""
+    return RequestError(
+        f"the model {asked[:NAME_CHARS_MAX]!r} does not exist here: this mesh serves {mesh_name!r}{also}; "
+        "download another with `meshmoe model fetch OWNER/NAME`",
+        param="model",
+        code="model_not_found",
+        http_status=404,
+    )

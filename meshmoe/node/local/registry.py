@@ -1,0 +1,285 @@
+"""All models that a node answers for: the mesh's, its own local models, and those that its peers announce."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+import trio
+
+from meshmoe.core.errors import NotReadyError
+from meshmoe.core.ids import NodeId
+from meshmoe.gossip.messages import LocalModelInfo, LocalModels
+from meshmoe.model.hub.names import HubName, parse_hub_name
+from meshmoe.node.cluster.network import Network
+from meshmoe.node.instance.serving import Meters
+from meshmoe.node.instance.worker import Worker
+from meshmoe.node.local.catalog import Catalog, CatalogEntry, cached_repository
+from meshmoe.node.local.forwarding import Forwarding, Handler, Write
+from meshmoe.node.local.interface import ModelKind, ServedModel
+from meshmoe.node.local.loading import ModelCard, Reserve, open_local_model, read_card, unused_kv_bytes
+from meshmoe.node.local.names import DEFAULT_NAME, best_match, is_among, is_default, not_found
+from meshmoe.node.local.residency import Residency
+from meshmoe.node.model_source import ModelSource
+from meshmoe.node.settings import NodeSettings
+from meshmoe.node.status import LocalModelStatus
+from meshmoe.transport.base import next_beat
+from meshmoe.transport.messages import RequestHead
+
+SCAN_INTERVAL_S = 5.0
+"""How often the disk is searched for models to announce. A request for an unknown name searches at once."""
+
+
+class Host(Protocol):
+    """The node, as its registry sees it."""
+
+    settings: NodeSettings
+    phase: str
+    network: Network | None
+    model_source: ModelSource | None
+    worker: Worker | None
+
+
+class Selection(NamedTuple):
+    """The model that a name selects.
+
+    Attributes:
+        name: The name under which it is listed.
+        kind: The requests that it answers.
+        entry: Its files, if it is a local model of this node.
+        peers: The other nodes that have it as a local model, best first.
+    """
+
+    name: str
+    kind: ModelKind = "generate"
+    entry: CatalogEntry | None = None
+    peers: Sequence[NodeId] = ()
+
+    @property
+    def is_mesh_model(self) -> bool:
+        """Whether it is the model that the mesh shares."""
+        return self.entry is None and not self.peers
+
+
+class ModelRegistry:
+    """Finds a model by name and holds it for a request. All methods need the trio thread.
+
+    Args:
+        mesh: The mesh's model.
+        host: The node. Without one, there are no local models.
+
+    Attributes:
+        residency: The loaded local models; None until `run` has started.
+        forwarding: Exchanges requests with peers; None until `connect` is called.
+        handler: Answers the requests that peers forward. The API sets it.
+    """
+
+    def __init__(self, mesh: ServedModel, host: Host | None = None) -> None:
+        self.mesh, self.host = mesh, host
+        self.residency: Residency | None = None
+        self.forwarding: Forwarding | None = None
+        self.handler: Handler | None = None
+        self._catalog = Catalog(None)
+        self._scanned: dict[str, CatalogEntry] = {}
+        self._scanning, self._reading = trio.Lock(), trio.CapacityLimiter(1)
+        self._resolved = "", Path()
+        """The path of the mesh's model, as given and with links resolved."""
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Host this node's local models until cancelled. They stay loaded while the mesh switches its model."""
+        assert self.host is not None
+        settings = self.host.settings
+        if settings.local_memory_bytes != 0:
+            self._catalog = Catalog(settings.models_dir, settings.local_models)
+        self.residency = Residency(self._open, settings.local_memory_bytes, settings.keep_alive_s, self._promised_bytes)
+        self.residency.on_change = self.announce
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.residency.run)
+            task_status.started()
+            while True:
+                await self.refresh()
+                await next_beat(SCAN_INTERVAL_S)
+
+    def connect(self, network: Network, nursery: trio.Nursery) -> None:
+        """Exchange requests with peers over a new network, whose tasks run in ``nursery``."""
+        self.forwarding = Forwarding(network.messenger, network.calls, self._serve_peer, nursery)
+
+    @property
+    def _network(self) -> Network | None:
+        return self.host.network if self.host is not None else None
+
+    async def refresh(self) -> None:
+        """Search the disk for models again, and announce any change."""
+        if self.residency is None or self.host is None:
+            return
+        async with self._scanning:
+            self._scanned = await trio.to_thread.run_sync(self._catalog.scan, abandon_on_cancel=True)
+        self.residency.keep_only(self._own().values())
+        self.announce()
+
+    # -- names -------------------------------------------------------------------------------------------------------
+
+    def mesh_names(self) -> list[str]:
+        """Return all names of the mesh's model, including those that it was downloaded under."""
+        names = [self.mesh.model_name, *self.mesh.model_aliases]
+        source = self.host.model_source if self.host is not None else None
+        if source is None:
+            return names
+        if (origin := parse_hub_name(source.origin)) is not None:
+            names += [str(HubName(origin.repository, origin.tag)), source.origin]
+        if self._resolved[0] != (path := source.source.origin):
+            self._resolved = path, Path(path).resolve()
+        names += filter(None, [cached_repository(Path(path))])
+        return names + [name for name, entry in self._scanned.items() if _is_same_model(entry.path, self._resolved[1])]
+
+    def _own(self) -> dict[str, CatalogEntry]:
+        """Return this node's local models. A download of the mesh's model is not one of them."""
+        taken = [DEFAULT_NAME, *self.mesh_names()]
+        return {name: entry for name, entry in self._scanned.items() if not is_among(name, taken)}
+
+    def _of_peers(self) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
+        """Return the peers' local models by name. Nodes that have one loaded come first, and suspect nodes last."""
+        if self._network is None:
+            return {}
+        me, taken = self._network.peers.node, self.mesh_names()
+        views = [view for node, view in self._network.gossip.view.nodes.items() if node != me]
+        pairs = [(view, model) for view in views for model in view.models if not is_among(model.name, taken)]
+        found: dict[str, list[tuple[NodeId, LocalModelInfo]]] = {}
+        for view, model in sorted(pairs, key=lambda pair: (pair[0].suspect, not pair[1].memory_bytes, pair[0].node)):
+            found.setdefault(model.name, []).append((view.node, model))
+        return found
+
+    async def select(self, name: str | None) -> Selection:
+        """Find the model that a request names. This never starts a download.
+
+        Raises:
+            RequestError: No model has this name, or several have.
+            MeshmoeError: The node is starting, and does not know the mesh's model yet.
+        """
+        name = name or DEFAULT_NAME
+        loaded = self.residency.slots if self.residency is not None else ()
+        if not is_among(name, (entry.name for entry in loaded)):
+            if not is_among(name, [DEFAULT_NAME, *self.mesh_names()]):
+                await self.refresh()
+            if not self.mesh.model_name:
+                self.mesh.require_ready()
+        if is_default(name):
+            return Selection(self.mesh.model_name)
+        own, theirs = self._own(), self._of_peers()
+        match = best_match(name, [self.mesh_names(), own, theirs])
+        if match is None:
+            raise not_found(name, self.mesh.model_name, {*own, *theirs})
+        group, found = match
+        if group == 0:
+            return Selection(self.mesh.model_name)
+        entry, holders = own.get(found), theirs.get(found, [])
+        kind = holders[0][1].kind if entry is None else entry.kind
+        return Selection(found, kind, entry, [node for node, model in holders if model.kind == kind])
+
+    def select_own(self, name: str) -> Selection:
+        """Find the local model that a peer has forwarded a request for, by the name that this node announced.
+
+        Raises:
+            NotReadyError: This node no longer has it.
+        """
+        if (entry := self._own().get(name)) is None:
+            raise NotReadyError(f"{name} is no longer on the node that had it: try again")
+        return Selection(name, entry.kind, entry)
+
+    # -- using a model -----------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def use(self, selection: Selection, keep_alive_s: float | None = None) -> AsyncIterator[Any]:
+        """Hold a model of this node for the duration of the block, loading it if necessary.
+
+        Args:
+            selection: The mesh's model or one of this node's local models.
+            keep_alive_s: How long a local model stays loaded afterwards; None keeps the previous time.
+
+        Yields:
+            A `ServedModel` if its kind is ``generate``, and otherwise an `Embedder`.
+
+        Raises:
+            MeshmoeError: It does not fit or cannot be loaded, or the node is starting or leaving.
+        """
+        if selection.is_mesh_model:
+            yield self.mesh
+            return
+        assert selection.entry is not None
+        assert self.host is not None
+        # Until the mesh's model is loaded, it is not known how much memory that leaves.
+        if self.residency is None or (self.host.phase != "serving" and not self._stays_loaded(selection.entry)):
+            raise NotReadyError(f"node {self.host.settings.node} is {self.host.phase}: try again in a moment")
+        async with self.residency.use(selection.entry, keep_alive_s) as model:
+            yield model
+
+    async def read_card(self, entry: CatalogEntry) -> ModelCard:
+        """Describe a local model without loading it. Raises `CheckpointError`."""
+        assert self.host is not None
+        cache_dir = self.host.settings.cache_dir
+        return await trio.to_thread.run_sync(read_card, entry, cache_dir, limiter=self._reading, abandon_on_cancel=True)
+
+    def _stays_loaded(self, entry: CatalogEntry) -> bool:
+        assert self.host is not None
+        slot = self.residency.slots.get(entry) if self.residency is not None else None
+        return slot is not None and slot.state == "loaded" and self.host.phase != "leaving"
+
+    async def drain(self, timeout_s: float) -> None:
+        """Withdraw the local models of a node that is leaving, and wait for their requests to finish."""
+        self.announce()
+        if self.residency is not None:
+            with trio.move_on_after(timeout_s):
+                await self.residency.drain()
+
+    def _open(self, entry: CatalogEntry, reserve: Reserve, meters: Meters) -> Any:
+        assert self.host is not None
+        return open_local_model(entry, self.host.settings, reserve, meters)
+
+    def _promised_bytes(self) -> int:
+        """Return the memory that the mesh's model may still take: for more experts, and for its KV cache."""
+        worker = self.host.worker if self.host is not None else None
+        return 0 if worker is None else worker.pool.free_bytes + unused_kv_bytes(worker.engine)
+
+    async def _serve_peer(self, head: RequestHead, body: bytes, write: Write) -> None:
+        if self.handler is not None:
+            await self.handler(head, body, write)
+
+    # -- listing -----------------------------------------------------------------------------------------------------
+
+    def status(self) -> list[LocalModelStatus]:
+        """List the local models of all nodes: this node's first, and then in the order in which they are asked."""
+        if self._network is None:
+            return []
+        own = [(self._network.peers.node, model) for model in self._describe_own()]
+        theirs = [pair for _, holders in sorted(self._of_peers().items()) for pair in holders]
+        return [LocalModelStatus(node=node, **msgspec.structs.asdict(model)) for node, model in own + theirs]
+
+    def _describe_own(self) -> list[LocalModelInfo]:
+        described = []
+        for name, entry in sorted(self._own().items()):
+            info = LocalModelInfo(name, entry.kind, entry.size_bytes, entry.modified_s, entry.stamp)
+            slot = self.residency.slots.get(entry) if self.residency is not None else None
+            if slot is not None and slot.state == "loaded":
+                context_tokens = getattr(slot.model, "context_tokens", 0)
+                info = msgspec.structs.replace(
+                    info, memory_bytes=slot.memory_bytes, context_tokens=context_tokens, expires_s=slot.expires_s
+                )
+            described.append(info)
+        return described
+
+    def announce(self) -> None:
+        """Publish this node's local models if they have changed. A node that is not serving withdraws them."""
+        assert self.host is not None
+        if self._network is None:
+            return
+        announced = LocalModels.of(self._describe_own() if self.host.phase == "serving" else [])
+        if announced.models != self._network.gossip.view.nodes[self._network.peers.node].models:
+            self._network.gossip.publish(announced)
+
+
+def _is_same_model(entry: Path, mesh: Path) -> bool:
+    """Compare paths. An entry is a directory if that holds one model, while the mesh's may be the GGUF file in it."""
+    return mesh == entry or (mesh.parent == entry and mesh.suffix.lower() == ".gguf")

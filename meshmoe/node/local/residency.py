@@ -1,0 +1,245 @@
+"""Loads local models on first use, and unloads them when they are idle or their memory is needed.
+
+Each loaded model lives in a task of its own, so a request that is cancelled does not interrupt a load that others wait
+for, and an error ends that model and nothing else. Models load one at a time. A model in use is never unloaded.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import math
+import time
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Literal
+
+import trio
+
+from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, NotReadyError, cause
+from meshmoe.core.resources import memory
+from meshmoe.core.units import format_size
+from meshmoe.node.instance.serving import Meters
+from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.local.loading import Reserve
+
+logger = logging.getLogger(__name__)
+
+FREE_BYTES_MIN = 256 << 20
+"""Memory that local models leave to the rest of the machine."""
+
+Opener = Callable[[CatalogEntry, Reserve, Meters], AbstractAsyncContextManager[Any]]
+"""Loads a model for the duration of a block."""
+
+
+@dataclass(eq=False)
+class Slot:
+    """A model from the start of its load until its memory is free again.
+
+    Attributes:
+        entry: Its files.
+        keep_alive_s: How long it stays loaded after its last request; may be infinite.
+        state: Where it is in its life.
+        model: What the opener yielded, while it is loaded.
+        error: Why it could not be loaded.
+        memory_bytes: Its reservation.
+        users: The number of requests that use it or wait for it.
+        used_s: When it was last used, on trio's clock.
+    """
+
+    entry: CatalogEntry
+    keep_alive_s: float
+    state: Literal["loading", "loaded", "unloading"] = "loading"
+    model: Any = None
+    error: Callable[[], MeshmoeError] | None = None
+    memory_bytes: int = 0
+    users: int = 0
+    used_s: float = 0.0
+    opened: trio.Event = field(default_factory=trio.Event)
+    gone: trio.Event = field(default_factory=trio.Event)
+    life: trio.CancelScope = field(default_factory=trio.CancelScope)
+    """Its deadline is the time at which the model is unloaded."""
+
+    @property
+    def expires_s(self) -> int | None:
+        """The Unix time at which it is unloaded unless it is used again; None for never."""
+        left_s = self.keep_alive_s if self.users else self.life.deadline - trio.current_time()
+        return round(time.time() + max(0.0, left_s)) if left_s < math.inf else None
+
+
+class Residency:
+    """The loaded local models of a node.
+
+    Args:
+        opener: Loads a model.
+        budget_bytes: The most memory for all of them; None for whatever is free.
+        keep_alive_s: How long an idle model stays loaded, unless a request asks for another time.
+        promised_bytes: Returns the free memory that the mesh's model is still going to take.
+
+    Attributes:
+        slots: The models that are loading, loaded or unloading.
+        meters: Request statistics by model name, which outlast unloading.
+        counts: By model name, the number of ``requests``, ``loads`` and ``load_failures``.
+        on_change: Called when a model has been loaded or unloaded.
+    """
+
+    def __init__(
+        self, opener: Opener, budget_bytes: int | None, keep_alive_s: float, promised_bytes: Callable[[], int]
+    ) -> None:
+        self._opener, self._budget_bytes, self._keep_alive_s = opener, budget_bytes, keep_alive_s
+        self._promised_bytes = promised_bytes
+        self.slots: dict[CatalogEntry, Slot] = {}
+        self.meters = defaultdict[str, Meters](Meters)
+        self.counts = defaultdict[str, Counter[str]](Counter)
+        self.on_change: Callable[[], None] = lambda: None
+        self._loading = trio.Lock()
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Host the models until cancelled."""
+        try:
+            async with trio.open_nursery() as self._nursery:
+                task_status.started()
+                await trio.sleep_forever()
+        finally:
+            self._nursery = None
+
+    @asynccontextmanager
+    async def use(self, entry: CatalogEntry, keep_alive_s: float | None = None) -> AsyncIterator[Any]:
+        """Load a model unless it is loaded, and keep it for the duration of the block.
+
+        Args:
+            entry: The model.
+            keep_alive_s: How long it stays loaded once it is idle; None keeps the previous time.
+
+        Raises:
+            MeshmoeError: It does not fit or cannot be loaded.
+        """
+        while (slot := self.slots.get(entry)) is not None and (slot.state == "unloading" or slot.life.cancel_called):
+            await slot.gone.wait()
+        if slot is None:
+            if self._nursery is None:
+                raise NotReadyError("this node is not running: ask another node")
+            slot = self.slots[entry] = Slot(entry, self._keep_alive_s)
+            self._nursery.start_soon(self._host, slot, name=f"local model {entry.name}")
+        if keep_alive_s is not None:
+            slot.keep_alive_s = keep_alive_s
+        self.counts[entry.name]["requests"] += 1
+        slot.users += 1
+        slot.life.deadline = math.inf
+        try:
+            await slot.opened.wait()
+            if slot.model is None:
+                raise slot.error() if slot.error else NotReadyError(f"{entry.name} has been unloaded: try again")
+            yield slot.model
+        finally:
+            slot.users -= 1
+            self._start_idling(slot)
+
+    async def unload(self, name: str) -> bool:
+        """Unload a model, and return whether it is gone. One that is loading or in use goes as soon as it is idle."""
+        for slot in [slot for entry, slot in self.slots.items() if entry.name == name]:
+            slot.keep_alive_s = 0.0
+            self._start_idling(slot)
+            if slot.state != "loading" and not slot.users:
+                await slot.gone.wait()
+        return all(entry.name != name for entry in self.slots)
+
+    def keep_only(self, entries: Collection[CatalogEntry]) -> None:
+        """Unload the models whose files were deleted or replaced, as soon as they are idle."""
+        for entry, slot in self.slots.items():
+            if entry not in entries:
+                slot.keep_alive_s = 0.0
+                self._start_idling(slot)
+
+    async def drain(self) -> None:
+        """Wait until no model is in use."""
+        self.keep_only(())
+        for slot in list(self.slots.values()):
+            await slot.gone.wait()
+
+    def _start_idling(self, slot: Slot) -> None:
+        slot.used_s = trio.current_time()
+        if not slot.users and slot.state == "loaded":
+            slot.life.deadline = slot.used_s + slot.keep_alive_s
+
+    async def _host(self, slot: Slot) -> None:
+        name = slot.entry.name
+        try:
+            try:
+                await self._load_and_keep(slot)
+            except Exception as group:
+                slot.state, slot.error = "unloading", _failure(name, cause(group))
+                self.counts[name]["load_failures"] += 1
+                logger.warning("%s", slot.error())
+            if slot.memory_bytes:
+                gc.collect()  # modules and engines have reference cycles
+        finally:
+            del self.slots[slot.entry]
+            slot.opened.set()
+            slot.gone.set()
+        self.on_change()
+
+    async def _load_and_keep(self, slot: Slot) -> None:
+        name = slot.entry.name
+        async with AsyncExitStack() as stack:
+            async with self._loading:
+                began_s = trio.current_time()
+                opened = self._opener(slot.entry, partial(self._reserve, slot), self.meters[name])
+                slot.model = await stack.enter_async_context(opened)
+            logger.info("loaded %s in %.1f s (%s)", name, trio.current_time() - began_s, format_size(slot.memory_bytes))
+            self.counts[name]["loads"] += 1
+            slot.state = "loaded"
+            try:
+                self._start_idling(slot)
+                slot.opened.set()
+                self.on_change()
+                with slot.life:
+                    await trio.sleep_forever()
+            finally:
+                slot.state, slot.model = "unloading", None
+        logger.info("unloaded %s", name)
+
+    async def _reserve(self, slot: Slot, total_bytes: int) -> int:
+        """Implement `Reserve`. Nothing is unloaded for a model that would not fit anyway."""
+        while True:
+            others = [other for other in self.slots.values() if other is not slot]
+            spare_bytes, advice = self._spare_bytes(others, total_bytes, total_bytes - slot.memory_bytes)
+            if spare_bytes >= 0:
+                slot.memory_bytes = total_bytes
+                return spare_bytes
+            idle = [other for other in others if other.state != "loading" and not other.users]
+            missing_bytes = -spare_bytes - sum(other.memory_bytes for other in idle)
+            if missing_bytes > 0:
+                busy = ", ".join(other.entry.name for other in others if other.users and other.memory_bytes)
+                raise CapacityError(
+                    f"{slot.entry.name} needs at least {format_size(total_bytes)} of memory, of which "
+                    f"{format_size(missing_bytes)} ({missing_bytes} bytes) are missing: {advice}"
+                    + (f", or wait for the requests to {busy} to finish" if busy else "")
+                )
+            oldest = min(idle, key=lambda other: (other.state != "unloading", other.used_s))
+            oldest.life.cancel()
+            await oldest.gone.wait()
+
+    def _spare_bytes(self, others: list[Slot], total_bytes: int, more_bytes: int) -> tuple[int, str]:
+        """Return the memory that a reservation would leave, which may be negative, and how to get more."""
+        free_bytes = memory().available_bytes - FREE_BYTES_MIN - more_bytes
+        free_bytes -= sum(getattr(other.model, "unused_bytes", 0) for other in others)
+        if self._budget_bytes is None:
+            advice = "free some memory, or reserve it with `meshmoe join --local-memory`"
+            return free_bytes - self._promised_bytes(), advice
+        left_bytes = self._budget_bytes - total_bytes - sum(other.memory_bytes for other in others)
+        return min((free_bytes, "free some memory"), (left_bytes, "raise --local-memory"))
+
+
+def _failure(name: str, error: BaseException) -> Callable[[], MeshmoeError]:
+    """Return a factory of errors for requests. The exception itself refers to the weights through its traceback."""
+    if isinstance(error, CapacityError):
+        return partial(CapacityError, str(error))
+    if isinstance(error, MemoryError):
+        return partial(CapacityError, f"the machine ran out of memory while loading {name}: free some memory")
+    why = str(error) if isinstance(error, MeshmoeError) else f"{type(error).__name__}: {error}"
+    return partial(CheckpointError, f"{name} cannot be served: {why}")
