@@ -71,13 +71,13 @@ gpu: .venv/dev  ## On an otherwise idle NVIDIA GPU, test failures and full memor
 chaos: .venv/runtime  ## Inject faults into five real processes for ten minutes, and check every guarantee (DURATION=600s SEED=1)
 	@$(BIN)/meshmoe chaos --duration $(or $(DURATION),600s) --seed $(or $(SEED),1)
 
-wheels: .venv/cross-compiler  ## Build Linux wheels for x86-64 and 64-bit Arm into dist/
-	@for machine in x86_64 aarch64; do MESHMOE_WHEEL=$$machine $(BIN)/python -m hatchling build -t wheel || exit 1; done
+wheels: .venv/cross-compiler  ## Build wheels for Linux (x86-64 and Arm), Windows and macOS into dist/
+	@for machine in x86_64 aarch64 x86_64-windows aarch64-macos; do MESHMOE_WHEEL=$$machine $(BIN)/python -m hatchling build -t wheel || exit 1; done
 
 clean:          ## Remove the virtual environment and caches
 	rm -rf .venv .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 
-# Compiles the C library for Arm, for wheels and for the tests that compare its bits.
+# Compiles the C library for other machines, for wheels and for the tests that compare its bits.
 .venv/cross-compiler: .venv/dev
 	@$(BIN)/pip install -q -c constraints.txt ziglang && touch $@
 

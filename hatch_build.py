@@ -1,6 +1,7 @@
 """Compile the C library into a wheel; for an editable installation, into the checkout.
 
-``MESHMOE_WHEEL=x86_64`` or ``aarch64`` makes a wheel for any Linux system of that kind.
+``MESHMOE_WHEEL`` makes a portable wheel: ``x86_64`` or ``aarch64`` for Linux, ``x86_64-windows`` or ``aarch64-macos``.
+With ``MESHMOE_PROCESSOR``, that wheel holds only one instruction set.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from meshmoe.native.build import (  # noqa: E402 - not installed yet
     NativeError,
     build,
     kinds_of,
-    machine,
     needs_ziglang,
+    split_target,
     usable_kinds,
 )
 
@@ -43,15 +44,14 @@ class LibraryHook(BuildHookInterface):
                 build(usable_kinds()[:1], LIBRARIES, report=_report)
                 return
             self._output = TemporaryDirectory()
-            build(kinds_of(target or machine()), Path(self._output.name), target, _report)
+            build(_kinds(target), Path(self._output.name), target, _report)
         except NativeError as error:
             self.app.abort(f"meshmoe: {error}")
         for path in Path(self._output.name).iterdir():
             build_data["force_include"][str(path)] = f"meshmoe/native/library/{path.name}"
         platform = self.build_config.builder.get_best_matching_tag().rpartition("-")[2]
-        if target or (platform.startswith("linux") and needs_ziglang()):
-            name = target or machine()
-            platform = f"manylinux_2_17_{name}.manylinux2014_{name}"
+        if target or needs_ziglang():
+            platform = _portable_platform(target)
         build_data["pure_python"] = False
         build_data["tag"] = f"py3-none-{platform}"
 
@@ -61,10 +61,29 @@ class LibraryHook(BuildHookInterface):
             self._output.cleanup()
 
 
+def _kinds(target: str | None) -> tuple[str, ...]:
+    architecture, name = split_target(target)
+    kinds = kinds_of(architecture)
+    if target and (only := os.environ.get("MESHMOE_PROCESSOR")) in kinds:
+        return (only,)
+    return kinds[:1] if (architecture, name) == ("aarch64", "macos") else kinds  # all Apple silicon has dotprod
+
+
+def _portable_platform(target: str | None) -> str:
+    """Return the platform tag of a wheel that ziglang has compiled."""
+    architecture, name = split_target(target)
+    is_arm = architecture == "aarch64"
+    return {
+        "linux": f"manylinux_2_17_{architecture}.manylinux2014_{architecture}",
+        "macos": f"macosx_14_0_{'arm64' if is_arm else architecture}",
+        "windows": "win_arm64" if is_arm else "win_amd64",
+    }[name]
+
+
 def _report(line: str) -> None:
     """Write progress to the terminal itself where there is one, because pip hides a build's output."""
     try:
-        with Path("/dev/tty").open("w") as terminal:
+        with Path("/dev/tty").open("w", encoding="utf-8") as terminal:
             terminal.write(f"\rmeshmoe: {line}\n")
     except OSError:
         sys.stderr.write(f"meshmoe: {line}\n")

@@ -2,13 +2,12 @@
 
 The library is compiled when the package is installed (``hatch_build.py``), and again on loading if a checkout's sources
 have changed since. The build uses the system's C compiler (``CC`` selects another) or PyPI's ``ziglang``, which can
-also cross-compile.
+also cross-compile. A target is an architecture for Linux, or one with a system: ``aarch64``, ``x86_64-windows``.
 """
 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import os
 import platform
@@ -16,6 +15,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -23,6 +23,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.system import system
 
 SOURCES = Path(__file__).parent / "source"
 LIBRARIES = Path(__file__).parent / "library"
@@ -36,22 +37,41 @@ _FLAGS = (
     "-O2 -ftree-vectorize -std=gnu11 -ffp-contract=off -fno-math-errno -fno-trapping-math -shared -fPIC -pthread -w"
 )
 
+_SUFFIXES = {"linux": ".so", "macos": ".dylib", "windows": ".dll"}
+
+# The oldest releases that a wheel runs on: manylinux2014's glibc, and the first macOS that torch supports.
+_ZIG_SYSTEMS = {"linux": "linux-gnu.2.17", "macos": "macos.14.0", "windows": "windows-gnu"}
+
 
 def source_files() -> list[Path]:
     """List the C library's source files, in a fixed order."""
     return sorted(SOURCES.rglob("*.[ch]"))
 
 
-def library_path(processor: str, directory: Path) -> Path:
+def library_path(processor: str, directory: Path, target: str | None = None) -> Path:
     """Return the path that the library for an instruction set has once it is compiled."""
-    return _path(processor, f"{_FLAGS} {FLAGS[processor]}", source_files(), directory)
+    return _path(processor, f"{_FLAGS} {FLAGS[processor]}", source_files(), directory, target)
 
 
-def _path(name: str, flags: str, sources: Iterable[Path], directory: Path) -> Path:
+def _path(name: str, flags: str, sources: Iterable[Path], directory: Path, target: str | None = None) -> Path:
     digest = hashlib.blake2b(flags.encode(), digest_size=6)
     for path in sources:
         digest.update(path.read_bytes())
-    return directory / f"{name}-{digest.hexdigest()}.so"
+    return directory / f"{name}-{digest.hexdigest()}{_SUFFIXES[split_target(target)[1]]}"
+
+
+def split_target(target: str | None) -> tuple[str, str]:
+    """Return the architecture and the system of a target, or those of this machine for None.
+
+    Raises:
+        NativeError: The system is unknown.
+    """
+    if target is None:
+        return machine(), system.name.lower()
+    architecture, _, name = target.partition("-")
+    if name and name not in _SUFFIXES:
+        raise NativeError(f"cannot build for {target}: the systems are {', '.join(_SUFFIXES)}")
+    return architecture, name or "linux"
 
 
 def build(processors: Iterable[str], directory: Path, target: str | None = None, report: Report | None = None) -> None:
@@ -60,14 +80,14 @@ def build(processors: Iterable[str], directory: Path, target: str | None = None,
     Args:
         processors: Instruction sets, as keys of `FLAGS`.
         directory: Where the libraries go.
-        target: The architecture of a portable Linux build; None to build for this machine.
+        target: The target of a portable build; None to build for this machine.
         report: Receives a line of progress at the start and every `REPORT_INTERVAL_S`.
 
     Raises:
         NativeError: There is no compiler, or it fails.
     """
     source = ["-I", str(SOURCES), str(SOURCES / "meshmoe.c")]
-    wanted = {library_path(kind, directory): [*FLAGS[kind].split(), *source] for kind in processors}
+    wanted = {library_path(kind, directory, target): [*FLAGS[kind].split(), *source] for kind in processors}
     _build(wanted, directory, target, report)
 
 
@@ -91,18 +111,18 @@ def _build(wanted: Mapping[Path, list[str]], directory: Path, target: str | None
             with _reporting([path.name.rpartition("-")[0] for path in missing], report):
                 _compile(missing, target)
         for path in wanted:
-            for old in directory.glob(f"{path.name.rpartition('-')[0]}-*.so"):
+            for old in directory.glob(f"{path.name.rpartition('-')[0]}-*{path.suffix}"):
                 if old != path:
-                    old.unlink(missing_ok=True)
+                    system.remove(old)
 
 
 @contextlib.contextmanager
 def _alone_in(directory: Path) -> Iterator[None]:
     """Lock the directory against other processes. On a file system without locks, they compile concurrently."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
+    descriptor = system.open_to_lock(directory)
     try:
         with contextlib.suppress(OSError):
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            system.lock(descriptor)
         yield
     finally:
         os.close(descriptor)
@@ -133,15 +153,12 @@ def _reporting(names: list[str], report: Report | None) -> Iterator[None]:
 
 def _compile(wanted: Mapping[Path, list[str]], target: str | None) -> None:
     command = [*_compiler(target), *_FLAGS.split()]
-    # Compile under a temporary name, so that no process loads a half-written library.
-    parts = {path: path.with_name(f"{path.name}.{os.getpid()}") for path in wanted}
-    try:
+    # Compile elsewhere, so that no process loads a half-written library, and the linker's side products are dropped.
+    with tempfile.TemporaryDirectory(prefix=".build-", dir=next(iter(wanted)).parent) as work:
+        parts = {path: Path(work) / path.name for path in wanted}
         _run_all([*command, "-o", str(parts[path]), *arguments, "-lm"] for path, arguments in wanted.items())
         for path, part in parts.items():
-            part.replace(path)
-    finally:
-        for part in parts.values():
-            part.unlink(missing_ok=True)
+            system.replace(part, path)
 
 
 def needs_ziglang(target: str | None = None) -> bool:
@@ -167,8 +184,12 @@ def _run_all(commands: Iterable[list[str]]) -> None:
 
 
 def _system_compiler() -> list[str] | None:
-    if named := shlex.split(os.environ.get("CC", "")):
-        return named
+    if named := shlex.split(os.environ.get("CC", ""), posix=system.name != "Windows"):
+        return [word.strip('"') for word in named]
+    if (
+        system.name == "Windows"
+    ):  # MinGW's gcc misaligns AVX vectors on the stack, and Microsoft's clang has no pthreads
+        return None
     return next(([name] for name in ("cc", "gcc", "clang") if shutil.which(name)), None)
 
 
@@ -178,11 +199,12 @@ def _compiler(target: str | None) -> list[str]:
         return found
     if find_spec("ziglang") is None:
         why = f"compiling for any {target} system takes ziglang" if target else "there is no C compiler"
-        instead = "" if target else ", or your system's (Debian: apt-get install gcc libc6-dev)"
+        instead = (
+            "" if target or system.name != "Linux" else ", or your system's (Debian: apt-get install gcc libc6-dev)"
+        )
         raise NativeError(f"{why}: pip install ziglang{instead}")
-    # An old glibc, so that the result runs on any system of the last years (manylinux2014).
-    system = "macos" if target is None and sys.platform == "darwin" else "linux-gnu.2.17"
-    return [sys.executable, "-m", "ziglang", "cc", "-target", f"{target or machine()}-{system}", "-s"]
+    architecture, name = split_target(target)
+    return [sys.executable, "-m", "ziglang", "cc", "-target", f"{architecture}-{_ZIG_SYSTEMS[name]}", "-s"]
 
 
 FLAGS = {
@@ -197,7 +219,7 @@ FLAGS = {
 
 _KINDS = {"x86_64": ("avx512vnni", "avx512", "avx2", "ssse3"), "aarch64": ("dotprod", "neon")}
 
-# The flags that /proc/cpuinfo must list for each instruction set.
+# The flags that the CPU must have for each instruction set.
 _NEEDED = {
     "avx512vnni": {"avx512f", "avx512bw", "avx512vl", "avx512dq", "avx512_vnni", "fma", "f16c"},
     "avx512": {"avx512f", "avx512bw", "avx512vl", "avx512dq", "fma", "f16c"},
@@ -244,11 +266,4 @@ def usable_kinds() -> list[str]:
 
 
 def _flags() -> set[str]:
-    if sys.platform == "darwin":
-        return {"asimddp"} if machine() == "aarch64" else {"avx2", "fma", "f16c", "ssse3"}
-    try:
-        lines = Path("/proc/cpuinfo").read_text(errors="replace").splitlines()
-    except OSError:
-        return {"ssse3"}  # every x86-64 CPU of the last 15 years has it
-    named = next((line for line in lines if line.lower().startswith(("flags", "features"))), "")
-    return set(named.partition(":")[2].split())
+    return system.cpu_flags() or {"ssse3"}  # every x86-64 CPU of the last 15 years has it

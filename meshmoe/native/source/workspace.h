@@ -1,6 +1,7 @@
 /* The working memory of one batch: its buffers, and the sizes that each layer needs. */
 #pragma once
 #include "model.h"
+#include "system.h"
 
 /* Float buffers have one row per row of the batch, padded to a multiple of 16 (a panel). */
 typedef struct {
@@ -65,25 +66,19 @@ static int reserve(Workspace *b, int buffer, void **place, int64_t bytes) {
     if (bytes <= b->sizes[buffer]) {
         return 1;
     }
-    free(*place);
+    free_zeroed(*place);
     b->sizes[buffer] = 0;
-    *place = 0;
-    void *found = 0;
-    if (posix_memalign(&found, 64, (size_t)(bytes + bytes / 4 + 4096))) {
+    *place = new_zeroed((size_t)(bytes + bytes / 4 + 4096));
+    if (!*place) {
         return 0;
     }
-    /* Allocations above 32 MiB come as fresh zero pages, most of which are never touched when a GPU computes. */
-    if (bytes + bytes / 4 < 33 << 20) {
-        memset(found, 0, (size_t)(bytes + bytes / 4 + 4096));
-    }
     b->sizes[buffer] = bytes + bytes / 4;
-    *place = found;
     return 1;
 }
 #define RESERVE(b, name, bytes) reserve(b, BUFFER_##name, (void **)&(b)->name, bytes)
 
 void meshmoe_clear(Workspace *b) {
-#define FREE(name) free(b->name);
+#define FREE(name) free_zeroed(b->name);
     BUFFERS(FREE)
 #undef FREE
     memset(b, 0, sizeof *b);

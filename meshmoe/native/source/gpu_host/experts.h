@@ -17,11 +17,7 @@ static int has_kernels(const Gpu *c, const Expert *e) {
     }
     return found;
 }
-static double now_s(void) {
-    struct timespec t;
-    clock_gettime(CLOCK_MONOTONIC, &t);
-    return (double)t.tv_sec + 1e-9 * (double)t.tv_nsec;
-}
+static double now_s(void) { return 1e-9 * (double)now_ns(); }
 static void least_time(double *least, double began_s, double bytes) {
     const double byte_s = (now_s() - began_s) / bytes;
     if (*least == 0 || byte_s < *least) {

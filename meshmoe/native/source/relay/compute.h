@@ -274,9 +274,9 @@ static int run_steps(Relay *r) {
     RelayStep steps[RELAY_STEPS];
     int rows;
     const int count = gather_steps(r, steps, &rows);
-    const int64_t began = relay_now_ns();
+    const int64_t began = now_ns();
     const int done = count && compute_steps(r, steps, count, rows);
-    r->computed_ns += relay_now_ns() - began;
+    r->computed_ns += now_ns() - began;
     if (done) {
         note_chosen(r, steps->hops);
     }
@@ -345,7 +345,7 @@ static int serve_experts(Relay *r, const RelayMessage *message) {
             return 0;
         }
     }
-    const int64_t began = relay_now_ns();
+    const int64_t began = now_ns();
     for (int i = 0; i < h->rows && here; i++) {
         float *x = r->b.normed + i * padded(n);
         take_row(m->dtype, rows + i * row_bytes, n, x);
@@ -363,7 +363,7 @@ static int serve_experts(Relay *r, const RelayMessage *message) {
     for (int i = 0; i < h->pairs; i++, next += row_bytes) {
         put_numbers(m->dtype, next, r->b.outputs + i * padded(n), n);
     }
-    const int64_t took = relay_now_ns() - began;
+    const int64_t took = now_ns() - began;
     memcpy(made, &head, sizeof head);
     memcpy(made + sizeof head, &took, 8);
     r->computed_ns += took;

@@ -9,6 +9,7 @@
  * does everything else. In names, a "text" is a sequence. */
 #pragma once
 #include "math/products.h"
+#include "system.h"
 #include <errno.h>
 
 enum {
@@ -94,7 +95,7 @@ typedef struct {
 typedef struct RelayMessage {
     struct RelayMessage *next;
     char sender[NAME_BYTES];
-    int64_t arrived_ns; /* CLOCK_MONOTONIC */
+    int64_t arrived_ns; /* by now_ns */
     int64_t size;
     uint8_t data[];
 } RelayMessage;
@@ -148,12 +149,6 @@ typedef struct {
     } *members;
     int member_count; /* -1 if connections are not authenticated */
 } Relay;
-
-static int64_t relay_now_ns(void) {
-    struct timespec t;
-    clock_gettime(CLOCK_MONOTONIC, &t);
-    return t.tv_sec * 1000000000LL + t.tv_nsec;
-}
 
 Relay *meshmoe_relay_new(const Zmq *zmq, const char *node, uint64_t version, volatile int32_t *stop) {
     Relay *r = calloc(1, sizeof *r);
@@ -298,7 +293,7 @@ static void put_aside(Relay *r, const char *connection, void *message) {
     if (!m) {
         return;
     }
-    m->arrived_ns = relay_now_ns();
+    m->arrived_ns = now_ns();
     m->size = (int64_t)size;
     memcpy(m->data, r->zmq.msg_data(message), size);
     pthread_mutex_lock(&r->lock);
