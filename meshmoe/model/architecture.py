@@ -13,7 +13,6 @@ import functools
 import importlib
 import inspect
 import re
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -35,6 +34,8 @@ from transformers.models.auto.modeling_auto import (
 from transformers.utils.generic import ContextManagers
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.model.building import BUILD_LOCK as BUILD_LOCK
+from meshmoe.model.building import building
 from meshmoe.model.config_file import brief
 from meshmoe.model.formats.quantization import Quantization
 from meshmoe.model.formats.tensors import TensorSpec
@@ -55,9 +56,6 @@ _ONE_EXPERT = re.compile(
 _ROLES = {"w1": "gate", "w2": "down", "w3": "up"}
 _BY_ITSELF = "expert's "
 """Prefixed to the role of such a matrix, to take the place of a transformers converter pattern."""
-
-BUILD_LOCK = threading.RLock()
-"""Building a model patches torch and transformers globally for its duration, so only one thread at a time may do it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +107,7 @@ class Architecture:
         self.model_class, config = text_model(whole, origin)
         self.config = config
         self.family = str(config.model_type)
-        with BUILD_LOCK, quiet_transformers(), ContextManagers(_meta_contexts(self.model_class)):
+        with building(), quiet_transformers(), ContextManagers(_meta_contexts(self.model_class)):
             try:
                 model = self.model_class(copy.deepcopy(config))
             except Exception as error:  # constructors raise all sorts of exceptions for a bad configuration

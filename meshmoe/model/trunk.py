@@ -14,7 +14,8 @@ from torch import nn
 from transformers import GenerationConfig
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.architecture import BUILD_LOCK, Architecture, find_experts_modules, quiet_transformers, strip_experts
+from meshmoe.model.architecture import Architecture, find_experts_modules, quiet_transformers, strip_experts
+from meshmoe.model.building import building
 from meshmoe.model.config_file import brief, in_utf8
 from meshmoe.model.formats.quantization import WEIGHT, count_weights, is_plain
 from meshmoe.model.formats.tensors import ALIGNMENT_BYTES, DTYPE_CODES, TensorSpec, aligned_views
@@ -99,8 +100,7 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
 
     ``from_pretrained`` does the work. It gets a subclass whose constructor drops the expert and quantized parameters,
     and a state dict that reads tensors on demand. Dtypes, tied weights, buffers and generation settings are therefore
-    those of the stock model, while only the trunk uses memory. transformers changes torch's default dtype for the whole
-    process meanwhile, so load the trunk before other threads start computing.
+    those of the stock model, while only the trunk uses memory.
 
     Args:
         source: A checkpoint or a partial store that has the trunk.
@@ -133,7 +133,7 @@ def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
 
     # The name and module stay, because transformers looks up the conversion mapping by them.
     trunk_class: Any = type(stock.__name__, (stock,), {"__init__": init, "__module__": stock.__module__})
-    with BUILD_LOCK, quiet_transformers():
+    with building(), quiet_transformers():
         try:
             model, info = trunk_class.from_pretrained(
                 None,

@@ -19,7 +19,8 @@ from torch import Tensor, nn
 from transformers.models.auto.modeling_auto import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
 
 from meshmoe.core.errors import CheckpointError, RequestError
-from meshmoe.model.architecture import BUILD_LOCK, quiet_transformers
+from meshmoe.model.architecture import quiet_transformers
+from meshmoe.model.building import building
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import brief, load_config
 from meshmoe.model.formats.tensors import TensorFiles, mapped_tensor
@@ -241,7 +242,7 @@ def _load(files: TensorFiles, config: Any, origin: str) -> Any:
     if not all(tensor.is_floating_point() for tensor in tensors.values()):
         raise CheckpointError(f"{origin}: the vision encoder is quantized, which is not supported in safetensors")
     without_text: Any = type(stock.__name__, (stock,), members)
-    with BUILD_LOCK, quiet_transformers():
+    with building(), quiet_transformers():
         module, info = without_text.from_pretrained(
             None, config=config, state_dict=tensors, dtype=torch.float32, output_loading_info=True
         )
