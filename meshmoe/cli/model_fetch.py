@@ -115,8 +115,15 @@ def fetch(
         progress = _Bars(console)
         lock_directory(directory, progress)
         path = _fetch_whole(name, revision, directory, progress)
-        console.print("start a mesh with it:")
-        click.echo(f"meshmoe join --model {shlex.quote(str(path))}")
+        from meshmoe.model.embedding.description import ROUTES
+        from meshmoe.model.embedding.files import kind_of
+
+        if (kind := kind_of(path)) == "generate":
+            console.print("start a mesh with it:")
+            click.echo(f"meshmoe join --model {shlex.quote(str(path))}")
+        else:
+            console.print(f"a node on this machine now answers {ROUTES[kind]} for this model name:")
+            click.echo(name)
 
 
 def _choice(
@@ -153,6 +160,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: _Ba
     """Download or update a model in a directory that the caller has locked. Returns the path to serve."""
     with progress.console.status(f"looking up {name} on the hub"):  # also covers the slow imports
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
+        from meshmoe.model.embedding.description import KIND_NAMES, EmbeddingModel
         from meshmoe.model.hub.download import fetch, look_up
 
         wanted = look_up(name, revision, directory)
@@ -165,8 +173,11 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: _Ba
     with progress:
         found = fetch(wanted, directory, progress)
     remember(name, directory)
-    part = "slices" if found.architecture.dense else "experts"
-    progress.say(f"complete: {len(found.layout.experts())} {part} in {len(found.layers)} layers")
+    if isinstance(found, EmbeddingModel):
+        progress.say(f"complete: {KIND_NAMES[found.kind]} for up to {found.tokens_max} tokens")
+    else:
+        part = "slices" if found.architecture.dense else "experts"
+        progress.say(f"complete: {len(found.layout.experts())} {part} in {len(found.layers)} layers")
     return fetched_into(directory, name) or directory
 
 

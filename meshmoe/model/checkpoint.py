@@ -19,6 +19,9 @@ from meshmoe.core.files import write_whole
 from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.config_file import load_config
+from meshmoe.model.embedding.directory import kind_of_directory
+from meshmoe.model.embedding.files import require_generator
+from meshmoe.model.embedding.gguf import kind_of_metadata
 from meshmoe.model.experts import expert_shapes
 from meshmoe.model.formats.mlx import MlxFiles
 from meshmoe.model.formats.quantization import check_old_gptq
@@ -77,6 +80,7 @@ class Checkpoint(WeightSource):
         finish_commit(directory)
         if not has_safetensors(directory) and (gguf := find_gguf(directory)):
             return cls._open_gguf(GgufFiles(gguf), cache_dir)
+        require_generator(kind_of_directory(directory), directory)
         if not directory.is_dir():
             raise CheckpointError(
                 f"{directory} is not a directory: give the directory of a Hugging Face checkpoint, or a GGUF file"
@@ -94,6 +98,7 @@ class Checkpoint(WeightSource):
 
     @classmethod
     def _open_gguf(cls, files: GgufFiles, cache_dir: Path | None) -> Checkpoint:
+        require_generator(kind_of_metadata(files.metadata), files.paths[0])
         own = tempfile.TemporaryDirectory(prefix="meshmoe-gguf-") if cache_dir is None else None
         directory = small_files_of(files, cache_dir or Path(own.name if own else ""))
         origin = str(files.paths[0])

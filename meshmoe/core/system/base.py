@@ -237,6 +237,10 @@ class System(ABC):
         allowed = self.cores()
         return min(psutil.cpu_count(logical=False) or allowed, allowed)
 
+    def lower_thread_priority(self) -> None:
+        """Let other threads go before the calling one when cores are scarce, where that is possible. Never fails."""
+        return
+
     @abstractmethod
     def cpu_flags(self) -> set[str]:
         """Return the CPU's instruction set extensions under their Linux names. Empty if they cannot be detected."""

@@ -58,6 +58,10 @@ class Linux(Posix):
                 total, available = min(total, limit), min(available, max(0, limit - used))
         return Memory(total, available)
 
+    def lower_thread_priority(self) -> None:
+        with suppress(OSError):
+            os.nice(10)  # on Linux this affects only the calling thread, and those that it starts
+
     def cores(self) -> int:
         count = float(len(os.sched_getaffinity(0)))
         for version, group in _groups("cpu"):

@@ -31,6 +31,7 @@ CTRL_CLOSE_EVENT = 2
 JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 9, 0x2000
 PROCESS_TERMINATE, PROCESS_SET_QUOTA = 1, 0x100
 TCP_MAXRT = 5
+THREAD_PRIORITY_BELOW_NORMAL = -1
 
 FILETIME_OF_1970 = 116_444_736_000_000_000
 """Windows counts time in units of 100 ns since 1601."""
@@ -93,6 +94,7 @@ CreateFile = _kernel("CreateFileW", LPCWSTR, DWORD, DWORD, c_void_p, DWORD, DWOR
 CreateJobObject = _kernel("CreateJobObjectW", c_void_p, LPCWSTR, result=HANDLE)
 DeviceIoControl = _kernel("DeviceIoControl", HANDLE, DWORD, c_void_p, DWORD, c_void_p, DWORD, c_void_p, c_void_p)
 GetCurrentProcess = _kernel("GetCurrentProcess", result=HANDLE, checked=False)
+GetCurrentThread = _kernel("GetCurrentThread", result=HANDLE, checked=False)
 GetFileInformationByHandleEx = _kernel("GetFileInformationByHandleEx", HANDLE, c_int, c_void_p, DWORD)
 IsProcessorFeaturePresent = _kernel("IsProcessorFeaturePresent", DWORD, checked=False)
 LocalFree = _kernel("LocalFree", c_void_p, result=c_void_p, checked=False)
@@ -105,6 +107,7 @@ SetConsoleCtrlHandler = _kernel("SetConsoleCtrlHandler", ConsoleHandler, BOOL)
 SetFileInformationByHandle = _kernel("SetFileInformationByHandle", HANDLE, c_int, c_void_p, DWORD)
 SetFileTime = _kernel("SetFileTime", HANDLE, c_void_p, c_void_p, c_void_p)
 SetInformationJobObject = _kernel("SetInformationJobObject", HANDLE, c_int, c_void_p, DWORD)
+SetThreadPriority = _kernel("SetThreadPriority", HANDLE, c_int, checked=False)
 WriteFile = _kernel("WriteFile", HANDLE, c_void_p, DWORD, c_void_p, c_void_p)
 
 ConvertSidToStringSid = _security("ConvertSidToStringSidW", c_void_p, c_void_p)

@@ -238,6 +238,9 @@ class Windows(System):
     def advise(self, mapping: mmap.mmap, advice: Advice) -> None:
         """Do nothing. Windows reads ahead in mapped files, and reclaims their unused pages, by itself."""
 
+    def lower_thread_priority(self) -> None:
+        win32.SetThreadPriority(win32.GetCurrentThread(), win32.THREAD_PRIORITY_BELOW_NORMAL)
+
     def cores(self) -> int:
         import psutil
 

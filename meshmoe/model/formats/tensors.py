@@ -266,6 +266,14 @@ class TensorFiles:
                     f"{directory / INDEX_FILE} names tensor {key}, which {name} lacks; download the checkpoint again"
                 )
 
+    @staticmethod
+    def of_file(path: Path) -> TensorFiles:
+        """Open one safetensors file of any name. Raises as the constructor."""
+        files = TensorFiles.__new__(TensorFiles)
+        files.paths = (path,)
+        files._open(files.paths, _scan)
+        return files
+
     def _open(self, files: Iterable[Path], scan: Scan) -> None:
         """Open files that have no tensor in common.
 

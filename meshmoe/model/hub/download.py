@@ -31,6 +31,9 @@ from meshmoe.core.units import format_size
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import load_config
+from meshmoe.model.embedding.description import EmbeddingModel
+from meshmoe.model.embedding.directory import MODULES_FILE, check_settings, files_to_download, kind_of_directory
+from meshmoe.model.embedding.files import kind_of, open_embedding_model
 from meshmoe.model.gguf.files import GgufFiles
 from meshmoe.model.hub import local
 from meshmoe.model.hub.client import RangeReader, translate_errors, use_patient_client
@@ -175,8 +178,15 @@ def _safetensors_model(reader: RangeReader, files: dict[str, HubFile], work: Pat
     if "config.json" not in files:
         raise CheckpointError(f"{reader.name} has no config.json: it is not a checkpoint in Hugging Face's layout")
     fetch_one(reader, files["config.json"], work)
-    Architecture(load_config(work), reader.name)  # raises for an unsupported model
-    wanted = [file for file in files if file in _SMALL_FILES and file != "config.json"]
+    steps = files_to_download(files)
+    if steps:
+        fetch_one(reader, files[MODULES_FILE], work)
+    if kind_of_directory(work) == "generate":
+        Architecture(load_config(work), reader.name)  # raises for an unsupported model
+    else:
+        check_settings(work, reader.name)
+    files = files | {name: replace(files[name], saved_as=flat) for name, flat in steps.items()}
+    wanted = [file for file in files if file in _SMALL_FILES and file != "config.json"] + list(steps)
     indexed = set[str]()
     if INDEX_FILE in files and SINGLE_FILE not in files:
         fetch_one(reader, files[INDEX_FILE], work)
@@ -220,7 +230,7 @@ def _chosen(reader: RangeReader, files: dict[str, HubFile], wanted: Sequence[str
     return HubModel(reader.name, reader.commit, chosen, skipped_bytes)
 
 
-def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint:
+def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint | EmbeddingModel:
     """Download the files that are missing, and replace any earlier revision in the directory.
 
     Raises:
@@ -232,7 +242,7 @@ def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint:
         model = _keep_other_mmproj(model, name, directory)
         names = [file.local for file in model.all_files] + ([] if model.is_gguf else ["config.json"])
         stale = local.stale_files(directory, name, names, is_gguf=model.is_gguf)
-        looked_up = {"config.json", INDEX_FILE} if work == directory else set()
+        looked_up = {"config.json", INDEX_FILE, MODULES_FILE} if work == directory else set()
         local.note_found(directory, [file_name for file_name in names if file_name not in looked_up])
         missing = _missing(model, directory, work, progress)
         # Nothing of another revision may stay where it could look like a finished file of this one.
@@ -247,7 +257,11 @@ def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint:
         local.commit(directory, name, names, model.origin, stale)
         for path in directory.glob(".*.part"):  # left by revisions that were never finished
             system.remove(path)
-    return Checkpoint.open(directory / names[0] if model.is_gguf else directory)
+    return _open(directory / names[0] if model.is_gguf else directory)
+
+
+def _open(path: Path) -> Checkpoint | EmbeddingModel:
+    return Checkpoint.open(path) if kind_of(path) == "generate" else open_embedding_model(path)
 
 
 def _keep_other_mmproj(model: HubModel, name: str, directory: Path) -> HubModel:
@@ -320,7 +334,7 @@ def _check_staged(model: HubModel, names: Sequence[str], directory: Path, work: 
     """Open a new revision before it replaces one that works."""
     _link_unchanged(names, directory, work)
     try:
-        Checkpoint.open(work / names[0] if model.is_gguf else work)
+        _open(work / names[0] if model.is_gguf else work)
     except CheckpointError as error:
         raise CheckpointError(f"{model.origin} cannot be served, so {directory} is unchanged: {error}") from None
 
@@ -483,6 +497,6 @@ def check_heads(heads: Sequence[tuple[Path, str, int]], directory: Path, read: R
             paths = tuple(Path(made) / name for _, name, _ in heads)
             if read is not None:
                 fill_config_tensors(GgufFiles(paths), read)
-            Checkpoint.open(paths[0])
+            _open(paths[0])
         except CheckpointError as error:
             raise CheckpointError(str(error).replace(f"{made}/", "")) from None

@@ -31,6 +31,8 @@ from meshmoe.core.system import system
 from meshmoe.model.architecture import Architecture
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import load_config
+from meshmoe.model.embedding.directory import kind_of_directory
+from meshmoe.model.embedding.files import require_generator
 from meshmoe.model.formats.mlx import MlxFiles
 from meshmoe.model.formats.tensors import TensorFiles, aligned_buffer, bytes_of
 from meshmoe.model.gguf.files import GgufFiles, small_files_of
@@ -120,6 +122,7 @@ def fetch_headers(model: HubModel, work: Path, choose: Callable[[Layout], Collec
     Raises:
         CheckpointError: It is not a usable checkpoint, or the hub cannot be reached.
     """
+    require_generator(kind_of_directory(work), model.name)
     stop = threading.Event()
     use_patient_client(stop)
     reader = RangeReader(model.name, model.commit, stop)

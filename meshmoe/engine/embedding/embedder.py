@@ -1,0 +1,236 @@
+"""Serves embedding and reranking requests for one model, on a thread of its own.
+
+A request is computed in small batches that queue behind those of other requests, so a search query need not wait for a
+whole collection of documents. The thread has a low priority, so that generation on the same cores goes first.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+import torch
+import trio
+from torch import Tensor
+
+from meshmoe.core.errors import CapacityError, CheckpointError, NotReadyError, OverloadedError, RequestError
+from meshmoe.core.system import system
+from meshmoe.engine.embedding.inputs import InputEncoder, Limit, Tokens
+from meshmoe.engine.embedding.network import Network
+from meshmoe.model.embedding.description import EmbeddingModel
+from meshmoe.model.embedding.files import open_embedding_model
+from meshmoe.native.library import ThreadPool
+
+BATCH_TOKENS = 1024
+"""The tokens in one forward pass, including padding. A longer input has a pass to itself."""
+
+TOKENIZED_AT_ONCE = 64
+REQUESTS_MAX = 256
+"""More concurrent requests for one model are refused."""
+
+T = TypeVar("T")
+
+
+class Embeddings(NamedTuple):
+    """The float32 ``[inputs, dimensions]`` vectors of a request, and the number of tokens that were read."""
+
+    vectors: Tensor
+    tokens: int
+
+
+class Scores(NamedTuple):
+    """Each document's relevance as a logit, and the number of tokens that were read."""
+
+    logits: list[float]
+    tokens: int
+
+
+class _CancelledError(Exception):
+    """Ends the forward pass of a request that nobody waits for."""
+
+
+def memory_needed(path: Path) -> int:
+    """Return the bytes of memory that a model will take, without loading it. Raises as `open_embedding_model`."""
+    return _memory_bytes(open_embedding_model(path))
+
+
+def _memory_bytes(model: EmbeddingModel) -> int:
+    """Estimate the memory for the weights, the tokenizer and the largest forward pass."""
+    hidden = model.config.hidden_size
+    width = getattr(model.config, "intermediate_size", 4 * hidden)
+    activations = 4 * max(model.tokens_max, BATCH_TOKENS) * (3 * width + 8 * hidden)
+    attention_mask = 5 * model.tokens_max**2
+    return int(model.size_bytes + 500 * model.config.vocab_size + activations + attention_mask)
+
+
+class Embedder:
+    """A loaded embedding or reranking model.
+
+    Attributes:
+        kind: ``embed`` or ``rerank``.
+        family: transformers' name for its architecture.
+        tokens_max: The longest input, including special tokens.
+        memory_bytes: An estimate of the memory that it takes while it computes.
+        dimensions: The length of its vectors.
+    """
+
+    def __init__(self, model: EmbeddingModel, threads: int) -> None:
+        """Load an opened model. Blocks, and raises as `load`."""
+        self.kind, self.family, self.tokens_max = model.kind, str(model.config.model_type), model.tokens_max
+        self.memory_bytes = _memory_bytes(model)
+        self._origin, self._normalizes = model.origin, model.normalizes
+        self._encoder = InputEncoder(model)
+        self._turn = trio.CapacityLimiter(1)
+        self._requests = 0
+        self._cancelled = threading.Event()
+        self._resources = ExitStack()
+        self._worker = ThreadPoolExecutor(1, "meshmoe-embed")
+        self._network: Network | None = None
+        try:
+            self.dimensions = self._worker.submit(self._start, model, threads).result()
+        except BaseException:
+            self.close()
+            raise
+
+    @classmethod
+    def load(cls, path: Path, threads: int) -> Embedder:
+        """Load the model in a directory or GGUF file. Blocks.
+
+        Raises:
+            CheckpointError: It is damaged, not supported, or a text generation model.
+            CapacityError: There is not enough memory.
+        """
+        return cls(open_embedding_model(path), threads)
+
+    def _start(self, model: EmbeddingModel, threads: int) -> int:
+        system.lower_thread_priority()  # first, because the threads started below inherit it
+        torch.set_num_threads(threads)
+        pool = self._resources.enter_context(ThreadPool(threads))
+        self._network = Network(model, pool, self._stop_if_cancelled)
+        (sample, _) = self._encoder.plain_ids("a", self.tokens_max)
+        return int(self._forward([self._encoder.pair(sample, sample, self.tokens_max)]).shape[1])
+
+    def close(self) -> None:
+        """Free the model. Blocks until the layer that is being computed has ended."""
+        self._cancelled.set()
+        self._worker.shutdown(cancel_futures=True)
+        self._network = None
+        self._resources.close()
+
+    async def embed(
+        self,
+        inputs: Sequence[str | Sequence[int]],
+        limit: Limit,
+        *,
+        dimensions: int | None = None,
+        normalize: bool = False,
+    ) -> Embeddings:
+        """Compute a vector for each input.
+
+        Args:
+            inputs: Texts, or token ids with the model's special tokens. At least one.
+            limit: What to do with long inputs. The model's own limit applies too.
+            dimensions: How many of the leading dimensions to keep; None for all.
+            normalize: Whether to scale the vectors to unit length even if the model's files do not ask for it.
+
+        Raises:
+            RequestError: An input is invalid or too long, or the model has fewer dimensions.
+            OverloadedError: Too many requests are waiting.
+            CapacityError: Memory ran out.
+        """
+        if dimensions is not None and dimensions > self.dimensions:
+            what = f"dimensions: this model's vectors have only {self.dimensions}"
+            raise RequestError(what, param="dimensions", code="invalid_value")
+        limit = limit._replace(tokens=self._within_limits(limit.tokens))
+
+        def tokenize(index: int) -> Tokens:
+            one, where = inputs[index], f"input[{index}]" if len(inputs) > 1 else "the input"
+            return (
+                self._encoder.text(one, limit, where)
+                if isinstance(one, str)
+                else self._encoder.token_ids(one, limit, where)
+            )
+
+        vectors, tokens = await self._compute(tokenize, len(inputs))
+        vectors = vectors[:, :dimensions]
+        return Embeddings(torch.nn.functional.normalize(vectors) if normalize or self._normalizes else vectors, tokens)
+
+    async def rerank(self, query: str, documents: Sequence[str], *, document_tokens_max: int | None = None) -> Scores:
+        """Score at least one document for a query. A pair that is too long is truncated. Raises as `embed`."""
+        (query_ids, _) = await self._on_worker(partial(self._encoder.plain_ids, query, self.tokens_max))
+
+        def tokenize(index: int) -> Tokens:
+            (ids, _) = self._encoder.plain_ids(documents[index], self.tokens_max)
+            return self._encoder.pair(query_ids, ids[:document_tokens_max], self.tokens_max)
+
+        logits, tokens = await self._compute(tokenize, len(documents))
+        return Scores(logits[:, 0].tolist(), tokens)
+
+    def _within_limits(self, tokens: int) -> int:
+        return min(max(tokens, self._encoder.special_count + 1), self.tokens_max)
+
+    async def _compute(self, tokenize: Callable[[int], Tokens], count: int) -> tuple[Tensor, int]:
+        """Tokenize all inputs, so that a bad one is refused early, and then compute their vectors."""
+        if self._requests >= REQUESTS_MAX:
+            raise OverloadedError(f"{REQUESTS_MAX} requests are waiting for this model: send larger batches, or retry")
+        self._requests += 1
+        try:
+            inputs: list[Tokens] = []
+            for begin in range(0, count, TOKENIZED_AT_ONCE):
+                some = map(tokenize, range(begin, min(begin + TOKENIZED_AT_ONCE, count)))
+                await self._on_worker(partial(inputs.extend, some))
+            vectors = torch.empty(count, self.dimensions, dtype=torch.float32)
+            for batch in _batches([len(one.ids) for one in inputs]):
+                vectors[batch] = await self._on_worker(partial(self._forward, [inputs[index] for index in batch]))
+            return vectors, sum(len(one.ids) for one in inputs)
+        finally:
+            self._requests -= 1
+
+    async def _on_worker(self, function: Callable[[], T]) -> T:
+        """Run a function on the model's thread, after those of the requests that are already waiting."""
+        cancelled = threading.Event()
+
+        def run() -> T:
+            self._cancelled = cancelled
+            return function()
+
+        async with self._turn:
+            if self._network is None:
+                raise NotReadyError("the model was unloaded: send the request again")
+            try:
+                return await trio.to_thread.run_sync(self._worker.submit(run).result, abandon_on_cancel=True)
+            except _CancelledError:
+                raise NotReadyError("the model was unloaded: send the request again") from None
+            finally:
+                cancelled.set()
+
+    def _stop_if_cancelled(self) -> None:
+        if self._cancelled.is_set():
+            raise _CancelledError
+
+    def _forward(self, batch: Sequence[Tokens]) -> Tensor:
+        assert self._network is not None
+        try:
+            vectors = self._network.forward(batch)
+        except (MemoryError, RuntimeError, IndexError) as error:
+            if isinstance(error, MemoryError) or "allocate memory" in str(error):
+                raise CapacityError("there is no memory for this request: send shorter inputs, or retry") from None
+            raise CheckpointError(f"{self._origin} cannot be computed: {error}") from error
+        if not vectors.isfinite().all():
+            raise CheckpointError(f"{self._origin} produces NaN or infinity: its files are damaged; download it again")
+        return vectors
+
+
+def _batches(lengths: Sequence[int]) -> Iterator[list[int]]:
+    """Group the inputs' indices into forward passes. Similar lengths go together, so that there is little padding."""
+    order = sorted(range(len(lengths)), key=lambda index: -lengths[index])
+    begin = 0
+    while begin < len(order):
+        count = max(1, BATCH_TOKENS // lengths[order[begin]])
+        yield order[begin : begin + count]
+        begin += count

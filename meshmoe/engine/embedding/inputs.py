@@ -1,0 +1,129 @@
+"""Turns texts, token ids and query-document pairs into the token sequences that an embedding model reads."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from tokenizers import Encoding
+
+from meshmoe.core.errors import CheckpointError, RequestError
+from meshmoe.model.embedding.description import EmbeddingModel
+
+TOKEN_CHARS_MAX = 64
+"""Characters per token of the limit that are tokenized at most. It keeps a huge input from taking minutes."""
+
+
+class Tokens(NamedTuple):
+    """One input, with its special tokens.
+
+    Attributes:
+        ids: The token ids.
+        second_from: Where the tokens of the second type begin. The length, if there are none.
+    """
+
+    ids: list[int]
+    second_from: int
+
+
+class Limit(NamedTuple):
+    """How long an input may be.
+
+    Attributes:
+        tokens: The most tokens, including special ones.
+        advice: Appended to the error for a longer input. None truncates it instead.
+    """
+
+    tokens: int
+    advice: str | None
+
+
+class InputEncoder:
+    """Tokenizes the inputs of one model.
+
+    The special tokens are added here and not by the tokenizer, so that errors can state exact lengths and a query is
+    tokenized once for all its documents.
+    """
+
+    def __init__(self, model: EmbeddingModel) -> None:
+        """Find out where the model's tokenizer puts special tokens. Raises `CheckpointError` if that fails."""
+        self._tokenizer, self._prompt, self._vocabulary = model.tokenizer, model.prompt, model.config.vocab_size
+        self._tokenizer.no_truncation()
+        self._tokenizer.no_padding()
+        sample: Encoding = self._tokenizer.encode("a", "a" if model.kind == "rerank" else None)
+        own = [at for at, is_special in enumerate(sample.special_tokens_mask) if not is_special]
+        if not own:
+            raise CheckpointError(f"{model.origin}: the tokenizer produces no tokens; download the model again")
+        self._before, self._after = sample.ids[: own[0]], sample.ids[own[-1] + 1 :]
+        between = [at for at in range(own[0], own[-1]) if at not in own]
+        self._between = [sample.ids[at] for at in between]
+        self._between_first_type = sum(sample.type_ids[at] == 0 for at in between)
+        self._has_second_type = model.uses_token_types and 1 in sample.type_ids
+        self.special_count = len(self._before) + len(self._between) + len(self._after)
+
+    def text(self, text: str, limit: Limit, where: str) -> Tokens:
+        """Tokenize a text. ``where`` names it in errors.
+
+        Raises:
+            RequestError: It is empty and the model has no special tokens, or it is too long and may not be truncated.
+        """
+        ids, is_whole = self.plain_ids(self._prompt + text, limit.tokens)
+        return self._single(ids, limit, where, is_whole=is_whole)
+
+    def token_ids(self, ids: Sequence[int], limit: Limit, where: str) -> Tokens:
+        """Validate token ids that a client sent.
+
+        They must include the model's special tokens. That catches the ids of another tokenizer, which LangChain sends
+        by default, and which would give meaningless vectors.
+
+        Raises:
+            RequestError: They are not this model's, or there are too many and they may not be truncated.
+        """
+        end = len(ids) - len(self._after)
+        problem = ""
+        if any(not 0 <= token < self._vocabulary for token in (min(ids, default=0), max(ids, default=0))):
+            problem = f"token ids must be below {self._vocabulary}, this model's vocabulary size"
+        elif end < len(self._before) or [*ids[: len(self._before)], *ids[end:]] != self._before + self._after:
+            problem = (
+                f"token ids must begin with {self._before} and end with {self._after}, like this model's tokenizer's"
+            )
+        if problem:
+            raise RequestError(
+                f"{where}: {problem}; send text instead (in LangChain, set check_embedding_ctx_length=False)",
+                param="input",
+                code="invalid_value",
+            )
+        return self._single(list(ids[len(self._before) : end]), limit, where, is_whole=True)
+
+    def pair(self, query: list[int], document: list[int], tokens_max: int) -> Tokens:
+        """Join a query and a document. Tokens are dropped from the end of the longer one, as in transformers."""
+        room = tokens_max - self.special_count
+        shorter = min(len(query), len(document), room // 2)
+        if len(query) <= len(document):
+            query, document = query[:shorter], document[: room - shorter]
+        else:
+            query, document = query[: room - shorter], document[:shorter]
+        ids = [*self._before, *query, *self._between, *document, *self._after]
+        first_type = len(self._before) + len(query) + self._between_first_type
+        return Tokens(ids, first_type if self._has_second_type else len(ids))
+
+    def plain_ids(self, text: str, tokens_max: int) -> tuple[list[int], bool]:
+        """Return the token ids of a text without special tokens, and whether they cover all of it."""
+        chars_max = tokens_max * TOKEN_CHARS_MAX
+        # Unlike `encode`, the batch method releases the GIL.
+        (encoding,) = self._tokenizer.encode_batch_fast([text[:chars_max]], add_special_tokens=False)
+        return encoding.ids, len(text) <= chars_max
+
+    def _single(self, ids: list[int], limit: Limit, where: str, *, is_whole: bool) -> Tokens:
+        length = len(ids) + self.special_count
+        if limit.advice is not None and (length > limit.tokens or not is_whole):
+            has = f"{length} tokens" if is_whole else f"more than {limit.tokens * TOKEN_CHARS_MAX} characters"
+            raise RequestError(
+                f"this model's maximum context length is {limit.tokens} tokens, and {where} has {has}: {limit.advice}",
+                param="input",
+                code="context_length_exceeded",
+            )
+        if length == 0:
+            raise RequestError(f"{where} is empty", param="input", code="invalid_value")
+        whole = [*self._before, *ids[: limit.tokens - self.special_count], *self._after]
+        return Tokens(whole, len(whole))

@@ -1,0 +1,176 @@
+"""An embedding model's forward pass: a stock transformers model whose matrices stay in their stored format.
+
+Everything is computed in float32. Matrices in 16-bit or quantized formats are multiplied by the C library, so a model
+takes as much memory as its files.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from transformers import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING, MODEL_MAPPING
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.engine.embedding.inputs import Tokens
+from meshmoe.model.architecture import BUILD_LOCK, quiet_transformers
+from meshmoe.model.config_file import brief
+from meshmoe.model.embedding.description import EmbeddingModel, Pooling, Projection, read_tensor
+from meshmoe.native.library import ThreadPool
+from meshmoe.native.matrix import StoredMatrix, dequantize, pack, plain_matrix
+
+
+class _PackedLinear(nn.Module):
+    def __init__(self, matrix: StoredMatrix, bias: Tensor | None, threads: ThreadPool) -> None:
+        super().__init__()
+        self._matrix, self._threads = pack(matrix, bias), threads
+        self.weight = torch.empty(0)  # some models read its dtype
+
+    def forward(self, x: Tensor) -> Tensor:
+        y = self._matrix(x.reshape(-1, x.shape[-1]), self._threads.address)
+        return y.contiguous().view(*x.shape[:-1], -1)
+
+
+class _StoredEmbedding(nn.Module):
+    def __init__(self, matrix: StoredMatrix, scale: float) -> None:
+        super().__init__()
+        self._matrix, self._scale = matrix, scale
+        self.weight = torch.empty(0)
+
+    def forward(self, ids: Tensor) -> Tensor:
+        distinct, places = ids.unique(return_inverse=True)
+        return (torch.from_numpy(dequantize(self._matrix.rows(distinct))) * self._scale)[places]
+
+
+class Network:
+    """A loaded model. It must be used on one thread at a time."""
+
+    def __init__(self, model: EmbeddingModel, threads: ThreadPool, before_layer: Callable[[], None]) -> None:
+        """Load the weights.
+
+        Args:
+            model: The model's files.
+            threads: Multiply the packed matrices.
+            before_layer: Called before every layer. It may raise to end a forward pass.
+
+        Raises:
+            CheckpointError: Tensors are missing, do not fit the configuration, or cannot be read.
+        """
+        self._model = model
+        self._module = _load(model, threads)
+        self._projections = [_load_projection(one) for one in model.projections]
+        for layers in self._module.modules():
+            for layer in layers if isinstance(layers, nn.ModuleList) else ():
+                layer.register_forward_pre_hook(lambda *_: before_layer())
+
+    @torch.inference_mode()
+    def forward(self, batch: Sequence[Tokens]) -> Tensor:
+        """Return each input's vector before normalization, or for a reranker its score as a vector of one logit."""
+        lengths = torch.tensor([len(tokens.ids) for tokens in batch])
+        longest = int(lengths.max())
+        padding = getattr(self._model.config, "pad_token_id", None) or 0
+        positions = torch.arange(longest)
+        mask = positions < lengths[:, None]
+        ids = torch.tensor([tokens.ids + [padding] * (longest - len(tokens.ids)) for tokens in batch])
+        inputs = {"input_ids": ids, "attention_mask": mask.long()}
+        if self._model.uses_token_types:
+            second_from = torch.tensor([tokens.second_from for tokens in batch])
+            inputs["token_type_ids"] = ((positions >= second_from[:, None]) & mask).long()
+        output: Tensor = self._module(**inputs)[0]
+        if self._model.kind == "rerank":
+            return output
+        vectors = torch.cat([_pool(mode, output, mask) for mode in self._model.pooling], dim=-1)
+        for project in self._projections:
+            vectors = project(vectors)
+        return vectors
+
+
+def _pool(mode: Pooling, states: Tensor, mask: Tensor) -> Tensor:
+    """Pool ``[inputs, positions, hidden]`` states. ``mask`` is true for the tokens, which precede the padding."""
+    lengths = mask.sum(dim=1)
+    if mode == "cls":
+        return states[:, 0]
+    if mode == "lasttoken":
+        return states[torch.arange(len(states)), lengths - 1]
+    if mode == "max":
+        return states.masked_fill(~mask[..., None], -torch.inf).amax(dim=1)
+    weights = (mask.cumsum(dim=1) * mask if mode == "weightedmean" else mask).float()
+    total = weights.sum(dim=1, keepdim=True)
+    return (weights[:, None] @ states)[:, 0] / (total.sqrt() if mode == "mean_sqrt_len_tokens" else total)
+
+
+def _load_projection(projection: Projection) -> Callable[[Tensor], Tensor]:
+    files = projection.files
+    weight = read_tensor(files, "linear.weight").float()
+    bias = read_tensor(files, "linear.bias").float() if "linear.bias" in files.tensors else None
+
+    def project(x: Tensor) -> Tensor:
+        y = nn.functional.linear(x, weight, bias)
+        return y.tanh() if projection.tanh else y
+
+    return project
+
+
+def _load(model: EmbeddingModel, threads: ThreadPool) -> nn.Module:
+    """Build the transformers model, and move its matrices to the C library unless they are float32.
+
+    ``from_pretrained`` knows the tensor names of every family's safetensors, but no GGUF format. So it gets a
+    placeholder without memory for each GGUF matrix, which is read afterwards.
+    """
+    state: dict[str, Tensor] = {}
+    later: set[str] = set()
+    for name, weight in model.weights.items():
+        if model.is_gguf and len(weight.shape) == 2 and model.files.tensors[weight.key].dtype != "F32":
+            later.add(name)
+            state[name] = torch.zeros(()).expand(weight.shape)
+        else:
+            state[name] = model.tensor(name)
+    module = _from_pretrained(model, state, max(state.values(), key=Tensor.numel).dtype)
+    state.clear()  # so that packing a matrix frees its stored form
+    for path in [path for path, _ in module.named_modules()]:
+        part: Any = module.get_submodule(path)
+        if (name := f"{path}.weight") in later:
+            matrix = model.matrix(name)
+        elif isinstance(part, nn.Linear | nn.Embedding) and part.weight.dtype != torch.float32:
+            matrix = plain_matrix(part.weight.data)
+        else:
+            continue
+        if type(part) is nn.Linear:
+            bias = None if part.bias is None else part.bias.data.float()
+            module.set_submodule(path, _PackedLinear(matrix, bias, threads))
+        elif part is module.get_input_embeddings():
+            module.set_submodule(path, _StoredEmbedding(matrix, float(getattr(part, "embed_scale", 1.0))))
+        else:
+            part.weight = nn.Parameter(torch.from_numpy(dequantize(matrix)))
+    converted: nn.Module = module.float().requires_grad_(False)
+    return converted
+
+
+def _from_pretrained(model: EmbeddingModel, state: dict[str, Tensor], dtype: torch.dtype) -> Any:
+    config = copy.deepcopy(model.config)
+    config.use_cache = False
+    classes: Any = MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING if model.kind == "rerank" else MODEL_MAPPING
+    with BUILD_LOCK, quiet_transformers():
+        try:
+            module, info = classes[type(config)].from_pretrained(
+                None,
+                config=config,
+                state_dict=state,
+                dtype=dtype,
+                output_loading_info=True,
+                ignore_mismatched_sizes=True,  # reported below, in one line
+            )
+        except Exception as error:
+            raise CheckpointError(f"{model.origin} cannot be loaded: {brief(error)}") from error
+    for name, stored, wanted in sorted(info["mismatched_keys"]):
+        raise CheckpointError(
+            f"{model.origin}: {name} has the shape {list(stored)}, but the configuration says {list(wanted)}; "
+            "the files do not belong together"
+        )
+    # BERT's own pooler feeds only classification heads, so embedding models often leave it out.
+    for name in sorted(name for name in info["missing_keys"] if not name.startswith("pooler.")):
+        raise CheckpointError(f"{model.origin}: tensors for {name} are missing; the checkpoint is incomplete")
+    return module

@@ -1,0 +1,1 @@
+"""Embedding and reranking models on disk, in safetensors or GGUF."""

@@ -1,0 +1,53 @@
+"""Tells embedding and reranking models from text generators, and opens them in either format."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.model.embedding.description import KIND_NAMES, ROUTES, EmbeddingModel, ModelKind
+from meshmoe.model.embedding.directory import kind_of_directory, open_directory
+from meshmoe.model.embedding.gguf import kind_of_metadata, open_gguf
+from meshmoe.model.gguf.files import GgufFiles, find_gguf, read_metadata
+from meshmoe.model.hub.local import finish_commit, has_safetensors
+
+
+def kind_of(path: Path) -> ModelKind:
+    """Tell what the model in a directory or GGUF file is for. Only its configuration or header is read.
+
+    Raises:
+        CheckpointError: A directory has several GGUF models, or shards are missing.
+    """
+    finish_commit(path)
+    if gguf := _gguf_files(path):
+        return kind_of_metadata(read_metadata(gguf[0]))
+    return kind_of_directory(path)
+
+
+def open_embedding_model(path: Path) -> EmbeddingModel:
+    """Open an embedding or reranking model in a directory or GGUF file.
+
+    Raises:
+        CheckpointError: It is damaged, not supported, or a text generation model.
+    """
+    if (kind := kind_of(path)) == "generate":
+        raise CheckpointError(f"{path} is {KIND_NAMES[kind]}: choose an embedding or reranking model")
+    gguf = _gguf_files(path)
+    return open_gguf(GgufFiles(gguf)) if gguf else open_directory(path)
+
+
+def require_generator(kind: ModelKind, origin: object) -> None:
+    """Refuse to make an embedding or reranking model the model of a mesh.
+
+    Raises:
+        CheckpointError: It is one.
+    """
+    if kind != "generate":
+        raise CheckpointError(
+            f"{origin} is {KIND_NAMES[kind]}, and a mesh's model must generate text: every node serves the models that "
+            f"it has fetched beside the mesh's, so name this one in a request to {ROUTES[kind]}"
+        )
+
+
+def _gguf_files(path: Path) -> tuple[Path, ...]:
+    return () if has_safetensors(path) else find_gguf(path)

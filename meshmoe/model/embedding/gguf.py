@@ -1,0 +1,226 @@
+"""Reads an embedding model or a cross-encoder from a GGUF file.
+
+llama.cpp's converter stores XLM-RoBERTa as ``bert`` too, after cutting off the unused first positions. It drops the
+projections that some models apply after pooling, so vectors equal llama.cpp's. They are always normalized.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from tokenizers import AddedToken, Regex, Tokenizer, models, normalizers, pre_tokenizers, processors
+from transformers import AutoConfig
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.model.config_file import brief
+from meshmoe.model.embedding.description import TOKENS_MAX, EmbeddingModel, ModelKind, Pooling, Weight
+from meshmoe.model.gguf.config import config_of
+from meshmoe.model.gguf.files import GgufFiles
+from meshmoe.model.gguf.metadata import Metadata
+from meshmoe.model.gguf.tokenizer import tokenizer_of
+
+_POOLING: dict[int, Pooling] = {1: "mean", 2: "cls", 3: "lasttoken"}
+_RANK = 4
+"""Values of ``pooling_type``."""
+
+_CONTROL = 3
+"""The ``token_type`` of special tokens."""
+
+_ENCODER_INPUT = {
+    "token_embd": "embeddings.word_embeddings",
+    "token_types": "embeddings.token_type_embeddings",
+    "position_embd": "embeddings.position_embeddings",
+    "token_embd_norm": "embeddings.LayerNorm",
+}
+_DECODER = {
+    "token_embd": "embed_tokens",
+    "output_norm": "norm",
+    "blk.attn_norm": "layers.{}.input_layernorm",
+    "blk.attn_output": "layers.{}.self_attn.o_proj",
+    "blk.ffn_norm": "layers.{}.post_attention_layernorm",
+    **{f"blk.attn_{part}": f"layers.{{}}.self_attn.{part}_proj" for part in "qkv"},
+    **{f"blk.attn_{part}_norm": f"layers.{{}}.self_attn.{part}_norm" for part in "qk"},
+    **{f"blk.ffn_{part}": f"layers.{{}}.mlp.{part}_proj" for part in ("gate", "up", "down")},
+}
+_MODULES = {
+    "bert": {
+        **_ENCODER_INPUT,
+        "blk.attn_q": "encoder.layer.{}.attention.self.query",
+        "blk.attn_k": "encoder.layer.{}.attention.self.key",
+        "blk.attn_v": "encoder.layer.{}.attention.self.value",
+        "blk.attn_output": "encoder.layer.{}.attention.output.dense",
+        "blk.attn_output_norm": "encoder.layer.{}.attention.output.LayerNorm",
+        "blk.ffn_up": "encoder.layer.{}.intermediate.dense",
+        "blk.ffn_down": "encoder.layer.{}.output.dense",
+        "blk.layer_output_norm": "encoder.layer.{}.output.LayerNorm",
+        "cls": "pooler.dense",
+        "cls.output": "classifier",
+    },
+    "nomic-bert": {
+        **_ENCODER_INPUT,
+        **{name: ours for name, ours in _DECODER.items() if name.startswith("blk.") and "norm" not in name},
+        "blk.attn_output_norm": "layers.{}.post_attention_layernorm",
+        "blk.layer_output_norm": "layers.{}.post_mlp_layernorm",
+    },
+    "qwen2": _DECODER,
+    "qwen3": _DECODER,
+}
+"""transformers' name for each module, by architecture and GGUF name. ``{}`` stands for the layer."""
+
+_TENSOR = re.compile(r"(?:blk\.(?P<layer>\d+)\.)?(?P<module>.+)\.(?P<leaf>weight|bias)\Z")
+
+
+def kind_of_metadata(entries: Mapping[str, Any]) -> ModelKind:
+    """Tell what a GGUF model is for."""
+    architecture = str(entries.get("general.architecture"))
+    pooling = entries.get(f"{architecture}.pooling_type")
+    if pooling in (*_POOLING,):
+        return "embed"
+    # The converter gives cross-encoders no pooling type.
+    return "rerank" if pooling == _RANK or "bert" in architecture else "generate"
+
+
+def open_gguf(files: GgufFiles) -> EmbeddingModel:
+    """Open a model for which `kind_of_metadata` is ``embed`` or ``rerank``.
+
+    Raises:
+        CheckpointError: It is damaged or not supported.
+    """
+    origin = str(files.paths[0])
+    data, kind = Metadata(files.metadata, files.tensors), kind_of_metadata(files.metadata)
+    instead = "use the model's safetensors checkpoint"
+    if data.architecture not in _MODULES:
+        raise CheckpointError(
+            f"{origin}: GGUF embedding models of the architecture {data.architecture!r} are not supported (supported: "
+            f"{', '.join(_MODULES)}); {instead}"
+        )
+    is_encoder = "bert" in data.architecture
+    if data.get("attention.causal", not is_encoder) == is_encoder:
+        raise CheckpointError(f"{origin}: its attention mask is not the usual one of {data.architecture}; {instead}")
+    if kind == "rerank" and not is_encoder:
+        raise CheckpointError(f"{origin} is not a cross-encoder with one score, the only supported kind of reranker")
+    if kind == "rerank" and not {"cls.weight", "cls.output.weight"} <= files.tensors.keys():
+        raise CheckpointError(f"{origin} has neither a pooling type nor a whole classification head; {instead}")
+    try:
+        settings = _encoder_config(data) if is_encoder else config_of(data, origin)
+        config = AutoConfig.for_model(**{name: value for name, value in settings.items() if value is not None})
+        tokenizer = _encoder_tokenizer(data) if is_encoder else tokenizer_of(data, files.paths[0]).backend_tokenizer
+    except CheckpointError:
+        raise
+    except Exception as error:  # the libraries raise many kinds of errors for damaged metadata
+        raise CheckpointError(f"{origin}: its metadata cannot be used ({brief(error)}); {instead}") from error
+    return EmbeddingModel(
+        origin=origin,
+        kind=kind,
+        config=config,
+        files=files,
+        weights=_weights(data, kind, origin),
+        tokenizer=tokenizer,
+        tokens_max=min(config.max_position_embeddings, TOKENS_MAX),
+        uses_token_types=is_encoder and config.type_vocab_size > 1,
+        pooling=() if kind == "rerank" else (_POOLING[data.get("pooling_type")],),
+        normalizes=True,
+    )
+
+
+def _encoder_config(data: Metadata) -> dict[str, Any]:
+    vocabulary, hidden = data.tensors["token_embd.weight"].shape
+    config = {
+        "vocab_size": vocabulary,
+        "hidden_size": hidden,
+        "type_vocab_size": _shape(data, "token_types.weight")[0],
+        "num_hidden_layers": data.layers,
+        "num_attention_heads": data.get("attention.head_count"),
+        "intermediate_size": data.rows("ffn_up"),
+        "layer_norm_eps": data.get("attention.layer_norm_epsilon"),
+        "num_labels": 1,
+    }
+    if data.architecture == "bert":
+        return config | {"model_type": "bert", "max_position_embeddings": _shape(data, "position_embd.weight")[0]}
+    rope = {"rope_type": "default", "rope_theta": data.get("rope.freq_base", 10000.0)}
+    length = data.get("context_length")
+    return config | {"model_type": "nomic_bert", "max_position_embeddings": length, "rope_parameters": rope}
+
+
+def _shape(data: Metadata, key: str) -> tuple[int, ...]:
+    """Return a tensor's shape. llama.cpp's tools store a matrix with one row as a vector."""
+    shape = data.tensors[key].shape
+    return (1, *shape) if len(shape) == 1 and key in ("token_types.weight", "cls.output.weight") else shape
+
+
+def _weights(data: Metadata, kind: ModelKind, origin: str) -> dict[str, Weight]:
+    modules, weights = _MODULES[data.architecture], {}
+    for key, spec in data.tensors.items():
+        match = _TENSOR.match(key)
+        name = "" if match is None else match["module"] if match["layer"] is None else f"blk.{match['module']}"
+        parts = {name: Weight(key, _shape(data, key))}
+        if name == "blk.attn_qkv":
+            shape = (spec.shape[0] // 3, *spec.shape[1:])
+            parts = {f"blk.attn_{one}": Weight(key, shape, index * shape[0]) for index, one in enumerate("qkv")}
+        if name == "output" or (name.startswith("cls") and kind == "embed"):
+            continue
+        if match is None or not parts.keys() <= modules.keys():
+            raise CheckpointError(
+                f"{origin}: the tensor {key} is not supported; use the model's safetensors checkpoint"
+            )
+        prefix = "bert." if kind == "rerank" and name != "cls.output" else ""
+        for part, weight in parts.items():
+            weights[f"{prefix}{modules[part].format(match['layer'])}.{match['leaf']}"] = weight
+    return weights
+
+
+def _encoder_tokenizer(data: Metadata) -> Tokenizer:
+    """Build BERT's WordPiece tokenizer or XLM-RoBERTa's unigram one. llama.cpp spells a key ``seperator``."""
+    entries = {key.removeprefix("tokenizer.ggml."): value for key, value in data.entries.items()}
+    tokens, kinds = entries["tokens"], entries["token_type"]
+    if entries["model"] == "bert":
+        tokenizer = _wordpiece(entries)
+        first = entries.get("cls_token_id", entries.get("bos_token_id", 101))
+        last, pair = entries.get("seperator_token_id", 102), "[CLS] $A [SEP] $B:1 [SEP]:1"
+    elif entries["model"] == "t5":
+        tokenizer = _unigram(entries)
+        first = entries.get("bos_token_id", 0)
+        last, pair = entries.get("eos_token_id", 2), "[CLS] $A [SEP] [SEP] $B [SEP]"
+    else:
+        raise ValueError(f"the tokenizer {entries['model']!r} is not supported")
+    control = [token for token, kind in zip(tokens, kinds, strict=True) if kind == _CONTROL]
+    tokenizer.add_special_tokens([AddedToken(token, normalized=False) for token in control])
+    tokenizer.post_processor = processors.TemplateProcessing(
+        single="[CLS] $A [SEP]", pair=pair, special_tokens=[("[CLS]", first), ("[SEP]", last)]
+    )
+    return tokenizer
+
+
+def _wordpiece(entries: Mapping[str, Any]) -> Tokenizer:
+    """The converter marks the start of a word with U+2581, where WordPiece marks its continuation with ``##``."""
+
+    def original(token: str, kind: int) -> str:
+        if kind == _CONTROL or re.fullmatch(r"\[.+\]", token):
+            return token
+        return token.removeprefix("\u2581") if token.startswith("\u2581") else f"##{token}"
+
+    tokens = list(map(original, entries["tokens"], entries["token_type"]))
+    vocabulary = {token: number for number, token in enumerate(tokens)}
+    tokenizer = Tokenizer(models.WordPiece(vocabulary, unk_token=tokens[entries.get("unknown_token_id", 100)]))
+    # Older files do not say whether the model is cased, but only a cased vocabulary has capital letters.
+    lowercase = entries.get("normalizer.lowercase", "A" not in vocabulary)
+    strip_accents = entries.get("normalizer.strip_accents", lowercase)
+    tokenizer.normalizer = normalizers.BertNormalizer(lowercase=lowercase, strip_accents=strip_accents)
+    tokenizer.pre_tokenizer = pre_tokenizers.BertPreTokenizer()
+    return tokenizer
+
+
+def _unigram(entries: Mapping[str, Any]) -> Tokenizer:
+    pieces = list(zip(entries["tokens"], entries["scores"], strict=True))
+    tokenizer = Tokenizer(models.Unigram(pieces, entries.get("unknown_token_id", 3), byte_fallback=False))
+    steps = []
+    if table := entries.get("precompiled_charsmap"):
+        steps.append(normalizers.Precompiled(bytes(byte & 0xFF for byte in table)))
+    if entries.get("remove_extra_whitespaces"):
+        steps += [normalizers.Strip(), normalizers.Replace(Regex(" {2,}"), " ")]
+    tokenizer.normalizer = normalizers.Sequence(steps)
+    prefix = "always" if entries.get("add_space_prefix", True) else "never"
+    tokenizer.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme=prefix)
+    return tokenizer

@@ -1,0 +1,208 @@
+"""Embedding and reranking models compute what transformers does, from safetensors and GGUF files."""
+
+import json
+import threading
+from contextlib import closing
+from functools import partial
+
+import gguf
+import pytest
+import torch
+import trio
+from safetensors.torch import load_file, save_file
+
+from meshmoe.core.errors import CheckpointError, RequestError
+from meshmoe.engine.embedding import Embedder, embedder, kind_of, memory_needed
+from meshmoe.engine.embedding.inputs import Limit
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.model.checkpoint import Checkpoint
+from tests.model.embedding_models import TEXTS, TOKENS_MAX, hidden_states, logits, make_model, write_gguf, write_json
+
+TRUNCATE = Limit(10_000, None)
+REFUSE = Limit(10_000, "shorten it")
+LONG = "the mesh, " * 40
+
+POOLED = {
+    "mean": lambda states: states.mean(0),
+    "cls": lambda states: states[0],
+    "lasttoken": lambda states: states[-1],
+    "max": lambda states: states.amax(0),
+    "mean_sqrt_len_tokens": lambda states: states.sum(0) / len(states) ** 0.5,
+    "weightedmean": lambda states: (w := torch.arange(1.0, len(states) + 1)) @ states / w.sum(),
+}
+
+
+def embed(path, inputs, limit=TRUNCATE, **options):
+    with closing(Embedder.load(path, 1)) as model:
+        return trio.run(partial(model.embed, inputs, limit, **options))
+
+
+def rerank(path, query, documents):
+    with closing(Embedder.load(path, 1)) as model:
+        return trio.run(model.rerank, query, documents).logits
+
+
+def expected(directory, pooling, texts=TEXTS):
+    return torch.stack([POOLED[pooling](states) for states in hidden_states(directory, texts)])
+
+
+def unit(vectors):
+    return torch.nn.functional.normalize(vectors)
+
+
+@pytest.fixture(scope="module")
+def bert(tmp_path_factory):
+    return make_model(tmp_path_factory.mktemp("models") / "bert")
+
+
+@pytest.mark.parametrize(
+    ("family", "pooling", "dtype"),
+    [
+        ("bert", "mean", torch.float32),
+        ("qwen3", "lasttoken", torch.bfloat16),
+        pytest.param("xlm-roberta", "cls", torch.float16, marks=pytest.mark.slow),
+        pytest.param("mpnet", "mean", torch.float16, marks=pytest.mark.slow),
+        pytest.param("nomic_bert", "mean", torch.bfloat16, marks=pytest.mark.slow),
+        pytest.param("modernbert", "cls", torch.bfloat16, marks=pytest.mark.slow),
+        pytest.param("gemma3_text", "mean", torch.bfloat16, marks=pytest.mark.slow),
+    ],
+)
+def test_vectors_equal_those_of_transformers(family, pooling, dtype, tmp_path):
+    path = make_model(tmp_path / "model", family, pooling=pooling, dtype=dtype)
+    found = embed(path, [*TEXTS, LONG]).vectors
+    torch.testing.assert_close(found, unit(expected(path, pooling, [*TEXTS, LONG])), atol=2e-5, rtol=0)
+
+
+def test_pooling_and_normalization_come_from_the_files(tmp_path):
+    path = make_model(tmp_path / "model", pooling=list(POOLED), normalize=False)
+    states = hidden_states(path, TEXTS)
+    wanted = torch.stack([torch.cat([pool(one) for pool in POOLED.values()]) for one in states])
+    torch.testing.assert_close(embed(path, TEXTS).vectors, wanted, atol=1e-4, rtol=0)
+    legacy = {"pooling_mode_cls_token": True, "pooling_mode_mean_tokens": False}
+    (path / "1_Pooling" / "config.json").write_text(json.dumps(legacy, indent=1), "utf-16", newline="\r\n")
+    write_json(path / "sentence_bert_config.json", {"max_seq_length": 8})
+    write_json(path / "config_sentence_transformers.json", {"prompts": {"q": "node "}, "default_prompt_name": "q"})
+    found = embed(path, ["the mesh the mesh the mesh"], dimensions=5, normalize=True)
+    torch.testing.assert_close(found.vectors, unit(expected(path, "cls", ["node the mesh the mesh the"])[:, :5]))
+    assert found.tokens == 8
+
+
+def test_a_projection_follows_the_pooling(tmp_path):
+    path = make_model(tmp_path / "model", dense=True)
+    weights = load_file(path / "2_Dense" / "model.safetensors")
+    wanted = (expected(path, "mean") @ weights["linear.weight"].T + weights["linear.bias"]).tanh()
+    torch.testing.assert_close(embed(path, TEXTS).vectors, unit(wanted))
+
+
+@pytest.mark.parametrize(
+    ("family", "pooling", "kind", "tolerance"),
+    [
+        ("bert", "mean", "F16", 1e-3),
+        ("qwen3", "lasttoken", "Q8_0", 3e-2),
+        pytest.param("bert", "cls", "Q8_0", 3e-2, marks=pytest.mark.slow),
+        pytest.param("nomic_bert", "mean", "F16", 1e-3, marks=pytest.mark.slow),
+        pytest.param("nomic_bert", "mean", "F32", 1e-5, marks=pytest.mark.slow),
+    ],
+)
+def test_gguf_files_give_the_vectors_of_their_source(family, pooling, kind, tolerance, tmp_path):
+    source = make_model(tmp_path / "model", family, pooling=pooling)
+    number = gguf.PoolingType[pooling.removesuffix("token").upper()]
+    path = write_gguf(source, tmp_path / "model.gguf", number, gguf.GGMLQuantizationType[kind])
+    assert kind_of(path) == "embed"
+    torch.testing.assert_close(embed(path, TEXTS).vectors, unit(expected(source, pooling)), atol=tolerance, rtol=0)
+
+
+@pytest.mark.parametrize("family", ["bert", pytest.param("xlm-roberta", marks=pytest.mark.slow)])
+def test_scores_equal_those_of_transformers(family, tmp_path):
+    path = make_model(tmp_path / "model", family, pooling="rerank")
+    for query in ("the mesh", LONG[:100], LONG):
+        assert rerank(path, query, [*TEXTS, LONG]) == pytest.approx(logits(path, query, [*TEXTS, LONG]), abs=1e-4)
+
+
+def test_a_gguf_reranker_needs_its_whole_head(tmp_path):
+    source = make_model(tmp_path / "model", pooling="rerank")
+    whole = write_gguf(source, tmp_path / "whole.gguf", None)
+    assert rerank(whole, "node", TEXTS) == pytest.approx(logits(source, "node", TEXTS), abs=5e-3)
+    with pytest.raises(CheckpointError, match="whole classification head"):
+        memory_needed(write_gguf(source, tmp_path / "part.gguf", None, without=["cls"]))
+
+
+def test_token_ids_must_be_the_models_own(bert):
+    torch.testing.assert_close(embed(bert, [[2, 5, 6, 3]]).vectors, embed(bert, ["the mesh"]).vectors)
+    for ids, words in (([5, 6], r"begin with \[2\] and end with \[3\]"), ([2, 99_999, 3], "below 63"), ([], "begin")):
+        with pytest.raises(RequestError, match=rf"input\[1\]: .*{words}.*check_embedding_ctx_length"):
+            embed(bert, [[2, 3], ids])
+
+
+def test_long_input_is_refused_with_its_length(bert):
+    with pytest.raises(RequestError, match=rf"is {TOKENS_MAX} tokens, and input\[1\] has 122 tokens: shorten it"):
+        embed(bert, ["a", LONG], REFUSE)
+    with pytest.raises(RequestError, match="the input has more than 3072 characters"):
+        embed(bert, [" " * 10_000_000 + "a"], REFUSE)
+    with pytest.raises(RequestError, match="have only 32"):
+        embed(bert, ["a"], dimensions=33)
+
+
+def test_a_query_does_not_wait_for_a_large_batch_and_cancelling_stops_the_batch(bert, monkeypatch):
+    monkeypatch.setattr(embedder, "BATCH_TOKENS", 1)
+    passes, forward, begun = [], Embedder._forward, threading.Event()
+
+    def counted(self, batch):
+        passes.append(len(batch[0].ids))
+        begun.set()
+        return forward(self, batch)
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(model.embed, ["the mesh"] * 2000, TRUNCATE)
+            await trio.to_thread.run_sync(begun.wait)
+            await model.embed(["a"], TRUNCATE)
+            nursery.cancel_scope.cancel()
+        return await model.embed(["a"], TRUNCATE)
+
+    with closing(Embedder.load(bert, 1)) as model:
+        monkeypatch.setattr(Embedder, "_forward", counted)
+        assert trio.run(main).tokens == 3
+    assert passes.count(3) == 2
+    assert len(passes) < 1000
+
+
+def drop_tensor(path):
+    tensors = load_file(path / "model.safetensors")
+    del tensors["encoder.layer.1.output.dense.weight"]
+    save_file(tensors, path / "model.safetensors")
+
+
+def spoil_tensor(path):
+    tensors = load_file(path / "model.safetensors")
+    tensors["encoder.layer.1.output.dense.weight"][0, 0] = torch.nan
+    save_file(tensors, path / "model.safetensors")
+
+
+@pytest.mark.parametrize(
+    ("damage", "words"),
+    [
+        (lambda path: (path / "modules.json").unlink(), "has no modules.json"),
+        (lambda path: (path / "modules.json").write_text("[{"), "modules.json cannot be used"),
+        (lambda path: write_json(path / "modules.json", [{"type": "own.Pooling"}]), "own.Pooling, which are not"),
+        (lambda path: write_json(path / "modules.json", [{"type": "x", "path": "../y"}]), "modules.json cannot be"),
+        (lambda path: (path / "1_Pooling" / "config.json").unlink(), "config.json is missing"),
+        (lambda path: write_json(path / "1_Pooling" / "config.json", {"pooling_mode": "new"}), "cannot be used"),
+        (drop_tensor, "output.dense.weight are missing"),
+        (spoil_tensor, "NaN"),
+    ],
+)
+def test_a_damaged_model_is_refused(damage, words, tmp_path):
+    path = make_model(tmp_path / "model")
+    damage(path)
+    with pytest.raises(CheckpointError, match=words):
+        Embedder.load(path, 1)
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("meshmoe-embed")]
+
+
+def test_embedding_models_and_generators_are_not_confused(bert):
+    assert (kind_of(bert), kind_of(bundled_model_dir())) == ("embed", "generate")
+    with pytest.raises(CheckpointError, match=r"is an embedding model.*/v1/embeddings"):
+        Checkpoint.open(bert)
+    with pytest.raises(CheckpointError, match="is a text generation model"):
+        Embedder.load(bundled_model_dir(), 1)
