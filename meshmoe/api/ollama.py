@@ -31,6 +31,7 @@ from meshmoe.api.openai.chat import arguments_object, ask, call_id, content_logp
 from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, Tool
 from meshmoe.api.prompt.chat_template import has_assistant_prefill
 from meshmoe.api.prompt.content import attachments_of, without_billing_line
+from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.reasoning import ON
 from meshmoe.api.prompt.request_body import (
     TOP_LOGPROBS_MAX,
@@ -106,6 +107,7 @@ class GenerateBody(OllamaBody, kw_only=True):
     raw: bool | None = None
     context: list[int] | None = None
     template: str | None = None
+    suffix: str | None = None
 
 
 async def chat(request: Request) -> ASGIApp:
@@ -117,12 +119,14 @@ async def chat(request: Request) -> ASGIApp:
 
 
 async def generate(request: Request) -> ASGIApp:
-    """Answer ``POST /api/generate`` as a one-turn chat, or as a plain completion for ``raw`` and for base models."""
+    """Answer ``POST /api/generate`` as a one-turn chat, or as a completion for ``raw``, ``suffix`` and base models."""
     body = await read_request(request, GenerateBody)
     if body.template:
         raise unsupported("template", "the model's own is used; send raw: true and an already formatted prompt")
     if body.raw and body.context:
         raise unsupported("context", "it cannot be combined with raw")
+    if body.suffix:
+        return await _fill_in(request, body, body.suffix)
     if not body.prompt and not body.images:
         return await _load_or_unload(request, body)
     service = await use_model(request)
@@ -190,7 +194,22 @@ async def _continue(request: Request, body: GenerateBody, text: str) -> ASGIApp:
     ids = await encoder.encode(text, special_tokens=not begun, param="prompt")
     if body.context:
         ids = encoder.check_ids([*body.context, *ids])
-    fields = GenerationFields(**_sampling(body))
+    return await _complete(request, body, ids)
+
+
+async def _fill_in(request: Request, body: GenerateBody, suffix: str) -> ASGIApp:
+    for name in ("images", "context", "raw"):
+        if getattr(body, name):
+            raise unsupported(name, "it cannot be combined with suffix")
+    service = await use_model(request)
+    service.require_ready()
+    prompt = await infill_prompt(service, encoder_of(request, service), body.prompt or "", suffix)
+    return await _complete(request, body, *prompt)
+
+
+async def _complete(request: Request, body: GenerateBody, ids: tuple[int, ...], stops: Sequence[int] = ()) -> ASGIApp:
+    service = await use_model(request)
+    fields = with_stop_tokens(GenerationFields(**_sampling(body)), stops)
     schema = schema_of(fields)
     params = sampling_params(
         fields,

@@ -10,6 +10,7 @@ from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import local_models, registry_of, selection_of
+from meshmoe.api.prompt.infill import can_infill
 from meshmoe.api.prompt.request_body import decode_json
 from meshmoe.api.streaming import model_of
 from meshmoe.api.tools.model_formats import tool_format_of
@@ -130,6 +131,7 @@ def _abilities(card: ModelCard) -> list[str]:
     form, own = tool_format_of(tokenizer), getattr(tokenizer, "response_template", None) is not None
     abilities = {
         "tools": tokenizer.chat_template and (own or (form is not None and form.calls_tools)),
+        "insert": can_infill(tokenizer),
         "vision": card.has_vision,
         "thinking": own or (form is not None and form.reasons(tokenizer)),
     }

@@ -14,6 +14,7 @@ from typing import Any
 
 import click
 
+from meshmoe.api.http.lan import load_tls, parse_network
 from meshmoe.api.http.listeners import (
     listen_http,
     listening_unix_socket,
@@ -97,13 +98,26 @@ Join it, with the token that the first node or `meshmoe token new` prints:
 @click.option(
     "--http",
     metavar="HOST:PORT",
-    help="Also serve the API and the web page on this TCP address. An address other than loopback needs an API key.",
+    help="Also serve the API and the web page on this TCP address. An address other than loopback needs an API key or "
+    "--trust-network.",
 )
 @click.option(
     "--api-key-file",
     type=PATH,
     metavar="FILE",
     help="Require the API key in the first line of FILE for requests to --http.  [default: $MESHMOE_API_KEY]",
+)
+@click.option(
+    "--trust-network",
+    "trusted_networks",
+    multiple=True,
+    metavar="NETWORK",
+    help="Let machines in NETWORK, such as 192.168.1.0/24, run inference through --http without the API key. "
+    "Can be repeated.",
+)
+@click.option("--tls-cert", type=PATH, metavar="FILE", help="Serve HTTPS on --http, with this PEM certificate chain.")
+@click.option(
+    "--tls-key", type=PATH, metavar="FILE", help="The certificate's private key, unless it is in the same file."
 )
 @click.option(
     "--cors-origin",
@@ -278,6 +292,9 @@ def join(  # noqa: D103 - the help text stands above
     socket_path: Path,
     http: str | None,
     api_key_file: Path | None,
+    trusted_networks: tuple[str, ...],
+    tls_cert: Path | None,
+    tls_key: Path | None,
     cors_origins: tuple[str, ...],
     images_from: tuple[str, ...],
     profile: str | None,
@@ -302,6 +319,9 @@ def join(  # noqa: D103 - the help text stands above
         text, where = read_data_file("nodes", profile, "--profile")
         machine = parse_profile(text, where)
     api_key = read_api_key(api_key_file) if http is not None or api_key_file is not None else None
+    networks = tuple(map(parse_network, trusted_networks))
+    if http is None and (networks or tls_cert is not None):
+        raise ConfigError(f"{'--trust-network' if networks else '--tls-cert'} needs a port: add --http 0.0.0.0:11434")
     flag = parse_capacity(capacity) if capacity is not None else None
     state = state or state_dir(node)
     if socket_path == private_dir() / SOCKET_NAME and not is_usable(socket_path.parent):
@@ -319,8 +339,10 @@ def join(  # noqa: D103 - the help text stands above
         kv_cache_bytes=parse_size(kv_cache) if kv_cache is not None else None,
         kv_disk_bytes=0 if kv_cache_disk in ("off", "0") else parse_size(kv_cache_disk),
         socket_path=socket_path,
-        http=parse_http_address(http, keyed=api_key is not None) if http is not None else None,
+        http=parse_http_address(http, keyed=api_key is not None or bool(networks)) if http is not None else None,
         api_key=api_key,
+        trusted_networks=networks,
+        tls=load_tls(tls_cert, tls_key),
         cors_origins=tuple(parse_origin(origin, keyed=api_key is not None) for origin in cors_origins),
         images_from=_places(images_from),
         models_dir=_models_dir(),
@@ -389,7 +411,7 @@ def check_places(settings: NodeSettings) -> None:
 
     with listening_unix_socket(settings.socket_path):
         if settings.http is not None:
-            listen_http(*settings.http, keyed=settings.api_key is not None).close()
+            listen_http(*settings.http, keyed=settings.api_key is not None or bool(settings.trusted_networks)).close()
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(2)
         try:
             host, port = settings.listen

@@ -106,6 +106,8 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
                 settings.http,
                 api_key=settings.api_key,
                 origins=settings.cors_origins,
+                networks=settings.trusted_networks,
+                tls=settings.tls,
                 task_status=task_status,
             )
         api_ended.set()
@@ -166,7 +168,8 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
     )
     if http is not None:
         host = endpoints_now(Endpoints(http[0], http[1]), None).host  # a browser cannot open a wildcard address
-        url = f"http://{f'[{host}]' if ':' in host else host}:{http[1]}"
+        scheme = "http" if node.settings.tls is None else "https"
+        url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{http[1]}"
         console.print(f"  page: {url}/      API: {url}/v1", markup=False, soft_wrap=True)
     console.print(
         f"  capacity for {status.part}s: {format_size(me.capacity_bytes)} of "

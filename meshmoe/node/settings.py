@@ -19,6 +19,9 @@ from meshmoe.core.token import Contact
 from meshmoe.engine.speculative import AUTO, DraftMode
 
 if TYPE_CHECKING:  # these are slow to import, which ``--help`` should not wait for
+    from ipaddress import IPv4Network, IPv6Network
+    from ssl import SSLContext
+
     from meshmoe.native.gpu import Device
     from meshmoe.transport.base import Emulation
 
@@ -48,7 +51,9 @@ class NodeSettings:
         dtype: ``auto`` (the checkpoint's own), ``float32``, ``bfloat16`` or ``float16``.
         socket_path: The local socket.
         http: Host and port of the API; None for the socket alone.
-        api_key: The key that requests over TCP must send. With None, none is required and the API is on loopback.
+        api_key: The key that requests over TCP must send. With None, only loopback and trusted networks are served.
+        trusted_networks: Networks whose machines may run inference without the key.
+        tls: Makes the TCP port speak HTTPS.
         cors_origins: Origins of the web pages that may use the API.
         images_from: The locations from which requests may load images; see
             `meshmoe.api.prompt.image_files.parse_image_source`.
@@ -91,6 +96,8 @@ class NodeSettings:
     socket_path: Path
     http: tuple[str, int] | None = None
     api_key: str | None = field(default=None, repr=False)
+    trusted_networks: tuple[IPv4Network | IPv6Network, ...] = ()
+    tls: SSLContext | None = None
     cors_origins: tuple[str, ...] = ()
     images_from: tuple[str, ...] = ()
     served_model_names: tuple[str, ...] = ()

@@ -34,6 +34,7 @@ class Served:
         opened: Callable[[], AbstractAsyncContextManager[Any]] = nullcontext,
         api_key: str | None = None,
         origins: tuple[str, ...] = (),
+        **options: Any,
     ) -> None:
         self.service = service
         self.path = path
@@ -41,7 +42,7 @@ class Served:
         self.error: BaseException | None = None
         self._http = http
         self._opened = opened
-        self._options = {"api_key": api_key, "origins": origins}
+        self._options = {"api_key": api_key, "origins": origins, **options}
         self._started: queue.Queue[Any] = queue.Queue()
         self._thread = threading.Thread(target=self._run)
         self._token: trio.lowlevel.TrioToken | None = None

@@ -111,7 +111,7 @@ def test_a_body_from_a_file_that_an_editor_has_saved(served: Served, encoding: s
         ("completions", {"prompt": "x", "stop": ["a"] * 257}, "stop", "length <= 256"),
         ("completions", {"prompt": "x", "logprobs": 21}, "logprobs", "<= 20"),
         ("completions", {"prompt": "x", "logprobs": 1, "echo": True}, "logprobs", "combined with echo"),
-        ("completions", {"prompt": "x", "suffix": "y"}, "suffix", "not supported"),
+        ("completions", {"prompt": "x", "suffix": "y"}, "suffix", "no fill-in-the-middle tokens"),
         ("completions", {"prompt": "x", "best_of": 3}, "best_of", "not supported"),
         ("completions", {"prompt": "x", "presence_penalty": 2.5}, "presence_penalty", "<= 2"),
         ("completions", {"prompt": "x", "frequency_penalty": "much"}, "frequency_penalty", "expected float, got str"),
@@ -221,8 +221,8 @@ def test_unknown_routes_and_methods(served: Served) -> None:
         slash = client.get("/v1/models/")
         wrong = client.get("/v1/chat/completions")
         deleted = client.delete("/v1/models")
-    assert embeddings.status_code == 404
-    assert "embeddings are not supported" in error_of(embeddings)["message"]
+    assert embeddings.status_code == 400
+    assert "not for embeddings" in error_of(embeddings)["message"]
     assert unknown.status_code == 404
     assert "/v1/chat/completions" in error_of(unknown)["message"]
     assert slash.status_code == 200

@@ -103,7 +103,7 @@ def test_errors_become_the_clients_exceptions(client: openai.OpenAI, served: Ser
             tools=[{"type": "function", "function": {"name": "f"}}],
         )
     assert tools.value.param == "tools"
-    with pytest.raises(openai.NotFoundError, match="embeddings"):
+    with pytest.raises(openai.BadRequestError, match="embeddings"):
         client.embeddings.create(model="edge-12m", input="a")
     served.service.refuse = OverloadedError("too many")
     with pytest.raises(openai.RateLimitError):

@@ -41,9 +41,12 @@ from meshmoe.api.admin.mesh import (
 )
 from meshmoe.api.admin.metrics import metrics
 from meshmoe.api.anthropic import count_tokens, messages
+from meshmoe.api.embeddings import EmbeddingsBody, RerankBody, embeddings, ollama_embed, ollama_embeddings, rerank
 from meshmoe.api.errors import ErrorAnswer, JsonResponse, error_response
 from meshmoe.api.http.dispatch import model_route, serve_forwarded
+from meshmoe.api.http.lan import Network
 from meshmoe.api.http.middleware import Gate
+from meshmoe.api.infill import InfillBody, infill
 from meshmoe.api.openai.chat import chat_completions
 from meshmoe.api.openai.completions import CompletionBody, completions
 from meshmoe.api.openai.response_input import ResponsesBody
@@ -63,6 +66,7 @@ def build_app(
     stopping: trio.Event,
     api_key: str | None = None,
     origins: Collection[str] = (),
+    networks: Collection[Network] = (),
 ) -> ASGIApp:
     """Build the ASGI application of one node.
 
@@ -72,6 +76,7 @@ def build_app(
         stopping: Set when the node stops. Running responses then end with an error.
         api_key: The key that requests over TCP must carry, if any.
         origins: Origins of web pages that may use the API.
+        networks: Networks whose machines may use the inference routes without the key.
     """
     _files()  # load them now, before an upgrade can replace them on disk
     app = Starlette(
@@ -87,7 +92,7 @@ def build_app(
     # Anything that implements `ServedModel` can be served too, without local models.
     app.state.models = getattr(service, "models", None) or ModelRegistry(service)
     app.state.models.handler = partial(serve_forwarded, app)
-    gate = Gate(app, api_key, origins)
+    gate = Gate(app, api_key, origins, networks)
     if not origins:
         return gate
     # CORS goes outside the gate so that a page can read why it was refused, and because preflights carry no key.
@@ -105,12 +110,6 @@ async def _routing_error(request: Request, error: HTTPException) -> Response:
     if error.status_code == 405:
         allowed = headers.get("Allow", "")
         problem = RequestError(f"{where}: use {allowed}", code="method_not_allowed", http_status=405)
-    elif request.url.path.startswith(("/v1/embeddings", "/api/embed")):
-        problem = RequestError(
-            f"{where}: this mesh serves a text generation model; embeddings are not supported",
-            code="unknown_url",
-            http_status=404,
-        )
     else:
         offered = ", ".join(route.path.replace(":path", "") for route in _ROUTES)
         problem = RequestError(f"{where} does not exist; the routes are {offered}", code="unknown_url", http_status=404)
@@ -204,6 +203,9 @@ def description() -> dict[str, Any]:
         CompletionBody,
         ChatBody,
         ResponsesBody,
+        EmbeddingsBody,
+        RerankBody,
+        InfillBody,
         NewTokenBody,
         ExpelBody,
         ErrorAnswer,
@@ -237,6 +239,9 @@ def description() -> dict[str, Any]:
         "/v1/completions": {"post": operation("Create a completion", _OBJECT, of[CompletionBody])},
         "/v1/chat/completions": {"post": operation("Create a chat completion", _OBJECT, of[ChatBody])},
         "/v1/responses": {"post": operation("Create a response", _OBJECT, of[ResponsesBody])},
+        "/v1/embeddings": {"post": operation("Create embeddings", _OBJECT, of[EmbeddingsBody])},
+        "/v1/rerank": {"post": operation("Rank documents by their relevance to a query", _OBJECT, of[RerankBody])},
+        "/infill": {"post": operation("Complete code between a prefix and a suffix", _OBJECT, of[InfillBody])},
         "/mesh/status": {"get": operation("Get the status of this node and its mesh", of[NodeStatus])},
         "/mesh/history": {"get": operation("Get recent performance samples", _list(of[HistorySample]))},
         "/mesh/tokens": {
@@ -291,6 +296,9 @@ _ROUTES = [
     model_route("/v1/responses/input_tokens", input_tokens),
     Route("/v1/responses/{id}", stored_response, methods=["GET", "DELETE"]),
     Route("/v1/responses/{id}/input_items", input_items),
+    model_route("/v1/embeddings", embeddings),
+    *(model_route(path, rerank) for path in ("/v1/rerank", "/v2/rerank", "/rerank")),
+    model_route("/infill", infill),
     model_route("/v1/messages", messages),
     model_route("/v1/messages/count_tokens", count_tokens),
     Route("/api/version", ollama_models.version),
@@ -300,6 +308,8 @@ _ROUTES = [
     model_route("/api/show", ollama_models.show),
     model_route("/api/chat", ollama.chat),
     model_route("/api/generate", ollama.generate),
+    model_route("/api/embed", ollama_embed),
+    model_route("/api/embeddings", ollama_embeddings),
     Route("/mesh/status", mesh_status),
     Route("/mesh/tokens", tokens, methods=["GET", "POST"]),
     Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),

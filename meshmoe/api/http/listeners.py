@@ -4,7 +4,8 @@ The socket file is private to this user. It is taken over from a dead node, neve
 checking an old file to listening happens under a lock on the directory, so that when two nodes start at the same moment
 the second cannot delete the new socket of the first. On Windows the socket is a loopback port (`local_port`).
 
-The TCP port serves programs that cannot open a Unix socket. With an API key it may also serve other machines.
+The TCP port serves programs that cannot open a Unix socket. With an API key or trusted networks, it may also serve
+other machines.
 """
 
 from __future__ import annotations
@@ -146,7 +147,7 @@ def parse_http_address(text: str, *, keyed: bool = False) -> tuple[str, int]:
 
     Args:
         text: The user's input.
-        keyed: Whether requests need an API key. Only then may other machines reach the port.
+        keyed: Whether an API key or trusted networks restrict the clients. Only then may other machines reach the port.
 
     Raises:
         ConfigError: It is not an address, or it is not a loopback address and there is no key.
@@ -158,7 +159,7 @@ def parse_http_address(text: str, *, keyed: bool = False) -> tuple[str, int]:
     if not keyed and not is_loopback_name(host):
         raise ConfigError(
             f"without a key HTTP is served on this machine only, not on {host!r}: use 127.0.0.1:{port}, or give a key "
-            "with --api-key-file"
+            "with --api-key-file, or name your network with --trust-network"
         )
     return ("127.0.0.1" if host.lower().endswith("localhost") else host), int(port)
 

@@ -5,6 +5,8 @@
 - Over TCP without a key, Host must name this machine, and Origin, if present, must be this server or an allowed origin.
   A web page that the user has open can therefore neither reach the API under its own name (DNS rebinding) nor post to
   it. The Unix socket needs no such check: browsers cannot open one, and its file mode controls access.
+- A machine in a trusted network needs no key for inference. It is recognized by the connection's address, never by a
+  header. Origin is checked as above, and Host must be an address or a private name, which rules out DNS rebinding too.
 - The whole body is read here, with a size limit and a deadline. This also keeps hypercorn's queue of body chunks empty.
   Otherwise a handler that responds without reading the body would leave the connection stuck.
 - Any error that the application did not handle ends here, as one line in the log.
@@ -23,6 +25,7 @@ from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshmoe.api.errors import ClientGoneError, error_response
+from meshmoe.api.http.lan import Network, is_inference_path, is_private_name, is_trusted, peer_address
 from meshmoe.api.http.listeners import is_loopback_name
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 
@@ -52,12 +55,20 @@ class Gate:
         app: The application behind the checks.
         api_key: The key that requests over TCP must carry, or None if no key is needed.
         origins: Origins of web pages that may send requests without a key, as `parse_origin` returns them.
+        networks: Networks whose machines may use the inference routes without the key.
     """
 
-    def __init__(self, app: ASGIApp, api_key: str | None = None, origins: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        app: ASGIApp,
+        api_key: str | None = None,
+        origins: Collection[str] = (),
+        networks: Collection[Network] = (),
+    ) -> None:
         self._app = app
         self._api_key = api_key
         self._origins = origins
+        self._networks = networks
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Let a request through, or refuse it."""
@@ -88,11 +99,7 @@ class Gate:
         try:
             _check_version(scope)
             if scope["state"]["over_tcp"]:
-                headers = Headers(scope=scope)
-                if self._api_key is not None:
-                    check_api_key(self._api_key, scope["path"], headers)
-                else:
-                    check_browser_headers(headers, self._origins, opens_page=scope["path"] == "/")
+                self._authorize(scope)
             body = await _read_body(scope, receive)
         except RequestError as error:
             await _refuse(error, scope, receive, send)
@@ -108,6 +115,27 @@ class Gate:
 
         await self._app(scope, receive_replayed, send)
 
+    def _authorize(self, scope: Scope) -> None:
+        """Check a request that came over TCP. Raises `RequestError`."""
+        headers, path = Headers(scope=scope), scope["path"]
+        trusted = bool(self._networks) and is_trusted(scope["client"][0], self._networks)
+        if self._api_key is not None:
+            try:
+                check_api_key(self._api_key, path, headers)
+            except RequestError:
+                if not (trusted and is_inference_path(path)):
+                    raise
+            else:
+                return
+        elif self._networks and not (peer := peer_address(scope["client"][0])).is_loopback:
+            if not trusted:
+                what = f"{peer} is not in a network that this node trusts: add it with `meshmoe join --trust-network`"
+                raise RequestError(what, code="forbidden_address", http_status=403)
+            if not is_inference_path(path):
+                what = f"a trusted network may only run inference: {path} needs an API key (--api-key-file)"
+                raise RequestError(what, code="forbidden_route", http_status=403)
+        check_browser_headers(headers, self._origins, opens_page=path == "/", from_network=trusted)
+
 
 def plain_path(path: str) -> str:
     """Normalize a path: drop the empty segments of a base URL with a trailing slash, and a proxy-style origin."""
@@ -119,13 +147,16 @@ def _check_version(scope: Scope) -> None:
         raise RequestError(f"HTTP/{scope['http_version']} is not served here: use HTTP/1.1", http_status=505)
 
 
-def check_browser_headers(headers: Headers, origins: Collection[str] = (), *, opens_page: bool = False) -> None:
+def check_browser_headers(
+    headers: Headers, origins: Collection[str] = (), *, opens_page: bool = False, from_network: bool = False
+) -> None:
     """Refuse requests that only a foreign web page would send.
 
     Args:
         headers: The request's headers.
         origins: Allowed origins, as `parse_origin` returns them.
         opens_page: Whether the request is for the node's own web page, which other sites may link to.
+        from_network: Whether the client is in a trusted network, and so may use any address or private name as Host.
 
     Raises:
         RequestError: 403; Host is not this machine, or the request was made by a page from elsewhere.
@@ -133,9 +164,11 @@ def check_browser_headers(headers: Headers, origins: Collection[str] = (), *, op
     host = headers.get("host", "").lower()
     welcome = (origin.partition("://")[2] for origin in origins)
     # A request without a Host header is HTTP/1.0, which no browser uses.
-    if "host" in headers and not is_loopback_name(_host_name(host)) and host not in welcome:
+    is_ours = is_loopback_name(_host_name(host)) or (from_network and is_private_name(_host_name(host)))
+    if "host" in headers and not is_ours and host not in welcome:
+        instead = "its address, or allow the name with --cors-origin" if from_network else "localhost or 127.0.0.1"
         raise RequestError(
-            f"the Host header {host!r} does not name this machine: use localhost or 127.0.0.1",
+            f"the Host header {host!r} does not name this machine: use {instead}",
             code="forbidden_host",
             http_status=403,
         )

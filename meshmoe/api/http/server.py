@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import socket
+import ssl
 from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -32,6 +33,7 @@ from hypercorn.utils import parse_socket_addr
 from meshmoe.api.admin.mesh import StatusFeed
 from meshmoe.api.errors import error_response
 from meshmoe.api.http.app import build_app
+from meshmoe.api.http.lan import Network
 from meshmoe.api.http.listeners import listen_http, listening_unix_socket
 from meshmoe.api.http.local_port import admit
 from meshmoe.core.errors import ConfigError, RequestError, cause
@@ -81,6 +83,8 @@ async def serve_api(
     *,
     api_key: str | None = None,
     origins: Collection[str] = (),
+    networks: Collection[Network] = (),
+    tls: ssl.SSLContext | None = None,
     task_status: trio.TaskStatus[ApiAddresses] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve the API until cancelled.
@@ -91,9 +95,12 @@ async def serve_api(
     Args:
         service: The node to serve.
         socket_path: Path of the Unix socket.
-        http: Host and port of an additional TCP listener, loopback only unless there is a key; port 0 takes a free one.
+        http: Host and port of an additional TCP listener; port 0 takes a free one. It must be on loopback unless there
+            is a key or a trusted network.
         api_key: The key that requests over TCP must carry, or None if no key is needed.
         origins: Origins of web pages that may use the API (CORS).
+        networks: Networks whose machines may use the inference routes without the key.
+        tls: Makes the TCP listener speak HTTPS.
         task_status: Receives the addresses once they are open.
 
     Raises:
@@ -103,10 +110,10 @@ async def serve_api(
         local = stack.enter_context(listening_unix_socket(socket_path))
         listeners, http_address = [], None
         if http is not None:
-            port = stack.enter_context(listen_http(*http, keyed=api_key is not None))
+            port = stack.enter_context(listen_http(*http, keyed=api_key is not None or bool(networks)))
             listeners.append(trio.SocketListener(trio.socket.from_stdlib_socket(port)))
             http_address = port.getsockname()[:2]
-        server = _Server(service, api_key, origins)
+        server = _Server(service, api_key, origins, networks)
         async with trio.open_nursery() as nursery:
             handlers = await nursery.start(server.host_handlers)
             nursery.start_soon(server.feed.run)
@@ -114,9 +121,8 @@ async def serve_api(
             try:
                 task_status.started(ApiAddresses(socket_path, http_address))
                 if listeners:
-                    nursery.start_soon(
-                        partial(trio.serve_listeners, server.handle, listeners, handler_nursery=handlers)
-                    )
+                    handle = partial(server.handle, tls=tls)
+                    nursery.start_soon(partial(trio.serve_listeners, handle, listeners, handler_nursery=handlers))
                 await server.serve_local(local, socket_path, handlers)
             finally:
                 server.stopping.set()
@@ -125,10 +131,12 @@ async def serve_api(
 class _Server:
     """The connections, and what they share."""
 
-    def __init__(self, service: Node, api_key: str | None, origins: Collection[str]) -> None:
+    def __init__(
+        self, service: Node, api_key: str | None, origins: Collection[str], networks: Collection[Network]
+    ) -> None:
         self.stopping = trio.Event()
         self.feed = StatusFeed(service)
-        app = build_app(service, self.feed, self.stopping, api_key, origins)
+        app = build_app(service, self.feed, self.stopping, api_key, origins, networks)
         self._app = ASGIWrapper(app)  # type: ignore[arg-type]  # the two libraries type ASGI messages differently
         self._config = Config()
         self._config.accesslog = None
@@ -181,18 +189,20 @@ class _Server:
             connection.abort()
         nursery.cancel_scope.cancel()
 
-    async def handle(self, stream: trio.SocketStream, *, is_local: bool = False) -> None:
+    async def handle(
+        self, stream: trio.SocketStream, *, is_local: bool = False, tls: ssl.SSLContext | None = None
+    ) -> None:
         """Serve one connection. ``is_local`` says that it came through the socket, and so from this user."""
+        connection = Connection(stream, is_local=is_local, tls=tls)
         if len(self._connections) >= CONNECTIONS_MAX:
             idle = next((connection for connection, server in self._connections.items() if not server.answering), None)
             if idle is None:
-                with trio.move_on_after(1):
-                    await stream.send_all(_FULL)
+                with trio.move_on_after(1), suppress(trio.BrokenResourceError):
+                    await connection.send_all(_FULL)
                 await trio.aclose_forcefully(stream)
                 return
             del self._connections[idle]
             idle.abort()
-        connection = Connection(stream, is_local=is_local)
         server = self._connections[connection] = Http1Server(self._app, self._config, self._context, connection)
         try:
             await server.run()
@@ -226,16 +236,21 @@ class Connection:
     Args:
         stream: The accepted connection.
         is_local: Whether it came through the loopback port that stands for the Unix socket on Windows.
+        tls: Encrypts the connection. The handshake takes place during the first read.
 
     Attributes:
         socket: The connection's socket.
         is_tcp: Whether that is a TCP socket.
+        is_encrypted: Whether it uses TLS.
         is_local: Whether the client is a program of this user on this machine.
         gone: Set once the client can no longer be answered: it has closed, does not read, or was cut off.
     """
 
-    def __init__(self, stream: trio.SocketStream, *, is_local: bool = False) -> None:
-        self._stream = stream
+    def __init__(self, stream: trio.SocketStream, *, is_local: bool = False, tls: ssl.SSLContext | None = None) -> None:
+        self._stream: trio.SocketStream | trio.SSLStream[trio.SocketStream] = stream
+        if tls is not None:
+            self._stream = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
+        self.is_encrypted = tls is not None
         self.socket = stream.socket
         self.is_tcp = self.socket.family in (socket.AF_INET, socket.AF_INET6)
         self.is_local = is_local or not self.is_tcp
@@ -264,7 +279,7 @@ class Connection:
 
     def send_now(self, data: bytes) -> int:
         """Send as much as possible without waiting, and return the byte count. `send_all` reports errors."""
-        if self.socket.did_shutdown_SHUT_WR:
+        if self.is_encrypted or self.socket.did_shutdown_SHUT_WR:
             return 0
         try:
             return system.send_now(self.socket.fileno(), data)
@@ -285,13 +300,15 @@ class Connection:
         return (number := self.socket.fileno()) < 0 or system.has_hung_up(number)
 
     async def send_eof(self) -> None:
-        """Half-close the connection."""
-        await self._stream.send_eof()
+        """Half-close the connection, unless it uses TLS, which has no half-close."""
+        if isinstance(self._stream, trio.SocketStream):
+            await self._stream.send_eof()
 
     async def aclose(self) -> None:
         """Close the connection."""
         self.gone.set()
-        await self._stream.aclose()
+        with trio.move_on_after(CLOSE_S_MAX):  # TLS sends a last message
+            await self._stream.aclose()
 
     def abort(self) -> None:
         """Close the connection at once, from any task. Pending reads and writes raise an error."""
@@ -346,7 +363,7 @@ class Http1Server(TCPServer):
                     self.context,
                     task_group,
                     ConnectionState(self.state),
-                    False,
+                    self._connection.is_encrypted,
                     parse_socket_addr(socket.family, socket.getpeername()),
                     parse_socket_addr(socket.family, socket.getsockname()),
                     self.protocol_send,
@@ -393,6 +410,8 @@ class Http1Server(TCPServer):
         try:
             while data := await self._connection.receive_some(MAX_RECV):
                 await self.protocol.handle(RawData(data))
+            if self._connection.is_encrypted:
+                raise trio.BrokenResourceError  # the end of a TLS stream is the end of both directions
             await self.protocol.handle(RawData(b""))
             await self._probe_client()
             while self.answering and not self._connection.hung_up():  # noqa: ASYNC110  # epoll reports both alike

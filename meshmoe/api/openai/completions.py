@@ -22,8 +22,9 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from meshmoe.api.errors import error_answer, wrong
+from meshmoe.api.errors import error_answer, unsupported, wrong
 from meshmoe.api.models import use_model
+from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
     CHOICES_MAX,
     TOP_LOGPROBS_MAX,
@@ -64,6 +65,7 @@ class CompletionBody(GenerationFields, kw_only=True):
     """Body of ``POST /v1/completions``."""
 
     prompt: str | list[str | int | list[int]]
+    suffix: str | None = None
     echo: bool | None = None
     add_special_tokens: bool | None = None
     logprobs: Annotated[int, Meta(ge=0, le=TOP_LOGPROBS_MAX)] | None = None
@@ -93,7 +95,13 @@ async def completions(request: Request) -> ASGIApp:
     shapes: list[ChoiceShape] = []
     prompt_tokens = 0
     for prompt in prompts:
-        if isinstance(prompt, str):
+        fields = body
+        if body.suffix:
+            if not isinstance(prompt, str):
+                raise unsupported("suffix", "it needs a prompt that is text, not token ids")
+            (ids, stops), text = await infill_prompt(service, encoder, prompt, body.suffix), prompt
+            fields = with_stop_tokens(body, stops)
+        elif isinstance(prompt, str):
             special_tokens = body.add_special_tokens is not False
             ids, text = await encoder.encode(prompt, special_tokens=special_tokens, param="prompt"), prompt
         else:
@@ -103,7 +111,7 @@ async def completions(request: Request) -> ASGIApp:
         prompt_tokens += len(ids)
         for copy in range(copies):
             params = sampling_params(
-                body,
+                fields,
                 service.sampling,
                 copy=copy,
                 max_tokens=MAX_TOKENS_DEFAULT if max_tokens is None else max_tokens,

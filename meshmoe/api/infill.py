@@ -1,0 +1,131 @@
+"""``POST /infill``: code completion in the format of llama.cpp's server, which llama.vim and llama.vscode use."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+from msgspec import Meta
+from starlette.requests import Request
+from starlette.types import ASGIApp
+
+from meshmoe.api.errors import error_answer, unsupported
+from meshmoe.api.models import use_model
+from meshmoe.api.prompt.infill import ContextFile, infill_prompt, with_stop_tokens
+from meshmoe.api.prompt.request_body import (
+    GenerationFields,
+    TokensMax,
+    encoder_of,
+    read_request,
+    sampling_params,
+    tokens_max,
+)
+from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
+from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
+
+
+class InfillBody(GenerationFields, kw_only=True):
+    """Body of ``POST /infill``.
+
+    Attributes:
+        input_prefix: The text before the cursor's line, or all text before the cursor.
+        input_suffix: The text after the cursor.
+        input_extra: Context from other files.
+        prompt: The cursor's line up to the cursor.
+        n_predict: The most tokens to generate. 0 only fills the prefix cache.
+        n_indent: The completion ends before a line with less indentation than this many characters.
+        repeat_penalty: llama.cpp's name for ``repetition_penalty``.
+        samplers: Ignored. The editor plugins always send it.
+        t_max_predict_ms: Ignored, so that the completion does not depend on the machine's speed.
+        n_cmpl: Ignored; there is always one completion.
+    """
+
+    input_prefix: str
+    input_suffix: str
+    input_extra: Annotated[list[ContextFile], Meta(max_length=1024)] | None = None
+    prompt: str | None = None
+    n_predict: TokensMax | None = None
+    n_indent: Annotated[int, Meta(ge=0, le=10_000)] | None = None
+    repeat_penalty: Annotated[float, Meta(ge=0.01, le=10)] | None = None
+    samplers: Any = None
+    t_max_predict_ms: Any = None
+    n_cmpl: Any = None
+
+
+async def infill(request: Request) -> ASGIApp:
+    """Answer ``POST /infill``."""
+    body = await read_request(request, InfillBody)
+    if body.n_indent and body.stream:
+        raise unsupported("n_indent", "it cannot be combined with stream")
+    if body.response_format is not None or (body.n or 1) > 1:
+        raise unsupported("response_format" if body.response_format else "n", "use /v1/completions with suffix")
+    model = await use_model(request)
+    model.require_ready()
+    prefix = body.input_prefix + (body.prompt or "")
+    encoder = encoder_of(request, model)
+    prompt = await infill_prompt(model, encoder, prefix, body.input_suffix, body.input_extra or (), param="model")
+    fields = with_stop_tokens(body, prompt.stop_token_ids)
+    fields.repetition_penalty = body.repeat_penalty or body.repetition_penalty
+    params = sampling_params(
+        fields,
+        model.sampling,
+        copy=0,
+        max_tokens=tokens_max(body) if body.n_predict is None else body.n_predict or 1,
+        room_tokens=model.context_tokens - len(prompt.ids),
+        logprobs=None,
+    )
+    generations = [GenerationRequest(prompt_ids=prompt.ids, sampling=params)]
+    return await respond(request, generations, InfillDialect(model.model_name, body), stream=bool(body.stream))
+
+
+class InfillDialect(Dialect):
+    """Formats one response of ``/infill``."""
+
+    def __init__(self, model_name: str, body: InfillBody) -> None:
+        self._model_name, self._body = model_name, body
+
+    def stream(self, ready: list[ChoiceEvent]) -> list[bytes]:
+        """Convert engine events to chunks. The last one has ``stop`` set, and the statistics."""
+        text = self._wanted("".join(event.text for _, event in ready if isinstance(event, TokenEvent)))
+        chunks = [{"content": text, "stop": False}] if text else []
+        chunks += [self._end(self._wanted(event.text), event) for _, event in ready if isinstance(event, FinishEvent)]
+        return list(map(encode_event, chunks))
+
+    def stream_failure(self, error: BaseException) -> bytes:
+        """Return an error chunk."""
+        return encode_event(error_answer(error))
+
+    def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> dict[str, Any]:
+        """Build the non-streaming response."""
+        return self._end(self._wanted("".join(event.text for event in (*tokens[0], *finishes))), finishes[0])
+
+    def _wanted(self, text: str) -> str:
+        if self._body.n_predict == 0:
+            return ""
+        indent = self._body.n_indent
+        outdented = re.search(rf"\n[ \t]{{0,{indent - 1}}}(?=\S)", text) if indent else None
+        return text if outdented is None else text[: outdented.start() + 1]
+
+    def _end(self, text: str, finish: FinishEvent) -> dict[str, Any]:
+        stats = finish.stats
+        return {
+            "content": text,
+            "stop": True,
+            "model": self._model_name,
+            "stop_type": "limit" if finish.reason == "length" else "word" if finish.stop else "eos",
+            "stopping_word": finish.stop or "",
+            "truncated": False,
+            "tokens_evaluated": stats.prompt_tokens,
+            "tokens_cached": stats.shared_tokens,
+            "tokens_predicted": stats.completion_tokens,
+            "timings": {
+                **_timing("prompt", stats.prompt_tokens - stats.shared_tokens, stats.prefill_s),
+                **_timing("predicted", stats.completion_tokens, stats.decode_s),
+            },
+        }
+
+
+def _timing(name: str, tokens: int, seconds: float) -> dict[str, float]:
+    rate = tokens / seconds if seconds else 0.0
+    return {f"{name}_n": tokens, f"{name}_ms": 1000 * seconds, f"{name}_per_second": rate}
