@@ -16,6 +16,7 @@ from meshmoe.api.errors import wrong
 from meshmoe.api.streaming import watching
 from meshmoe.core.errors import ConfigError, RequestError, cause
 from meshmoe.core.units import parse_keep_alive_s
+from meshmoe.engine.embedding import Embedder
 from meshmoe.node.local.interface import ModelKind, ServedModel
 from meshmoe.node.local.registry import ModelRegistry, Selection
 from meshmoe.node.status import LocalModelStatus
@@ -70,9 +71,15 @@ async def use_model(request: Request) -> ServedModel:
     return model
 
 
-async def use_embedder(request: Request, kind: ModelKind) -> Any:
-    """Return the `Embedder` that a request names, which must be of the given kind. Raises as `use_model`."""
-    return await _use(request, kind)
+async def use_embedder(request: Request, kind: ModelKind) -> Embedder:
+    """Return the embedding or reranking model that a request names. Raises as `use_model`."""
+    embedder: Embedder = await _use(request, kind)
+    return embedder
+
+
+async def load_selected(request: Request) -> None:
+    """Load the model that a request names, whatever its kind. Raises as `use_model`."""
+    await _use(request, selection_of(request).kind)
 
 
 async def _use(request: Request, kind: ModelKind) -> Any:

@@ -1,4 +1,4 @@
-"""``/api/chat`` and ``/api/generate``: Ollama-compatible generation. `meshmoe.api.ollama_models` has the other routes.
+"""``/api/chat`` and ``/api/generate``: Ollama-compatible generation.
 
 Responses stream as newline-delimited JSON unless the request sets ``stream`` to false.
 """
@@ -18,11 +18,10 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 
 from meshmoe.api.errors import JsonResponse, error_answer, unsupported
-from meshmoe.api.models import registry_of, selection_of, use_embedder, use_model
+from meshmoe.api.models import load_selected, registry_of, selection_of, use_model
 from meshmoe.api.ollama_models import NEVER as NEVER
 from meshmoe.api.ollama_models import VERSION as VERSION
 from meshmoe.api.ollama_models import format_time
-from meshmoe.api.ollama_models import pull as pull
 from meshmoe.api.ollama_models import running as running
 from meshmoe.api.ollama_models import show as show
 from meshmoe.api.ollama_models import tags as tags
@@ -42,6 +41,7 @@ from meshmoe.api.prompt.request_body import (
     sampling_params,
     schema_of,
 )
+from meshmoe.api.pulling import pull as pull
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_line, model_of, respond
 from meshmoe.api.tools.model_formats import MessageReader, Part
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
@@ -146,7 +146,7 @@ async def _load_or_unload(request: Request, body: OllamaBody) -> JsonResponse:
     if selection.is_mesh_model:
         model_of(request).require_ready()
     elif not _unloads(body):
-        await use_embedder(request, selection.kind)
+        await load_selected(request)
     elif residency is not None:
         await residency.unload(selection.name)
     return JsonResponse(_loaded(selection.name, body))

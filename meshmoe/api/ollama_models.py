@@ -1,4 +1,4 @@
-"""Ollama's routes that list, describe, download and delete models."""
+"""Ollama's routes that list and describe models."""
 
 from __future__ import annotations
 
@@ -116,6 +116,7 @@ async def show(request: Request) -> JsonResponse:
                 "general.architecture": card.family,
                 "general.basename": decode_json(await request.body(), NamedModel).named or selection.name,
                 f"{card.family}.context_length": card.context_tokens,
+                **({f"{card.family}.embedding_length": card.dimensions} if card.dimensions else {}),
             },
             "capabilities": capabilities,
             "modified_at": format_time(modified_s),
@@ -149,9 +150,3 @@ class NamedModel(msgspec.Struct):
     def named(self) -> str:
         """The model's name, or an empty string."""
         return self.model or self.name or ""
-
-
-async def pull(request: Request) -> JsonResponse:
-    """Answer ``POST /api/pull``. Clients pull a model before using it, so pulling a served model succeeds at once."""
-    await registry_of(request).select(decode_json(await request.body(), NamedModel).named)
-    return JsonResponse({"status": "success"})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import json
 import re
 import shlex
 import shutil
@@ -73,6 +74,7 @@ BAR_S = 0.5
     metavar="FILE",
     help="Digests from `meshmoe model manifest` on another machine. Avoids downloading the whole model to hash it.",
 )
+@click.option("--json", "as_json", is_flag=True, help="Print the progress and the result as lines of JSON.")
 def fetch(
     name: str,
     target: Path | None,
@@ -83,6 +85,7 @@ def fetch(
     trunk_only: bool,
     node: str | None,
     manifest_file: Path | None,
+    as_json: bool = False,
 ) -> None:
     """Download or update a model from the Hugging Face hub.
 
@@ -104,6 +107,8 @@ def fetch(
     name = repository_of(name)
     directory = target or place_for(name)
     console = Console(stderr=True, highlight=False, soft_wrap=True)
+    if choose is not None and as_json:
+        raise ConfigError("--json is for whole models: omit it with --part, --capacity, --profile or --trunk-only")
     if choose is not None:
         _fetch_parts(name, revision, directory, choose, manifest_file, console)
     elif manifest_file is not None:
@@ -112,13 +117,22 @@ def fetch(
         from meshmoe.core.files import lock_directory
 
         directory.mkdir(parents=True, exist_ok=True)
-        progress = _Bars(console)
+        progress = _JsonLines(console) if as_json else _Bars(console)
         lock_directory(directory, progress)
-        path = _fetch_whole(name, revision, directory, progress)
+        try:
+            path = _fetch_whole(name, revision, directory, progress)
+        except CheckpointError:
+            if target is None:
+                with suppress(OSError):  # a misspelled name leaves no empty directory behind
+                    directory.rmdir()
+            raise
         from meshmoe.model.embedding.description import ROUTES
         from meshmoe.model.embedding.files import kind_of
 
-        if (kind := kind_of(path)) == "generate":
+        kind = kind_of(path)
+        if as_json:
+            click.echo(json.dumps({"model": name, "kind": kind, "path": str(path)}))
+        elif kind == "generate":
             console.print("start a mesh with it:")
             click.echo(f"meshmoe join --model {shlex.quote(str(path))}")
         else:
@@ -317,3 +331,13 @@ class _Bars:
         self.console.print(
             f"{what}: {format_size(done_bytes)} of {format_size(total_bytes)}{speed}{left}", markup=False
         )
+
+
+class _JsonLines(_Bars):
+    """Prints progress on standard output, for programs."""
+
+    def __call__(self, what: str, done_bytes: int, total_bytes: int) -> None:
+        now_s = time.monotonic()
+        if now_s >= self._updated_s + BAR_S or done_bytes == total_bytes:
+            self._updated_s = now_s
+            click.echo(json.dumps({"activity": what, "done_bytes": done_bytes, "total_bytes": total_bytes}))

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import click
 import msgspec
@@ -58,6 +59,9 @@ Ctrl-C stops a reply."""
     multiple=True,
     help="Send an image (PNG, JPEG, WebP or GIF) with PROMPT. Can be repeated. Implies --chat.",
 )
+@click.option(
+    "--model", metavar="NAME", help="The model to use, as `meshmoe status` lists it.  [default: the mesh's model]"
+)
 @sampling_options
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object at the end, with token ids and timings.")
 @socket_option
@@ -66,6 +70,7 @@ def run(
     chat: bool,
     file: Path | None,
     images: tuple[Path, ...],
+    model: str | None,
     as_json: bool,
     socket_path: Path,
     **sampling: Any,
@@ -88,6 +93,7 @@ def run(
     (prompt or "").encode()  # report an argument that is not valid Unicode before contacting the node
     asked = {name: value for name, value in sampling.items() if value is not None and value is not False}
     asked |= {"stream": True, "stream_options": {"include_usage": True}, "meshmoe": {"token_ids": True}}
+    asked |= {"model": model} if model else {}
     asked["return_progress"] = sys.stderr.isatty()
     client = NodeClient(socket_path)
     if chat:
@@ -97,15 +103,19 @@ def run(
         else:
             talk.answer([*map(_image, images), {"type": "text", "text": prompt}] if images else prompt)
         return
-    asked = {"max_tokens": MAX_TOKENS_DEFAULT, **_greedy_if_base(client), **asked, "prompt": prompt}
+    asked = {"max_tokens": MAX_TOKENS_DEFAULT, **_greedy_if_base(client, model), **asked, "prompt": prompt}
     _Output(show=not as_json).consume(client.post_events("/v1/completions", asked))
 
 
-def _greedy_if_base(client: NodeClient) -> dict[str, int]:
+def _greedy_if_base(client: NodeClient, name: str | None) -> dict[str, int]:
     """Return greedy sampling for a base model whose authors recommend no sampling parameters, and otherwise nothing."""
-    (model, *_) = msgspec.json.decode(client.get("/v1/models"))["data"]
+    if name:
+        model = msgspec.json.decode(client.get(f"/v1/models/{quote(name)}"))
+    else:
+        (model, *_) = msgspec.json.decode(client.get("/v1/models"))["data"]
     about = model.get("meshmoe", {"chat_template": True})
-    return {} if "sampling" in about or "chat_template" in about else {"temperature": 0}
+    # Local models, which have a kind, are listed without these details.
+    return {} if about.keys() & {"sampling", "chat_template", "kind"} else {"temperature": 0}
 
 
 FIRST_PIPED_S = 3.0

@@ -47,6 +47,7 @@ class Options(TypedDict, total=False):
     JSON document that matches it.
     """
 
+    model: str
     max_tokens: int
     temperature: float
     top_p: float

@@ -9,8 +9,11 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Callable
+from functools import lru_cache, wraps
 from pathlib import Path
-from typing import Any
+from typing import Any, Concatenate, ParamSpec, TypeVar
+from weakref import WeakKeyDictionary, ref
 
 from tokenizers import Regex, pre_tokenizers
 from transformers import AutoTokenizer
@@ -39,6 +42,9 @@ _SPLITS = {"TikTokenTokenizer": KIMI_SPLIT}
 """Pre-tokenizer patterns of tiktoken tokenizers, keyed by the class name in tokenizer_config.json."""
 
 _TIKTOKEN_LINE = re.compile(rb"[A-Za-z0-9+/]+={0,2} \d+\r?\n")
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 def load_tokenizer(directory: Path) -> Any:
@@ -104,3 +110,17 @@ def _own_split(directory: Path) -> str | None:
             "that has a tokenizer.json"
         )
     return _SPLITS[name]
+
+
+def per_tokenizer(function: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+    """Cache a function's latest results for each tokenizer, its first argument, without keeping the tokenizer alive."""
+    caches = WeakKeyDictionary[Any, Callable[..., T]]()
+
+    @wraps(function)
+    def cached(tokenizer: Any, *args: P.args, **kwargs: P.kwargs) -> T:
+        if (cache := caches.get(tokenizer)) is None:
+            weak = ref(tokenizer)
+            cache = caches[tokenizer] = lru_cache(maxsize=4)(lambda *rest, **named: function(weak(), *rest, **named))
+        return cache(*args, **kwargs)
+
+    return cached

@@ -22,7 +22,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from meshmoe.api.admin.mesh import StatusFeed
+from meshmoe.api.models import registry_of
 from meshmoe.node.instance.serving import BUCKETS_S, LatencyMeter, Meters
+from meshmoe.node.local.residency import Residency
 from meshmoe.node.status import NodeStatus
 
 
@@ -31,6 +33,8 @@ async def metrics(request: Request) -> Response:
     feed: StatusFeed = request.app.state.feed
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_NodeCollector(await feed.next_status(), request.app.state.service.meters()))
+    if (residency := registry_of(request).residency) is not None:
+        registry.register(_LocalModelCollector(residency))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
 
@@ -130,6 +134,31 @@ class _NodeCollector(Collector):
             if peer.rtt_ms is not None:
                 rtt.add_metric([peer.node], peer.rtt_ms / 1000)
         yield rtt
+
+
+class _LocalModelCollector(Collector):
+    """Collects the metrics of the local models that this node has been asked for since it started."""
+
+    def __init__(self, residency: Residency) -> None:
+        self._residency = residency
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield all metric families."""
+        counts, slots = self._residency.counts, self._residency.slots.values()
+        for key, about in (
+            ("requests", "Requests for a local model of this node, including forwarded ones"),
+            ("loads", "Times that a local model was loaded"),
+            ("load_failures", "Times that a local model did not fit, could not be loaded, or failed"),
+        ):
+            yield _counters(f"meshmoe_local_model_{key}", about, "model", {name: counts[name][key] for name in counts})
+        memory = GaugeMetricFamily("meshmoe_local_model_memory_bytes", "Reserved memory", labels=["model"])
+        tokens = CounterMetricFamily("meshmoe_local_model_tokens", "Tokens of generations", labels=["model", "kind"])
+        for name in counts:
+            memory.add_metric([name], sum(slot.memory_bytes for slot in slots if slot.entry.name == name))
+            totals = self._residency.meters[name].totals
+            tokens.add_metric([name, "prompt"], totals.prompt_tokens)
+            tokens.add_metric([name, "completion"], totals.completion_tokens)
+        yield from (memory, tokens)
 
 
 def _counters(name: str, about: str, label: str, values: dict[str, int]) -> Metric:

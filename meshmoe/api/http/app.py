@@ -21,7 +21,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp
 
 from meshmoe import __version__
-from meshmoe.api import ollama, ollama_models
+from meshmoe.api import ollama, ollama_models, pulling
 from meshmoe.api.admin.mesh import (
     ExpelBody,
     NewTokenBody,
@@ -88,6 +88,8 @@ def build_app(
     app.state.feed = feed
     app.state.stopping = stopping
     app.state.responses = ResponseStore()
+    app.state.has_api_key = api_key is not None
+    app.state.downloads = set()
     app.state.tokenizers = WeakKeyDictionary()
     # Anything that implements `ServedModel` can be served too, without local models.
     app.state.models = getattr(service, "models", None) or ModelRegistry(service)
@@ -304,7 +306,8 @@ _ROUTES = [
     Route("/api/version", ollama_models.version),
     Route("/api/tags", ollama_models.tags),
     Route("/api/ps", ollama_models.running),
-    Route("/api/pull", ollama_models.pull, methods=["POST"]),
+    Route("/api/pull", pulling.pull, methods=["POST"]),
+    Route("/api/delete", pulling.delete, methods=["DELETE"]),
     model_route("/api/show", ollama_models.show),
     model_route("/api/chat", ollama.chat),
     model_route("/api/generate", ollama.generate),

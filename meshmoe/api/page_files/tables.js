@@ -1,4 +1,4 @@
-// The table of nodes, and the lists of running and recent expert transfers.
+// The tables of nodes and local models, and the lists of running and recent expert transfers.
 
 import { GONE, ago, duration, element, partWord, percent, rate, size } from "./format.js";
 
@@ -31,6 +31,20 @@ function nodeRow(status, peer, index, picked, onPick) {
     element("td", { text: peer.rate_bytes_per_s === null ? "–" : rate(peer.rate_bytes_per_s), className: "number" }),
   ];
   return element("tr", { className: GONE.has(peer.state) ? "gone" : "", children: cells });
+}
+
+const PURPOSES = { generate: "text", embed: "embeddings", rerank: "reranking" };
+
+/** List the models that single nodes run beside the mesh's. The table is hidden while there are none. */
+export function showLocalModels(region, models) {
+  region.hidden = !models.length;
+  region.querySelector("tbody").replaceChildren(...models.map((model) => element("tr", { children: [
+    element("td", { text: model.name }),
+    element("td", { text: PURPOSES[model.kind] }),
+    element("td", { text: model.node }),
+    element("td", { text: size(model.size_bytes), className: "number" }),
+    element("td", { text: model.memory_bytes ? size(model.memory_bytes) : "–", className: "number" }),
+  ] })));
 }
 
 /** Describe which layers the plan assigns to a node, and how much time that saves. */

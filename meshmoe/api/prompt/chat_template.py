@@ -17,7 +17,6 @@ import hashlib
 import inspect
 import json
 from collections.abc import Callable, Iterator, Mapping
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 from meshmoe.api.errors import unsupported, wrong
@@ -48,6 +47,7 @@ from meshmoe.api.prompt.control_tokens import said, with_images, without_escapes
 from meshmoe.api.prompt.reasoning import reasoning_variables
 from meshmoe.api.tools.model_formats import ToolCallFormat, template_of, tool_format_of
 from meshmoe.core.errors import RequestError
+from meshmoe.model.tokenizer import per_tokenizer
 from meshmoe.model.vision.encoder import BLIND, PreparedImage
 
 # The names from chat_body are part of this module's released interface.
@@ -238,7 +238,7 @@ def _in_parts(message: dict[str, Any]) -> dict[str, Any]:
     return {**message, "content": parts or [{"type": "text", "text": ""}]}
 
 
-@lru_cache(maxsize=4)
+@per_tokenizer
 def _takes_parts_only(tokenizer: Any, template: str) -> bool:
     """Return whether a template drops content that is a plain string instead of a list of parts."""
     word = "mesh"

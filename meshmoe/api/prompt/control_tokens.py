@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from functools import lru_cache
 from itertools import chain
 from typing import Any
 
@@ -17,12 +16,13 @@ from transformers.utils.chat_template_utils import encode_marked_chat, mark_cont
 
 from meshmoe.api.tools.model_formats import template_of, tool_format_of
 from meshmoe.core.errors import RequestError
+from meshmoe.model.tokenizer import per_tokenizer
 
 _BEGIN, _END = mark_control_tokens("-", re.compile("-")).split("-")
 _MARKED = re.compile(f"{_BEGIN}[^{_BEGIN}{_END}]+{_END}")
 
 
-@lru_cache(maxsize=4)
+@per_tokenizer
 def _patterns(tokenizer: Any, template: str) -> dict[str, re.Pattern[str]]:
     """Return, for each role, a pattern for the strings that must not become control tokens.
 

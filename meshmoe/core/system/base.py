@@ -237,6 +237,10 @@ class System(ABC):
         allowed = self.cores()
         return min(psutil.cpu_count(logical=False) or allowed, allowed)
 
+    def release_free_memory(self) -> None:
+        """Return the C heap's unused pages to the system, where the allocator does not do so by itself."""
+        return
+
     def lower_thread_priority(self) -> None:
         """Let other threads go before the calling one when cores are scarce, where that is possible. Never fails."""
         return

@@ -58,6 +58,10 @@ class Linux(Posix):
                 total, available = min(total, limit), min(available, max(0, limit - used))
         return Memory(total, available)
 
+    def release_free_memory(self) -> None:
+        with suppress(AttributeError):  # musl has no such function, and needs none
+            self._libc.malloc_trim(0)
+
     def lower_thread_priority(self) -> None:
         with suppress(OSError):
             os.nice(10)  # on Linux this affects only the calling thread, and those that it starts

@@ -16,7 +16,8 @@ from transformers import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING, MODEL_MAPPIN
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.embedding.inputs import Tokens
-from meshmoe.model.architecture import BUILD_LOCK, quiet_transformers
+from meshmoe.model.architecture import quiet_transformers
+from meshmoe.model.building import building
 from meshmoe.model.config_file import brief
 from meshmoe.model.embedding.description import EmbeddingModel, Pooling, Projection, read_tensor
 from meshmoe.native.library import ThreadPool
@@ -153,7 +154,7 @@ def _from_pretrained(model: EmbeddingModel, state: dict[str, Tensor], dtype: tor
     config = copy.deepcopy(model.config)
     config.use_cache = False
     classes: Any = MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING if model.kind == "rerank" else MODEL_MAPPING
-    with BUILD_LOCK, quiet_transformers():
+    with building(), quiet_transformers():
         try:
             module, info = classes[type(config)].from_pretrained(
                 None,

@@ -17,13 +17,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from functools import lru_cache
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 from transformers.tokenization_utils_tokenizers import TokenizersBackend
 
 from meshmoe.engine.generation import SamplingParams
+from meshmoe.model.tokenizer import per_tokenizer
 
 REPLACEMENT = "\N{REPLACEMENT CHARACTER}"
 _HELD_MAX = 3
@@ -62,7 +62,7 @@ def decode_with(tokenizer: Any, *, special_tokens: bool | tuple[int, ...] = Fals
     )
 
 
-@lru_cache(maxsize=4)
+@per_tokenizer
 def special_tokens(tokenizer: Any, among: tuple[int, ...] | None = None) -> re.Pattern[str]:
     """Return a pattern that matches a tokenizer's special tokens, or only those whose ids are in ``among``."""
     added = tokenizer.added_tokens_decoder.items()
@@ -79,7 +79,7 @@ def token_text(tokenizer: Any, token_id: int) -> str:
     return str(tokenizer.decode([*anchor, token_id], clean_up_tokenization_spaces=False))[length:]
 
 
-@lru_cache(maxsize=4)
+@per_tokenizer
 def _anchor(tokenizer: Any) -> tuple[list[int], int]:
     """Return a short prefix to decode a token after, and the length of the prefix's text."""
     ids = tokenizer.encode("a", add_special_tokens=False)

@@ -26,7 +26,7 @@ async def _post(node: LocalNode, path: str, body: dict[str, object]) -> None:
 async def call_a_tool(node: LocalNode, rng: Random) -> None:
     """Send a chat with a new schema that forces a tool call, or JSON output if the model has no chat template."""
     async with node.client() as client:
-        (model,) = (await client.get("/v1/models")).json()["data"]
+        (model, *_) = (await client.get("/v1/models")).json()["data"]
     number = rng.randrange(1 << 32)
     size = {"type": "integer"} if number % 2 else {"enum": [number, number + 1]}
     schema = {"type": "object", "properties": {f"size_{number}": size}, "required": [f"size_{number}"]}

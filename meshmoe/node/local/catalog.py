@@ -11,10 +11,11 @@ from pathlib import Path
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import gguf_files
+from meshmoe.model.embedding.description import ModelKind
+from meshmoe.model.embedding.files import kind_of
 from meshmoe.model.hub.local import has_safetensors
 from meshmoe.model.hub.names import shards_of
 from meshmoe.model.store.unit_names import MANIFEST_NAME
-from meshmoe.node.local.interface import ModelKind
 from meshmoe.node.local.names import NAME_CHARS_MAX
 from meshmoe.node.paths import fetched_models, model_name
 
@@ -80,7 +81,7 @@ class Catalog:
         if known is not None and (known.stamp, known.path) == (stamp, path):
             return known
         modified_s = max(0, *(int(stat.st_mtime) for stat in stats))
-        return CatalogEntry(name, path, "generate", sum(stat.st_size for stat in stats), modified_s, stamp)
+        return CatalogEntry(name, path, kind_of(path), sum(stat.st_size for stat in stats), modified_s, stamp)
 
 
 def _weight_files(path: Path) -> list[Path]:

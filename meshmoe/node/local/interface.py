@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Literal, Protocol
+from typing import Any, Protocol
 
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
+from meshmoe.model.embedding.description import ModelKind as ModelKind
 from meshmoe.node.instance.vision import VisionService
-
-ModelKind = Literal["generate", "embed", "rerank"]
 
 
 class ServedModel(Protocol):

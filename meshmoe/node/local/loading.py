@@ -13,11 +13,13 @@ import trio
 from meshmoe import __version__
 from meshmoe.core.errors import CheckpointError, NotReadyError
 from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.embedding import Embedder, memory_needed
 from meshmoe.engine.engine import STATES_MIN, Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.embedding.files import open_embedding_model
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.vision.encoder import unsupported_reason
 from meshmoe.model.vision.mmproj import find_mmproj
@@ -27,6 +29,7 @@ from meshmoe.node.instance.vision import VisionService
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.model_source import open_checkpoint
 from meshmoe.node.paths import PACKED
+from meshmoe.node.removal import mark_in_use
 from meshmoe.node.settings import NodeSettings
 
 OVERHEAD_BYTES = 64 << 20
@@ -41,13 +44,17 @@ KV_SPARE_SHARE = 0.25
 
 
 class ModelCard(NamedTuple):
-    """What is known about a model without loading its weights. ``tokenizer`` is None unless it generates text."""
+    """What is known about a model without loading its weights.
+
+    ``tokenizer`` is None unless it generates text, and ``dimensions`` is 0 unless it computes embeddings.
+    """
 
     family: str
     context_tokens: int
     tokenizer: Any
     sampling: Mapping[str, float]
     has_vision: bool
+    dimensions: int = 0
 
 
 def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
@@ -56,6 +63,11 @@ def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
     Raises:
         CheckpointError: It is damaged or not supported.
     """
+    if entry.kind != "generate":
+        model = open_embedding_model(entry.path)
+        is_plain = entry.kind == "embed" and not model.projections
+        dimensions = len(model.pooling) * int(model.config.hidden_size) if is_plain else 0
+        return ModelCard(str(model.config.model_type), model.tokens_max, None, {}, False, dimensions)
     source = Checkpoint.open(entry.path, cache_dir=cache_dir)
     has_vision = False
     with suppress(CheckpointError):
@@ -120,11 +132,10 @@ class LocalModel:
         return self._parts
 
 
-@asynccontextmanager
-async def open_local_model(
+def open_local_model(
     entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
-) -> AsyncIterator[LocalModel]:
-    """Load a model that generates text, and keep it loaded for the duration of the block.
+) -> AbstractAsyncContextManager[LocalModel | Embedder]:
+    """Load a model of any kind, and keep it loaded for the duration of the block.
 
     The mesh's rounding options do not apply, so every node that has the model gives the same answer.
 
@@ -139,6 +150,32 @@ async def open_local_model(
         CheckpointError: It is damaged or not supported.
         ComputeError: Its compute thread has failed. The block is cancelled.
     """
+    if entry.kind == "generate":
+        return _open_generator(entry, settings, reserve, meters)
+    return _open_embedder(entry, settings, reserve)
+
+
+@asynccontextmanager
+async def _open_embedder(entry: CatalogEntry, settings: NodeSettings, reserve: Reserve) -> AsyncIterator[Embedder]:
+    await reserve(await trio.to_thread.run_sync(memory_needed, entry.path))
+    embedder = await trio.to_thread.run_sync(Embedder.load, entry.path, settings.threads)
+    try:
+        mark_in_use(entry.path, in_use := _InUse())
+        yield embedder
+        del in_use
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(embedder.close)
+
+
+class _InUse:
+    """Keeps ``meshmoe model rm`` from deleting a model for as long as it exists."""
+
+
+@asynccontextmanager
+async def _open_generator(
+    entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
+) -> AsyncIterator[LocalModel]:
     fixed_bytes = entry.size_bytes + OVERHEAD_BYTES
     spare_bytes = await reserve(fixed_bytes)
     source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None)

@@ -17,12 +17,17 @@ DEFAULT_NAME = "default"
 
 NAME_CHARS_MAX = 200
 
-_HOST = re.compile(r"\A(?:https?://)?(?:hf\.co|huggingface\.co)/")
+_HOST = re.compile(r"\A(?:https?://)?(?:hf\.co|huggingface\.co)/", re.IGNORECASE)
+
+
+def without_host(name: str) -> str:
+    """Remove the hub's host from the start of a name."""
+    return _HOST.sub("", name.strip())
 
 
 def normalized(name: str) -> str:
     """Return the form in which names are compared."""
-    return _HOST.sub("", name.strip().lower()).removesuffix(":latest")
+    return without_host(name).lower().removesuffix(":latest")
 
 
 def _forms(name: str) -> tuple[str, ...]:

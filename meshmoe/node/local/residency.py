@@ -10,6 +10,7 @@ import gc
 import logging
 import math
 import time
+import weakref
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
@@ -21,6 +22,7 @@ import trio
 
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, NotReadyError, cause
 from meshmoe.core.resources import memory
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.node.instance.serving import Meters
 from meshmoe.node.local.catalog import CatalogEntry
@@ -167,7 +169,7 @@ class Residency:
             slot.life.deadline = slot.used_s + slot.keep_alive_s
 
     async def _host(self, slot: Slot) -> None:
-        name = slot.entry.name
+        name, marker = slot.entry.name, _Cycle()
         try:
             try:
                 await self._load_and_keep(slot)
@@ -175,8 +177,10 @@ class Residency:
                 slot.state, slot.error = "unloading", _failure(name, cause(group))
                 self.counts[name]["load_failures"] += 1
                 logger.warning("%s", slot.error())
+            leftover = weakref.ref(marker)
+            del marker
             if slot.memory_bytes:
-                gc.collect()  # modules and engines have reference cycles
+                free_memory(leftover)
         finally:
             del self.slots[slot.entry]
             slot.opened.set()
@@ -233,6 +237,28 @@ class Residency:
             return free_bytes - self._promised_bytes(), advice
         left_bytes = self._budget_bytes - total_bytes - sum(other.memory_bytes for other in others)
         return min((free_bytes, "free some memory"), (left_bytes, "raise --local-memory"))
+
+
+class _Cycle:
+    """An object that only the garbage collector can free, like the modules and the engine of a model."""
+
+    def __init__(self) -> None:
+        self._self = self
+
+
+def free_memory(leftover: Callable[[], object]) -> None:
+    """Return an unloaded model's memory to the system.
+
+    Args:
+        leftover: A weak reference to a `_Cycle` that is as old as the model. It survives a collection if the node has
+            meanwhile frozen all objects (`gc.freeze`), and then the model's have survived too.
+    """
+    gc.collect()
+    if leftover() is not None:
+        gc.unfreeze()
+        gc.collect()
+        gc.freeze()
+    system.release_free_memory()
 
 
 def _failure(name: str, error: BaseException) -> Callable[[], MeshmoeError]:

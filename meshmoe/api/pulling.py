@@ -1,0 +1,176 @@
+"""``/api/pull`` and ``/api/delete``: Ollama's routes that change the models on this machine's disk."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from hashlib import sha256
+from ipaddress import ip_address
+from typing import Any
+
+import trio
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from meshmoe.api.errors import ClientGoneError, JsonResponse, error_answer
+from meshmoe.api.models import registry_of
+from meshmoe.api.ollama_models import NamedModel
+from meshmoe.api.prompt.request_body import decode_json
+from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, watching
+from meshmoe.core.errors import OverloadedError, RequestError, cause
+from meshmoe.model.hub.names import HubName
+from meshmoe.node.local.download import DownloadProgress, download, pullable_name
+from meshmoe.node.local.names import NAME_CHARS_MAX, is_among
+from meshmoe.node.removal import remove_model
+from meshmoe.node.settings import NodeSettings
+
+DOWNLOADS_MAX = 3
+"""The most downloads at once. Each is a process that takes about 400 MB."""
+
+_SUCCESS = {"status": "success"}
+
+
+async def pull(request: Request) -> ASGIApp:
+    """Answer ``POST /api/pull``: download or update a model from the hub.
+
+    Clients pull a model before they use it. So a pull succeeds at once, and needs no permission, if it names the mesh's
+    model, or if it names an available model and cannot start a download.
+    """
+    body, registry = decode_json(await request.body(), NamedModel), registry_of(request)
+    name = pullable_name(body.named)
+    try:
+        selection = await registry.select(body.named)
+    except RequestError as error:
+        if name is None and error.code == "model_not_found":
+            raise _not_on_hub(body.named) from None
+        if name is None:
+            raise
+        selection = None
+    if name is None or (selection is not None and selection.is_mesh_model):
+        return JsonResponse(_SUCCESS)
+    is_available = selection is not None and is_among(str(name), [selection.name])
+    try:
+        settings = _require_permission(request, "download")
+    except RequestError:
+        if is_available:
+            return JsonResponse(_SUCCESS)
+        raise
+    if settings.models_dir is None or settings.local_memory_bytes == 0:
+        raise RequestError("this node runs no local models: pull on another node", http_status=409)
+    if selection is not None and is_available:
+        name = pullable_name(selection.name) or name  # its spelling, so that no second copy is made
+    if body.stream is False:
+        await _pull(request, name, _ignore)
+        return JsonResponse(_SUCCESS)
+    return _PullStream(request, name)
+
+
+async def _ignore(_progress: DownloadProgress) -> None:
+    await trio.lowlevel.checkpoint()
+
+
+def _not_on_hub(name: str) -> RequestError:
+    return RequestError(
+        f"{name[:NAME_CHARS_MAX]!r} is not a name on Hugging Face, and models come only from there: pull "
+        "hf.co/OWNER/NAME[:TAG], such as hf.co/unsloth/Qwen3-4B-GGUF:Q4_K_M",
+        param="model",
+        code="model_not_found",
+        http_status=404,
+    )
+
+
+async def _pull(request: Request, name: HubName, report: Callable[[DownloadProgress], Awaitable[None]]) -> None:
+    downloads: set[str] = request.app.state.downloads
+    if str(name).lower() in downloads:
+        raise RequestError(f"{name} is being downloaded already: wait for that pull to end", http_status=409)
+    if len(downloads) >= DOWNLOADS_MAX:
+        raise OverloadedError(f"{DOWNLOADS_MAX} models are being downloaded already: try again when one is complete")
+    downloads.add(str(name).lower())
+    try:
+        async with watching(request):
+            await download(name, report)
+    except Exception as group:
+        raise cause(group) from None
+    finally:
+        downloads.remove(str(name).lower())
+    await registry_of(request).refresh()
+
+
+class _PullStream:
+    """The ASGI response that downloads a model and streams the progress."""
+
+    def __init__(self, request: Request, name: HubName) -> None:
+        self._request, self._name = request, name
+        self._latest: dict[str, Any] = {"status": "pulling manifest"}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        pieces = StreamedResponse(send, b"application/x-ndjson")
+
+        async def report(progress: DownloadProgress) -> None:
+            # Ollama's clients draw one bar for each digest.
+            digest = sha256(f"{self._name} {progress.activity}".encode()).hexdigest()
+            counts = {"total": progress.total_bytes, "completed": progress.done_bytes}
+            self._latest = {"status": progress.activity}
+            if progress.activity == "fetching":
+                self._latest = {"status": f"pulling {digest[:12]}", "digest": f"sha256:{digest}", **counts}
+            await pieces.send(encode_line(self._latest) + b"\n")
+
+        async def repeat_latest() -> None:
+            while True:
+                await pieces.send(encode_line(self._latest) + b"\n")
+                await trio.sleep(SILENCE_S_MAX)
+
+        last = _SUCCESS
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(repeat_latest)
+                await _pull(self._request, self._name, report)
+                nursery.cancel_scope.cancel()
+        except Exception as group:
+            error = cause(group)
+            if isinstance(error, ClientGoneError) or not pieces.started:
+                raise error from None
+            last = {"error": error_answer(error).error.message}
+        await pieces.send(encode_line(last) + b"\n", more=False)
+
+
+async def delete(request: Request) -> Response:
+    """Answer ``DELETE /api/delete``: unload a downloaded model of this node and delete its files."""
+    name, registry = decode_json(await request.body(), NamedModel).named, registry_of(request)
+    if not name:
+        raise RequestError("model is missing", param="model", code="missing_required_parameter")
+    settings = _require_permission(request, "delete")
+    selection = await registry.select(name)
+    if selection.is_mesh_model:
+        why = "is the mesh's model: switch to another with `meshmoe model use` first"
+    elif selection.entry is None:
+        why = f"is on node {selection.peers[0]}: delete it there"
+    elif "/" not in selection.name:  # a downloaded model has an owner
+        why = "was given with --local-model, so it is not deleted: remove it yourself"
+    elif registry.residency is not None and not await registry.residency.unload(selection.name):
+        why = "is answering requests: try again when they have finished"
+    else:
+        await trio.to_thread.run_sync(remove_model, selection.name, settings.state_dir)
+        await registry.refresh()
+        return Response()
+    raise RequestError(f"{selection.name} {why}", param="model", http_status=409)
+
+
+def _require_permission(request: Request, verb: str) -> NodeSettings:
+    """Admit the local socket, a request with the API key, and loopback with ``--allow-pull``."""
+    host = registry_of(request).host
+    if host is None:
+        raise RequestError(f"this server cannot {verb} models", http_status=409)
+    # On a node with a key, the middleware lets no request over TCP reach these routes without it.
+    if not request.scope["state"]["over_tcp"] or request.app.state.has_api_key:
+        return host.settings
+    peer = ip_address(request.scope["client"][0].partition("%")[0])
+    if host.settings.allow_pull and (getattr(peer, "ipv4_mapped", None) or peer).is_loopback:
+        return host.settings
+    raise RequestError(
+        f"this node does not {verb} models for clients without an API key: run `meshmoe model "
+        f"{'fetch' if verb == 'download' else 'rm'}` on its machine, or start it with --allow-pull to allow clients on "
+        "loopback",
+        code="pull_not_allowed",
+        http_status=403,
+    )

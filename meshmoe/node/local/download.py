@@ -1,0 +1,68 @@
+"""Downloads a model for ``/api/pull`` by running ``meshmoe model fetch``.
+
+A child process keeps the hashing and the hub's client away from inference, can be stopped at any point, and cannot take
+the node down. It obeys the node's environment, such as ``HF_ENDPOINT``, and it resumes an interrupted download.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import msgspec
+import trio
+
+from meshmoe.core.errors import MeshmoeError
+from meshmoe.model.hub.names import HubName, parse_hub_name
+from meshmoe.node.local.names import NAME_CHARS_MAX, without_host
+
+_NAME = re.compile(r"(?!.*\.\.)[\w.-]+/[\w.-]+(?:[:@][\w./:@-]+)?", re.ASCII)
+
+
+class DownloadProgress(msgspec.Struct, frozen=True):
+    """One line of ``meshmoe model fetch --json``."""
+
+    activity: str
+    done_bytes: int
+    total_bytes: int
+
+
+def pullable_name(text: str) -> HubName | None:
+    """Parse ``[hf.co/]OWNER/NAME[:TAG][@REVISION]``. Returns None for anything else, such as another host's URL."""
+    name = without_host(text)
+    return parse_hub_name(name) if len(name) <= NAME_CHARS_MAX and _NAME.fullmatch(name) else None
+
+
+async def download(name: HubName, report: Callable[[DownloadProgress], Awaitable[None]]) -> None:
+    """Download or update a model. Cancelling ends the child process.
+
+    Raises:
+        MeshmoeError: The download failed. The message is that of ``meshmoe model fetch``.
+    """
+    # -P keeps modules in the node's working directory from being imported.
+    command = [sys.executable, "-P", "-m", "meshmoe", "model", "fetch", "--json", str(name)]
+    with tempfile.TemporaryFile() as log:
+        child = await trio.lowlevel.open_process(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log)
+        assert child.stdout is not None
+        try:
+            rest = b""
+            async for data in child.stdout:
+                *lines, rest = (rest + data).split(b"\n")
+                for line in lines:
+                    with suppress(msgspec.MsgspecError):  # the last line is the result
+                        await report(msgspec.json.decode(line, type=DownloadProgress))
+            await child.wait()
+        finally:
+            child.kill()
+            with trio.CancelScope(shield=True):
+                await child.wait()
+                await child.stdout.aclose()
+        if child.returncode:
+            log.seek(0)
+            errors = re.findall("^meshmoe: (.*)", log.read().decode(errors="replace"), re.MULTILINE)
+            stopped = f"the download of {name} was stopped (exit code {child.returncode}): pull it again to resume"
+            raise MeshmoeError(errors[-1] if errors else stopped)
