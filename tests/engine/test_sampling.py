@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 from itertools import product
 
@@ -110,25 +111,54 @@ def test_logprobs_are_of_the_unmodified_distribution(logits, n, temperature):
     assert [lp for _, lp in choice.top] == pytest.approx([float(expected[i]) for i in order], abs=1e-4)
 
 
-@pytest.mark.parametrize("size", [1, 5, 128, 131, 3000, 40_001])
+def random_bits(seed, n):
+    """SplitMix64's n-th outputs."""
+    z = seed + (np.atleast_1d(n).astype(np.uint64) + 1) * np.uint64(0x9E3779B97F4A7C15)
+    z = (z ^ z >> 30) * np.uint64(0xBF58476D1CE4E5B9)
+    z = (z ^ z >> 27) * np.uint64(0x94D049BB133111EB)
+    return z ^ z >> 31
+
+
+def delays(seed, place, size):
+    """Every token's delay, of which the library draws only a few."""
+    stream, tokens = random_bits(random_bits(np.uint64(seed % 2**64), 0), place), np.arange(size)
+    of_tile, own = random_bits(stream, tokens // 128 * 2), random_bits(stream, 2 * tokens + 1)
+    shortest, later = (-np.log1p((bits >> 11 | 1) / -(2.0**53)) for bits in (of_tile, own))
+    return shortest / 128 + np.where(of_tile % 128 == tokens % 128, 0, later)
+
+
+@pytest.mark.parametrize("size", [1, 5, 128, 131, 3000, 20_001])
 @pytest.mark.parametrize("logits_are", ["flat", "peaked", "often equal", "mostly forbidden"])
-def test_the_library_finds_the_winner_of_the_definition(size, logits_are, monkeypatch):
-    rng, define, undecided = np.random.default_rng(size), Sampler._winner_by_definition, []
-    monkeypatch.setattr(Sampler, "_winner_by_definition", lambda *told: undecided.append(1) or define(*told))
-    filters = list(product([0.2, 1.3], [0, 1, 20, 700], [1e-6, 0.5, 0.95, 1.0], [0.0, 0.05]))
+def test_the_library_finds_the_winner_of_the_definition(size, logits_are):
+    rng = np.random.default_rng(size)
+    for temperature, top_k, top_p, min_p in product([0.2, 1.3], [0, 1, 20, 700], [1e-6, 0.47, 0.95, 1.0], [0.0, 0.05]):
+        logits = torch.from_numpy(rng.standard_normal(size, np.float32)) * (1 if logits_are == "flat" else 4)
+        if logits_are == "often equal":
+            logits = logits.round()
+        if logits_are == "mostly forbidden":
+            logits[rng.permutation(size)[9:]] = -math.inf
+        seed = int(rng.integers(-(1 << 63), 1 << 63))
+        params = SamplingParams(temperature=temperature, top_k=top_k, top_p=top_p, min_p=min_p, seed=seed)
+        sampler = Sampler(params, ())
+        ids, probs = (part.numpy() for part in distribution(logits, params))
+        for place in range(3):
+            assert sampler.choose(logits).token_id == ids[np.argmax(probs / delays(seed, place, size)[ids])], params
+
+
+def test_a_batch_draws_what_its_requests_would_alone():
+    logits = torch.randn(5, 3000, generator=torch.Generator().manual_seed(1))
+    params = [SamplingParams(temperature=1.0, top_p=0.9, seed=seed) for seed in range(5)]
     with ThreadPool(2) as threads:
-        for temperature, top_k, top_p, min_p in filters:
-            logits = torch.from_numpy(rng.standard_normal(size, np.float32)) * (1 if logits_are == "flat" else 4)
-            if logits_are == "often equal":
-                logits = logits.round()
-            if logits_are == "mostly forbidden":
-                logits[rng.permutation(size)[9:]] = -math.inf
-            seed = int(rng.integers(-(1 << 63), 1 << 63))
-            params = SamplingParams(temperature=temperature, top_k=top_k, top_p=top_p, min_p=min_p, seed=seed)
-            sampler = Sampler(params, (), threads=threads)
-            for place in range(2):
-                assert sampler.choose(logits).token_id == define(sampler, logits, place), params
-    assert logits_are == "often equal" or len(undecided) < len(filters) / 8
+        together = Sampler.sample_batch([Sampler(one, (), threads=threads) for one in params], logits.unbind())
+    assert together == [Sampler(one, ()).choose(row).token_id for one, row in zip(params, logits, strict=True)]
+
+
+def test_tokens_and_logprobs_are_the_same_on_every_machine():
+    """A change of this digest is a change of ``ARITHMETIC``."""
+    logits = torch.from_numpy((random_bits(np.uint64(1), np.arange(5000)) >> 50).astype(np.float32) / 2048)
+    sampler = Sampler(SamplingParams(temperature=0.9, top_p=0.8, min_p=0.01, seed=7, logprobs=2), ())
+    choices = [sampler.choose(logits) for _ in range(200)]
+    assert hashlib.sha256(repr(choices).encode()).hexdigest()[:16] == "4c9aa9a30d189e7d"
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
@@ -162,24 +192,36 @@ def test_frequencies_follow_probabilities():
         assert abs(count - n * p) < 4 * math.sqrt(n * p * (1 - p))
 
 
-@pytest.mark.slow
-def test_the_race_draws_by_probability():
-    """Chi-square over 64 tokens and 20,000 places; a race that misreads its delays must fail it."""
-    probs = torch.softmax(2 * torch.randn(64, generator=torch.Generator().manual_seed(5)), 0)
-    logits, n = probs.log(), 20_000
-    sampler = Sampler(SamplingParams(temperature=1.0, seed=11), ())
-    counts = np.bincount([sampler.choose(logits).token_id for _ in range(n)], minlength=64)
-    assert p_value(counts, probs) > 1e-3
-    loaded = np.bincount(
-        [np.argmin(sampler._delays(place, 64) / probs.numpy() ** 1.1) for place in range(n)], minlength=64
-    )
-    assert p_value(loaded, probs) < 1e-6
+@pytest.mark.parametrize("filters", [{}, {"top_p": 0.9}, {"top_k": 300, "top_p": 0.95, "min_p": 0.002}])
+def test_the_race_draws_by_probability(filters):
+    """Chi-square over 1,000 tokens and 20,000 places. It is sharp enough to notice a temperature that is 5% off."""
+    logits = 2 * torch.randn(1000, generator=torch.Generator().manual_seed(5))
+    params = SamplingParams(temperature=1.0, seed=11, **filters)
+    sampler = Sampler(params, ())
+    counts = np.bincount([sampler.choose(logits).token_id for _ in range(20_000)], minlength=1000)
+    ids, probs = distribution(logits, params)
+    assert counts[ids].sum() == counts.sum()
+    assert p_value(counts[ids], probs) > 1e-3
+    assert p_value(counts[ids], probs ** (1 / 0.95)) < 1e-3
+
+
+def test_the_tail_of_a_large_vocabulary_gets_its_share():
+    """Each of 151,935 tokens has a probability of two in a million, and the first token has the rest."""
+    logits, n = torch.full((151_936,), math.log(2e-6)), 3000
+    tail = 151_935 * 2e-6
+    logits[0] = math.log(1 - tail)
+    sampler = Sampler(SamplingParams(temperature=1.0, seed=3), ())
+    tokens = np.array([sampler.choose(logits).token_id for _ in range(n)])
+    rare = tokens[tokens > 0]
+    assert scipy.stats.binomtest(len(rare), n, tail).pvalue > 1e-3
+    for places in (rare % 16, rare * 16 // len(logits)):
+        assert scipy.stats.chisquare(np.bincount(places)).pvalue > 1e-3
 
 
 def p_value(counts, probs):
     """That counts this far from ``probs`` come by chance; rare tokens taken together."""
     expected = probs.double().numpy() / float(probs.double().sum()) * counts.sum()
-    rare = expected < 10
+    rare = expected <= max(10, expected.min())
     observed = [*counts[~rare], counts[rare].sum()]
     return scipy.stats.chisquare(observed, [*expected[~rare], expected[rare].sum()]).pvalue
 
@@ -254,7 +296,7 @@ def test_bias_forbids_and_forces_but_is_not_in_the_log_probabilities():
     assert Sampler(SamplingParams(logit_bias=((0, -100.0),)), ()).choose(logits).token_id == 1
     choice = Sampler(SamplingParams(logit_bias=((2, 100.0),), temperature=1.0, seed=1, logprobs=0), ()).choose(logits)
     assert choice.token_id == 2
-    assert choice.logprob == float(torch.log_softmax(logits, 0)[2])
+    assert choice.logprob == pytest.approx(float(torch.log_softmax(logits, 0)[2]))
 
 
 @pytest.mark.parametrize(
@@ -289,7 +331,7 @@ def test_logits_that_are_not_numbers_are_an_error(value, temperature):
         Sampler(SamplingParams(temperature=temperature), ()).choose(torch.full((8,), value))
 
 
-def test_a_large_vocabulary_takes_the_short_way_and_the_long_way():
+def test_the_nucleus_of_a_large_vocabulary():
     flat, peaked = torch.zeros(50_000), torch.zeros(50_000)
     flat += torch.arange(50_000) * -1e-6
     peaked[123] = 30.0

@@ -1,7 +1,7 @@
 """The sampler, which picks the next token from a row of logits.
 
 Sampling is deterministic: the same logits, seed and position in the output give the same token, regardless of other
-requests and of earlier draws. The arithmetic is float32, except for the final draw in float64.
+requests, of earlier draws and of the machine. It runs on the CPU, also where a GPU computes the logits.
 
 The steps run in the usual order: grammar mask, logit bias, the model's suppressed tokens, repetition penalty, frequency
 and presence penalties, temperature, top-k, top-p, min-p. Reported log probabilities come from the unmodified logits.
@@ -15,8 +15,8 @@ with probability at least (1 - d) / (1 + d) (Daliri, Musco and Suresh 2024, "Cou
 Drafter-Invariant Speculative Decoding"). The output is always the model's own sample, and drafts affect only the number
 of tokens per pass. docs/concepts.md explains why rejection sampling is not used.
 
-The C library finds the winner without sorting (``native/source/sampling.h``). If the winner lies at the boundary of a
-filter, the reference implementation in `distribution` decides.
+The C library finds the winner without sorting, and draws the delays of only the few tokens that can win
+(``native/source/sampling.h``). `distribution` states plainly which tokens the filters leave.
 """
 
 from __future__ import annotations
@@ -42,11 +42,7 @@ from meshmoe.native.library import SamplingTable, ThreadPool, locked_library
 LOGPROBS_MAX = 20
 """Maximum number of top tokens reported with a sampled one, as in OpenAI's API."""
 
-_UNIFORM_MIN = 2.0**-54
-"""Replaces a uniform sample of 0, so that a token with zero probability cannot win through 0 / 0."""
-
-_NUCLEUS_FIRST_TRY = 256
-"""Top-p tries this many tokens first. Sorting a whole vocabulary of 150,000 takes 10 ms, and is rarely needed."""
+_NO_MEMORY = -2
 
 
 class Choice(NamedTuple):
@@ -72,7 +68,7 @@ class Sampler:
         constraint: The grammar that restricts the next token, if any.
         never: Tokens that the model's generation config suppresses.
         never_first: Tokens that it suppresses at the start of the output.
-        threads: A thread pool that splits a large vocabulary or a batch of requests. None uses only this thread.
+        threads: A thread pool that samples a batch of requests. None uses only this thread.
     """
 
     def __init__(
@@ -116,7 +112,7 @@ class Sampler:
     def sample_batch(samplers: Sequence[Sampler], logits: Sequence[Tensor]) -> list[int]:
         """Draw the next token of several requests in parallel. Pass each result to `choose` as ``drawn``.
 
-        A result of -1 means that `choose` must draw the token itself.
+        A negative result means that `choose` must draw the token itself.
 
         Args:
             samplers: The requests' samplers, which share one thread pool.
@@ -156,10 +152,7 @@ class Sampler:
             self._last.append(token_id)
         if params.logprobs is None:
             return Choice(token_id, None, ())
-        logprobs = torch.log_softmax(logits, dim=0)
-        top = torch.topk(logprobs, min(params.logprobs, len(logprobs)))
-        pairs = zip(top.indices.tolist(), top.values.tolist(), strict=True)
-        return Choice(token_id, float(logprobs[token_id]), tuple(sorted(pairs, key=lambda pair: (-pair[1], pair[0]))))
+        return _with_logprobs(token_id, logits.contiguous(), params.logprobs)
 
     def guess(self, logits: Tensor, ahead: Sequence[int]) -> int:
         """Sample a draft token as `choose` would after the tokens ``ahead``, without changing the sampler's state.
@@ -173,9 +166,8 @@ class Sampler:
         return self._winner(logits.to(torch.float32), ahead)
 
     def _winner(self, logits: Tensor, ahead: Sequence[int]) -> int:
-        scores = self._enter(logits, ahead)
-        found: int = locked_library().meshmoe_sample(self._threads.address, addressof(self._table))
-        return found if found >= 0 else self._winner_by_definition(scores, self._table.place)
+        _scores = self._enter(logits, ahead)
+        return _checked(locked_library().meshmoe_sample(addressof(self._table)))
 
     def _enter(self, logits: Tensor, ahead: Sequence[int]) -> Tensor:
         """Fill in the C library's sampling table. Returns the scores, which must stay alive until the draw."""
@@ -205,21 +197,26 @@ class Sampler:
         apply_repetition_penalty(self._scratch, seen, params.repetition_penalty, in_place=True)
         return apply_frequency_penalties(self._scratch, counts if self._counted else {}, params, in_place=True)
 
-    def _winner_by_definition(self, scores: Tensor, place: int) -> int:
-        params, values = self._params, scores.numpy()
-        best = int(values.argmax())
-        if not math.isfinite(values[best]):
-            raise MeshmoeError("the model's logits are not numbers; verify the checkpoint, it may be damaged")
-        if params.temperature < TEMPERATURE_MIN:
-            return best
-        ids, probs = distribution(scores, params)
-        delays = self._delays(place, len(scores))[ids.numpy()]
-        return int(ids[int((probs.numpy() / delays).argmax())])
 
-    def _delays(self, place: int, vocabulary: int) -> NDArray[np.float64]:
-        """Return the ``[V]`` positive exponential delays for a position. They depend only on it and on the seed."""
-        uniform = np.random.Generator(np.random.Philox(key=self._key, counter=place << 64)).random(vocabulary)
-        return -np.log1p(-np.maximum(uniform, _UNIFORM_MIN))
+def _checked(result: int) -> int:
+    """Return a result of the C library's sampling functions, or raise the error that it stands for."""
+    if result == _NO_MEMORY:
+        raise MemoryError
+    if result < 0:
+        raise MeshmoeError("the model's logits are not numbers; verify the checkpoint, it may be damaged")
+    return result
+
+
+def _with_logprobs(token_id: int, logits: Tensor, count: int) -> Choice:
+    """Add the log probabilities of a sampled token and of the ``count`` likeliest ones. Ties go to the lower id."""
+    values, ids = logits.numpy(), [token_id]
+    if count := min(count, len(values)):
+        best = np.flatnonzero(values >= float(torch.topk(logits, count).values[-1]))
+        ids += best[np.argsort(-values[best], kind="stable")[:count]].tolist()
+    tokens, logprobs = array("i", ids), array("f", [0] * len(ids))
+    arguments = logits.data_ptr(), len(values), *tokens.buffer_info(), logprobs.buffer_info()[0]
+    _checked(locked_library().meshmoe_logprobs(*arguments))
+    return Choice(token_id, logprobs[0], tuple(zip(ids[1:], logprobs[1:], strict=True)))
 
 
 def apply_repetition_penalty(logits: Tensor, seen: list[int], penalty: float, *, in_place: bool = False) -> Tensor:
@@ -272,6 +269,8 @@ def _indexed(amounts: Sequence[tuple[int, float]]) -> tuple[NDArray[np.int64], N
 def distribution(scores: Tensor, params: SamplingParams) -> tuple[Tensor, Tensor]:
     """Return the distribution to sample from, after temperature, top-k, top-p and min-p.
 
+    This is for analysis and tests. It uses torch, so a token at the very edge of a filter may differ from `Sampler`'s.
+
     Args:
         scores: ``[V]`` float32, after penalties.
         params: Sampling parameters whose temperature is not greedy.
@@ -295,13 +294,8 @@ def distribution(scores: Tensor, params: SamplingParams) -> tuple[Tensor, Tensor
 
 def _nucleus(probs: Tensor, top_p: float) -> Tensor:
     """Return the indices of the smallest set of top tokens whose probability reaches ``top_p``, likeliest first."""
-    for n in (min(_NUCLEUS_FIRST_TRY, len(probs)), len(probs)):
-        best = torch.topk(probs, n)
-        reached = best.values.to(torch.float64).cumsum(0)
-        if float(reached[-1]) >= top_p:
-            break
-    keep = int(torch.searchsorted(reached, top_p)) + 1
-    return best.indices[:keep]
+    best = torch.sort(probs, descending=True, stable=True)
+    return best.indices[: int(torch.searchsorted(best.values.double().cumsum(0), top_p)) + 1]
 
 
 def check_params(params: SamplingParams, vocabulary: int) -> None:

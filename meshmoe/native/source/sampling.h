@@ -1,13 +1,17 @@
-/* Token sampling without sorting. This finds the winner of the Gumbel-max "race" that
- * meshmoe/engine/sampling/sampler.py defines. One pass finds the maximum of each tile of logits, and later passes skip
- * the tiles that cannot matter.
+/* Token sampling without sorting, and without computing the weights of most tokens. This finds the winner of the race
+ * that meshmoe/engine/sampling/sampler.py describes: the token with the highest weight / delay.
  *
- * A token's score is (logit - maximum) / temperature, and its weight is exp(score). */
+ * A token's score is (logit - maximum) / temperature, and its weight is exp(score). Delays are drawn from the top down
+ * (Maddison et al. 2014, "A* Sampling"). Each tile of 128 tokens first draws its shortest delay, and the token that has
+ * it. Exponential delays are memoryless, so each other token's delay is that one plus a new exponential sample. One
+ * random number and the tile's highest logit thus rule out nearly every tile. */
 #pragma once
 #include "thread_pool.h"
 #include <math.h>
 
-enum { LOGIT_TILE = 128, LOGIT_TILES_MAX = 4096, RACE_PIECES = 32, UNDECIDED = -1 };
+enum { LOGIT_TILE = 128 };
+enum { SCORE_MIN = -80 };                                  /* a token with a lower score has no weight */
+enum { LOGITS_NOT_FINITE = -1, NO_MEMORY_TO_SAMPLE = -2 }; /* in place of a token */
 
 typedef struct {
     uint64_t key;
@@ -21,35 +25,61 @@ typedef struct {
     int32_t token;  /* the result */
 } Sampling;
 
+/* A position in the ranking of tokens, which is by logit and then by id. */
 typedef struct {
-    double speed; /* weight / delay */
+    float logit;
     int token;
-} Runner;
+} Rank;
+INLINE_FN int ranks_before(float logit, int token, Rank other) {
+    return (logit > other.logit) | ((logit == other.logit) & (token < other.token));
+}
 
 typedef struct {
-    const Sampling *how;
     const float *logits;
     int count;
     int tiles;
+    float *maxima; /* [tiles] */
     float maximum;
-    float floor; /* tokens with a lower score are excluded */
-    Runner likeliest;
-    Runner winners[RACE_PIECES];
-    float maxima[LOGIT_TILES_MAX];
+    float sharpness;   /* 1 / temperature */
+    float least_score; /* min-p excludes the tokens below it */
+    uint64_t stream;   /* identifies the random numbers of one seed and position */
 } Race;
 
-INLINE_FN float token_score(const Race *r, float logit) { return (logit - r->maximum) / r->how->temperature; }
+INLINE_FN float token_score(const Race *r, float logit) { return (logit - r->maximum) * r->sharpness; }
+/* An upper bound of exp(x) for x from -87 to 0, at most 6.3% too high. It is linear between powers of two (Schraudolph
+ * 1999), and its offset has a margin for rounding errors. */
+INLINE_FN float rough_exp(float x) {
+    return float_of((uint32_t)(int32_t)(x * (0x1p23f * 1.44269504f) + 127.001f * 0x1p23f));
+}
 INLINE_FN int logit_tile_end(const Race *r, int tile) {
     return tile + 1 < r->tiles ? (tile + 1) * LOGIT_TILE : r->count;
 }
+/* Return a tile's logits. The last tile is copied to `padded`, and filled up with -INFINITY. */
+INLINE_FN const float *logit_tile(const Race *r, int tile, float *padded) {
+    const int begin = tile * LOGIT_TILE;
+    if (begin + LOGIT_TILE <= r->count) {
+        return r->logits + begin;
+    }
+    for (int i = 0; i < LOGIT_TILE; i++) {
+        padded[i] = begin + i < r->count ? r->logits[begin + i] : -INFINITY;
+    }
+    return padded;
+}
 
-/* Fill in the tile maxima. Returns the first token with the highest logit, or UNDECIDED if a logit may be NaN. */
-static int find_likeliest(Race *r) {
+/* Fill in the tile maxima. Returns the first token with the highest logit, or a negative error. The caller frees
+ * `maxima` in either case. */
+static int begin_race(Race *r, const float *logits, int count) {
+    const int tiles = (count + LOGIT_TILE - 1) / LOGIT_TILE;
+    *r = (Race){logits, count, tiles, malloc(sizeof(float) * (size_t)tiles), -INFINITY, 1, SCORE_MIN, 0};
+    if (!r->maxima) {
+        return NO_MEMORY_TO_SAMPLE;
+    }
     float lanes[LANES];
+    float padded[LOGIT_TILE];
     Floats sums = f_set(0); /* a maximum can drop a NaN, but a sum propagates it */
-    const int full = r->count / LOGIT_TILE;
-    for (int tile = 0; tile < full; tile++) {
-        const float *x = r->logits + tile * LOGIT_TILE;
+    int token = 0;
+    for (int tile = 0; tile < tiles; tile++) {
+        const float *x = logit_tile(r, tile, padded);
         Floats most = f_load(x);
         Floats sum = most;
 #pragma GCC unroll 32
@@ -66,32 +96,24 @@ static int find_likeliest(Race *r) {
             maximum = lanes[i] > maximum ? lanes[i] : maximum;
         }
         r->maxima[tile] = maximum;
-    }
-    f_store(lanes, sums);
-    r->maxima[full] = -INFINITY;
-    for (int i = full * LOGIT_TILE; i < r->count; i++) {
-        r->maxima[full] = r->logits[i] > r->maxima[full] ? r->logits[i] : r->maxima[full];
-        lanes[0] += r->logits[i];
-    }
-    int token = 0;
-    float maximum = -INFINITY;
-    for (int tile = 0; tile < r->tiles; tile++) {
-        if (r->maxima[tile] > maximum) {
-            maximum = r->maxima[tile];
+        if (maximum > r->maximum) {
+            r->maximum = maximum;
             token = tile * LOGIT_TILE;
         }
     }
+    f_store(lanes, sums);
     for (int i = 0; i < LANES; i++) {
-        if (isnan(lanes[i]) || !isfinite(maximum)) {
-            return UNDECIDED;
+        if (isnan(lanes[i]) || !isfinite(r->maximum)) {
+            return LOGITS_NOT_FINITE;
         }
     }
-    while (r->logits[token] != maximum) {
+    while (logits[token] != r->maximum) {
         token++;
     }
-    r->maximum = maximum;
     return token;
 }
+
+/* -- filters ------------------------------------------------------------------------------------------------------- */
 
 /* Keep the k largest values in a min-heap. */
 static void keep_largest(float *heap, int k, const float *x, int count, float least) {
@@ -132,167 +154,177 @@ static float kth_logit(const Race *r, int k) {
     return found;
 }
 
-/* Return the total weight of the tokens whose score is at least `least`. */
-static double weight_from(const Race *r, float least) {
-    double total = 0;
+typedef struct {
+    double before;
+    double rest;
+} TokenWeights;
+
+/* Add a tile's numbers in a fixed order. */
+INLINE_FN float tile_sum(const float *x) {
+    float sums[16];
+    UNROLL
+    for (int lane = 0; lane < 16; lane += LANES) {
+        Floats sum = f_load(x + lane);
+        UNROLL
+        for (int at = lane + 16; at < LOGIT_TILE; at += 16) {
+            sum = f_add(sum, f_load(x + at));
+        }
+        f_store(sums + lane, sum);
+    }
+    return sum_of(sums);
+}
+/* Of the tokens with a logit of at least `least`, weigh those that rank before `end`, and the rest. */
+INLINE_FN TokenWeights weigh_tokens(const Race *r, float least, Rank end, const int roughly) {
+    const float negligible = -30; /* half a million tokens with this score weigh less than float32's rounding error */
+    TokenWeights found = {0, 0};
     for (int tile = 0; tile < r->tiles; tile++) {
-        if (token_score(r, r->maxima[tile]) < least) {
+        if (r->maxima[tile] < least || token_score(r, r->maxima[tile]) < negligible) {
             continue;
         }
-        const float *x = r->logits + tile * LOGIT_TILE;
-        const int n = logit_tile_end(r, tile) - tile * LOGIT_TILE;
-        float weights[LOGIT_TILE];
-        for (int i = 0; i < n; i++) {
-            const float score = token_score(r, x[i]);
-            weights[i] = score < least ? -INFINITY : score;
-        }
-        for (int i = n; i < LOGIT_TILE; i++) {
-            weights[i] = -INFINITY;
-        }
+        float padded[LOGIT_TILE];
+        float before[LOGIT_TILE];
+        float rest[LOGIT_TILE];
+        const float *x = logit_tile(r, tile, padded);
         for (int i = 0; i < LOGIT_TILE; i++) {
-            weights[i] = exp_of(weights[i]);
+            const uint32_t counts = -(uint32_t)((x[i] >= least) & (token_score(r, x[i]) > SCORE_MIN));
+            const uint32_t is_before = -(uint32_t)ranks_before(x[i], tile * LOGIT_TILE + i, end);
+            const float score = float_of(bits_of(token_score(r, x[i])) & counts);
+            const uint32_t weight = bits_of(roughly ? rough_exp(score) : exp_inside(score));
+            before[i] = float_of(weight & counts & is_before);
+            rest[i] = float_of(weight & counts & ~is_before);
         }
-        float sums[16];
-        for (int lane = 0; lane < 16; lane += LANES) {
-            Floats sum = f_set(0);
-            for (int at = lane; at < LOGIT_TILE; at += 16) {
-                sum = f_add(sum, f_load(weights + at));
-            }
-            f_store(sums + lane, sum);
-        }
-        total += sum_of(sums);
+        found.before += tile_sum(before);
+        found.rest += tile_sum(rest);
     }
-    return total;
+    return found;
+}
+/* Return whether the tokens that rank before a token have less than the share `top_p` of the weight. Rough weights
+ * settle all but the closest cases. */
+static int within_top_p(const Race *r, float least, Rank token, double top_p) {
+    const double margin = 1.07;
+    TokenWeights w = weigh_tokens(r, least, token, 1);
+    const double odds = w.before * (1 - top_p) / (w.rest * top_p);
+    if (odds < margin && odds * margin > 1) {
+        w = weigh_tokens(r, least, token, 0);
+    }
+    return w.before * (1 - top_p) < w.rest * top_p;
 }
 
-/* Draw 53 random bits for each of four adjacent tokens, with Philox 4x64-10 (Salmon et al. 2011) and numpy's
- * counter. */
-INLINE_FN void draw_four(const Race *r, int token, uint64_t *to) {
-    uint64_t c[4] = {(uint64_t)token / 4 + 1, r->how->place, 0, 0};
-#pragma GCC unroll 10
-    for (uint64_t round = 0; round < 10; round++) {
-        const unsigned __int128 first = (unsigned __int128)0xD2E7470EE14C6C93u * c[0];
-        const unsigned __int128 second = (unsigned __int128)0xCA5A826395121157u * c[2];
-        c[0] = (uint64_t)(second >> 64) ^ c[1] ^ (r->how->key + round * 0x9E3779B97F4A7C15u);
-        c[2] = (uint64_t)(first >> 64) ^ c[3] ^ round * 0xBB67AE8584CAA73Bu;
-        c[1] = (uint64_t)second;
-        c[3] = (uint64_t)first;
-    }
-#pragma GCC unroll 4
-    for (int i = 0; i < 4; i++) {
-        to[i] = c[i] >> 11;
-    }
-}
-static Runner runner_of(int token, float score, uint64_t bits) {
-    return (Runner){exp(score) / -log1p(bits ? (double)bits * -0x1p-53 : -0x1p-54), token};
-}
-static Runner faster_of(Runner a, Runner b) { return b.speed > a.speed ? b : a; }
+/* -- the race ------------------------------------------------------------------------------------------------------ */
 
-static Runner race_tile(const Race *r, int tile, Runner best) {
-    const float most = token_score(r, r->maxima[tile]);
-    if (most < r->floor) {
+/* Return the n-th output of SplitMix64 (Steele, Lea and Flood 2014) for a seed. */
+INLINE_FN uint64_t random_bits(uint64_t seed, uint64_t n) {
+    uint64_t z = seed + (n + 1) * 0x9E3779B97F4A7C15u;
+    z = (z ^ z >> 30) * 0xBF58476D1CE4E5B9u;
+    z = (z ^ z >> 27) * 0x94D049BB133111EBu;
+    return z ^ z >> 31;
+}
+/* Turn the upper 53 bits into a uniform sample between 0 and 1. Small samples keep all their precision, because they
+ * decide when unlikely tokens win. */
+INLINE_FN float uniform_of(uint64_t bits) {
+    const float u = (float)(int64_t)(bits >> 11 | 1) * 0x1p-53f;
+    return u < 1.f ? u : 1.f - 0x1p-24f;
+}
+/* Turn a uniform sample into an exponential one, -log(1 - u), which is at least u. See softplus_of(). */
+INLINE_FN float exponential_of(float u) {
+    const float rest = 1.f - u;
+    return rest == 1.f ? u : -log_of(rest) * (u / (1.f - rest));
+}
+
+typedef struct {
+    float speed; /* weight / delay */
+    int token;
+} Runner;
+
+/* Return the fastest of `best` and of a tile's tokens that rank before `end`. Of equally fast tokens, the first wins. */
+static Runner race_tile(const Race *r, int tile, Rank end, Runner best) {
+    const float top_score = token_score(r, r->maxima[tile]);
+    if (r->maxima[tile] < end.logit || top_score < r->least_score) {
         return best;
     }
-    /* A delay always exceeds its uniform sample, so most tokens are ruled out by their random bits alone. */
-    const double bound = 1.001 * exp_of(most) / best.speed;
-    const uint64_t bits_max = bound < 1 ? (uint64_t)(bound * 0x1p53) : UINT64_MAX;
-    const int end = bound < 0x1p-54 ? 0 : logit_tile_end(r, tile);
-    uint32_t runs[LOGIT_TILE] = {0};
-    for (int i = 0; i < end - tile * LOGIT_TILE; i++) {
-        runs[i] = token_score(r, r->logits[tile * LOGIT_TILE + i]) >= r->floor;
+    const uint64_t bits = random_bits(r->stream, 2 * (uint64_t)tile);
+    if (uniform_of(bits) / LOGIT_TILE * best.speed > rough_exp(top_score)) {
+        return best;
     }
-    for (int at = tile * LOGIT_TILE; at < end; at += 4) {
-        const uint32_t *own = runs + at % LOGIT_TILE;
-        if (!(own[0] | own[1] | own[2] | own[3])) {
+    const float shortest = exponential_of(uniform_of(bits)) / LOGIT_TILE;
+    const int first = tile * LOGIT_TILE + (int)(bits % LOGIT_TILE);
+    const float least_score = fmaxf(r->least_score, log_of(shortest * best.speed) - 0.001f); /* that can still win */
+    for (int token = tile * LOGIT_TILE, stop = logit_tile_end(r, tile); token < stop; token++) {
+        const float score = token_score(r, r->logits[token]);
+        if (score < least_score) {
             continue;
         }
-        uint64_t bits[4];
-        draw_four(r, at, bits);
-#pragma GCC unroll 4
-        for (int i = 0; i < 4; i++) {
-            if (bits[i] <= bits_max && own[i]) {
-                best = faster_of(best, runner_of(at + i, token_score(r, r->logits[at + i]), bits[i]));
-            }
+        const float u = token == first ? 0.f : uniform_of(random_bits(r->stream, 2 * (uint64_t)token + 1));
+        if ((shortest + u) * best.speed > rough_exp(score) || !ranks_before(r->logits[token], token, end)) {
+            continue;
+        }
+        const float speed = exp_of(score) / (shortest + exponential_of(u));
+        if (speed > best.speed || (speed == best.speed && token < best.token)) {
+            best = (Runner){speed, token};
         }
     }
     return best;
 }
-static void race_pieces(void *what, int begin, int end) {
-    Race *r = what;
-    Runner best = r->likeliest;
-    for (int piece = begin; piece < end; piece++) {
-        for (int tile = piece * r->tiles / RACE_PIECES; tile < (piece + 1) * r->tiles / RACE_PIECES; tile++) {
-            best = race_tile(r, tile, best);
+/* Return the winner among the tokens that rank before `end`. The likeliest token's tile runs first, because a fast
+ * runner rules out the most tiles. */
+static int race_winner(const Race *r, int likeliest, Rank end) {
+    Runner best = race_tile(r, likeliest / LOGIT_TILE, end, (Runner){0, likeliest});
+    for (int tile = 0; tile < r->tiles; tile++) {
+        if (tile != likeliest / LOGIT_TILE) {
+            best = race_tile(r, tile, end, best);
         }
-        r->winners[piece] = best;
-    }
-}
-static int race_winner(ThreadPool *threads, Race *r) {
-    /* Waking other threads pays off only for a large, unfiltered vocabulary. */
-    parallel_for(r->floor == -INFINITY && r->tiles >= 256 ? threads : 0, race_pieces, r, RACE_PIECES);
-    Runner best = r->likeliest;
-    for (int piece = 0; piece < RACE_PIECES; piece++) {
-        best = faster_of(best, r->winners[piece]);
     }
     return best.token;
 }
 
-/* Sample one token. Returns UNDECIDED for NaN logits, and if the winner is so close to the top-p or min-p boundary that
- * rounding or tie-breaking decides whether it qualifies. */
-int meshmoe_sample(ThreadPool *threads, const Sampling *how) {
-    const float *logits = how->logits;
-    const int count = how->count;
-    const float near = 2e-5f;
-    Race r; /* its arrays are written before they are read */
-    r.how = how;
-    r.logits = logits;
-    r.count = count;
-    r.tiles = (count + LOGIT_TILE - 1) / LOGIT_TILE;
-    const int likeliest = r.tiles < LOGIT_TILES_MAX ? find_likeliest(&r) : UNDECIDED;
-    if (likeliest == UNDECIDED || !how->temperature) {
-        return likeliest;
+static int filtered_winner(Race *r, const Sampling *how, int likeliest) {
+    r->sharpness = 1.f / how->temperature;
+    r->least_score = how->min_p > 1e-30 ? log_of((float)how->min_p) : SCORE_MIN;
+    r->stream = random_bits(random_bits(how->key, 0), how->place);
+    const float kth = 0 < how->top_k && how->top_k < r->count ? kth_logit(r, how->top_k) : -INFINITY;
+    if (isnan(kth)) {
+        return NO_MEMORY_TO_SAMPLE;
     }
-    uint64_t bits[4];
-    draw_four(&r, likeliest, bits);
-    r.likeliest = runner_of(likeliest, 0, bits[likeliest % 4]);
-    const int left = 0 < how->top_k && how->top_k < count ? how->top_k : count;
-    const float top_k_floor = left < count ? token_score(&r, kth_logit(&r, left)) : -INFINITY;
-    if (isnan(top_k_floor)) {
-        return UNDECIDED;
-    }
-    const float min_p_floor = how->min_p > 0 ? (float)log(how->min_p) : -INFINITY;
-    const double doubt = near + left * 0x1p-26; /* the rounding error of a four-lane float32 sum */
-    const double beyond = 1 - how->top_p - doubt;
-    /* All tokens with a weight below 2^-40 together weigh less than `doubt`. */
-    const double total = how->top_p < 1 ? weight_from(&r, fmaxf(top_k_floor, -28)) : 0;
-    const float top_p_floor = beyond > 0 ? (float)log(beyond * total / count) - near : -INFINITY;
-    r.floor = fmaxf(fmaxf(top_k_floor, top_p_floor), min_p_floor - near);
-    /* The winner is within top-p if the likelier tokens weigh less than top-p. If it is not, rerun the race with only
-     * those tokens. */
-    for (;;) {
-        const int token = race_winner(threads, &r);
-        const float score = token_score(&r, logits[token]);
-        if (score < 0 && score < min_p_floor + near) {
-            return UNDECIDED;
-        }
-        const double before = total ? weight_from(&r, score - near) - exp_of(score) : 0;
-        if (!total || (!score && !before) || before < (how->top_p - doubt) * total) {
+    /* If the winner is outside top-p, the race is run again with only the tokens that rank before it. */
+    for (Rank end = {kth, kth > -INFINITY ? r->count : 0};;) {
+        const int token = race_winner(r, likeliest, end);
+        end = (Rank){r->logits[token], token};
+        if (token == likeliest || how->top_p >= 1 || within_top_p(r, kth, end, how->top_p)) {
             return token;
         }
-        if (weight_from(&r, score + near) < (how->top_p + doubt) * total) {
-            return UNDECIDED;
-        }
-        r.floor = nextafterf(score, 0);
     }
+}
+
+/* Sample one token. Returns its id, or a negative error. */
+int meshmoe_sample(const Sampling *how) {
+    Race r;
+    int token = begin_race(&r, how->logits, how->count);
+    if (token >= 0 && how->temperature) {
+        token = filtered_winner(&r, how, token);
+    }
+    free(r.maxima);
+    return token;
 }
 
 static void sample_some(void *what, int begin, int end) {
     Sampling **rows = what;
     for (int i = begin; i < end; i++) {
-        rows[i]->token = meshmoe_sample(0, rows[i]);
+        rows[i]->token = meshmoe_sample(rows[i]);
     }
 }
 /* Sample for several requests in parallel, since their logits do not fit in one core's cache. */
 void meshmoe_sample_rows(ThreadPool *threads, Sampling **rows, int count) {
     parallel_for(threads, sample_some, rows, count);
+}
+
+/* Compute the log probabilities of n tokens. Returns a negative error if it fails. */
+int meshmoe_logprobs(const float *logits, int count, const int32_t *tokens, int n, float *logprobs) {
+    Race r;
+    const int found = begin_race(&r, logits, count);
+    const float log_total = found < 0 ? 0 : log_of((float)weigh_tokens(&r, -INFINITY, (Rank){INFINITY, 0}, 0).rest);
+    for (int i = 0; i < n; i++) {
+        logprobs[i] = token_score(&r, logits[tokens[i]]) - log_total;
+    }
+    free(r.maxima);
+    return found;
 }
