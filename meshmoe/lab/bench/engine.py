@@ -244,9 +244,18 @@ def llama(
 @click.option(
     "--skip",
     multiple=True,
-    type=click.Choice(["bits", "whole", "api", "half"]),
+    type=click.Choice(["bits", "whole", "api", "long", "half"]),
     help="Skip a part: the comparison with the CPU (bits), or the measurements with all experts on the GPU (whole), "
-    "over the API (api) or with half of the experts on the GPU (half). Can be repeated.",
+    "over the API (api), at 16,000 tokens and more (long) or with half of the experts on the GPU (half). "
+    "Can be repeated.",
+)
+@click.option(
+    "--row",
+    "rows",
+    multiple=True,
+    metavar="KIND:SIZE",
+    help="Measure only these rows, as in prefill:32000 or decode:16x64 (requests x context). The other kinds are "
+    "sampled (decode at temperature 1) and top-p (with top-p 0.95 too). Can be repeated.",
 )
 @click.option(
     "--layers", type=click.IntRange(1), help="Number of layers of the random models.  [default: all that fit in memory]"
@@ -280,6 +289,7 @@ def gpu(
     threads: int | None,
     turns: int,
     as_json: bool,
+    rows: tuple[str, ...] = (),
 ) -> None:
     """Check that this machine's GPU matches the CPU bit for bit, and measure its speed.
 
@@ -287,7 +297,7 @@ def gpu(
     timed with all experts on the GPU, over the API, and with half of the experts on the GPU. The exit code is 1 if any
     bits differ.
     """
-    from meshmoe.lab.bench.gpu import GPU_FAMILIES, GpuTrial, try_gpus
+    from meshmoe.lab.bench.gpu import GPU_FAMILIES, GpuTrial, parse_row, try_gpus
     from meshmoe.lab.bench.gpu_llama import llama_directory
     from meshmoe.lab.models.random_gguf import GGUF_SHAPES
     from meshmoe.native.cuda import open_gpus
@@ -301,7 +311,8 @@ def gpu(
         raise ConfigError(f"--type: {shape} is not available in {unknown[0]}: give {' or '.join(known)}")
     random = None if models else replace(GGUF_SHAPES[shape], kinds=kinds or known)
     directory = None if program is None else llama_directory(program)
-    trial = GpuTrial(chosen, models, random, layers or 0, threads or auto_threads(), turns, directory, skip)
+    only = [parse_row(row) for row in rows]
+    trial = GpuTrial(chosen, models, random, layers or 0, threads or auto_threads(), turns, directory, skip, only)
     report = try_gpus(open_gpus, trial, _progress if as_json else click.echo)
     if as_json:
         found = {"load": psutil.getloadavg(), "differences": report.differences, "figures": report.figures}

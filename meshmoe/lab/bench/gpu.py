@@ -8,12 +8,14 @@ from __future__ import annotations
 import gc
 import os
 import random
+import re
 import sys
 import tempfile
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -24,7 +26,7 @@ import torch
 import trio
 from torch import Tensor
 
-from meshmoe.core.errors import CapacityError
+from meshmoe.core.errors import CapacityError, ConfigError
 from meshmoe.core.files import gguf_files
 from meshmoe.core.resources import memory
 from meshmoe.engine.backends.expert_pool import ExpertPool
@@ -45,7 +47,7 @@ from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.models.random_gguf import GgufShape, make_random_gguf
 from meshmoe.lab.models.tiny import TINY_FAMILIES, TINY_VARIANTS, make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.native.gpu import Device, GpuMemory
+from meshmoe.native.gpu import Device, GpuError, GpuMemory
 from meshmoe.native.library import ThreadPool
 from meshmoe.node.instance.warm_up import warm_up
 from meshmoe.node.node import SWITCH_S
@@ -66,6 +68,13 @@ API_STREAMS = ((1, 64), (16, 64))
 """The decode cases that are also measured through the API."""
 
 PROMPTS = (512, 2048, 4096, 8000)
+LONG_ROWS = (("read", 1, 16_000), ("read", 1, 32_000), ("write", 1, 32_000))
+"""The cases that run separately, because their KV cache leaves less memory for experts."""
+
+SAMPLING = {"sampled": SamplingParams(temperature=1.0), "top-p": SamplingParams(temperature=1.0, top_p=0.95)}
+SAMPLED_STREAMS = ((1, 64), (16, 64))
+"""The decode cases that are also measured with each kind of `SAMPLING`."""
+
 PART_STREAMS, PART_PROMPTS = ((1, 64), (4, 64)), (2048,)
 """The decode cases and prompt lengths for a GPU that has memory for half of the experts."""
 
@@ -93,7 +102,8 @@ class GpuTrial:
         threads: The number of CPU threads.
         turns: The number of turns to take the median over.
         llama: The directory of llama.cpp's programs, to measure the same cases with them. None skips this.
-        skip: The parts to skip: ``bits``, ``whole`` (all experts on the GPU), ``api``, ``half``.
+        skip: The parts to skip: ``bits``, ``whole`` (all experts on the GPU), ``api``, ``long``, ``half``.
+        rows: The only cases to measure, with all experts on the GPU. If empty, those of the parts are measured.
     """
 
     families: Sequence[str] = ()
@@ -104,6 +114,18 @@ class GpuTrial:
     turns: int = 3
     llama: Path | None = None
     skip: Collection[str] = ()
+    rows: Sequence[RowName] = ()
+
+
+def parse_row(text: str) -> RowName:
+    """Parse a case such as ``prefill:4096`` or ``decode:16x64``. Raises `ConfigError`."""
+    found = re.fullmatch(r"(prefill|decode|sampled|top-p):(?:([1-9][0-9]?)x)?([1-9][0-9]{0,6})", text)
+    if found is None or (found[1] == "prefill" and found[2]):
+        raise ConfigError(
+            f"--row: {text!r:.40} is not a row: give prefill:TOKENS, or decode, sampled or top-p with :TOKENS or "
+            ":REQUESTSxTOKENS, as in decode:16x64"
+        )
+    return {"prefill": "read", "decode": "write"}.get(found[1], found[1]), int(found[2] or 1), int(found[3])
 
 
 @dataclass
@@ -129,14 +151,15 @@ class GpuFigure(msgspec.Struct, frozen=True):
 
     Attributes:
         model: The model's file name.
-        what: ``write`` for decode, ``read`` for prefill, or ``api`` for decode as an API client sees it.
+        what: ``read`` for prefill, ``write`` for greedy decode, ``api`` for that as an API client sees it, or a key of
+            `SAMPLING`.
         texts: The number of concurrent requests.
         tokens: The length of each prompt.
         rate: The total tokens/s of all requests, as the median over the turns.
         there: The share of the experts that was on the GPU.
         first_s: The time until every request had its first token.
         theirs: llama.cpp's rate, or None if it was not measured.
-        engine: For ``api``, the rate without the API.
+        engine: For ``api`` and sampled decode, the engine's rate of greedy decode.
     """
 
     model: str
@@ -155,11 +178,14 @@ class GpuFigure(msgspec.Struct, frozen=True):
         parts = [f"{self.rate:,.1f} tokens/s"]
         if self.there != 1:
             parts.append(f"{self.there:.0%} of the experts on the GPU")
-        if self.engine is not None:
+        if self.engine is not None and self.what in SAMPLING:
+            parts.append(f"{self.rate / self.engine:.1%} of greedy decode")
+        elif self.engine is not None:
             parts += [f"{self.rate / self.engine:.1%} of the engine's", f"first token after {self.first_s:.3f} s"]
         if self.theirs is not None:
             parts += [f"llama.cpp {self.theirs:,.1f}", f"ratio {self.rate / self.theirs:.2f}"]
-        return f"{self.model}: {what} tokens{' over the API' if self.what == 'api' else ''}: {', '.join(parts)}"
+        how = {"api": " over the API", "sampled": " at temperature 1", "top-p": " at temperature 1 with top-p 0.95"}
+        return f"{self.model}: {what} tokens{how.get(self.what, '')}: {', '.join(parts)}"
 
 
 # -- bits ------------------------------------------------------------------------------------------------------------
@@ -325,21 +351,22 @@ class _Trial:
         """Measure one case with uncached prompts, generating with ``write`` if given and otherwise the engine."""
         model, rates, firsts_s = self._engine.model, list[float](), list[float]()
         vocabulary = range(3, min(model.vocabulary_size, model.tokenizer.vocab_size))
+        write = write or partial(self._write, SAMPLING.get(what, SamplingParams()))
         for turn in range(self._turns + 1):
             prompts = [self._rng.choices(vocabulary, k=tokens) for _ in range(texts)]
-            times = await (write or self._write)(prompts, 1 if what == "read" else WRITTEN)
+            times = await write(prompts, 1 if what == "read" else WRITTEN)
             if turn:  # the first pass of a new size includes one-time setup
                 firsts_s.append(max(own[0] for own in times))
                 rates.append(tokens / firsts_s[-1] if what == "read" else _rate(times))
-        gpu, like = self._engine.backend.gpu, ("write" if what == "api" else what, texts, tokens)
+        gpu, like = self._engine.backend.gpu, ("read" if what == "read" else "write", texts, tokens)
         there = 0 if gpu is None else gpu.experts / len(model.experts)
-        beside = self._theirs.get(like), self._ours.get(like)
+        beside = None if what in SAMPLING else self._theirs.get(like), self._ours.get(like)  # llama-bench never samples
         rate = self._ours[what, texts, tokens] = median(rates)
         return GpuFigure(self._name, what, texts, tokens, rate, there, median(firsts_s), *beside)
 
-    async def _write(self, prompts: list[list[int]], written: int) -> list[list[float]]:
+    async def _write(self, how: SamplingParams, prompts: list[list[int]], written: int) -> list[list[float]]:
         """Implement `Write` directly on the engine."""
-        sampling = SamplingParams(max_tokens=written, ignore_eos=True)
+        sampling = msgspec.structs.replace(how, max_tokens=written, ignore_eos=True)
         times, began_s = [list[float]() for _ in prompts], perf_counter()
 
         async def write(prompt: list[int], own: list[float]) -> None:
@@ -388,9 +415,13 @@ def try_gpus(open_gpus: Callable[[], list[Device]], trial: GpuTrial, tell: Progr
         pool = resident_pool(model, checkpoint)
         if "bits" not in trial.skip:
             compared(path.stem, model_differences(model, pool, trial.threads))
-        for part in ("whole", "half"):
-            if part not in trial.skip:
-                report.figures += _measure(path, model, pool, trial, tell, half=part == "half")
+        for part, rows in _parts(trial).items():
+            try:
+                report.figures += _measure(path, model, pool, trial, tell, rows, half=part == "half")
+            except GpuError as error:
+                if part != "long":
+                    raise
+                tell(f"{path.stem}: long contexts are not measured: {error}")
         del model, pool
         gc.collect()  # the next model needs the host memory
 
@@ -405,6 +436,23 @@ def try_gpus(open_gpus: Callable[[], list[Device]], trial: GpuTrial, tell: Progr
     return report
 
 
+def _parts(trial: GpuTrial) -> dict[str, Sequence[RowName]]:
+    """Return the cases of each engine that a trial starts. Greedy decode precedes the cases that it is the base of."""
+    if trial.rows:
+        greedy = [("write", texts, tokens) for what, texts, tokens in trial.rows if what != "read"]
+        return {"chosen": list(dict.fromkeys([*greedy, *trial.rows]))}
+
+    def rows(what: str, streams: Iterable[tuple[int, int]], prompts: Iterable[int] = ()) -> list[RowName]:
+        return [*((what, *pair) for pair in streams), *(("read", 1, tokens) for tokens in prompts)]
+
+    sampled = [row for what in SAMPLING for row in rows(what, SAMPLED_STREAMS)]
+    api = rows("api", () if "api" in trial.skip else API_STREAMS)
+    parts = {"whole": [*rows("write", STREAMS, PROMPTS), *sampled, *api], "long": list[RowName](LONG_ROWS)}
+    parts = {} if "whole" in trial.skip else parts
+    parts["half"] = rows("write", PART_STREAMS, PART_PROMPTS)
+    return {part: found for part, found in parts.items() if part not in trial.skip}
+
+
 def _layers_with_room(shape: GgufShape, weights: str) -> int:
     """Return how many of a model's layers fit in host memory, in addition to its embedding and head."""
     outside, whole = (shape.size_bytes(weights, layers) for layers in (0, shape.layers))
@@ -415,15 +463,24 @@ def _layers_with_room(shape: GgufShape, weights: str) -> int:
 
 
 def _measure(
-    path: Path, model: LoadedModel, pool: ExpertPool, trial: GpuTrial, tell: Progress, *, half: bool
+    path: Path,
+    model: LoadedModel,
+    pool: ExpertPool,
+    trial: GpuTrial,
+    tell: Progress,
+    rows: Sequence[RowName],
+    *,
+    half: bool,
 ) -> list[GpuFigure]:
     """Measure and report the cases for a GPU that holds all experts, or ``half`` of them."""
     assert model.native is not None
-    most = max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for texts, tokens in STREAMS)
-    kv_bytes = _kv_bytes(model, max(most, *PROMPTS))
+    asked, rows = rows, [row for row in rows if row[2] + (1 if row[0] == "read" else WRITTEN) <= model.context_length]
+    if len(rows) < len(asked):
+        tell(f"{path.stem}: rows beyond its context of {model.context_length:,} tokens are left out")
+    if not rows:
+        return []
+    kv_bytes = _kv_bytes(model, max(texts * (tokens + WRITTEN + BLOCK_TOKENS) for _, texts, tokens in rows))
     limits = EngineLimits(threads=trial.threads, drafts=OFF, kv_cache_bytes=kv_bytes)
-    streams = [pair for pair in (PART_STREAMS if half else STREAMS) if pair[1] + WRITTEN <= model.context_length]
-    prompts = [tokens for tokens in (PART_PROMPTS if half else PROMPTS) if tokens < model.context_length]
     theirs, figures = dict[RowName, float](), list[GpuFigure]()
 
     def keep(figure: GpuFigure) -> None:
@@ -438,15 +495,14 @@ def _measure(
             await warm_up(engine)
             tell(f"{path.stem}: ready after {perf_counter() - began_s:.1f} s")
             measured = _Trial(engine, path.stem, trial.turns, theirs)
-            for texts, tokens in streams:
-                keep(await measured.row("write", texts, tokens))
-            for tokens in prompts:
-                keep(await measured.row("read", 1, tokens))
-            if not half and "api" not in trial.skip:
+            for row in rows:
+                if row[0] != "api":
+                    keep(await measured.row(*row))
+            if over_api := [row for row in rows if row[0] == "api"]:
                 async with open_api(engine) as write:
                     try:
-                        for texts, tokens in API_STREAMS:
-                            keep(await measured.row("api", texts, tokens, write))
+                        for row in over_api:
+                            keep(await measured.row(*row, write))
                     except ServerError as error:
                         tell(f"{path.stem}: {error}")
 
@@ -458,7 +514,8 @@ def _measure(
         offloaded = len(model.native.layers) // 2 if half else 0
         file = path if path.is_file() else next(iter(gguf_files(path)), path)
         llama = LlamaBench(trial.llama, file, trial.threads, offloaded, trial.turns, tell)
-        theirs = llama.rates(streams, prompts, WRITTEN)
+        streams = [(texts, tokens) for what, texts, tokens in rows if what == "write"]
+        theirs = llama.rates(streams, [tokens for what, _, tokens in rows if what == "read"], WRITTEN)
     with _as_in_a_node(), ExitStack() as stack:
         for device, free_bytes in zip(model.gpus, rooms, strict=True):
             if half and free_bytes > needed_bytes:  # emulate other programs using the rest

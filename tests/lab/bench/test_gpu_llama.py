@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.command import bench
-from meshmoe.lab.bench.gpu import GpuFigure, GpuReport, _rate
+from meshmoe.lab.bench.gpu import GpuFigure, GpuReport, GpuTrial, _parts, _rate, parse_row
 from meshmoe.lab.bench.gpu_llama import LlamaBench, llama_directory
 
 SINGLE = """case "$*" in
@@ -44,8 +44,22 @@ def test_the_flags_reach_the_trial(name, tmp_path, monkeypatch):
     trials = []
     monkeypatch.setattr("meshmoe.lab.bench.gpu.try_gpus", lambda _, trial, __: trials.append(trial) or GpuReport())
     flags = ["--program", str(programs(tmp_path) / "llama-bench"), "--skip", "api", "--skip", "half", "--type", "Q4_0"]
-    assert CliRunner().invoke(bench, [name, *flags]).exit_code == 0
+    assert CliRunner().invoke(bench, [name, *flags, "--row", "decode:32000"]).exit_code == 0
+    assert trials[0].rows == [("write", 1, 32000)]
     assert (trials[0].llama, trials[0].skip, trials[0].shape.kinds) == (tmp_path, ("api", "half"), ("Q4_0",))
+
+
+def test_chosen_rows_replace_the_others_and_sampling_brings_its_greedy_row():
+    rows = [parse_row(text) for text in ("prefill:4096", "top-p:16x64", "sampled:16x64")]
+    assert _parts(GpuTrial(rows=rows)) == {
+        "chosen": [("write", 16, 64), ("read", 1, 4096), ("top-p", 16, 64), ("sampled", 16, 64)]
+    }
+
+
+@pytest.mark.parametrize("text", ["", "prefill", "prefill:0", "prefill:2x64", "decode:32k", "decode:0x64", "api:64"])
+def test_a_mistyped_row_is_named(text):
+    with pytest.raises(ConfigError, match=f"--row: '{text}' is not a row"):
+        parse_row(text)
 
 
 def test_a_row_has_the_ratio():
