@@ -435,6 +435,17 @@ def causal_conv(x: Floats, weight: Floats, step: int = 1) -> Floats:
     return silu(y)
 
 
+def read_state(state: Floats, x: Floats) -> Floats:
+    """Multiply each head's ``[key dim, value dim]`` state by a key or query. The sum has eight interleaved parts."""
+    parts = np.zeros((8, len(state), state.shape[2]), np.float32)
+    for i in range(state.shape[1]):
+        parts[i // 4 % 8] = fma(state[:, i], x[:, i, None], parts[i // 4 % 8])
+    while len(parts) > 1:
+        parts = parts[: len(parts) // 2] + parts[len(parts) // 2 :]
+    found: Floats = parts[0]
+    return found
+
+
 def gated_delta(x: Floats, w: Weights, eps: float, heads: int, kv_heads: int) -> Floats:
     """Gated DeltaNet (arXiv 2412.06464), as in transformers' Qwen3NextGatedDeltaNet.
 
@@ -455,19 +466,20 @@ def gated_delta(x: Floats, w: Weights, eps: float, heads: int, kv_heads: int) ->
     state = np.zeros((heads, q.shape[-1], v.shape[-1]), np.float32)
     out = np.zeros_like(v)
     for t in range(tokens):
-        state = state * decay[t, :, None, None]
-        known = np.zeros_like(v[t])
-        for i in range(q.shape[-1]):
-            known = fma(state[:, i], k[t, :, i, None], known)
-        change = (v[t] - known) * beta[t, :, None]
-        state = fma(k[t][..., None], change[:, None], state)
-        for i in range(q.shape[-1]):
-            out[t] = fma(state[:, i], q[t, :, i, None], out[t])
+        change = (v[t] - read_state(state, k[t]) * decay[t, :, None]) * beta[t, :, None]
+        state = fma(k[t][..., None], change[:, None], state * decay[t, :, None, None])
+        out[t] = read_state(state, q[t])
     normed = rms_norm(out, w["mixed_norm"].reshape(heads, -1), eps).reshape(tokens, -1)
     return x + linear(normed * silu(z), w["o"])
 
 
 # -- experts ------------------------------------------------------------------------------------------------------
+
+
+def router_scores(x: Floats, matrix: Floats) -> Floats:
+    """Like `linear`, with a separate sum for every 64 inputs."""
+    parts = [linear(x[:, at : at + 64], matrix[:, at : at + 64]) for at in range(0, x.shape[1], 64)]
+    return ordered_sum(np.stack(parts), 0).squeeze(0)
 
 
 def route(scores: Floats, top_k: int) -> tuple[NDArray[np.int64], Floats]:
@@ -477,9 +489,9 @@ def route(scores: Floats, top_k: int) -> tuple[NDArray[np.int64], Floats]:
     """
     best = np.argsort(-scores, 1, kind="stable")[:, :top_k]
     weights = exp(scores - scores.max(1, keepdims=True))
-    total = np.zeros(len(scores), np.float32)
-    for e in range(scores.shape[1]):
-        total = total + weights[:, e]
+    fractions, wholes = np.modf(weights * 2**20)  # Two sums of integers, which are exact in any order.
+    high, low = (part.astype(np.int32).sum(1).astype(np.float32) for part in (wholes, fractions * 2**20))
+    total = (high + low / 2**20) / 2**20
     chosen = np.take_along_axis(weights, best, 1) / total[:, None]
     total = np.full(len(scores), 1e-20, np.float32)
     for i in range(top_k):
@@ -494,7 +506,7 @@ def experts(x: Floats, w: Weights, eps: float, top_k: int) -> Floats:
     ``w["experts"]`` has each expert's gate, up and down matrices.
     """
     normed = rms_norm(x, w["post_norm"], eps)
-    chosen, weights = route(linear(normed, w["router"]), top_k)
+    chosen, weights = route(router_scores(normed, w["router"]), top_k)
     added = np.zeros_like(x)
     for token in range(len(x)):
         for expert, weight in zip(chosen[token], weights[token], strict=True):

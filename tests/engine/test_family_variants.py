@@ -13,7 +13,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 import trio
-from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForImageTextToText
 
 from meshmoe.engine.backends.native.backend import ResidentExperts
@@ -26,6 +25,7 @@ from meshmoe.lab.models import tiny
 from meshmoe.model.architecture import text_model
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.node.cluster.compatibility import arithmetic_of
+from tests.changed_models import make
 from tests.engine.support import Scattered, complete, pool_of
 from tests.engine.test_dense import TOKENS, greedy
 from tests.engine.test_gpu_kernels import outputs
@@ -50,22 +50,6 @@ VARIANTS = {
     "afmoe": ("afmoe", {}),
     "hy_v3": ("hy_v3", {}),
 }
-
-
-def make(directory, family, changes):
-    """Write a tiny model with some settings changed, and with noise on all of its vectors."""
-    stock = AutoConfig.for_model
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            tiny, "AutoConfig", SimpleNamespace(for_model=lambda kind, **settings: stock(kind, **settings | changes))
-        )
-        tiny.make_tiny_checkpoint(family, directory, seed=7)
-    tensors, generator = load_file(directory / "model.safetensors"), torch.Generator().manual_seed(1)
-    for name, tensor in sorted(tensors.items()):
-        if tensor.dim() == 1:
-            tensors[name] = tensor + 0.2 * torch.randn(tensor.shape, generator=generator)
-    save_file(tensors, directory / "model.safetensors", {"format": "pt"})
-    return Checkpoint.open(directory)
 
 
 def generated(checkpoint, decode, prompt=PROMPT):

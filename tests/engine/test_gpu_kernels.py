@@ -19,6 +19,7 @@ from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _attention, _experts, _norms, make_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import ThreadPool
+from tests.changed_models import make
 from tests.engine.test_batch import digests_of
 from tests.engine.test_gpu_backend import loaded
 
@@ -101,6 +102,21 @@ def test_long_texts_are_shared_among_blocks(heads, head_dim, multiprocessors, tm
     assert different(*model, card_of(multiprocessors, 99), passes) == []
 
 
+@pytest.mark.parametrize(
+    ("family", "sizes"),
+    [
+        ("qwen3_5_moe_text", {"linear_key_head_dim": 128, "linear_value_head_dim": 48}),
+        ("kimi_linear", {"linear_head_dim": 80, "linear_num_heads": 2}),
+    ],
+)
+def test_recurrent_states_are_shared_among_threads(family, sizes, tmp_path):
+    """Several prompts in one pass, snapshots within a prompt, and more logged steps than are copied at once."""
+    checkpoint = make(tmp_path, family, sizes)
+    model = load_model(checkpoint, decode="lean")
+    passes = [[1], [70, 1, 33], [17, 2], [1, 1, 1], [18], [1]]
+    assert different(model.native, resident_pool(model, checkpoint), card_of(4, 64), passes) == []
+
+
 def test_prompts_with_keys_and_values_in_eight_bits(tmp_path):
     model = small_model(tmp_path, "MXFP4", 64, kv_cache_type="q8_0")
     assert different(*model, card_of(4, 99), [[70], [1], [40, 3]]) == []
@@ -114,14 +130,8 @@ def test_a_dense_model(weights, tmp_path):
 
 
 @pytest.mark.parametrize("experts", [8, 200])
-def test_experts_that_were_guessed_wrong_are_computed_again(experts, tmp_path, monkeypatch):
+def test_a_single_row_finds_its_experts_without_a_routing_kernel(experts, tmp_path):
     gpu = card_of(4, 99)
-    kernels = gpu.kernels
-
-    def guessing_wrong(names, source):
-        return kernels(names, "#define GUESS(score) -(score)\n" * ("norm_and_score_" in names) + source)
-
-    monkeypatch.setattr(gpu, "kernels", guessing_wrong)
     model, before = small_model(tmp_path, "MXFP4", 64, experts=experts), gpu.count("launches")
     assert different(*model, gpu, [[1]] * 4) == []
     assert gpu.count("launches") - before == 4 * (7 + 5), "seven for a layer; two copies, two norms and the head"

@@ -19,6 +19,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native import reference
 from meshmoe.native.library import ROW, ExpertTable, LayerTable, MatrixTable, Mixer, ModelTable, library
 from meshmoe.native.matrix import Scheme, StoredMatrix, pack
+from tests.changed_models import make
 from tests.engine.support import pool_of
 from tests.engine.test_batch import Bench
 
@@ -135,8 +136,13 @@ def weights(layer, **sizes):
 def read(tmp_path_factory):
     """Read a text with a tiny model of a family; returns the model and its layers' inputs and outputs."""
 
-    def run(family):
-        checkpoint = Checkpoint.open(make_tiny_checkpoint(family, tmp_path_factory.mktemp(family), seed=5))
+    def run(family, **changes):
+        directory = tmp_path_factory.mktemp(family)
+        checkpoint = (
+            make(directory, family, changes)
+            if changes
+            else Checkpoint.open(make_tiny_checkpoint(family, directory, seed=5))
+        )
         model = load_model(checkpoint, torch.float32, "lean")
         bench, halves = Bench(model, pool_of(checkpoint, model, model.experts)), Halves()
         with pytest.MonkeyPatch.context() as patch:
@@ -165,7 +171,7 @@ def same(found, expected):
 
 
 def test_attention_and_experts(read):
-    native, halves = read("qwen3_moe")
+    native, halves = read("qwen3_moe", hidden_size=144)  # a router score has three partial sums
     layer, table = native.layers[1], native.table
     w = weights(layer, in_norm=table.hidden, post_norm=table.hidden, q_norm=layer.head_dim, k_norm=layer.head_dim)
     x, expected = halves.layer(1, mixer=True)
@@ -271,7 +277,7 @@ def test_ngram_embeddings(read):
 
 
 def test_gated_delta(read):
-    native, halves = read("qwen3_next")
+    native, halves = read("qwen3_next", linear_key_head_dim=40)  # some parts of a sum are longer than others
     at = next(at for at, layer in enumerate(native.layers) if layer.mixer == Mixer.RECURRENT)
     layer, table = native.layers[at], native.table
     values = layer.heads * layer.value_dim

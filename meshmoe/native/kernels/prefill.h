@@ -337,11 +337,14 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
         for (int i = 0; i < PLAIN_STAGES - 1; i++) {
             prefetch(i * PLAIN_SLICE, i);
         }
-        float sum[2][4];
+        float sum[2][4]; /* of the current group */
+        float total[2][4];
         UNROLL
         for (int i = 0; i < 8; i++) {
             sum[i / 4][i % 4] = 0;
+            total[i / 4][i % 4] = 0;
         }
+        int group_end = min_int(of.m.group, n);
         for (int begin = 0, turn = 0; begin < n; begin += PLAIN_SLICE, turn = (turn + 1) % PLAIN_STAGES) {
             cp_async_wait<PLAIN_STAGES - 2>();
             __syncthreads();
@@ -374,6 +377,14 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
                     }
                 }
             }
+            if (begin + count == group_end) {
+                group_end = min_int(group_end + of.m.group, n);
+                UNROLL
+                for (int i = 0; i < 8; i++) {
+                    total[i / 4][i % 4] += sum[i / 4][i % 4];
+                    sum[i / 4][i % 4] = 0;
+                }
+            }
         }
         cp_async_wait<0>();
         UNROLL
@@ -381,7 +392,7 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
             UNROLL
             for (int c = 0; c < 4; c++) {
                 if (own + 16 * i < of.rows && first + place / 4 < panels) {
-                    finish(of, own + 16 * i, first * PANEL + place * 4 + c, sum[i][c]);
+                    finish(of, own + 16 * i, first * PANEL + place * 4 + c, total[i][c]);
                 }
             }
         }

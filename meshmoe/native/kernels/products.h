@@ -122,7 +122,7 @@ template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
     const int lane = lane_of();
     const int r = thread / PANEL;
     const int n = job.m.inputs;
-    const int group = KIND == FP8 ? job.m.group : n;
+    const int group = job.m.group;
     const uint8_t *panel = job.m.panels + (int64_t)blockIdx.x * job.m.panel_bytes;
     const float *scales = (const float *)(const void *)panel + lane;
     if (KIND == FP8) {
@@ -177,19 +177,26 @@ template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
                     in = 0;
                 }
             }
-        } else {
-            int i = 0;
+            continue;
+        }
+        NO_UNROLL
+        for (int i = 0; i < count;) {
+            const int end = group < n ? min_int(count, i + group) : count; /* a stage has whole groups */
 #pragma unroll 8
-            for (; i + 4 <= count; i += 4) {
+            for (; i + 4 <= end; i += 4) {
                 const float4 four = *(const float4 *)(const void *)(a + i);
                 const uint8_t *at = w + i * PANEL * float_bytes(KIND);
-                sum = f_fma(four.x, floats_of(KIND, at), sum);
-                sum = f_fma(four.y, floats_of(KIND, at + PANEL * float_bytes(KIND)), sum);
-                sum = f_fma(four.z, floats_of(KIND, at + 2 * PANEL * float_bytes(KIND)), sum);
-                sum = f_fma(four.w, floats_of(KIND, at + 3 * PANEL * float_bytes(KIND)), sum);
+                in = f_fma(four.x, floats_of(KIND, at), in);
+                in = f_fma(four.y, floats_of(KIND, at + PANEL * float_bytes(KIND)), in);
+                in = f_fma(four.z, floats_of(KIND, at + 2 * PANEL * float_bytes(KIND)), in);
+                in = f_fma(four.w, floats_of(KIND, at + 3 * PANEL * float_bytes(KIND)), in);
             }
-            for (; i < count; i++) {
-                sum = f_fma(a[i], floats_of(KIND, w + i * PANEL * float_bytes(KIND)), sum);
+            for (; i < end; i++) {
+                in = f_fma(a[i], floats_of(KIND, w + i * PANEL * float_bytes(KIND)), in);
+            }
+            if (group < n || begin + i == n) {
+                sum += in;
+                in = 0;
             }
         }
     }

@@ -132,126 +132,256 @@ INLINE_FN void weigh_row(const GpuRecurrence &c) {
     }
 }
 
-/* Scan the rows of one sequence (y) through 32 columns (x) of a head's S (z), with one warp. Each thread keeps one
- * column in registers. Negative steps replay the changes that the previous pass logged. */
+/* A thread of recur() keeps one part (see KEY_PARTS) of two adjacent columns of S in registers. */
+enum { KEY_PARTS = 8, KEY_SPAN = 4 * KEY_PARTS, OWN_FOURS = (STATE_DIM + KEY_SPAN - 1) / KEY_SPAN };
+static_assert(RECUR_THREADS == RECUR_COLUMNS / 2 * KEY_PARTS, "see args.h");
+
+/* One row's inputs for a thread block, in shared memory. Vectors are padded with zeros. */
+struct __align__(16) RecurStep {
+    float key[OWN_FOURS * KEY_SPAN];
+    float query[OWN_FOURS * KEY_SPAN];
+    float decays[EACH_KEY_DECAYS ? OWN_FOURS * KEY_SPAN : 4];
+    float values[RECUR_COLUMNS]; /* for a logged step, the changes */
+    float beta;
+};
+enum { RECUR_STEPS = sizeof(RecurStep) <= 1280 ? 16 : sizeof(RecurStep) <= 2560 ? 8 : 4 }; /* rows copied at once */
+
+struct StatePart {
+    float s[4 * OWN_FOURS][2];
+
+    /* Return the row of S that s[i] belongs to. */
+    static HERE_IN int row_of(int i) { return i / 4 * KEY_SPAN + 4 * (warp_lane() % KEY_PARTS) + i % 4; }
+    static HERE_IN void load_part(const float *vector, float *to) {
+        UNROLL
+        for (int i = 0; i < 4 * OWN_FOURS; i += 4) {
+            load_four(vector + row_of(i), to + i);
+        }
+    }
+    /* Compute this thread's part of S' x, for both columns. */
+    HERE_IN void dot(const float *x, float *sums) const {
+        sums[0] = 0;
+        sums[1] = 0;
+        UNROLL
+        for (int i = 0; i < 4 * OWN_FOURS; i++) {
+            sums[0] = fma_one(s[i][0], x[i], sums[0]);
+            sums[1] = fma_one(s[i][1], x[i], sums[1]);
+        }
+    }
+    /* Update S with one row, and return the change of both columns. A `logged` step brings its change along. */
+    HERE_IN float2 update(const RecurStep &step, int pair, bool corrects, bool logged) {
+        float key[4 * OWN_FOURS];
+        float decays[4 * OWN_FOURS];
+        float known[2];
+        float change[2];
+        load_part(step.key, key);
+        if (EACH_KEY_DECAYS) {
+            load_part(step.decays, decays);
+        } else {
+            dot(key, known);
+        }
+        UNROLL
+        for (int i = 0; i < 8 * OWN_FOURS; i++) {
+            s[i / 2][i % 2] *= EACH_KEY_DECAYS ? decays[i / 2] : step.decays[0];
+        }
+        if (EACH_KEY_DECAYS) {
+            dot(key, known);
+        }
+        UNROLL
+        for (int away = KEY_PARTS / 2; away; away /= 2) {
+            known[0] += __shfl_xor_sync(ALL_LANES, known[0], away);
+            known[1] += __shfl_xor_sync(ALL_LANES, known[1], away);
+        }
+        UNROLL
+        for (int j = 0; j < 2; j++) {
+            const float value = step.values[2 * pair + j];
+            const float decayed = EACH_KEY_DECAYS ? known[j] : known[j] * step.decays[0];
+            change[j] = logged ? value : (value - (corrects ? decayed : 0.f)) * step.beta;
+        }
+        UNROLL
+        for (int i = 0; i < 8 * OWN_FOURS; i++) {
+            s[i / 2][i % 2] = fma_one(key[i / 2], change[i % 2], s[i / 2][i % 2]);
+        }
+        return make_float2(change[0], change[1]);
+    }
+    /* Return S' q: for the first column in the first half of the parts' threads, and for the second in the rest. */
+    HERE_IN float output(const RecurStep &step, bool second) const {
+        float query[4 * OWN_FOURS];
+        float sums[2];
+        load_part(step.query, query);
+        dot(query, sums);
+        float sum =
+            (second ? sums[1] : sums[0]) + __shfl_xor_sync(ALL_LANES, second ? sums[0] : sums[1], KEY_PARTS / 2);
+        UNROLL
+        for (int away = KEY_PARTS / 4; away; away /= 2) {
+            sum += __shfl_xor_sync(ALL_LANES, sum, away);
+        }
+        return sum;
+    }
+};
+
+/* Start copying the inputs of `count` rows, from row `begin` of the sequence that starts at the batch's `row`. Negative
+ * rows are the last ones of the `logged` steps in its state. */
+INLINE_FN void stage_steps(const GpuRecurrence &c, const GpuState &state, int row, int logged, int begin, int count,
+                           RecurStep *to) {
+    enum { SHARING = RECUR_THREADS / RECUR_STEPS }; /* threads that copy one row */
+    const int own = (int)threadIdx.x % SHARING;
+    const int r = begin + (int)threadIdx.x / SHARING;
+    const int head = (int)blockIdx.z;
+    const int wide = c.kv_heads * STATE_DIM;
+    const int first = (int)blockIdx.x * RECUR_COLUMNS;
+    const bool old = begin < 0;
+    if (r < begin + count) {
+        RecurStep *step = to + (r - begin);
+        const float *convolved = c.convolved + (int64_t)(row + r) * channels_of(c);
+        const float *key =
+            (old ? state.keys + (logged + r) * wide : convolved + wide) + head / (c.heads / c.kv_heads) * STATE_DIM;
+        const float *decay = old ? state.decays + (logged + r) * c.decays : c.decay + (row + r) * c.decay_stride;
+        const float *value =
+            (old ? state.changes + (logged + r) * c.heads * c.value_dim : convolved + 2 * wide) + head * c.value_dim;
+        UNROLL
+        for (int from = 0; from < STATE_DIM; from += 4 * SHARING) {
+            const int i = from + 4 * own;
+            if (i < STATE_DIM) {
+                cp_async(step->key + i, key + i);
+                cp_async(step->query + i, key + i - (old ? 0 : wide));
+                if (EACH_KEY_DECAYS) {
+                    cp_async(step->decays + i, decay + head * STATE_DIM + i);
+                }
+            }
+        }
+        if (own < RECUR_COLUMNS / 4) {
+            cp_async(step->values + 4 * own, value + min_int(first + 4 * own, c.value_dim - 4));
+        }
+        if (own == 0 && !EACH_KEY_DECAYS) {
+            cp_async_word_to(smem_pointer(step->decays), decay + head);
+        }
+        if (own == 1 && !old) {
+            cp_async_word_to(smem_pointer(&step->beta), c.beta + (row + r) * c.beta_stride + head);
+        }
+    }
+    cp_async_commit();
+}
+
+/* Scan the rows of one sequence (y) through RECUR_COLUMNS columns (x) of a head's S (z). Rows are sequential, so the
+ * time of one decides the speed of prefill: its sums are short, and the next rows' inputs are copied meanwhile. First,
+ * the changes that the previous pass logged are replayed. If the grid has a y for each row of the batch, only those of
+ * a sequence's first row are used. */
 INLINE_FN void recur(const GpuRecurrence &c) {
-    enum { D = STATE_DIM, STEPS = 8 };
-    struct __align__(16) Step {
-        float decays[D];
-        float key[D];
-        float query[D];
-        float values[32]; /* for a logged step, the changes */
-        uint8_t *snapshot;
-        float beta;
-    };
-    __shared__ Step steps[STEPS];
-    const int row = (int)blockIdx.y;
+    __shared__ RecurStep steps[2][RECUR_STEPS];
+    int row = (int)gridDim.y == c.count ? (int)blockIdx.y : 0;
+    NO_UNROLL
+    for (int i = 0; i < (int)blockIdx.y && (int)gridDim.y < c.count; i++) {
+        row += c.rows[row].run;
+    }
     const GpuRow first = c.rows[row];
     if (first.first != row) {
         return;
     }
     const GpuState state = state_of(c, first.state);
-    const int lane = warp_lane();
     const int head = (int)blockIdx.z;
-    const bool stores = (int)blockIdx.x * 32 + lane < c.value_dim;
-    const int column = head * c.value_dim + (stores ? (int)blockIdx.x * 32 + lane : 0);
-    const int wide = c.kv_heads * D;
+    const int pair = (int)threadIdx.x / KEY_PARTS;
+    const int second = warp_lane() % KEY_PARTS / (KEY_PARTS / 2);
+    const bool inside = (int)blockIdx.x * RECUR_COLUMNS + 2 * pair < c.value_dim;
+    const bool stores = inside && warp_lane() % (KEY_PARTS / 2) == 0; /* the results of column + second */
+    const int column = head * c.value_dim + (inside ? (int)blockIdx.x * RECUR_COLUMNS + 2 * pair : 0);
     const int values = c.heads * c.value_dim;
-    const int key_at = head / (c.heads / c.kv_heads) * D;
     const bool logs = first.run <= TAKEN_BACK;
     const int logged = first.position ? (int)(first.position - *state.from) : 0;
-    const int64_t at = (int64_t)(column / PANEL) * PANEL * D + column % PANEL;
-    float s[D];
+    const int64_t at = (int64_t)(column / PANEL) * PANEL * STATE_DIM + column % PANEL;
+    const float skip = c.skip ? c.skip[head] : 0.f;
+    StatePart own;
     UNROLL
-    for (int i = 0; i < D; i++) {
-        s[i] = first.position ? state.s[at + i * PANEL] : 0.f;
+    for (int i = 0; i < 4 * OWN_FOURS; i++) {
+        const float2 *from = (const float2 *)(const void *)(state.s + at + own.row_of(i) * PANEL);
+        const float2 both = first.position && own.row_of(i) < STATE_DIM ? *from : make_float2(0, 0);
+        own.s[i][0] = both.x;
+        own.s[i][1] = both.y;
     }
-    auto stage = [&](int begin, int count) {
-        const bool old = begin < 0;
-        const float *convolved = c.convolved + (int64_t)(row + begin) * channels_of(c);
-        const float *decay =
-            (old ? state.decays + (logged + begin) * c.decays : c.decay + (row + begin) * c.decay_stride) +
-            (EACH_KEY_DECAYS ? head * D + lane : head);
-        const float *key = (old ? state.keys + (logged + begin) * wide : convolved + wide) + key_at + lane;
-        const float *value = (old ? state.changes + (logged + begin) * values : convolved + 2 * wide) + column;
-        __syncwarp();
-        NO_UNROLL
-        for (Step *step = steps; step < steps + count; step++) {
-            const SmemPointer to = smem_pointer(step->decays + lane);
-            UNROLL
-            for (int i = 0; i < D; i += 32) {
-                if (i + lane < D) {
-                    if (EACH_KEY_DECAYS || !i) {
-                        cp_async_word_to(to + 4 * i, decay + i);
-                    }
-                    cp_async_word_to(to + 4 * (D + i), key + i);
-                    cp_async_word_to(to + 4 * (2 * D + i), key + i - (old ? 0 : wide));
-                }
-            }
-            cp_async_word_to(to + 4 * 3 * D, value);
-            decay += old ? c.decays : c.decay_stride;
-            key += old ? wide : channels_of(c);
-            value += old ? values : channels_of(c);
+    if (STATE_DIM % KEY_SPAN) {
+        for (int i = (int)threadIdx.x; i < (int)sizeof steps / 4; i += RECUR_THREADS) {
+            ((float *)(void *)steps)[i] = 0;
         }
-        cp_async_commit();
-        if (lane < count) {
-            steps[lane].beta = old ? 0.f : c.beta[(row + begin + lane) * c.beta_stride + head];
-            steps[lane].snapshot = old ? 0 : c.rows[row + begin + lane].snapshot;
-        }
-        cp_async_wait<0>();
-        __syncwarp();
-    };
+        __syncthreads();
+    }
     auto store = [&](uint8_t *text) {
         float *to = state_of(c, text).s + at;
         UNROLL
-        for (int i = 0; i < D; i++) {
-            if (stores) {
-                to[i * PANEL] = s[i];
+        for (int i = 0; i < 4 * OWN_FOURS; i++) {
+            if (inside && own.row_of(i) < STATE_DIM) {
+                *(float2 *)(void *)(to + own.row_of(i) * PANEL) = make_float2(own.s[i][0], own.s[i][1]);
             }
         }
     };
-    const float skip = c.skip ? c.skip[head] : 0.f;
+    auto output = [&](const RecurStep &step) {
+        const float sum = own.output(step, second);
+        return c.skip ? fma_one(skip, step.values[2 * pair + second], sum) : sum;
+    };
     NO_UNROLL
-    for (int r = -logged;;) {
-        if (r == (logs ? 0 : first.run)) {
-            store(first.state);
-        }
-        if (r == first.run) {
-            return;
-        }
-        if (r == 0) {
-            grid_dependency_wait();
-            launch_dependents();
-        }
-        const int count = min_int(STEPS, r < 0 ? -r : first.run - r);
-        stage(r, count);
+    for (int begin = -logged; begin < 0; begin += RECUR_STEPS) {
+        const int count = min_int(RECUR_STEPS, -begin);
+        stage_steps(c, state, row, logged, begin, count, steps[0]);
+        cp_async_wait<0>();
+        __syncthreads();
         NO_UNROLL
-        for (const Step *step = steps; step < steps + count; step++, r++) {
-            const float value = step->values[lane];
-            float known = 0;
+        for (int i = 0; i < count; i++) {
+            own.update(steps[0][i], pair, false, true);
+        }
+        __syncthreads();
+    }
+    if (logs) {
+        store(first.state);
+    }
+    grid_dependency_wait();
+    launch_dependents();
+    /* Start copying some rows, and return the snapshot of the one that belongs to this thread's lane. */
+    auto prefetch = [&](int begin) {
+        const int count = min_int(RECUR_STEPS, first.run - begin);
+        stage_steps(c, state, row, logged, begin, count, steps[begin / RECUR_STEPS % 2]);
+        return warp_lane() < count ? c.rows[row + begin + warp_lane()].snapshot : (uint8_t *)0;
+    };
+    uint8_t *snapshot = prefetch(0);
+    NO_UNROLL
+    for (int begin = 0; begin < first.run; begin += RECUR_STEPS) {
+        const RecurStep *now = steps[begin / RECUR_STEPS % 2];
+        const int count = min_int(RECUR_STEPS, first.run - begin);
+        const uint32_t snapshots = __ballot_sync(ALL_LANES, snapshot != 0);
+        float *out = c.attn_out + (int64_t)(row + begin) * values + column + second;
+        cp_async_wait<0>();
+        __syncthreads();
+        snapshot = prefetch(begin + RECUR_STEPS);
+        if (count == RECUR_STEPS && !snapshots &&
+            !logs) { /* without branches, a row's output overlaps the next update */
+            float found[RECUR_STEPS];
             UNROLL
-            for (int i = 0; i < D; i++) {
-                s[i] *= step->decays[EACH_KEY_DECAYS ? i : 0];
-                known = fma_one(s[i], step->key[i], known);
+            for (int i = 0; i < RECUR_STEPS; i++) {
+                own.update(now[i], pair, c.corrects, false);
+                found[i] = output(now[i]);
             }
-            const float change = r < 0 ? value : (value - (c.corrects ? known : 0.f)) * step->beta;
-            float sum = 0;
-            __syncwarp(); /* forces the key to be reloaded, which saves registers */
             UNROLL
-            for (int i = 0; i < D; i++) {
-                s[i] = fma_one(step->key[i], change, s[i]);
-                sum = fma_one(s[i], step->query[i], sum);
+            for (int i = 0; i < RECUR_STEPS; i++) {
+                if (stores) {
+                    out[i * values] = found[i];
+                }
             }
-            if (r >= 0 && stores) {
-                c.attn_out[(int64_t)(row + r) * values + column] = c.skip ? fma_one(skip, value, sum) : sum;
+            continue;
+        }
+        NO_UNROLL
+        for (int i = 0; i < count; i++) {
+            const float2 change = own.update(now[i], pair, c.corrects, false);
+            const float found = output(now[i]);
+            if (stores) {
+                out[i * values] = found;
             }
-            if (r >= 0 && stores && logs) {
-                state.changes[r * values + column] = change;
+            if (stores && logs) {
+                state.changes[(begin + i) * values + column + second] = second ? change.y : change.x;
             }
-            if (step->snapshot) {
-                store(step->snapshot);
+            if (snapshots >> i & 1) {
+                store(c.rows[row + begin + i].snapshot);
             }
         }
+    }
+    if (!logs) {
+        store(first.state);
     }
 }
 

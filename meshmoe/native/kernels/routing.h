@@ -2,11 +2,6 @@
 #pragma once
 #include "layer.h"
 
-/* Tests define this to make the approximate scores wrong. */
-#if !defined(GUESS)
-#define GUESS(score) (score)
-#endif
-
 /* Select a row's experts and their weights, using route_floats() of scratch space at `room`. Called by a whole warp.
  * Returns the selected experts within that scratch space. */
 INLINE_FN const int32_t *route_row(const Routing &by, const float *scores, float *room, float *weights,
@@ -60,7 +55,7 @@ INLINE_FN float dot_in_order(const float *x, const float *weights, int fours) {
         float4 weight;
     };
     float sum = 0;
-    pipelined_loop<4, 64>(
+    pipelined_loop<4, ROUTER_GROUP / 4>(
         fours, [&](int i) { return Terms{load_four(x + 4 * i), load_four(weights + 4 * i)}; },
         [&](const Terms &t) {
             sum = fma_one(t.x.x, t.weight.x, sum);
@@ -83,10 +78,10 @@ INLINE_FN bool is_last(int32_t *counter, int warps) {
     return __ballot_sync(ALL_LANES, last);
 }
 
-/* The norm before the experts, fused with the router's scores, for few rows and float weights. A score is one long
- * sequential sum, so a thread block takes only four experts (x) and up to eight rows (y). With a single row per block,
- * each block normalizes the row itself, and one extra block stores it. With `s.top_k`, the last block to finish selects
- * the experts. */
+/* The norm before the experts, fused with the router's scores, for few rows and float weights. A thread block takes
+ * four experts (x) and up to eight rows (y), and each thread sums one group of a score's inputs. With a single row per
+ * block, each block normalizes the row itself, and one extra block stores it. With `s.top_k`, the last block to finish
+ * selects the experts. */
 INLINE_FN void norm_and_score(const GpuScoring &s) {
     DYNAMIC_SMEM(smem);
     GpuNorm norm = s.norm;
@@ -99,11 +94,13 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
     const bool routed = 4 * (int)blockIdx.x < s.of[0].m.outputs;
     const bool stores = s.rows_per_block == 1 && blockIdx.x + 1 == gridDim.x;
     const GpuProduct &of = s.of[!routed];
-    const int own = (warp ? warp : warp_lane()) % 4;
+    const int own = (int)threadIdx.x % 4;
+    const int groups = (n + ROUTER_GROUP - 1) / ROUTER_GROUP;
     const int first = routed ? 4 * (int)blockIdx.x : 0;
     const bool ranks = routed && s.top_k.experts && first + own < of.m.outputs;
     float *weights = (float *)(void *)smem;
     float *x = weights + 4 * stride;
+    float *sums = x + max_int(2, s.rows_per_block) * stride; /* [rows][groups][4] */
     const float *norm_weight = stage_floats(s.rows_per_block == 1 ? norm.weight : 0, n, x + stride);
     const float bias = bias_of(of.m, first + own);
     const float correction = ranks && s.by.correction ? s.by.correction[first + own] : 0.f;
@@ -125,28 +122,32 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
         cp_async_wait<0>();
     }
     __syncthreads();
-    if (ranks && warp >= 1 && warp <= 4) { /* see top_k.h */
-        float sum = 0;
-        FOR_EACH_LANE (i, 0, n / 4) {
-            sum += dot_in_order(x + 4 * i, weights + own * stride + 4 * i, 1);
-        }
-        sum = sum_lanes(sum + __shfl_xor_sync(ALL_LANES, sum, 16));
-        s.top_k.guesses[first + own] = GUESS(ranked(with_bias(of.m, bias, sum)));
-    }
-    if (stores) { /* matmul_top_k() reads the row as soon as it is launched */
+    if (stores) {
         store_normed(norm, row, x);
-        __threadfence();
-        __syncthreads();
     }
-    launch_dependents();
+    NO_UNROLL
+    for (int i = (int)threadIdx.x; i < rows * groups * 4 && !stores; i += (int)blockDim.x) {
+        const int r = rows == 1 ? 0 : i / 4 / groups;
+        const int begin = (i / 4 - r * groups) * ROUTER_GROUP;
+        sums[i] =
+            dot_in_order(x + r * stride + begin, weights + own * stride + begin, min_int(ROUTER_GROUP, n - begin) / 4);
+    }
+    __syncthreads();
     if (!stores && warp == 0 && warp_lane() / 4 < rows) {
-        const float sum = dot_in_order(x + warp_lane() / 4 * stride, weights + own * stride, n / 4);
+        const float *terms = sums + warp_lane() / 4 * groups * 4 + own;
+        float sum = 0;
+        pipelined_loop<8, 32>(groups, [&](int i) { return terms[4 * i]; }, [&](float term) { sum += term; });
         const float score = with_bias(of.m, bias, sum);
         of.y[(row + warp_lane() / 4) * of.y_stride + first + own] = score;
         if (ranks) {
             s.top_k.scores[first + own] = ranked(score);
         }
     }
+    if (stores || s.top_k.experts) { /* matmul_top_k() reads the row and the scores as soon as it is launched */
+        __threadfence();
+        __syncthreads();
+    }
+    launch_dependents();
     if (s.top_k.experts && routed && warp == 0 && is_last(s.finished, (s.of[0].m.outputs + 3) / 4)) {
         Routing by = s.by;
         KNOWN_ROUTING(by);

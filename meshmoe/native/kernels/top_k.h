@@ -1,9 +1,7 @@
 /* The experts of a single row, where each warp finds its own expert.
  *
- * The router's sums are long and sequential, and choose() is slow too. Together they would take a quarter of a layer's
- * time, during which no weights are read. So norm_and_score() first writes approximate scores (`guesses`), which are
- * the same sums in any order, and the experts start speculatively from those. An output is stored only after the exact
- * scores confirm its expert. Otherwise it is recomputed. */
+ * choose() is slow, and no weights would be read while it runs. So the experts start as soon as norm_and_score() has
+ * written the scores, and choose() computes their routing weights meanwhile. */
 #pragma once
 #include "matmul.h"
 
@@ -33,26 +31,6 @@ INLINE_FN int find_ranked(const float *scores, int count, int rank) {
     __syncwarp();
     return max_int(0, best[warp_index()][rank]); /* -1 where scores are NaN */
 }
-/* Return an expert's rank by the exact scores. */
-INLINE_FN int rank_of(const GpuTopK &of, int expert) {
-    const float own = of.scores[expert];
-    int better = 0;
-    UNROLL
-    for (int i = 0; i < KEYS_PER_LANE; i++) {
-        const int other = 32 * i + warp_lane();
-        const float score = other < of.expert_count ? of.scores[other] : -INFINITY;
-        better += (score > own) | ((score == own) & (other < expert));
-    }
-    return warp_sum(better);
-}
-INLINE_FN bool all_warps(bool yes) {
-    __shared__ bool said[MATMUL_WARPS];
-    if (warp_lane() == 0) {
-        said[warp_index()] = yes;
-    }
-    __syncthreads();
-    return said[0] & said[1] & said[2] & said[3];
-}
 
 /* Multiply the row by its expert of rank blockIdx.y: either UP and GATE, or DOWN. */
 template <int KIND> INLINE_FN void matmul_top_k(const GpuProducts &p) {
@@ -65,34 +43,26 @@ template <int KIND> INLINE_FN void matmul_top_k(const GpuProducts &p) {
     Job job = {of.m, of.q8, 0, 0, 0, of.y, of.stride, of.y_stride, rank, 1};
     PanelStream<KIND> weights;
     float2 y;
-    int expert;
-    int confirmed = TOP_K_EXPERTS; /* for DOWN: the expert whose rank is this thread's lane */
-    NO_UNROLL
-    for (bool guessed = true;; guessed = false) {
-        expert = find_ranked(guessed ? top.guesses : top.scores, top.expert_count, rank);
-        job.m.panels = top.experts[expert].panels[which];
-        job.m.bias = top.experts[expert].bias[which];
-        job.m.factor = top.experts[expert].factor[which];
-        weights.begin(job.m, panel_of_warp(p), smem + matmul_scales_bytes(KIND));
-        launch_dependents();
-        if (!p.inner) {
-            ask_early(p, job, weights);
-            grid_dependency_wait();
-            confirmed = warp_lane() < top.top_k ? top.confirmed[warp_lane()] : confirmed;
-        }
-        multiply_tile<KIND, 4>(p, job, weights, &from, &y);
-        if (p.inner) {
-            grid_dependency_wait();
-        }
-        if (!guessed || all_warps(p.inner ? rank_of(top, expert) == rank
-                                          : __ballot_sync(ALL_LANES, confirmed == expert) >> rank & 1)) {
-            break;
-        }
+    const int expert = find_ranked(top.scores, top.expert_count, rank);
+    int peer = TOP_K_EXPERTS; /* for DOWN: the expert whose rank is this thread's lane */
+    job.m.panels = top.experts[expert].panels[which];
+    job.m.bias = top.experts[expert].bias[which];
+    job.m.factor = top.experts[expert].factor[which];
+    weights.begin(job.m, panel_of_warp(p), smem + matmul_scales_bytes(KIND));
+    launch_dependents();
+    if (!p.inner) {
+        ask_early(p, job, weights);
+        grid_dependency_wait();
+        peer = warp_lane() < top.top_k ? top.by_rank[warp_lane()] : peer;
     }
-    const int place = warp_sum(confirmed < expert + (warp_lane() < rank)); /* outputs are ordered by expert index */
+    multiply_tile<KIND, 4>(p, job, weights, &from, &y);
+    if (p.inner) {
+        grid_dependency_wait();
+    }
+    const int place = warp_sum(peer < expert + (warp_lane() < rank)); /* outputs are ordered by expert index */
     store_tile<4>(p, job, &place, &y);
     if (p.inner && blockIdx.x + threadIdx.x == 0) {
-        top.confirmed[rank] = expert;
+        top.by_rank[rank] = expert;
     }
     if (p.inner) {
         activate_tile(p, job);

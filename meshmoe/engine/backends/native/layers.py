@@ -272,7 +272,8 @@ class LayerReader:
             self._kimi_delta(row, module)
         else:
             self._gated_delta(row, module)
-        require(row.head_dim <= 256 and not row.value_dim % PANEL, f"a state size of {row.head_dim} x {row.value_dim}")
+        aligned = not row.head_dim % 4 and not row.value_dim % PANEL
+        require(row.head_dim <= 256 and aligned, f"a state size of {row.head_dim} x {row.value_dim}")
         require(row.tap_count <= 8, f"a convolution over {row.tap_count} tokens")
 
     def _convolution(self, row: LayerTable, module: Any) -> None:
@@ -360,7 +361,7 @@ class LayerReader:
         )
         row.out_norm, row.scale = weights.norm(block.post_feedforward_layernorm), float(block.layer_scalar)
         row.moe, row.expert_count, row.top_k = experts.layer, experts.n_experts, self._config.top_k_experts
-        row.router = weights.matrix(router.proj, exact=True)
+        row.router = weights.router(router.proj)
         row.router_norm = weights.keep(router.scale.data.float() * router.scalar_root_size)
         row.expert_scale = weights.numbers(router, "per_expert_scale")
         row.dense = self._dense(block.mlp)
@@ -385,7 +386,7 @@ class LayerReader:
                 self._family.router != Router.SIGMOID_OF_INPUT or row.top_k == 1, "input-scaled routing with top-k > 1"
             )
             require(not getattr(router, "router_logit_softcapping", 0), "a router with soft-capped scores")
-            row.router = weights.matrix(part(router, "wg", "gate") or router, exact=True)
+            row.router = weights.router(part(router, "wg", "gate") or router)
             if latent := getattr(self._config, "moe_latent_size", None):
                 require(latent <= self._config.hidden_size, "experts that are wider than the model")
                 row.experts_in, row.experts_out = map(weights.matrix, (module.fc1_latent_proj, module.fc2_latent_proj))
@@ -394,7 +395,7 @@ class LayerReader:
             correction = next((bias for bias in biases if bias is not None), None)
             row.correction = None if correction is None else weights.keep(correction.data)
             mix = part(module, "shared_expert_gate")
-            row.dense_mix = weights.matrix(mix, exact=True)
+            row.dense_mix = weights.router(mix)
             dense = part(module, "shared_expert", "shared_experts", "shared_mlp") or beside
         if dense is not None:
             row.dense = self._dense(dense, 1.0 if experts is None else expert_share(self._config))

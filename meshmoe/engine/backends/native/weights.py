@@ -22,6 +22,9 @@ from meshmoe.native.elementary import log
 from meshmoe.native.library import Kind, LayerTable, MatrixTable, Mixer
 from meshmoe.native.matrix import BLOCK, StoredMatrix, dequantize, pack, plain_matrix
 
+ROUTER_GROUP = 64
+"""The number of consecutive inputs in each partial sum of a router's score, as in ``source/blocks/router.h``."""
+
 
 class UnsupportedModelError(Exception):
     """The native backend cannot run a model. The message names the unsupported feature."""
@@ -103,6 +106,13 @@ class TrunkWeights:
             stored, bias = stored.rows(rows), None if bias is None else bias[rows]
         table = self.pack(stored, None if bias is None else bias * times, exact=exact)
         table.factor *= times
+        return table
+
+    def router(self, module: Any) -> MatrixTable:
+        """Pack a router, or the gate of a shared expert. Float weights stay unquantized, and are summed in groups."""
+        table = self.matrix(module, exact=True)
+        if table.kind < Kind.FP8:
+            table.group = ROUTER_GROUP
         return table
 
     def pack(self, stored: StoredMatrix, bias: Tensor | None = None, *, exact: bool = False) -> MatrixTable:

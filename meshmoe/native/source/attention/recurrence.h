@@ -10,6 +10,10 @@
  * q, k and v go through a causal convolution over the last few tokens. Tokens are processed sequentially, so results do
  * not depend on how the prompt was chunked.
  *
+ * The sums S' k and S' q have KEY_PARTS independent parts, so that several threads of a GPU can share one. Rows 4 i to
+ * 4 i + 3 of S belong to part i % KEY_PARTS, and the parts are added in a tree. A decay that is common to all rows of S
+ * multiplies the whole sum S' k.
+ *
  * A pure short convolution (LFM2) has no S, and a head dim of 0. Its input is the product q v, and its output is
  * multiplied by k.
  *
@@ -20,7 +24,7 @@
 #include "attention/context.h"
 
 enum { TAKEN_BACK = 17 }; /* the longest step that can be rolled back: one token and 16 draft tokens */
-enum { TAPS_MAX = 8, KEYS_MAX = 256, CHANNELS = 64 };
+enum { TAPS_MAX = 8, KEYS_MAX = 256, CHANNELS = 64, KEY_PARTS = 8 };
 enum { STATE_PANELS = LANES == 16 ? 4 : 2 }; /* panels of S that fit in registers */
 
 /* The state of one sequence for one layer. */
@@ -217,39 +221,65 @@ INLINE_FN void apply_change(const int T, float *s, int d, const float *decay, co
         }
     }
 }
-/* Process one token: compute its change, write the updated S from `s` to `to`, and compute the output. */
-INLINE_FN void update_state(const int T, const float *s, float *to, int d, const int per_row, int corrects, Token of) {
-    Floats sum[ACROSS];
-    Floats change[ACROSS];
-    UNROLL
-    for (int j = 0; j < T * PARTS; j++) {
-        sum[j] = f_set(0);
-    }
-    for (int i = 0; i < d && corrects; i++) { /* S' k */
+/* Add up the parts of vector j of a sum. */
+INLINE_FN Floats sum_of_parts(Floats parts[KEY_PARTS][ACROSS], int j) {
+    const Floats even = f_add(f_add(parts[0][j], parts[4][j]), f_add(parts[2][j], parts[6][j]));
+    const Floats odd = f_add(f_add(parts[1][j], parts[5][j]), f_add(parts[3][j], parts[7][j]));
+    return f_add(even, odd);
+}
+/* Compute the parts of S' x. With `change`, first update S as it moves from `s` to `to`. */
+INLINE_FN void read_state(const int T, const float *s, float *to, int d, const int per_row, const Token *of,
+                          const float *x, const Floats *change, Floats parts[KEY_PARTS][ACROSS]) {
+    const float *decays = of->decay;
+    const float *k = of->k;
+    const Floats common_decay = f_set(decays[0]);
+    for (int part = 0; part < KEY_PARTS; part++) {
+        Floats sum[ACROSS];
         UNROLL
         for (int j = 0; j < T * PARTS; j++) {
-            const float *at = s + (int64_t)(j / PARTS) * d * PANEL + i * PANEL + j % PARTS * LANES;
-            sum[j] = f_fma(f_mul(f_load(at), f_set(of.decay[i * per_row])), f_set(of.k[i]), sum[j]);
+            sum[j] = f_set(0);
         }
+        for (int four = 4 * part; four < d; four += 4 * KEY_PARTS) {
+            UNROLL
+            for (int i = four; i < four + 4; i++) {
+                const Floats decay = per_row ? f_set(decays[i]) : common_decay;
+                const Floats key = f_set(k[i]);
+                const Floats factor = f_set(x[i]);
+                UNROLL
+                for (int j = 0; j < T * PARTS; j++) {
+                    const int64_t at = (int64_t)(j / PARTS) * d * PANEL + i * PANEL + j % PARTS * LANES;
+                    Floats now = change || per_row ? f_mul(f_load(s + at), decay) : f_load(s + at);
+                    if (change) {
+                        now = f_fma(key, change[j], now);
+                        f_store(to + at, now);
+                    }
+                    sum[j] = f_fma(now, factor, sum[j]);
+                }
+            }
+        }
+        UNROLL
+        for (int j = 0; j < T * PARTS; j++) {
+            parts[part][j] = sum[j];
+        }
+    }
+}
+/* Process one token: compute its change, write the updated S from `s` to `to`, and compute the output. */
+INLINE_FN void update_state(const int T, const float *s, float *to, int d, const int per_row, int corrects, Token of) {
+    Floats parts[KEY_PARTS][ACROSS];
+    Floats change[ACROSS];
+    if (corrects) {
+        read_state(T, s, 0, d, per_row, &of, of.k, 0, parts);
     }
     UNROLL
     for (int j = 0; j < T * PARTS; j++) { /* beta (v - S' k) */
-        change[j] = f_mul(f_sub(f_load(of.v + j * LANES), sum[j]), f_set(of.beta));
-        sum[j] = f_set(0);
+        const Floats known = corrects ? f_mul(sum_of_parts(parts, j), f_set(per_row ? 1.f : of.decay[0])) : f_set(0);
+        change[j] = f_mul(f_sub(f_load(of.v + j * LANES), known), f_set(of.beta));
         f_store(of.change + j * LANES, change[j]);
     }
-    for (int i = 0; i < d; i++) { /* S + k change', and S' q */
-        UNROLL
-        for (int j = 0; j < T * PARTS; j++) {
-            const int64_t at = (int64_t)(j / PARTS) * d * PANEL + i * PANEL + j % PARTS * LANES;
-            Floats now = f_fma(f_set(of.k[i]), change[j], f_mul(f_load(s + at), f_set(of.decay[i * per_row])));
-            f_store(to + at, now);
-            sum[j] = f_fma(now, f_set(of.q[i]), sum[j]);
-        }
-    }
+    read_state(T, s, to, d, per_row, &of, of.q, change, parts);
     UNROLL
     for (int j = 0; j < T * PARTS; j++) {
-        f_store(of.out + j * LANES, sum[j]);
+        f_store(of.out + j * LANES, sum_of_parts(parts, j));
     }
 }
 
@@ -293,7 +323,11 @@ INLINE_FN void scan_head(const int T, const LayerContext *s, SequenceRows run, i
                              b->beta[row * padded(l->heads) + head],
                              change,
                              out};
-        update_state(T, from, to, d, per_row, l->corrects, token);
+        if (per_row) {
+            update_state(T, from, to, d, 1, l->corrects, token);
+        } else {
+            update_state(T, from, to, d, 0, l->corrects, token);
+        }
         for (int j = 0; j < T * PANEL && l->skip; j++) {
             out[j] = fma_one(l->skip[head], v[j], out[j]);
         }

@@ -23,6 +23,7 @@ typedef struct {
     const int32_t *fixed; /* see Compressed */
 } Routing;
 enum { EXPERTS_MAX = 1024, CHOSEN_MAX = 64 };
+enum { ROUTER_GROUP = 64 }; /* the `group` of a router's float weights: see Matrix */
 
 #if defined(ON_GPU)
 #define FOR_EACH_LANE(i, begin, end)                                                                                   \
@@ -131,6 +132,22 @@ INLINE_FN void best_ones(const float *scores, int n, int k, int32_t *best) {
     SYNC_WARP;
 }
 
+/* Add up n numbers from 0 to 1. They are cut to multiples of 2^-40 and added as integers, so the order is free. */
+INLINE_FN float sum_of_shares(const float *shares, int n) {
+    int high = 0;
+    int low = 0;
+    FOR_EACH_LANE (i, 0, n) {
+        const float scaled = shares[i] <= 1.f ? shares[i] * 0x1p20f : 0.f; /* a NaN has no integer */
+        high += (int)scaled;
+        low += (int)((scaled - (float)(int)scaled) * 0x1p20f);
+    }
+#if defined(ON_GPU)
+    high = warp_sum(high);
+    low = warp_sum(low);
+#endif
+    return ((float)high + (float)low * 0x1p-20f) * 0x1p-20f;
+}
+
 /* Mask all experts outside the best groups (DeepSeek's node-limited routing). A group is ranked by its best expert, or
  * by the sum of its best two (`group_best`). */
 INLINE_FN void keep_groups(const Routing *m, float *ranked, float *ranks) {
@@ -187,10 +204,7 @@ INLINE_FN int by_softmax(const Routing *m, float *scores, float *weights, int32_
             shares[e] = exp_of(scores[e] - highest);
         }
         SYNC_WARP;
-        UNROLL_SOME
-        for (int e = 0; e < m->experts; e++) {
-            total += shares[e];
-        }
+        total = sum_of_shares(shares, m->experts);
     }
     FOR_EACH_LANE (i, 0, m->top_k) {
         weights[i] = exp_of(scores[chosen[i]] - highest);
@@ -220,10 +234,7 @@ INLINE_FN int by_score(const Routing *m, float *scores, float *weights, int32_t 
             scores[e] = exp_of(scores[e] - highest);
         }
         SYNC_WARP;
-        UNROLL_SOME
-        for (int e = 0; e < experts; e++) {
-            total += scores[e];
-        }
+        total = sum_of_shares(scores, experts);
         SYNC_WARP;
     }
     FOR_EACH_LANE (e, 0, experts) {

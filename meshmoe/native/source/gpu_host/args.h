@@ -51,6 +51,9 @@ CONSTEXPR_FN int unpacked_floats(int head_dim, int value_dim) {
 enum { CHUNK_WORDS = 4, PIECE_PADDING = CHUNK / PAGE * 64 };
 CONSTEXPR_FN int decode_smem_bytes(int heads) { return 4 * ((2 * heads + 6) * CHUNK + heads * CHUNK_WORDS); }
 
+/* For kernels/recurrent.h: the columns of S, and the threads, in a thread block of recur(). */
+enum { RECUR_COLUMNS = 32, RECUR_THREADS = 128 };
+
 /* For kernels/routing.h: the scratch space of choose(), in floats. */
 CONSTEXPR_FN int route_floats(int experts, int top_k) { return (3 * experts + PANEL + 2 * top_k + 3) / 4 * 4; }
 
@@ -144,8 +147,7 @@ enum { TOP_K_EXPERTS = 256 };
 typedef struct {
     const GpuExpert *experts; /* null if this path is not used */
     float *scores;            /* the scores by which experts are ranked */
-    float *guesses;
-    int32_t *confirmed; /* [top_k]: experts by rank */
+    int32_t *by_rank;         /* [top_k]: the selected experts, best first */
     int32_t expert_count;
     int32_t top_k;
 } GpuTopK;

@@ -34,7 +34,9 @@ static void give_gpu(Gpu *c, int at, int rows) {
 
 /* The shared expert's gate is computed together with the router's scores if both have the same input. */
 static int gate_with_router(const Layer *t) { return !t->router_norm && !t->dense_norm; }
-static int has_plain_floats(const Matrix *m) { return m->kind < FP8 && m->inputs % 4 == 0; }
+static int has_grouped_floats(const Matrix *m) {
+    return m->kind < FP8 && m->inputs % 4 == 0 && (!m->outputs || m->group == ROUTER_GROUP);
+}
 /* Whether one launch can compute UP, GATE, the activation and the quantized input of DOWN. */
 static int activates_at_once(const Expert *e) {
     return e->gate.outputs && e->gate.kind == e->up.kind && takes_q8(&e->up) && takes_q8(&e->gate) &&
@@ -42,9 +44,10 @@ static int activates_at_once(const Expert *e) {
 }
 /* Return the shared memory that norm_and_score() needs for `rows` rows per block, or 0 if it cannot run this layer. */
 static int64_t scoring_smem(const Gpu *c, const Layer *t, int rows) {
-    const int64_t smem = 4 * ((4 + greater_of(2, rows)) * (padded(c->model->hidden) + 4) +
-                              route_floats(t->expert_count, c->model->top_k));
-    return (t->router_norm || t->post_norm) && has_plain_floats(&t->router) && has_plain_floats(&t->dense_mix) &&
+    const int64_t smem =
+        4 * ((4 + greater_of(2, rows)) * (padded(c->model->hidden) + 4) +
+             4 * rows * divide_up(c->model->hidden, ROUTER_GROUP) + route_floats(t->expert_count, c->model->top_k));
+    return (t->router_norm || t->post_norm) && has_grouped_floats(&t->router) && has_grouped_floats(&t->dense_mix) &&
                    smem < c->driver.shared_bytes - 1024
                ? smem
                : 0;
@@ -60,9 +63,9 @@ static GpuTopK top_k_of(Gpu *c, int at, int rows) {
         !activates_at_once(c->forms + at) || !scoring_smem(c, t, 1)) {
         return (GpuTopK){0};
     }
-    room_for_use(c, RANKED, 3 * 4 * TOP_K_EXPERTS);
-    return (GpuTopK){(const GpuExpert *)(uintptr_t)c->tables[at], AT(float, RANKED), AT(float, RANKED) + TOP_K_EXPERTS,
-                     AT(int32_t, RANKED) + 2 * TOP_K_EXPERTS,     t->expert_count,   t->top_k};
+    room_for_use(c, RANKED, 2 * 4 * TOP_K_EXPERTS);
+    return (GpuTopK){(const GpuExpert *)(uintptr_t)c->tables[at], AT(float, RANKED),
+                     AT(int32_t, RANKED) + TOP_K_EXPERTS, t->expert_count, t->top_k};
 }
 /* Apply another norm to the residual stream after the mixer. */
 static void norm_residual_gpu(Gpu *c, const float *weight, const float *bias, int dtype, int rows) {

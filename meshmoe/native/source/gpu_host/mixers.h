@@ -364,7 +364,15 @@ static void latent_attention_gpu(Gpu *c, const Layer *t, const Workspace *b) {
     GpuProduct o = product_gpu(&t->o, AT(float, V), t->o.inputs, 0, AT(float, SUM));
     multiply_gpu(c, &o, 1, rows);
 }
-static void recurrence_gpu(Gpu *c, const Layer *t, int rows) {
+static int count_sequences(const Workspace *b) {
+    int count = 0;
+    for (int r = 0; r < b->count; r += run_at(b, r)) {
+        count++;
+    }
+    return count;
+}
+static void recurrence_gpu(Gpu *c, const Layer *t, const Workspace *b) {
+    const int rows = b->count;
     const State at = state_of(t, 0); /* offsets from the start of a sequence's state */
     const int wide = t->kv_heads * t->head_dim;
     const int values = t->heads * t->value_dim;
@@ -429,7 +437,9 @@ static void recurrence_gpu(Gpu *c, const Layer *t, int rows) {
     launch_kernel(c, CONVOLVE, (2 * wide + values + 255) / 256, rows, 1, 256, 0, &r);
     if (wide) {
         launch_kernel(c, WEIGH, 1 + (t->corrects ? divide_up(2 * t->kv_heads, 8) : 0), rows, 1, 256, 0, &r);
-        launch_kernel(c, RECUR, divide_up(t->value_dim, 32), rows, t->heads, 32, 0, &r);
+        /* A graph of few rows is replayed however they divide into sequences. */
+        const int sequences = rows <= FEW_ROWS ? rows : count_sequences(b);
+        launch_kernel(c, RECUR, divide_up(t->value_dim, RECUR_COLUMNS), sequences, t->heads, RECUR_THREADS, 0, &r);
     }
     launch_kernel(c, END_RECURRENCE, t->norm_group ? values / t->norm_group : 1, rows, 1, 128, 12 * t->norm_group, &r);
     GpuProduct o = product_gpu(&t->o, wide ? r.attn_out : r.convolved, values, r.q8, AT(float, SUM));
@@ -448,6 +458,6 @@ static void mixer_gpu(Gpu *c, const Layer *t, const Workspace *b, int normed) {
     } else if (t->mixer == LATENT) {
         latent_attention_gpu(c, t, b);
     } else {
-        recurrence_gpu(c, t, b->count);
+        recurrence_gpu(c, t, b);
     }
 }

@@ -115,11 +115,12 @@ INLINE_FN void matmul_float(const int kind, const int R, const int T, const Matr
     const int size = PANEL * float_bytes(kind);
     Floats sum[ROWS][ACROSS];
     set_0(R, T * PARTS, sum);
-    if (kind != FP8) {
+    if (kind != FP8 && group >= m->inputs) {
         add_products(kind, R, T, (Panels){w, m->panel_bytes, size}, m->inputs, x, sum);
     } else {
         const int groups = (m->inputs + group - 1) / group;
         const float *scales = (const float *)(const void *)w;
+        const uint8_t *codes = w + (kind == FP8 ? (ptrdiff_t)groups * 4 * PANEL : 0);
         for (int g = 0; g < groups; g++, scales += PANEL) {
             Floats in[ROWS][ACROSS];
             const float *from[ROWS];
@@ -128,13 +129,14 @@ INLINE_FN void matmul_float(const int kind, const int R, const int T, const Matr
             for (int r = 0; r < R; r++) {
                 from[r] = x[r] + g * group;
             }
-            add_products(kind, R, T, (Panels){w + (ptrdiff_t)(groups * 4 + g * group) * PANEL, m->panel_bytes, size},
+            add_products(kind, R, T, (Panels){codes + (ptrdiff_t)g * group * size, m->panel_bytes, size},
                          m->inputs - g * group < group ? m->inputs - g * group : group, from, in);
             UNROLL
             for (int t = 0; t < T; t++) {
                 UNROLL
                 for (int p = 0; p < PARTS; p++) {
-                    Floats scale = f_mul(f_load(scales + t * m->panel_bytes / 4 + p * LANES), f_set(256));
+                    const Floats scale =
+                        kind == FP8 ? f_mul(f_load(scales + t * m->panel_bytes / 4 + p * LANES), f_set(256)) : f_set(1);
                     UNROLL
                     for (int r = 0; r < R; r++) {
                         sum[r][t * PARTS + p] = f_fma(in[r][t * PARTS + p], scale, sum[r][t * PARTS + p]);

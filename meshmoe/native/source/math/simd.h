@@ -22,13 +22,10 @@
 
 #if defined(__clang__) || defined(__CUDACC__)
 #define UNROLL _Pragma("unroll")
-#define UNROLL_SOME _Pragma("unroll 16")
 #elif defined(ON_GPU) /* the GPU emulator, which compiles faster without unrolling */
 #define UNROLL
-#define UNROLL_SOME
 #else
 #define UNROLL _Pragma("GCC unroll 16")
-#define UNROLL_SOME
 #endif
 
 INLINE_FN uint32_t bits_of(float x) {

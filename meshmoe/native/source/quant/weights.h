@@ -56,9 +56,11 @@ typedef struct {
     int32_t kind;
     int32_t outputs;
     int32_t inputs;
-    int32_t group; /* inputs that share a scale, for INT4, INT8 and FP8 */
-    float factor;  /* scales all weights */
-    float limit;   /* the clamp of LIMITED_SILU, stored in an expert's `up` */
+    /* Inputs that share a scale, for INT4, INT8 and FP8. With other floats, each group of inputs is summed separately
+     * and the sums are added in order. Only routers have several such groups, so that a GPU can split their sums. */
+    int32_t group;
+    float factor; /* scales all weights */
+    float limit;  /* the clamp of LIMITED_SILU, stored in an expert's `up` */
 } Matrix;
 
 /* 32 inputs of one row in 8 bits: x = scale q. `scaled_sum` is scale * sum[2], which the minima of weights are
