@@ -8,10 +8,10 @@ ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
 # A test that hangs prints its threads' stacks and fails.
 DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 
-.PHONY: demo test slow lint types check journeys soak load sim failover audit fuzz sanitize gpu card chaos wheels clean help
+.PHONY: demo test test-windows slow lint types check journeys soak load sim failover audit fuzz sanitize gpu card chaos wheels clean help
 
 help:           ## Show this list
-	@grep -E '^[a-z]+: .*## ' Makefile | sed -E 's/^([a-z]+):.*## /\1\t/' | sort
+	@grep -E '^[a-z-]+: .*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | sort
 
 demo: .venv/runtime  ## Run a mesh of three processes on this machine, and compare every token with a single node's
 	@$(BIN)/meshmoe demo
@@ -22,6 +22,9 @@ test: .venv/dev  ## Run the default test suite on all cores
 slow: .venv/dev  ## Run the tests that take many seconds each; CI runs them too
 	@$(BIN)/python -m pytest -m slow $(ALL_CORES) $(DEADLINE)
 
+test-windows: .venv/cross-compiler  ## Set up Wine, and test the Windows wheel alone and in a mesh with Linux nodes
+	@.ci/test-windows
+
 lint: .venv/dev  ## Check formatting, style and import layers
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports
 	@git ls-files '*.c' '*.h' | xargs $(BIN)/clang-format --dry-run -Werror
@@ -29,7 +32,7 @@ lint: .venv/dev  ## Check formatting, style and import layers
 types: .venv/dev  ## Check types with mypy in strict mode
 	@$(BIN)/mypy
 
-check: lint types test slow  ## Run everything that CI runs
+check: lint types test slow  ## Run everything that CI runs on Linux
 
 journeys: .venv/dev  ## List, in order, the source files that a token and a migrating expert pass through
 	@$(BIN)/python -m meshmoe.lab.journeys
@@ -77,9 +80,9 @@ wheels: .venv/cross-compiler  ## Build wheels for Linux (x86-64 and Arm), Window
 clean:          ## Remove the virtual environment and caches
 	rm -rf .venv .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 
-# Compiles the C library for other machines, for wheels and for the tests that compare its bits.
+# Compiles the C library for other machines, for wheels and for the tests that compare its bits. uv installs Windows packages.
 .venv/cross-compiler: .venv/dev
-	@$(BIN)/pip install -q -c constraints.txt ziglang && touch $@
+	@$(BIN)/pip install -q -c constraints.txt ziglang uv && touch $@
 
 .venv/runtime: pyproject.toml constraints.txt
 	@PYTHON=$(PYTHON) sh .ci/install runtime

@@ -33,6 +33,7 @@ validation:
 nav:
   - Home: index.md
   - Start:
+      - Installation: install.md
       - Quick start: quickstart.md
       - Models: models.md
       - GPUs: gpus.md

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+from meshmoe.core.system import system
 from tests.chance import seed_draws
 
 EARLY = ("remote",)
@@ -67,6 +68,9 @@ def pytest_runtest_setup() -> None:
 @pytest.fixture(scope="session", autouse=True)
 def _nodes_are_forked() -> Iterator[None]:
     """Nodes of local meshes do not each import torch."""
+    if system.name != "Linux":  # Windows cannot fork, and macOS's libraries do not survive it
+        yield
+        return
     from meshmoe.lab import local_mesh
     from tests.forked import launch
 

@@ -1,4 +1,4 @@
-"""``meshmoe setup``: install the systemd unit, shell completions and man page for the current user."""
+"""``meshmoe setup``: install autostart, shell completions and the man page for the current user."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from click.shell_completion import get_completion_class
 
 from meshmoe import __version__
 from meshmoe.core.errors import ConfigError
+from meshmoe.core.system import system
 from meshmoe.node.paths import data_dir, shipped_folder
 
 _COMPLETIONS = {
@@ -23,9 +24,10 @@ _COMPLETIONS = {
 @click.command()
 @click.pass_context
 def setup(context: click.Context) -> None:
-    """Install a systemd unit, shell completions and the man page for this user.
+    """Install autostart, shell completions and the man page for this user.
 
-    Completions are written for bash, fish and zsh. Existing files are replaced, and each path is printed.
+    Autostart is a systemd unit on Linux, a launchd agent on macOS, and a script in the Startup folder on Windows.
+    Completions are written for bash, fish and zsh. Existing files are replaced, and each path is printed. On Linux:
 
     \b
       meshmoe setup
@@ -33,28 +35,37 @@ def setup(context: click.Context) -> None:
       systemctl --user enable --now meshmoe   start a node now and at every login
       loginctl enable-linger                  start it at boot, before any login
     """
-    program = context.find_root().command
-    files = {"systemd/user/meshmoe.service": unit_for(Path(sys.argv[0]))}
+    share = data_dir().parent
+    item = system.login_item([sys.executable, "-m", "meshmoe", "join"])
+    if item is None:
+        files = {share / "systemd/user/meshmoe.service": unit_for(Path(sys.argv[0])).encode()}
+        advice = (
+            "next: start a node with `meshmoe join`, or run it as a service with "
+            "`systemctl --user daemon-reload && systemctl --user enable --now meshmoe`"
+        )
+    else:
+        files = {item.path: item.content}
+        advice = f"a node will start at every login until you delete {item.path.name}; {item.advice}"
+    if system.name != "Windows":  # which has neither these shells nor man
+        files |= {share / place: text.encode() for place, text in _shell_files(context.find_root().command)}
+    for path, content in files.items():
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content)
+        except OSError as error:
+            fix = "set $XDG_DATA_HOME to use another directory" if path.is_relative_to(share) else "fix its permissions"
+            raise ConfigError(f"{path} cannot be written: {error.strerror}: {fix}") from None
+        click.echo(path)
+    click.echo(advice, err=True)
+
+
+def _shell_files(program: click.Command) -> Iterator[tuple[str, str]]:
+    """Yield the completions and the man page, each with its place in the user's data directory."""
     for shell, place in _COMPLETIONS.items():
         completion = get_completion_class(shell)
         assert completion is not None
-        files[place] = completion(program, {}, "meshmoe", "_MESHMOE_COMPLETE").source()
-    files["man/man1/meshmoe.1"] = manual_page(program)
-    for place, text in files.items():
-        path = data_dir().parent / place
-        try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(text, encoding="utf-8")
-        except OSError as error:
-            raise ConfigError(
-                f"{path} cannot be written: {error.strerror}: set $XDG_DATA_HOME to use another directory"
-            ) from None
-        click.echo(path)
-    click.echo(
-        "next: start a node with `meshmoe join`, or run it as a service with "
-        "`systemctl --user daemon-reload && systemctl --user enable --now meshmoe`",
-        err=True,
-    )
+        yield place, completion(program, {}, "meshmoe", "_MESHMOE_COMPLETE").source()
+    yield "man/man1/meshmoe.1", manual_page(program)
 
 
 def unit_for(command: Path) -> str:

@@ -13,6 +13,7 @@ import torch
 
 from meshmoe.core.errors import CapacityError, CheckpointError, WireError
 from meshmoe.core.ids import ExpertId
+from meshmoe.core.system import system
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import load_expert
 from meshmoe.model.store import partial as store_module
@@ -309,7 +310,7 @@ def test_no_store_there(tmp_path):
 
 def test_a_directory_that_cannot_be_made(checkpoint, tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(CheckpointError, match=r"cannot be written: Not a directory"):
+    with pytest.raises(CheckpointError, match=r"cannot be written: (Not a directory|.*already exists)"):
         PartialStore(tmp_path / "file" / "store", checkpoint.manifest())
 
 
@@ -349,7 +350,7 @@ def test_a_disk_that_fills_up(checkpoint, store, monkeypatch):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, "pwrite", full)
+        patch.setattr(system, "write_at", full)
         with pytest.raises(CapacityError, match=r"the disk is full: .*001-003.bin.part needs"):
             store.append(EXPERT, 1000, content[1000:])
     store.append(EXPERT, 1000, content[1000:])  # somebody made room

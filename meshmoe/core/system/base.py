@@ -38,6 +38,20 @@ class InterfaceKind(IntEnum):
     INSIDE = 3  # a bridge to this machine's containers or virtual machines
 
 
+class LoginItem(NamedTuple):
+    """A file that makes the system start a node at every login.
+
+    Attributes:
+        path: Where it belongs.
+        content: What it holds.
+        advice: How to start the node now, to pass options to it, and to undo this.
+    """
+
+    path: Path
+    content: bytes
+    advice: str
+
+
 class System(ABC):
     """One operating system.
 
@@ -346,6 +360,10 @@ class System(ABC):
     @abstractmethod
     def prepare_child(self) -> None:
         """Give a process that was forked in another way the properties that `start_child` gives."""
+
+    def login_item(self, command: Sequence[str]) -> LoginItem | None:
+        """Return the file that runs a command, followed by ``$MESHMOE_FLAGS``, at login. None where systemd does."""
+        return None
 
     @abstractmethod
     def shell_word(self, text: str) -> str:

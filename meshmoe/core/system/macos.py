@@ -8,7 +8,10 @@ import os
 import re
 import socket
 import time
+from collections.abc import Sequence
+from pathlib import Path
 
+from meshmoe.core.system.base import LoginItem
 from meshmoe.core.system.posix import TIME_ERROR, Posix
 
 _F_FULLFSYNC = 51  # bsd/sys/fcntl.h
@@ -100,6 +103,28 @@ class MacOS(Posix):
     def descriptor_limit(self, wanted: int) -> int:
         # The hard limit is infinite, but the kernel enforces this one (bsd/kern/kern_resource.c).
         return super().descriptor_limit(min(wanted, self._number("kern.maxfilesperproc") or _OPEN_MAX))
+
+    def login_item(self, command: Sequence[str]) -> LoginItem | None:
+        import plistlib
+
+        path, log = Path.home() / "Library/LaunchAgents/meshmoe.plist", Path.home() / "Library/Logs/meshmoe.log"
+        script = 'if [ -f ~/.config/meshmoe.env ]; then . ~/.config/meshmoe.env; fi; exec "$@" $MESHMOE_FLAGS'
+        agent = {  # launchd.plist(5)
+            "Label": "meshmoe",
+            "ProgramArguments": ["/bin/sh", "-c", script, "meshmoe", *command],
+            "RunAtLoad": True,
+            "KeepAlive": {"SuccessfulExit": False},
+            "ThrottleInterval": 30,
+            "ExitTimeOut": 60,
+            "ProcessType": "Interactive",  # the default limits the job's CPU and I/O
+            "StandardOutPath": str(log),
+            "StandardErrorPath": str(log),
+        }
+        advice = (
+            f"start it now with `launchctl bootstrap gui/{os.getuid()} {self.shell_word(str(path))}`. Options go into "
+            '~/.config/meshmoe.env as MESHMOE_FLAGS="..."'
+        )
+        return LoginItem(path, plistlib.dumps(agent), advice)
 
     def _sysctl(self, name: str) -> bytes:
         """Return the value of a kernel variable, or nothing if it does not exist."""

@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import IO, NoReturn
 
 from meshmoe.core.system import win32
-from meshmoe.core.system.base import TRANSFER_BYTES_MAX, Advice, InterfaceKind, System, UserDir
+from meshmoe.core.system.base import TRANSFER_BYTES_MAX, Advice, InterfaceKind, LoginItem, System, UserDir
 
 BUSY_S_MAX = 2.0
 """How long to wait for a file that a virus scanner or the search indexer has opened."""
@@ -127,17 +127,13 @@ class Windows(System):
                 _replace_open_file(source, target)
 
         _patiently(attempt)
+        _delete_leftovers(target.parent)
 
     def remove(self, path: Path) -> None:
-        def attempt() -> None:
-            try:
-                path.unlink(missing_ok=True)
-            except OSError as error:
-                if error.winerror not in _BUSY or not path.is_file():
-                    raise
-                _set_aside(path)
-
-        _patiently(attempt)
+        if path.is_dir():
+            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), os.fspath(path))
+        with suppress(FileNotFoundError):
+            _patiently(lambda: _set_aside(path))
 
     def set_modified(self, descriptor: int, at_ns: int) -> None:
         when = ctypes.c_int64(at_ns // 100 + win32.FILETIME_OF_1970)
@@ -362,6 +358,15 @@ class Windows(System):
     def prepare_child(self) -> None:
         """Do nothing, because Windows cannot fork."""
 
+    def login_item(self, command: Sequence[str]) -> LoginItem | None:
+        # The Startup folder needs no administrator, unlike a service. The script switches to UTF-8 for its own paths.
+        roaming = Path(os.environ.get("APPDATA") or Path.home() / "AppData/Roaming")
+        path = roaming / "Microsoft/Windows/Start Menu/Programs/Startup/meshmoe.cmd"
+        words = " ".join(map(self.shell_word, command)).replace("%", "%%")
+        lines = ["@echo off", "chcp 65001 >nul", f'start "meshmoe" /min {words} %MESHMOE_FLAGS%', ""]
+        advice = 'run that file to start it now. Set options with `setx MESHMOE_FLAGS "..."`'
+        return LoginItem(path, "\r\n".join(lines).encode(), advice)
+
     def shell_word(self, text: str) -> str:
         return text if re.fullmatch(r"[\w.:/\\-]+", text) else f'"{text}"'
 
@@ -432,11 +437,24 @@ def _replace_open_file(source: Path, target: Path) -> None:
 
 
 def _set_aside(path: Path) -> None:
-    """Free the name of a mapped file, which can be renamed but not deleted. Deletes earlier such files if it can."""
-    _move(path, path.with_name(_REMOVED + secrets.token_hex(8)))
-    for removed in path.parent.glob(f"{_REMOVED}*"):
-        with suppress(OSError):
-            removed.unlink()
+    """Free a file's name, and delete the file if possible.
+
+    Deleting alone would not do: it fails for a mapped file, and on some drives an open one keeps its name until closed.
+    """
+    aside = path.with_name(_REMOVED + secrets.token_hex(8))
+    path.rename(aside)
+    _delete_leftovers(path.parent)
+    with suppress(OSError):
+        aside.unlink()
+
+
+@cache
+def _delete_leftovers(directory: Path) -> None:
+    """Delete what earlier processes had to leave. Once per directory is enough, and listing it is slow."""
+    with suppress(OSError):
+        for removed in directory.glob(f"{_REMOVED}*"):
+            with suppress(OSError):
+                removed.unlink()
 
 
 def _patiently(attempt: Callable[[], None]) -> None:
