@@ -62,13 +62,15 @@ def _ensure_running(preloaded: list[str]) -> None:
         forkserver.ensure_running()
 
 
-def run(arguments: Sequence[str], environment: Mapping[str, str] = os.environ) -> subprocess.CompletedProcess[str]:
+def run(
+    arguments: Sequence[str], environment: Mapping[str, str] = os.environ, timeout_s: float = 120
+) -> subprocess.CompletedProcess[str]:
     """Run ``meshmoe`` with these arguments; returns what `subprocess.run` would."""
     with tempfile.TemporaryDirectory() as directory:
         said = [Path(directory, name) for name in ("out", "err")]
         process = Forked(arguments, environment, said)
         try:
-            code = process.wait(120)
+            code = process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             process.send_signal(signal.SIGKILL)
             raise

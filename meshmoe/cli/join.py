@@ -9,6 +9,7 @@ import dataclasses
 import ipaddress
 import logging
 import re
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,7 @@ from meshmoe.core.token import parse_address, parse_peer
 from meshmoe.core.units import parse_keep_alive_s, parse_size
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.node.cluster.addresses import everywhere, is_here_only
+from meshmoe.node.model_history import log_following, read_history
 from meshmoe.node.paths import (
     cache_dir,
     data_dir,
@@ -67,9 +69,15 @@ Join it, with the token that the first node or `meshmoe token new` prints:
 @click.command(help=_HELP, context_settings={"show_default": True})
 @click.option(
     "--model",
-    type=MODEL_OR_NAME,
     metavar="NAME|DIR",
-    help="The model to serve: a local path, or OWNER/NAME[:TAG] on Hugging Face, which is downloaded if needed.",
+    help="The model to serve: a local path, or OWNER/NAME[:TAG] on Hugging Face, which is downloaded if needed. "
+    "A member follows its mesh if that has switched away from this model.",
+)
+@click.option(
+    "--new-mesh",
+    is_flag=True,
+    help="Start a new mesh with a new key, and keep the old membership aside in the state directory. Give it once: in "
+    "a service file it would start another mesh at every restart.",
 )
 @click.option(
     "--peer",
@@ -283,7 +291,8 @@ Join it, with the token that the first node or `meshmoe token new` prints:
 @click.option("-v", "--verbose", is_flag=True, help="Also log debug messages.")
 def join(  # noqa: D103 - the help text stands above
     *,
-    model: Path | str | None,
+    model: str | None,
+    new_mesh: bool,
     peers: tuple[str, ...],
     listen: str | None,
     advertise: str | None,
@@ -311,6 +320,8 @@ def join(  # noqa: D103 - the help text stands above
     verbose: bool,
     **unparsed: Any,
 ) -> None:
+    if new_mesh and peers:
+        raise ConfigError("--new-mesh starts a mesh and --peer joins one: give only one of them")
     if name is None:
         state = state or state_before_renaming(default_node_name())
     node = node_id(name) if name is not None else _kept_name(state) or default_node_name()
@@ -324,6 +335,10 @@ def join(  # noqa: D103 - the help text stands above
         raise ConfigError(f"{'--trust-network' if networks else '--tls-cert'} needs a port: add --http 0.0.0.0:11434")
     flag = parse_capacity(capacity) if capacity is not None else None
     state = state or state_dir(node)
+    # A model that the mesh has switched away from may have been deleted since, and must not be downloaded again.
+    history = read_history(state)
+    is_outdated = model is not None and not new_mesh and history.is_outdated(model)
+    named = None if model is None or is_outdated else MODEL_OR_NAME.convert(model, None, None)
     if socket_path == private_dir() / SOCKET_NAME and not is_usable(socket_path.parent):
         socket_path = state / SOCKET_NAME
     elsewhere = settle(state)
@@ -364,7 +379,9 @@ def join(  # noqa: D103 - the help text stands above
     from meshmoe.cli.logs import Log
     from meshmoe.cli.model_fetch import fetched
     from meshmoe.cli.serve import live
+    from meshmoe.node.cluster.returning import is_returning
     from meshmoe.node.cluster.security import own_key_pair
+    from meshmoe.node.new_mesh import set_mesh_aside
 
     log = Log(log_format, verbose=verbose, node=node)
     if elsewhere is not None:
@@ -372,13 +389,22 @@ def join(  # noqa: D103 - the help text stands above
     with own_state(state, socket_path), checked_thread_starts():
         if not settings.insecure:
             own_key_pair(state)  # report an unwritable directory now, before the slow import of torch
-        settings = dataclasses.replace(settings, model=fetched(model, log.console()))
+        if is_outdated and model is not None and history.ledger.model is not None:
+            if settings.peers and not is_returning(settings):  # another mesh, which may well serve that model
+                named = MODEL_OR_NAME.convert(model, None, None)
+            else:
+                log_following(model, history.ledger.model)
+        settings = dataclasses.replace(settings, model=fetched(named, log.console()))
+        if new_mesh and (aside := set_mesh_aside(state)) is not None:
+            logging.getLogger("meshmoe").warning("starting a new mesh; to return to the old one, use --state %s", aside)
+        seeks_mesh = model is None and not new_mesh
         try:
-            trio.run(live, settings, discovery, log, restrict_keyboard_interrupt_to_checkpoints=True)
+            trio.run(live, settings, discovery, log, seeks_mesh, restrict_keyboard_interrupt_to_checkpoints=True)
         except Exception as error:
             if not isinstance(cause(error), StartAgainError):
                 raise
             logging.getLogger("meshmoe").warning("%s", cause(error))
+            sys.orig_argv = [word for word in sys.orig_argv if word != "--new-mesh"]
             system.restart()
 
 

@@ -13,7 +13,7 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
-from meshmoe.cli.model_admin import remove
+from meshmoe.cli.model_admin import remove, use
 from meshmoe.cli.model_fetch import fetch
 from meshmoe.cli.options import MODEL, PATH
 from meshmoe.core.config import Profile, parse_profile
@@ -190,6 +190,7 @@ def manifest(directory: Path | None, target: Path | None) -> None:
 
 model.add_command(fetch)
 model.add_command(show_list)
+model.add_command(use)
 model.add_command(remove)
 
 

@@ -1,13 +1,98 @@
-"""``meshmoe model rm``: deletes a model from this machine."""
+"""``meshmoe model use`` and ``rm``: switch the mesh's model, and delete a model from this machine."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import click
+import msgspec
+from rich.console import Console
 
-from meshmoe.cli.options import PATH
+from meshmoe.cli.client import NodeClient
+from meshmoe.cli.model_fetch import ProgressBars, fetched
+from meshmoe.cli.options import MODEL_OR_NAME, PATH, socket_option
+from meshmoe.cli.progress import BUNDLED
+from meshmoe.cli.status_summary import switch_step
+from meshmoe.core.errors import CheckpointError, MeshmoeError, NoNodeError, RequestError, raise_if_error
+from meshmoe.core.files import at_home
 from meshmoe.core.units import format_size
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.node.paths import MODELS, data_dir
+from meshmoe.node.status import SwitchStatus
+from meshmoe.switching.machine import FILES_MISSING
+
+
+@click.command()
+@click.argument("name")
+@socket_option
+@click.option("--force", is_flag=True, help="Skip the check that the model fits into the mesh's memory.")
+def use(name: str, socket_path: Path, force: bool) -> None:
+    """Switch the whole mesh to another model.
+
+    NAME is a local path, OWNER/NAME[:TAG] on Hugging Face, or a model that the mesh has served before. It is downloaded
+    to this machine if no node has it, and the other nodes copy it from here. The old model serves until the new one is
+    ready, and stays if the new one does not load or fit. Members, keys and tokens do not change.
+
+    Ctrl-C does not stop a switch that the nodes are preparing. To cancel it, use the current model again.
+
+    \b
+      meshmoe model use ibm-granite/granite-3.1-1b-a400m-instruct
+      meshmoe model use ~/models/Qwen3-30B-A3B-Q4_K_M.gguf
+    """
+    client, console = NodeClient(socket_path), Console(stderr=True, highlight=False, soft_wrap=True)
+    client.get("/mesh/status")  # fail before a download if there is no node
+    name, unusable = name.strip(), None
+    try:
+        model = MODEL_OR_NAME.convert(_listed_path(name) or name, None, None)
+    except CheckpointError as error:
+        model, unusable = name, error
+    if not isinstance(model, Path):
+        try:
+            _switch(client, {"name": name, "force": force}, console)
+        except MeshmoeError as error:
+            is_unknown = isinstance(error, RequestError)
+            if not is_unknown and (unusable is not None or FILES_MISSING not in str(error)):
+                raise
+            if unusable is not None:
+                raise unusable from None
+        else:
+            return
+    path = fetched(model, console)
+    assert path is not None
+    _switch(client, {"path": str(path.absolute()), "force": force}, console)
+
+
+def _listed_path(name: str) -> Path | None:
+    """Return the directory of a model by its name in `meshmoe model list`, or of the bundled one."""
+    if not name:
+        raise CheckpointError("the model's name is empty: give a path, or OWNER/NAME on Hugging Face")
+    with suppress(OSError, ValueError):
+        if not at_home(name).exists():
+            listed = [path for path in (data_dir() / MODELS).glob("*") if path.name.lower() == name.lower()]
+            return bundled_model_dir() if name.lower() == BUNDLED else next(iter(listed), None)
+    return None
+
+
+def _switch(client: NodeClient, body: dict[str, object], console: Console) -> None:
+    """Ask the node for a switch, and show its progress until it has ended."""
+    shown = ""
+    with client.post("/mesh/model", body) as lines, ProgressBars(console) as bars:
+        for line in lines:
+            answer = msgspec.json.decode(line)
+            raise_if_error(answer)
+            if "done" in answer:
+                break
+            switch = msgspec.convert(answer, SwitchStatus)
+            step = f"{switch.model}: {switch_step(switch, amounts=False)}"
+            if step != shown and not switch.failure:
+                bars.say(f"{step} ...")
+                shown = step
+            if switch.done_bytes < switch.total_bytes:
+                bars("hashing" if switch.stage == "checking" else "copying", switch.done_bytes, switch.total_bytes)
+        else:
+            raise NoNodeError("the node went away during the switch: see `meshmoe status` on another node")
+    click.echo(f"the mesh {'now' if answer['switched'] else 'already'} serves {answer['model']}")
 
 
 @click.command("rm")

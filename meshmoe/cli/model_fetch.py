@@ -117,7 +117,7 @@ def fetch(
         from meshmoe.core.files import lock_directory
 
         directory.mkdir(parents=True, exist_ok=True)
-        progress = _JsonLines(console) if as_json else _Bars(console)
+        progress = _JsonLines(console) if as_json else ProgressBars(console)
         lock_directory(directory, progress)
         try:
             path = _fetch_whole(name, revision, directory, progress)
@@ -170,7 +170,7 @@ def _capacity(capacity: str | None, profile: str | None) -> Capacity:
     return size
 
 
-def _fetch_whole(name: str, revision: str | None, directory: Path, progress: _Bars) -> Path:
+def _fetch_whole(name: str, revision: str | None, directory: Path, progress: ProgressBars) -> Path:
     """Download or update a model in a directory that the caller has locked. Returns the path to serve."""
     with progress.console.status(f"looking up {name} on the hub"):  # also covers the slow imports
         import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
@@ -214,7 +214,7 @@ def fetched(model: Path | str | None, console: Console) -> Path | None:
         return model
     directory = place_for(model)
     directory.mkdir(parents=True, exist_ok=True)
-    progress = _Bars(console)
+    progress = ProgressBars(console)
     lock_directory(directory, progress, lambda: progress.say(f"another process is downloading {model}: waiting"))
     return fetched_into(directory, model) or _fetch_whole(model, None, directory, progress)
 
@@ -233,7 +233,7 @@ def _fetch_parts(
         Checkpoint.open(directory)
         raise CheckpointError(f"{directory} has the whole model already: choose another directory with --to")
     directory.mkdir(parents=True, exist_ok=True)
-    with _Bars(console) as progress:
+    with ProgressBars(console) as progress:
         lock_directory(directory, progress)
         manifest = _manifest_from(manifest_file)
         if manifest is None and is_store(directory):
@@ -281,7 +281,7 @@ def _manifest_from(path: Path | None) -> Manifest | None:
         raise CheckpointError(f"{path} cannot be used as a manifest: {reason}") from error
 
 
-class _Bars:
+class ProgressBars:
     """Shows progress with speed and remaining time: as a bar on a terminal, and as occasional lines in a log."""
 
     def __init__(self, console: Console) -> None:
@@ -304,7 +304,7 @@ class _Bars:
         """Print a line above the bars."""
         self.console.print(line, markup=False, soft_wrap=True)
 
-    def __enter__(self) -> _Bars:
+    def __enter__(self) -> ProgressBars:
         self._progress.start()
         return self
 
@@ -312,6 +312,7 @@ class _Bars:
         self._progress.stop()
 
     def __call__(self, what: str, done_bytes: int, total_bytes: int) -> None:
+        """Report the progress of one activity."""
         now_s = time.monotonic()
         if what not in self._tasks:
             self._tasks[what] = self._progress.add_task(what, total=total_bytes, completed=done_bytes)
@@ -333,7 +334,7 @@ class _Bars:
         )
 
 
-class _JsonLines(_Bars):
+class _JsonLines(ProgressBars):
     """Prints progress on standard output, for programs."""
 
     def __call__(self, what: str, done_bytes: int, total_bytes: int) -> None:

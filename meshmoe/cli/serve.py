@@ -47,25 +47,26 @@ NETWORK_WAIT_S = 60.0
 """How long to wait for a network address at boot. Wi-Fi association and a DHCP lease each take some seconds."""
 
 
-async def live(settings: NodeSettings, discovery: bool, log: Log) -> None:
+async def live(settings: NodeSettings, discovery: bool, log: Log, seeks_mesh: bool = True) -> None:
     """Run a node until it has left the mesh or is stopped.
 
     Args:
         settings: The node's settings.
         discovery: Whether to look for a mesh, and to announce this node, by multicast DNS.
         log: Receives the messages for the user.
+        seeks_mesh: Whether a node without a model and without peers may join a mesh that it discovers.
     """
     if not discovery:
-        await _live_announced(settings, None, log)
+        await _live_announced(settings, None, log, seeks_mesh)
         return
     places = partial(places_now, settings.listen[0], settings.advertise)
     async with open_beacon(settings.node, places) as beacon, trio.open_nursery() as nursery:
         nursery.start_soon(beacon.follow)
-        await _live_announced(settings, beacon, log)
+        await _live_announced(settings, beacon, log, seeks_mesh)
         nursery.cancel_scope.cancel()
 
 
-async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Log) -> None:
+async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Log, seeks_mesh: bool) -> None:
     console = log.console()
     known = not settings.insecure and was_member(settings.state_dir)
     if settings.peers:
@@ -92,7 +93,7 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
         _freeze_gc()
         gc.set_threshold(700, 10, 200)  # a full collection takes 0.2 s while thousands of experts load
         gc.enable()
-    if beacon is not None and not settings.peers and settings.model is None:
+    if beacon is not None and seeks_mesh and not settings.peers and settings.model is None:
         found = await find_peer(beacon, console, member=known)
         if found is not None:
             settings = dataclasses.replace(settings, peers=(found,))
@@ -123,7 +124,7 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
         nursery.start_soon(_handle_signals, node, console, nursery)
         if settings.links_file is not None and system.hangup_signal is not None:
             nursery.start_soon(_reload_links_on_hangup, node, settings.links_file, system.hangup_signal)
-        nursery.start_soon(_announce, node, addresses.http, console, beacon)
+        nursery.start_soon(_announce_each_run, node, addresses.http, log, beacon)
         await node.run()
         nursery.cancel_scope.cancel()
 
@@ -149,13 +150,27 @@ def _freeze_gc() -> None:
     gc.freeze()
 
 
+async def _announce_each_run(node: Node, http: tuple[str, int] | None, log: Log, beacon: Beacon | None) -> None:
+    """Show the node's progress and announce it, at its start and after each switch of the mesh's model."""
+    while True:
+        generation = node.generation
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_announce, node, http, log.console(), beacon)
+            while node.generation == generation:  # noqa: ASYNC110 - nothing depends on noticing it at once
+                await trio.sleep(0.25)
+            nursery.cancel_scope.cancel()
+        log.bind(generation=node.generation)
+
+
 async def _announce(node: Node, http: tuple[str, int] | None, console: Console, beacon: Beacon | None) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(show_progress, node, console)
         await node.ready.wait()
         gc.collect()  # free the garbage from loading before it is frozen, and before thousands of experts arrive
         status = node.status()
-        assert status.model is not None
+        if status.model is None or node.worker is None:  # the mesh has switched again
+            await trio.sleep_forever()
+        chats = bool(node.tokenizer.chat_template)
         if beacon is not None and node.network is not None:  # others may have to join before this one can serve
             port = node.network.endpoints.control_port
             await beacon.announce(port, status.model.name, status.model.digest, needs_token=status.secured)
@@ -180,7 +195,7 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
     print_join_command(console, status)
     socket = node.settings.socket_path
     where = "" if socket == default_socket_path() else f" --socket {system.shell_word(str(socket))}"
-    example = first_request(status.model.name, chats=bool(node.tokenizer.chat_template))
+    example = first_request(status.model.name, chats=chats)
     console.print(f"  try it: {example}{where}", markup=False, soft_wrap=True)
     console.print(f"  check it: meshmoe status{where}", markup=False, soft_wrap=True)
     hint = better_model(status.model.name)

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_size
-from meshmoe.node.status import ModelStatus, NodeStatus, PeerStatus
+from meshmoe.node.status import ModelStatus, NodeStatus, PeerStatus, SwitchStatus
 
 WIDTH_CHARS = 80
 """Width of the summary in a pipe, which has no width of its own."""
@@ -64,6 +64,12 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
     """Yield the label, text and style of each line above the table."""
     yield "Mesh", *_health(status)
     yield "Model", _model(status.model), ""
+    if status.switch is not None and status.switch.stage not in ("held", "refused"):
+        yield (
+            "Switch",
+            f"to {status.switch.model}: {switch_step(status.switch)}",
+            "yellow" if status.switch.failure else "cyan",
+        )
     if status.coverage is not None:
         serving = status.serving
         yield "Speed", _speed(status), ""
@@ -110,6 +116,22 @@ def _model(model: ModelStatus | None) -> str:
     size = format_size(model.expert_bytes_total + model.trunk_bytes)
     layers = plural(model.moe_layers, "layer" if model.dense else "MoE layer")
     return f"{model.name} ({size}, {layers}, context {model.context_tokens:,} tokens)"
+
+
+def switch_step(switch: SwitchStatus, *, amounts: bool = True) -> str:
+    """Describe what a model switch is doing now, with or without its progress in bytes."""
+    amount = f" ({format_size(switch.done_bytes)} of {format_size(switch.total_bytes)})" * amounts
+    if switch.failure:
+        return f"failed, so the mesh is back on {switch.previous}: {switch.failure}"
+    if switch.stage == "checking":
+        return f"computing its digest{amount}" if switch.done_bytes < switch.total_bytes else "checking that it loads"
+    if switch.stage == "preparing" and switch.done_bytes < switch.total_bytes:
+        return f"copying it to the other nodes{amount}"
+    if switch.stage == "preparing":
+        return f"preparing on {_names(switch.waiting_for)}" if switch.waiting_for else "checking that it is complete"
+    if switch.stage == "draining" and switch.waiting_for:
+        return f"waiting for requests to finish on {_names(switch.waiting_for)}"
+    return "loading it"
 
 
 def _speed(status: NodeStatus) -> str:

@@ -31,6 +31,7 @@ from meshmoe.core.messages import (
     NodeName,
     ShortText,
 )
+from meshmoe.switching.records import Ledger, SwitchReport
 
 VALUE_BYTES_MAX = 8192
 """Maximum size of one entry's value. It fits a bitmap of 65,536 experts, the most that a layer may have."""
@@ -212,7 +213,7 @@ class LocalModels(msgspec.Struct, frozen=True, array_like=True):
         return cls(tuple(kept))
 
 
-Value = NodeInfo | Load | Links | Agreement | Holdings | Claims | Demand | Plan | LocalModels
+Value = NodeInfo | Load | Links | Agreement | Holdings | Claims | Demand | Plan | LocalModels | Ledger | SwitchReport
 
 _SINGLE: dict[str, type[Value]] = {
     "node": NodeInfo,
@@ -221,6 +222,8 @@ _SINGLE: dict[str, type[Value]] = {
     "agreement": Agreement,
     "plan": Plan,
     "models": LocalModels,
+    "ledger": Ledger,
+    "switch": SwitchReport,
 }
 _LAYERED: dict[str, type[Holdings | Claims | Demand]] = {
     "holdings": Holdings,

@@ -44,6 +44,7 @@ from meshmoe.gossip.messages import (
     unpack,
     unpack_bitmap,
 )
+from meshmoe.switching.records import Ledger, SwitchReport
 
 V = TypeVar("V")
 
@@ -340,6 +341,8 @@ class NodeView(msgspec.Struct, frozen=True):
         demand: The quantized expert usage rates of its own requests, by layer.
         plan: The experts that it has agreed to hold.
         models: The models that it runs by itself.
+        ledger: Its copy of the mesh's model switches; None if there has been none.
+        switch: Its part in a switch.
     """
 
     node: NodeId
@@ -354,6 +357,8 @@ class NodeView(msgspec.Struct, frozen=True):
     demand: Mapping[int, bytes] = MappingProxyType({})
     plan: Plan | None = None
     models: tuple[LocalModelInfo, ...] = ()
+    ledger: Ledger | None = None
+    switch: SwitchReport | None = None
 
 
 class View:
@@ -467,6 +472,10 @@ class View:
                 changed = msgspec.structs.replace(shown, agreement=value.digest)
             case Plan():
                 changed = msgspec.structs.replace(shown, plan=value)
+            case Ledger():
+                changed = msgspec.structs.replace(shown, ledger=value)
+            case SwitchReport():
+                changed = msgspec.structs.replace(shown, switch=value)
             case LocalModels():
                 changed = msgspec.structs.replace(shown, models=value.models)
             case Holdings() | None if name == "holdings":
@@ -505,6 +514,8 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "agreement": {"agreement": None},
     "plan": {"plan": None},
     "models": {"models": ()},
+    "ledger": {"ledger": None},
+    "switch": {"switch": None},
 }
 """By key, the value that a `NodeView` field gets when its entry is removed."""
 

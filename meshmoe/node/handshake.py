@@ -24,11 +24,13 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import OTHERS_MAX, Endpoints, Lane
 from meshmoe.core.token import Contact
 from meshmoe.membership.events import Learned
+from meshmoe.membership.messages import Member
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
 from meshmoe.node.cluster.membership_driver import MembershipDriver
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.reachability import first_open, name_taken
 from meshmoe.node.model_source import ModelSource
+from meshmoe.switching.records import Ledger
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.codec import Decoded, VersionError
 from meshmoe.transport.messages import Hello, JoinProof, Refusal, Welcome
@@ -64,15 +66,22 @@ REFUSING_MAX = 8
 class JoinClient:
     """The newcomer's side of the handshake."""
 
-    def __init__(self, messenger: Messenger, admission: AdmissionDriver | None = None) -> None:
+    def __init__(
+        self,
+        messenger: Messenger,
+        admission: AdmissionDriver | None = None,
+        on_ledger: Callable[[Ledger | None], None] = lambda _: None,
+    ) -> None:
         """Create a client and register its message handlers.
 
         Args:
             messenger: Sends and receives the messages.
             admission: The admission driver; None in an insecure mesh.
+            on_ledger: Receives the ledger of model switches from each answer of a node in the same mesh.
         """
         self._messenger = messenger
         self._admission = admission
+        self._on_ledger = on_ledger
         self._asked_key: bytes | None = None
         self._answer: Welcome | Refusal | VersionError | None = None
         self._answered = trio.Event()
@@ -97,6 +106,8 @@ class JoinClient:
                     raise PeerError(f"welcome of {answer.node} without its admission")
                 # This must precede the connection's next message, which is accepted only if the sender is admitted.
                 self._admission.adopt(answer)
+        if isinstance(answer, Welcome) or not parcel.guest:
+            self._on_ledger(answer.ledger)
         self._set(answer)
 
     def _set(self, answer: Welcome | Refusal | VersionError) -> None:
@@ -292,7 +303,8 @@ class JoinServer:
     async def _welcome_or_refuse(self, hello: Hello, welcome: Welcome, guest: str) -> None:
         objection = await self._objection(hello, welcome, guest)
         if objection is not None:
-            await self._refuse(hello, Refusal(welcome.node, welcome.generation, *objection), guest)
+            ledger = None if guest else welcome.ledger
+            await self._refuse(hello, Refusal(welcome.node, welcome.generation, *objection, ledger), guest)
             return
         newcomer = NodeId(hello.node)
         if self._admission is not None:
@@ -333,8 +345,8 @@ class JoinServer:
         if hello.model_digest is not None and hello.model_digest != welcome.model_digest:
             return "other_model", (
                 f"this mesh serves {welcome.model_name[:80]} ({welcome.model_digest[:12]}), you brought "
-                f"{hello.model_digest[:12]}: join without --model to take the mesh's; or stop its other nodes first, "
-                "to give it another one; or begin a mesh of your own with another --state"
+                f"{hello.model_digest[:12]}: join without --model to take the mesh's, which `meshmoe model use` "
+                "changes; or start a new mesh with `meshmoe join --new-mesh`"
             )
         if hello.weights != welcome.weights:
             return "other_model", (
@@ -394,6 +406,8 @@ async def keep_reconnecting(
     peers: Sequence[Contact],
     hello: Callable[[], Hello],
     heard: Callable[[], Iterable[Contact]],
+    *,
+    at_once: bool = False,
 ) -> None:
     """Greet every address at which a disconnected member of this mesh may be, until cancelled.
 
@@ -403,14 +417,16 @@ async def keep_reconnecting(
         peers: This node's ``--peer`` values.
         hello: Builds the current join request.
         heard: Returns the nodes that discovery has found, with their names.
+        at_once: Whether to begin without a delay. Nodes that start a run together may have met only in pairs.
     """
     told_s: dict[Contact, float] = {}
-    start_s = trio.current_time()
+    start_s = trio.current_time() - (GREET_AGAIN_S if at_once else 0.0)
     while True:
         await next_beat(min(LOOK_S, GREET_AGAIN_S))
         now_s = trio.current_time()
         lasting = [*_apart(network, peers), *_forgotten(network)]
-        due = [one for one in _moved(network, heard()) if now_s - told_s.get(one, -GREET_AGAIN_S) >= GREET_AGAIN_S]
+        urgent = [*_moved(network, heard()), *_parted(network)]
+        due = [one for one in urgent if now_s - told_s.get(one, -GREET_AGAIN_S) >= GREET_AGAIN_S]
         # One at a time, because a dead address takes seconds, and discovery may find a member meanwhile.
         due = due or [one for one in lasting if now_s - told_s.get(one, start_s) >= GREET_AGAIN_S][:1]
         told_s = {one: at_s for one, at_s in told_s.items() if now_s - at_s < GREET_AGAIN_S}
@@ -452,6 +468,22 @@ def _forgotten(network: Network) -> list[Contact]:
         for node, record in member_list.records.items()
         if node not in known and (places := member_list.contacts.get(node)) is not None
     ]
+
+
+def _parted(network: Network) -> list[Contact]:
+    """Return the members that have another model. One of the two sides may have missed a switch."""
+    members = network.membership.machine.members
+    return [
+        contact_of(network, members[node])
+        for node, generation in network.messenger.parted.items()
+        if node in members and members[node].generation == generation
+    ]
+
+
+def contact_of(network: Network, member: Member) -> Contact:
+    """Return the addresses and the key with which to greet a member."""
+    addresses = tuple((host, member.endpoints.control_port) for host in member.endpoints.hosts)
+    return Contact(addresses, _key_of(network, member.node), node=member.node)
 
 
 def _moved(network: Network, heard: Iterable[Contact]) -> list[Contact]:

@@ -7,6 +7,7 @@ import torch.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -36,10 +37,11 @@ class KnownModel(msgspec.Struct, frozen=True):
 
     def is_called(self, text: str) -> bool:
         """Return whether a user's text is the model's path, its listed name or its name on the hub, in any case."""
-        if self.path and at_home(text).resolve() == Path(self.path):
-            return True
-        if at_home(text).exists():
-            return False
+        with suppress(OSError, ValueError):  # a URL may be longer than a file name can be
+            if self.path and at_home(text).resolve() == Path(self.path):
+                return True
+            if at_home(text).exists():
+                return False
         on_hub = parse_hub_name(text)
         if on_hub is None:
             return text.strip().lower() == self.ref.name.lower()
@@ -60,6 +62,12 @@ class ModelHistory(msgspec.Struct, frozen=True):
         """Return the most recent model that a user's text names; see `KnownModel.is_called`."""
         return next((known for known in reversed(self.models) if known.is_called(text)), None)
 
+    def is_outdated(self, text: str) -> bool:
+        """Return whether a ``--model`` names a model that the mesh has switched away from."""
+        wanted = self.ledger.model
+        named = {known.ref.digest for known in self.models if known.is_called(text)}
+        return wanted is not None and bool(named) and wanted.digest not in named
+
     def with_model(self, ref: ModelRef, path: Path | None = None) -> ModelHistory:
         """Return the history with this model as the most recent one. A path or hub name that was known is kept."""
         before = self.of_digest(ref.digest) or KnownModel(ref)
@@ -67,6 +75,11 @@ class ModelHistory(msgspec.Struct, frozen=True):
         known = KnownModel(ref, str(path.resolve()) if path is not None else before.path)
         others = [other for other in self.models if other.ref.digest != ref.digest]
         return ModelHistory(self.ledger, (*others, known)[-MODELS_MAX:])
+
+
+def log_following(named: str, wanted: ModelRef) -> None:
+    """Tell the user that ``--model`` is out of date."""
+    logger.warning("--model names %s, but this mesh has switched to %s: following the mesh", named, wanted.name)
 
 
 def read_history(state_dir: Path) -> ModelHistory:

@@ -9,11 +9,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+import torch
 import trio
 
 from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, PeerError
 from meshmoe.core.files import lock_directory, write_whole
 from meshmoe.core.ids import NodeId
+from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest
@@ -21,8 +23,9 @@ from meshmoe.model.store.partial import PartialStore, is_store
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
 from meshmoe.model.vision.encoder_unit import ENCODER, expect_digest, expected_digest
+from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.cluster.network import Network
-from meshmoe.node.paths import MODELS, model_name
+from meshmoe.node.paths import MODELS, PACKED, model_name
 from meshmoe.node.removal import mark_in_use
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.weights.transfer import UnitClient
@@ -45,6 +48,8 @@ class ModelSource:
         whole: Whether the whole model is on this node's disk.
         origin: The model's name on a hub, as in `Welcome`.
         encoder_digest: The digest of the model's vision encoder in hex, or empty.
+        path: The path that a user gave for the model; None if its weights came from peers.
+        hub_name: Its name on a hub without a commit, where ``origin`` is empty because nothing may be downloaded.
     """
 
     source: WeightSource
@@ -53,6 +58,8 @@ class ModelSource:
     whole: bool
     origin: str = ""
     encoder_digest: str = ""
+    path: Path | None = None
+    hub_name: str = ""
 
 
 async def open_checkpoint(directory: Path, cache_dir: Path, progress: Progress) -> ModelSource:
@@ -74,7 +81,9 @@ async def open_checkpoint(directory: Path, cache_dir: Path, progress: Progress) 
         origin = (directory / ORIGIN_FILE).read_text(encoding="utf-8").strip()
     encoder = await trio.to_thread.run_sync(partial(checkpoint.encoder_digest, cache_dir=cache_dir))
     name = model_name(directory)
-    return ModelSource(checkpoint, manifest, name, whole=True, origin=origin, encoder_digest=encoder.hex())
+    return ModelSource(
+        checkpoint, manifest, name, whole=True, origin=origin, encoder_digest=encoder.hex(), path=directory
+    )
 
 
 async def open_model(directory: Path, cache_dir: Path, progress: Progress) -> ModelSource:
@@ -105,7 +114,31 @@ async def open_store(directory: Path) -> ModelSource:
     layout = await trio.to_thread.run_sync(lambda: store.layout)
     whole = len(store.stored_experts()) == len(layout.experts())
     encoder = expected_digest(directory / ENCODER)
-    return ModelSource(store, store.manifest, model_name(directory), whole=whole, encoder_digest=encoder)
+    return ModelSource(
+        store, store.manifest, model_name(directory), whole=whole, encoder_digest=encoder, path=directory
+    )
+
+
+DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
+
+
+def load_for_node(settings: NodeSettings, source: ModelSource, *, trial: bool = False) -> LoadedModel:
+    """Load a model's trunk with a node's options. A ``trial`` uses neither a GPU nor the disk. Blocks.
+
+    Raises:
+        MeshmoeError: See `load_model`.
+    """
+    files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
+    return load_model(
+        source.source,
+        None if settings.dtype == "auto" else DTYPES[settings.dtype],
+        settings.decode,
+        "cpu" if trial else settings.device,
+        settings.weights,
+        None if trial else files,
+        not trial and settings.drafts.kind in ("auto", "fixed"),
+        settings.kv_cache_type,
+    )
 
 
 NAME_FILE = "name"

@@ -2,39 +2,42 @@
 
 The steps are ordered so that likely failures (ports, socket, peers, model files) come before gigabytes are read. The
 network starts before the model, so that a new node takes part in membership while it is still loading.
+
+When the mesh switches its model, the node ends its *run* and goes through these steps again with a new generation. The
+`Node` object, its keys, its ports, its API and its local models last through all runs.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import gc
 import logging
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from functools import partial
 from random import Random
-from typing import Any
+from typing import NoReturn
 
+import msgspec
 import numpy as np
-import torch
 import trio
 from numpy.typing import NDArray
 
 from meshmoe import __version__
 from meshmoe.core.config import LinkShape
-from meshmoe.core.errors import JoinError, MeshmoeError, NotReadyError, RequestError, StartAgainError
+from meshmoe.core.errors import JoinError, MeshmoeError, NotReadyError, RequestError, StartAgainError, cause
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.token import Contact
 from meshmoe.core.units import format_size
 from meshmoe.custody.records import next_generation
 from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
-from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel, load_model
+from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.membership.events import Learned
-from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
 from meshmoe.node.cluster.compatibility import ModelFingerprint, arithmetic_of
 from meshmoe.node.cluster.network import Network, open_listening
@@ -45,6 +48,7 @@ from meshmoe.node.handshake import (
     JoinServer,
     NoAnswerError,
     RefusedError,
+    contact_of,
     former_members,
     keep_reconnecting,
     rejoin,
@@ -52,15 +56,19 @@ from meshmoe.node.handshake import (
 from meshmoe.node.instance.announcing import State, announce
 from meshmoe.node.instance.custody_driver import CustodyFile
 from meshmoe.node.instance.serving import HistorySample, Meters
-from meshmoe.node.instance.vision import VisionService
 from meshmoe.node.instance.worker import Worker, open_worker
 from meshmoe.node.local.registry import ModelRegistry
-from meshmoe.node.model_source import ModelSource, model_of_mesh, open_last_model, open_model
-from meshmoe.node.paths import PACKED
+from meshmoe.node.mesh_model import MeshModel, PinnedModel, switching_error
+from meshmoe.node.model_source import DTYPES as DTYPES  # released under this module
+from meshmoe.node.model_source import ModelSource, load_for_node, model_of_mesh, open_last_model
 from meshmoe.node.reporting import model_status, with_network, with_worker
 from meshmoe.node.settings import NodeSettings, rss_bytes
 from meshmoe.node.status import LeaveProgress, NodeStatus, ServingStatus, TransferStatus
+from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.node.switch.starting import foreign_model_error, open_starting_model
 from meshmoe.node.weights.transfer import UnitServer
+from meshmoe.switching.machine import Failed, ModelChosen
+from meshmoe.switching.records import Ledger
 from meshmoe.transport.base import EmulatedTransport, next_beat
 from meshmoe.transport.messages import Hello, Welcome
 
@@ -82,16 +90,15 @@ DRAIN_TIMEOUT_S = 30.0
 COME_BACK_EVERY_S = 2.0
 """Interval at which a node that needs its mesh for the model checks whether a member is reachable."""
 
-DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 
-
-class Node:
+class Node(MeshModel):
     """One node of a mesh; `run` is its main task. Clients use it through the API. All methods need the trio thread.
 
     Attributes:
         started_s: Its start time, in seconds since 1970.
         phase: ``starting``, ``joining``, ``fetching``, ``loading``, ``serving`` or ``leaving``.
-        ready: Set once it serves.
+        ready: Set once it serves. It is replaced by a new event when the mesh switches its model.
+        switcher: Takes part in switching the mesh's model.
         network: Its connection to the mesh; None until it listens.
         model_source: The source of its weights; None until the model is known.
         unit_server: Sends weights to peers; None until the model is known.
@@ -130,6 +137,14 @@ class Node:
         self._own: ModelSource | None = None
         """The model that this node would serve without a mesh."""
         self._waits_for = ""
+        self._is_member = self._is_foreign = False
+        """See `meshmoe.node.switch.starting`."""
+        self._runs = 1
+        self._listened: Endpoints | None = None
+        self._former: list[Contact] = []
+        """The other members as of the end of an earlier run."""
+        self._run_over, self._starting = trio.Event(), trio.CancelScope()
+        self.switcher = SwitchDriver(settings, self._end_run)
         self._stop = trio.Event()
         self._failure: MeshmoeError | None = None
 
@@ -143,92 +158,208 @@ class Node:
         """
         settings, rng = self.settings, Random(self.settings.seed)
         sys.setswitchinterval(SWITCH_S)
+        self._is_member = not settings.peers or await trio.to_thread.run_sync(is_returning, settings)
+        if not self._is_member:
+            self.switcher.forget_ledger()
         if settings.insecure:
             logger.warning("INSECURE: nothing is encrypted, and anyone who reaches a port is trusted (--insecure)")
         else:
             self.security = await trio.to_thread.run_sync(Security, settings.node, settings.state_dir, self._hears)
             if not settings.peers:
                 self.security.begin()
-        if settings.model is not None or not settings.peers:
-            self.phase = "loading"
-            self._own = await self._open_own()
-        keyring = self.security.keyring if self.security is not None else None
-        async with (
-            open_listening(settings, self.generation, keyring, rng.getrandbits(32)) as (transport, self._emulated),
-            trio.open_nursery() as nursery,
-        ):
-            network = Network(settings, self.generation, transport, self.security, rng, self.stop)
-            self.network, network.on_other_model = network, self._adopt_peer_model
-            greeter = JoinClient(network.messenger, network.admission)
-            JoinServer(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
+        self.phase, last = "loading", self.custody_file.state
+        self._own, self._is_foreign = await open_starting_model(
+            settings,
+            self.switcher,
+            last.model_digest if last is not None else None,
+            self._note_reading,
+            is_member=self._is_member,
+            has_company=self._has_company(),
+        )
+        async with trio.open_nursery() as nursery:
             await nursery.start(self.models.run)
-            self.models.connect(network, nursery)
-            nursery.start_soon(network.run)
-            nursery.start_soon(self._announce_regularly, network)
-
-            source, welcome = await self._join(greeter, network, nursery)
-            self.model_source = source
-            self.unit_server = UnitServer(network.messenger, source.source)
-            nursery.start_soon(self.unit_server.run)
-            nursery.start_soon(network.unit_client.enable_hub, source.source, source.origin)
-            model = await self._load_trunk(source)
-            network.basis = ModelFingerprint(source.manifest.model_digest, arithmetic_of(settings, model))
-            network.calls.basis = network.basis.digest
-            if welcome is not None and welcome.arithmetic not in ("", network.basis.arithmetic):
-                raise JoinError(
-                    f"{welcome.node} computes with {welcome.arithmetic}, this node with {network.basis.arithmetic}: "
-                    "run the same release on all nodes, with the same --weights, --dtype, --kv-cache-type and --decode"
-                )
-            life = NodeRun(settings.node, self.generation)
-            async with open_worker(settings, network, source, model, self.custody_file, life, nursery) as worker:
-                self.worker, self.phase = worker, "serving"
-                self._announce(network)
-                self.ready.set()
-                async with trio.open_nursery() as working:
-                    working.start_soon(worker.run)
-                    working.start_soon(self._stop_on_compute_failure, worker)
-                    hello = partial(self._hello, network, source)
-                    working.start_soon(keep_reconnecting, network, greeter, settings.peers, hello, self._heard)
-                    await self._stop.wait()
-                    await self._before_stop()  # notify the clients of open streams before the engine stops
-                    working.cancel_scope.cancel()
+            nursery.start_soon(self.switcher.run)
+            while not self._stop.is_set():
+                await self._run_once(rng)
+                if not self._stop.is_set():
+                    await self._begin_next_run()
+            await self.switcher.save()
             nursery.cancel_scope.cancel()
         if self._failure is not None:
             raise self._failure
+
+    async def _run_once(self, rng: Random) -> None:
+        """Take part in the mesh with one generation and one model, until the node stops or the model changes."""
+        settings, keyring = self.settings, self.security.keyring if self.security is not None else None
+        listening = open_listening(settings, self.generation, keyring, rng.getrandbits(32), self._listened)
+        async with listening as (transport, self._emulated), trio.open_nursery() as nursery:
+            self._listened = transport.endpoints
+            network = Network(settings, self.generation, transport, self.security, rng, self.stop)
+            self.network, network.on_other_model = network, self._adopt_peer_model
+            greeter = JoinClient(network.messenger, network.admission, self.switcher.receive)
+            JoinServer(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
+            self.models.connect(network, nursery)
+            if self._runs > 1:  # free the previous model now, while no peer minds the pause
+                gc.unfreeze()
+                gc.collect()
+            nursery.start_soon(network.run)
+            nursery.start_soon(self._announce_regularly, network)
+            nursery.start_soon(self.switcher.follow, network)
+            with self._starting:
+                try:
+                    await self._join_and_serve(greeter, network, nursery)
+                except Exception as group:
+                    self.worker = self.switcher.worker = None
+                    if not self._survives(cause(group)):
+                        raise
+                    await self._run_over.wait()
+            if not self._stop.is_set():
+                members = network.membership.machine.members.values()
+                self._former = [contact_of(network, one) for one in members] or self._former
+                await network.membership.leave()
+            nursery.cancel_scope.cancel()
+
+    async def _join_and_serve(self, greeter: JoinClient, network: Network, nursery: trio.Nursery) -> None:
+        settings = self.settings
+        source, welcome = await self._join(greeter, network, nursery)
+        self.model_source = source
+        self.unit_server = UnitServer(network.messenger, source.source)
+        nursery.start_soon(self.unit_server.run)
+        nursery.start_soon(network.unit_client.enable_hub, source.source, source.origin)
+        await self.switcher.remember(source)
+        nursery.start_soon(self.switcher.serve, network, self.unit_server, source)
+        model = await self._load_trunk(source)
+        network.basis = ModelFingerprint(source.manifest.model_digest, arithmetic_of(settings, model))
+        network.calls.basis = network.basis.digest
+        if welcome is not None and welcome.arithmetic not in ("", network.basis.arithmetic):
+            raise JoinError(
+                f"{welcome.node} computes with {welcome.arithmetic}, this node with {network.basis.arithmetic}: "
+                "run the same release on all nodes, with the same --weights, --dtype, --kv-cache-type and --decode"
+            )
+        await self.switcher.remember(source, model)
+        life = NodeRun(settings.node, self.generation)
+        async with open_worker(settings, network, source, model, self.custody_file, life, nursery) as worker:
+            self.worker = self.switcher.worker = worker
+            self.phase = "serving"
+            self._announce(network)
+            self.ready.set()
+            async with trio.open_nursery() as working:
+                working.start_soon(worker.run)
+                working.start_soon(self._stop_on_compute_failure, worker)
+                hello = partial(self._hello, network, source)
+                reconnect = partial(keep_reconnecting, at_once=self.switcher.ledger.model is not None)
+                working.start_soon(reconnect, network, greeter, self._peers(), hello, self._heard)
+                await self._run_over.wait()
+                if self._stop.is_set():
+                    await self._before_stop()  # notify the clients of open streams before the engine stops
+                else:
+                    self.worker = self.switcher.worker = None
+                    self.phase, self.ready = "loading", trio.Event()
+                    await self.switcher.gate.interrupt()
+                working.cancel_scope.cancel()
+
+    def _survives(self, error: BaseException) -> bool:
+        """Return whether the next run may succeed where this one has failed, and if so, make sure that it comes."""
+        loading = self.switcher.ledger.loading
+        if loading is not None and self.model_source is not None and self.switcher.gate.accepting:
+            what = str(error) if isinstance(error, MeshmoeError) else f"{type(error).__name__}: {error}"
+            self.switcher.feed(Failed(loading.id, f"on {self.settings.node}, {what}"))
+        return not self.switcher.gate.accepting  # the mesh wants another model than this run's
+
+    def _end_run(self) -> None:
+        """End the current run: in order if it serves, and otherwise by cancelling its start."""
+        self._run_over.set()
+        if self.worker is None:
+            self._starting.cancel()
+
+    async def _begin_next_run(self) -> None:
+        """Let go of the run that has ended, and open the model that the ledger names."""
+        self.phase, self._reading, self._waits_for = "loading", None, ""
+        self.network = self.model_source = self.unit_server = self._own = None
+        self._run_over, self._starting = trio.Event(), trio.CancelScope()
+        self._is_member, self._is_foreign = True, False
+        self._runs += 1
+        self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
+        self.switcher.end_run()
+        await self.switcher.save()
+        if self.security is not None:
+            self.security.keyring.forget_listeners()
+            await trio.to_thread.run_sync(self.security.write)
+        self.custody_file = await trio.to_thread.run_sync(CustodyFile, self.settings.state_dir)
+        wanted = self.switcher.ledger.model
+        assert wanted is not None, "only a switch ends a run without stopping the node"
+        self._own = await self.switcher.open_known(wanted)
 
     def stop(self, failure: MeshmoeError | None = None) -> None:
         """Stop the node at once, without handing over its experts."""
         self._failure = self._failure or failure
         self._stop.set()
+        self._end_run()
 
     @property
     def is_stopping(self) -> bool:
         """Whether the node is about to stop, for any reason."""
         return self._stop.is_set()
 
-    async def _open_own(self) -> ModelSource | None:
-        """Open the model to serve without a mesh: the configured one, else the last one, else the bundled one."""
-        settings, last = self.settings, self.custody_file.state
-        if settings.model is None and last is not None:
-            found = await open_last_model(settings, last.model_digest)
-            if found is not None or (self.security is not None and len(self.security.members) > 1):
-                return found
-        return await open_model(settings.model or bundled_model_dir(), settings.cache_dir, self._note_reading)
+    def _has_company(self) -> bool:
+        return self.security is not None and len(self.security.members) > 1
+
+    def _peers(self) -> list[Contact]:
+        """Return the addresses to greet besides the member list, which an insecure mesh does not have."""
+        return list(dict.fromkeys([*self.settings.peers, *(self._former if self.security is None else ())]))
 
     async def _join(
         self, greeter: JoinClient, network: Network, nursery: trio.Nursery
     ) -> tuple[ModelSource, Welcome | None]:
         """Join or rejoin the mesh and return its model. A node that starts alone returns its own, and no welcome."""
-        self.phase = "joining"
-        welcome = await self._greet_peers(greeter, network) if self.settings.peers else None
+        self.phase, switcher = "joining", self.switcher
+        if (wanted := switcher.ledger.model) is not None and not self._is_foreign:
+            switcher.feed(ModelChosen(wanted.digest))
+        elif self._own is not None and not self._is_foreign:
+            switcher.feed(ModelChosen(self._own.manifest.model_digest))
+        is_first_run = self._runs == 1
+        welcome = await self._greet_peers(greeter, network) if self.settings.peers and is_first_run else None
         welcome = welcome or await self._come_back(greeter, network)
-        own = self._own
+        own, wanted = self._own, switcher.ledger.model
         if welcome is None:
             assert own is not None
-            return own, None
+            if self._is_foreign and wanted is not None and wanted.digest != own.manifest.model_digest:
+                if self._has_company():
+                    raise foreign_model_error(own, wanted)
+                switcher.forget_ledger()  # no other member can disagree
+                await switcher.joined()
+            return self._named(own), None
+        await switcher.joined()
         network.membership.feed(Learned(NodeId(welcome.node), welcome.generation, welcome.endpoints))
+        if wanted is not None and wanted.digest != welcome.model_digest:
+            await self._try_again(f"{welcome.node} has not switched to {wanted.name} yet")
+        switcher.feed(ModelChosen(welcome.model_digest))
         self.phase = "fetching"
-        return await model_of_mesh(welcome, own, network, self.settings, nursery), welcome
+        if wanted is None:
+            return await model_of_mesh(welcome, own, network, self.settings, nursery), welcome
+        if self._is_member:  # the mesh has downloaded this model from the hub already
+            welcome = msgspec.structs.replace(welcome, model_origin="")
+        try:
+            own = own or await switcher.open_known(wanted)
+            return self._named(await model_of_mesh(welcome, own, network, self.settings, nursery)), welcome
+        except JoinError as error:
+            if is_first_run:
+                raise
+            await self._try_again(str(error))
+
+    async def _try_again(self, why: str) -> NoReturn:
+        """End a run that cannot get the mesh's model now, so that the next one tries again."""
+        logger.info("%s: trying again", why)
+        await trio.sleep(COME_BACK_EVERY_S)
+        self._end_run()
+        await trio.sleep_forever()
+
+    def _named(self, source: ModelSource) -> ModelSource:
+        """Give a model the names under which the mesh has switched to it."""
+        wanted = self.switcher.ledger.model
+        if wanted is None or wanted.digest != source.manifest.model_digest:
+            return source
+        return dataclasses.replace(source, name=wanted.name, hub_name=wanted.hub_name)
 
     async def _greet_peers(self, greeter: JoinClient, network: Network) -> Welcome | None:
         """Join through ``--peer``. If no peer answers a returning member, open its last model and return None."""
@@ -239,7 +370,7 @@ class Node:
             if not await trio.to_thread.run_sync(is_returning, settings):
                 raise
             logger.warning("%s (this node has been a member, so it keeps trying)", error)
-            if self._own is None and last is not None:
+            if self._own is None and last is not None and self.switcher.ledger.model is None:
                 self._own = await open_last_model(settings, last.model_digest)
             return None
         await trio.to_thread.run_sync(remember_join, settings)
@@ -248,11 +379,12 @@ class Node:
     async def _come_back(self, greeter: JoinClient, network: Network) -> Welcome | None:
         """Rejoin the node's former mesh. A node that needs the mesh for its model waits until a member answers."""
         own, hello = self._own, partial(self._hello, network)
-        while former := [*former_members(network), *self.settings.peers]:
+        while former := [*former_members(network), *self._peers()]:
             try:
                 welcome = await rejoin(greeter, former, hello, own)
             except RefusedError as error:
-                if error.reason != "other_model" or self.settings.model is not None or own is None:
+                is_free = self.settings.model is None and self.switcher.ledger.model is None
+                if error.reason != "other_model" or not is_free or own is None:
                     raise
                 own = None  # the mesh has changed its model since this node last ran
                 continue
@@ -266,27 +398,17 @@ class Node:
                 self._waits_for = f"its mesh, of which nobody answers yet ({where})"
                 logger.warning(
                     "waiting for %s: this node has no files of the model; to start a new mesh instead, restart it with "
-                    "--model or another --state",
+                    "--new-mesh",
                     self._waits_for,
                 )
             await trio.sleep(COME_BACK_EVERY_S)
         return None
 
     async def _load_trunk(self, source: ModelSource) -> LoadedModel:
-        self.phase, settings = "loading", self.settings
-        files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
-        load = partial(
-            load_model,
-            source.source,
-            None if settings.dtype == "auto" else DTYPES[settings.dtype],
-            settings.decode,
-            settings.device,
-            settings.weights,
-            files,
-            settings.drafts.kind in ("auto", "fixed"),
-            settings.kv_cache_type,
-        )
-        return await trio.to_thread.run_sync(load)
+        self.phase = "loading"
+        if self.switcher.ledger.model is not None:
+            await trio.to_thread.run_sync(self.custody_file.turn_to, source.manifest.model_digest)
+        return await trio.to_thread.run_sync(load_for_node, self.settings, source)
 
     async def _stop_on_compute_failure(self, worker: Worker) -> None:
         """Stop the node if its compute thread fails, so that other nodes take over its experts."""
@@ -301,7 +423,8 @@ class Node:
 
     async def _leave(self) -> AsyncIterator[LeaveProgress]:
         self.phase = "leaving"
-        network, worker = self.network, self.worker
+        self.switcher.pause()
+        network, worker = (None, None) if self._run_over.is_set() else (self.network, self.worker)
         if network is not None and worker is not None:
             if network.membership.present():
                 self._announce(network)
@@ -344,16 +467,24 @@ class Node:
             software=__version__,
             model_digest=model.manifest.model_digest if model is not None else None,
             weights=self.settings.rounding,
+            ledger=self._ledger(),
         )
+
+    def _ledger(self) -> Ledger | None:
+        return self.switcher.ledger if self.switcher.ledger.latest is not None else None
 
     def _welcome(self, hello: Hello, member: bool) -> Welcome | None:
         """Build the reply to a join request. Returns None while this node has no model."""
-        source = self.model_source
+        if member:
+            self.switcher.receive(hello.ledger)
+        source, wanted = self.model_source, self.switcher.ledger.model
         if source is None and self._own is not None and hello.model_digest == self._own.manifest.model_digest:
             source = self._own  # both come back at once
         if source is None or self.network is None or self.phase == "leaving":
             return None
         manifest = source.manifest
+        if wanted is not None and hello.model_digest == wanted.digest != manifest.model_digest:
+            return None  # the sender has switched already, and this node's next run will answer
         if member and hello.model_digest not in (None, manifest.model_digest):
             if self.network.admission is not None:
                 self.network.admission.met(NodeId(hello.node), hello.endpoints)
@@ -371,6 +502,7 @@ class Node:
             arithmetic=self.network.basis.arithmetic if self.network.basis is not None else "",
             model_origin=source.origin,
             encoder_digest=source.encoder_digest or None,
+            ledger=self._ledger(),
         )
 
     def _adopt_peer_model(self, node: NodeId) -> bool:
@@ -380,6 +512,7 @@ class Node:
         others = [view for view in self.network.peers.serving().values() if view.info and view.info.state == "serving"]
         gives_way = (
             self.settings.model is None
+            and self.switcher.ledger.latest is None
             and self.worker is not None
             and not others
             and len(self.network.gossip.view.holder_map()) < len(self.worker.model.experts)
@@ -420,61 +553,20 @@ class Node:
 
     # -- for the API -------------------------------------------------------------------------------------------------
 
-    @property
-    def model_name(self) -> str:
-        """The name under which the model is listed."""
-        return self.model_source.name if self.model_source is not None else ""
-
-    @property
-    def fingerprint(self) -> str:
-        """Identifies the version, the arithmetic and the rounding options, which determine the bits of an answer."""
-        rounded = self.settings.weights, self.settings.kv_cache_type
-        options = (word for word in rounded if word not in ("published", "auto"))
-        return "-".join([f"meshmoe-{__version__}-arithmetic{ARITHMETIC}", *options])
-
-    @property
-    def model_aliases(self) -> Sequence[str]:
-        """Other names under which the model is served."""
-        return self.settings.served_model_names
-
-    @property
-    def tokenizer(self) -> Any:
-        """The transformers tokenizer; raises while the model is not loaded."""
-        return self._ready_worker().model.tokenizer
-
-    @property
-    def vision(self) -> VisionService | None:
-        """The service that encodes images; None while the model is not loaded."""
-        return self.worker.serving.vision if self.worker is not None else None
-
-    @property
-    def vocabulary_size(self) -> int:
-        """Token ids of the model, often padded beyond the tokenizer's; raises while the model is not loaded."""
-        return self._ready_worker().model.vocabulary_size
-
-    @property
-    def context_tokens(self) -> int:
-        """Longest sequence of the model; raises while the model is not loaded."""
-        return self._ready_worker().model.context_length
-
-    @property
-    def sampling(self) -> Mapping[str, float]:
-        """The model's default sampling parameters; raises while the model is not loaded."""
-        return self._ready_worker().model.sampling
-
-    def require_ready(self) -> None:
-        """Return if a request would be served now.
-
-        Raises:
-            CapacityError: The mesh cannot hold the model; the message says how many bytes are missing.
-            MeshmoeError: The node is starting or leaving.
-        """
-        problem = self._problem()
-        if problem is not None:
-            raise problem
+    @contextmanager
+    def pinned(self) -> Iterator[PinnedModel]:
+        """Hold the mesh's current model for one request, so that a switch cannot come between its steps."""
+        model = PinnedModel(self, self.switcher.gate, self._own_problem)
+        try:
+            yield model
+        finally:
+            model.release()
 
     def _problem(self) -> MeshmoeError | None:
-        """Return the reason why a request cannot be served now, or None if it can."""
+        return self._own_problem() or (None if self.switcher.gate.accepting else switching_error())
+
+    def _own_problem(self) -> MeshmoeError | None:
+        """Return the reason why even a request that has begun cannot be served now, or None if it can."""
         if self.phase == "leaving":
             return NotReadyError(f"node {self.settings.node} is leaving the mesh: ask another node")
         if self.worker is None:
@@ -485,15 +577,20 @@ class Node:
             return NotReadyError(f"node {self.settings.node} is preparing its GPU: try again in a moment")
         return problem
 
-    def _ready_worker(self) -> Worker:
-        if self.worker is None:
-            raise MeshmoeError(f"this node is {self.phase}: try again in a moment")
-        return self.worker
-
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[AsyncIterator[GenerationEvent]]:
         """Run a generation; leaving the context early cancels it everywhere. Raises what `require_ready` does."""
         self.require_ready()
-        return self._ready_worker().serving.generate(request)
+        return self._generate(request, self.worker)
+
+    @asynccontextmanager
+    async def _generate(
+        self, request: GenerationRequest, worker: Worker | None
+    ) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
+        with self.pinned() as model:
+            if model.worker is not worker:
+                raise switching_error()
+            async with model.generate(request) as events:
+                yield events
 
     def status(self) -> NodeStatus:
         """Return a snapshot of the node's status."""
@@ -517,6 +614,7 @@ class Node:
             secured=not self.settings.insecure,
             members=len(known.records) if known is not None else 0,
             local_models=self.models.status(),
+            switch=self.switcher.status(),
         )
         if self.network is not None:
             status = with_network(status, self.network, self.worker)

@@ -37,6 +37,12 @@ __all__ = [
 MESH_FILE = "mesh.msgpack"
 """The file in a node's state directory that holds the mesh's secret and its members."""
 
+CUSTODY_FILE = "custody.msgpack"
+"""The file in the state directory with the node's claims on the experts of its current model."""
+
+EARLIER_CUSTODY = "custody-earlier"
+"""The subdirectory of the state directory for the claims on models that the mesh has switched away from, by digest."""
+
 MODELS = "models"
 """The subdirectory of the state directory for weights received from peers."""
 

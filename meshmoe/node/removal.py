@@ -29,7 +29,7 @@ from meshmoe.model.hub.names import INDEX_FILE, NO_MODEL, HubName, gguf_models, 
 from meshmoe.model.store.unit_names import MANIFEST_NAME, MODEL_FILES, ORIGIN_FILE, PROCESSOR_FILES, TRUNK_NAME
 from meshmoe.node.cluster.security import member_keys
 from meshmoe.node.model_history import read_history
-from meshmoe.node.paths import MODELS, data_dir, state_dir
+from meshmoe.node.paths import CUSTODY_FILE, MODELS, data_dir, state_dir
 
 USERS = ".users"
 _LOCK_FILE = "lock"
@@ -261,7 +261,7 @@ def _require_not_in_custody(copy: _Copy) -> None:
         needed = ledger.needed()
         if ledger.model is None:
             with suppress(OSError, CheckpointError):
-                needed.add(decode_state((state / "custody.msgpack").read_bytes()).model_digest)
+                needed.add(decode_state((state / CUSTODY_FILE).read_bytes()).model_digest)
         is_alone = len(member_keys(state)) == 1
         if note.digest in needed and (not is_alone or ledger.preparing or ledger.loading):
             raise RequestError(

@@ -134,6 +134,31 @@ class ModelStatus(msgspec.Struct, kw_only=True):
     dense: bool = False
 
 
+class SwitchStatus(msgspec.Struct, kw_only=True):
+    """A change of the mesh's model by ``meshmoe model use``.
+
+    Attributes:
+        model: The name of the new model.
+        previous: The name of the model before it.
+        by: The node on which the command was given.
+        stage: ``checking``, ``preparing``, ``draining`` or ``loading`` while it is in progress. Afterwards ``held`` if
+            it has succeeded, and ``refused`` or ``reverted`` if the mesh serves the previous model.
+        failure: Why it was refused or reverted.
+        done_bytes: Bytes that have been hashed (``checking``), or copied to all nodes together (``preparing``).
+        total_bytes: Bytes to hash or to copy.
+        waiting_for: The nodes that are not ready yet (``preparing``), or still have requests running (``draining``).
+    """
+
+    model: str
+    previous: str
+    by: str
+    stage: str
+    failure: str = ""
+    done_bytes: int = 0
+    total_bytes: int = 0
+    waiting_for: list[str] = []
+
+
 class LocalModelStatus(msgspec.Struct, kw_only=True):
     """A model that one node runs by itself. A model that several nodes have is listed once for each.
 
@@ -298,6 +323,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         gpu: None on a node without a GPU.
         gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
         local_models: The models that single nodes run beside the mesh's, this node's first.
+        switch: The change of model that is in progress, or else the last one; None if there has been none.
         shadows: Always None; kept for programs that read it.
     """
 
@@ -330,6 +356,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     gpu: GpuStatus | None = None
     gpu_warning: str = ""
     local_models: list[LocalModelStatus] = []
+    switch: SwitchStatus | None = None
     shadows: None = None
     schema: int = SCHEMA
     card: GpuStatus | None = None  # the released spelling of gpu

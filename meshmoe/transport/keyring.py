@@ -53,6 +53,10 @@ class Keyring:
         """Call ``listener`` with a node's name whenever its key is changed, removed or banned."""
         self._listeners.append(listener)
 
+    def forget_listeners(self) -> None:
+        """Undo every `on_change`, because the transport that listened has closed."""
+        self._listeners.clear()
+
     def assign(self, members: dict[NodeId, bytes]) -> None:
         """Replace the set of members. Placeholders are kept (see `expect`)."""
         before = {node: key for node, key in self._key_of.items() if not node.startswith("@")}

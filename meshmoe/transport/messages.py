@@ -33,6 +33,7 @@ from meshmoe.core.messages import (
     ShortText,
 )
 from meshmoe.core.token import TokenId, WallClockS
+from meshmoe.switching.records import Ledger
 
 PROTOCOL_VERSION = 4
 """Raise this with every change that an older node would misread. Nodes with another version are rejected."""
@@ -79,6 +80,8 @@ class Hello(Message, frozen=True, tag="hello"):
     """Sent by a new node with a token. Members need no proof."""
     weights: ShortText = "published"
     """The sender's ``--weights``. All nodes of a mesh must use the same value, or their tokens would differ."""
+    ledger: Ledger | None = None
+    """The sender's record of its mesh's model switches. Absent if there has been none, and ignored from a new node."""
 
 
 class Welcome(Message, frozen=True, tag="welcome"):
@@ -103,6 +106,8 @@ class Welcome(Message, frozen=True, tag="welcome"):
     encoder_digest: Digest | None = None
     """The digest of the model's vision encoder, which the model's digest does not cover. Absent if the model has no
     encoder to transfer, or the sender does not have its digest."""
+    ledger: Ledger | None = None
+    """As in `Hello`."""
 
 
 class Refusal(Message, frozen=True, tag="refusal"):
@@ -115,6 +120,8 @@ class Refusal(Message, frozen=True, tag="refusal"):
     generation: Generation
     reason: Literal["other_model", "name_taken", "not_admitted", "expelled"]
     text: ShortText
+    ledger: Ledger | None = None
+    """As in `Hello`, and sent only to a member. It tells one that was away which model the mesh has switched to."""
 
 
 class ExpertRows(msgspec.Struct, array_like=True, frozen=True):
@@ -251,6 +258,8 @@ class UnitRequest(CallMessage, frozen=True, tag="want"):
     unit: Unit
     offset: ByteCount
     length: Annotated[int, Meta(ge=1, le=CHUNK_BYTES)]
+    model: Digest | None = None
+    """The model that the mesh is preparing to switch to. Absent for the model that it serves."""
 
 
 class UnitChunk(CallMessage, frozen=True, tag="chunk"):

@@ -168,14 +168,16 @@ def zmq_address(host: str, port: int | str) -> str:
 
 
 def bind_lanes(
-    context: zmq.Context[zmq.Socket[bytes]], host: str, port: int, knobs: ZmqKnobs, keyring: Keyring | None
+    context: zmq.Context[zmq.Socket[bytes]], host: str, port: int | Endpoints, knobs: ZmqKnobs, keyring: Keyring | None
 ) -> tuple[Endpoints, dict[Lane, zmq.Socket[bytes]]]:
     """Bind one ROUTER per lane: control on ``port``, data and bulk on the next two, or free ports if ``port`` is 0.
+
+    If ``port`` is the result of an earlier call, each lane gets its port again.
 
     Raises:
         ConfigError: One of them cannot be listened on; none is left open then.
     """
-    if port and port + len(Lane) - 1 > PORT_MAX:
+    if isinstance(port, int) and port and port + len(Lane) - 1 > PORT_MAX:
         raise ConfigError(
             f"cannot listen on port {port}: three in a row are needed, so {PORT_MAX - len(Lane) + 1} is the last"
         )
@@ -184,7 +186,7 @@ def bind_lanes(
         for lane in Lane:
             raw = bound[lane] = context.socket(zmq.ROUTER)
             knobs.apply_receiving(raw, lane, keyring)
-            _bind(raw, host, port + lane if port else 0, lane)
+            _bind(raw, host, port.port(lane) if isinstance(port, Endpoints) else port and port + lane, lane)
         (heard_at, control_port), (_, data_port), (_, bulk_port) = (_bound_to(raw) for raw in bound.values())
     except BaseException:
         for raw in bound.values():

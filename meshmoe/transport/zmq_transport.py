@@ -62,7 +62,7 @@ async def open_zmq_transport(
     node: NodeId,
     generation: int,
     listen_host: str = "127.0.0.1",
-    listen_port: int = 0,
+    listen_port: int | Endpoints = 0,
     *,
     knobs: ZmqKnobs = DEFAULT_KNOBS,
     keyring: Keyring | None = None,
@@ -73,7 +73,8 @@ async def open_zmq_transport(
         node: This node's name, which is sent to every peer.
         generation: The number that identifies this run of the node's process.
         listen_host: An address of this machine, or ``0.0.0.0`` / ``::`` for all of them.
-        listen_port: Control listens here, data and bulk on the next two; 0 picks three free ports.
+        listen_port: Control listens here, data and bulk on the next two; 0 picks three free ports. The endpoints of
+            a transport that has closed give its three ports.
         knobs: Bounds and timings.
         keyring: The keys for encryption and admission. With None, nothing is encrypted and every name is trusted.
 
@@ -143,7 +144,7 @@ class ZmqTransport:
             keyring.on_change(self._key_changed)
         nursery.start_soon(self._cut_off_who_answers)
 
-    def listen(self, host: str, port: int) -> None:
+    def listen(self, host: str, port: int | Endpoints) -> None:
         """Bind the listening sockets. Called once, by `open_zmq_transport`."""
         self._endpoints, bound = bind_lanes(self._context, host, port, self._knobs, self._keyring)
         self._inbound = {

@@ -1,4 +1,4 @@
-"""The node's own routes: the model list, health, membership, routing traces, status, and leaving the mesh."""
+"""The node's own routes: the model list, health, membership, routing traces, status, model switches and leaving."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import io
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
 import msgspec
@@ -163,14 +164,66 @@ async def expel(request: Request) -> JsonResponse:
     return JsonResponse({"expelled": body.node})
 
 
+class UseModelBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /mesh/model``: a ``path`` on the node's machine, or the ``name`` of one of the mesh's models."""
+
+    path: Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*\Z")] = ""
+    name: Annotated[str, Meta(max_length=500, pattern=r"^[^\x00]*\Z")] = ""
+    force: bool = False
+
+
+PROGRESS_S = 0.25
+
+
+async def mesh_model(request: Request) -> ASGIApp:
+    """Answer ``POST /mesh/model``: switch the mesh's model, and stream the progress as newline-delimited JSON.
+
+    The lines are `SwitchStatus` objects. The last one is ``{"done":true,"model":NAME,"switched":BOOL}``, or an error in
+    OpenAI's format. A switch that has been proposed continues if the client disconnects.
+    """
+    _require_socket(request, "the mesh's model can be switched")
+    body = await _body(request, UseModelBody)
+    if bool(body.path) == bool(body.name) or (body.path and not Path(body.path).is_absolute()):
+        raise RequestError("give either an absolute path or a name")
+    switcher = request.app.state.service.switcher
+    known = switcher.history.called(body.name) if body.name else None
+    if body.name and known is None:
+        raise RequestError(f"this mesh has not served a model named {body.name!r}", http_status=404)
+
+    async def switch(scope: Scope, receive: Receive, send: Send) -> None:
+        pieces = StreamedResponse(send, b"application/x-ndjson")
+
+        async def report() -> None:
+            while True:
+                await trio.sleep(PROGRESS_S)
+                if (status := switcher.status()) is not None:
+                    with trio.CancelScope(shield=True, deadline=trio.current_time() + 5):  # keep lines whole
+                        await pieces.send(encode_line(status) + b"\n")
+
+        try:
+            async with watching(request), trio.open_nursery() as nursery:
+                nursery.start_soon(report)
+                name, switched = await switcher.use(Path(body.path) if known is None else known.ref, forced=body.force)
+                nursery.cancel_scope.cancel()
+            await pieces.send(encode_line({"done": True, "model": name, "switched": switched}) + b"\n", more=False)
+        except Exception as group:
+            if not pieces.started:
+                raise cause(group) from None
+            await pieces.send(encode_line(error_answer(cause(group))) + b"\n", more=False)
+
+    return switch
+
+
 def _keeper(request: Request) -> AdmissionDriver:
-    """Return the admission driver. Only clients on the Unix socket may use it, since its file mode controls access."""
-    if request.scope["state"]["over_tcp"]:
-        raise RequestError(
-            "mesh membership can be managed on the Unix socket only", code="socket_only", http_status=403
-        )
+    _require_socket(request, "mesh membership can be managed")
     keeper: AdmissionDriver = request.app.state.service.keeper()
     return keeper
+
+
+def _require_socket(request: Request, what: str) -> None:
+    """Refuse administration over TCP. The Unix socket's file mode controls who may use it."""
+    if request.scope["state"]["over_tcp"]:
+        raise RequestError(f"{what} on the Unix socket only", code="socket_only", http_status=403)
 
 
 async def _body(request: Request, kind: type[Body]) -> Body:

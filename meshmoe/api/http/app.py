@@ -32,6 +32,7 @@ from meshmoe.api.admin.mesh import (
     mesh_events,
     mesh_history,
     mesh_leave,
+    mesh_model,
     mesh_status,
     mesh_trace,
     one_model,
@@ -322,4 +323,5 @@ _ROUTES = [
     Route("/mesh/history", mesh_history),
     Route("/mesh/trace", mesh_trace),
     Route("/mesh/leave", mesh_leave, methods=["POST"]),
+    Route("/mesh/model", mesh_model, methods=["POST"]),
 ]

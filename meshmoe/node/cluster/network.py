@@ -12,7 +12,7 @@ import trio
 
 from meshmoe.core.errors import JoinError, MeshmoeError
 from meshmoe.core.ids import NodeId
-from meshmoe.core.messages import Lane
+from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.custody.messages import CUSTODY_MESSAGES
 from meshmoe.membership.config import PRESETS
 from meshmoe.membership.events import Doubted, MemberChange, MemberDead, MemberLeft, Moved, NameConflict
@@ -59,7 +59,7 @@ ADDRESSES_EVERY_S = 2.0
 
 @asynccontextmanager
 async def open_listening(
-    settings: NodeSettings, generation: int, keyring: Keyring | None, seed: int
+    settings: NodeSettings, generation: int, keyring: Keyring | None, seed: int, before: Endpoints | None = None
 ) -> AsyncIterator[tuple[Transport, EmulatedTransport | None]]:
     """Listen for the duration of the block: on the configured port, else on the default port, else on free ones.
 
@@ -68,6 +68,7 @@ async def open_listening(
         generation: The number that identifies this run of the node's process.
         keyring: The keys of a secured mesh; None for an insecure one.
         seed: Random seed for emulated links.
+        before: Where the previous run of this process listened. Tokens and peers have these ports, so they come first.
 
     Yields:
         The transport, and the same object again if links are emulated, otherwise None.
@@ -78,14 +79,13 @@ async def open_listening(
     host, port = settings.listen
     async with AsyncExitStack() as stack:
         try:
-            opened = open_zmq_transport(
-                settings.node, generation, host, DEFAULT_PORT if port is None else port, keyring=keyring
-            )
+            preferred = before or (DEFAULT_PORT if port is None else port)
+            opened = open_zmq_transport(settings.node, generation, host, preferred, keyring=keyring)
             transport: Transport = await stack.enter_async_context(opened)
         except MeshmoeError:
-            if port is not None:
+            if port or (port == 0 and before is None):
                 raise
-            logger.info("port %d is taken: listening on free ones", DEFAULT_PORT)
+            logger.info("port %d is taken: listening on free ones", before.control_port if before else DEFAULT_PORT)
             opened = open_zmq_transport(settings.node, generation, host, 0, keyring=keyring)
             transport = await stack.enter_async_context(opened)
         if settings.emulate is None:
@@ -193,7 +193,10 @@ class Network:
                     continue
                 difference = self.basis.difference(view.info)
                 if difference is not None:
-                    logger.warning("%s %s: the two go on apart", node, difference)
+                    if view.ledger is None and self.gossip.view.nodes[self.peers.node].ledger is None:
+                        logger.warning("%s %s: the two go on apart", node, difference)
+                    else:
+                        logger.info("%s %s: apart until both have finished the switch", node, difference)
                     self.messenger.parted[node] = view.generation
                     self.membership.part(node, view.generation)
                     if view.info.model_digest != self.basis.model_digest:

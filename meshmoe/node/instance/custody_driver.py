@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -58,6 +59,7 @@ from meshmoe.membership.events import Received, Send, Tick
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.peers import Changes
 from meshmoe.node.model_source import ModelSource
+from meshmoe.node.paths import CUSTODY_FILE, EARLIER_CUSTODY
 from meshmoe.node.weights.transfer import UnitIntake
 from meshmoe.placement.planner import Follow
 from meshmoe.transport.base import Parcel, next_beat
@@ -316,9 +318,23 @@ class CustodyFile:
         Args:
             directory: The node's state directory; it need not exist.
         """
-        self.path = directory / "custody.msgpack"
+        self.path = directory / CUSTODY_FILE
         self.write_failures = 0
         self.state = self._read()
+
+    def turn_to(self, model_digest: str) -> None:
+        """Set the claims on another model aside, and take up those from the last time that this one was served. Blocks.
+
+        Claims thus keep rising when a mesh switches back, and a node loads first what it had in custody.
+        """
+        if self.state is None or self.state.model_digest == model_digest:
+            return
+        aside = self.path.with_name(EARLIER_CUSTODY)
+        with suppress(MeshmoeError):  # without them the node rejoins empty, which the custody rule allows
+            write_whole(aside / self.state.model_digest, self.state.encode())
+        self.state = None
+        with suppress(OSError, CheckpointError):
+            self.state = decode_state((aside / model_digest).read_bytes())
 
     def state_for(self, model_digest: str, node: NodeId) -> CustodyState | None:
         """Return the saved state if it belongs to this model and node. A mismatch is logged and gives None."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -41,6 +41,9 @@ class Host(Protocol):
     network: Network | None
     model_source: ModelSource | None
     worker: Worker | None
+
+    def pinned(self) -> AbstractContextManager[ServedModel]:
+        """Hold the mesh's current model for one request."""
 
 
 class Selection(NamedTuple):
@@ -132,7 +135,7 @@ class ModelRegistry:
             names += [str(HubName(origin.repository, origin.tag)), source.origin]
         if self._resolved[0] != (path := source.source.origin):
             self._resolved = path, Path(path).resolve()
-        names += filter(None, [cached_repository(Path(path))])
+        names += filter(None, [source.hub_name, cached_repository(Path(path))])
         return names + [name for name, entry in self._scanned.items() if _is_same_model(entry.path, self._resolved[1])]
 
     def _own(self) -> dict[str, CatalogEntry]:
@@ -206,7 +209,8 @@ class ModelRegistry:
             MeshmoeError: It does not fit or cannot be loaded, or the node is starting or leaving.
         """
         if selection.is_mesh_model:
-            yield self.mesh
+            with nullcontext(self.mesh) if self.host is None else self.host.pinned() as pinned:
+                yield pinned
             return
         assert selection.entry is not None
         assert self.host is not None

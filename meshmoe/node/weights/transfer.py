@@ -76,9 +76,21 @@ class UnitClient:
     """Fetches units from peers."""
 
     def __init__(
-        self, messenger: Messenger, calls: CallTable, observe_rate: Callable[[NodeId, int, float], None]
+        self,
+        messenger: Messenger,
+        calls: CallTable,
+        observe_rate: Callable[[NodeId, int, float], None],
+        model: str | None = None,
     ) -> None:
-        """Create a client. ``observe_rate`` receives the peer, bytes and seconds of each sizable transfer."""
+        """Create a client.
+
+        Args:
+            messenger: Sends the requests and receives the pieces.
+            calls: Matches pieces to requests. Several clients may share it.
+            observe_rate: Receives the peer, bytes and seconds of each sizable transfer.
+            model: The digest of a model that peers `UnitServer.offer`; None for the one that they serve.
+        """
+        self._model = model
         self._messenger = messenger
         self._calls = calls
         self._observe_rate = observe_rate
@@ -149,7 +161,9 @@ class UnitClient:
             call = self._calls.open(peer, "weights")
             try:
                 with trio.fail_after(PIECE_TIMEOUT_S):
-                    request = UnitRequest(id=call.id, unit=wire_unit(unit), offset=offset, length=CHUNK_BYTES)
+                    request = UnitRequest(
+                        id=call.id, unit=wire_unit(unit), offset=offset, length=CHUNK_BYTES, model=self._model
+                    )
                     await self._messenger.send(peer, Lane.BULK, request)
                     return _check(await call.answer(), peer, unit, offset, total_bytes)
             except trio.TooSlowError:
@@ -245,12 +259,21 @@ class UnitServer:
     """Serves pieces of units."""
 
     def __init__(self, messenger: Messenger, source: WeightSource) -> None:
-        self._messenger, self._source = messenger, source
+        self._messenger = messenger
+        self._sources: dict[str | None, WeightSource] = {None: source}
         self._turns = trio.CapacityLimiter(SERVED_MAX)
         self._serving: Counter[NodeId] = Counter()
         self._nursery: trio.Nursery | None = None
         self.sent_bytes = 0
         messenger.on(UnitRequest, self._accept)
+
+    def offer(self, digest: str, source: WeightSource) -> None:
+        """Also serve a model that the mesh is preparing to switch to."""
+        self._sources[digest] = source
+
+    def withdraw(self, digest: str) -> None:
+        """Undo `offer`, if it was called."""
+        self._sources.pop(digest, None)
 
     async def run(self) -> None:
         """Own the tasks that serve, until cancelled."""
@@ -266,19 +289,20 @@ class UnitServer:
         except WireError:
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
             raise
-        if self._nursery is None or not self._source.has_unit(unit):
+        source = self._sources.get(request.model)
+        if self._nursery is None or source is None or not source.has_unit(unit):
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
         elif self._serving.total() >= WAITING_MAX or 2 * self._serving[parcel.sender] >= WAITING_MAX:
             self._messenger.faults["bulk_busy"] += 1  # dropped: the requester retries after its timeout
         else:
             self._serving[parcel.sender] += 1
-            start_unless_closed(self._nursery, self._serve, parcel.sender, request, unit)
+            start_unless_closed(self._nursery, self._serve, parcel.sender, request, source, unit)
 
-    async def _serve(self, peer: NodeId, request: UnitRequest, unit: UnitName) -> None:
+    async def _serve(self, peer: NodeId, request: UnitRequest, source: WeightSource, unit: UnitName) -> None:
         try:
             async with self._turns:
-                total_bytes = self._source.unit_bytes(unit)
-                piece = await trio.to_thread.run_sync(self._source.read_unit, unit, request.offset, request.length)
+                total_bytes = source.unit_bytes(unit)
+                piece = await trio.to_thread.run_sync(source.read_unit, unit, request.offset, request.length)
                 chunk = UnitChunk(id=request.id, unit=request.unit, offset=request.offset, total_bytes=total_bytes)
                 with trio.fail_after(SEND_TIMEOUT_S):
                     self.sent_bytes += await self._messenger.send(peer, Lane.BULK, chunk, piece)

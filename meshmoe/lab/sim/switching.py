@@ -1,0 +1,380 @@
+"""Simulates model switches: the real switching, membership and gossip machines, with crashes and partitions.
+
+Models are represented by their sizes, requests by their durations, and a run's loading by a delay. The nodes' joining
+and parting follow `meshmoe.node.node`. `run_switch_seed` checks these properties:
+
+- A switch is decided only when nodes with enough memory are ready, and have every expert on their disks.
+- Unless the drain times out, no run ends under a request of its own, and no request begins on a drained node.
+- A node's ledger never goes back within a process.
+- After the faults end, all nodes serve one model, which is the ledger's, and no switch is left in progress.
+- A last switch that is possible then succeeds, and one that is not leaves the model as it was.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import count
+from random import Random
+from typing import cast
+
+import msgspec
+
+from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Endpoints, Message
+from meshmoe.gossip.messages import GOSSIP_MESSAGES, NodeInfo, pack_bitmap
+from meshmoe.lab.sim.checker import InvariantError
+from meshmoe.lab.sim.parts import MeshPart, Surroundings
+from meshmoe.lab.sim.process import Alarm, Clock, Network, Process, Weather
+from meshmoe.membership.events import Farewell, Learned, Parted, Received
+from meshmoe.switching import machine as protocol
+from meshmoe.switching.machine import SwitchConfig, SwitchEvent, SwitchMachine
+from meshmoe.switching.records import Ledger, ModelRef, Preparation, Switch
+
+CONFIG = SwitchConfig(refuse_s=3.0, revert_s=8.0, stall_s=25.0, drain_s=15.0)
+"""Shorter limits than the real ones, so that a seed reaches them."""
+
+EXPERTS = 12
+STEP_S = 0.5
+GREET_S = 4.0
+FAULTS_S = 40.0
+SETTLE_S = 150.0
+
+
+def _model(name: str, expert_bytes: int) -> ModelRef:
+    return ModelRef(name[0] * 40, name, "", 1, None, 1, EXPERTS, EXPERTS * expert_bytes, expert_bytes)
+
+
+FIRST, SMALL, LARGE = _model("a first", 10), _model("b small", 5), _model("c large", 14)
+HUGE, BROKEN = _model("d huge", 1000), _model("e broken", 5)
+"""`HUGE` fits no mesh. `BROKEN` passes the trial, and then fails to load on the first node."""
+
+
+@dataclass
+class Disk:
+    """What a node keeps through a crash: its ledger, and the experts of each model whose trunk it has."""
+
+    ledger: Ledger = field(default_factory=Ledger)
+    weights: dict[str, set[int]] = field(default_factory=dict)
+
+
+class SwitchWorld:
+    """The nodes by name, and their network."""
+
+    def __init__(self, seed: int, machine: type[SwitchMachine] = SwitchMachine) -> None:
+        """Start three to five nodes that serve `FIRST`. Tests pass a faulty ``machine`` to see it caught."""
+        self.rng, self.clock, self.machine = Random(seed), Clock(), machine
+        self.network = Network(self.clock, self.rng)
+        self.generations = count(1)
+        self.stages: Counter[str] = Counter()
+        """How often a node's ledger entered each stage."""
+        names = [NodeId(f"n{number}") for number in range(self.rng.randint(3, 5))]
+        self.capacities = {name: self.rng.choice((70, 100, 200)) for name in names}
+        self.endpoints = {name: Endpoints("10.0.0.1", 1024 + number) for number, name in enumerate(names)}
+        self.disks = {name: Disk(weights={FIRST.digest: set(range(EXPERTS))}) for name in names}
+        self.nodes = {name: SwitchNode(self, name) for name in names}
+
+    def send(self, sender: NodeId, peer: NodeId, handle: Callable[[SwitchNode], None]) -> None:
+        """Deliver to whichever process runs under the peer's name on arrival."""
+
+        def deliver() -> None:
+            node = self.nodes[peer]
+            node.process.run(lambda: handle(node))
+
+        self.network.carry((sender, peer), deliver)
+
+    def use(self, name: NodeId, model: ModelRef) -> None:
+        """Download a model on a node, and run ``meshmoe model use`` there."""
+        node = self.nodes[name]
+        self.disks[name].weights[model.digest] = set(range(EXPERTS))
+        node.process.run(lambda: node.use(model))
+
+    def inject_fault(self) -> None:
+        """Do one random thing: a command, a crash, a pause, a partition or bad weather."""
+        rng, name = self.rng, self.rng.choice(sorted(self.nodes))
+        match rng.choices(("use", "crash", "pause", "split", "weather"), (4, 3, 1, 2, 1))[0]:
+            case "use":
+                self.use(name, rng.choice((FIRST, SMALL, SMALL, LARGE, LARGE, HUGE, BROKEN)))
+            case "crash":
+                self.nodes[name].process.end()
+                self.clock.after(rng.expovariate(1 / 8), lambda: self.restart(name))
+            case "pause":
+                self.nodes[name].process.pause(rng.uniform(0.5, 8.0))
+            case "split":
+                self.network.split(self.nodes, self.clock.now + rng.uniform(2.0, 25.0), one_way=rng.random() < 0.3)
+            case _:
+                self.network.weather = Weather(rng.uniform(0, 0.2), rng.uniform(0, 0.1), jitter_s=rng.uniform(0, 0.1))
+
+    def restart(self, name: NodeId) -> None:
+        """Start a node's process again if it has ended."""
+        if not self.nodes[name].process.alive:
+            self.nodes[name] = SwitchNode(self, name)
+
+    def settle(self) -> Ledger:
+        """Run until all nodes serve the same model together with no switch in progress, and return their ledger."""
+        until_s = self.clock.now + SETTLE_S
+        while self.clock.now < until_s:
+            self.clock.run_until(self.clock.now + 1.0)
+            nodes = list(self.nodes.values())
+            ledger = nodes[0].machine.ledger
+            agree = all(node.machine.ledger == ledger and node.serves(ledger.model or FIRST) for node in nodes)
+            if agree and ledger.preparing is None and ledger.loading is None:
+                return ledger
+        states = {name: (node.machine.report, node.machine.ledger.latest) for name, node in self.nodes.items()}
+        raise InvariantError(f"the mesh has not settled on one model: {states}")
+
+
+class SwitchNode:
+    """One process of a node, through all its runs."""
+
+    def __init__(self, world: SwitchWorld, name: NodeId) -> None:
+        self.world, self.name, self.disk = world, name, world.disks[name]
+        self.process = Process(world.clock, world.rng, world.rng.uniform(0.99, 1.01))
+        self.machine = world.machine(CONFIG, name, self.disk.ledger)
+        self._ledger = self.disk.ledger
+        self._alarm = Alarm(self.process, self.machine.next_deadline, lambda: self.feed(protocol.Wake()))
+        self._run = Process(world.clock, world.rng, 1.0)
+        self.process.after(0.0, self._begin_run)
+        self._mesh: MeshPart | None = None
+        self.loaded = False
+
+    def serves(self, model: ModelRef) -> bool:
+        """Return whether this node serves a model together with all other nodes."""
+        is_up = self.process.alive and self.loaded and self._accepting and self.model.digest == model.digest
+        return is_up and len(self._serving()) == len(self.world.nodes)
+
+    def use(self, model: ModelRef) -> None:
+        """Propose a model, by a wall clock that is off by up to five seconds."""
+        previous = self.machine.ledger.model or FIRST
+        if self.loaded and model != previous:
+            wall_ms = int(1000 * (100 + self.world.clock.now + self.world.rng.uniform(-5, 5)))
+            self.feed(protocol.Propose(model, previous, wall_ms))
+
+    # -- runs ----------------------------------------------------------------------------------------------------------
+
+    def _begin_run(self) -> None:
+        world = self.world
+        self._run.end()
+        self._run = Process(world.clock, world.rng, 1.0)
+        self._generation, self.model = next(world.generations), self.machine.ledger.model or FIRST
+        self._parted: dict[NodeId, int] = {}
+        self._requests, self._accepting, self._drain_s = 0, True, 0.0
+        self._proposal: Switch | None = None
+        self._share: tuple[int, ...] | None = None
+        self.loaded = False
+        here = world.endpoints[self.name]
+        self._mesh = MeshPart(self._run, cast(Surroundings, self), self.name, self._generation, here, world.rng)
+        self._mesh.on_view_change = lambda: self._later(0.0, self._view_changed)
+        self.feed(protocol.RunStarted())
+        self.feed(protocol.ModelChosen(self.model.digest))
+        self._announce()
+        self._greet()
+        self._later(world.rng.uniform(0.5, 3.0), self._load)
+        self._later(STEP_S, self._step)
+
+    def _later(self, delay_s: float, call: Callable[[], None]) -> None:
+        """Call after a delay, unless the run has ended by then."""
+        run = self._run
+        self.process.after(delay_s, lambda: call() if run.alive else None)
+
+    def _load(self) -> None:
+        digest, loading = self.model.digest, self.machine.ledger.loading
+        if digest not in self.disk.weights:
+            if any(digest in self.world.disks[node].weights for node in self._serving()):
+                self.disk.weights[digest] = set()
+            self._later(1.0, self._load)
+        elif self.model == BROKEN and self.name == "n0" and loading is not None:
+            self.feed(protocol.Failed(loading.id, "it cannot be loaded"))
+        else:
+            self.loaded = True
+            self._announce()
+
+    def _announce(self) -> None:
+        assert self._mesh is not None
+        here = self.world.endpoints[self.name]
+        self._mesh.publish(NodeInfo("serving" if self.loaded else "starting", here, "sim", self.model.digest))
+
+    def _serving(self) -> list[NodeId]:
+        assert self._mesh is not None
+        infos = {node: view.info for node, view in self._mesh.gossip.view.nodes.items() if view.info is not None}
+        return [
+            node for node, info in infos.items() if (info.state, info.model_digest) == ("serving", self.model.digest)
+        ]
+
+    def _step(self) -> None:
+        """Start a request now and then, prepare a little, and report as the driver's polling does."""
+        self._later(STEP_S, self._step)
+        if self.loaded and self._accepting and self.world.rng.random() < 0.3:
+            self._require(not self.machine.report.drained, "a request begins on a drained node")
+            self._requests += 1
+            self._later(self.world.rng.expovariate(1 / 2), self._request_ended)
+        if not self._accepting and not self._requests:
+            self.feed(protocol.Drained())
+        self._prepare()
+        serving, world = self._serving(), self.world
+        stored = set[int]().union(*(world.disks[node].weights[self.model.digest] for node in serving))
+        fits = sum(world.capacities[node] for node in serving) >= self.model.expert_bytes_total
+        complete = self.loaded and fits and len(stored) == EXPERTS
+        if complete:
+            self.disk.weights[self.model.digest] |= stored
+        obstacle = "too few nodes" if self.loaded and not complete else ""
+        self.feed(protocol.Coverage(self.loaded, complete, obstacle))
+
+    def _request_ended(self) -> None:
+        self._requests -= 1
+
+    def _prepare(self) -> None:
+        if self._proposal is None:
+            return
+        digest, weights, ready = self._proposal.model.digest, self.disk.weights, False
+        if self._share is not None:
+            peers = [node for node, one in self.machine.preparations().items() if one is not None and one.has_trunk]
+            reachable = [self.world.disks[node].weights[digest] for node in peers if self._reaches(node)]
+            if digest in weights:
+                wanted = sorted(set[int]().union(*reachable).intersection(self._share) - weights[digest])
+                weights[digest].update(wanted[:4])
+                ready = not wanted
+            elif reachable:
+                weights[digest] = set()
+        stored = pack_bitmap(weights.get(digest, ()))
+        capacity_bytes = self.world.capacities[self.name]
+        self.feed(
+            protocol.Prepared(Preparation(self._proposal.id, capacity_bytes, digest in weights, stored, 0, 0, ready))
+        )
+
+    def _reaches(self, node: NodeId) -> bool:
+        return self.world.nodes[node].process.alive and (node, self.name) not in self.world.network.cut
+
+    # -- the switching machine -----------------------------------------------------------------------------------------
+
+    def feed(self, event: SwitchEvent) -> None:
+        """Pass an event to the machine, check the result, and carry out the effects."""
+        assert self._mesh is not None
+        effects = self.machine.handle(event, self.process.now_s)
+        self._check_ledger(is_own=not isinstance(event, protocol.LedgerReceived))
+        for effect in effects:
+            match effect:
+                case protocol.Share(ledger, report):
+                    self._mesh.publish(ledger, report)
+                    self.process.after(0.05, self._save)  # a crash may come first
+                case protocol.Prepare(switch):
+                    self._proposal, self._share = switch, None
+                case protocol.Fetch(experts):
+                    self._share = experts
+                case protocol.Admit(requests):
+                    self._accepting, self._drain_s = requests, self.process.now_s
+                case protocol.Restart():
+                    timed_out = self.process.now_s >= self._drain_s + CONFIG.drain_s
+                    self._require(timed_out or not self._requests, "a run ends under its own request")
+                    self._later(0.0, self._end_run)
+        self._alarm.set()
+
+    def _save(self) -> None:
+        self.disk.ledger = self.machine.ledger
+
+    def _end_run(self) -> None:
+        assert self._mesh is not None
+        self.loaded = False
+        self._mesh.feed(Farewell())
+        self._later(0.3, self._begin_run)
+
+    def _check_ledger(self, *, is_own: bool) -> None:
+        before, ledger = self._ledger, self.machine.ledger
+        if ledger == before:
+            return
+        self._ledger = ledger
+        self._require(ledger.merged(before) == ledger, "the ledger has gone back")
+        assert ledger.latest is not None
+        self.world.stages[ledger.latest.stage] += 1
+        if is_own and ledger.loading is not None and ledger.loading != before.loading:
+            model, world = ledger.loading.model, self.world
+            nodes = [self.name, *self.machine.peers]
+            self._require(all(model.digest in world.disks[node].weights for node in nodes), "decided without a trunk")
+            stored = set[int]().union(*(world.disks[node].weights[model.digest] for node in nodes))
+            self._require(len(stored) == EXPERTS, "decided although experts are on no disk")
+            capacity_bytes = sum(world.capacities[node] for node in nodes)
+            self._require(capacity_bytes >= model.expert_bytes_total, "decided although the model does not fit")
+
+    def _require(self, holds: bool, otherwise: str) -> None:
+        if not holds:
+            raise InvariantError(f"{self.name} at {self.world.clock.now:.3f} s: {otherwise}")
+
+    # -- other nodes ---------------------------------------------------------------------------------------------------
+
+    def _view_changed(self) -> None:
+        assert self._mesh is not None
+        for node, view in list(self._mesh.gossip.view.nodes.items()):
+            if view.info is not None and view.info.model_digest != self.model.digest:
+                self._parted[node] = view.generation  # before its ledger is read, which is the worse order
+                self._mesh.feed(Parted(node, view.generation))
+        views = [view for node, view in self._mesh.gossip.view.nodes.items() if node != self.name]
+        self.feed(protocol.PeersChanged({view.node: view.switch for view in views}))
+        for view in views:
+            if view.ledger is not None:
+                self.feed(protocol.LedgerReceived(view.ledger))
+
+    def _greet(self) -> None:
+        """Send a hello to every member that is not present."""
+        assert self._mesh is not None
+        self._later(GREET_S, self._greet)
+        for peer in sorted(self.world.endpoints.keys() - self._mesh.gossip.view.nodes.keys()):
+            self._introduce(peer, is_answer=False)
+
+    def _introduce(self, peer: NodeId, *, is_answer: bool) -> None:
+        name, generation, model, ledger = self.name, self._generation, self.model, self.machine.ledger
+
+        def arrive(node: SwitchNode) -> None:
+            if node._mesh is None:
+                return
+            node.feed(protocol.LedgerReceived(ledger))
+            if model.digest == node.model.digest:
+                node._mesh.feed(Learned(name, generation, self.world.endpoints[name]))
+            if not is_answer:
+                node._introduce(name, is_answer=True)
+
+        self.world.send(name, peer, arrive)
+
+    def send(self, peer: NodeId, message: Message, *, must_be_connected: bool) -> None:
+        """Post a message of membership or gossip. A process that has ended or is paused sends nothing."""
+        name, generation, packed = self.name, self._generation, msgspec.msgpack.encode(message)
+
+        def arrive(node: SwitchNode) -> None:
+            if node._mesh is not None and generation > node._parted.get(name, -1):
+                received = Received(name, generation, msgspec.msgpack.decode(packed, type=type(message)))
+                (node._mesh.tell if isinstance(message, GOSSIP_MESSAGES) else node._mesh.feed)(received)
+
+        if not self.process.alive:
+            self._run.end()
+        elif not self.process.paused:
+            self.world.send(name, peer, arrive)
+
+    def _ignore(self, *_: object) -> None:
+        """Connections, and the news for the custody checker, play no part here."""
+
+    connect = disconnect = heard = farewell_said = yields = _ignore
+
+
+def run_switch_seed(seed: int, machine: type[SwitchMachine] = SwitchMachine) -> Counter[str]:
+    """Run one seed, and return how often a node's ledger entered each stage.
+
+    Raises:
+        InvariantError: One of the properties in the module's docstring does not hold.
+    """
+    world = SwitchWorld(seed, machine)
+    world.settle()
+    until_s = world.clock.now + FAULTS_S
+    while world.clock.now < until_s:
+        world.inject_fault()
+        world.clock.run_until(world.clock.now + world.rng.expovariate(1 / 2.5))
+    world.network.heal()
+    for name, node in world.nodes.items():
+        node.process.resume()
+        world.restart(name)
+    before = world.settle().model or FIRST
+    model = world.rng.choice((FIRST, SMALL, LARGE, HUGE))
+    world.use(world.rng.choice(sorted(world.nodes)), model)
+    after = world.settle().model or FIRST
+    if after != (before if model == HUGE else model):
+        raise InvariantError(f"after switching from {before.name} to {model.name}, the mesh serves {after.name}")
+    return world.stages

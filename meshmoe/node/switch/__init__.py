@@ -1,0 +1,1 @@
+"""Carries out model switches on a node. `meshmoe.switching` has the protocol."""

@@ -1,0 +1,407 @@
+"""Drives the switching state machine: feeds it gossip and commands, keeps its ledger on disk, and prepares models."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import trio
+
+from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, NotReadyError, RequestError
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.node.cluster.network import Network
+from meshmoe.node.instance.worker import Worker
+from meshmoe.node.mesh_model import RequestGate
+from meshmoe.node.model_history import HISTORY_FILE, ModelHistory, read_history, write_history
+from meshmoe.node.model_source import ModelSource, open_last_model, open_model
+from meshmoe.node.removal import note_custody
+from meshmoe.node.settings import NodeSettings
+from meshmoe.node.status import SwitchStatus
+from meshmoe.node.switch.preparing import Candidate, Preparer, describe, try_model
+from meshmoe.node.weights.transfer import UnitServer
+from meshmoe.switching.machine import (
+    DEFAULT,
+    Admit,
+    Coverage,
+    Drained,
+    Failed,
+    Fetch,
+    LedgerReceived,
+    ModelChosen,
+    PeersChanged,
+    Prepare,
+    Propose,
+    Restart,
+    RunStarted,
+    Share,
+    SwitchEffect,
+    SwitchEvent,
+    SwitchMachine,
+    Wake,
+)
+from meshmoe.switching.records import EXPERTS_MAX, Ledger, ModelRef, Switch, SwitchId
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 0.1
+"""The interval at which timers, requests and coverage are checked while a switch is in progress."""
+
+
+class SwitchDriver:
+    """Connects a `SwitchMachine` to each run of a node in turn.
+
+    Attributes:
+        machine: The state machine that makes the decisions.
+        gate: Counts the running requests, and stops new ones before a run ends.
+        worker: The current run's worker, which the node sets once the model is loaded.
+    """
+
+    def __init__(self, settings: NodeSettings, restart: Callable[[], None]) -> None:
+        """Read the history of earlier processes. ``restart`` ends the current run so that the next one can begin."""
+        self._settings, self._restart = settings, restart
+        self._history = read_history(settings.state_dir)
+        self._written: ModelHistory | None = self._history
+        self._has_file = (settings.state_dir / HISTORY_FILE).exists()
+        self.machine = SwitchMachine(DEFAULT, settings.node, self._history.ledger)
+        self.gate = RequestGate()
+        self.worker: Worker | None = None
+        self._network: Network | None = None
+        self._source: ModelSource | None = None
+        self._candidate: Candidate | None = None
+        self._preparer: Preparer | None = None
+        self._proposal: Switch | None = None
+        self._preparing = trio.CancelScope()
+        self._events: deque[SwitchEvent] = deque()
+        self._changed, self._writing = trio.Event(), trio.Lock()
+        self._logged = self.ledger.latest
+        self._checking: SwitchStatus | None = None
+        self._paused = False
+
+    @property
+    def ledger(self) -> Ledger:
+        """This node's copy of the mesh's ledger."""
+        return self.machine.ledger
+
+    @property
+    def history(self) -> ModelHistory:
+        """The ledger, and the models that this node has seen."""
+        return msgspec.structs.replace(self._history, ledger=self.ledger)
+
+    # -- the machine ---------------------------------------------------------------------------------------------------
+
+    def feed(self, event: SwitchEvent) -> None:
+        """Pass an event to the machine and carry out its effects. Events that those cause are handled afterwards."""
+        if self._paused:
+            return
+        self._events.append(event)
+        if len(self._events) > 1:
+            return
+        try:
+            while self._events:
+                for effect in self.machine.handle(self._events[0], trio.current_time()):
+                    self._carry_out(effect)
+                self._events.popleft()
+        finally:
+            self._events.clear()
+
+    def receive(self, ledger: Ledger | None) -> None:
+        """Merge the ledger from a member's handshake message."""
+        if ledger is not None:
+            self.feed(LedgerReceived(ledger))
+
+    def _carry_out(self, effect: SwitchEffect) -> None:
+        match effect:
+            case Share(ledger, report):
+                self._note(ledger)
+                if self._network is not None and ledger.latest is not None:
+                    self._network.gossip.publish(ledger, report)
+                self._changed.set()
+            case Prepare(switch):
+                if self._preparer is not None:
+                    self._candidate = self._preparer.candidate or self._candidate
+                self._proposal, self._preparer = switch, None
+                self._preparing.cancel()
+            case Fetch(experts):
+                if self._preparer is not None:
+                    self._preparer.fetch(experts)
+            case Admit(requests):
+                self.gate.accepting = requests
+            case Restart():
+                self._restart()
+
+    def _note(self, ledger: Ledger) -> None:
+        """Log a switch's new stage, and learn the names of the mesh's models."""
+        switch = ledger.latest
+        if switch is None or switch == self._logged:
+            return
+        self._logged = switch
+        logger.log(logging.WARNING if switch.failure else logging.INFO, "%s", _story(switch))
+        for ref in (switch.previous, switch.model) if ledger.decided is switch else ():
+            known = self._history.of_digest(ref.digest)
+            if known is None or (ref.hub_name and not known.ref.hub_name):
+                self._history = self._history.with_model(ref)
+
+    async def run(self) -> None:
+        """Keep the history on disk and wake the machine, through all runs, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._poll)
+            while True:
+                await self._changed.wait()
+                self._changed = trio.Event()
+                await self.save()
+
+    async def _poll(self) -> None:
+        while True:
+            switching = self.ledger.preparing or self.ledger.loading or not self.gate.accepting
+            await trio.sleep(POLL_S if switching else 10 * POLL_S)
+            if not self.gate.accepting and self.gate.is_idle:
+                self.feed(Drained())
+            self.feed(self._coverage() if self.ledger.loading is not None else Wake())
+            if self._candidate is not None and self._candidate.source.manifest.model_digest not in self.ledger.needed():
+                self._candidate = None  # lets `meshmoe model rm` delete it
+
+    def _coverage(self) -> Coverage:
+        network, worker = self._network, self.worker
+        if network is None:
+            return Coverage(None)
+        fetched_bytes = sum(one.done_bytes for one in network.unit_client.transfers.values())
+        if worker is None:
+            return Coverage((self._source is not None, fetched_bytes))
+        lacking, obstacle = worker.coverage.lacking(), ""
+        views = [view for node, view in network.gossip.view.nodes.items() if node != self._settings.node]
+        if lacking and all(view.info is not None and view.info.state != "starting" for view in views):
+            problem = worker.problem()
+            if problem is None:
+                obstacle = f"no running node has {len(lacking)} of its experts"
+            elif isinstance(problem, CapacityError):
+                obstacle = str(problem)
+        return Coverage((len(lacking), fetched_bytes, worker.pool.used_bytes), not lacking, obstacle)
+
+    async def save(self) -> None:
+        """Write the history if it has changed. A mesh that has never switched gets no file."""
+        async with self._writing:
+            history = self.history
+            if history == self._written or not (self._has_file or history.ledger.latest is not None):
+                return
+            try:
+                await trio.to_thread.run_sync(write_history, self._settings.state_dir, history)
+            except MeshmoeError as error:
+                logger.error("%s: after a restart, this node depends on its peers to know the mesh's model", error)
+            self._written, self._has_file = history, True
+
+    # -- runs ----------------------------------------------------------------------------------------------------------
+
+    def forget_ledger(self) -> None:
+        """Drop the ledger of a mesh that this node is not going back to. The file is kept until `joined`."""
+        self.machine = SwitchMachine(DEFAULT, self._settings.node, Ledger())
+        self._history = self._written = msgspec.structs.replace(self._history, ledger=Ledger())
+
+    async def joined(self) -> None:
+        """Write the ledger of the mesh that this node is now in, replacing that of any other."""
+        self._written = None
+        await self.save()
+
+    def pause(self) -> None:
+        """Take no further part in switches, because the node is leaving."""
+        self._paused = True
+        self._preparing.cancel()
+
+    async def follow(self, network: Network) -> None:
+        """Exchange ledgers and reports over a run's network, until cancelled."""
+        self._network = network
+        if self.ledger.latest is not None:
+            network.gossip.publish(self.ledger, self.machine.report)
+        while True:
+            views = [view for node, view in network.gossip.view.nodes.items() if node != self._settings.node]
+            staying = [view for view in views if view.info is None or view.info.state != "leaving"]
+            reports = {view.node: view.switch for view in staying}
+            if reports != self.machine.peers:
+                self.feed(PeersChanged(reports))
+            for view in views:
+                if view.ledger != self.ledger:
+                    self.receive(view.ledger)
+            await network.gossip.changes.wait()
+
+    async def serve(self, network: Network, server: UnitServer, source: ModelSource) -> None:
+        """Prepare for each proposal while a run has this model, until cancelled."""
+        self._source, self._candidate = source, None
+        self.feed(ModelChosen(source.manifest.model_digest))
+        while True:
+            with trio.CancelScope() as self._preparing:
+                if (switch := self._proposal) is not None and not self._paused:
+                    await self._prepare(network, server, switch, source)
+                await trio.sleep_forever()
+
+    async def _prepare(self, network: Network, server: UnitServer, switch: Switch, current: ModelSource) -> None:
+        in_service = switch.model.digest == current.manifest.model_digest
+        candidate = Candidate(current) if in_service else await self._find(switch.model)
+        await trio.lowlevel.checkpoint()
+        self._preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed)
+        await self._preparer.run(candidate, self.worker, in_service=in_service)
+
+    def end_run(self) -> None:
+        """Let go of a run that has ended, and reset the machine for the next."""
+        if self._preparer is not None:
+            self._candidate = self._preparer.candidate or self._candidate
+        self._network = self._source = self.worker = self._preparer = self._proposal = None
+        self.gate.accepting = True
+        self.feed(RunStarted())
+
+    # -- models on this node -------------------------------------------------------------------------------------------
+
+    async def remember(self, source: ModelSource, loaded: LoadedModel | None = None) -> None:
+        """Add a model to the history, and protect its files for as long as the mesh needs them."""
+        digest, known = source.manifest.model_digest, self._history.of_digest(source.manifest.model_digest)
+        ref = known.ref if known is not None and loaded is None else describe(source, loaded)
+        self._history = self._history.with_model(ref, source.path)
+        self._changed.set()
+        if source.path is not None:
+            await trio.to_thread.run_sync(note_custody, source.path, self._settings.state_dir, digest)
+
+    async def open_known(self, model: ModelRef) -> ModelSource | None:
+        """Open one of the mesh's models from this machine's disk. Returns None if its trunk must come from peers."""
+        candidate = await self._find(model)
+        if candidate is None:
+            return None
+        weights = candidate.source.source
+        whole = not isinstance(weights, PartialStore) or len(weights.stored_experts()) == len(weights.layout.experts())
+        return replace(candidate.source, name=model.name, whole=whole)
+
+    async def _find(self, model: ModelRef) -> Candidate | None:
+        if self._candidate is not None and self._candidate.source.manifest.model_digest == model.digest:
+            return self._candidate
+        known = self._history.of_digest(model.digest)
+        if known is not None and known.path:
+            try:
+                source = await open_model(Path(known.path), self._settings.cache_dir, lambda *_: None)
+                if source.manifest.model_digest == model.digest:
+                    return Candidate(source)
+                logger.info("%s holds other weights than when it was %s", known.path, model.name)
+            except (MeshmoeError, OSError) as error:
+                logger.info("the files of %s are gone from this machine: %s", model.name, error)
+        stored = await open_last_model(self._settings, model.digest)
+        return Candidate(stored) if stored is not None else None
+
+    # -- for the API ---------------------------------------------------------------------------------------------------
+
+    async def use(self, model: Path | ModelRef, *, forced: bool = False) -> tuple[str, bool]:
+        """Switch the mesh to a model, and wait for the outcome. After the proposal, cancelling only ends the wait.
+
+        Args:
+            model: Its files on this machine, or a model that the mesh has served before.
+            forced: Whether to skip the check of the mesh's memory.
+
+        Returns:
+            The model's name, and whether there was a switch. Asking for the current model cancels a pending switch.
+
+        Raises:
+            MeshmoeError: The model cannot be used, or the switch has failed or was overtaken by another.
+        """
+        self._require_run()
+        ref = await self._check(model) if isinstance(model, Path) else model
+        previous = self.ledger.model or self._require_run()
+        if ref.digest != previous.digest:
+            self._require_run()
+            if ref.experts > EXPERTS_MAX:
+                raise CheckpointError(f"{ref.name} has more than {EXPERTS_MAX} experts: use `meshmoe join --new-mesh`")
+            self.feed(Propose(ref, previous, time.time_ns() // 1_000_000, forced))
+            switch = self.ledger.proposed
+        else:
+            if (pending := self.ledger.preparing) is not None:
+                self.feed(Failed(pending.id, f"it was cancelled on {self._settings.node}"))
+            ref, switch = previous, self.ledger.loading
+        if switch is not None:
+            await self._outcome(switch.id, ref)
+        await self.save()
+        return ref.name, switch is not None
+
+    def _require_run(self) -> ModelRef:
+        """Return the current run's model, or refuse a command that comes while there is none."""
+        known = self._history.of_digest(self._source.manifest.model_digest) if self._source is not None else None
+        if known is None or self._paused:
+            what = "leaving the mesh: use another node" if self._paused else "starting: try again in a moment"
+            raise NotReadyError(f"node {self._settings.node} is {what}")
+        return known.ref
+
+    async def _check(self, path: Path) -> ModelRef:
+        """Open a model, compute its digests and load it on trial."""
+        if self._checking is not None:
+            raise RequestError(f"this node is checking {self._checking.model}: try again afterwards", http_status=409)
+        previous = self._require_run()
+        checking = SwitchStatus(model=path.name, previous=previous.name, by=self._settings.node, stage="checking")
+
+        def progress(_what: str, done_bytes: int, total_bytes: int) -> None:
+            checking.done_bytes, checking.total_bytes = done_bytes, total_bytes
+
+        self._checking = checking
+        try:
+            if self._source is not None and isinstance(self._source.source, PartialStore) and self._source.path == path:
+                return previous  # this process has the store locked
+            source = await open_model(path, self._settings.cache_dir, progress)
+            if source.manifest.model_digest == previous.digest:
+                await self.remember(source)
+                return previous
+            ref, arithmetic = await trio.to_thread.run_sync(try_model, self._settings, source)
+            self._history = self._history.with_model(ref, path)
+            await self.remember(source)
+            self._candidate = Candidate(source, arithmetic)
+            return ref
+        finally:
+            self._checking = None
+
+    async def _outcome(self, switch_id: SwitchId, model: ModelRef) -> None:
+        """Wait until this node serves the model of a switch, or of a later one that has the same model."""
+        while True:
+            ledger = self.ledger
+            switch = next((one for one in (ledger.decided, ledger.proposed) if one and one.id == switch_id), None)
+            switch = switch or ledger.latest
+            assert switch is not None
+            if switch.model.digest != model.digest:
+                raise MeshmoeError(f"{switch.by} has asked for {switch.model.name} meanwhile, which takes precedence")
+            if switch.failure:
+                raise (CapacityError if "capacity" in switch.failure else MeshmoeError)(_story(switch))
+            if self._paused:
+                raise NotReadyError(f"node {self._settings.node} is leaving: see `meshmoe status` on another node")
+            is_running = self.machine.report.model_digest == model.digest
+            if switch.stage == "held" and is_running and self.worker is not None and self.worker.problem() is None:
+                return
+            await trio.sleep(POLL_S)
+
+    def status(self) -> SwitchStatus | None:
+        """Describe the switch that is in progress, or else the last one."""
+        switch = self.ledger.loading or self.ledger.latest
+        if self._checking is not None or switch is None:
+            return self._checking and msgspec.structs.replace(self._checking)
+        status = SwitchStatus(
+            model=switch.model.name,
+            previous=switch.previous.name,
+            by=switch.by,
+            stage=switch.stage,
+            failure=switch.failure,
+        )
+        if not self.gate.accepting and not switch.failure:
+            status.stage, status.waiting_for = "draining", list(self.machine.busy_nodes())
+        elif switch.stage == "preparing":
+            everyone = self.machine.preparations()
+            status.done_bytes = sum(one.done_bytes for one in everyone.values() if one is not None)
+            status.total_bytes = sum(one.total_bytes for one in everyone.values() if one is not None)
+            status.waiting_for = [node for node, one in everyone.items() if one is None or not one.ready]
+        return status
+
+
+def _story(switch: Switch) -> str:
+    """Describe a switch's stage in one line."""
+    new, old = switch.model.name, switch.previous.name
+    return {
+        "preparing": f"{switch.by} asks to switch from {old} to {new}: preparing",
+        "refused": f"the mesh keeps {old} and does not switch to {new}: {switch.failure}",
+        "loading": f"the mesh switches from {old} to {new}",
+        "reverted": f"the mesh returns to {old}, because {new} could not be loaded: {switch.failure}",
+        "held": f"the mesh serves {new}",
+    }[switch.stage]

@@ -1,0 +1,279 @@
+"""Prepares a node for another model while it serves the current one: estimate memory, fetch weights, load on trial."""
+
+from __future__ import annotations
+
+import gc
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+import msgspec
+import trio
+
+from meshmoe.core.errors import CapacityError, CheckpointError, JoinError, MeshmoeError, PeerError, cause
+from meshmoe.core.ids import NodeId
+from meshmoe.core.resources import memory
+from meshmoe.core.units import format_size
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.gossip.messages import pack_bitmap
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.unit_names import UnitName
+from meshmoe.node.cluster.compatibility import arithmetic_of
+from meshmoe.node.cluster.network import Network
+from meshmoe.node.instance.worker import Worker
+from meshmoe.node.model_source import ModelSource, fetch_model, load_for_node
+from meshmoe.node.paths import MODELS
+from meshmoe.node.settings import MEMORY_SHARE, NodeSettings
+from meshmoe.node.weights.transfer import UnitClient, UnitServer
+from meshmoe.switching.machine import Failed, Prepared, SwitchEvent, SwitchMachine
+from meshmoe.switching.records import TEXT_CHARS_MAX, ModelRef, Preparation, Switch
+from meshmoe.transport.messages import Welcome
+
+logger = logging.getLogger(__name__)
+
+REPORT_S = 0.5
+"""The interval between progress reports, and between attempts to get the trunk."""
+
+EXPERTS_AT_ONCE = 4
+"""Experts that are fetched concurrently, so that the link stays busy while one is verified and written."""
+
+TRIAL_MEMORY_FACTOR = 2
+"""A trial load is skipped unless this many times the trunk's size is free, so that it cannot starve the old model."""
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A model that this node may serve next.
+
+    Attributes:
+        source: Its weights, which include the trunk.
+        arithmetic: How this node computes it; empty if the trial load was skipped, and None before it.
+    """
+
+    source: ModelSource
+    arithmetic: str | None = None
+
+
+def describe(source: ModelSource, loaded: LoadedModel | None = None) -> ModelRef:
+    """Describe a model. Unless it is ``loaded``, the experts' sizes in memory are taken to be those on disk."""
+    weights = source.source
+    sizes = [loaded.expert_bytes[one.layer] if loaded else weights.expert_bytes(one) for one in weights.experts()]
+    return ModelRef(
+        digest=source.manifest.model_digest,
+        name=source.name[:TEXT_CHARS_MAX],
+        hub_name=(source.hub_name or source.origin.rpartition("@")[0])[:TEXT_CHARS_MAX],
+        manifest_bytes=len(source.manifest.encode()),
+        encoder_digest=source.encoder_digest or None,
+        trunk_bytes=weights.trunk_bytes - weights.table_bytes,
+        experts=len(sizes),
+        expert_bytes_total=sum(sizes),
+        expert_bytes_max=max(sizes),
+    )
+
+
+def try_model(settings: NodeSettings, source: ModelSource) -> tuple[ModelRef, str]:
+    """Load a model's trunk on the CPU with this node's options, and drop it again. Blocks.
+
+    Returns:
+        The model's description and this node's arithmetic for it, which is empty if there was no memory for the trial.
+
+    Raises:
+        CheckpointError: This node cannot run the model.
+    """
+    ref = describe(source)
+    if TRIAL_MEMORY_FACTOR * ref.trunk_bytes > memory().available_bytes:
+        logger.info("there is too little free memory to load %s on trial", source.name)
+        return ref, ""
+    loaded = load_for_node(settings, source, trial=True)
+    found = describe(source, loaded), arithmetic_of(settings, loaded)[:TEXT_CHARS_MAX]
+    del loaded
+    gc.collect()  # modules refer to each other, and the trunk is large
+    return found
+
+
+def capacity_for(model: ModelRef, settings: NodeSettings, worker: Worker | None) -> int:
+    """Estimate the memory that this node will have for a model's experts once it has dropped the current model.
+
+    Raises:
+        CapacityError: The node could not take part in serving the model.
+    """
+    free_bytes, gpu_bytes = memory().available_bytes, 0
+    if worker is not None:
+        weights, gpu = worker.model.source, worker.engine.backend.gpu
+        free_bytes += weights.trunk_bytes - weights.table_bytes if weights is not None else 0
+        free_bytes += 0 if worker.maps_experts else worker.pool.used_bytes  # mapped files count as available already
+        gpu_bytes = gpu.room_bytes if gpu is not None else 0
+    if model.trunk_bytes > free_bytes:
+        raise CapacityError(
+            f"its trunk needs {format_size(model.trunk_bytes)} of memory, and only {format_size(free_bytes)} would "
+            "be free: stop this node, or choose a smaller model"
+        )
+    if settings.capacity is not None:
+        capacity_bytes = settings.capacity.resolve(model.expert_bytes_total)
+    else:
+        capacity_bytes = max(0, int(free_bytes * MEMORY_SHARE) - model.trunk_bytes) + gpu_bytes
+    if capacity_bytes < model.expert_bytes_max:
+        raise CapacityError(
+            f"a capacity of {format_size(capacity_bytes)} is too small for one of its experts "
+            f"({format_size(model.expert_bytes_max)}): stop this node, or give it more with --capacity"
+        )
+    return min(capacity_bytes, model.expert_bytes_total)
+
+
+class Preparer:
+    """One node's work for one proposal. All weights come from peers, so that the hub sends each byte only once.
+
+    Attributes:
+        candidate: The proposed model on this node; None until it has the trunk.
+    """
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        network: Network,
+        server: UnitServer,
+        switch: Switch,
+        machine: SwitchMachine,
+        feed: Callable[[SwitchEvent], None],
+    ) -> None:
+        """Create the preparer.
+
+        Args:
+            settings: The node's settings.
+            network: The connection to peers.
+            server: Sends this node's weights to peers.
+            switch: The proposal.
+            machine: Knows which peers have which weights.
+            feed: Delivers progress and failure to the machine.
+        """
+        self._settings, self._network, self._server = settings, network, server
+        self._switch, self._machine, self._feed = switch, machine, feed
+        self._client = UnitClient(network.messenger, network.calls, network.peers.observe_transfer, switch.model.digest)
+        self._state = Preparation(switch.id, 0)
+        self._share: Sequence[int] = ()
+        self._may_fetch = trio.Event()
+        self._done_bytes = 0
+        self.candidate: Candidate | None = None
+
+    def fetch(self, share: Sequence[int]) -> None:
+        """Start fetching the trunk and these experts, now that the model is known to fit the mesh."""
+        self._share = share
+        self._may_fetch.set()
+
+    async def run(self, candidate: Candidate | None, worker: Worker | None, *, in_service: bool) -> None:
+        """Prepare, and then keep the weights available to peers until cancelled.
+
+        Args:
+            candidate: What this node already has of the model.
+            worker: The current model, whose memory will be free.
+            in_service: Whether the proposed model is the current one, whose store only custody may write to.
+        """
+        try:
+            self._report(
+                capacity_bytes=capacity_for(self._switch.model, self._settings, worker), **self._has(candidate)
+            )
+            await self._may_fetch.wait()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._report_progress)
+                candidate = await self._prepare(candidate, nursery, in_service=in_service)
+                nursery.cancel_scope.cancel()
+            self._report(ready=True, done_bytes=self._state.total_bytes, **self._has(candidate))
+            await trio.sleep_forever()
+        except Exception as group:  # whatever is wrong with the new model, the old one must keep serving
+            error = cause(group)
+            what = str(error) if isinstance(error, MeshmoeError) else f"{type(error).__name__}: {error}"
+            self._feed(Failed(self._switch.id, f"on {self._settings.node}, {what}"))
+        finally:
+            self._server.withdraw(self._switch.model.digest)
+
+    async def _prepare(self, candidate: Candidate | None, nursery: trio.Nursery, *, in_service: bool) -> Candidate:
+        model = self._switch.model
+        if candidate is None:
+            self._report(total_bytes=model.trunk_bytes + len(self._share) * model.expert_bytes_total // model.experts)
+            candidate = Candidate(await self._fetch_trunk(nursery))
+            self._done_bytes = candidate.source.source.trunk_bytes
+            self._report(**self._has(candidate))
+        if candidate.arithmetic is None and not in_service:
+            _, arithmetic = await trio.to_thread.run_sync(try_model, self._settings, candidate.source)
+            candidate = replace(candidate, arithmetic=arithmetic)
+            self._report(**self._has(candidate))
+        store = candidate.source.source
+        if isinstance(store, PartialStore) and not in_service:
+            await self._fetch_experts(store)
+        return candidate
+
+    def _has(self, candidate: Candidate | None) -> dict[str, object]:
+        """Offer a candidate's weights to peers, and return the fields of the report that describe them."""
+        self.candidate = candidate
+        if candidate is None:
+            return {}
+        weights = candidate.source.source
+        self._server.offer(self._switch.model.digest, weights)
+        stored = pack_bitmap(number for number, expert in enumerate(weights.experts()) if weights.has_expert(expert))
+        return {"has_trunk": True, "stored": stored, "arithmetic": candidate.arithmetic or ""}
+
+    def _report(self, **changes: object) -> None:
+        self._state = msgspec.structs.replace(self._state, **changes)
+        self._feed(Prepared(self._state))
+
+    async def _report_progress(self) -> None:
+        while True:
+            await trio.sleep(REPORT_S)
+            done_bytes = self._done_bytes + sum(one.done_bytes for one in self._client.transfers.values())
+            self._report(done_bytes=min(done_bytes, self._state.total_bytes))
+
+    def _peers_with(self, has: Callable[[Preparation], object]) -> list[NodeId]:
+        found = [node for node, one in self._machine.preparations().items() if one is not None and has(one)]
+        return self._network.peers.nearest_first(node for node in found if node != self._settings.node)
+
+    async def _fetch_trunk(self, nursery: trio.Nursery) -> ModelSource:
+        """Fetch the manifest, the small files and the trunk. The machine ends the attempts if no peer has them."""
+        model, network = self._switch.model, self._network
+        described = Welcome(
+            node=self._switch.by,
+            generation=0,
+            endpoints=network.endpoints,
+            software="",
+            model_digest=model.digest,
+            model_name=model.name,
+            manifest_bytes=model.manifest_bytes,
+            encoder_digest=model.encoder_digest,
+        )
+
+        def peers() -> list[NodeId]:
+            return self._peers_with(lambda one: one.has_trunk)
+
+        while True:
+            try:
+                source = await fetch_model(described, self._settings.state_dir / MODELS, self._client, peers, nursery)
+            except JoinError as error:
+                logger.debug("fetching %s: %s", model.name, error)
+                await trio.sleep(REPORT_S)
+                continue
+            if len(source.source.layout.experts()) != model.experts:
+                raise CheckpointError(f"{model.name} has other experts than {self._switch.by} reported")
+            return source
+
+    async def _fetch_experts(self, store: PartialStore) -> None:
+        """Fetch this node's share. Experts that no peer supplies are left out, and the machine sees them missing."""
+        experts = list(store.experts())
+        wanted = [number for number in self._share if number < len(experts) and not store.has_expert(experts[number])]
+        self._report(total_bytes=self._done_bytes + sum(store.expert_bytes(experts[number]) for number in wanted))
+
+        async def fetch_some(numbers: Iterator[int]) -> None:
+            for number in numbers:
+
+                def peers(number: int = number) -> list[NodeId]:
+                    return self._peers_with(lambda one: int.from_bytes(one.stored, "little") >> number & 1)
+
+                try:
+                    if peers():
+                        await self._client.fetch(store, UnitName.of_expert(experts[number]), peers)
+                except PeerError as error:
+                    logger.info("%s", error)
+                self._done_bytes += store.expert_bytes(experts[number])
+
+        remaining = iter(wanted)
+        async with trio.open_nursery() as nursery:
+            for _ in range(EXPERTS_AT_ONCE):
+                nursery.start_soon(fetch_some, remaining)

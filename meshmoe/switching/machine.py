@@ -1,0 +1,415 @@
+"""The state machine with which a mesh switches its model. It does no I/O, and every node runs the same steps.
+
+    preparing   The old model serves. Each node reports its capacity. If the sum is enough, each fetches the trunk and a
+                share of the experts to its disk, and loads the trunk on trial.
+      -> refused     by any node: too little memory, a node cannot load the model, weights are missing, or no progress
+      -> loading     by any node that sees every present node ready, and every expert on some node's disk
+    loading     Each node stops accepting requests. When no node has any running, each starts a new run with the new
+                model. The old weights and claims stay on disk.
+      -> reverted    by any node that cannot load the model, or sees that the mesh cannot hold it: all return
+      -> held        by any node that sees every expert in some node's memory
+
+A *run* is what other nodes see as one generation of a node, and it has one model from beginning to end. So a node never
+mixes the holdings, claims or hidden states of two models. A node that was away merges the ledger on its return, finds
+that its run has the wrong model, and takes the same way from ``loading``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from meshmoe.core.ids import NodeId
+from meshmoe.core.units import format_size
+from meshmoe.switching.records import TEXT_CHARS_MAX, Ledger, ModelRef, Preparation, Switch, SwitchId, SwitchReport
+
+
+@dataclass(frozen=True, slots=True)
+class SwitchConfig:
+    """The protocol's time limits.
+
+    Attributes:
+        refuse_s: How long memory or weights must be missing before a proposal is refused. With less, a node that has
+            just restarted would refuse before it has seen the others.
+        revert_s: How long the mesh must be unable to hold the new model before it returns to the old one. With more, a
+            node that crashed has longer to come back, but requests get 503 for longer.
+        stall_s: How long a switch may make no visible progress. It must cover loading a large trunk on a slow machine.
+        drain_s: How long running requests may delay the switch. New requests get 503 meanwhile.
+    """
+
+    refuse_s: float = 5.0
+    revert_s: float = 30.0
+    stall_s: float = 300.0
+    drain_s: float = 300.0
+
+
+DEFAULT = SwitchConfig()
+
+FILES_MISSING = "no running node has"
+"""Begins each reason to refuse that a download would remove."""
+
+
+# -- events ------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Propose:
+    """A user asks this node to switch the mesh from ``previous`` to ``model``. ``wall_ms`` is the Unix time."""
+
+    model: ModelRef
+    previous: ModelRef
+    wall_ms: int
+    forced: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class LedgerReceived:
+    """A member's ledger has arrived, by gossip or in the join handshake."""
+
+    ledger: Ledger
+
+
+@dataclass(frozen=True, slots=True)
+class PeersChanged:
+    """The other present nodes, each with its report, or None if it has not published one."""
+
+    reports: Mapping[NodeId, SwitchReport | None]
+
+
+@dataclass(frozen=True, slots=True)
+class RunStarted:
+    """A new run has begun, without peers or requests."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelChosen:
+    """The run has settled on its model."""
+
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
+class Prepared:
+    """This node has made progress on a proposal."""
+
+    preparation: Preparation
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """This node cannot prepare for a switch or load its model, or a user has cancelled it."""
+
+    switch: SwitchId
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Drained:
+    """This node's last request has ended after `Admit` stopped new ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class Coverage:
+    """How much of the run's model the mesh holds.
+
+    Attributes:
+        progress: Any value that changes while the node fetches or loads.
+        complete: Whether every expert is in some node's memory.
+        obstacle: Why the present nodes can never hold all experts, or empty if they may.
+    """
+
+    progress: object
+    complete: bool = False
+    obstacle: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Wake:
+    """The time from `SwitchMachine.next_deadline` has come."""
+
+
+SwitchEvent = (
+    Propose | LedgerReceived | PeersChanged | RunStarted | ModelChosen | Prepared | Failed | Drained | Coverage | Wake
+)
+
+
+# -- effects -----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """Write the ledger to disk if it has changed, and publish both values. Peers repair a write that is lost."""
+
+    ledger: Ledger
+    report: SwitchReport
+
+
+@dataclass(frozen=True, slots=True)
+class Prepare:
+    """Stop any earlier preparation. If there is a proposal, report capacity and stored weights for it."""
+
+    switch: Switch | None
+
+
+@dataclass(frozen=True, slots=True)
+class Fetch:
+    """Fetch the trunk and these experts, in their numbering layer by layer, and report when ready."""
+
+    experts: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Admit:
+    """Start or stop accepting requests. After stopping, report `Drained`."""
+
+    requests: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """End this run, failing any requests that remain, and start one with the ledger's model."""
+
+
+SwitchEffect = Share | Prepare | Fetch | Admit | Restart
+
+
+class _Timer:
+    """Measures for how long a value has been the same. None stops it."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s = limit_s
+        self._value: object = None
+        self.due_s = math.inf
+
+    def has_lasted(self, value: object, now: float) -> bool:
+        """Record the current value, and return whether it has been there for the whole limit."""
+        if value != self._value:
+            self._value = value
+            self.due_s = math.inf if value is None else now + self._limit_s
+        return now >= self.due_s
+
+
+class SwitchMachine:
+    """One node's part in switching the mesh's model. It lives as long as the process, through all its runs.
+
+    Attributes:
+        ledger: This node's copy of the ledger.
+        peers: The reports of the other present nodes.
+    """
+
+    def __init__(self, config: SwitchConfig, node: NodeId, ledger: Ledger) -> None:
+        """Start from the ledger on disk."""
+        self._config, self._node = config, node
+        self.ledger = ledger
+        self._shared: Share | None = None
+        self._reset_run()
+        # The command that made this proposal has reported an error, so the switch must not happen by surprise later.
+        if (own := ledger.preparing) is not None and own.by == node:
+            self._fail(own.id, f"{node} stopped during the switch")
+
+    def _reset_run(self) -> None:
+        self.peers: Mapping[NodeId, SwitchReport | None] = {}
+        self._model_digest: str | None = None
+        self._preparing: SwitchId | None = None
+        self._preparation: Preparation | None = None
+        self._coverage = Coverage(progress=0)
+        self._fetching = self._draining = self._drained = self._restarting = False
+        self._shared = None
+        config = self._config
+        self._unfit, self._prepare_stalled = _Timer(config.refuse_s), _Timer(config.stall_s)
+        self._unheld, self._load_stalled = _Timer(config.revert_s), _Timer(config.stall_s)
+        self._drain = _Timer(config.drain_s)
+
+    @property
+    def report(self) -> SwitchReport:
+        """This node's own report."""
+        return SwitchReport(self._model_digest, self._drained, self._preparation)
+
+    def preparations(self) -> dict[NodeId, Preparation | None]:
+        """Return each present node's progress on the current proposal by name, or None if it has reported none."""
+        reports = {**self.peers, self._node: self.report}
+        found = {node: report.preparation if report is not None else None for node, report in sorted(reports.items())}
+        return {node: one if one is not None and one.switch == self._preparing else None for node, one in found.items()}
+
+    def busy_nodes(self) -> list[NodeId]:
+        """Return the present nodes that may still have requests running on this run's model."""
+        return [
+            node
+            for node, report in sorted({**self.peers, self._node: self.report}.items())
+            if report is not None and report.model_digest == self._model_digest and not report.drained
+        ]
+
+    def next_deadline(self) -> float:
+        """When to `Wake` next."""
+        timers = self._unfit, self._prepare_stalled, self._unheld, self._load_stalled, self._drain
+        return min(timer.due_s for timer in timers)
+
+    def handle(self, event: SwitchEvent, now: float) -> list[SwitchEffect]:
+        """Handle one event at ``now``, in monotonic seconds, and return the effects to carry out in order."""
+        self._take_in(event)
+        out: list[SwitchEffect] = []
+        self._judge_loading(now)
+        self._follow_proposal(out)
+        self._judge_proposal(now, out)
+        self._follow_proposal(out)
+        self._follow_decision(now, out)
+        share = Share(self.ledger, self.report)
+        if share != self._shared:
+            self._shared = share
+            out.insert(0, share)
+        return out
+
+    def _take_in(self, event: SwitchEvent) -> None:
+        match event:
+            case Propose(model, previous, wall_ms, forced):
+                latest = self.ledger.latest
+                number = max(wall_ms, latest.number + 1 if latest is not None else 0)
+                self._record(Ledger(proposed=Switch(number, self._node, model, previous, forced)))
+            case LedgerReceived(ledger):
+                self._record(ledger)
+            case PeersChanged(reports):
+                self.peers = reports
+            case RunStarted():
+                self._reset_run()
+            case ModelChosen(digest):
+                self._model_digest = digest
+            case Prepared(preparation):
+                if preparation.switch == self._preparing:
+                    self._preparation = preparation
+            case Failed(switch, reason):
+                self._fail(switch, reason)
+            case Drained():
+                self._drained = self._draining
+            case Coverage():
+                self._coverage = event
+            case Wake():
+                pass
+
+    def _record(self, ledger: Ledger) -> None:
+        self.ledger = self.ledger.merged(ledger)
+
+    def _fail(self, switch: SwitchId, reason: str) -> None:
+        failure = reason if len(reason) <= TEXT_CHARS_MAX else f"{reason[:90]} ... {reason[95 - TEXT_CHARS_MAX :]}"
+        if (proposed := self.ledger.preparing) is not None and proposed.id == switch:
+            self._record(Ledger(proposed=replace(proposed, stage="refused", failure=failure)))
+        elif (decided := self.ledger.loading) is not None and decided.id == switch:
+            self._record(Ledger(replace(decided, stage="reverted", failure=failure)))
+
+    # -- before the decision -------------------------------------------------------------------------------------------
+
+    def _follow_proposal(self, out: list[SwitchEffect]) -> None:
+        """Prepare for the latest proposal. One that arrives while a model is loading waits for the outcome of that."""
+        proposal = self.ledger.preparing if self.ledger.loading is None and self._has_right_model() else None
+        switch = proposal.id if proposal is not None else None
+        if switch != self._preparing:
+            self._preparing, self._preparation, self._fetching = switch, None, False
+            self._unfit, self._prepare_stalled = _Timer(self._config.refuse_s), _Timer(self._config.stall_s)
+            out.append(Prepare(proposal))
+
+    def _judge_proposal(self, now: float, out: list[SwitchEffect]) -> None:
+        proposal = self.ledger.preparing
+        if proposal is None or proposal.id != self._preparing:
+            return
+        everyone = self.preparations()
+        reported = {node: one for node, one in everyone.items() if one is not None}
+        late = [node for node, one in everyone.items() if one is None or not one.ready]
+        all_reported = len(reported) == len(everyone)
+        obstacle = _obstacle(proposal, reported) if all_reported else ""
+        if self._unfit.has_lasted(True if obstacle else None, now):
+            self._fail(proposal.id, obstacle)
+        elif self._prepare_stalled.has_lasted(reported, now):
+            self._fail(proposal.id, obstacle or f"no progress for {self._config.stall_s:.0f} s on {', '.join(late)}")
+        elif obstacle or not all_reported:
+            return
+        elif not late:
+            previous = self.ledger.model or proposal.previous
+            self._record(Ledger(replace(proposal, stage="loading", previous=previous)))
+        elif not self._fetching:
+            self._fetching = True
+            capacities = {node: one.capacity_bytes for node, one in reported.items()}
+            out.append(Fetch(share_of(self._node, capacities, proposal.model)))
+
+    # -- after the decision --------------------------------------------------------------------------------------------
+
+    def _has_right_model(self) -> bool:
+        wanted = self.ledger.model
+        return self._model_digest is not None and (wanted is None or wanted.digest == self._model_digest)
+
+    def _judge_loading(self, now: float) -> None:
+        switch, coverage = self.ledger.loading, self._coverage
+        if switch is not None and self._has_right_model():
+            if coverage.complete:
+                self._record(Ledger(replace(switch, stage="held")))
+            elif self._unheld.has_lasted(switch.id if coverage.obstacle else None, now):
+                self._fail(switch.id, coverage.obstacle)
+            elif self._load_stalled.has_lasted((switch.id, coverage.progress), now):
+                self._fail(switch.id, f"loading made no progress for {self._config.stall_s:.0f} s on {self._node}")
+            else:
+                return
+        self._unheld.has_lasted(None, now)
+        self._load_stalled.has_lasted(None, now)
+
+    def _follow_decision(self, now: float, out: list[SwitchEffect]) -> None:
+        """End a run that has the wrong model, once no node has a request that may need this node's experts."""
+        if self._restarting:
+            return
+        outdated = self._model_digest is not None and not self._has_right_model()
+        if outdated != self._draining:
+            self._draining, self._drained = outdated, False
+            out.append(Admit(requests=not outdated))
+        overdue = self._drain.has_lasted(True if outdated else None, now)
+        if outdated and (overdue or not self.busy_nodes()):
+            self._restarting = True
+            self._drain.has_lasted(None, now)
+            out.append(Restart())
+
+
+def _obstacle(proposal: Switch, nodes: Mapping[NodeId, Preparation]) -> str:
+    """Return why these nodes cannot serve the proposed model, or an empty string if nothing speaks against it yet."""
+    model = proposal.model
+    capacity_bytes = sum(_usable_bytes(one.capacity_bytes, model) for one in nodes.values())
+    if capacity_bytes < model.expert_bytes_total and not proposal.forced:
+        return (
+            f"it needs {format_size(model.expert_bytes_total)} of capacity, and the mesh has "
+            f"{format_size(capacity_bytes)}: start another node, or raise --capacity"
+        )
+    if not any(one.has_trunk for one in nodes.values()):
+        return f"{FILES_MISSING} its files"
+    by_arithmetic = {one.arithmetic: node for node, one in nodes.items() if one.arithmetic}
+    if len(by_arithmetic) > 1:
+        one, other = list(by_arithmetic.values())[:2]
+        return f"{one} and {other} would compute it differently: give them the same --dtype, --decode and release"
+    if all(one.ready for one in nodes.values()) and (missing := model.experts - count_stored(nodes.values(), model)):
+        return f"{FILES_MISSING} {missing} of its {model.experts} experts"
+    return ""
+
+
+def _usable_bytes(capacity_bytes: int, model: ModelRef) -> int:
+    """Return the part of a capacity that whole experts are sure to fill."""
+    if capacity_bytes >= model.expert_bytes_total:
+        return model.expert_bytes_total
+    return capacity_bytes - capacity_bytes % model.expert_bytes_max
+
+
+def count_stored(nodes: Iterable[Preparation], model: ModelRef) -> int:
+    """Count the model's experts that at least one of the nodes has on its disk."""
+    bits = 0
+    for one in nodes:
+        bits |= int.from_bytes(one.stored, "little")
+    return (bits & ((1 << model.experts) - 1)).bit_count()
+
+
+def share_of(node: NodeId, capacities: Mapping[NodeId, int], model: ModelRef) -> tuple[int, ...]:
+    """Return the experts that a node fetches ahead: as many as it can hold, following those of the nodes before it.
+
+    Placement also gives nodes consecutive layers, in the order of their names at first. Where it decides otherwise, the
+    remaining experts are copied after the decision.
+    """
+    counts = {
+        name: min(model.experts, size * model.experts // model.expert_bytes_total) for name, size in capacities.items()
+    }
+    begin = min(model.experts - counts[node], sum(count for name, count in counts.items() if name < node))
+    return tuple(range(begin, begin + counts[node]))

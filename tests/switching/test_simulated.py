@@ -1,0 +1,46 @@
+"""Whole meshes switch their model in the simulator, through crashes, pauses, partitions and concurrent commands."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from meshmoe.lab.sim import InvariantError
+from meshmoe.lab.sim.switching import run_switch_seed
+from meshmoe.switching.machine import SwitchMachine
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_mesh_ends_on_one_model(seed: int) -> None:
+    assert run_switch_seed(seed)
+
+
+@pytest.mark.slow
+def test_many_seeds_reach_every_stage() -> None:
+    stages = sum((run_switch_seed(seed) for seed in range(4, 64)), Counter())
+    assert stages.keys() == {"preparing", "refused", "loading", "reverted", "held"}
+
+
+class IgnoresPeers(SwitchMachine):
+    def preparations(self):
+        return {self._node: super().preparations()[self._node]}
+
+
+class DoesNotDrain(SwitchMachine):
+    def busy_nodes(self):
+        return []
+
+
+class NeverReverts(SwitchMachine):
+    def _fail(self, switch, reason):
+        if self.ledger.loading is None:
+            super()._fail(switch, reason)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("faulty", [IgnoresPeers, DoesNotDrain, NeverReverts])
+def test_the_simulator_catches_a_faulty_machine(faulty: type[SwitchMachine]) -> None:
+    with pytest.raises(InvariantError):
+        for seed in range(64):
+            run_switch_seed(seed, faulty)
