@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from itertools import pairwise
-from pathlib import Path
 from time import perf_counter
 from typing import Any
 
@@ -23,7 +22,7 @@ from torch import Tensor
 
 from meshmoe import __version__
 from meshmoe.core.errors import OverloadedError, RequestError
-from meshmoe.core.ids import ExpertId
+from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.resources import memory
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.expert_pool import ExpertPool
@@ -45,7 +44,7 @@ from meshmoe.engine.scheduler.request import EventQueue, Request
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.speculative import AUTO, DraftMode
 from meshmoe.native.gpu import GpuError
-from meshmoe.native.library import ThreadPool, library
+from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import Matrix
 from meshmoe.transport.base import open_service_nursery
 from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
@@ -57,6 +56,9 @@ STATES_MIN = 4
 """The default KV cache always has capacity for this many recurrent states."""
 
 _WINDOW_S = 10.0
+
+_DECODING_S = 3.0
+"""How long after a decode step for a peer this node still counts as decoding."""
 
 _log = logging.getLogger(__name__)
 
@@ -146,6 +148,7 @@ class Engine:
         self._peer_calls = set[Callable[[Tensor | Exception], None]]()
         self._running: list[Request] = []
         self._finished_tokens = 0
+        self._peer_work, self._peer_work_s = 0, -_DECODING_S
         self._samples: deque[tuple[float, int, float]] = deque([(perf_counter(), 0, compute.hub.idle_s)])
 
     @asynccontextmanager
@@ -294,6 +297,24 @@ class Engine:
         assert self._layer_server is not None
         self._layer_server.submit(step)
 
+    def release_layers(self, home: NodeId, sequence: int) -> None:
+        """Close a peer's sequence, which has ended or moved. Safe on any thread."""
+        if (server := self._layer_server) is not None:
+            self.compute.hub.tell(lambda _: server.release(home, sequence), None)
+
+    @property
+    def serves_sequences(self) -> bool:
+        """Whether running requests of peers have their KV cache on this node."""
+        return self._layer_server is not None and self._layer_server.running
+
+    def is_decoding(self) -> bool:
+        """Return whether this node generates tokens, for its own requests or for peers."""
+        server, relay = self._layer_server, self.backend.relay
+        work = (0 if server is None else server.decode_steps) + (0 if relay is None else relay.pairs)
+        if work != self._peer_work:
+            self._peer_work, self._peer_work_s = work, perf_counter()
+        return perf_counter() < self._peer_work_s + _DECODING_S or any(one.decoding for one in self._running)
+
     def prepare_call(
         self, layer: int, rows_by_expert: Sequence[tuple[int, Sequence[int]]], hidden: Tensor
     ) -> tuple[list[list[int]], list[Any]]:
@@ -374,17 +395,10 @@ async def open_engine(
         backend = await trio.to_thread.run_sync(_open_backend, model, pool, remote, limits, compute.threads)
         backend.remote_layers = remote_layers
         if limits.kv_disk is not None and model.modules is None:  # The transformers backend has no prefix caching.
-            files = KvFiles(limits.kv_disk, _arithmetic(model, backend), backend.blocks, compute)
+            files = KvFiles(limits.kv_disk, f"{__version__} {ARITHMETIC} {model.numbers}", backend.blocks, compute)
             backend.blocks.files = files
             nursery.start_soon(files.run)
         yield Engine(model, pool, limits, compute, nursery, backend, clock)
-
-
-def _arithmetic(model: LoadedModel, backend: Backend) -> str:
-    """Describe everything other than tokens and weights that determines the bits and layout of the KV cache."""
-    blocks, library_file = backend.blocks, Path(library()._name).name
-    sizes = blocks.block_bytes, blocks.states.block_bytes if blocks.states is not None else 0
-    return f"{__version__} {ARITHMETIC} {library_file} {type(blocks.memory).__name__} {model.dtype} {sizes}"
 
 
 def _open_backend(

@@ -149,7 +149,8 @@ class GenerationStats(msgspec.Struct, kw_only=True):
     Attributes:
         prompt_tokens: Length of the prompt in tokens.
         completion_tokens: Tokens generated.
-        shared_tokens: Prompt tokens found in the prefix cache.
+        shared_tokens: Prompt tokens found in the prefix cache, of this node or of another.
+        recomputed_tokens: Tokens that were computed again after a failure, a preemption or a change of route.
         pictures_s: Seconds spent encoding images, before the request was queued.
         queue_s: Seconds spent waiting for admission.
         prefill_s: Seconds from admission to the first token.
@@ -172,6 +173,7 @@ class GenerationStats(msgspec.Struct, kw_only=True):
     prompt_tokens: int = 0
     completion_tokens: int = 0
     shared_tokens: int = 0
+    recomputed_tokens: int = 0
     pictures_s: float = 0.0
     queue_s: float = 0.0
     prefill_s: float = 0.0

@@ -8,9 +8,9 @@ There are two kinds of remote work:
 - Expert parallelism (`RemoteExperts`). In any other layer, only the experts that this node lacks are computed remotely.
 
 Each node keeps the KV cache of the layers that it computes. It may lose a sequence's cache at any time, because it
-needs the memory, fails or is dropped from the route. The sequence is then *forgotten*, and the home node prefills it
-again from the start. Prompt chunks follow each other through the pipeline, so all nodes work at once and this takes
-little longer than the slowest node's share. Storing and resending hidden states would take longer.
+needs the memory or fails. The sequence is then *forgotten*, and the home node starts it again. Like a new request, it
+first gets the longest prefix that exists anywhere in the mesh (`meshmoe.engine.kvcache.remote`), and prefills the
+rest.
 
 Every node runs the same code on the same inputs, so the result is bit-identical whichever node computes a layer.
 """

@@ -43,6 +43,7 @@ class NodeSettings:
         threads: Compute threads.
         kv_cache_bytes: Size of the KV cache for all requests; None for the engine's default.
         kv_disk_bytes: Disk space for cached prefixes, which survive a restart; 0 turns that off.
+        kv_sharing: Whether the node offers its KV blocks to peers, receives theirs, or does both (``on``).
         decode: The backend (`load_model`): ``auto``, ``lean`` (native) or ``generic`` (transformers).
         drafts: The mode of speculative decoding.
         weights: The format that unquantized weights are rounded to (`load_model`).
@@ -87,6 +88,7 @@ class NodeSettings:
     threads: int = 1
     kv_cache_bytes: int | None = None
     kv_disk_bytes: int = 0
+    kv_sharing: Literal["on", "offer", "receive", "off"] = "on"
     decode: Literal["auto", "lean", "generic"] = "auto"
     weights: Literal["published", "8bit", "4bit"] = "published"
     kv_cache_type: Literal["auto", "q8_0"] = "auto"

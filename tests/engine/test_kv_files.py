@@ -93,7 +93,7 @@ def test_a_full_disk_ends_the_keeping_with_one_line(tmp_path, monkeypatch, caplo
     def full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(disk_module, "_checksum", full)
+    monkeypatch.setattr(disk_module.RecordFormat, "encode", full)
     live(tmp_path, IDS, IDS[::-1])
     assert not any(path.is_file() for path in tmp_path.rglob("*"))
     (line,) = caplog.messages

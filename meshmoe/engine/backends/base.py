@@ -37,6 +37,7 @@ from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError, DirectCaller, PeerCalls
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, ROWS_MAX, BlockPool, KvSequence, Progress, Row
+from meshmoe.engine.kvcache.remote import RemoteCache, local_layers
 from meshmoe.engine.remote_interface import LayerOutput, Pipeline, PipelineError, RemoteExperts, RemoteLayers, StepRows
 from meshmoe.engine.runtime.job import Job, Wakeup
 from meshmoe.engine.speculative import DraftMode, DraftModel
@@ -293,7 +294,7 @@ class Batch(ABC):
                 length - counts[one],
                 counts[one],
                 one.long,
-                *one.news(length - counts[one]),
+                *one.news(length - counts[one] if self._decode else length),  # Draft tokens may be taken back.
                 _encode_positions(one.turned(length - counts[one], length), length - counts[one]),
             )
             for one, length in lengths.items()
@@ -421,6 +422,7 @@ class Backend(ABC):
         drafts: The speculative decoding mode of requests that do not choose one.
         mtp: The model's multi-token prediction layer, if it has one.
         remote_layers: Runs layer ranges on peers. None if all layers run on this node.
+        remote_cache: Copies KV blocks between nodes. None without peers, or without prefix caching.
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
         relay: Forwards decode steps between nodes without Python, if available.
         direct: Calls peers through the relay. None without a relay.
@@ -443,6 +445,7 @@ class Backend(ABC):
         self.threads, self.drafts = threads, drafts
         self.mtp: DraftModel | None = None
         self.remote_layers: RemoteLayers | None = None
+        self.remote_cache: RemoteCache | None = None
         self.relay: StepRelay | None = None
         self.direct: DirectCaller | None = None
         self.pauses = 1
@@ -483,9 +486,7 @@ class Backend(ABC):
 
     def sequence(self, long: bool = False, pipelines: Sequence[Pipeline] = ()) -> KvSequence:
         """Create an empty sequence. Set ``long`` if it will exceed the model's `CacheTraits.switch_tokens`."""
-        return KvSequence(
-            self.blocks, long, " ".join(f"not {pipeline[0].begin}-{pipeline[-1].end}" for pipeline in pipelines)
-        )
+        return KvSequence(self.blocks, long, local_layers(pipelines))
 
     def waits(self) -> None:
         """Report that a batch starts to wait, by running the `on_wait` callbacks."""

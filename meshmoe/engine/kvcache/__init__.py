@@ -1,1 +1,1 @@
-"""The paged KV cache with prefix caching, in memory and on disk."""
+"""The paged KV cache with prefix caching: in memory, on disk, and in the form that travels between nodes."""

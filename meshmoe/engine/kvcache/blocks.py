@@ -1,63 +1,52 @@
-"""The paged KV cache, with prefix caching (Kwon et al. 2023, "PagedAttention").
+"""The paged KV cache of a sequence, with prefix caching (Kwon et al. 2023, "PagedAttention").
 
-The cache is one allocation in host or GPU memory, divided into *blocks* that each hold `BLOCK_TOKENS` tokens for all
-layers. Kernels find a sequence's blocks through its table of addresses. Blocks are allocated on demand, so a growing
-sequence is never copied, and it wastes at most one partly filled block.
+The cache is one allocation in host or GPU memory (`meshmoe.engine.kvcache.pool`), divided into *blocks* that each hold
+`BLOCK_TOKENS` tokens for all layers. Kernels find a sequence's blocks through its table of addresses. Blocks are
+allocated on demand, so a growing sequence is never copied, and it wastes at most one partly filled block. Untouched
+host memory costs nothing, so a sequence uses memory only for the layers that this node computes.
 
-A full block can be *published* under a digest of all tokens up to its end. Other sequences with that prefix then share
-it. This is exact, because a row's result depends only on the tokens before it, not on chunking or batching.
+A full block is *published* under a digest of all tokens up to its end. Other sequences with that prefix then share it,
+on this node or on another. This is exact, because a row's result depends only on the tokens before it, not on chunking,
+batching or the device. To write to a published block after `KvSequence.truncate`, a sequence copies or unpublishes it.
 
-Invariants:
-
-- A block is free, in use by one or more sequences, or *kept* (published but unused). When no free block is left, kept
-  blocks are evicted, least recently used first.
-- Published and shared blocks are read-only. To write to one after `KvSequence.truncate`, a sequence copies or
-  unpublishes it.
-- Memory never exceeds the budget. Only used blocks are touched, and the most recently freed are reused first.
-- A recurrent state (see below) can be rolled back only within the last step, and only if that step was short.
-  Otherwise the whole sequence must be recomputed.
-- The blocks of peers' sequences are *lent* (see `meshmoe.engine.scheduler.layer_server`). They can be reclaimed at any
-  time, so they count as available.
-
-A block's layout is ``[layers, 2, kv_heads]`` in the model's dtype, with keys ``[d, 32]`` before values ``[32, d]``.
-Untouched host memory costs nothing, so a sequence uses memory only for the layers that this node computes. Only the
-compute thread uses this module.
-
-Recurrent layers (linear attention, Mamba) keep one *state* per sequence, which every token updates. States have their
-own pool, with one block per sequence. Every `SNAPSHOT_TOKENS` tokens the state is copied to a *snapshot*, which is
-published like a KV block so that sequences with the same prefix can resume from it. The newest snapshots of the prompt
-and of the output are kept. So is every snapshot at a multiple of `LASTING_TOKENS`, for sequences that diverge after a
-long common prefix. Positions count from the start of the sequence, so all nodes of a pipeline have the same snapshots.
+Only the compute thread uses this module.
 """
 
 from __future__ import annotations
 
 import random
-from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from meshmoe.engine.generation import GenerationStats
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, LONG_BLOCKS, Prefix, block_name
+from meshmoe.engine.kvcache.pool import BlockPool, HostMemory, Memory
+from meshmoe.engine.kvcache.state import LASTING_TOKENS, SNAPSHOT_TOKENS, STATES_MAX, NoBlocksError, State
 from meshmoe.engine.runtime.job import Wakeup
-from meshmoe.native.library import TAKEN_BACK
+
+__all__ = [
+    "BLOCK_TOKENS",
+    "GPU_ROWS_MAX",
+    "LASTING_TOKENS",
+    "ROWS_MAX",
+    "SNAPSHOT_TOKENS",
+    "STATES_MAX",
+    "BlockPool",
+    "HostMemory",
+    "KvSequence",
+    "Memory",
+    "NoBlocksError",
+    "Progress",
+    "Row",
+    "State",
+    "Table",
+]
 
 Table = NDArray[np.int64]
-
-BLOCK_TOKENS = 32
-"""The number of tokens in a KV block."""
-
-SNAPSHOT_TOKENS = 256
-"""States are snapshotted at multiples of this: the last one in each step, and all multiples of `LASTING_TOKENS`."""
-
-LASTING_TOKENS = 2048
-
-STATES_MAX = 64
-"""Maximum number of recurrent states, counting both live sequences and snapshots."""
-
 
 ROWS_MAX = 256
 """Maximum number of rows in a step."""
@@ -66,233 +55,16 @@ GPU_ROWS_MAX = 4096
 """Maximum number of rows in a prefill step on a GPU."""
 
 
-class NoBlocksError(Exception):
-    """All blocks are in use."""
-
-
-class Memory(Protocol):
-    """The host or GPU memory that backs a block pool.
-
-    Attributes:
-        address: The start address.
-    """
-
-    address: int
-
-    def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """Copy bytes within this memory. ``to`` and ``source`` are offsets from its start."""
-        ...
-
-    def get(self, place: int, size_bytes: int) -> torch.Tensor:
-        """Copy the bytes at offset ``place`` to a new uint8 tensor in host memory."""
-        ...
-
-    def put(self, place: int, content: torch.Tensor) -> None:
-        """Copy a uint8 tensor from host memory to offset ``place``."""
-        ...
-
-
-class HostMemory:
-    """A `Memory` in RAM. It is only reserved: the operating system commits each page when it is first written."""
-
-    def __init__(self, blocks: int, block_bytes: int) -> None:
-        self._bytes = torch.empty(blocks * block_bytes, dtype=torch.uint8)
-        self.address = self._bytes.data_ptr()
-
-    def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """Copy bytes from one offset to another."""
-        self._bytes[to : to + size_bytes] = self._bytes[source : source + size_bytes]
-
-    def get(self, place: int, size_bytes: int) -> torch.Tensor:
-        """Return a copy of the bytes at an offset."""
-        return self._bytes[place : place + size_bytes].clone()
-
-    def put(self, place: int, content: torch.Tensor) -> None:
-        """Write bytes at an offset."""
-        self._bytes[place : place + len(content)] = content
-
-
-class BlockArchive(Protocol):
-    """Keeps KV blocks after the pool has evicted them; see `meshmoe.engine.kvcache.disk`."""
-
-    def restore(self, digests: Sequence[bytes]) -> None:
-        """Publish the archived part of the prefix with these block digests."""
-
-    def note(self, digests: list[bytes]) -> None:
-        """Schedule the published blocks of a sequence for archiving."""
-
-
-class BlockPool:
-    """Allocates reference-counted KV blocks, and indexes the published ones for prefix caching.
-
-    Attributes:
-        block_bytes: The size of a block.
-        capacity: The number of blocks that fit in the budget.
-        lent: A lower bound on the number of blocks that `reclaim` can free.
-        reclaim: Frees some lent blocks, and returns whether there were any.
-        memory: The memory that holds the blocks.
-        states: The pool of recurrent states. None for models without recurrent layers.
-        files: The on-disk prefix cache, if any.
-    """
-
-    def __init__(
-        self, block_bytes: int, capacity_bytes: int, memory: Callable[[int, int], Memory] = HostMemory
-    ) -> None:
-        """Allocate as many blocks as fit in ``capacity_bytes``, by calling ``memory(blocks, block_bytes)``."""
-        self.block_bytes = block_bytes
-        self.capacity = capacity_bytes // block_bytes
-        self.memory = memory(self.capacity, block_bytes)
-        self._free = list(range(self.capacity - 1, -1, -1))
-        self._users = [0] * self.capacity
-        self._digests: list[bytes | None] = [None] * self.capacity
-        self._published: dict[bytes, int] = {}
-        self._kept: OrderedDict[int, None] = OrderedDict()
-        self.lent = 0
-        self.reclaim: Callable[[], bool] = lambda: False
-        self.states: BlockPool | None = None
-        self.files: BlockArchive | None = None
-
-    @classmethod
-    def for_sequences(
-        cls,
-        block_bytes: int,
-        state_bytes: int,
-        capacity_bytes: int,
-        memory: Callable[[int, int], Memory] = HostMemory,
-        states_memory: Callable[[int, int], Memory] = HostMemory,
-    ) -> BlockPool:
-        """Create a pool, giving up to half of the budget to recurrent states. At least two states always fit."""
-        if not state_bytes:
-            return cls(block_bytes, capacity_bytes, memory)
-        states = max(2, min(STATES_MAX, capacity_bytes // 2 // state_bytes))
-        pool = cls(block_bytes, max(capacity_bytes // 2, capacity_bytes - states * state_bytes), memory)
-        pool.states = cls(state_bytes, states * state_bytes, states_memory)
-        return pool
-
-    def lose(
-        self,
-        memory: Callable[[int, int], Memory] = HostMemory,
-        states_memory: Callable[[int, int], Memory] = HostMemory,
-    ) -> None:
-        """Switch to new memory after a GPU failure. All contents are lost, so sequences must be prefilled again."""
-        self.memory = memory(self.capacity, self.block_bytes)
-        self._free += self._kept
-        self._kept.clear()
-        self._published.clear()
-        self._digests = [None] * self.capacity
-        self.files = None  # The files hold blocks that the GPU computed.
-        if self.states is not None:
-            self.states.lose(states_memory)
-
-    @property
-    def available(self) -> int:
-        """The number of blocks that can be allocated: free, kept or lent."""
-        return len(self._free) + len(self._kept) + self.lent
-
-    @property
-    def used_bytes(self) -> int:
-        """Bytes of the blocks that sequences use."""
-        own = (self.capacity - self.available) * self.block_bytes
-        return own + (0 if self.states is None else self.states.used_bytes)
-
-    def new_state(self) -> State | None:
-        """Make the recurrent state of a new sequence; None for models without recurrent layers."""
-        return None if self.states is None else State(self.states)
-
-    def address(self, block: int) -> int:
-        """Return the address of a block."""
-        return self.memory.address + block * self.block_bytes
-
-    def content(self, digest: bytes) -> torch.Tensor | None:
-        """Return a ``[block_bytes]`` uint8 copy of the block published under ``digest``, or None if there is none."""
-        block = self._published.get(digest)
-        return None if block is None else self.memory.get(block * self.block_bytes, self.block_bytes)
-
-    def fill(self, block: int, content: torch.Tensor) -> None:
-        """Write the result of `content` into a block that the caller holds."""
-        self.memory.put(block * self.block_bytes, content)
-
-    def take(self) -> int:
-        """Allocate a block, evicting a cached one if necessary. Raises `NoBlocksError`."""
-        while not self._free and not self._kept and self.reclaim():
-            pass
-        if self._free:
-            block = self._free.pop()
-        elif self._kept:
-            block, _ = self._kept.popitem(last=False)
-            self._forget(block)
-        else:
-            raise NoBlocksError(f"all {self.capacity} KV cache blocks are in use")
-        self._users[block] = 1
-        return block
-
-    def share(self, digest: bytes) -> int | None:
-        """Take a reference to the block published under ``digest``. Returns None if there is none."""
-        block = self._published.get(digest)
-        if block is not None:
-            self._users[block] += 1
-            self._kept.pop(block, None)
-        return block
-
-    def give(self, block: int) -> None:
-        """Release a reference to a block."""
-        self._users[block] -= 1
-        if self._users[block]:
-            return
-        if self._digests[block] is None:
-            self._free.append(block)
-        else:
-            self._kept[block] = None
-
-    def publish(self, block: int, digest: bytes) -> None:
-        """Add a full block that the caller holds to the prefix cache, unless it or its digest is there already."""
-        if self._digests[block] is None and digest not in self._published:
-            self._digests[block] = digest
-            self._published[digest] = block
-
-    def own(self, block: int) -> int:
-        """Exchange a block for a writable one with the same content (copy-on-write)."""
-        if self._users[block] == 1:
-            if self._digests[block] is not None:
-                self._forget(block)
-            return block
-        copy = self.copy(block)
-        self.give(block)
-        return copy
-
-    def copy(self, block: int) -> int:
-        """Allocate a copy of a block. Raises `NoBlocksError`."""
-        copy, size = self.take(), self.block_bytes
-        self.memory.copy(copy * size, block * size, size)
-        return copy
-
-    def knows(self, digest: bytes) -> bool:
-        """Return whether a block is published under ``digest``."""
-        return digest in self._published
-
-    def withdraw(self, digest: bytes) -> None:
-        """Free a published block, unless it is in use."""
-        block = self._published.get(digest)
-        if block is not None and block in self._kept:
-            del self._kept[block]
-            self._forget(block)
-            self._free.append(block)
-
-    def _forget(self, block: int) -> None:
-        digest = self._digests[block]
-        assert digest is not None
-        self._digests[block] = None
-        del self._published[digest]
-
-
 class KvSequence:
-    """The KV cache of one sequence. It must be closed. Sequences share blocks only if their ``layers`` are equal.
+    """The KV cache of one sequence. It must be closed.
 
     Attributes:
         length: The number of tokens in the cache.
         reading: ``length`` plus the tokens of the steps in flight.
         last: The latest step in flight, if any.
         long: Whether the sequence uses the long-context RoPE frequencies (see `NativeModel.rotation`).
+        layers: The mask of the layers that this node computes for it.
+        published: The number of its blocks that are in the prefix cache.
         name: The sequence's id on peers. It is random, because anyone who knows it can alter a peer's KV cache for it.
         digests: The digests of its first blocks; see `meshmoe.engine.scheduler.request.block_digests`.
         table: The block table: the int64 address of each block, for the C library.
@@ -300,14 +72,14 @@ class KvSequence:
         state: The state of the recurrent layers, if the model has any.
     """
 
-    def __init__(self, pool: BlockPool, long: bool = False, layers: str = "") -> None:
+    def __init__(self, pool: BlockPool, long: bool = False, layers: int = ALL_LAYERS) -> None:
         self.length = self.reading = 0
         self.last: Progress | None = None
-        self.long = long
+        self.long, self.layers = long, layers
+        self.published = 0
         self.name = random.getrandbits(62)
         self.digests: list[bytes] = []
         self._digests_sent = 0
-        self._label = f"{long} {layers} ".encode()
         self.table = np.zeros(8, np.int64)
         self.table_at = int(self.table.ctypes.data)
         self._positions: tuple[int, NDArray[np.int32]] = 0, np.zeros((3, 0), np.int32)
@@ -317,6 +89,8 @@ class KvSequence:
         self._memory = pool.memory
         self._blocks: list[int] = []
         self.state = pool.new_state()
+        if self.state is not None:
+            self.state.layers = layers
 
     def turn(self, first: int, positions: NDArray[np.int32]) -> None:
         """Set RoPE positions that differ from the rows' indices in the sequence, as they do for images (M-RoPE).
@@ -389,10 +163,10 @@ class KvSequence:
             self.state.reserve()
         if self.reading % BLOCK_TOKENS:
             at = self.reading // BLOCK_TOKENS
-            self._put(at, self._pool.own(self._blocks[at]))
+            self._put(at, self._pool.own(self._blocks[at], self.layers))
         while len(self._blocks) < needed:
-            self._blocks.append(0)
-            self._put(len(self._blocks) - 1, self._pool.take())
+            self._append(self._pool.take())
+            self._pool.clear(self._blocks[-1], self.layers)
 
     def lacking(self, tokens: int) -> int:
         """Return how many blocks `reserve` would allocate, or more than exist if no recurrent state is available."""
@@ -406,6 +180,7 @@ class KvSequence:
         if self.state is not None:
             length = self.state.go_back(length)
         self.length = self.reading = length
+        self.published = min(self.published, length // BLOCK_TOKENS)
         self._kept_alive.clear()
         while len(self._blocks) > -(-length // BLOCK_TOKENS):
             self._pool.give(self._blocks.pop())
@@ -421,21 +196,23 @@ class KvSequence:
             digests: The digests of the prompt's blocks; see `meshmoe.engine.scheduler.request.block_digests`.
         """
         assert not self._blocks
-        found, labelled = list[int](), [self._label + digest for digest in digests]
-        if self._pool.files is not None:
-            self._pool.files.restore(labelled)
-        for digest in labelled:
-            block = self._pool.share(digest)
+        pool, found, names = self._pool, list[int](), self._names(digests)
+        if pool.files is not None:
+            pool.files.restore(names, self.layers)
+        for name in names:
+            block = pool.share(name, self.layers)
+            if block is None and not self.layers & pool.layout.present and pool.store(name, {}, (), received=False):
+                block = pool.share(name, self.layers)  # Other nodes hold all of its pages.
             if block is None:
                 break
             found.append(block)
         if self.state is not None:  # A recurrent model can resume only from a snapshot.
-            most = self.state.begin(labelled[: len(found)])
+            most = self.state.begin(names[: len(found)])
             while len(found) > most:
-                self._pool.give(found.pop())
+                pool.give(found.pop())
         for block in found:
-            self._blocks.append(block)
-            self._put(len(self._blocks) - 1, block)
+            self._append(block)
+        self.published = len(found)
         self.length = self.reading = len(found) * BLOCK_TOKENS
         return self.length
 
@@ -448,13 +225,34 @@ class KvSequence:
         """
         if self.lost:
             return
-        full = self._blocks[first : self.length // BLOCK_TOKENS]
-        for block, digest in zip(full, digests, strict=False):
-            self._pool.publish(block, self._label + digest)
+        names = self._names(digests[: max(0, self.length // BLOCK_TOKENS - first)])
+        for block, name in zip(self._blocks[first:], names, strict=False):
+            self._pool.publish(block, name, self.layers)
         if self.state is not None:
-            self.state.publish([self._label + digest for digest in digests], first, self.length)
-        if self._pool.files is not None and digests:
-            self._pool.files.note([self._label + digest for digest in self.digests[: self.length // BLOCK_TOKENS]])
+            self.state.publish(names, first, self.length)
+        if first <= self.published:
+            self.published = max(self.published, first + len(names))
+
+    def publish_new(self) -> None:
+        """Publish the blocks that have been filled, and whose `digests` are known, since the last time."""
+        if self.published < min(self.length // BLOCK_TOKENS, len(self.digests)):
+            self.publish(self.digests[self.published :], self.published)
+
+    def archive(self) -> None:
+        """Publish all full blocks. If there are many, also save them to disk, and list the sequence as recent."""
+        self.publish(self.digests)
+        prefix = Prefix(self.long, self.digests[: self.published])
+        if self._pool.files is not None:
+            self._pool.files.note(prefix.names())
+        if self.published >= LONG_BLOCKS:
+            self._pool.remember(self.name, prefix)
+
+    def _names(self, digests: Iterable[bytes]) -> list[bytes]:
+        return [block_name(self.long, digest) for digest in digests]
+
+    def _append(self, block: int) -> None:
+        self._blocks.append(block)
+        self._put(len(self._blocks) - 1, block)
 
     def _put(self, at: int, block: int) -> None:
         self._blocks[at], self._memory = block, self._pool.memory
@@ -463,111 +261,6 @@ class KvSequence:
             self.table = np.concatenate([self.table, np.zeros_like(self.table)])
             self.table_at = int(self.table.ctypes.data)
         self.table[at] = self._pool.address(block)
-
-
-class _Snapshot:
-    """A copy of a recurrent state.
-
-    Attributes:
-        position: The number of tokens that the state covers.
-        decode: Whether it was taken during decode.
-        block: Its block in the pool. This is valid only until the snapshot is published.
-        digest: Its digest, once it is published.
-    """
-
-    def __init__(self, position: int, block: int, *, decode: bool) -> None:
-        self.position, self.block, self.decode = position, block, decode
-        self.digest: bytes | None = None
-
-
-class State:
-    """The state of a sequence's recurrent layers, and its snapshots.
-
-    Attributes:
-        address: The state's address, or 0 until it is allocated.
-        firm: The smallest length that the state can be rolled back to.
-    """
-
-    def __init__(self, pool: BlockPool) -> None:
-        self.address = self.firm = 0
-        self._pool = pool
-        self._block: int | None = None
-        self._snapshots: list[_Snapshot] = []
-
-    @property
-    def count(self) -> int:
-        """The number of blocks in use."""
-        return (self._block is not None) + sum(one.digest is None for one in self._snapshots)
-
-    @property
-    def possible(self) -> bool:
-        """Whether the state is allocated, or could be."""
-        return self._block is not None or self._pool.available > 0
-
-    def reserve(self) -> None:
-        """Allocate the state if necessary. Raises `NoBlocksError`."""
-        if self._block is None:
-            self._hold(self._pool.take())
-
-    def begin(self, digests: Sequence[bytes]) -> int:
-        """Resume from the latest published snapshot of this prefix, and return how many KV blocks it covers."""
-        known = next((count for count in range(len(digests), 0, -1) if self._pool.knows(digests[count - 1])), 0)
-        if not known or not self._pool.available:
-            return 0
-        theirs = self._pool.share(digests[known - 1])
-        assert theirs is not None
-        try:
-            self._hold(self._pool.copy(theirs))
-        except NoBlocksError:  # The only available block was the snapshot itself.
-            known = 0
-        self._pool.give(theirs)
-        self.firm = known * BLOCK_TOKENS
-        return known
-
-    def advance(self, begin: int, end: int, done: int, *, decode: bool) -> dict[int, int]:
-        """Implement `KvSequence.snapshot`. ``done`` is the sequence's length without the steps in flight."""
-        self.firm = begin if end - begin <= TAKEN_BACK else end
-        last, copies = end // SNAPSHOT_TOKENS * SNAPSHOT_TOKENS, dict[int, int]()
-        lasting = range((begin // LASTING_TOKENS + 1) * LASTING_TOKENS, last, LASTING_TOKENS)
-        for position in (last, *lasting):
-            # Leave half of the pool for new sequences.
-            if position <= begin or 2 * self._pool.available < self._pool.capacity or not self._pool.available:
-                break
-            for old in [one for one in self._snapshots if one.decode == decode and one.position <= done]:
-                if old.position % LASTING_TOKENS:
-                    self._drop(old)
-            self._snapshots.append(_Snapshot(position, self._pool.take(), decode=decode))
-            copies[position - 1] = self._pool.address(self._snapshots[-1].block)
-        return copies
-
-    def go_back(self, length: int) -> int:
-        """Roll back to ``length`` tokens. Returns the new length, which is 0 if the state cannot go back that far."""
-        length = length if length >= self.firm else 0
-        for late in [one for one in self._snapshots if one.position > length and one.digest is None]:
-            self._drop(late)
-        if not length and self._block is not None:
-            self._pool.give(self._block)
-            self._block, self.address, self.firm = None, 0, 0
-        return length
-
-    def publish(self, digests: Sequence[bytes], first: int, length: int) -> None:
-        """Add the snapshots to the prefix cache. The arguments are those of `KvSequence.publish`."""
-        for one in self._snapshots:
-            at = one.position // BLOCK_TOKENS - 1 - first
-            if one.digest is None and 0 <= at < len(digests) and one.position <= length:
-                one.digest = digests[at]
-                self._pool.publish(one.block, one.digest)
-                self._pool.give(one.block)
-
-    def _hold(self, block: int) -> None:
-        self._block, self.address = block, self._pool.address(block)
-
-    def _drop(self, one: _Snapshot) -> None:
-        self._snapshots.remove(one)
-        if one.digest is None:
-            self._pool.give(one.block)
-        else:
-            self._pool.withdraw(one.digest)
 
 
 class Progress:

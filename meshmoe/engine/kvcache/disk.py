@@ -1,42 +1,41 @@
 """The on-disk prefix cache: KV blocks and recurrent states that survive eviction and restarts.
 
-Each published block of a long sequence is written to a file in the background. The file is named after the block's
-digest, in a directory specific to the model and arithmetic. A later request with the same prefix resumes from these
-files with bit-identical results. The files reveal the contents of prompts, so only the node's user may read them.
+Each published block of a long sequence is written to a file in the background, in the format that also travels between
+nodes (`meshmoe.engine.kvcache.records`). The file is named after the block and its layers, in a directory specific to
+the model and arithmetic. A later request with the same prefix, on this node or on another, resumes from these files
+with bit-identical results. The files reveal the contents of prompts, so only the node's user may read them, and layers
+that were received from other nodes are never written.
 
-A file ends with a checksum, and is renamed into place once complete. An unreadable file counts as a cache miss. Above
-the size limit, the least recently used sequences are deleted first, each from its end.
+A file is renamed into place once complete. An unreadable or damaged file counts as a cache miss. Above the size limit,
+the least recently used sequences are deleted first, each from its end.
 """
 
 from __future__ import annotations
 
-import errno
 import hashlib
 import logging
 import os
 import shutil
 import time
-import zlib
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import reduce
+from operator import or_
 from pathlib import Path
 from typing import NamedTuple
 
-import torch
 import trio
-from torch import Tensor
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.system import system
-from meshmoe.engine.kvcache.blocks import BlockPool
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, LONG_BLOCKS, Pages
+from meshmoe.engine.kvcache.pool import BlockPool
+from meshmoe.engine.kvcache.records import BadRecordError, RecordFormat
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeThread
 
 _log = logging.getLogger(__name__)
-
-LONG_BLOCKS = 32
-"""Minimum length of a cached sequence (1,024 tokens). Shorter ones are recomputed as fast as they would be loaded."""
 
 TOGETHER = 16
 """The number of blocks copied out of the pool per job."""
@@ -48,7 +47,7 @@ FREE_PART_MIN = 20
 """Writing stops when less than 1 / `FREE_PART_MIN` of the disk is free."""
 
 _PARTIAL = ".part"
-_CHECKSUM_BYTES = 4
+_KINDS = "block", "state"
 
 
 class KvDisk(NamedTuple):
@@ -78,77 +77,115 @@ class KvFiles:
             compute: The thread that owns the pool.
         """
         self._disk, self._pool, self._compute = disk, pool, compute
-        self._folder = hashlib.blake2b(f"{disk.model} {arithmetic}".encode(), digest_size=12).hexdigest()
+        self._pools = [pool] if pool.states is None else [pool, pool.states]
+        identity = f"{disk.model} {arithmetic}"
+        self._formats = [RecordFormat(identity, one.layout, state=one is not pool) for one in self._pools]
+        self._folder = hashlib.blake2b(b"".join(one.salt for one in self._formats), digest_size=12).hexdigest()
         self._files: dict[str, tuple[int, int]] = {}
-        """Each file's last use in ns and its size in bytes, by name."""
+        """Each file's last use in ns and its size in bytes, by its path within the directory."""
+        self._masks: dict[tuple[bytes, bool], frozenset[int]] = {}
+        """The layers in each file of this model, by the block's name and whether it is a state."""
+        self._used_bytes = 0
         for path in disk.directory.glob("*/*"):
             with suppress(OSError):
                 if path.suffix == _PARTIAL:  # Left by a process that was killed while writing.
                     path.unlink()
                     continue
                 info = path.stat()
-                self._files[f"{path.parent.name}/{path.name}"] = info.st_mtime_ns, info.st_size
-        self._used_bytes = sum(size_bytes for _, size_bytes in self._files.values())
+                self._index(f"{path.parent.name}/{path.name}", info.st_mtime_ns, info.st_size)
         self._queue: deque[list[bytes]] = deque(maxlen=TEXTS_MAX)
         self._wakeup = trio.Event()
 
-    def _name(self, pool: BlockPool, digest: bytes) -> str:
-        kind = "block" if pool is self._pool else "state"
-        return f"{self._folder}/{hashlib.blake2b(digest, digest_size=16).hexdigest()}.{kind}"
+    def _file(self, name: bytes, layers: int, state: bool) -> str:
+        return f"{self._folder}/{name.hex()}.{layers:x}.{_KINDS[state]}"
+
+    def _parse(self, file: str) -> tuple[tuple[bytes, bool], int] | None:
+        """Undo `_file`. Returns None for a file of another model or format."""
+        with suppress(ValueError, IndexError):
+            stem, mask, kind = file.removeprefix(f"{self._folder}/").split(".")
+            name, layers, state = bytes.fromhex(stem), int(mask, 16), bool(_KINDS.index(kind))
+            if file == self._file(name, layers, state) and not layers & ~self._pools[state].layout.present:
+                return (name, state), layers
+        return None
+
+    def _index(self, file: str, used_ns: int, size_bytes: int) -> None:
+        self._files[file] = used_ns, size_bytes
+        self._used_bytes += size_bytes
+        if (parsed := self._parse(file)) is not None:
+            self._masks[parsed[0]] = self._masks.get(parsed[0], frozenset()) | {parsed[1]}
+
+    def _delete(self, file: str) -> None:
+        self._used_bytes -= self._files.pop(file, (0, 0))[1]
+        parsed = self._parse(file)
+        if parsed is not None and (left := self._masks.pop(parsed[0], frozenset()) - {parsed[1]}):
+            self._masks[parsed[0]] = left
+        with suppress(OSError):
+            system.remove(self._disk.directory / file)
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
-    def restore(self, digests: Sequence[bytes]) -> None:
-        """Load and publish the saved part of the prefix with these block digests, as far as the pool has space."""
-        pool, states = self._pool, self._pool.states
-        count = next((at for at, one in enumerate(digests) if not self._known(pool, one)), len(digests))
-        if states is not None:  # Blocks after the last snapshot are useless.
-            count = next((at for at in range(count, 0, -1) if self._known(states, digests[at - 1])), 0)
-        if count >= LONG_BLOCKS and self._publish(pool, digests[:count]) == count and states is not None:
-            self._publish(states, digests[count - 1 : count])
+    def held(self, name: bytes, *, state: bool) -> int:
+        """See `BlockArchive.held`."""
+        return reduce(or_, self._masks.get((name, state), ()), 0)
 
-    def _known(self, pool: BlockPool, digest: bytes) -> bool:
-        return pool.knows(digest) or self._name(pool, digest) in self._files
+    def read(self, name: bytes, layers: int, *, state: bool) -> Pages:
+        """See `BlockArchive.read`. A damaged file is deleted."""
+        found = Pages()
+        for mask in self._masks.get((name, state), ()):
+            if mask & layers:
+                pages = self._read(name, mask, state)
+                found.update({layer: page for layer, page in pages.items() if layers >> layer & 1})
+        return found
 
-    def _publish(self, pool: BlockPool, digests: Sequence[bytes]) -> int:
-        """Load the blocks that the pool lacks, and return the length in blocks of the prefix now published."""
-        if all(map(pool.knows, digests)):
-            return len(digests)
-        held: list[int] = []
-        for digest in digests:
-            block = pool.share(digest)
-            if block is None:
-                if not pool.available:
-                    break
-                block = pool.take()
-                content = self._read(self._name(pool, digest), pool.block_bytes)
-                if content is None:
-                    pool.give(block)
-                    break
-                pool.fill(block, content)
-                pool.publish(block, digest)
-            held.append(block)
-        for block in reversed(held):  # The first block should be evicted last.
-            pool.give(block)
-        return len(held)
-
-    def _read(self, name: str, size_bytes: int) -> Tensor | None:
-        path, content = self._disk.directory / name, torch.empty(size_bytes, dtype=torch.uint8)
+    def _read(self, name: bytes, layers: int, state: bool) -> Pages:
+        file, records = self._file(name, layers, state), self._formats[state]
+        path, problem = self._disk.directory / file, None
         try:
-            with path.open("rb") as file:
-                if file.readinto(content.numpy().data) != size_bytes or file.read() != _checksum(content):
-                    raise OSError(errno.EIO, "it is damaged")
-            return content
+            with os.fdopen(system.open_to_read(path), "rb") as opened:
+                return records.decode(name, layers, memoryview(opened.read(records.size_bytes(layers) + 1)))
+        except BadRecordError:
+            problem = "it is damaged"
+        except FileNotFoundError:
+            pass
         except OSError as error:
-            if not isinstance(error, FileNotFoundError):
-                _log.warning("cannot use the KV cache file %s, so its tokens are recomputed: %s", path, error.strerror)
-            self._delete(name)
-            return None
+            problem = error.strerror
+        if problem is not None:
+            _log.warning("cannot use the KV cache file %s, so its tokens are recomputed: %s", path, problem)
+        self._delete(file)
+        return {}
 
-    def _delete(self, name: str) -> None:
-        self._used_bytes -= self._files.pop(name, (0, 0))[1]
-        with suppress(OSError):
-            (self._disk.directory / name).unlink(missing_ok=True)
+    def restore(self, digests: Sequence[bytes], layers: int = ALL_LAYERS) -> None:
+        """Load and publish the saved part of the prefix with these block names, as far as the pool has space."""
+        count = next((at for at, one in enumerate(digests) if not self._known(one, layers, False)), len(digests))
+        recurrent = len(self._pools) > 1
+        if recurrent:  # Blocks after the last snapshot are useless.
+            count = next((at for at in range(count, 0, -1) if self._known(digests[at - 1], layers, True)), 0)
+        if count and self._load(digests[:count], layers, False) and recurrent:
+            self._load(digests[count - 1 : count], layers, True)
+
+    def _lacking(self, name: bytes, layers: int, state: bool) -> int:
+        """Return those of the layers that are not in memory."""
+        return layers & self._pools[state].layout.present & ~self._pools[state].held(name)
+
+    def _known(self, name: bytes, layers: int, state: bool) -> bool:
+        lacking = self._lacking(name, layers, state)
+        return not lacking or not lacking & ~self.held(name, state=state)
+
+    def _load(self, names: Sequence[bytes], layers: int, state: bool) -> bool:
+        """Load the layers that the pool lacks, and return whether all of the blocks are now published."""
+        pool, lacking = self._pools[state], [name for name in names if self._lacking(name, layers, state)]
+        if not lacking:
+            return True
+        spared = frozenset(names)
+        pool.touch(names)
+        for name in lacking:
+            pages = self.read(name, self._lacking(name, layers, state), state=state)
+            # The sequence would take peers' blocks to compute this prefix, so it may take them to load it.
+            while pages and not pool.store(name, pages, spared, received=False) and pool.reclaim():
+                pass
+            if not pool.knows(name, layers):
+                return False
+        return True
 
     # -- writing -----------------------------------------------------------------------------------------------------
 
@@ -169,26 +206,30 @@ class KvFiles:
             while self._queue:
                 digests = self._queue.pop()
                 try:
-                    for pool in (self._pool, self._pool.states):
-                        if pool is not None:
-                            await self._keep(pool, digests)
+                    for pool in self._pools:
+                        await self._keep(digests, state=pool is not self._pool)
                 except OSError as error:
                     _log.warning("stopped saving the KV cache in %s: %s", self._disk.directory, error.strerror)
                     return
                 except MeshmoeError:  # The node is overloaded or stopping. The prefix can be recomputed later.
                     continue
 
-    async def _keep(self, pool: BlockPool, digests: list[bytes]) -> None:
-        now_ns = time.time_ns()
-        used_ns = {digest: now_ns - at for at, digest in enumerate(digests)}
-        lacking = [digest for digest in digests if self._name(pool, digest) not in self._files]
+    async def _keep(self, names: list[bytes], *, state: bool) -> None:
+        now_ns, pool = time.time_ns(), self._pools[state]
+        used_ns = {name: now_ns - at for at, name in enumerate(names)}
+        unsaved = {name: pool.held(name) & ~pool.received(name) & ~self.held(name, state=state) for name in names}
+        lacking = [(name, layers) for name, layers in unsaved.items() if layers]
         for begin in range(0, len(lacking), TOGETHER):
-            contents = await self._compute.run(Priority.PREFILL, _contents, pool, lacking[begin : begin + TOGETHER])
-            for digest, content in contents.items():
-                name = self._name(pool, digest)
-                if not await trio.to_thread.run_sync(self._write, name, content, used_ns[digest]):
+            blocks = await self._compute.run(Priority.PREFILL, _own_pages, pool, lacking[begin : begin + TOGETHER])
+            for name, pages in blocks.items():
+                if pages and not await trio.to_thread.run_sync(self._write, name, state, pages, used_ns[name]):
                     return
-        await trio.to_thread.run_sync(self._touch, {self._name(pool, digest): at for digest, at in used_ns.items()})
+        files = {
+            self._file(name, layers, state): at_ns
+            for name, at_ns in used_ns.items()
+            for layers in self._masks.get((name, state), ())
+        }
+        await trio.to_thread.run_sync(self._touch, files)
 
     def _make_room(self, size_bytes: int, used_ns: int) -> bool:
         """Delete files last used before ``used_ns`` if space is needed. Returns whether ``size_bytes`` now fit."""
@@ -200,24 +241,24 @@ class KvFiles:
         disk = shutil.disk_usage(self._disk.directory.parent)
         return self._used_bytes + size_bytes <= self._disk.bytes_max and disk.free > disk.total // FREE_PART_MIN
 
-    def _write(self, name: str, content: Tensor, used_ns: int) -> bool:
+    def _write(self, name: bytes, state: bool, pages: Pages, used_ns: int) -> bool:
         """Write one block's file. Returns False if there is no space for it."""
-        path, size_bytes = self._disk.directory / name, len(content) + _CHECKSUM_BYTES
+        layers, records = sum(1 << layer for layer in pages), self._formats[state]
+        file, size_bytes = self._file(name, layers, state), records.size_bytes(layers)
+        path = self._disk.directory / file
         if not self._make_room(size_bytes, used_ns):
             return False
         system.make_private_directory(path.parent)
         partial = path.with_suffix(_PARTIAL)
         try:
-            with os.fdopen(system.open_to_write(partial, 0o600), "wb") as file:
-                file.truncate()
-                file.write(content.numpy().data)
-                file.write(_checksum(content))
+            with os.fdopen(system.open_to_write(partial, 0o600), "wb") as opened:
+                opened.truncate()
+                opened.writelines(records.encode(name, pages))
             system.replace(partial, path)
         except OSError:
             partial.unlink(missing_ok=True)
             raise
-        self._files[name] = used_ns, size_bytes
-        self._used_bytes += size_bytes
+        self._index(file, used_ns, size_bytes)
         return True
 
     def _touch(self, used_ns: dict[str, int]) -> None:
@@ -229,11 +270,6 @@ class KvFiles:
                     os.utime(self._disk.directory / name, ns=(at_ns, at_ns))
 
 
-def _contents(job: Job, pool: BlockPool, digests: list[bytes]) -> dict[bytes, Tensor]:
-    """Copy the blocks with these digests that are still in the pool."""
-    found = {digest: pool.content(digest) for digest in digests}
-    return {digest: content for digest, content in found.items() if content is not None}
-
-
-def _checksum(content: Tensor) -> bytes:
-    return zlib.crc32(content.numpy().data).to_bytes(_CHECKSUM_BYTES, "big")
+def _own_pages(job: Job, pool: BlockPool, wanted: list[tuple[bytes, int]]) -> dict[bytes, Pages]:
+    """Copy those layers of the named blocks that are still in the pool, and that this node has computed."""
+    return {name: pool.pages(name, layers & ~pool.received(name)) for name, layers in wanted}

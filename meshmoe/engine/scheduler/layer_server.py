@@ -8,6 +8,7 @@ step computes at a time, but another may start while it waits for a remote exper
 from __future__ import annotations
 
 import logging
+import math
 from collections import OrderedDict, deque
 from time import perf_counter
 from typing import NamedTuple
@@ -20,6 +21,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend, Batch, StepRelay
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, BlockPool, KvSequence, Row
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, layer_mask
 from meshmoe.engine.remote_interface import LayerOutput, PeerStep, PipelineError
 from meshmoe.engine.runtime.job import Job, JobCancelled, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
@@ -33,11 +35,21 @@ STEPS_MAX = 256
 SEQUENCES_MAX = 1024
 """Maximum number of peers' sequences whose KV cache is kept."""
 
+STALE_S = 60.0
+"""A sequence without a step for this long is taken to have ended, because its home node may have failed to say so."""
+
+RUNNING_S = 10.0
+"""How long after the latest step peers' sequences count as running. The relay takes 31 of 32 decode steps."""
+
 _log = logging.getLogger(__name__)
 
 
 class LayerServer:
-    """Batches and runs peers' steps. Everything except `run` and `submit` belongs to the compute thread."""
+    """Batches and runs peers' steps. Everything except `run`, `submit` and `running` belongs to the compute thread.
+
+    Attributes:
+        decode_steps: The number of decode steps that it has run.
+    """
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -47,7 +59,18 @@ class LayerServer:
         self._prefills: list[Batch] = []
         """The batches that are currently in a prefill step."""
         self._wakeups = [Wakeup() for _ in range(WORKERS)]
+        self._stepped_s = -RUNNING_S
+        self.decode_steps = 0
         backend.on_wait.append(self._on_batch_wait)
+
+    @property
+    def running(self) -> bool:
+        """Whether requests of peers are using this node's layers."""
+        return bool(self._busy) or (len(self._sequences) > 0 and perf_counter() < self._stepped_s + RUNNING_S)
+
+    def release(self, home: NodeId, name: int) -> None:
+        """Close a sequence that has ended or moved. Its full blocks stay in the prefix cache."""
+        self._sequences.release(home, name)
 
     async def run(self, compute: ComputeThread) -> None:
         """Serve until cancelled. Runs on the trio thread."""
@@ -96,6 +119,8 @@ class LayerServer:
                 finally:
                     if not decode:
                         self._prefills.remove(batch)
+                    self._stepped_s = perf_counter()
+                    self.decode_steps += decode
                     for step in group:
                         self._busy.difference_update(_keys(step))
                     self._ring()  # Later chunks of the same sequences may be waiting.
@@ -193,7 +218,7 @@ class RemoteSequences:
     """The KV caches of peers' sequences, for the layers that this node computes.
 
     Idle sequences are evicted, least recently used first, whenever the node needs their blocks. The home node finds out
-    at its next step, and prefills the sequence again. A sequence that is in a running step is never evicted.
+    at its next step, and starts the sequence again. A sequence that is in a running step is never evicted.
 
     At most `SEQUENCES_MAX` are kept, and the pool never counts more blocks as lent than `reclaim` can free. This object
     belongs to the compute thread.
@@ -201,39 +226,38 @@ class RemoteSequences:
 
     def __init__(self, pool: BlockPool, relay: StepRelay | None = None) -> None:
         self._pool, self._relay = pool, relay
-        self._idle: OrderedDict[SequenceKey, KvSequence] = OrderedDict()
-        """Least recently used first."""
-        pool.reclaim = self.reclaim
-        if pool.states is not None:
-            pool.states.reclaim = self.reclaim
+        self._idle: OrderedDict[SequenceKey, tuple[KvSequence, float]] = OrderedDict()
+        """Each sequence with the ``perf_counter()`` time of its last step, least recently used first."""
+        for own in (pool, pool.states):
+            if own is not None:
+                own.reclaim, own.reclaim_stale = self.reclaim, self.reclaim_stale
 
     def __len__(self) -> int:
         return len(self._idle)
 
     def enter(self, key: SequenceKey, rows: SequenceRows) -> KvSequence:
         """Check a sequence out for a step, until `leave`. Raises `PipelineError` if its prefix is not cached."""
-        sequence = self._idle.pop(key, None)
-        if self._relay is not None:
-            self._relay.take_back(key)
-        if sequence is None:
-            sequence = KvSequence(self._pool, rows.long, f"{key.begin}-{key.end}")
-            if rows.length and not rows.first:
-                sequence.share(rows.digests)
+        if key in self._idle:
+            sequence = self._check_out(key)
         else:
-            sequence.lend(-1)
+            sequence = KvSequence(self._pool, rows.long, layer_mask(key.begin, key.end))
+            if rows.length and not rows.first:
+                sequence.share(rows.digests[: rows.length // BLOCK_TOKENS])
         if sequence.length >= rows.length:
             sequence.truncate(rows.length)
         if sequence.length != rows.length:
             sequence.close()
             raise PipelineError("this node no longer has the sequence's KV cache", forgotten=True)
         sequence.turn(rows.length, np.array(rows.turned, np.int32).reshape(3, -1))
-        sequence.digests[rows.first :] = rows.digests
-        sequence.publish(rows.digests, rows.first)
+        if rows.first <= len(sequence.digests):  # After a gap, the digests would name the wrong blocks.
+            sequence.digests[rows.first :] = rows.digests
+        sequence.publish_new()
         return sequence
 
     def leave(self, key: SequenceKey, sequence: KvSequence, call: int = 0) -> None:
         """Return a sequence after the step of ``call``, keeping its KV cache."""
-        self._idle[key] = sequence
+        sequence.publish_new()
+        self._idle[key] = sequence, perf_counter()
         if self._relay is not None:
             self._relay.prepare(key, call, sequence)
         sequence.lend(1)
@@ -244,9 +268,27 @@ class RemoteSequences:
         """Evict the least recently used idle sequence. Returns False if there is none."""
         if not self._idle:
             return False
-        key, sequence = self._idle.popitem(last=False)
+        self._close(next(iter(self._idle)))
+        return True
+
+    def reclaim_stale(self) -> bool:
+        """Like `reclaim`, but only if that sequence has had no step for `STALE_S`."""
+        _, used_s = next(iter(self._idle.values()), (None, math.inf))
+        return perf_counter() - used_s > STALE_S and self.reclaim()
+
+    def release(self, home: NodeId, name: int) -> None:
+        """Close a sequence in all of its layer ranges."""
+        for key in [key for key in self._idle if (key.home, key.name) == (home, name)]:
+            self._close(key)
+
+    def _check_out(self, key: SequenceKey) -> KvSequence:
+        sequence, _ = self._idle.pop(key)
         if self._relay is not None:
             self._relay.take_back(key)
         sequence.lend(-1)
+        return sequence
+
+    def _close(self, key: SequenceKey) -> None:
+        sequence = self._check_out(key)
+        sequence.archive()
         sequence.close()
-        return True

@@ -24,6 +24,8 @@ from meshmoe.engine.generation import (
     TokenLogprob,
 )
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
+from meshmoe.engine.kvcache.layout import Prefix
+from meshmoe.engine.kvcache.remote import Context, Route
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.sampling.detokenizer import StoppingText, token_text
@@ -42,7 +44,7 @@ _NEARLY_FULL = 4
 
 
 class Request:
-    """A running request. It belongs to the compute thread, except for `cancelled`, `done` and `failure`.
+    """A running request. It belongs to the compute thread, except for `cancelled`, `moving`, `done` and `failure`.
 
     Attributes:
         events: The queue of events for the client.
@@ -50,7 +52,14 @@ class Request:
         stats: Timings and counters.
         arrived_s: The ``perf_counter()`` time of admission.
         sequence: The request's KV cache.
-        pipelines: The layer ranges that peers compute. They stay fixed until the sequence is prefilled again.
+        pipelines: The layer ranges that peers compute. They stay fixed until the request starts again.
+        context: Its published blocks and their route; None while it is not started. Any thread may read it.
+        gathering: The prefix that it is waiting for, if any; see `meshmoe.engine.scheduler.kv_transfers`.
+        wants_prefix: Set on the trio thread after ``gathering``.
+        gathered: The prefix that the nodes of its next route have, until it has started from it.
+        moving: Whether it should start again on the best route, which has its KV cache by now.
+        routes_tried: For each route, the ``perf_counter()`` time from which it may move there, and the next wait.
+        computed: The most tokens that its KV cache has held.
         steps: The number of steps in flight that include this request. While there are any, nothing else may touch
             the sequence, except that the next prompt chunk may follow a step that waits for peers.
         turn: The serial number of its latest step.
@@ -96,7 +105,13 @@ class Request:
         self.done = trio.Event()
         self.failure: Exception | None = None
         self.pipelines: tuple[Pipeline, ...] = ()
-        self.pipeline_failures = 0
+        self.context: Context | None = None
+        self.gathering: Context | None = None
+        self.wants_prefix = trio.Event()
+        self.gathered: Context | None = None
+        self.moving = False
+        self.routes_tried: dict[Route, tuple[float, float]] = {}
+        self.computed = self.pipeline_failures = 0
         self.drafts: tuple[list[int], int] = [], 0
         self.sequence = backend.sequence()
         self._backend, self._asked = backend, asked
@@ -116,7 +131,9 @@ class Request:
         """Ranges of image rows with bidirectional attention. Each must be prefilled in a single step."""
         self._digests: list[bytes] = []
         self._alone = False
-        """Whether to bypass the prefix cache, because a peer has evicted its part of the prefix."""
+        """Whether to bypass the prefix cache, because a peer keeps evicting its part of the prefix."""
+        self._sent = False
+        """Whether peers know the current sequence."""
 
     # -- scheduling --------------------------------------------------------------------------------------------------
 
@@ -138,7 +155,8 @@ class Request:
     @property
     def follows(self) -> bool:
         """Whether another prompt chunk may be scheduled behind the ones in flight."""
-        return bool(self.pipelines) and self.pending > 0 and self.broken is None and not self.cancelled
+        interrupted = self.broken is not None or self.cancelled or self.moving
+        return bool(self.pipelines) and self.pending > 0 and not interrupted
 
     @property
     def has_event_capacity(self) -> bool:
@@ -168,20 +186,29 @@ class Request:
                 return places.start - begin if begin < places.start else places.stop - begin
         return count
 
-    def start(self) -> None:
-        """Start or restart prefill, reusing any cached prefix."""
-        self.sequence.close()
-        ids = self.writer.ids
+    def best_route(self) -> Route:
+        """Return the pipelines that the request would use if it started now. Safe on any thread."""
         # If pipelines keep failing, fall back to remote calls for individual experts.
         failed = self.pipeline_failures > PIPELINE_FAILURES_MAX
-        self.pipelines = () if failed else tuple(filter(self._can_use, self._backend.pipelines))
-        self.sequence = self._backend.sequence(self._switch is not None and len(ids) > self._switch, self.pipelines)
+        return () if failed else tuple(filter(self._can_use, self._backend.pipelines))
+
+    def wanted(self) -> Context:
+        """Return the longest prefix that the request could start from, on the best route."""
+        ids = self.writer.ids
+        # The last token is always computed, because its logits are needed.
+        digests = block_digests(ids, self._digests)[: 0 if self._alone else (len(ids) - 1) // BLOCK_TOKENS]
+        return Context(Prefix(self._switch is not None and len(ids) > self._switch, digests), self.best_route())
+
+    def start(self) -> None:
+        """Start or restart prefill, reusing any cached prefix."""
+        self._end_sequence()
+        prefix, self.pipelines = self.gathered or self.wanted()
+        self.sequence = self._backend.sequence(prefix.long, self.pipelines)
         if self._asked.positions is not None:
             self.sequence.turn(0, self._asked.positions)
-        self.sequence.digests = block_digests(ids, self._digests)
-        # The last token is always computed, because its logits are needed.
-        shared = 0 if self._alone else self.sequence.share(self._digests[: (len(ids) - 1) // BLOCK_TOKENS])
-        if not self.stats.completion_tokens:
+        self.sequence.digests = self._digests
+        shared = self.sequence.share(prefix.digests)
+        if not self.computed:
             self.stats.shared_tokens = shared
 
     def _can_use(self, pipeline: Pipeline) -> bool:
@@ -194,23 +221,41 @@ class Request:
         return not self._whole and not any(0 < layers.begin < wide - 1 for layers in pipeline)
 
     def restart(self, *, alone: bool = False) -> None:
-        """Drop the KV cache so that prefill starts again. With ``alone``, it also bypasses the prefix cache."""
+        """Release the KV cache so that prefill starts again. With ``alone``, it bypasses the prefix cache."""
         self._alone = self._alone or alone
-        self.sequence.close()
+        self._end_sequence()
+        self.context, self.moving = None, False
 
     def close(self) -> None:
-        """Release the KV blocks. Those of a successful request stay in the prefix cache."""
+        """Release the KV blocks. The full ones stay in the prefix cache."""
         if not self.cancelled and self.failure is None:
-            self.sequence.publish(block_digests(self.writer.ids, self._digests))
+            self.sequence.archive()
         if self.mtp is not None:
             self.mtp.close()
+        self._end_sequence()
+
+    def _end_sequence(self) -> None:
+        if self._sent and self._backend.remote_cache is not None:
+            self._backend.remote_cache.release(self.sequence.name, self.pipelines)
+        self._sent = False
         self.sequence.close()
+
+    def _publish(self) -> None:
+        """Add the newly filled blocks to the prefix cache, where a restart or another node finds them."""
+        sequence = self.sequence
+        self.computed = max(self.computed, sequence.length)
+        block_digests(self.writer.ids, self._digests)
+        sequence.publish_new()
+        if self.context is None or len(self.context.prefix.digests) != sequence.published:
+            self.context = Context(Prefix(sequence.long, self._digests[: sequence.published]), self.pipelines)
 
     # -- the input of a step -----------------------------------------------------------------------------------------
 
     def prefill_rows(self, count: int) -> list[Row]:
         """Return the rows for the next ``count`` prompt tokens."""
         ids, begin = self.writer.ids, self.sequence.reading
+        self._sent = bool(self.pipelines)
+        self.stats.recomputed_tokens += max(0, min(count, self.computed - begin))
         end, alike = begin + count, map(repeat, (self.stats, False, False, None, 0))
         # Avoids a Python call per row, because the GPU waits while thousands of them are built.
         rows = list(map(tuple.__new__, repeat(Row), zip(repeat(self.sequence), ids[begin:end], *alike)))
@@ -274,8 +319,11 @@ class Request:
         """
         if hidden is not None:
             self._note_hidden(hidden)
+        self.gathered = None
+        self._publish()
         if logits:
-            self.sequence.publish(self._digests)
+            self._alone = False
+            self.sequence.archive()
             return self._write([self.writer.sampler.choose(logits[0])])
         if not self._asked.progress or self.stats.completion_tokens:
             return []
@@ -331,8 +379,8 @@ class Request:
                 break
         if self._switch is not None and len(self.writer.ids) > self._switch and not self.sequence.long:
             self.restart()
-        elif len(self.writer.ids) % BLOCK_TOKENS == 0:
-            block_digests(self.writer.ids, self._digests)
+        else:
+            self._publish()
         return events
 
 

@@ -22,8 +22,9 @@ youngest request is preempted and recomputed later. That costs time but does not
 not depend on chunking. `Engine` ensures that any single request fits in the cache.
 
 A failed step is retried one request at a time, so an unavailable expert stops only the requests that need it. If a
-peer fails to compute its layers, the sequence is prefilled again. Cancellation takes effect between steps, except that
-a step abandons its call to peers once all of its requests are cancelled.
+peer fails to compute its layers, the request starts again from the blocks that survive in the mesh (see
+`meshmoe.engine.scheduler.kv_transfers`). Cancellation takes effect between steps, except that a step abandons its call
+to peers once all of its requests are cancelled.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
 from meshmoe.engine.sampling.sampler import Choice, Sampler
+from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import EventQueue, Request
 from meshmoe.engine.speculative import DraftLengths
 
@@ -161,6 +163,7 @@ class Scheduler:
         self._decode_s = CHUNK_BESIDE_S
         self._chunk_rows = ChunkRows()
         self._draft_lengths = DraftLengths()
+        self._transfers = KvTransfers(backend, compute, nursery, self.look)
 
     # -- on the compute thread ---------------------------------------------------------------------------------------
 
@@ -197,6 +200,9 @@ class Scheduler:
             self._compute.hub.defer(trio.Event.set, request.done)
         if ended:
             self._compute.hub.flush()
+        for request in self._requests:
+            if request.moving and not request.busy:
+                request.restart()
 
     def _step(self, job: Job, worker: _Worker, batch: Batch) -> bool:
         """Schedule, run and postprocess one step. Returns False if there was nothing to do."""
@@ -241,6 +247,8 @@ class Scheduler:
             if left <= 0:
                 break
             if not request.sequence.reading:
+                if not self._transfers.ready(request):
+                    continue
                 request.start()
             if chunks and request.pipelines != next(iter(chunks)).pipelines:
                 continue
@@ -309,6 +317,7 @@ class Scheduler:
         else:
             if step.chunks:
                 self._chunk_rows.took(sum(step.chunks), step.allowed, batch.computed_s, step.beside)
+                self._transfers.prefilled(sum(step.chunks), whole.began_s)
             else:
                 self._decode_s += (batch.computed_s - self._decode_s) / 8
             yield whole
@@ -454,10 +463,10 @@ class Scheduler:
 
     def _fail(self, request: Request, error: Exception) -> None:
         if isinstance(error, PipelineError):
-            _log.info("recomputing a request's KV cache: %s", error)
+            _log.info("restoring a request's KV cache: %s", error)
             request.pipeline_failures += 1
             request.stats.retries += 1
-            request.restart(alone=error.forgotten)
+            self._transfers.restart(request, forgotten=error.forgotten)
         elif not isinstance(error, NoBlocksError):  # The next step frees blocks or waits for them.
             request.failure = error
 
@@ -476,6 +485,7 @@ class Scheduler:
                 worker.running = True
                 self._nursery.start_soon(self._drive, worker)
         self.look()
+        transfers = self._transfers.attend(request)
         try:
             await request.done.wait()
         except trio.Cancelled:
@@ -487,6 +497,7 @@ class Scheduler:
             raise
         finally:
             self._serving -= 1
+            transfers.cancel()
         failure, request.failure = request.failure, None
         if failure is not None:
             try:

@@ -30,6 +30,7 @@ from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.calibration import ExpertTimes, measurements
 from meshmoe.node.instance.custody_driver import CustodyDriver, CustodyFile
+from meshmoe.node.instance.kv_sharing import KvSharing
 from meshmoe.node.instance.pipeline_routes import PipelineRoutes
 from meshmoe.node.instance.placement_driver import PlacementDriver
 from meshmoe.node.instance.relay_links import PAUSE_S, RelayLinks, open_relay
@@ -68,6 +69,7 @@ class Worker:
         maps_experts: Whether experts are mapped from files, so that the node can hold more than fits in memory.
         times: How fast this machine computes; None until it is measured.
         warm: Whether the GPU warm-up has finished.
+        kv: Exchanges KV blocks with peers; None on the transformers backend, which has no prefix caching.
     """
 
     model: LoadedModel
@@ -84,11 +86,12 @@ class Worker:
     maps_experts: bool
     times: ExpertTimes | None = None
     warm: bool = False
+    kv: KvSharing | None = None
 
     async def run(self) -> None:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
-            parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links
+            parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
             for part in parts:
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
@@ -206,6 +209,7 @@ async def open_worker(
             routes=PipelineRoutes(placement, engine, client) if passes_on else None,
             relay_links=open_relay(network, engine, client),
             maps_experts=maps,
+            kv=KvSharing(network, engine, settings.kv_sharing) if model.modules is None else None,
         )
 
 

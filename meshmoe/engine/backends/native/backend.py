@@ -34,6 +34,7 @@ from meshmoe.engine.kvcache.blocks import (
     NoBlocksError,
     Row,
 )
+from meshmoe.engine.kvcache.layout import BlockLayout
 from meshmoe.engine.remote_interface import PipelineError, RemoteExperts
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import AUTO, DraftMode
@@ -74,6 +75,11 @@ class NativeBackend(Backend):
         mtp_bytes = kv_bytes * own_bytes // (own_bytes + model.block_bytes)
         memories = residents.memory, partial(residents.memory, states=True)
         blocks = BlockPool.for_sequences(model.block_bytes, model.state_bytes, kv_bytes - mtp_bytes, *memories)
+        sparse = any(layer.compressed or layer.blocks for layer in model.layers)  # Their pages have unused slots.
+        blocks.layout = BlockLayout([*(layer.cache_at for layer in model.layers), model.block_bytes], gaps=sparse)
+        if blocks.states is not None:  # A snapshot leaves the buffers for rolling back unwritten.
+            offsets = [*(layer.state_at for layer in model.layers), model.state_bytes]
+            blocks.states.layout = BlockLayout(offsets, gaps=True)
         super().__init__(model, blocks, remote, threads, drafts)
         self.mtp = None if mtp is None else MtpDrafts(mtp, mtp_bytes, threads)
         self.model, self.pauses = model, len(model.layers)

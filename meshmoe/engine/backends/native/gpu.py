@@ -68,6 +68,8 @@ KV_SHARE = 0.25
 
 KV_BYTES_MIN = 64 << 20
 
+_ZEROS_BYTES = 64 << 10
+
 
 class LayerBytes(NamedTuple):
     """Bytes by layer of the trunk, of one KV block or recurrent state, and of all experts; and bytes of the head."""
@@ -183,7 +185,7 @@ def names_of(devices: Sequence[Device]) -> str:
 class MultiGpuMemory:
     """KV blocks in VRAM; implements `meshmoe.engine.kvcache.blocks.Memory`. Each GPU stores its layers' part.
 
-    `copy` and `put` do not raise, because they run outside passes, where nothing recovers. `check` raises for them.
+    Writes do not raise, because they run outside passes, where nothing recovers. `check` raises for them.
     """
 
     def __init__(self, parts: Sequence[tuple[GpuModel, Device, int]], blocks: int, *, states: bool) -> None:
@@ -228,27 +230,44 @@ class MultiGpuMemory:
             self._failure = GpuError(str(error))  # without its code: freeing memory would not repair the block
             self._failure.device = device
 
-    def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """See `Memory`; whole blocks."""
+    def _pieces(self, place: int, size_bytes: int) -> Iterator[tuple[GpuMemory, int, slice]]:
+        """Split a range of one block by GPU. Yields the memory, the offset in it, and its part of the range."""
+        block, begin = divmod(place, self._block_bytes)
+        own_begin = 0
         for there, own_bytes in self._parts:
-            places = (place // self._block_bytes * own_bytes for place in (to, source, size_bytes))
+            first, last = max(begin, own_begin), min(begin + size_bytes, own_begin + own_bytes)
+            if first < last:
+                yield there, block * own_bytes + first - own_begin, slice(first - begin, last - begin)
+            own_begin += own_bytes
+
+    def copy(self, to: int, source: int, size_bytes: int) -> None:
+        """See `Memory`. Both ranges have the same offset within their blocks."""
+        pairs = zip(self._pieces(to, size_bytes), self._pieces(source, size_bytes), strict=True)
+        for (there, at, part), (_, source_at, _) in pairs:
             with self._writing(there.device):
-                there.copy(*places)
+                there.copy(at, source_at, part.stop - part.start)
 
     def get(self, place: int, size_bytes: int) -> Tensor:
-        """See `Memory`; one block."""
+        """See `Memory`."""
         self.check()
-        at = place // self._block_bytes
-        return torch.cat([there.get(at * own_bytes, own_bytes) for there, own_bytes in self._parts])
+        return torch.cat([there.get(at, part.stop - part.start) for there, at, part in self._pieces(place, size_bytes)])
 
     def put(self, place: int, content: Tensor) -> None:
-        """See `Memory`; one block."""
-        at = place // self._block_bytes
-        begin = 0
-        for there, own_bytes in self._parts:
+        """See `Memory`."""
+        for there, at, part in self._pieces(place, len(content)):
             with self._writing(there.device):
-                there.put(at * own_bytes, content[begin : begin + own_bytes])
-            begin += own_bytes
+                there.put(at, content[part])
+
+    def clear(self, place: int, size_bytes: int) -> None:
+        """See `Memory`. A few zeros are uploaded and then doubled on the GPU, because a state can have 100 MB."""
+        for there, at, part in self._pieces(place, size_bytes):
+            total_bytes = part.stop - part.start
+            done_bytes = min(total_bytes, _ZEROS_BYTES)
+            with self._writing(there.device):
+                there.put(at, torch.zeros(done_bytes, dtype=torch.uint8))
+                while done_bytes < total_bytes:
+                    there.copy(at + done_bytes, at, min(done_bytes, total_bytes - done_bytes))
+                    done_bytes *= 2
 
 
 # -- experts ---------------------------------------------------------------------------------------------------------

@@ -1,0 +1,59 @@
+"""The interface through which the engine has KV blocks copied between nodes. `meshmoe.remote.kv` implements it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
+
+import trio
+
+from meshmoe.engine.kvcache.layout import Prefix, layer_mask
+from meshmoe.transport.messages import LayerRange
+
+Route = tuple[tuple[LayerRange, ...], ...]
+"""A request's pipelines, in layer order. Its home node computes all other layers."""
+
+
+def local_layers(pipelines: Sequence[Sequence[LayerRange]]) -> int:
+    """Return the mask of the layers that the home node computes on a route with these pipelines."""
+    return ~sum(layer_mask(pipeline[0].begin, pipeline[-1].end) for pipeline in pipelines)
+
+
+class Context(NamedTuple):
+    """The first blocks of a request, and the route whose nodes have or need them."""
+
+    prefix: Prefix
+    pipelines: Route
+
+    def first(self, blocks: int) -> Context:
+        """Return a copy with at most this many blocks."""
+        return Context(self.prefix.first(blocks), self.pipelines)
+
+
+class RemoteCache(Protocol):
+    """Copies KV blocks between nodes. No method raises: what cannot be copied is recomputed."""
+
+    def cached_here(self, prefix: Prefix) -> int:
+        """Return how many blocks of a prefix this node has in all layers. Safe on any thread."""
+        ...
+
+    def is_worth_asking(self, wanted: Context, token_s: float) -> bool:
+        """Return whether prefill should wait for `gather`, given its time per token. Safe on any thread."""
+        ...
+
+    async def gather(self, wanted: Context, token_s: float | None) -> int:
+        """Have each node of a route fetch its layers of a prefix, and return how many blocks they all have.
+
+        Args:
+            wanted: The prefix and the route.
+            token_s: The prefill time per token, which copying must beat. None if no request is waiting.
+        """
+        ...
+
+    async def protect(self, current: Callable[[], Context | None], done: trio.Event) -> None:
+        """Keep a second copy of each layer of a growing context, until ``done`` is set and the copies are complete."""
+        ...
+
+    def release(self, sequence: int, pipelines: Route) -> None:
+        """Notify the nodes of these pipelines that a sequence has ended. Safe on any thread."""
+        ...

@@ -1,0 +1,153 @@
+"""The state of a sequence's recurrent layers (linear attention, Mamba), which every token updates.
+
+States have their own pool, with one block per sequence. Every `SNAPSHOT_TOKENS` tokens the state is copied to a
+*snapshot*, which is published like a KV block so that sequences with the same prefix can resume from it. The newest
+snapshots of the prompt and of the output are kept. So is every snapshot at a multiple of `LASTING_TOKENS`, for
+sequences that diverge after a long common prefix. Positions count from the start of the sequence, so all nodes of a
+pipeline have the same snapshots.
+
+A state can be rolled back only within the last step, and only if that step was short. Otherwise the sequence must be
+recomputed from a snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS
+from meshmoe.native.library import TAKEN_BACK
+
+if TYPE_CHECKING:
+    from meshmoe.engine.kvcache.pool import BlockPool
+
+SNAPSHOT_TOKENS = 256
+"""States are snapshotted at multiples of this: the last one in each step, and all multiples of `LASTING_TOKENS`."""
+
+LASTING_TOKENS = 2048
+
+STATES_MAX = 64
+"""Maximum number of recurrent states, counting both live sequences and snapshots."""
+
+
+class NoBlocksError(Exception):
+    """All blocks are in use."""
+
+
+class _Snapshot:
+    """A copy of a recurrent state.
+
+    Attributes:
+        position: The number of tokens that the state covers.
+        decode: Whether it was taken during decode.
+        block: Its block in the pool. This is valid only until the snapshot is published.
+        digest: Its digest, once it is published.
+    """
+
+    def __init__(self, position: int, block: int, *, decode: bool) -> None:
+        self.position, self.block, self.decode = position, block, decode
+        self.digest: bytes | None = None
+
+
+class State:
+    """The state of a sequence's recurrent layers, and its snapshots.
+
+    Attributes:
+        address: The state's address, or 0 until it is allocated.
+        firm: The smallest length that the state can be rolled back to.
+        layers: The layers that this node computes for the sequence.
+    """
+
+    def __init__(self, pool: BlockPool) -> None:
+        self.address = self.firm = 0
+        self.layers = ALL_LAYERS
+        self._pool = pool
+        self._block: int | None = None
+        self._snapshots: list[_Snapshot] = []
+
+    @property
+    def count(self) -> int:
+        """The number of blocks in use."""
+        return (self._block is not None) + sum(one.digest is None for one in self._snapshots)
+
+    @property
+    def possible(self) -> bool:
+        """Whether the state is allocated, or could be."""
+        return self._block is not None or self._pool.available > 0
+
+    def reserve(self) -> None:
+        """Allocate the state if necessary. Raises `NoBlocksError`."""
+        if self._block is None:
+            self._hold(self._allocate())
+
+    def begin(self, digests: Sequence[bytes]) -> int:
+        """Resume from the latest published snapshot of this prefix, and return how many KV blocks it covers."""
+        pool, layers = self._pool, self.layers
+        if not digests or not pool.available:
+            return 0
+        if not layers & pool.layout.present:  # Other nodes compute all recurrent layers.
+            self.firm = len(digests) * BLOCK_TOKENS
+            return len(digests)
+        known = next((count for count in range(len(digests), 0, -1) if pool.knows(digests[count - 1], layers)), 0)
+        if not known:
+            return 0
+        theirs = pool.share(digests[known - 1], layers)
+        assert theirs is not None
+        try:
+            self._hold(pool.copy(theirs, layers))
+        except NoBlocksError:  # The only available block was the snapshot itself.
+            known = 0
+        pool.give(theirs)
+        self.firm = known * BLOCK_TOKENS
+        return known
+
+    def advance(self, begin: int, end: int, done: int, *, decode: bool) -> dict[int, int]:
+        """Implement `KvSequence.snapshot`. ``done`` is the sequence's length without the steps in flight."""
+        self.firm = begin if end - begin <= TAKEN_BACK else end
+        last, copies = end // SNAPSHOT_TOKENS * SNAPSHOT_TOKENS, dict[int, int]()
+        lasting = range((begin // LASTING_TOKENS + 1) * LASTING_TOKENS, last, LASTING_TOKENS)
+        for position in (last, *lasting):
+            # Leave half of the pool for new sequences.
+            if position <= begin or 2 * self._pool.available < self._pool.capacity or not self._pool.available:
+                break
+            for old in [one for one in self._snapshots if one.decode == decode and one.position <= done]:
+                if old.position % LASTING_TOKENS:
+                    self._drop(old)
+            self._snapshots.append(_Snapshot(position, self._allocate(), decode=decode))
+            copies[position - 1] = self._pool.address(self._snapshots[-1].block)
+        return copies
+
+    def go_back(self, length: int) -> int:
+        """Roll back to ``length`` tokens. Returns the new length, which is 0 if the state cannot go back that far."""
+        length = length if length >= self.firm else 0
+        for late in [one for one in self._snapshots if one.position > length and one.digest is None]:
+            self._drop(late)
+        if not length:
+            if self._block is not None:
+                self._pool.give(self._block)
+            self._block, self.address, self.firm = None, 0, 0
+        return length
+
+    def publish(self, digests: Sequence[bytes], first: int, length: int) -> None:
+        """Add the snapshots to the prefix cache. The arguments are those of `KvSequence.publish`."""
+        for one in self._snapshots:
+            at = one.position // BLOCK_TOKENS - 1 - first
+            if one.digest is None and 0 <= at < len(digests) and one.position <= length:
+                one.digest = digests[at]
+                self._pool.publish(one.block, one.digest, self.layers)
+                self._pool.give(one.block)
+
+    def _allocate(self) -> int:
+        block = self._pool.take()
+        self._pool.clear(block, self.layers)
+        return block
+
+    def _hold(self, block: int) -> None:
+        self._block, self.address = block, self._pool.address(block)
+
+    def _drop(self, one: _Snapshot) -> None:
+        self._snapshots.remove(one)
+        if one.digest is None:
+            self._pool.give(one.block)
+        else:
+            self._pool.withdraw(one.digest)

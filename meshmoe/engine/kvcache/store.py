@@ -1,0 +1,113 @@
+"""The KV blocks of a node, in RAM, in VRAM and on disk, as transfers between nodes read and write them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial, reduce
+from operator import or_
+from typing import NamedTuple
+
+import trio
+
+from meshmoe.engine.kvcache.layout import BlockLayout, Pages, Prefix
+from meshmoe.engine.kvcache.pool import BlockPool
+from meshmoe.engine.runtime.job import Job, Priority
+from meshmoe.engine.runtime.thread import ComputeThread
+
+_PRIORITY = Priority.PEER_DECODE
+"""A job copies about a megabyte. At a lower priority it would wait for a whole prefill chunk each time."""
+
+
+class Holdings(NamedTuple):
+    """The layers that a node holds of each block of a prefix, and of the recurrent state at each block's end."""
+
+    blocks: Sequence[int]
+    states: Sequence[int]
+
+
+class Layers(NamedTuple):
+    """The layers of a sequence that have pages in its KV blocks, and those that have a recurrent state."""
+
+    blocks: int
+    states: int
+
+    def reach(self, holdings: Collection[Holdings]) -> int:
+        """Return the length in blocks of the longest prefix that these holdings together can resume from."""
+        blocks, states = _union([one.blocks for one in holdings]), _union([one.states for one in holdings])
+        count = next((at for at, held in enumerate(blocks) if self.blocks & ~held), len(blocks))
+        return next((at for at in range(count, 0, -1) if not self.states & ~states[at - 1]), 0)
+
+
+def _union(nodes: Sequence[Sequence[int]]) -> list[int]:
+    return [reduce(or_, masks) for masks in zip(*nodes, strict=True)]
+
+
+class KvStore:
+    """Gives the trio thread access to published blocks. ``state`` selects the recurrent states instead.
+
+    The asynchronous methods raise `MeshmoeError` if the node is overloaded or stopping, or if its GPU fails.
+
+    Attributes:
+        recurrent: Whether the model has recurrent layers.
+    """
+
+    def __init__(self, pool: BlockPool, compute: ComputeThread) -> None:
+        self._blocks, self._compute = pool, compute
+        self.recurrent = pool.states is not None
+
+    def layout(self, *, state: bool) -> BlockLayout:
+        """Return where the layers lie in a block."""
+        return self._pool(state).layout if self.recurrent or not state else BlockLayout([0])
+
+    def layers(self, mask: int) -> Layers:
+        """Split the layers that a node computes by what it stores for them."""
+        return Layers(mask & self._blocks.layout.present, mask & self.layout(state=True).present)
+
+    def held(self, name: bytes, *, state: bool) -> int:
+        """Return the layers of a block that are in memory or on disk. Safe on any thread, and only a hint."""
+        files = self._blocks.files
+        return self._pool(state).held(name) | (0 if files is None else files.held(name, state=state))
+
+    def holdings(self, names: Sequence[bytes]) -> Holdings:
+        """Return what `held` does for each block and state of a prefix."""
+        states = [self.held(name, state=True) for name in names] if self.recurrent else [0] * len(names)
+        return Holdings([self.held(name, state=False) for name in names], states)
+
+    def usable(self, names: Sequence[bytes], mask: int) -> int:
+        """Return the number of blocks that a sequence with these local layers would find cached."""
+        return self.layers(mask).reach([self.holdings(names)])
+
+    async def read(self, wanted: Mapping[bytes, int], *, state: bool) -> list[Pages] | None:
+        """Return the wanted layers of each named block, or None if any is missing."""
+        pool, files = self._pool(state), self._blocks.files
+        found = await self._compute.run(_PRIORITY, lambda _: [pool.pages(*one) for one in wanted.items()])
+        for (name, layers), pages in zip(wanted.items(), found, strict=True):
+            lacking = layers & ~sum(1 << layer for layer in pages)
+            if lacking and files is not None:
+                pages.update(await trio.to_thread.run_sync(partial(files.read, name, lacking, state=state)))
+            if len(pages) != layers.bit_count():
+                return None
+        return found
+
+    async def write(self, blocks: Mapping[bytes, Pages], spared: Collection[bytes], *, state: bool) -> bool:
+        """Publish received blocks without evicting those in ``spared``. Returns False if they do not all fit."""
+        store = partial(self._pool(state).store, spared=spared, received=True)
+        return await self._compute.run(_PRIORITY, lambda _: all(store(*one) for one in blocks.items()))
+
+    async def touch(self, names: Sequence[bytes]) -> bool:
+        """Mark a prefix as just used, and return whether all of it would fit in the cache."""
+
+        def work(_: Job) -> bool:
+            self._blocks.touch(names)
+            return self._blocks.fits(names)
+
+        return await self._compute.run(_PRIORITY, work)
+
+    async def recent(self) -> list[Prefix]:
+        """Return the latest long sequences, newest first."""
+        return await self._compute.run(_PRIORITY, lambda _: list(reversed(self._blocks.recent.values())))
+
+    def _pool(self, state: bool) -> BlockPool:
+        pool = self._blocks.states if state else self._blocks
+        assert pool is not None
+        return pool

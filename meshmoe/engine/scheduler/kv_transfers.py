@@ -1,0 +1,183 @@
+"""Decides when the KV cache of this node's requests moves between nodes. `RemoteCache` does the copying.
+
+- Before a request prefills, the nodes of its route fetch the longest prefix that exists in the mesh. The request waits
+  for that, and other requests do not. The same happens when it starts again after a failure.
+- When the route changes, the new nodes fetch the request's blocks while it keeps running on the old route. It then
+  switches, and recomputes only the tokens after the last full block or snapshot.
+- A long request is copied to standby nodes in the background.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from time import perf_counter
+
+import trio
+
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, LONG_BLOCKS
+from meshmoe.engine.kvcache.remote import Context, RemoteCache, Route
+from meshmoe.engine.kvcache.state import SNAPSHOT_TOKENS
+from meshmoe.engine.runtime.thread import ComputeThread
+from meshmoe.engine.scheduler.request import Request
+
+LOOK_S = 0.2
+"""Interval at which a running request compares its route with the current one."""
+
+TAIL_TOKENS = 2 * SNAPSHOT_TOKENS
+"""The most tokens that a request recomputes in order to switch routes."""
+
+RETRY_S, RETRY_S_MAX = 2.0, 60.0
+"""How long a request waits before it tries the same route again. The time doubles with each attempt."""
+
+TOKEN_S_GUESS = 0.01
+"""The assumed prefill time per token until one has been measured: that of a CPU."""
+
+MEMORY_TOKENS = 2048
+"""The prefill time is averaged over roughly this many recent tokens."""
+
+FORGOTTEN_MAX = 2
+"""After this many pipeline failures with no token in between, a forgotten request is computed from its start."""
+
+FINISHED_MAX = 8
+"""The most finished requests whose standby copies are still being completed."""
+
+_log = logging.getLogger(__name__)
+
+
+class KvTransfers:
+    """Connects the scheduler to a `RemoteCache`. Without one, it does nothing."""
+
+    def __init__(
+        self, backend: Backend, compute: ComputeThread, nursery: trio.Nursery, wake: Callable[[], None]
+    ) -> None:
+        """``wake`` makes the scheduler look for work."""
+        self._backend, self._compute, self._nursery, self._wake = backend, compute, nursery, wake
+        self._prefill_s = self._prefill_tokens = self._prefill_ended_s = 0.0
+        self._finished: deque[trio.CancelScope] = deque()
+
+    # -- on the compute thread ---------------------------------------------------------------------------------------
+
+    @property
+    def token_s(self) -> float:
+        """The measured prefill time per token, including the time spent on peers."""
+        return self._prefill_s / self._prefill_tokens if self._prefill_tokens >= BLOCK_TOKENS else TOKEN_S_GUESS
+
+    def prefilled(self, tokens: int, began_s: float) -> None:
+        """Record a prefill step that has just ended. Chunks overlap in a pipeline, and that time counts once."""
+        now_s, kept = perf_counter(), 0.5 ** (tokens / MEMORY_TOKENS)
+        self._prefill_s = kept * self._prefill_s + now_s - max(began_s, self._prefill_ended_s)
+        self._prefill_tokens = kept * self._prefill_tokens + tokens
+        self._prefill_ended_s = now_s
+
+    def ready(self, request: Request) -> bool:
+        """Return whether a request may start to prefill. If not, it is waiting for its prefix to be fetched."""
+        remote = self._backend.remote_cache
+        if remote is None or request.gathered is not None:
+            return True
+        if request.gathering is None:
+            wanted = request.wanted()
+            if not remote.is_worth_asking(wanted, self.token_s):
+                return True
+            request.gathering = wanted
+            self._compute.hub.post(lambda: request.wants_prefix.set())
+        return False
+
+    def restart(self, request: Request, *, forgotten: bool) -> None:
+        """Start a request again after its pipeline has failed, or has ``forgotten`` its KV cache."""
+        remote, context = self._backend.remote_cache, request.context
+        # Without a remote cache, nothing tells how much of a prefix the peers still have.
+        request.restart(alone=forgotten and (remote is None or request.pipeline_failures > FORGOTTEN_MAX))
+        request.gathered = None
+        if request.pipelines and not forgotten:  # Returning to a route that still fails would pause the stream again.
+            request.routes_tried[request.pipelines] = perf_counter() + RETRY_S_MAX, RETRY_S_MAX
+        if remote is not None and context is not None and _is_long(context):
+            # With a standby copy here, the request continues at once, and moves to the next route while it runs.
+            wanted = request.wanted()._replace(pipelines=())
+            if context.pipelines and _missing_tokens(context, remote.cached_here(wanted.prefix)) <= TAIL_TOKENS:
+                request.gathered = wanted
+
+    # -- on the trio thread ------------------------------------------------------------------------------------------
+
+    def attend(self, request: Request) -> trio.CancelScope:
+        """Make the transfers that a request needs, until the returned scope is cancelled."""
+        scope = trio.CancelScope()
+        if self._backend.remote_cache is not None:
+            self._nursery.start_soon(self._attend, self._backend.remote_cache, request, scope)
+        return scope
+
+    async def _attend(self, remote: RemoteCache, request: Request, scope: trio.CancelScope) -> None:
+        with scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._follow_route, remote, request)
+                nursery.start_soon(self._protect_when_long, remote, request)
+                while True:
+                    await request.wants_prefix.wait()
+                    request.wants_prefix, wanted = trio.Event(), request.gathering
+                    assert wanted is not None
+                    blocks = await remote.gather(wanted, self.token_s)
+                    self._compute.hub.tell(partial(self._gathered, request), wanted.first(blocks))
+
+    def _gathered(self, request: Request, found: Context) -> None:
+        """On the compute thread."""
+        request.gathering, request.gathered = None, found
+        self._wake()
+
+    async def _follow_route(self, remote: RemoteCache, request: Request) -> None:
+        while True:
+            await trio.sleep(LOOK_S)
+            route, context = request.best_route(), request.context
+            next_s, wait_s = request.routes_tried.get(route, (0.0, RETRY_S))
+            if context is None or route == context.pipelines or request.moving or perf_counter() < next_s:
+                continue
+            if await self._copy_to(remote, request, route):
+                _log.info("a request moves to another route, with its KV cache")
+                request.moving = True
+                self._wake()
+            request.routes_tried[route] = perf_counter() + wait_s, min(RETRY_S_MAX, 2 * wait_s)
+
+    async def _copy_to(self, remote: RemoteCache, request: Request, route: Route) -> bool:
+        """Copy a growing context to a route until only a short tail is missing. Returns whether that succeeded."""
+        copied = -1
+        while (context := request.context) is not None and context.pipelines != route == request.best_route():
+            if copied >= 0 and _missing_tokens(context, copied) <= TAIL_TOKENS:
+                return True
+            before, copied = copied, await remote.gather(context._replace(pipelines=route), None)
+            if copied <= before:
+                break
+        return False
+
+    async def _protect_when_long(self, remote: RemoteCache, request: Request) -> None:
+        try:
+            while not _is_long(request.context):  # noqa: ASYNC110 - cheaper than a signal for every block
+                await trio.sleep(LOOK_S)
+        finally:  # The copy outlives the request, because the conversation may continue.
+            if _is_long(request.context):
+                self._nursery.start_soon(self._protect, remote, request)
+
+    async def _protect(self, remote: RemoteCache, request: Request) -> None:
+        scope = trio.CancelScope()
+
+        async def limit() -> None:
+            await request.done.wait()
+            self._finished.append(scope)
+            if len(self._finished) > FINISHED_MAX:
+                self._finished.popleft().cancel()
+
+        with scope:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(limit)
+                await remote.protect(lambda: request.context, request.done)
+        if scope in self._finished:
+            self._finished.remove(scope)
+
+
+def _is_long(context: Context | None) -> bool:
+    return context is not None and len(context.prefix.digests) >= LONG_BLOCKS
+
+
+def _missing_tokens(context: Context, blocks: int) -> int:
+    return (len(context.prefix.digests) - blocks) * BLOCK_TOKENS

@@ -1,0 +1,361 @@
+"""Moves KV caches between nodes, so that a prefix is computed once in the whole mesh.
+
+A KV block has the same bits wherever it is computed, so it is named by its content and any copy will do. There is one
+operation: a node is asked to *pull* some layers of a prefix (`meshmoe.remote.kv.pull`), and reports how many blocks it
+then has. It finds the sources itself, by probing its peers (`meshmoe.remote.kv.source`). Everything else is a choice of
+who pulls what:
+
+- Before prefill, and before a request changes its route, every node of the route pulls the layers that it computes.
+- To survive a crash, the home node pulls the layers that its peers compute, and one peer pulls the home node's layers.
+- A leaving node has a peer pull the layers of its recent conversations that no other node has.
+
+The node that asks polls every `POLL_S`, and a pull that nobody polls any more ends. No state outlives a transfer, and
+nothing about the cache is gossiped. Whatever fails, the tokens are recomputed.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Lane
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, Prefix, layer_mask, layers_in
+from meshmoe.engine.kvcache.remote import Context, Route, local_layers
+from meshmoe.remote.kv.link import STALL_S, KvLink
+from meshmoe.remote.kv.plan import pack_mask, unpack_digests, unpack_mask
+from meshmoe.remote.kv.pull import Puller, Want, is_worth_copying
+from meshmoe.remote.kv.source import KvSource
+from meshmoe.transport.base import Parcel
+from meshmoe.transport.codec import Decoded
+from meshmoe.transport.kv_messages import KV_BLOCKS_MAX, KvProblem, KvPull, KvPulled, KvRelease
+
+logger = logging.getLogger(__name__)
+
+POLL_S, LEASE_S = 1.0, 3.0
+"""How long a poll waits for a pull to end, and how long a pull continues after its latest poll."""
+
+PULLS_MAX = 128
+"""The most pulls, and the most polls, that a node runs at once for one node."""
+
+ROUNDS_MAX = 8
+"""How many times the nodes of a route may shorten a prefix before they give up on agreeing."""
+
+STANDBY_S, STANDBY_RETRY_S = 0.2, 5.0
+"""Interval at which a standby copy catches up with its context, and at which one that is stuck is tried again."""
+
+_REASONS: dict[KvProblem, str] = {
+    "full": "has no room in its KV cache",
+    "closed": "does not receive KV blocks",
+    "failed": "could not fetch it",
+    "slow": "could not fetch it",
+}
+
+
+class Outcome(NamedTuple):
+    """The state of a pull: the blocks that the node can use, whether the pull has ended, and what stopped it."""
+
+    blocks: int
+    finished: bool = True
+    problem: KvProblem = ""
+
+
+@dataclass(slots=True)
+class _Running:
+    """A pull on this node."""
+
+    lease: trio.CancelScope = field(default_factory=trio.CancelScope)
+    ended: trio.Event = field(default_factory=trio.Event)
+    problem: KvProblem = "failed"
+
+
+@dataclass(slots=True)
+class Standby:
+    """The second copy of some of a context's layers.
+
+    Attributes:
+        node: The node that has it; None if no node accepts it.
+        blocks: The number of blocks that it has.
+        problem: Why it is not complete, unless it is only behind.
+    """
+
+    node: NodeId | None = None
+    blocks: int = 0
+    problem: str = ""
+
+
+@dataclass(slots=True, eq=False)
+class Protection:
+    """The standby copies of a long context.
+
+    Attributes:
+        tokens: The context's length, in full blocks.
+        own: The copy of the layers that this node computes.
+        remote: This node's copy of the layers that peers compute.
+    """
+
+    tokens: int = 0
+    own: Standby = field(default_factory=Standby)
+    remote: Standby = field(default_factory=Standby)
+
+    @property
+    def protected_tokens(self) -> int:
+        """The length of the prefix whose layers are all on two nodes."""
+        return min(self.tokens, min(self.own.blocks, self.remote.blocks) * BLOCK_TOKENS)
+
+
+class KvExchange:
+    """Implements `meshmoe.engine.kvcache.remote.RemoteCache`, and serves the peers' side of it.
+
+    Attributes:
+        link: The connection to peers.
+        protections: The long contexts of this node's requests whose standby copies are being made.
+    """
+
+    def __init__(
+        self,
+        link: KvLink,
+        released: Callable[[NodeId, int], None],
+        *,
+        offers: bool = True,
+        receives: bool = True,
+    ) -> None:
+        """Register the message handlers.
+
+        Args:
+            link: The connection to peers.
+            released: Called with the home node and the id of a peer's sequence that has ended.
+            offers: Whether other nodes may read this node's blocks.
+            receives: Whether this node fetches blocks, for itself or for others.
+        """
+        self.link, self._node, self._released = link, link.peers.node, released
+        self._offers, self._receives = offers, receives
+        self._source, self._puller = KvSource(link, offers=offers), Puller(link, receives=receives)
+        self._all_layers = link.store.layout(state=False).present | link.store.layout(state=True).present
+        self._running: dict[tuple[NodeId, int], _Running] = {}
+        self._polls: Counter[NodeId] = Counter()
+        self.protections: list[Protection] = []
+        link.messenger.on(KvPull, self._accept)
+        link.messenger.on(KvRelease, self._release)
+
+    # -- pulls on this node ------------------------------------------------------------------------------------------
+
+    def _accept(self, parcel: Parcel, decoded: Decoded) -> None:
+        message, peer, digests = decoded.message, parcel.sender, unpack_digests(decoded.payload)
+        assert isinstance(message, KvPull)
+        token_s = None if message.token_us is None else message.token_us / 1e6
+        want = Want(Prefix(message.long, digests), unpack_mask(message.layers), token_s, message.paced)
+        accepted = message.basis == self.link.basis and self._polls[peer] < PULLS_MAX
+        if accepted and self.link.start(self._answer, peer, message, want):
+            self._polls[peer] += 1
+        else:
+            self.link.messenger.try_post(peer, Lane.DATA, KvPulled(id=message.id, blocks=0, problem="failed"))
+
+    async def _answer(self, peer: NodeId, message: KvPull, want: Want) -> None:
+        try:
+            outcome = await self._poll(peer, message.transfer, want)
+            self.link.messenger.try_post(peer, Lane.DATA, KvPulled(message.id, *outcome))
+        finally:
+            self._polls[peer] -= 1
+            if not self._polls[peer]:
+                del self._polls[peer]
+
+    async def _poll(self, owner: NodeId, transfer: int, want: Want) -> Outcome:
+        """Start a pull unless it is running, renew its lease, and wait a little for its end."""
+        key = owner, transfer
+        running = self._running.get(key)
+        if running is None:
+            running = _Running()
+            count = sum(node == owner for node, _ in self._running)
+            if count < PULLS_MAX and self.link.start(self._run_pull, key, running, want):
+                self._running[key] = running
+            else:
+                running.ended.set()
+        running.lease.deadline = trio.current_time() + POLL_S + LEASE_S
+        with trio.move_on_after(POLL_S):
+            await running.ended.wait()
+        blocks = self.link.store.usable(want.prefix.names(), want.layers)
+        return Outcome(blocks, True, running.problem) if running.ended.is_set() else Outcome(blocks, False)
+
+    async def _run_pull(self, key: tuple[NodeId, int], running: _Running, want: Want) -> None:
+        try:
+            with running.lease:
+                running.problem = await self._puller.pull(want)
+        finally:
+            del self._running[key]
+            running.ended.set()
+
+    def _release(self, parcel: Parcel, decoded: Decoded) -> None:
+        assert isinstance(decoded.message, KvRelease)
+        self._released(parcel.sender, decoded.message.sequence)
+
+    # -- asking a node to pull ---------------------------------------------------------------------------------------
+
+    async def _have_pulled(self, node: NodeId, want: Want, report: Callable[[int], None] | None = None) -> Outcome:
+        """Have a node, which may be this one, pull a prefix. ``report`` gets its number of blocks meanwhile."""
+        link, transfer = self.link, random.getrandbits(62)
+        want = want._replace(prefix=want.prefix.first(KV_BLOCKS_MAX))
+        message = partial(
+            KvPull,
+            basis=link.basis,
+            transfer=transfer,
+            layers=pack_mask(want.layers),
+            long=want.prefix.long,
+            token_us=None if want.token_s is None else min(10**9, round(want.token_s * 1e6)),
+            paced=want.paced,
+        )
+        digests = b"".join(want.prefix.digests)
+        while True:
+            if node == self._node:
+                outcome = await self._poll(node, transfer, want)
+            else:
+                try:
+                    reply, _ = await link.call(node, Lane.DATA, message, KvPulled, digests, wait_s=POLL_S)
+                except MeshmoeError as error:
+                    logger.info("asking %s to fetch KV blocks: %s", node, error)
+                    return Outcome(0, True, "failed")
+                outcome = Outcome(min(reply.blocks, len(want.prefix.digests)), reply.finished, reply.problem)
+            if outcome.finished:
+                return outcome
+            if report is not None:
+                report(outcome.blocks)
+
+    def _shares(self, context: Context) -> dict[NodeId, int]:
+        """Return the layers that each node of a route computes, starting with this node."""
+        shares = {self._node: self._all_layers & local_layers(context.pipelines)}
+        for layers in (layers for pipeline in context.pipelines for layers in pipeline):
+            shares[layers.node] = shares.get(layers.node, 0) | layer_mask(layers.begin, layers.end)
+        return shares
+
+    # -- before prefill, and before a change of route ----------------------------------------------------------------
+
+    def cached_here(self, prefix: Prefix) -> int:
+        """See `RemoteCache.cached_here`."""
+        return self.link.store.usable(prefix.names(), ALL_LAYERS)
+
+    def is_worth_asking(self, wanted: Context, token_s: float) -> bool:
+        """See `RemoteCache.is_worth_asking`."""
+        count = len(wanted.prefix.digests)
+        if wanted.pipelines:  # Even a local prefix is of use only if the route's other nodes have their part.
+            return count > 0
+        if self.link.peers.alone or not self._receives or not is_worth_copying(count, token_s):
+            return False
+        return is_worth_copying(count - self.cached_here(wanted.prefix), token_s)
+
+    async def gather(self, wanted: Context, token_s: float | None) -> int:
+        """See `RemoteCache.gather`."""
+        shares, count, has = self._shares(wanted), len(wanted.prefix.digests), dict[NodeId, int]()
+
+        async def ask(node: NodeId, prefix: Prefix, scope: trio.CancelScope) -> None:
+            has[node] = (await self._have_pulled(node, Want(prefix, shares[node], token_s))).blocks
+            if has[node] < len(prefix.digests):  # The others need not fetch what this node cannot use.
+                scope.cancel()
+
+        for _ in range(ROUNDS_MAX):
+            # A recurrent model resumes only at a snapshot, so a longer prefix does not imply a shorter one.
+            exact = self.link.store.recurrent
+            open_nodes = [node for node in shares if node not in has or (exact and has[node] != count)]
+            if not count or not open_nodes:
+                return count
+            async with trio.open_nursery() as nursery:
+                for node in open_nodes:
+                    nursery.start_soon(ask, node, wanted.prefix.first(count), nursery.cancel_scope)
+            count = min(count, *has.values())
+        return 0
+
+    def release(self, sequence: int, pipelines: Route) -> None:
+        """See `RemoteCache.release`."""
+        messenger = self.link.messenger
+        for node in {layers.node for pipeline in pipelines for layers in pipeline}:
+            messenger.on_trio(self._send_release, node, sequence)
+
+    def _send_release(self, node: NodeId, sequence: int) -> None:
+        if self.link.messenger.transport.reachable(node, Lane.DATA):
+            self.link.messenger.try_post(node, Lane.DATA, KvRelease(sequence))
+
+    # -- standby copies ----------------------------------------------------------------------------------------------
+
+    async def protect(self, current: Callable[[], Context | None], done: trio.Event) -> None:
+        """See `RemoteCache.protect`."""
+        protection = Protection()
+        self.protections.append(protection)
+        try:
+            async with trio.open_nursery() as nursery:
+                for standby in (protection.own, protection.remote):
+                    nursery.start_soon(self._keep_up, protection, standby, current, done)
+        finally:
+            self.protections.remove(protection)
+
+    async def _keep_up(
+        self, protection: Protection, standby: Standby, current: Callable[[], Context | None], done: trio.Event
+    ) -> None:
+        """Extend a standby copy whenever its context has grown or moved, until the request has ended."""
+        copied, retry_s = None, 0.0
+        while True:
+            last, context = done.is_set(), current()
+            count = 0 if context is None else len(context.prefix.digests)
+            if context is not None:
+                protection.tokens = count * BLOCK_TOKENS
+                changed = context is not copied and not standby.problem
+                if changed or (trio.current_time() >= retry_s and not last):
+                    await self._copy(context, standby, own=standby is protection.own)
+                    # A peer publishes a block only with the next step, so a copy that is short is retried soon.
+                    soon = changed and standby.blocks < count and not standby.problem
+                    copied, retry_s = context, trio.current_time() + (0 if soon else STANDBY_RETRY_S)
+            if last:
+                return
+            await trio.sleep(max(STANDBY_S, count / 2000))  # Each round looks up every block.
+
+    async def _copy(self, context: Context, standby: Standby, *, own: bool) -> None:
+        """Update the standby copy of this node's own layers, or of all the others."""
+        shares = self._shares(context)
+        mask = shares[self._node] if own else self._all_layers & ~shares[self._node]
+        if not mask:
+            standby.node, standby.blocks, standby.problem = None, len(context.prefix.digests), ""
+            return
+        nodes, problems = [self._node], []
+        if own:
+            # The route's nodes come first: they have a block for each of these already, and see the request anyway.
+            keepers = self.link.peers.keepers() if self._offers else []
+            nodes = sorted(keepers, key=lambda node: (node != standby.node, node not in shares))
+
+        def report(node: NodeId, blocks: int) -> None:
+            standby.node, standby.blocks, standby.problem = node, blocks, ""
+
+        for node in nodes:
+            outcome = await self._have_pulled(node, Want(context.prefix, mask, paced=True), partial(report, node))
+            if not outcome.problem:
+                report(node, outcome.blocks)
+                if not outcome.blocks:
+                    standby.problem = "no node offers its KV blocks"
+                return
+            problems.append(f"{node} {_REASONS[outcome.problem]}")
+            if node == standby.node:
+                standby.blocks = outcome.blocks
+        alone = "there is no other node" if self._offers else "this node does not offer its KV blocks"
+        standby.problem = ", and ".join(problems[:3]) or alone
+
+    # -- leaving -----------------------------------------------------------------------------------------------------
+
+    async def hand_over(self, prefix: Prefix) -> bool:
+        """Have a peer fetch the layers of a prefix that only this node has. Returns False if no peer does."""
+        store, keepers, names = self.link.store, self.link.peers.keepers(), prefix.names()
+        own, mask = store.holdings(names), 0
+        others = await self._puller.probe(names, keepers, STALL_S) if self._offers else {}
+        for layer in layers_in(self._all_layers) if self._offers else ():
+            one = store.layers(1 << layer)
+            if one.reach([own]) > one.reach(others.values()):
+                mask |= 1 << layer
+        # A peer that has other layers of these blocks needs no further blocks for them.
+        for node in sorted(keepers, key=lambda node: node not in others) if mask else ():
+            if not (await self._have_pulled(node, Want(prefix, mask))).problem:
+                return True
+        return not mask
