@@ -11,7 +11,7 @@ import logging
 import re
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import click
 
@@ -216,6 +216,13 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     help="Disk space for the KV cache of long prompts, so that prefix caching survives a restart. `off` disables it.",
 )
 @click.option(
+    "--kv-sharing",
+    type=click.Choice(["on", "offer", "receive", "off"]),
+    default="on",
+    help="Whether this node offers its KV cache to other nodes, receives theirs, or both (`on`). Copies spare a new "
+    "prefill when a conversation moves or a node fails.",
+)
+@click.option(
     "--decode",
     type=click.Choice(["auto", "lean", "generic"]),
     default="auto",
@@ -311,6 +318,7 @@ def join(  # noqa: D103 - the help text stands above
     threads: int | None,
     kv_cache: str | None,
     kv_cache_disk: str,
+    kv_sharing: Literal["on", "offer", "receive", "off"],
     local_memory: str | None,
     keep_alive: str,
     state: Path | None,
@@ -353,6 +361,7 @@ def join(  # noqa: D103 - the help text stands above
         threads=threads or (machine.threads if machine is not None else None) or auto_threads(),
         kv_cache_bytes=parse_size(kv_cache) if kv_cache is not None else None,
         kv_disk_bytes=0 if kv_cache_disk in ("off", "0") else parse_size(kv_cache_disk),
+        kv_sharing=kv_sharing,
         socket_path=socket_path,
         http=parse_http_address(http, keyed=api_key is not None or bool(networks)) if http is not None else None,
         api_key=api_key,

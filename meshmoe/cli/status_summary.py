@@ -82,12 +82,26 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         peers = f" from {_names(wait.peers)}" if wait.peers else ""
         others = f", and {plural(more, 'shorter wait')}" if more else ""
         yield "Waiting", f"{wait.waited_s:.0f} s for {wait.what}{peers}{others}", "yellow"
+    if standby := _standby(status):
+        yield "KV cache", *standby
     if status.gpu_warning:
         yield "Warning", status.gpu_warning, "yellow"
     if not status.secured:
         yield "Warning", "traffic is not encrypted and any node can join (--insecure)", "yellow"
     if status.spot_checks is not None and status.spot_checks.disagreements:
         yield "Warning", f"{plural(status.spot_checks.disagreements, 'spot check')} failed; see the log", "red"
+
+
+def _standby(status: NodeStatus) -> tuple[str, str] | None:
+    """Return the text and style that describe the standby copies of long requests, if there are any to make."""
+    contexts = status.kv_cache.contexts if status.kv_cache is not None and len(status.peers) > 1 else []
+    if unprotected := [one for one in contexts if one.unprotected]:
+        size = f"{plural(len(unprotected), 'context')} of {sum(one.tokens for one in unprotected):,} tokens"
+        return f"{size} unprotected: {unprotected[0].unprotected}", "yellow"
+    if contexts:
+        protected, tokens = sum(one.protected_tokens for one in contexts), sum(one.tokens for one in contexts)
+        return f"{protected:,} of {tokens:,} tokens in {plural(len(contexts), 'long context')} have a standby copy", ""
+    return None
 
 
 def _health(status: NodeStatus) -> tuple[str, str]:

@@ -147,7 +147,7 @@ class Engine:
         self._grammars = Grammars(model.tokenizer, model.vocabulary_size, model.eos_ids)
         self._peer_calls = set[Callable[[Tensor | Exception], None]]()
         self._running: list[Request] = []
-        self._finished_tokens = 0
+        self._finished_tokens = self._latest_context_tokens = 0
         self._peer_work, self._peer_work_s = 0, -_DECODING_S
         self._samples: deque[tuple[float, int, float]] = deque([(perf_counter(), 0, compute.hub.idle_s)])
 
@@ -307,6 +307,12 @@ class Engine:
         """Whether running requests of peers have their KV cache on this node."""
         return self._layer_server is not None and self._layer_server.running
 
+    @property
+    def context_bytes(self) -> int:
+        """The KV cache that would follow a change of placement: that of the running requests and of the latest one."""
+        lengths = [self._latest_context_tokens, *(request.computed for request in self._running)]
+        return sum(self.model.cache.bytes_for(tokens) for tokens in lengths if tokens)
+
     def is_decoding(self) -> bool:
         """Return whether this node generates tokens, for its own requests or for peers."""
         server, relay = self._layer_server, self.backend.relay
@@ -359,6 +365,7 @@ class Engine:
             request.events.end()
         finally:
             self._running.remove(request)
+            self._latest_context_tokens = request.computed
             self._finished_tokens += request.stats.completion_tokens
 
 

@@ -101,6 +101,8 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     """The number of queued expert calls."""
     queue_us: Micros = 0
     """How long a call that arrives now would wait."""
+    context_bytes: ByteCount = 0
+    """The KV cache of its running requests and its latest one, in all layers, rounded down to a power of two."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True):

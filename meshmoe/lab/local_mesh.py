@@ -180,11 +180,11 @@ class LocalNode:
             result: dict[str, Any] = answer.json()
             return result
 
-    async def stream(self, body: Mapping[str, Any]) -> AsyncIterator[dict[str, Any]]:
+    async def stream(self, body: Mapping[str, Any], timeout_s: float = 120.0) -> AsyncIterator[dict[str, Any]]:
         """Stream one completion, yielding its chunks."""
         own = {"token_ids": True, **body.get("meshmoe", {})}
         asked = {**body, "stream": True, "stream_options": {"include_usage": True}, "meshmoe": own}
-        async with self.client() as client, client.stream("POST", _route(body), json=asked) as answer:
+        async with self.client(timeout_s) as client, client.stream("POST", _route(body), json=asked) as answer:
             if answer.status_code != 200:
                 await answer.aread()
                 raise NodeFailedError(f"node {self.name}: {answer.json()['error']['message']}")

@@ -432,6 +432,9 @@ class Node(MeshModel):
                     yield step
             await worker.serving.drain(timeout_s=DRAIN_TIMEOUT_S)
             await self.models.drain(timeout_s=DRAIN_TIMEOUT_S)
+            if worker.kv is not None:
+                async for step in worker.kv.hand_over():
+                    yield step
         if network is not None:
             await network.membership.leave()
         yield LeaveProgress(0, 0, "left")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from meshmoe.core.token import PREFIX
+from meshmoe.remote.kv.status import KvCacheStatus
 
 SCHEMA = 1
 
@@ -324,6 +325,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
         local_models: The models that single nodes run beside the mesh's, this node's first.
         switch: The change of model that is in progress, or else the last one; None if there has been none.
+        kv_cache: KV blocks exchanged with peers, and standby copies; None unless the native backend is running.
         shadows: Always None; kept for programs that read it.
     """
 
@@ -357,6 +359,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     gpu_warning: str = ""
     local_models: list[LocalModelStatus] = []
     switch: SwitchStatus | None = None
+    kv_cache: KvCacheStatus | None = None
     shadows: None = None
     schema: int = SCHEMA
     card: GpuStatus | None = None  # the released spelling of gpu
@@ -536,8 +539,9 @@ class LeaveProgress(msgspec.Struct, frozen=True):
     """A progress report from a node that is leaving the mesh.
 
     Attributes:
-        remaining: Experts in this node's custody that still need another custodian.
-        total: Number of such experts at the start.
+        remaining: Experts in this node's custody that still need another custodian, or recent requests whose KV cache
+            is still to be handed over.
+        total: Their number at the start.
         text: A description of the current step.
     """
 

@@ -106,6 +106,7 @@ class Machine:
         gpu_bytes: The part of its experts that fits on its GPU, which holds the trunk and the most called experts.
         gpu_s: Seconds per byte on the GPU.
         row_share: The time of each further row relative to the first.
+        context_bytes: The KV cache of its own requests, in all layers.
     """
 
     memory_bytes: int
@@ -116,6 +117,7 @@ class Machine:
     gpu_bytes: int = 0
     gpu_s: float = math.inf
     row_share: float = ROW_SHARE
+    context_bytes: int = 0
 
 
 @dataclass(frozen=True)
@@ -135,6 +137,7 @@ class MeshCosts:
         share: Each node's share of all tokens.
         tokens_per_s: The token rate of all requests.
         calls: ``[tokens, layers, k]``, a sample of the experts that tokens called, with -1 for none.
+        context_bytes: The KV cache of all requests. A layer's share of it moves with that layer.
     """
 
     model: ModelBytes
@@ -149,6 +152,7 @@ class MeshCosts:
     share: Floats
     tokens_per_s: float
     calls: NDArray[np.int16]
+    context_bytes: float = 0.0
 
     @cached_property
     def together(self) -> NDArray[np.float32]:
@@ -177,6 +181,7 @@ class MeshCosts:
             byte_s=self.byte_s[grid],
             share=share / share.sum(),
             tokens_per_s=self.tokens_per_s * float(share.sum()),
+            context_bytes=self.context_bytes * float(share.sum()),
         )
 
 
@@ -235,6 +240,7 @@ def mesh_of(
         share=expected / expected.sum(),
         tokens_per_s=float(tokens_per_s.sum()),
         calls=sample,
+        context_bytes=sum(machine.context_bytes for machine in machines),
     )
 
 
@@ -379,6 +385,7 @@ def planner_view_of(
         assert view.info is not None
         tokens_per_s = float(demand[name].sum()) / (model.top_k * len(model.expert_bytes))
         machine = _machine(model, view.info, usual, tokens_per_s)
+        machine = replace(machine, context_bytes=view.load.context_bytes if view.load is not None else 0)
         graph.add_node(name, **{MACHINE_KEY: machine})
     measured = {name: link(name) for name in views if name != me}
     own = {name: found or UNKNOWN for name, found in measured.items()}

@@ -13,7 +13,7 @@ token. Spare capacity goes first to experts that no node holds, and then to the 
 the node already computes.
 
 Outcomes are ranked by `cost_s`: the time per token, a penalty for experts with only one holder, and the time to move
-the weights, amortized over one hour of tokens.
+the weights and their layers' KV cache, amortized over one hour of tokens.
 """
 
 from __future__ import annotations
@@ -77,10 +77,11 @@ def cost_s(mesh: MeshCosts, held: Mask, today: Mask) -> float:
 
 
 def _move_s(mesh: MeshCosts) -> Floats:
-    """Return, for each node, the amortized seconds per token for each byte that moves to it."""
+    """Return, for each node, the amortized seconds per token for each byte of weights that moves to it."""
     alone = np.eye(len(mesh.nodes), dtype=bool)
     byte_s = np.where(alone, np.inf, mesh.byte_s).min(axis=0) if len(alone) > 1 else np.zeros(1)
-    each: Floats = byte_s / (REPAID_S * max(TOKENS_PER_S_MIN, mesh.tokens_per_s))
+    with_kv_cache = 1 + mesh.context_bytes / mesh.model.total_bytes
+    each: Floats = with_kv_cache * byte_s / (REPAID_S * max(TOKENS_PER_S_MIN, mesh.tokens_per_s))
     return each
 
 

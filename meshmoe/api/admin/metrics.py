@@ -72,6 +72,15 @@ class _NodeCollector(Collector):
         yield GaugeMetricFamily("meshmoe_requests_queued", "Requests waiting in the queue", serving.queued)
         tokens = {"prompt": totals.prompt_tokens, "completion": totals.completion_tokens}
         yield _counters("meshmoe_tokens", "Tokens of finished requests", "kind", tokens)
+        cached = "Prompt tokens that came from the prefix cache of any node"
+        yield CounterMetricFamily("meshmoe_cached_tokens", cached, totals.shared_tokens)
+        again = "Tokens computed again after a failure, a preemption or a change of route"
+        yield CounterMetricFamily("meshmoe_recomputed_tokens", again, totals.recomputed_tokens)
+        if (kv := self._status.kv_cache) is not None:
+            moved = {"sent": kv.sent_bytes, "received": kv.received_bytes}
+            yield _counters("meshmoe_kv_cache_bytes", "Bytes of KV blocks copied between nodes", "direction", moved)
+            lag = sum(context.tokens - context.protected_tokens for context in kv.contexts)
+            yield GaugeMetricFamily("meshmoe_unprotected_tokens", "Tokens of long contexts without a standby copy", lag)
         first, between = self._meters.first_token, self._meters.between_tokens
         yield _histogram("meshmoe_time_to_first_token_seconds", "Time to first token", first)
         yield _histogram("meshmoe_inter_token_seconds", "Time between two tokens of a request", between)

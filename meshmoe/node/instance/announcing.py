@@ -52,7 +52,8 @@ def announce(
         return
     pool, calls = worker.pool, worker.engine.stats().peer_calls
     queue_us = round(calls * 1e6 * times.call_s) if times is not None else 0
-    load = Load(pool.free_bytes, pool.used_bytes, queue_calls=calls, queue_us=queue_us)
+    context_bytes = 1 << worker.engine.context_bytes.bit_length() >> 1  # A precise size would reveal prompts' lengths.
+    load = Load(pool.free_bytes, pool.used_bytes, calls, queue_us, context_bytes)
     network.gossip.publish(load, *_link_news(network))
 
 
