@@ -39,6 +39,7 @@ nav:
       - GPUs: gpus.md
   - Use:
       - HTTP API: api.md
+      - Embeddings and reranking: embeddings.md
       - Clients and coding agents: programs.md
       - Web page: page.md
       - Operations: operations.md

@@ -117,11 +117,15 @@ def handler_of(hub: Hub) -> type[BaseHTTPRequestHandler]:
                 self._send(307, b"", body, {"Location": path.replace(hub.former, REPO)})
                 return
             if path in (f"/api/models/{REPO}", *(f"/api/models/{REPO}/revision/{one}" for one in ("main", COMMIT))):
-                files = sorted(hub.directory.iterdir())
-                siblings = [told_of(file) if hub.lists_sizes else {"rfilename": file.name} for file in files]
+                files = {file.relative_to(hub.directory).as_posix(): file for file in sorted(hub.directory.rglob("*"))}
+                siblings = [
+                    {**(told_of(file) if hub.lists_sizes else {}), "rfilename": name}
+                    for name, file in files.items()
+                    if file.is_file()
+                ]
                 self._send(200, json.dumps({"id": REPO, "sha": COMMIT, "siblings": siblings}).encode(), body)
                 return
-            file = hub.directory / path.rsplit("/", 1)[-1]
+            file = hub.directory / (path.partition(f"/resolve/{COMMIT}/")[2] or path.rsplit("/", 1)[-1])
             if path.startswith("/signed/"):
                 _, _, number, left = path.split("/")[:4]
                 uses[number] = uses.get(number, 0) + 1

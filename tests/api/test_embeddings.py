@@ -1,0 +1,106 @@
+"""Embeddings and reranking through a real node, with the clients that people use."""
+
+import math
+from contextlib import asynccontextmanager
+
+import httpx
+import ollama
+import openai
+import pytest
+import torch
+
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from tests.api.serving import Served
+from tests.engine.test_embedding import LONG, expected, unit
+from tests.model.embedding_models import TEXTS, TOKENS_MAX, VOCABULARY, logits, make_model
+from tests.node.support import open_test_mesh
+
+pytestmark = pytest.mark.xdist_group("embeddings")
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory):
+    root = tmp_path_factory.mktemp("models")
+    return make_model(root / "vectors", normalize=False), make_model(root / "scores", pooling="rerank")
+
+
+@pytest.fixture(scope="module")
+def url(models, tmp_path_factory):
+    root = tmp_path_factory.mktemp("node")
+
+    @asynccontextmanager
+    async def opened():
+        async with open_test_mesh(root) as mesh:
+            node = await mesh.add("a", make_tiny_checkpoint("qwen3_moe", root / "chat"), 1.0, local_models=models)
+            await mesh.settle()
+            yield node
+
+    with Served(None, root / "m.sock", ("127.0.0.1", 0), opened) as served:
+        yield f"http://127.0.0.1:{served.addresses.http[1]}"
+
+
+def close(found, wanted):
+    torch.testing.assert_close(torch.tensor(found), wanted, atol=1e-5, rtol=0)
+
+
+def test_openai_client(url, models):
+    create = openai.OpenAI(base_url=f"{url}/v1", api_key="any", max_retries=0).embeddings.create
+    wanted = expected(models[0], "mean", [*TEXTS, LONG])
+    for options in ({}, {"encoding_format": "float"}):  # the client's default is base64
+        answer = create(model="vectors", input=TEXTS, **options)
+        close([one.embedding for one in answer.data], wanted[:-1])
+    assert (answer.model, [one.index for one in answer.data]) == ("vectors", [0, 1, 2, 3])
+    one = create(model="VECTORS", input=[2, 5, 6, VOCABULARY.index("."), 3], dimensions=4)
+    close(one.data[0].embedding, wanted[0, :4])
+    assert one.usage.prompt_tokens == 5
+    with pytest.raises(openai.BadRequestError, match="truncate_prompt_tokens") as raised:
+        create(model="vectors", input=LONG)
+    assert raised.value.code == "context_length_exceeded"
+    close(create(model="vectors", input=LONG, extra_body={"truncate_prompt_tokens": -1}).data[0].embedding, wanted[-1])
+
+
+def test_ollama_client(url, models):
+    client, wanted = ollama.Client(url), expected(models[0], "mean", ["a", LONG])
+    answer = client.embed("vectors", ["a", LONG])
+    close(answer.embeddings, unit(wanted))
+    assert answer.prompt_eval_count == 3 + TOKENS_MAX
+    close(client.embed("vectors", "a", dimensions=8).embeddings, unit(wanted[:1, :8]))
+    close(client.embeddings("vectors", "a").embedding, wanted[0])
+    assert client.embed("vectors", "").embeddings == []
+    assert client.embed("vectors", LONG, options={"num_ctx": 10}).prompt_eval_count == 10
+    with pytest.raises(ollama.ResponseError, match="maximum context length"):
+        client.embed("vectors", LONG, truncate=False)
+
+
+def test_reranking(url, models):
+    body = {"model": "scores", "query": "node", "documents": [*TEXTS, {"text": LONG}]}
+    scores = [1 / (1 + math.exp(-logit)) for logit in logits(models[1], "node", [*TEXTS, LONG])]
+    results = httpx.post(f"{url}/v1/rerank", json=body, timeout=60).json()["results"]
+    assert [one["index"] for one in results] == sorted(range(5), key=lambda index: -scores[index])
+    assert [one["relevance_score"] for one in results] == pytest.approx(sorted(scores, reverse=True), abs=1e-5)
+    (best,) = httpx.post(f"{url}/rerank", json={**body, "top_n": 1, "return_documents": True}).json()["results"]
+    assert best == {**results[0], "document": {"text": [*TEXTS, LONG][best["index"]]}}
+    assert httpx.post(f"{url}/v2/rerank", json={**body, "documents": []}).json()["results"] == []
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "words"),
+    [
+        ("/v1/embeddings", {}, "input is missing"),
+        ("/v1/embeddings", {"input": []}, "input: expected a string"),
+        ("/v1/embeddings", {"input": ["a", 1]}, "input: expected a string"),
+        ("/v1/embeddings", {"input": ["a"] * 2049}, "limit of 2048"),
+        ("/v1/embeddings", {"input": "a", "dimensions": 0}, "dimensions"),
+        ("/v1/embeddings", {"input": "a", "encoding_format": "int8"}, "encoding_format"),
+        ("/v1/embeddings", {"input": "a", "model": "scores"}, "use vectors"),
+        ("/v1/embeddings", {"input": "a", "model": None}, "use vectors"),
+        ("/api/embed", {"prompt": "a"}, "send input"),
+        ("/api/embeddings", {"input": "a"}, "send prompt"),
+        ("/v1/rerank", {"query": "a", "documents": ["b"]}, "use scores"),
+        ("/v1/completions", {"prompt": "a"}, "not for text generation"),
+    ],
+)
+def test_bad_requests(url, path, body, words):
+    response = httpx.post(url + path, json={"model": "vectors", **body}, timeout=60)
+    assert response.status_code == 400
+    assert words in response.text
