@@ -11,7 +11,7 @@ import shutil
 import socket
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Literal
@@ -65,24 +65,66 @@ _BF16 = ("amx_bf16", "avx512_bf16", "bf16")
 @click.option(
     "--ports/--no-ports", default=True, help="Check that the peers' ports are reachable and the default ones are free."
 )
+@click.option(
+    "--self-test",
+    is_flag=True,
+    help="Compare this machine's arithmetic with recorded results, and run a temporary mesh of two nodes in which one "
+    "is killed. Takes up to two minutes.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the findings as JSON.")
 @socket_option
-def doctor(ports: bool, as_json: bool, socket_path: Path) -> None:
+def doctor(ports: bool, as_json: bool, socket_path: Path, self_test: bool = False) -> None:
     """Check this machine, its node and its mesh, and suggest fixes.
 
     The exit code is 1 if a check fails.
 
     \b
-      meshmoe doctor          run it before the first start, or to troubleshoot
-      meshmoe doctor --json   print the findings for a monitoring system
+      meshmoe doctor               run it before the first start, or to troubleshoot
+      meshmoe doctor --self-test   test this machine, and print a report for bug reports
+      meshmoe doctor --json        print the findings for a monitoring system
     """
-    findings = [*machine_findings(socket_path, ports=ports), *mesh_findings(socket_path, ports=ports)]
+    findings: list[Finding] = []
+
+    def add(finding: Finding) -> None:
+        findings.append(finding)
+        if not as_json:
+            _show([finding])
+
+    if self_test:
+        _self_test(add)
+    else:
+        for finding in (*machine_findings(socket_path, ports=ports), *mesh_findings(socket_path, ports=ports)):
+            add(finding)
     if as_json:
         sys.stdout.write(msgspec.json.encode(findings).decode() + "\n")
-    else:
-        _show(findings)
     if any(finding.state == "fail" for finding in findings):
         sys.exit(1)
+
+
+def _self_test(add: Callable[[Finding], None]) -> None:
+    """Describe the machine without its names or addresses, since the report may be published, and then test it."""
+    began_s = time.perf_counter()
+    for finding in (Finding("system", "ok", platform.platform()), _software(), _cpu(), *_gpus(), _memory(), _files()):
+        add(finding)
+
+    import trio
+
+    import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
+    from meshmoe.lab.self_test import self_test
+
+    failed: list[str] = []
+
+    def report(what: str, passed: bool, words: str) -> None:
+        failed.extend([] if passed else [what])
+        add(Finding(what, "ok" if passed else "fail", words))
+
+    trio.run(self_test, report)
+    took = f"{time.perf_counter() - began_s:.0f} s"
+    if failed:
+        advice = "do not add this machine to a mesh, and paste this report into a bug report"
+        add(Finding("self-test", "fail", f"failed after {took}", advice))
+    else:
+        add(Finding("self-test", "ok", f"passed in {took}"))
 
 
 def _show(findings: Iterable[Finding]) -> None:
