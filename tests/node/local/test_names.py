@@ -1,0 +1,87 @@
+"""Which model a name selects, which names can be pulled, and how ``keep_alive`` is read."""
+
+import math
+
+import pytest
+
+from meshmoe.core.errors import ConfigError, RequestError
+from meshmoe.core.units import parse_keep_alive_s
+from meshmoe.gossip.messages import LocalModelInfo, LocalModels, pack, unpack
+from meshmoe.node.local.download import pullable_name
+from meshmoe.node.local.names import best_match
+
+MESH = ["Big", "gpt-4", "Org/Big"]
+OWN = ["Org/Chat-GGUF:Q4_K_M", "Org/Chat-GGUF:Q8_0", "Org/Small", "Other/Big", "A/Twin", "B/Twin", "Org/One:F16"]
+THEIRS = ["Far/Small", "Far/Away", "Org/One"]
+
+
+@pytest.mark.parametrize(
+    ("asked", "expected"),
+    [
+        ("big", (0, "Big")),
+        ("ORG/BIG:latest", (0, "Org/Big")),
+        ("other/big", (1, "Other/Big")),
+        ("hf.co/org/chat-gguf:q8_0", (1, "Org/Chat-GGUF:Q8_0")),
+        ("https://huggingface.co/Org/Small", (1, "Org/Small")),
+        ("chat-gguf:Q4_K_M", (1, "Org/Chat-GGUF:Q4_K_M")),
+        ("small", (1, "Org/Small")),
+        ("far/small", (2, "Far/Small")),
+        ("away:latest", (2, "Far/Away")),
+        ("Org/One", (2, "Org/One")),
+        ("Wrong/Small", None),
+        ("Org/Small:Q4_0", None),
+        ("Org/Chat-GGUF:Q4", None),
+        ("Org/Small@v2", None),
+        ("example.com/Org/Small", None),
+        ("Smal", None),
+        ("Org", None),
+    ],
+)
+def test_a_name_selects_the_closest_model_and_never_one_of_another_owner_or_tag(asked, expected):
+    assert best_match(asked, [MESH, OWN, THEIRS]) == expected
+
+
+@pytest.mark.parametrize(
+    ("asked", "listed"), [("twin", "A/Twin, B/Twin"), ("Org/Chat-GGUF", "Q4_K_M, Org/Chat-GGUF:Q8")]
+)
+def test_a_name_that_fits_several_models_is_refused_with_them(asked, listed):
+    with pytest.raises(RequestError, match=listed):
+        best_match(asked, [MESH, OWN, THEIRS])
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("hf.co/Org/Name:Q4_K_M", "Org/Name:Q4_K_M"),
+        ("HF.CO/Org/Name:latest", "Org/Name"),
+        ("Org/Name@v1.0", "Org/Name@v1.0"),
+        *((text, "None") for text in ("llama3.2", "llama3.2:1b", "", "Org/..", "../Name", "/etc/passwd", "-x/y")),
+        *((text, "None") for text in ("https://example.com/Org/Name", "registry.ollama.ai/library/llama3", "a/b c")),
+    ],
+)
+def test_only_names_on_the_hub_can_be_pulled(text, expected):
+    assert str(pullable_name(text)) == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [("0", 0), ("0s", 0), ("-0.0", 0), ("90", 90), ("1.5m", 90), ("1h30m", 5400), ("500ms", 0.5), ("1e-05", 1e-5)]
+    + [(text, math.inf) for text in ("-1", "-1m", "1e300", "2562047h47m16.854775807s")],
+)
+def test_keep_alive_is_seconds_or_a_duration(text, seconds):
+    assert parse_keep_alive_s(text) == seconds
+
+
+@pytest.mark.parametrize("text", ["soon", "5 minutes", "nan", "inf", "1d", "m", "-", "True", "1" * 200 + "x"])
+def test_other_keep_alive_values_are_refused(text):
+    with pytest.raises(ConfigError, match="is not a duration"):
+        parse_keep_alive_s(text)
+
+
+def test_an_announcement_keeps_the_loaded_models_when_not_all_fit():
+    models = [
+        LocalModelInfo(f"owner/{'x' * 50}{n}", "generate", 1 << 32, 1 << 31, "0" * 16, n // 299) for n in range(300)
+    ]
+    announced = unpack("models", pack(LocalModels.of(models)))
+    assert announced.models[0] == models[-1]
+    assert 60 < len(announced.models) < 300

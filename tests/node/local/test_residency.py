@@ -1,0 +1,179 @@
+"""Loading and unloading, with stand-in models on a simulated clock."""
+
+import gc
+import math
+import weakref
+from contextlib import asynccontextmanager
+from functools import wraps
+from pathlib import Path
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from meshmoe.core.errors import CapacityError, CheckpointError
+from meshmoe.core.resources import Memory
+from meshmoe.node.local import residency
+from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.local.residency import FREE_BYTES_MIN, Residency
+
+A, B, C = (CatalogEntry(name, Path(name), "generate", 100, 0, "") for name in "abc")
+HUGE = CatalogEntry("huge", Path(), "generate", 1000, 0, "")
+LOAD_S = 2.0
+
+
+class Machine:
+    """Has a residency with memory for two of the models, and logs what happens to them."""
+
+    def __init__(self):
+        self.log, self.broken, self.promised_bytes, self.total_bytes = [], None, 0, 250
+        self.models = Residency(self.open, None, 300.0, lambda: self.promised_bytes)
+        self.used_bytes = 0
+
+    @asynccontextmanager
+    async def open(self, entry, reserve, _meters):
+        await reserve(entry.size_bytes)
+        await trio.sleep(LOAD_S)
+        if self.broken is not None:
+            raise self.broken
+        self.log.append(f"+{entry.name}")
+        self.used_bytes += entry.size_bytes
+        try:
+            yield entry.name
+        finally:
+            self.used_bytes -= entry.size_bytes
+            self.log.append(f"-{entry.name}")
+
+    async def ask(self, entry, keep_alive_s=None, takes_s=1.0):
+        async with self.models.use(entry, keep_alive_s) as model:
+            assert model == entry.name
+            await trio.sleep(takes_s)
+            assert self.log.count(f"+{model}") > self.log.count(f"-{model}"), "it was unloaded while in use"
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    made = Machine()
+    monkeypatch.setattr(residency, "memory", lambda: Memory(0, FREE_BYTES_MIN + made.total_bytes - made.used_bytes))
+    monkeypatch.setattr(residency, "free_memory", lambda _: None)
+    return made
+
+
+def simulated(test):
+    """Run an async test beside its machine's residency, on a clock that skips all waiting."""
+
+    async def main(arguments):
+        machine = arguments["machine"]
+        async with trio.open_nursery() as machine.nursery:
+            await machine.nursery.start(machine.models.run)
+            await test(**arguments)
+            machine.nursery.cancel_scope.cancel()
+
+    return wraps(test)(lambda **arguments: trio.run(main, arguments, clock=MockClock(autojump_threshold=0)))
+
+
+@simulated
+async def test_concurrent_requests_share_one_load_even_if_the_first_gives_up(machine):
+    async with trio.open_nursery() as requests:
+        with trio.move_on_after(LOAD_S / 2):
+            await machine.ask(A)
+        for _ in range(3):
+            requests.start_soon(machine.ask, A)
+    assert machine.log == ["+a"]
+
+
+@simulated
+async def test_a_model_is_unloaded_when_it_has_been_idle_for_its_time(machine):
+    await machine.ask(A, takes_s=1000)
+    await trio.sleep(299)
+    await machine.ask(A, keep_alive_s=10)
+    await machine.ask(B, keep_alive_s=math.inf)
+    assert machine.log == ["+a", "+b"]
+    await trio.sleep(8)
+    assert machine.log == ["+a", "+b", "-a"]
+    await trio.sleep(80_000)
+    assert [slot.expires_s for slot in machine.models.slots.values()] == [None]
+
+
+@simulated
+async def test_a_request_right_after_one_with_no_keep_alive_gets_a_loaded_model(machine):
+    for _ in range(3):
+        await machine.ask(A, keep_alive_s=0)
+    await trio.sleep(1)
+    assert not machine.models.slots
+
+
+@simulated
+async def test_the_least_recently_used_model_makes_room(machine):
+    for entry in (A, B, A, C):
+        await machine.ask(entry, keep_alive_s=math.inf)
+    assert machine.log == ["+a", "+b", "-b", "+c"]
+
+
+@simulated
+async def test_a_model_that_cannot_fit_unloads_nothing_and_names_the_missing_bytes(machine):
+    await machine.ask(A)
+    with pytest.raises(CapacityError, match=r"\(750 bytes\) are missing"):
+        await machine.ask(HUGE)
+    assert machine.log == ["+a"]
+
+
+@simulated
+async def test_models_in_use_stay_and_are_named(machine):
+    machine.nursery.start_soon(machine.ask, A, None, 100)
+    machine.nursery.start_soon(machine.ask, B, None, 100)
+    await trio.sleep(10)
+    with pytest.raises(CapacityError, match=r"\(50 bytes\) are missing.*requests to (a, b|b, a) to finish"):
+        await machine.ask(C)
+    assert not await machine.models.unload("a")
+    await trio.sleep(100)
+    assert machine.log[2:] == ["-a"]
+
+
+@simulated
+async def test_memory_that_the_mesh_will_take_is_left_to_it(machine):
+    machine.promised_bytes = 151
+    with pytest.raises(CapacityError, match=r"\(1 bytes\) are missing.*--local-memory"):
+        await machine.ask(A)
+
+
+@simulated
+async def test_the_budget_holds_although_more_is_free(machine):
+    machine.models = Residency(machine.open, 150, 300.0, lambda: 0)
+    await machine.nursery.start(machine.models.run)
+    await machine.ask(A)
+    await machine.ask(B)
+    assert machine.log == ["+a", "-a", "+b"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "error"),
+    [(CheckpointError("bad"), CheckpointError), (KeyError(1), CheckpointError), (MemoryError(), CapacityError)],
+)
+@simulated
+async def test_a_failed_load_fails_its_requests_and_is_tried_again(machine, fault, error):
+    machine.broken = fault
+    with pytest.raises(error):
+        await machine.ask(A)
+    machine.broken = None
+    await machine.ask(A)
+    await machine.ask(B)
+    assert machine.log == ["+a", "+b"]
+
+
+@simulated
+async def test_a_model_whose_files_are_gone_is_unloaded(machine):
+    await machine.ask(A)
+    await machine.ask(B)
+    machine.models.keep_only([B])
+    await trio.sleep(1)
+    assert machine.log == ["+a", "+b", "-a"]
+
+
+def test_a_model_that_was_frozen_with_the_nodes_objects_is_still_freed(monkeypatch):
+    calls, marker = [], residency._Cycle()
+    for name in ("collect", "unfreeze", "freeze"):  # the real ones take a second in a test process
+        monkeypatch.setattr(gc, name, lambda name=name: calls.append(name))
+    residency.free_memory(weakref.ref(marker))
+    residency.free_memory(lambda: None)
+    assert calls == ["collect", "unfreeze", "collect", "freeze", "collect"]

@@ -1,0 +1,168 @@
+"""Local models through the API of real nodes: answers, listings, forwarding and failures."""
+
+import gc
+import json
+import threading
+import weakref
+
+import psutil
+import pytest
+import trio
+
+from meshmoe.engine.generation import SamplingParams
+from meshmoe.node.local import forwarding
+from meshmoe.node.local.loading import OVERHEAD_BYTES
+from tests.model.embedding_models import make_model
+from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
+from tests.node.support import READY_TIMEOUT_S, open_test_mesh, written_alone
+
+CHAT = {"messages": [{"role": "user", "content": "Hi"}], "max_tokens": 4}
+
+
+async def until(condition):
+    with trio.fail_after(READY_TIMEOUT_S):
+        while not condition():
+            await trio.sleep(0.02)
+
+
+def loaded(node):
+    return [entry.name for entry in node.models.residency.slots]
+
+
+async def expected_tokens(path, node):
+    greedy = SamplingParams(max_tokens=8, ignore_eos=True, logprobs=0)
+    (tokens,) = await written_alone(path, [tuple(node.tokenizer.encode("Hello"))], [greedy])
+    return [token for token, _ in tokens]
+
+
+@in_trio
+async def test_each_name_is_answered_by_its_own_model_on_whichever_node_has_it(tiny, tmp_path):
+    models = tmp_path / "models"
+    shared = install(tiny(), models, "Org/Shared")
+    small = install(tiny(seed=1), models, "Org/Small")
+    install(make_model(tmp_path / "bert"), models, "Org/Vectors")
+    broken = install(tiny(seed=1), models, "Org/Broken")
+    (broken / "config.json").write_text("{", encoding="utf-8")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", shared, 1.0, models_dir=models)
+        b = await mesh.add("b", None, 1.0)
+        await mesh.settle()
+        await until(lambda: b.models.status())
+        here, there = await client_of(a, mesh), await client_of(b, mesh)
+        of_shared, of_small = await expected_tokens(shared, a), await expected_tokens(small, a)
+        assert of_shared != of_small
+
+        shown = await there.post("/api/show", json={"model": "", "name": "small"})
+        assert shown.json()["details"]["family"] == "qwen3_moe"
+        assert (await complete(here, "small", temperature="hot")).status_code == 400
+        assert loaded(a) == []
+        for client in (here, there):
+            listed = [model["id"] for model in (await client.get("/v1/models")).json()["data"]]
+            assert [name for name in listed if "Broken" not in name] == ["Org-Shared", "Org/Small", "Org/Vectors"]
+            for name in ("default", "", "org/shared", "hf.co/Org/Shared:latest", "shared"):
+                assert tokens_of(await complete(client, name)) == of_shared
+            answer = await complete(client, "SMALL")
+            assert (answer.json()["model"], tokens_of(answer)) == ("Org/Small", of_small)
+            assert answer.headers.get("x-meshmoe-node") == ("a" if client is there else None)
+            unknown = await complete(client, "Other/Small")
+            assert (unknown.status_code, "Org/Small" in unknown.text) == (404, True)
+            assert (await complete(client, "Org/Broken")).status_code in (404, 500)
+            assert (await complete(client, "small", keep_alive="soon")).json()["error"]["param"] == "keep_alive"
+
+        for path, body in (
+            ("/v1/chat/completions", CHAT),
+            ("/v1/messages", CHAT),
+            ("/v1/responses", {"input": "Hi", "max_output_tokens": 4}),
+            ("/api/chat", {"messages": CHAT["messages"], "options": {"num_predict": 4}}),
+        ):
+            streamed = await there.post(path, json={"model": "small", "stream": True, **body})
+            assert (streamed.status_code, '"model":"Org/Small"' in streamed.text) == (200, True), streamed.text
+        large = await complete(there, "small", padding="x" * (3 << 20))
+        assert tokens_of(large) == of_small
+
+        await until(lambda: any(model.memory_bytes for model in b.models.status()))
+        assert [model["name"] for model in (await there.get("/api/ps")).json()["models"]][1:] == ["Org/Small"]
+        assert 'meshmoe_local_model_loads_total{model="Org/Small"} 1.0' in (await here.get("/metrics")).text
+        model = next(iter(a.models.residency.slots.values())).model
+        trunk, tokenizer = weakref.ref(model._parts[0].model.trunk), weakref.ref(model.tokenizer)
+        stopped = await there.post("/api/generate", json={"model": "small", "keep_alive": 0})
+        assert (stopped.json()["done_reason"], loaded(a), trunk(), tokenizer()) == ("unload", [], None, None)
+
+        near, far = [await one.post("/v1/embeddings", json={"model": "vectors", "input": "a"}) for one in (here, there)]
+        assert (far.status_code, far.json()) == (200, near.json())
+        assert "for embeddings, not for text generation" in (await complete(there, "vectors")).text
+        misdirected = await there.post("/v1/embeddings", json={"model": "default", "input": "a"})
+        assert (misdirected.status_code, "use Org/Vectors" in misdirected.text) == (400, True)
+
+        for client, name, why in ((there, "small", "is on node a"), (here, "shared", "is the mesh's model")):
+            refused = await client.request("DELETE", "/api/delete", json={"model": name})
+            assert (refused.status_code, why in refused.text) == (409, True)
+        assert (await there.post("/api/pull", json={"model": "small"})).json() == {"status": "success"}
+        assert "hf.co/OWNER/NAME" in (await there.post("/api/pull", json={"name": "llama3.2"})).json()["error"]
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_forwarded_request_survives_or_reports_what_happens_to_its_nodes(tiny, tmp_path, monkeypatch):
+    monkeypatch.setattr(forwarding, "REPLY_S_MAX", 8.0)
+    models = tmp_path / "models"
+    small = install(tiny(seed=1), models, "Org/Small")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 1.0, models_dir=models, local_memory_bytes=OVERHEAD_BYTES)
+        client = await client_of(a, mesh)
+        await mesh.settle()
+        refused = await complete(client, "small")
+        assert (refused.status_code, "bytes) are missing" in refused.text) == (503, True)
+
+        b = await mesh.add("b", None, 1.0, models_dir=models, local_memory_bytes=OVERHEAD_BYTES)
+        c = await mesh.add("c", None, 1.0, models_dir=models)
+        await client_of(b, mesh)
+        await client_of(c, mesh)
+        await until(lambda: len(a.models.status()) == 3)
+        answer = await complete(client, "small")
+        assert (answer.headers["x-meshmoe-node"], tokens_of(answer)) == ("c", await expected_tokens(small, a))
+
+        (slot,) = c.models.residency.slots.values()
+        endless = {"model": "small", "prompt": "Hi", "n": 128, "max_tokens": 500, "ignore_eos": True, "stream": True}
+        async with client.stream("POST", "/v1/completions", json=endless) as response:
+            await anext(response.aiter_lines())
+            assert slot.users == 1
+        await until(lambda: not slot.users)
+        assert c.models.residency.meters["Org/Small"].totals.completion_tokens < 128 * 500
+
+        async with client.stream("POST", "/v1/completions", json=endless) as response:
+            lines = response.aiter_lines()
+            await anext(lines)
+            await mesh.remove(c)
+            *_, last = [line async for line in lines if line]
+        assert "Org/Small runs on another node" in json.loads(last.removeprefix("data: "))["error"]["message"]
+        assert (await complete(client, "default")).status_code == 200
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_hundred_loads_return_their_memory_threads_and_files(tiny, tmp_path):
+    install(tiny(seed=1), tmp_path / "models", "Org/Small")
+    process = psutil.Process()
+    async with open_test_mesh(tmp_path) as mesh:
+        node = await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "models")
+        client = await client_of(node, mesh)
+
+        async def after(cycles):
+            for _ in range(cycles):
+                answer = await client.post("/v1/chat/completions", json={"model": "small", "keep_alive": 0, **CHAT})
+                assert answer.status_code == 200
+                await until(lambda: not loaded(node))
+            computing = sum(thread.name == "meshmoe-compute" for thread in threading.enumerate())
+            return len(gc.get_objects()), process.memory_info().rss, len(process.open_files()), computing
+
+        await after(3)
+        gc.collect()
+        gc.freeze()  # as a node does, so that a collection takes milliseconds
+        try:
+            before, now = await after(7), await after(100)
+        finally:
+            gc.unfreeze()
+    assert node.models.residency.counts["Org/Small"]["loads"] == 110
+    objects, rss_bytes, files, threads = (late - early for early, late in zip(before, now, strict=True))
+    assert (objects < 2000, rss_bytes < 20 << 20, files <= 0, threads <= 1) == (True,) * 4, (before, now)
