@@ -45,7 +45,7 @@ async def encode_chat(
     """
     new = last_user_message(body.messages)
     repeated = new is not None and encoder.refusals.were_sent_before(body.messages[new].content)
-    images = _ImageLoader(service, body.messages, None if repeated else new)
+    images = _ImageLoader(service, body.messages, None if repeated else new, follows_urls=encoder.follows_urls)
     if context:
         before = [ChatMessage("user", "?"), ChatMessage("assistant", _PREVIOUS_ANSWER)]
         sight = await images.load(range(len(body.messages)))
@@ -104,10 +104,13 @@ class _ImageLoader:
         messages: The chat.
         new: The index of the message that the user has just written. A bad image in it fails the request. Elsewhere a
             note replaces the image, so that the conversation can continue.
+        follows_urls: See `PromptEncoder`.
     """
 
-    def __init__(self, service: ServedModel, messages: Sequence[ChatMessage], new: int | None) -> None:
-        self._service = service
+    def __init__(
+        self, service: ServedModel, messages: Sequence[ChatMessage], new: int | None, *, follows_urls: bool
+    ) -> None:
+        self._service, self._follows_urls = service, follows_urls
         self._images = [images_in(message.content) for message in messages]
         self._new = new
         self._prepared: dict[int, PreparedImage | None] = {}
@@ -143,7 +146,8 @@ class _ImageLoader:
 
     async def _prepare(self, vision: VisionService, image: ContentPart, at: int) -> PreparedImage | None:
         try:
-            file = await trio.to_thread.run_sync(image_file, image, vision.places, abandon_on_cancel=True)
+            places = vision.places if self._follows_urls else ()
+            file = await trio.to_thread.run_sync(image_file, image, places, abandon_on_cancel=True)
             return await vision.look(file)
         except MeshmoeError as error:
             if at != self._new:

@@ -380,7 +380,9 @@ class TokenizerState:
 def encoder_of(request: Request, model: ServedModel) -> PromptEncoder:
     """Return an encoder for a request's prompts. Raises `MeshmoeError` if the model is not loaded."""
     states: WeakKeyDictionary[Any, TokenizerState] = request.app.state.tokenizers
-    return PromptEncoder(model, states.setdefault(model.tokenizer, TokenizerState()))
+    encoder = PromptEncoder(model, states.setdefault(model.tokenizer, TokenizerState()))
+    encoder.follows_urls = "forwarded_model" not in request.scope
+    return encoder
 
 
 class PromptEncoder:
@@ -388,7 +390,11 @@ class PromptEncoder:
 
     Attributes:
         refusals: The message parts that were refused recently.
+        follows_urls: Whether images may be loaded from the places of ``--images-from``. Those are meant for this node's
+            own clients, and not for those of a peer that forwards a request.
     """
+
+    follows_urls = True
 
     def __init__(self, service: ServedModel, shared: TokenizerState | None = None) -> None:
         self._service, self._shared = service, shared or TokenizerState()

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
-from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.files import gguf_files
 from meshmoe.model.embedding.description import ModelKind
 from meshmoe.model.embedding.files import kind_of
@@ -54,21 +53,29 @@ class Catalog:
     def __init__(self, models_dir: Path | None, own: Sequence[Path] = ()) -> None:
         self._models_dir, self._own = models_dir, own
         self._known: dict[str, CatalogEntry] = {}
+        self._warned: set[str] = set()
 
     def scan(self) -> dict[str, CatalogEntry]:
         """Return the models by name. Blocks on the disk, and leaves out what cannot be read."""
         fetched = fetched_models(self._models_dir) if self._models_dir is not None else {}
-        found = {}
+        found: dict[str, CatalogEntry] = {}
         for name, path in [*fetched.items(), *((None, path) for path in self._own)]:
             try:
                 entry = self._entry(name or model_name(path), path.resolve())
-            except (OSError, MeshmoeError) as error:
-                logger.debug("%s is not listed: %s", path, error)
+            except Exception as error:  # no file, however damaged, may stop the node
+                self._warn_once(f"{path} is not offered as a local model: {error}")
                 continue
-            if entry is not None:
-                found[entry.name] = entry
+            if entry is None or (name is None and any(entry.path == other.path for other in found.values())):
+                continue
+            if (other := found.setdefault(entry.name, entry)) is not entry:
+                self._warn_once(f"{path} is not offered as a local model, because {other.path} has its name: rename it")
         self._known = found
         return found
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            logger.warning("%s", text)
 
     def _entry(self, name: str, path: Path) -> CatalogEntry | None:
         if len(name) > NAME_CHARS_MAX or (path / MANIFEST_NAME).exists():  # a store with only some of the experts

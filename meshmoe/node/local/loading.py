@@ -176,15 +176,14 @@ class _InUse:
 async def _open_generator(
     entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
 ) -> AsyncIterator[LocalModel]:
-    fixed_bytes = entry.size_bytes + OVERHEAD_BYTES
-    spare_bytes = await reserve(fixed_bytes)
+    spare_bytes = await reserve(entry.size_bytes + OVERHEAD_BYTES)
     source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None)
     files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
     load = partial(load_model, source.source, files=files, mtp=settings.drafts.kind in ("auto", "fixed"))
     model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
     kv_bytes = _kv_cache_bytes(model, spare_bytes)
-    await reserve(fixed_bytes + kv_bytes)
     pool = ExpertPool(sum(model.expert_bytes[expert.layer] for expert in model.experts))
+    await reserve(source.source.trunk_bytes + pool.capacity_bytes + OVERHEAD_BYTES + kv_bytes)
 
     def fill() -> None:
         for expert in model.experts:

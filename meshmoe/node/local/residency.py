@@ -50,6 +50,7 @@ class Slot:
         memory_bytes: Its reservation.
         users: The number of requests that use it or wait for it.
         used_s: When it was last used, on trio's clock.
+        expires_s: The Unix time at which it is unloaded if it stays idle, as of its last request; None for never.
     """
 
     entry: CatalogEntry
@@ -60,16 +61,11 @@ class Slot:
     memory_bytes: int = 0
     users: int = 0
     used_s: float = 0.0
+    expires_s: int | None = None
     opened: trio.Event = field(default_factory=trio.Event)
     gone: trio.Event = field(default_factory=trio.Event)
     life: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Its deadline is the time at which the model is unloaded."""
-
-    @property
-    def expires_s(self) -> int | None:
-        """The Unix time at which it is unloaded unless it is used again; None for never."""
-        left_s = self.keep_alive_s if self.users else self.life.deadline - trio.current_time()
-        return round(time.time() + max(0.0, left_s)) if left_s < math.inf else None
 
 
 class Residency:
@@ -131,7 +127,7 @@ class Residency:
             slot.keep_alive_s = keep_alive_s
         self.counts[entry.name]["requests"] += 1
         slot.users += 1
-        slot.life.deadline = math.inf
+        self._note_use(slot)
         try:
             await slot.opened.wait()
             if slot.model is None:
@@ -139,13 +135,13 @@ class Residency:
             yield slot.model
         finally:
             slot.users -= 1
-            self._start_idling(slot)
+            self._note_use(slot)
 
     async def unload(self, name: str) -> bool:
         """Unload a model, and return whether it is gone. One that is loading or in use goes as soon as it is idle."""
         for slot in [slot for entry, slot in self.slots.items() if entry.name == name]:
             slot.keep_alive_s = 0.0
-            self._start_idling(slot)
+            self._note_use(slot)
             if slot.state != "loading" and not slot.users:
                 await slot.gone.wait()
         return all(entry.name != name for entry in self.slots)
@@ -155,7 +151,7 @@ class Residency:
         for entry, slot in self.slots.items():
             if entry not in entries:
                 slot.keep_alive_s = 0.0
-                self._start_idling(slot)
+                self._note_use(slot)
 
     async def drain(self) -> None:
         """Wait until no model is in use."""
@@ -163,10 +159,11 @@ class Residency:
         for slot in list(self.slots.values()):
             await slot.gone.wait()
 
-    def _start_idling(self, slot: Slot) -> None:
+    def _note_use(self, slot: Slot) -> None:
+        """Restart a model's keep-alive time, which runs only while it is loaded and idle."""
         slot.used_s = trio.current_time()
-        if not slot.users and slot.state == "loaded":
-            slot.life.deadline = slot.used_s + slot.keep_alive_s
+        slot.expires_s = round(time.time() + slot.keep_alive_s) if slot.keep_alive_s < math.inf else None
+        slot.life.deadline = slot.used_s + slot.keep_alive_s if slot.state == "loaded" and not slot.users else math.inf
 
     async def _host(self, slot: Slot) -> None:
         name, marker = slot.entry.name, _Cycle()
@@ -198,7 +195,7 @@ class Residency:
             self.counts[name]["loads"] += 1
             slot.state = "loaded"
             try:
-                self._start_idling(slot)
+                self._note_use(slot)
                 slot.opened.set()
                 self.on_change()
                 with slot.life:
