@@ -15,7 +15,7 @@ from rich.text import Text
 
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_size
-from meshmoe.node.status import ModelStatus, NodeStatus, PeerStatus, SwitchStatus
+from meshmoe.node.status import LocalModelStatus, ModelStatus, NodeStatus, PeerStatus, SwitchStatus
 
 WIDTH_CHARS = 80
 """Width of the summary in a pipe, which has no width of its own."""
@@ -32,6 +32,7 @@ _SHORTENED = ("NODE", "DEVICE", "LAYERS")
 """Columns whose cells may be cut short, but not below `_SHORTENED_CHARS_MIN`."""
 _SHORTENED_CHARS_MIN = 12
 _NAMES_SHOWN_MAX = 3
+_MODELS_SHOWN_MAX = 8
 _VENDOR_WORDS = re.compile(r"\b(NVIDIA|GeForce|AMD) ")
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
@@ -64,6 +65,8 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
     """Yield the label, text and style of each line above the table."""
     yield "Mesh", *_health(status)
     yield "Model", _model(status.model), ""
+    if status.local_models:
+        yield "Local", _local_models(status.local_models), ""
     if status.switch is not None and status.switch.stage not in ("held", "refused"):
         yield (
             "Switch",
@@ -146,6 +149,15 @@ def switch_step(switch: SwitchStatus, *, amounts: bool = True) -> str:
     if switch.stage == "draining" and switch.waiting_for:
         return f"waiting for requests to finish on {_names(switch.waiting_for)}"
     return "loading it"
+
+
+def _local_models(models: Sequence[LocalModelStatus]) -> str:
+    """Name the local models, loaded ones first, with the nodes that have them."""
+    places: dict[str, list[str]] = {}
+    for model in sorted(models, key=lambda model: not model.memory_bytes):
+        places.setdefault(model.name, []).append(f"loaded on {model.node}" if model.memory_bytes else model.node)
+    shown = [f"{name} ({', '.join(nodes)})" for name, nodes in places.items()][:_MODELS_SHOWN_MAX]
+    return ", ".join(shown) + (f" and {len(places) - len(shown)} more" if len(places) > len(shown) else "")
 
 
 def _speed(status: NodeStatus) -> str:

@@ -232,7 +232,8 @@ def make_pool(
     if settings.capacity is not None:
         capacity_bytes = settings.capacity.resolve(sum(sizes))
     else:
-        capacity_bytes = auto_capacity_bytes(source.source.trunk_bytes - source.source.table_bytes)
+        trunk_bytes = source.source.trunk_bytes - source.source.table_bytes
+        capacity_bytes = auto_capacity_bytes(trunk_bytes + (settings.local_memory_bytes or 0))
         if maps and model.gpus:
             with contextlib.suppress(GpuError):  # the engine will then run without the GPU, or stop the node
                 capacity_bytes += gpu_shares(model, limits).expert_bytes

@@ -13,6 +13,7 @@ import trio
 from meshmoe.core.errors import NotReadyError
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import LocalModelInfo, LocalModels
+from meshmoe.gossip.store import NodeView
 from meshmoe.model.hub.names import HubName, parse_hub_name
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.serving import Meters
@@ -31,6 +32,9 @@ from meshmoe.transport.messages import RequestHead
 
 SCAN_INTERVAL_S = 5.0
 """How often the disk is searched for models to announce. A request for an unknown name searches at once."""
+
+REMEMBERED_S = 300.0
+"""How long the models of a peer that has become unavailable get a retryable error, and not "no such model"."""
 
 
 class Host(Protocol):
@@ -88,6 +92,7 @@ class ModelRegistry:
         self._catalog = Catalog(None)
         self._scanned: dict[str, CatalogEntry] = {}
         self._scanning, self._reading = trio.Lock(), trio.CapacityLimiter(1)
+        self._last_seen: dict[NodeId, tuple[float, Sequence[LocalModelInfo]]] = {}
         self._resolved = "", Path()
         """The path of the mesh's model, as given and with links resolved."""
 
@@ -145,37 +150,49 @@ class ModelRegistry:
 
     def _of_peers(self) -> dict[str, list[tuple[NodeId, LocalModelInfo]]]:
         """Return the peers' local models by name. Nodes that have one loaded come first, and suspect nodes last."""
-        if self._network is None:
-            return {}
-        me, taken = self._network.peers.node, self.mesh_names()
-        views = [view for node, view in self._network.gossip.view.nodes.items() if node != me]
+        views, taken = self._serving_peers().values(), self.mesh_names()
         pairs = [(view, model) for view in views for model in view.models if not is_among(model.name, taken)]
         found: dict[str, list[tuple[NodeId, LocalModelInfo]]] = {}
         for view, model in sorted(pairs, key=lambda pair: (pair[0].suspect, not pair[1].memory_bytes, pair[0].node)):
             found.setdefault(model.name, []).append((view.node, model))
         return found
 
+    def _unavailable(self) -> dict[str, NodeId]:
+        """Return, by model name, the peers that offered a model until they recently died, left or restarted."""
+        serving, since_s = self._serving_peers(), trio.current_time() - REMEMBERED_S
+        self._last_seen = {node: seen for node, seen in self._last_seen.items() if seen[0] > since_s}
+        return {one.name: node for node, (_, had) in self._last_seen.items() if node not in serving for one in had}
+
+    def _serving_peers(self) -> dict[NodeId, NodeView]:
+        if self._network is None:
+            return {}
+        me, views = self._network.peers.node, self._network.gossip.view.nodes
+        return {node: view for node, view in views.items() if node != me and view.info and view.info.state == "serving"}
+
     async def select(self, name: str | None) -> Selection:
         """Find the model that a request names. This never starts a download.
 
         Raises:
             RequestError: No model has this name, or several have.
-            MeshmoeError: The node is starting, and does not know the mesh's model yet.
+            MeshmoeError: The node does not know the mesh's model yet, or the node with the model is unavailable.
         """
         name = name or DEFAULT_NAME
         loaded = self.residency.slots if self.residency is not None else ()
         if not is_among(name, (entry.name for entry in loaded)):
-            if not is_among(name, [DEFAULT_NAME, *self.mesh_names()]):
+            if not is_default(name) and not is_among(name, self.mesh_names()):
                 await self.refresh()
             if not self.mesh.model_name:
                 self.mesh.require_ready()
         if is_default(name):
             return Selection(self.mesh.model_name)
         own, theirs = self._own(), self._of_peers()
-        match = best_match(name, [self.mesh_names(), own, theirs])
+        away = self._unavailable()
+        match = best_match(name, [self.mesh_names(), own, {*theirs, *away}])
         if match is None:
             raise not_found(name, self.mesh.model_name, {*own, *theirs})
         group, found = match
+        if group == 2 and found not in theirs:
+            raise NotReadyError(f"{found} is on node {away[found]}, which is unavailable now: try again in a moment")
         if group == 0:
             return Selection(self.mesh.model_name)
         entry, holders = own.get(found), theirs.get(found, [])
@@ -232,8 +249,7 @@ class ModelRegistry:
         return slot is not None and slot.state == "loaded" and self.host.phase != "leaving"
 
     async def drain(self, timeout_s: float) -> None:
-        """Withdraw the local models of a node that is leaving, and wait for their requests to finish."""
-        self.announce()
+        """Wait for the requests to local models to finish, before the node leaves."""
         if self.residency is not None:
             with trio.move_on_after(timeout_s):
                 await self.residency.drain()
@@ -255,9 +271,9 @@ class ModelRegistry:
 
     def status(self) -> list[LocalModelStatus]:
         """List the local models of all nodes: this node's first, and then in the order in which they are asked."""
-        if self._network is None:
+        if self.host is None:
             return []
-        own = [(self._network.peers.node, model) for model in self._describe_own()]
+        own = [(self.host.settings.node, model) for model in self._describe_own()]
         theirs = [pair for _, holders in sorted(self._of_peers().items()) for pair in holders]
         return [LocalModelStatus(node=node, **msgspec.structs.asdict(model)) for node, model in own + theirs]
 
@@ -267,7 +283,7 @@ class ModelRegistry:
             info = LocalModelInfo(name, entry.kind, entry.size_bytes, entry.modified_s, entry.stamp)
             slot = self.residency.slots.get(entry) if self.residency is not None else None
             if slot is not None and slot.state == "loaded":
-                context_tokens = getattr(slot.model, "context_tokens", 0)
+                context_tokens = slot.model.context_tokens if entry.kind == "generate" else slot.model.tokens_max
                 info = msgspec.structs.replace(
                     info, memory_bytes=slot.memory_bytes, context_tokens=context_tokens, expires_s=slot.expires_s
                 )
@@ -275,11 +291,11 @@ class ModelRegistry:
         return described
 
     def announce(self) -> None:
-        """Publish this node's local models if they have changed. A node that is not serving withdraws them."""
-        assert self.host is not None
+        """Publish this node's local models if they have changed. Peers use them only while this node is serving."""
         if self._network is None:
             return
-        announced = LocalModels.of(self._describe_own() if self.host.phase == "serving" else [])
+        self._last_seen |= {node: (trio.current_time(), view.models) for node, view in self._serving_peers().items()}
+        announced = LocalModels.of(self._describe_own())
         if announced.models != self._network.gossip.view.nodes[self._network.peers.node].models:
             self._network.gossip.publish(announced)
 

@@ -9,9 +9,11 @@ import psutil
 import pytest
 import trio
 
+from meshmoe.cli.status_summary import summary_lines
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.node.local import forwarding
 from meshmoe.node.local.loading import OVERHEAD_BYTES
+from meshmoe.transport.messages import ForwardCall
 from tests.model.embedding_models import make_model
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.support import READY_TIMEOUT_S, open_test_mesh, written_alone
@@ -104,7 +106,6 @@ async def test_each_name_is_answered_by_its_own_model_on_whichever_node_has_it(t
 @pytest.mark.slow
 @in_trio
 async def test_a_forwarded_request_survives_or_reports_what_happens_to_its_nodes(tiny, tmp_path, monkeypatch):
-    monkeypatch.setattr(forwarding, "REPLY_S_MAX", 8.0)
     models = tmp_path / "models"
     small = install(tiny(seed=1), models, "Org/Small")
     async with open_test_mesh(tmp_path) as mesh:
@@ -133,10 +134,28 @@ async def test_a_forwarded_request_survives_or_reports_what_happens_to_its_nodes
         async with client.stream("POST", "/v1/completions", json=endless) as response:
             lines = response.aiter_lines()
             await anext(lines)
-            await mesh.remove(c)
+            monkeypatch.setattr(forwarding, "REPLY_S_MAX", 1.0)
+            c.network.messenger.on(ForwardCall, lambda *_: None)  # as if it had lost power
             *_, last = [line async for line in lines if line]
         assert "Org/Small runs on another node" in json.loads(last.removeprefix("data: "))["error"]["message"]
         assert (await complete(client, "default")).status_code == 200
+
+
+@pytest.mark.slow
+@in_trio
+async def test_the_models_of_a_node_that_has_left_get_a_retryable_error(tiny, tmp_path):
+    install(tiny(seed=1), tmp_path / "models", "Org/Small")
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 1.0)
+        b = await mesh.add("b", None, 1.0, models_dir=tmp_path / "models")
+        client = await client_of(a, mesh)
+        await until(a.models.status)
+        assert "Local     Org/Small (b)" in [line.plain for line in summary_lines(a.status(), 80)]
+        await a.models.refresh()
+        await mesh.remove(b)
+        await until(lambda: not a.models.status())
+        refused = await complete(client, "small")
+        assert (refused.status_code, "is on node b, which is unavailable" in refused.text) == (503, True)
 
 
 @pytest.mark.slow
