@@ -15,6 +15,7 @@ import torch
 import trio
 from transformers import AutoConfig, AutoModelForImageTextToText
 
+from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.backends.native.backend import ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
 from meshmoe.engine.engine import open_engine
@@ -101,6 +102,30 @@ def test_a_file_of_llama_cpp_computes_the_model_it_was_made_from(name):
     with torch.no_grad():
         scores = stock(input_ids=torch.tensor([[*prompt, *found.ids[:-1]]])).logits[0, -TOKENS:].log_softmax(-1)
     assert found.logprobs == pytest.approx(scores[range(TOKENS), list(found.ids)].tolist(), abs=0.25)
+
+
+def test_a_tied_head_keeps_its_bias(tmp_path):
+    found = generated(make(tmp_path, "phimoe", {"tie_word_embeddings": True, "lm_head_bias": True}), "lean")
+    ids, logprobs = greedy(stock_model(tmp_path), PROMPT)
+    assert tuple(found.ids) == ids
+    assert found.logprobs == pytest.approx(logprobs, abs=5e-5)
+
+
+def test_a_model_with_only_recurrent_layers(tmp_path):
+    """transformers computes it only without a cache."""
+    checkpoint = make(tmp_path, "qwen3_next", {"layer_types": ["linear_attention"] * 4})
+    found = generated(checkpoint, "lean")
+    with torch.no_grad():
+        logits = stock_model(tmp_path)(input_ids=torch.tensor([[*PROMPT, *found.ids[:-1]]]), use_cache=False).logits
+    best = logits[0, -TOKENS:].log_softmax(-1).max(-1)
+    assert list(found.ids) == best.indices.tolist()
+    assert found.logprobs == pytest.approx(best.values.tolist(), abs=5e-5)
+    with pytest.raises(CheckpointError, match="cannot compute"):
+        load_model(checkpoint, torch.float32, "generic")
+
+
+def test_sparsemixer_with_one_expert_stays_on_the_transformers_backend():
+    assert load_model(Checkpoint.open(GGUF_FIXTURES / "phimoe-Q8_0.gguf"), torch.float32).native is None
 
 
 def test_a_soft_capped_router_stays_on_the_transformers_backend(tmp_path):

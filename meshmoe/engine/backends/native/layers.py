@@ -385,6 +385,8 @@ class LayerReader:
             require(
                 self._family.router != Router.SIGMOID_OF_INPUT or row.top_k == 1, "input-scaled routing with top-k > 1"
             )
+            # transformers selects two experts whatever the configuration says, and the backends must agree.
+            require(self._family.router != Router.SPARSEMIXER or row.top_k == 2, f"SparseMixer with top-k {row.top_k}")
             require(not getattr(router, "router_logit_softcapping", 0), "a router with soft-capped scores")
             row.router = weights.router(part(router, "wg", "gate") or router)
             if latent := getattr(self._config, "moe_latent_size", None):

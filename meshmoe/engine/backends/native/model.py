@@ -162,6 +162,8 @@ class NativeModel:
                 self.block_bytes += index_numbers(layer) * dtype.itemsize if layer.blocks else 0
             if layer.mixer == Mixer.RECURRENT or layer.compressed:
                 self.state_bytes += -(-library().meshmoe_state_bytes(byref(layer)) // _LINE_BYTES) * _LINE_BYTES
+        # Blocks also identify cached prefixes, so a model with only recurrent layers needs some too.
+        self.block_bytes = self.block_bytes or BLOCK_TOKENS * _LINE_BYTES
         self.token_bytes = self.block_bytes // BLOCK_TOKENS
         self.moe = [int(layer.moe) for layer in self.layers]
         self.expert_hidden = int(getattr(config, "moe_latent_size", None) or table.hidden)
@@ -189,7 +191,7 @@ class NativeModel:
         self.top_k = table.top_k = max(int(layer.top_k) for layer in self.layers)
         table.norm, table.norm_bias = weights.norm(norm), weights.numbers(norm, "bias")
         one, other = weights.stored(trunk.lm_head), weights.stored(embedding)
-        tied = one.codes.data_ptr() == other.codes.data_ptr()
+        tied = one.codes.data_ptr() == other.codes.data_ptr() and getattr(trunk.lm_head, "bias", None) is None
         del one, other  # so that at most one matrix is in memory twice
         before = weights.size_bytes
         table.embedding = weights.matrix(embedding)
