@@ -13,6 +13,7 @@ from typing import Any, Literal
 import torch
 from torch import nn
 
+from meshmoe import __version__
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
@@ -56,6 +57,9 @@ _EXPERT_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8
 ARITHMETIC = 2
 """The arithmetic id. It grows with every change after which the same weights and tokens give other bits, and nodes with
 different ids do not compute for each other."""
+
+FINGERPRINT = f"meshmoe-{__version__}-arithmetic{ARITHMETIC}"
+"""The API's ``system_fingerprint``, without any rounding options."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +225,7 @@ def load_model(
         modules = None if native else TransformersModel(trunk, layers, module.config, dtype)
         own = native or modules
         assert own is not None
-    except RuntimeError as error:  # torch reports mismatched shapes in the model's first forward pass
+    except (RuntimeError, ValueError) as error:  # torch and transformers report them in the first forward pass
         raise CheckpointError(
             f"{source.origin}: this {source.family} model cannot compute: {brief(error)}; "
             "compare its config.json with the published one"

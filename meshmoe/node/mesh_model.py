@@ -8,9 +8,9 @@ from typing import Any
 
 import trio
 
-from meshmoe import __version__
 from meshmoe.core.errors import MeshmoeError, NotReadyError
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
+from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.node.instance.vision import VisionService
 from meshmoe.node.instance.worker import Worker
 from meshmoe.node.model_source import ModelSource
@@ -85,9 +85,9 @@ class MeshModel:
 
     @property
     def fingerprint(self) -> str:
-        """Identifies the software version and the rounding options, which determine the bits of an answer."""
+        """Identifies the version, the arithmetic and the rounding options, which determine the bits of an answer."""
         rounded = self.settings.weights, self.settings.kv_cache_type
-        return "-".join([f"meshmoe-{__version__}", *(word for word in rounded if word not in ("published", "auto"))])
+        return "-".join([FINGERPRINT, *(word for word in rounded if word not in ("published", "auto"))])
 
     @property
     def model_aliases(self) -> Sequence[str]:

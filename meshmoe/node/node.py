@@ -39,7 +39,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.membership.events import Learned
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
-from meshmoe.node.cluster.compatibility import ModelFingerprint, arithmetic_of
+from meshmoe.node.cluster.compatibility import ModelFingerprint, arithmetic_of, require_same_release
 from meshmoe.node.cluster.network import Network, open_listening
 from meshmoe.node.cluster.returning import is_returning, remember_join
 from meshmoe.node.cluster.security import Security
@@ -329,6 +329,7 @@ class Node(MeshModel):
                 switcher.forget_ledger()  # no other member can disagree
                 await switcher.joined()
             return self._named(own), None
+        require_same_release(welcome.node, welcome.arithmetic)
         await switcher.joined()
         network.membership.feed(Learned(NodeId(welcome.node), welcome.generation, welcome.endpoints))
         if wanted is not None and wanted.digest != welcome.model_digest:

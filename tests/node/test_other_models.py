@@ -14,6 +14,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.membership.events import Learned
 from meshmoe.node import node as node_module
+from meshmoe.node.cluster import compatibility
 from meshmoe.node.node import Node
 from tests.node.support import GREEDY, open_test_mesh, settings, written, written_alone
 
@@ -111,6 +112,25 @@ def test_a_node_without_files_goes_on_with_the_model_of_its_mesh(tmp_path: Path,
             await mesh.settle()
             expected = await written_alone(models[0], [PROMPT], [GREEDY])
             assert [await written(a, PROMPT, GREEDY)] == [await written(b, PROMPT, GREEDY)] == expected
+
+    trio.run(main)
+
+
+def test_a_node_of_another_release_is_refused_before_it_fetches_anything(
+    tmp_path: Path, models: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            a = await mesh.add("a", models[0], 1.0)
+            b = await mesh.add("b", models[0], 1.0)
+            await mesh.settle()
+            assert a.fingerprint.endswith(f"-arithmetic{compatibility.ARITHMETIC}")
+            await mesh.remove(b)
+            monkeypatch.setattr(compatibility, "ARITHMETIC", 99)
+            monkeypatch.setattr(node_module, "model_of_mesh", None)
+            with pytest.raises((JoinError, BaseExceptionGroup)) as raised, trio.fail_after(60):
+                await Node(settings(tmp_path, "b", models[0], share=1.0)).run()
+            assert str(cause(raised.value)).endswith("with arithmetic 99: upgrade meshmoe on the mesh's nodes")
 
     trio.run(main)
 

@@ -7,10 +7,12 @@ again. So every node gossips its model and arithmetic, every call carries their 
 from __future__ import annotations
 
 import hashlib
+import re
 from dataclasses import dataclass
 
 import torch
 
+from meshmoe.core.errors import JoinError
 from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
 from meshmoe.gossip.messages import NodeInfo
 from meshmoe.node.settings import NodeSettings
@@ -46,3 +48,14 @@ def arithmetic_of(settings: NodeSettings, model: LoadedModel) -> str:
     """Describe a node's arithmetic in words. Only the transformers backend's results depend on torch's version."""
     backend = "" if model.native else f", transformers backend with torch {torch.__version__.partition('+')[0]}"
     return f"{settings.weights} weights in {model.numbers} (arithmetic {ARITHMETIC}{backend})"
+
+
+def require_same_release(node: str, arithmetic: str) -> None:
+    """Raise `JoinError` if a node announces another arithmetic id. Unlike the rest, that is known before a download."""
+    found = re.search(r"\(arithmetic ([0-9]{1,6})", arithmetic)
+    if found is not None and (theirs := int(found[1])) != ARITHMETIC:
+        older = "the mesh's nodes" if theirs < ARITHMETIC else "this node"
+        raise JoinError(
+            f"{node} computes with arithmetic {theirs}, this node with arithmetic {ARITHMETIC}: "
+            f"upgrade meshmoe on {older}"
+        )
