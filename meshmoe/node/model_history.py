@@ -79,7 +79,11 @@ class ModelHistory(msgspec.Struct, frozen=True):
 
 def log_following(named: str, wanted: ModelRef) -> None:
     """Tell the user that ``--model`` is out of date."""
-    logger.warning("--model names %s, but this mesh has switched to %s: following the mesh", named, wanted.name)
+    logger.warning(
+        "--model names %s, but this mesh has switched to %s: following the mesh (`meshmoe model use` switches back)",
+        named,
+        wanted.name,
+    )
 
 
 def read_history(state_dir: Path) -> ModelHistory:

@@ -59,15 +59,17 @@ from meshmoe.node.instance.serving import HistorySample, Meters
 from meshmoe.node.instance.worker import Worker, open_worker
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.mesh_model import MeshModel, PinnedModel, switching_error
+from meshmoe.node.model_history import log_following
 from meshmoe.node.model_source import DTYPES as DTYPES  # released under this module
 from meshmoe.node.model_source import ModelSource, load_for_node, model_of_mesh, open_last_model
 from meshmoe.node.reporting import model_status, with_network, with_worker
 from meshmoe.node.settings import NodeSettings, rss_bytes
 from meshmoe.node.status import LeaveProgress, NodeStatus, ServingStatus, TransferStatus
 from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.node.switch.preparing import failure
 from meshmoe.node.switch.starting import foreign_model_error, open_starting_model
 from meshmoe.node.weights.transfer import UnitServer
-from meshmoe.switching.machine import Failed, ModelChosen
+from meshmoe.switching.machine import ModelChosen
 from meshmoe.switching.records import Ledger
 from meshmoe.transport.base import EmulatedTransport, next_beat
 from meshmoe.transport.messages import Hello, Welcome
@@ -212,7 +214,9 @@ class Node(MeshModel):
                     self.worker = self.switcher.worker = None
                     if not self._survives(cause(group)):
                         raise
-                    await self._run_over.wait()
+                    await self.switcher.gate.interrupt()
+                    with trio.move_on_after(COME_BACK_EVERY_S):  # gives gossip time to spread the outcome
+                        await self._run_over.wait()
             if not self._stop.is_set():
                 members = network.membership.machine.members.values()
                 self._former = [contact_of(network, one) for one in members] or self._former
@@ -259,12 +263,11 @@ class Node(MeshModel):
                 working.cancel_scope.cancel()
 
     def _survives(self, error: BaseException) -> bool:
-        """Return whether the next run may succeed where this one has failed, and if so, make sure that it comes."""
+        """Revert a switch whose model has caused an error. Returns whether the next run has another model."""
         loading = self.switcher.ledger.loading
         if loading is not None and self.model_source is not None and self.switcher.gate.accepting:
-            what = str(error) if isinstance(error, MeshmoeError) else f"{type(error).__name__}: {error}"
-            self.switcher.feed(Failed(loading.id, f"on {self.settings.node}, {what}"))
-        return not self.switcher.gate.accepting  # the mesh wants another model than this run's
+            self.switcher.feed(failure(loading, self.settings.node, error))
+        return not self.switcher.gate.accepting
 
     def _end_run(self) -> None:
         """End the current run: in order if it serves, and otherwise by cancelling its start."""
@@ -274,6 +277,14 @@ class Node(MeshModel):
 
     async def _begin_next_run(self) -> None:
         """Let go of the run that has ended, and open the model that the ledger names."""
+        wanted, own = self.switcher.ledger.model, self._own
+        assert wanted is not None, "only a switch ends a run without stopping the node"
+        if (
+            own is not None
+            and own.path == self.settings.model is not None
+            and own.manifest.model_digest != wanted.digest
+        ):
+            log_following(own.name, wanted)
         self.phase, self._reading, self._waits_for = "loading", None, ""
         self.network = self.model_source = self.unit_server = self._own = None
         self._run_over, self._starting = trio.Event(), trio.CancelScope()
@@ -286,8 +297,6 @@ class Node(MeshModel):
             self.security.keyring.forget_listeners()
             await trio.to_thread.run_sync(self.security.write)
         self.custody_file = await trio.to_thread.run_sync(CustodyFile, self.settings.state_dir)
-        wanted = self.switcher.ledger.model
-        assert wanted is not None, "only a switch ends a run without stopping the node"
         self._own = await self.switcher.open_known(wanted)
 
     def stop(self, failure: MeshmoeError | None = None) -> None:

@@ -82,7 +82,7 @@ def mark_in_use(path: Path, owner: object) -> None:
 def note_custody(path: Path, node_state: Path, digest: str) -> None:
     """Record that a node uses a model for its mesh, so that `remove_model` consults that node's state directory."""
     users, place = _users_of(path), str(node_state.resolve())
-    with suppress(MeshmoeError, OSError):
+    with suppress(MeshmoeError, OSError, UnicodeError):
         if users is not None:
             name = hashlib.sha256(os.fsencode(place) + digest.encode()).hexdigest()[:16]
             write_whole(users / f"{name}.json", msgspec.json.encode(_Note(place, digest)))

@@ -16,9 +16,10 @@ from meshmoe.core.messages import ByteCount, Digest, Generation, NodeName
 EXPERTS_MAX = 40_000
 """The most experts of a model that a mesh can switch to. A bitmap of them must fit into one gossip entry."""
 
-TEXT_CHARS_MAX = 200
-"""The limit on names and reasons, which keeps a ledger within one gossip entry."""
+NAME_CHARS_MAX, TEXT_CHARS_MAX = 128, 200
+"""The limits on names and on reasons, which keep a ledger within one gossip entry."""
 
+Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 
 Stage = Literal["preparing", "refused", "loading", "reverted", "held"]
@@ -44,8 +45,8 @@ class ModelRef(msgspec.Struct, frozen=True, array_like=True):
     """
 
     digest: Digest
-    name: Text
-    hub_name: Text
+    name: Name
+    hub_name: Name
     manifest_bytes: ByteCount
     encoder_digest: Digest | None
     trunk_bytes: ByteCount

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Callable
@@ -23,7 +24,7 @@ from meshmoe.node.model_source import ModelSource, open_last_model, open_model
 from meshmoe.node.removal import note_custody
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status import SwitchStatus
-from meshmoe.node.switch.preparing import Candidate, Preparer, describe, try_model
+from meshmoe.node.switch.preparing import Candidate, Preparer, describe, failure, try_model
 from meshmoe.node.weights.transfer import UnitServer
 from meshmoe.switching.machine import (
     DEFAULT,
@@ -181,7 +182,10 @@ class SwitchDriver:
                 obstacle = f"no running node has {len(lacking)} of its experts"
             elif isinstance(problem, CapacityError):
                 obstacle = str(problem)
-        return Coverage((len(lacking), fetched_bytes, worker.pool.used_bytes), not lacking, obstacle)
+        # A node with another model is in the view for a moment before the two part, and its holdings must not count.
+        digests = {view.info and view.info.model_digest for view in views if view.holdings}
+        complete = not lacking and digests <= {self.machine.report.model_digest}
+        return Coverage((len(lacking), fetched_bytes, worker.pool.used_bytes), complete, obstacle)
 
     async def save(self) -> None:
         """Write the history if it has changed. A mesh that has never switched gets no file."""
@@ -191,7 +195,7 @@ class SwitchDriver:
                 return
             try:
                 await trio.to_thread.run_sync(write_history, self._settings.state_dir, history)
-            except MeshmoeError as error:
+            except (MeshmoeError, UnicodeError) as error:
                 logger.error("%s: after a restart, this node depends on its peers to know the mesh's model", error)
             self._written, self._has_file = history, True
 
@@ -201,6 +205,8 @@ class SwitchDriver:
         """Drop the ledger of a mesh that this node is not going back to. The file is kept until `joined`."""
         self.machine = SwitchMachine(DEFAULT, self._settings.node, Ledger())
         self._history = self._written = msgspec.structs.replace(self._history, ledger=Ledger())
+        if self._network is not None:
+            self._network.gossip.publish(self.ledger, self.machine.report)
 
     async def joined(self) -> None:
         """Write the ledger of the mesh that this node is now in, replacing that of any other."""
@@ -240,7 +246,11 @@ class SwitchDriver:
 
     async def _prepare(self, network: Network, server: UnitServer, switch: Switch, current: ModelSource) -> None:
         in_service = switch.model.digest == current.manifest.model_digest
-        candidate = Candidate(current) if in_service else await self._find(switch.model)
+        try:
+            candidate = Candidate(current) if in_service else await self._find(switch.model)
+        except (MeshmoeError, OSError) as error:
+            self.feed(failure(switch, self._settings.node, error))
+            return
         await trio.lowlevel.checkpoint()
         self._preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed)
         await self._preparer.run(candidate, self.worker, in_service=in_service)
@@ -357,6 +367,7 @@ class SwitchDriver:
 
     async def _outcome(self, switch_id: SwitchId, model: ModelRef) -> None:
         """Wait until this node serves the model of a switch, or of a later one that has the same model."""
+        until_s = math.inf
         while True:
             ledger = self.ledger
             switch = next((one for one in (ledger.decided, ledger.proposed) if one and one.id == switch_id), None)
@@ -368,9 +379,10 @@ class SwitchDriver:
                 raise (CapacityError if "capacity" in switch.failure else MeshmoeError)(_story(switch))
             if self._paused:
                 raise NotReadyError(f"node {self._settings.node} is leaving: see `meshmoe status` on another node")
-            is_running = self.machine.report.model_digest == model.digest
-            if switch.stage == "held" and is_running and self.worker is not None and self.worker.problem() is None:
-                return
+            if switch.stage == "held" and self.machine.report.model_digest == model.digest and self.worker is not None:
+                until_s = min(until_s, trio.current_time() + DEFAULT.revert_s)  # a holder may have died since
+                if self.worker.problem() is None or trio.current_time() > until_s:
+                    return
             await trio.sleep(POLL_S)
 
     def status(self) -> SwitchStatus | None:

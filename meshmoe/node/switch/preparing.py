@@ -26,7 +26,7 @@ from meshmoe.node.paths import MODELS
 from meshmoe.node.settings import MEMORY_SHARE, NodeSettings
 from meshmoe.node.weights.transfer import UnitClient, UnitServer
 from meshmoe.switching.machine import Failed, Prepared, SwitchEvent, SwitchMachine
-from meshmoe.switching.records import TEXT_CHARS_MAX, ModelRef, Preparation, Switch
+from meshmoe.switching.records import NAME_CHARS_MAX, TEXT_CHARS_MAX, ModelRef, Preparation, Switch
 from meshmoe.transport.messages import Welcome
 
 logger = logging.getLogger(__name__)
@@ -60,8 +60,8 @@ def describe(source: ModelSource, loaded: LoadedModel | None = None) -> ModelRef
     sizes = [loaded.expert_bytes[one.layer] if loaded else weights.expert_bytes(one) for one in weights.experts()]
     return ModelRef(
         digest=source.manifest.model_digest,
-        name=source.name[:TEXT_CHARS_MAX],
-        hub_name=(source.hub_name or source.origin.rpartition("@")[0])[:TEXT_CHARS_MAX],
+        name=source.name[:NAME_CHARS_MAX],
+        hub_name=(source.hub_name or source.origin.rpartition("@")[0])[:NAME_CHARS_MAX],
         manifest_bytes=len(source.manifest.encode()),
         encoder_digest=source.encoder_digest or None,
         trunk_bytes=weights.trunk_bytes - weights.table_bytes,
@@ -89,6 +89,12 @@ def try_model(settings: NodeSettings, source: ModelSource) -> tuple[ModelRef, st
     del loaded
     gc.collect()  # modules refer to each other, and the trunk is large
     return found
+
+
+def failure(switch: Switch, node: NodeId, error: BaseException) -> Failed:
+    """Return the event that ends a switch because of an error on a node."""
+    what = str(error) if isinstance(error, MeshmoeError) else f"{type(error).__name__}: {error}".rstrip(": ")
+    return Failed(switch.id, f"on {node}, {what}".encode(errors="replace").decode())
 
 
 def capacity_for(model: ModelRef, settings: NodeSettings, worker: Worker | None) -> int:
@@ -180,9 +186,7 @@ class Preparer:
             self._report(ready=True, done_bytes=self._state.total_bytes, **self._has(candidate))
             await trio.sleep_forever()
         except Exception as group:  # whatever is wrong with the new model, the old one must keep serving
-            error = cause(group)
-            what = str(error) if isinstance(error, MeshmoeError) else f"{type(error).__name__}: {error}"
-            self._feed(Failed(self._switch.id, f"on {self._settings.node}, {what}"))
+            self._feed(failure(self._switch, self._settings.node, cause(group)))
         finally:
             self._server.withdraw(self._switch.model.digest)
 
