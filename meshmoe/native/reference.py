@@ -1,5 +1,8 @@
 """A plain numpy reference for the C library: each kind of attention and recurrent layer, the router and the experts.
 
+Attention here is that of a float32 KV cache. In other dtypes, `meshmoe.native.reference_codes.integer_attention` takes
+the place of `float_attention`.
+
 Read this first, then the functions with the same names in ``source/``. Sums are taken in the order written here, and
 every multiply-add is fused (`fma`), so each function matches the library bit for bit. Only tests use this module.
 
@@ -12,7 +15,7 @@ Arguments common to all layers:
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -22,7 +25,7 @@ Floats = NDArray[np.float32]
 Weights = Mapping[str, Any]
 
 CHUNK = 256
-"""Attention sums values in chunks of this many positions, then combines the chunks in order."""
+"""Float32 attention sums values in chunks of this many positions, then combines the chunks in order."""
 
 LANES = 16
 """A sum over a vector is split into this many interleaved partial sums, or lanes."""
@@ -201,6 +204,13 @@ def softmax_attention(scores: Floats, values: Floats, sinks: Floats | None = Non
     return out / total[:, None]
 
 
+def float_attention(q: Floats, k: Floats, v: Floats | int, *, sinks: Floats | None = None) -> Floats:
+    """Attention of queries that see all keys. A number for ``v`` makes that many dimensions of a key its value."""
+    if isinstance(v, int):
+        return softmax_attention(lane_dot(q[:, None], k), k[:, :v], sinks)
+    return softmax_attention(linear(q, k), v, sinks)
+
+
 def project_heads(
     x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, head_dim: int
 ) -> tuple[Floats, Floats, Floats]:
@@ -219,7 +229,15 @@ def attention(x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, head_
 
 
 def block_sparse_attention(
-    x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, head_dim: int, rate: int, picks: int
+    x: Floats,
+    w: Weights,
+    cos: Floats,
+    sin: Floats,
+    eps: float,
+    head_dim: int,
+    rate: int,
+    picks: int,
+    attend: Callable[..., Floats] = float_attention,
 ) -> Floats:
     """Sparse attention over blocks of ``rate`` tokens (Qwen4). Takes a normalized ``x``, and adds no residual.
 
@@ -234,7 +252,7 @@ def block_sparse_attention(
         seen = np.concatenate([(best[:, None] * rate + np.arange(rate)).ravel(), np.arange(blocks * rate, t + 1)])
         for h in range(k.shape[1]):
             heads = slice(h * group, (h + 1) * group)
-            out[t, heads] = softmax_attention(linear(q[t, heads], k[seen, h]), v[seen, h])
+            out[t, heads] = attend(q[t, heads], k[seen, h], v[seen, h])
     return linear(out.reshape(len(x), -1) * sigmoid(linear(x, w["gate"])), w["o"])
 
 
@@ -299,7 +317,15 @@ def compress(vectors: Floats, gates: Floats, bias: Floats, norm: Floats, eps: fl
 
 
 def compressed_attention(
-    x: Floats, w: Weights, cos: Floats, sin: Floats, eps: float, scale: float, window: int, rate: int
+    x: Floats,
+    w: Weights,
+    cos: Floats,
+    sin: Floats,
+    eps: float,
+    scale: float,
+    window: int,
+    rate: int,
+    attend: Callable[..., Floats] = float_attention,
 ) -> Floats:
     """Compressed attention (DeepSeek-V4) without top-k selection of entries. Adds no residual.
 
@@ -323,7 +349,7 @@ def compressed_attention(
     out = np.zeros_like(queries)
     for t in range(len(x)):
         seen = np.concatenate([keys[max(0, t + 1 - window) : t + 1], entries[: (t + 1) // rate]])
-        out[t] = softmax_attention(lane_dot(queries[t][:, None], seen), seen, w["sinks"])
+        out[t] = attend(queries[t], seen, size, sinks=w["sinks"])
     still, low, high = np.split(out, [size - 2 * half, size - half], -1)  # The values are keys, so undo their RoPE.
     cos, sin = cos[:, None, :half], sin[:, None, :half]
     pairs = np.stack([fma(low, cos, high * sin), fma(high, cos, -(low * sin))], -1)

@@ -17,8 +17,9 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native import reference
-from meshmoe.native.library import ROW, ExpertTable, LayerTable, MatrixTable, Mixer, ModelTable, library
+from meshmoe.native.library import ROW, ExpertTable, Kind, LayerTable, MatrixTable, Mixer, ModelTable, library
 from meshmoe.native.matrix import Scheme, StoredMatrix, pack
+from meshmoe.native.reference_codes import integer_attention
 from tests.changed_models import make
 from tests.engine.support import pool_of
 from tests.engine.test_batch import Bench
@@ -136,7 +137,7 @@ def weights(layer, **sizes):
 def read(tmp_path_factory):
     """Read a text with a tiny model of a family; returns the model and its layers' inputs and outputs."""
 
-    def run(family, **changes):
+    def run(family, attend=reference.float_attention, **changes):
         directory = tmp_path_factory.mktemp(family)
         checkpoint = (
             make(directory, family, changes)
@@ -144,6 +145,8 @@ def read(tmp_path_factory):
             else Checkpoint.open(make_tiny_checkpoint(family, directory, seed=5))
         )
         model = load_model(checkpoint, torch.float32, "lean")
+        if attend is integer_attention:  # between float32 steps, as the reference has them; the records are smaller
+            model.native.table.kv_dtype = Kind.BF16
         bench, halves = Bench(model, pool_of(checkpoint, model, model.experts)), Halves()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(backend_module, "library", lambda: halves)
@@ -193,8 +196,12 @@ def test_latent_attention(read):
     same(reference.latent_attention(x, w, *rope(native, layer), table.norm_eps, table.attention_scale), expected)
 
 
-def test_compressed_attention(read):
-    native, halves = read("deepseek_v4")
+BOTH_CACHES = pytest.mark.parametrize("attend", [reference.float_attention, integer_attention])
+
+
+@BOTH_CACHES
+def test_compressed_attention(read, attend):
+    native, halves = read("deepseek_v4", attend)
     compressed = [CompressedTable.from_address(layer.compressed) for layer in native.layers]
     at, own = next((at, own) for at, own in enumerate(compressed) if own.picks)
     layer, table = native.layers[at], native.table
@@ -207,7 +214,7 @@ def test_compressed_attention(read):
     tokens = own.rate * (own.picks + 1) - 1  # so many see all entries
     x, expected, rotations = before[:tokens], behind[:tokens], [side[:tokens] for side in rope(native, layer)]
     found = reference.compressed_attention(
-        x, w, *rotations, table.norm_eps, table.attention_scale, layer.window, own.rate
+        x, w, *rotations, table.norm_eps, table.attention_scale, layer.window, own.rate, attend
     )
     same(x + found, expected)
     # The same mixer between streams.
@@ -220,7 +227,7 @@ def test_compressed_attention(read):
     rest = table.norm_eps, streams.floor, streams.rounds
     x, write, mix = reference.read_streams(before, connections[0], *rest)
     computed = reference.compressed_attention(
-        x, w, *rotations, table.norm_eps, table.attention_scale, layer.window, own.rate
+        x, w, *rotations, table.norm_eps, table.attention_scale, layer.window, own.rate, attend
     )
     found = reference.write_streams(before, computed, write, mix)
     same(found, behind)
@@ -232,8 +239,9 @@ def gated_connection(one, wide):
     return {**found, "base": vector(one.base, wide)}
 
 
-def test_block_sparse_attention_between_gated_streams(read):
-    native, halves = read("qwen4_exp_text")
+@BOTH_CACHES
+def test_block_sparse_attention_between_gated_streams(read, attend):
+    native, halves = read("qwen4_exp_text", attend)
     at = next(at for at, layer in enumerate(native.layers) if layer.blocks)
     layer, table = native.layers[at], native.table
     blocks, streams = BlocksTable.from_address(layer.blocks), StreamsTable.from_address(layer.streams)
@@ -246,7 +254,7 @@ def test_block_sparse_attention_between_gated_streams(read):
     x, share = reference.read_gated_streams(before, gated_connection(streams.mixer_in, wide), table.norm_eps)
     rotations = [side[: len(x)] for side in rope(native, layer)]
     sizes = layer.head_dim, blocks.rate, blocks.picks
-    computed = reference.block_sparse_attention(x, w, *rotations, table.norm_eps, *sizes)
+    computed = reference.block_sparse_attention(x, w, *rotations, table.norm_eps, *sizes, attend)
     found = reference.fma(share[..., None], computed[:, None], before)
     same(found, behind)
     x, _ = reference.read_gated_streams(found, gated_connection(streams.experts_in, wide), table.norm_eps)

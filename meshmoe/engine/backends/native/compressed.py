@@ -61,13 +61,17 @@ def halves(rows: Tensor, rotated: int, before: int = 0) -> Tensor:
     return torch.cat([rows[:, :before], own[:, ::2], own[:, 1::2], rows[:, before + rotated :]], 1)
 
 
-def block_numbers(layer: LayerTable) -> int:
-    """Return how many values a layer stores in one KV block, for its tokens and for the entries that end in it."""
+def block_entries(layer: LayerTable) -> int:
+    """Return for how many compressed entries a KV block has room. Each takes as many bytes as a token's latent."""
     own = CompressedTable.from_address(layer.compressed)
-    entry = layer.head_dim if own.own.kv.outputs else 0
+    return max(1, BLOCK_TOKENS // int(own.rate)) if own.rate and own.own.kv.outputs else 0
+
+
+def block_numbers(layer: LayerTable) -> int:
+    """Return how many floats a KV block holds for the indexer's entries that end in it."""
+    own = CompressedTable.from_address(layer.compressed)
     index = layer.gate.outputs // layer.beta.outputs if layer.beta.outputs else 0
-    entries = max(1, BLOCK_TOKENS // own.rate) if own.rate else 0
-    return int(BLOCK_TOKENS * layer.head_dim + entries * (entry + index))
+    return int(max(1, BLOCK_TOKENS // own.rate) * index) if own.rate else 0
 
 
 def stream_count(layer: LayerTable) -> int:

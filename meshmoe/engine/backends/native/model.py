@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from meshmoe.engine.backends.native.compressed import (
+    block_entries,
     block_numbers,
     by_token,
     stream_count,
@@ -26,6 +27,7 @@ from meshmoe.engine.backends.native.families import (
     value_of,
 )
 from meshmoe.engine.backends.native.gated import index_numbers
+from meshmoe.engine.backends.native.key_factors import key_factors
 from meshmoe.engine.backends.native.layers import LAYER_INPUT_SHARE, QUERY_NORMS, LayerReader, part
 from meshmoe.engine.backends.native.rope import attention_scale
 from meshmoe.engine.backends.native.weights import (
@@ -104,7 +106,7 @@ class NativeModel:
             dtype: The compute dtype.
             quantized: The quantized matrices, which the modules do not hold, by parameter name.
             rounded: The format to quantize float matrices to, if any. Routers, norms and biases are never quantized.
-            kv_dtype: ``Q8_0`` to quantize the KV cache; None to keep it in `dtype`.
+            kv_dtype: ``Q8_0`` to quantize the KV cache; None for float32 in that `dtype`, and otherwise 16-bit codes.
 
         Raises:
             UnsupportedModelError: The family is unknown, or this model uses something that the library lacks.
@@ -149,17 +151,15 @@ class NativeModel:
         reader = LayerReader(weights, config, family, self.positions, model)
         self.layers = (LayerTable * len(model.layers))(*(reader.read(block, ordinals) for block in model.layers))
         table.layers = addressof(self.layers)
+        if table.kv_dtype != Kind.F32:
+            self._balance_keys()
         self.block_bytes = 0
         self.state_bytes = 0
         for layer in self.layers:
             layer.cache_at, layer.state_at = self.block_bytes, self.state_bytes
             if table.kv_dtype == Kind.Q8_0 and (layer.compressed or layer.blocks):
                 raise ValueError("the KV cache of sparse attention cannot be stored in q8_0: omit --kv-cache-type")
-            if layer.compressed:
-                self.block_bytes += block_numbers(layer) * dtype.itemsize
-            else:
-                self.block_bytes += cache_bytes(layer, Kind(table.kv_dtype))
-                self.block_bytes += index_numbers(layer) * dtype.itemsize if layer.blocks else 0
+            self.block_bytes += self._layer_block_bytes(layer)
             if layer.mixer == Mixer.RECURRENT or layer.compressed:
                 self.state_bytes += -(-library().meshmoe_state_bytes(byref(layer)) // _LINE_BYTES) * _LINE_BYTES
         # Blocks also identify cached prefixes, so a model with only recurrent layers needs some too.
@@ -211,6 +211,27 @@ class NativeModel:
             switch_tokens=self.positions.switch_tokens,
         )
         self.token_trunk_bytes = weights.size_bytes - lookup_bytes - (0 if tied else embedding_bytes)
+
+    def _balance_keys(self) -> None:
+        """Set the `key_factors` of attention layers. A layer that reads another's KV cache has that layer's."""
+        for at, layer in enumerate(self.layers):
+            if layer.kv_distance:
+                layer.key_factors = self.layers[at - layer.kv_distance].key_factors
+            elif layer.mixer == Mixer.ATTENTION:
+                factors = key_factors(layer, QkNorm(self.table.qk_norm))
+                layer.key_factors = None if factors is None else self._weights.keep(torch.from_numpy(factors))
+
+    def _layer_block_bytes(self, layer: LayerTable) -> int:
+        """Return a layer's share of one KV block: its keys and values, compressed entries, and the indexer's keys."""
+        size_bytes = cache_bytes(layer, Kind(self.table.kv_dtype))
+        if layer.compressed:
+            size_bytes += size_bytes // BLOCK_TOKENS * block_entries(layer)
+            index = block_numbers(layer)
+        elif layer.blocks:
+            index = index_numbers(layer)
+        else:
+            index = BLOCK_TOKENS * layer.decay.outputs if layer.mixer == Mixer.LATENT else 0
+        return size_bytes + index * self.dtype.itemsize
 
     def _read_layer_embedding(self, config: Any, module: Any) -> int:
         """Pack the table of per-layer embeddings, if the model has one. Returns its size in bytes."""

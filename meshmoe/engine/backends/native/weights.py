@@ -37,16 +37,21 @@ def require(condition: bool, otherwise: str) -> None:
 
 
 def cache_bytes(layer: LayerTable, kv_dtype: Kind) -> int:
-    """Return a layer's share of one KV block, in bytes. Raises `ValueError` if its heads do not fit `kv_dtype`."""
-    latent, d = layer.mixer == Mixer.LATENT, layer.head_dim
-    if layer.kv_distance or (not latent and layer.mixer != Mixer.ATTENTION):
+    """Return the bytes of a layer's keys and values in one KV block, without compressed entries and indexer keys."""
+    if layer.kv_distance or layer.mixer not in (Mixer.ATTENTION, Mixer.LATENT, Mixer.COMPRESSED):
         return 0
-    numbers = int(BLOCK_TOKENS * (d + layer.decay.outputs if latent else layer.kv_heads * (d + layer.value_dim)))
+    key_dim = layer.head_dim if layer.mixer == Mixer.ATTENTION else layer.head_dim - layer.value_dim
+    return int(BLOCK_TOKENS * layer.kv_heads * _record_bytes(kv_dtype, key_dim, layer.value_dim))
+
+
+def _record_bytes(kv_dtype: Kind, *dims: int) -> int:
+    """Return the bytes of one head's key and value at one position, as ``source/attention/codes.h`` lays them out."""
+    if kv_dtype == Kind.F32:
+        return 4 * sum(dims)
     if kv_dtype != Kind.Q8_0:
-        return numbers * (4 if kv_dtype == Kind.F32 else 2)
-    if odd := next((n for n in (d, layer.decay.outputs if latent else layer.value_dim) if n % BLOCK), 0):
-        raise ValueError(f"a KV cache with head size {odd} cannot be stored in q8_0: omit --kv-cache-type")
-    return numbers * (BLOCK + 2) // BLOCK  # two bytes of scale per 32 values
+        return sum(-(-dim // 16) * 32 for dim in dims) + 16
+    blocks = sum(-(-dim // BLOCK) for dim in dims)
+    return blocks * BLOCK + -(-(8 + blocks) // 16) * 16
 
 
 class TrunkWeights:

@@ -14,7 +14,7 @@ enum {
     Q8_NORM_CODES = 3840, /* the same for a Q8_0 key, whose rounding adds more */
     KEY_CODES = 2032,     /* the largest code of a query or key */
     VALUE_CODES = 1016,   /* the largest code of a value */
-    WEIGHT_CODES = 16384, /* the sum of a chunk's weights before rounding */
+    WEIGHT_CODES = 16368, /* the sum of a chunk's weights. None may round to 2^14: tensor cores would drop a bit */
     LOWEST_POWER = -60    /* no softmax weight is below 2^this, which keeps subnormal floats away */
 };
 #define LOG2_E 1.44269504f

@@ -71,10 +71,7 @@ static void rope_and_store_compressed(void *what, int begin, int end) {
         float *q = s->b->q + (int64_t)r * l->heads * d;
         norm(RMS, F32, l->k_norm, 0, m->norm_eps, k, k, d);
         apply_rope(k + still, cos, sin, l->rotary_dim);
-        put_numbers(m->dtype,
-                    (uint8_t *)row->pages[row->position / PAGE] + l->cache_at +
-                        row->position % PAGE * latent_bytes(m, l),
-                    k, d);
+        store_latent(m, l, latent_at(m, l, row, row->position), k);
         for (int h = 0; h < l->heads; h++, q += d) {
             norm(RMS, F32, 0, 0, m->norm_eps, q, q, d);
             apply_rope(q + still, cos, sin, l->rotary_dim);
@@ -149,7 +146,12 @@ static void compress_entries(void *what, int begin, int end) {
         const int64_t back = (int64_t)(f->rate - 1) * l->rotary_dim;
         apply_rope(y + d - l->rotary_dim, rows[r].rotations[2 * l->rotary] - back,
                    rows[r].rotations[2 * l->rotary + 1] - back, l->rotary_dim);
-        put_numbers(s->m->dtype, entry_at(s->m, l, rows + r, last / f->rate, index), y, d);
+        uint8_t *entry = entry_at(s->m, l, rows + r, last / f->rate, index);
+        if (index) {
+            put_numbers(s->m->dtype, entry, y, d);
+        } else {
+            store_latent(s->m, l, entry, y);
+        }
     }
 }
 /* Store the vectors of the last tokens in each sequence's ring buffer, and in snapshots of it. */
@@ -193,7 +195,7 @@ static void score_gathered_keys(const Model *m, const uint8_t *keys, int d, cons
             q[j] = queries + (h + j) * d;
             to[j] = scores[j];
         }
-        score_latent_queries(m->kv_dtype, keys, d, q, to, count);
+        score_latent_queries(m->dtype, keys, d, q, to, count);
         add_index_scores(index_scores, scores, weights + h, count);
     }
 }
@@ -241,7 +243,7 @@ static void gather_entries(void *what, int begin, int end) {
             g->table[i * g->pages + page] = (int64_t)(uintptr_t)(to + page * PAGE * bytes) - l->cache_at;
         }
         for (int p = first_seen(l->window, row->position); p <= row->position; p++, to += bytes) {
-            memcpy(to, (const uint8_t *)row->pages[p / PAGE] + l->cache_at + p % PAGE * bytes, (size_t)bytes);
+            memcpy(to, latent_at(m, l, row, p), (size_t)bytes);
         }
         for (int j = 0; j < (some ? g->picks : entries); j++, to += bytes) {
             memcpy(to, entry_at(m, l, row, some ? topk_indices[j] : j, 0), (size_t)bytes);

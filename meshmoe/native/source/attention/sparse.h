@@ -36,8 +36,6 @@ static int is_sparse(const Layer *l, const Workspace *b, int row) {
     return b->picks_known && (b->rows[row].position + 1) / tokens_per_pick(l) > l->window / tokens_per_pick(l);
 }
 static int64_t chunked(int64_t n) { return (n + CHUNK - 1) / CHUNK * CHUNK; }
-/* Bytes of a token's latent in the KV cache. */
-static int64_t latent_bytes(const Model *m, const Layer *l) { return kept_bytes(m->kv_dtype, l->head_dim) / PAGE; }
 static int64_t last_position(const Workspace *b) {
     int64_t last = 0;
     for (int r = 0; r < b->count; r++) {
@@ -82,8 +80,8 @@ static void store_index_keys(void *what, int begin, int end) {
         uint8_t *page = (uint8_t *)row->pages[row->position / PAGE] + l->cache_at + PAGE * latent_bytes(s->m, l);
         norm(LAYER_NORM, F32, l->mixed_norm, l->mixed_norm + d, 1e-6f, k, k, d);
         apply_rope(k, cos, sin, l->rotary_dim);
-        for (int i = 0; i < d && !l->compressed; i += BLOCK) {
-            store_kv(s->m->kv_dtype, 1, page, row->position % PAGE, d, i / BLOCK, k);
+        if (!l->compressed) {
+            store_column(s->m->dtype, page, row->position % PAGE, k, d);
         }
         for (int i = 0; i < l->gate.outputs; i += d) {
             apply_rope(q + i, cos, sin, l->rotary_dim);
@@ -117,7 +115,7 @@ static void score_index_keys(void *what, int begin, int end) {
         for (int t = first; t < first + CHUNK && t <= last; t += PAGE) {
             const int64_t *pages = b->rows[r].pages + t / PAGE;
             const uint8_t *keys = (const uint8_t *)pages[0] + l->cache_at + PAGE * latent_bytes(m, l);
-            read_keys(m->kv_dtype, keys, t + PAGE <= last ? pages[1] - pages[0] : 0, d, page);
+            read_page(m->dtype, keys, t + PAGE <= last ? pages[1] - pages[0] : 0, d, page);
             memset(index_scores + t, 0, 4 * PAGE);
             for (int h = 0; h < heads; h += TILE_QUERIES) {
                 const int count = heads - h < TILE_QUERIES ? heads - h : TILE_QUERIES;
@@ -170,29 +168,22 @@ static void select_topk(void *what, int begin, int end) {
     }
 }
 
-/* Gather the selected latents, one page at a time. In Q8_0, a page's scales follow its data. */
+/* Gather the selected latents, one page at a time. */
 static void gather_latents(void *what, int begin, int end) {
     const TopkTask *p = what;
     const Layer *l = p->of->l;
     const int64_t bytes = latent_bytes(p->of->m, l);
-    const int64_t number_bytes = p->of->m->kv_dtype == Q8_0 ? l->head_dim : bytes;
-    const int64_t scales_size = bytes - number_bytes;
     for (int i = begin; i < end; i++) {
         const int r = i / p->pages;
         const int first = i % p->pages * PAGE;
         const int n = p->of->b->rows[p->row + r].position + 1;
         const int seen = l->window + n % p->rate;
         const int32_t *topk_indices = p->of->b->topk_indices + (int64_t)(p->row + r) * p->picks;
-        const int64_t *pages = p->of->b->rows[p->row + r].pages;
         uint8_t *to = p->of->b->gathered_kv + i * PAGE * bytes;
-        uint8_t *scales = to + PAGE * number_bytes;
         p->table[i] = (int64_t)(uintptr_t)to - l->cache_at;
         for (int j = first; j < first + PAGE && j < seen; j++) {
             const int at = j < l->window ? topk_indices[j / p->rate] * p->rate + j % p->rate : n - seen + j;
-            const uint8_t *from = (const uint8_t *)pages[at / PAGE] + l->cache_at;
-            memcpy(to + (j - first) * number_bytes, from + at % PAGE * number_bytes, (size_t)number_bytes);
-            memcpy(scales + (j - first) * scales_size, from + PAGE * number_bytes + at % PAGE * scales_size,
-                   (size_t)scales_size);
+            memcpy(to + (j - first) * bytes, latent_at(p->of->m, l, p->of->b->rows + p->row + r, at), (size_t)bytes);
         }
     }
 }

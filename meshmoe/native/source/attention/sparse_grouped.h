@@ -22,7 +22,6 @@ static void store_group_keys(void *what, int begin, int end) {
     const LayerContext *s = what;
     const Layer *l = s->l;
     const int d = block_key_dim(l);
-    const int dtype = s->m->dtype;
     for (int r = begin; r < end; r++) {
         const Row *row = s->b->rows + r;
         const float *cos = row->rotations[2 * l->rotary];
@@ -32,9 +31,7 @@ static void store_group_keys(void *what, int begin, int end) {
         uint8_t *page = page_keys_at(s->m, l, row, row->position / PAGE);
         norm(RMS, F32, l->blocks->k_norm, 0, s->m->norm_eps, k, k, d);
         apply_rope(k, cos, sin, l->rotary_dim);
-        for (int i = 0; i < d; i++) {
-            put_number(dtype, page, (int64_t)i * PAGE + row->position % PAGE, rounded(dtype, k[i]));
-        }
+        store_column(s->m->dtype, page, row->position % PAGE, k, d);
         for (int g = 0; g < group_count(l); g++, q += d) {
             norm(RMS, F32, l->blocks->q_norm, 0, s->m->norm_eps, q, q, d);
             apply_rope(q, cos, sin, l->rotary_dim);
@@ -65,7 +62,7 @@ static void score_blocks_for_groups(void *what, int begin, int end) {
             index_scores[g * p->pages] = block > far ? INFINITY : -INFINITY;
         }
         for (int t = block * p->rate; t < (block + 1) * p->rate && block <= far; t += PAGE) {
-            read_keys(m->kv_dtype, page_keys_at(m, l, b->rows + r, t / PAGE), 0, d, page);
+            read_page(m->dtype, page_keys_at(m, l, b->rows + r, t / PAGE), 0, d, page);
             score_queries(page, d, q, to, count);
             for (int g = 0; g < count; g++) {
                 for (int j = 0; j < PAGE; j++) {

@@ -14,7 +14,6 @@ static int is_block_sparse(const Layer *l, const Row *row) {
 static int64_t gathered_pages(const Layer *l) {
     return chunked((int64_t)(l->blocks->picks + 1) * l->blocks->rate) / PAGE;
 }
-static int64_t page_bytes(const Model *m, const Layer *l) { return page_offset(m, l, 1, l->kv_heads) - l->cache_at; }
 static int block_key_dim(const Layer *l) { return l->blocks->k.outputs; }
 
 /* Return the address of an index key in the page of a position. A page holds its tokens' keys, then its blocks'
@@ -104,18 +103,25 @@ static void score_blocks(void *what, int begin, int end) {
     }
 }
 
+/* Copy `count` positions of all KV heads, from slot `from_place` of one page to slot `to_place` of another. */
+static void copy_positions(const Model *m, const Layer *l, const uint8_t *from, int from_place, uint8_t *to,
+                           int to_place, int count) {
+    const int columns = m->kv_dtype == F32 ? l->kv_heads * l->head_dim : 0; /* float32 keys are [dim][32] */
+    const int64_t bytes = m->kv_dtype == F32 ? 4 * l->value_dim : layout_of(m, l).bytes;
+    for (int i = 0; i < columns; i++, from += 4 * PAGE, to += 4 * PAGE) {
+        memcpy(to + 4 * to_place, from + 4 * from_place, 4 * (size_t)count);
+    }
+    for (int h = 0; h < l->kv_heads; h++) {
+        memcpy(to + (h * PAGE + to_place) * bytes, from + (h * PAGE + from_place) * bytes, (size_t)(count * bytes));
+    }
+}
 /* Gather the selected blocks of the KV cache, one page at a time. */
 static void gather_blocks(void *what, int begin, int end) {
     const TopkTask *p = what;
     const Model *m = p->of->m;
     const Layer *l = p->of->l;
-    const int size = float_bytes(m->dtype);
-    const int keys = l->kv_heads * l->head_dim;
     const int rate = p->rate;
-    const int some = rate * size;
     const int each = PAGE / rate;
-    const int64_t across = (int64_t)l->value_dim * size;
-    const int64_t values = (int64_t)keys * PAGE * size;
     for (int i = begin; i < end; i++) {
         const int r = p->row + i / p->pages;
         const int first = i % p->pages * each;
@@ -129,21 +135,7 @@ static void gather_blocks(void *what, int begin, int end) {
                 break;
             }
             const uint8_t *from = (const uint8_t *)row->pages[at / PAGE] + l->cache_at;
-            const uint8_t *its = from + at % PAGE * size;
-            uint8_t *to = page + (j - first) * some;
-            if (some == 8) {
-                for (int k = 0; k < keys; k++) {
-                    memcpy(to + k * PAGE * size, its + k * PAGE * size, 8);
-                }
-            } else {
-                for (int k = 0; k < keys; k++) {
-                    memcpy(to + k * PAGE * size, its + k * PAGE * size, (size_t)some);
-                }
-            }
-            for (int h = 0; h < l->kv_heads; h++) {
-                memcpy(page + values + (h * PAGE + (j - first) * rate) * across,
-                       from + values + (h * PAGE + at % PAGE) * across, (size_t)(rate * across));
-            }
+            copy_positions(m, l, from, at % PAGE, page, (j - first) * rate, rate);
         }
     }
 }

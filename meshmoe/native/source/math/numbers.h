@@ -7,9 +7,10 @@ enum { RMS, LAYER_NORM, NO_NORM };
 enum { SOFTMAX, SOFTMAX_OF_CHOSEN, SIGMOID, SPARSEMIXER, SIGMOID_OF_INPUT, ROOT_SOFTPLUS, NO_ROUTER };
 enum { NORM_SILU, NORM_SIGMOID, SILU_NORM }; /* library.py's Gating: the order of norm and gate in a recurrent layer */
 
-/* The KV cache has pages (called blocks in Python) of 32 positions. Each layer's part of a page is [2][kv heads]: keys
- * [dim][32], then values [32][dim]. Latent attention stores only [32][dim], which serves as both. Attention processes
- * chunks of 256 positions, counted from the start of the sequence. */
+/* The KV cache has pages (called blocks in Python) of 32 positions; attention/codes.h describes their records. A
+ * float32 cache has none. There, a layer's part of a page is [2][kv heads]: keys [dim][32], then values [32][dim].
+ * Latent attention stores only [32][dim], which serves as both. Float32 attention and indexers process chunks of 256
+ * positions, counted from the start of the sequence. */
 enum { PAGE = 32, CHUNK = 256 };
 
 /* Round to the nearest value of a dtype. */
@@ -55,33 +56,12 @@ INLINE_FN void put_number(int dtype, uint8_t *to, int64_t at, float x) {
     memcpy(to + 2 * at, &v, 2);
 }
 
-/* Return the bytes that d dimensions of a page's 32 positions take. In Q8_0, 32 dimensions of a position share a BF16
- * scale. The scales follow all the data, as [d / 32][32] for keys and [32][d / 32] for values. */
-CONSTEXPR_FN int64_t kept_bytes(int dtype, int64_t d) {
-    return dtype == Q8_0 ? (PAGE + 2) * d : PAGE * d * float_bytes(dtype);
-}
-/* Store dimensions 32 b to 32 b + 31 of a key (if `keys` is 1) or a value, at slot `place` of a page. */
-INLINE_FN void store_kv(const int dtype, const int keys, uint8_t *to, int place, int d, int b, const float *x) {
-    const int from = b * BLOCK;
-    const int till = from + BLOCK < d ? from + BLOCK : d;
-    float most = 0;
-    float back = 0;
-    if (dtype == Q8_0) {
-        for (int i = from; i < till; i++) {
-            most = fabsf(x[i]) > most ? fabsf(x[i]) : most;
-        }
-        const uint32_t scale = (bits_of(most / 127.f) + 0xffff) >> 16; /* rounded up, so no code exceeds 127 */
-        const uint16_t half = (uint16_t)scale;
-        back = most > 1e-30f ? 1.f / float_of(scale << 16) : 0.f;
-        memcpy(to + PAGE * d + 2 * (keys ? b * PAGE + place : place * (d / BLOCK) + b), &half, 2);
-    }
-    for (int i = from; i < till; i++) {
-        const int64_t at = keys ? (int64_t)i * PAGE + place : (int64_t)place * d + i;
-        if (dtype == Q8_0) {
-            to[at] = (uint8_t)q8_of(x[i], back);
-        } else {
-            put_number(dtype, to, at, rounded(dtype, x[i]));
-        }
+/* Return the bytes that d dimensions of a page's 32 positions take as floats. */
+CONSTEXPR_FN int64_t kept_bytes(int dtype, int64_t d) { return PAGE * d * float_bytes(dtype); }
+/* Store a key as floats, at slot `place` of a page's [dim][32]. */
+INLINE_FN void store_column(const int dtype, uint8_t *to, int place, const float *x, int d) {
+    for (int i = 0; i < d; i++) {
+        put_number(dtype, to, (int64_t)i * PAGE + place, rounded(dtype, x[i]));
     }
 }
 

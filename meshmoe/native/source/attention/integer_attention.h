@@ -1,0 +1,344 @@
+/* Integer attention on a CPU: writing the KV cache's records, and the attention of one tile. codes.h defines both.
+ *
+ * Both products have the same form: each query's codes times a matrix of 32 columns. For the scores, the columns are
+ * the positions of a page. For the outputs, they are 32 dimensions of the values. */
+#pragma once
+#include "attention/codes.h"
+#include "attention/tiles.h"
+#include "math/simd_codes.h"
+
+enum { COLUMNS = 32, ROW_VECTORS = COLUMNS / LANES, CHUNK_PAGES = CODE_CHUNK / PAGE };
+
+/* Where the parts of a layer's records are. Offsets are in bytes. */
+typedef struct {
+    int dtype;
+    int latent;  /* whether the value is also the first part of the key */
+    int key_dim; /* without that part */
+    int value_dim;
+    int values_at; /* the key's codes are at 0 */
+    int steps_at;
+    int bytes;
+} RecordLayout;
+
+static RecordLayout layout_of(const Model *m, const Layer *l) {
+    const int dtype = m->kv_dtype;
+    const int latent = l->mixer != ATTENTION;
+    const int d = latent ? l->head_dim - l->value_dim : l->head_dim;
+    const int e = l->value_dim;
+    return (RecordLayout){
+        dtype, latent, d, e, value_codes_at(dtype, d), steps_at(dtype, d, e), record_bytes(dtype, d, e)};
+}
+/* Return the offset of the multiplier for the Q8_0 codes at offset `at`. */
+INLINE_FN int multiplier_at(const RecordLayout *r, int at) { return r->steps_at + 8 + at / BLOCK; }
+
+/* -- rounding ------------------------------------------------------------------------------------------------------ */
+
+static float largest_magnitude(const float *x, int n) {
+    int32_t most = 0;
+    for (int i = 0; i < n; i++) {
+        const int32_t bits = (int32_t)(bits_of(x[i]) & 0x7fffffff);
+        most = bits > most ? bits : most;
+    }
+    return float_of((uint32_t)most);
+}
+/* Round a key or value into the codes at offset `at` of a record. Returns its step. */
+static float store_codes(const RecordLayout *r, uint8_t *record, int at, const float *x, int d, float squares,
+                         int most_codes) {
+    const float step =
+        step_of(squares, r->dtype == Q8_0 ? Q8_NORM_CODES : NORM_CODES, largest_magnitude(x, d), most_codes);
+    const float back = 1.f / step;
+    if (r->dtype != Q8_0) {
+        uint16_t *codes = (void *)(record + at);
+        for (int i = 0; i < d; i++) {
+            codes[i] = code_bits(nearest(x[i] * back));
+        }
+        return step;
+    }
+    for (int from = 0; from < d; from += BLOCK) {
+        const int till = from + BLOCK < d ? from + BLOCK : d;
+        const int multiplier = multiplier_of(largest_magnitude(x + from, till - from) * back, most_codes);
+        const float block_back = back / (float)multiplier;
+        record[multiplier_at(r, at + from)] = (uint8_t)multiplier;
+        for (int i = from; i < till; i++) {
+            record[at + i] = (uint8_t)nearest(x[i] * block_back);
+        }
+    }
+    return step;
+}
+/* Write one position's record. */
+static void store_record(const RecordLayout *r, uint8_t *record, const float *key, const float *value) {
+    const float value_squares = r->latent ? sum_of_squares(value, 0, r->value_dim) : 0;
+    memset(record, 0, (size_t)r->bytes);
+    const float steps[2] = {store_codes(r, record, 0, key, r->key_dim, sum_of_squares(key, 0, r->key_dim), KEY_CODES),
+                            store_codes(r, record, r->values_at, value, r->value_dim, value_squares, VALUE_CODES)};
+    memcpy(record + r->steps_at, steps, sizeof steps);
+}
+/* Round a query, and pad it with zeros to `padded_dim`. Returns its step for scores in base 2. */
+static float round_query(const float *x, int d, int padded_dim, Code *to) {
+    const float step = step_of(sum_of_squares(x, 0, d), NORM_CODES, largest_magnitude(x, d), KEY_CODES);
+    const float back = 1.f / step;
+    for (int i = 0; i < d; i++) {
+        to[i] = (Code)nearest(x[i] * back);
+    }
+    memset(to + d, 0, sizeof(Code) * (size_t)(padded_dim - d));
+    return step * LOG2_E;
+}
+
+/* -- exact products ------------------------------------------------------------------------------------------------ */
+
+/* Multiply Q rows of n codes, `stride` apart, by a matrix of 32 columns, V vectors of columns at a time. */
+INLINE_FN void multiply_rows(const int Q, const int V, const Code *x, const ptrdiff_t stride, int n,
+                             const Codes (*matrix)[ROW_VECTORS], float (*to)[COLUMNS]) {
+    for (int first = 0; first < ROW_VECTORS; first += V) {
+        Sums sum[QUERIES_AT_ONCE][ROW_VECTORS];
+        UNROLL
+        for (int i = 0; i < Q * V; i++) {
+            sum[i / V][i % V] = c_zero();
+        }
+        const Codes(*row)[ROW_VECTORS] = matrix;
+        for (const Code *at = x; at < x + n; at += LANE_CODES, row++) {
+            UNROLL
+            for (int i = 0; i < Q * V; i++) {
+                sum[i / V][i % V] = c_dot(sum[i / V][i % V], (*row)[first + i % V], at + i / V * stride);
+            }
+        }
+        UNROLL
+        for (int i = 0; i < Q * V; i++) {
+            f_store(to[i / V] + (first + i % V) * LANES, c_floats(sum[i / V][i % V]));
+        }
+    }
+}
+static void multiply_codes(const Code *x, ptrdiff_t stride, int count, int n, const Codes (*matrix)[ROW_VECTORS],
+                           float (*to)[COLUMNS]) {
+    int i = 0;
+    for (; i + QUERIES_AT_ONCE <= count; i += QUERIES_AT_ONCE) {
+        multiply_rows(QUERIES_AT_ONCE, PANELS_AT_ONCE * PARTS, x + i * stride, stride, n, matrix, to + i);
+    }
+    for (; i + 2 <= count; i += 2) {
+        multiply_rows(2, ROW_VECTORS, x + i * stride, stride, n, matrix, to + i);
+    }
+    for (; i < count; i++) {
+        multiply_rows(1, ROW_VECTORS, x + i * stride, stride, n, matrix, to + i);
+    }
+}
+
+/* -- pages as matrices --------------------------------------------------------------------------------------------- */
+
+/* Copy `dims` dimensions of 32 rows of 16-bit codes to a matrix, with a column for each row if `keys` is set, and
+ * otherwise for each dimension. Meanwhile prefetch as many bytes from `ahead` on. */
+INLINE_FN void arrange_codes(const int keys, const int sign_magnitude, const uint8_t *from, ptrdiff_t stride,
+                             const int dims, const uint8_t *ahead, Codes (*to)[ROW_VECTORS]) {
+    const int rows_at_once = keys ? LANES : LANE_CODES;
+    for (int row = 0; row < PAGE; row += rows_at_once, from += rows_at_once * stride) {
+        UNROLL
+        for (int i = 0; i < rows_at_once * dims * (sign_magnitude ? 2 : 1); i += 64) {
+            __builtin_prefetch(ahead + row * dims * (sign_magnitude ? 2 : 1) + i);
+        }
+        UNROLL
+        for (int i = 0; keys && i < dims; i += 4 * LANE_CODES) {
+            Codes four[4];
+            UNROLL
+            for (int j = 0; j < 4; j++) {
+                four[j] = c_decode(c_down(from + j * stride + 2 * i, stride), sign_magnitude);
+            }
+            c_transpose(four);
+            UNROLL
+            for (int j = 0; j < 4; j++) {
+                to[i / LANE_CODES + j][row / LANES] = four[j];
+            }
+        }
+        UNROLL
+        for (int i = 0; !keys && i < dims; i += LANES) {
+            to[row / LANE_CODES][i / LANES] = c_decode(c_across(from + 2 * i, stride), sign_magnitude);
+        }
+    }
+}
+/* Call arrange_codes() for the codes at offset `at` of a page's records: 32 dimensions, or 16 if only those are `left`.
+ * All calls for a page together prefetch the page `next` from front to back. */
+INLINE_FN void unpack_codes(const int keys, const RecordLayout *r, const uint8_t *records, int at, int left,
+                            const uint8_t *next, Codes (*to)[ROW_VECTORS]) {
+    const uint8_t *ahead = next + PAGE * at;
+    if (r->dtype == Q8_0) {
+        _Alignas(64) int16_t wide[PAGE][BLOCK];
+        for (int row = 0; row < PAGE; row++, records += r->bytes) {
+            const int16_t multiplier = records[multiplier_at(r, at)];
+            for (int i = 0; i < BLOCK; i++) {
+                wide[row][i] = (int16_t)(((const int8_t *)records)[at + i] * multiplier);
+            }
+        }
+        arrange_codes(keys, 0, (const uint8_t *)wide, sizeof *wide, BLOCK, ahead, to);
+    } else if (left >= BLOCK) {
+        arrange_codes(keys, 1, records + at, r->bytes, BLOCK, ahead, to);
+    } else {
+        arrange_codes(keys, 1, records + at, r->bytes, BLOCK / 2, ahead, to);
+    }
+}
+
+/* -- a tile -------------------------------------------------------------------------------------------------------- */
+
+enum { QUERY_CODES_MAX = HEAD_MAX + 256 + 2 * BLOCK }; /* a latent and a RoPE key, both padded */
+
+/* The working state of one query tile. Query i belongs to row i / heads and head i % heads. */
+typedef struct {
+    QueryTile of;
+    RecordLayout layout;
+    int count;                          /* queries */
+    const Row *rows;                    /* the tile's first row */
+    int begin;                          /* the chunk's first position */
+    int from;                           /* the tile sees the chunk's positions from this one, which begins a page, */
+    int till;                           /* to the one before this */
+    const uint8_t *pages[CHUNK_PAGES];  /* the chunk's records */
+    const uint8_t *ahead[CHUNK_PAGES];  /* the next chunk's, to prefetch */
+    float query_steps[2][TILE_QUERIES]; /* of the parts that multiply keys and latents */
+    Softmax softmax[TILE_QUERIES];
+    ChunkShares shares[TILE_QUERIES];
+    _Alignas(64) float steps[2][CODE_CHUNK]; /* of the chunk's keys and values */
+    float scores[TILE_QUERIES][CODE_CHUNK];  /* the chunk's scores, then its sizes */
+    Code weights[TILE_QUERIES][CODE_CHUNK];  /* the sizes, rounded */
+    float sums[TILE_QUERIES][COLUMNS];       /* the result of multiply_codes() */
+    float out[TILE_QUERIES][HEAD_MAX];       /* the weighted sum of values over all chunks so far */
+    Code q[TILE_QUERIES][QUERY_CODES_MAX];   /* in the order of a record: for the key, then for the latent */
+    Codes matrix[HEAD_MAX / LANE_CODES][ROW_VECTORS];
+} IntegerTile;
+
+static void round_queries(const Layer *l, const Workspace *b, IntegerTile *t) {
+    const RecordLayout *r = &t->layout;
+    const int key_dims = code_dims(r->dtype, r->key_dim);
+    for (int i = 0; i < t->count; i++) {
+        const float *q = query_of(l, b, t->of, i);
+        t->query_steps[0][i] = round_query(q + l->head_dim - r->key_dim, r->key_dim, key_dims, t->q[i]);
+        if (r->latent) {
+            t->query_steps[1][i] = round_query(q, r->value_dim, code_dims(r->dtype, r->value_dim), t->q[i] + key_dims);
+        }
+        t->softmax[i] = (Softmax){NOTHING_SEEN, 0};
+        memset(t->out[i], 0, 4 * (size_t)((r->value_dim + COLUMNS - 1) / COLUMNS * COLUMNS));
+    }
+}
+/* Find the records of the chunk at `begin`, of which the tile sees those from `first` to before `end`. */
+static void open_chunk(const Layer *l, IntegerTile *t, int begin, int first, int end) {
+    const int64_t offset = l->cache_at + (int64_t)(t->of.head / (l->heads / l->kv_heads)) * PAGE * t->layout.bytes;
+    const int64_t *pages = t->rows->pages + begin / PAGE;
+    t->begin = begin;
+    t->from = first > begin ? (first - begin) / PAGE * PAGE : 0;
+    t->till = end - begin < CODE_CHUNK ? end - begin : CODE_CHUNK;
+    memset(t->steps, 0, sizeof t->steps);
+    for (int p = t->from / PAGE; p * PAGE < t->till; p++) {
+        const int more = begin + CODE_CHUNK + p * PAGE < end;
+        t->pages[p] = (const uint8_t *)pages[p] + offset;
+        t->ahead[p] = (const uint8_t *)pages[more ? p + CHUNK_PAGES : p] + offset;
+        for (int i = PAGE * t->layout.steps_at; i < PAGE * t->layout.bytes; i += 64) {
+            __builtin_prefetch(t->ahead[p] + i);
+        }
+    }
+    for (int j = t->from; j < t->till; j++) {
+        const uint8_t *steps = t->pages[j / PAGE] + j % PAGE * t->layout.bytes + t->layout.steps_at;
+        memcpy(&t->steps[0][j], steps, 4);
+        memcpy(&t->steps[1][j], steps + 4, 4);
+    }
+}
+
+/* Compute the chunk's scores with its keys (part 0) or its latents (part 1), or `add` them to the scores. */
+static void score_codes(IntegerTile *t, int part, int add) {
+    const RecordLayout *r = &t->layout;
+    const int code_size = r->dtype == Q8_0 ? 1 : 2;
+    const int dims = code_dims(r->dtype, part ? r->value_dim : r->key_dim);
+    const int codes_at = part ? r->values_at : 0;
+    for (int at = t->from; at < t->till; at += PAGE) {
+        for (int i = 0; i < dims; i += BLOCK) {
+            unpack_codes(1, r, t->pages[at / PAGE], codes_at + i * code_size, dims - i, t->ahead[at / PAGE],
+                         t->matrix + i / LANE_CODES);
+        }
+        multiply_codes(t->q[0] + codes_at / code_size, QUERY_CODES_MAX, t->count, dims, t->matrix, t->sums);
+        for (int i = 0; i < t->count; i++) {
+            const Floats query_step = f_set(t->query_steps[part][i]);
+            float *to = t->scores[i] + at;
+            UNROLL
+            for (int j = 0; j < PAGE; j += LANES) {
+                const Floats sum = f_mul(f_load(t->sums[i] + j), f_load(t->steps[part] + at + j));
+                f_store(to + j, add ? f_fma(sum, query_step, f_load(to + j)) : f_mul(sum, query_step));
+            }
+        }
+    }
+}
+
+/* Turn query i's scores into the codes of its weights, and add the chunk to its softmax. */
+static void round_weights(const Model *m, const Layer *l, IntegerTile *t, int i) {
+    const int length = (t->till - t->from + PANEL - 1) / PANEL * PANEL;
+    const float *value_steps = t->steps[1] + t->from;
+    float *restrict s = t->scores[i] + t->from;
+    Code *restrict codes = t->weights[i] + t->from;
+    float weights[PANEL] = {0};
+    float sizes[PANEL] = {0};
+    mask_scores(l, t->rows + i / t->of.heads, t->begin + t->from, m->soft_cap * LOG2_E, s, length);
+    const float highest = max_of(s, length);
+    const float top = ceilf(highest > NOTHING_SEEN ? highest : NOTHING_SEEN);
+    for (int j = 0; j < length; j += PANEL) {
+        for (int lane = 0; lane < PANEL; lane++) {
+            const float weight = s[j + lane] == -INFINITY ? 0 : weight_of(s[j + lane], top);
+            s[j + lane] = weight * value_steps[j + lane];
+            weights[lane] += weight;
+            sizes[lane] += s[j + lane];
+        }
+    }
+    const float size = chunk_sum(sizes);
+    const float factor = codes_per_size(size);
+    for (int j = 0; j < length; j++) {
+        codes[j] = (Code)weight_code(s[j] * factor);
+    }
+    t->shares[i] = add_chunk(t->softmax + i, top, chunk_sum(weights), size);
+}
+
+/* Add the chunk's weighted values to the outputs. */
+static void weigh_codes(IntegerTile *t) {
+    const RecordLayout *r = &t->layout;
+    const int dims = code_dims(r->dtype, r->value_dim);
+    for (int column = 0; column < dims; column += COLUMNS) {
+        for (int at = t->from; at < t->till; at += PAGE) {
+            unpack_codes(0, r, t->pages[at / PAGE], r->values_at + column * (r->dtype == Q8_0 ? 1 : 2), dims - column,
+                         t->ahead[at / PAGE], t->matrix + (at - t->from) / LANE_CODES);
+        }
+        multiply_codes(t->weights[0] + t->from, CODE_CHUNK, t->count, t->till - t->from, t->matrix, t->sums);
+        for (int i = 0; i < t->count; i++) {
+            const Floats before = f_set(t->shares[i].before);
+            const Floats now = f_set(t->shares[i].now);
+            float *out = t->out[i] + column;
+            UNROLL
+            for (int j = 0; j < COLUMNS; j += LANES) {
+                f_store(out + j, f_fma(f_load(t->sums[i] + j), now, f_mul(f_load(out + j), before)));
+            }
+        }
+    }
+}
+
+/* Integer attention of one tile. Not inlined, so that a caller's stack never holds both kinds of tile. */
+static __attribute__((noinline)) void attend_integers(const Model *m, const Layer *l, const Workspace *b,
+                                                      QueryTile of) {
+    IntegerTile t;
+    t.of = of;
+    t.layout = layout_of(m, l);
+    t.count = of.rows * of.heads;
+    t.rows = b->rows + of.row;
+    round_queries(l, b, &t);
+    const int first = first_seen(l->window, t.rows->position);
+    const int end = tile_end(l, b, of);
+    for (int begin = first / CODE_CHUNK * CODE_CHUNK; begin < end; begin += CODE_CHUNK) {
+        open_chunk(l, &t, begin, first, end);
+        if (t.layout.latent) {
+            score_codes(&t, 1, 0);
+        }
+        if (t.layout.key_dim) {
+            score_codes(&t, 0, t.layout.latent);
+        }
+        for (int i = 0; i < t.count; i++) {
+            round_weights(m, l, &t, i);
+        }
+        weigh_codes(&t);
+    }
+    for (int i = 0; i < t.count; i++) {
+        const float before = l->sinks ? add_sink_chunk(t.softmax + i, l->sinks[of.head + i % of.heads]) : 1.f;
+        float *to = output_of(l, b, of, i);
+        for (int j = 0; j < l->value_dim; j++) {
+            to[j] = t.out[i][j] * before / t.softmax[i].total;
+        }
+    }
+}

@@ -1,0 +1,84 @@
+/* Tiles of queries: the unit of work that integer and float32 attention share. */
+#pragma once
+#include "attention/context.h"
+
+enum { TILE_QUERIES = 48, HEAD_MAX = 512 }; /* the most queries per tile, and the largest value dim */
+/* The number of queries, and of panels of 16 positions or values, whose accumulators fit in registers. */
+enum { QUERIES_AT_ONCE = LANES == 8 ? 6 : ROWS, PANELS_AT_ONCE = LANES == 16 ? 2 : 1 };
+
+/* Split a batch into tiles, each with consecutive rows of one sequence and heads that share a KV head. Returns the
+ * number of tiles. */
+static int make_query_tiles(const Layer *l, const Workspace *b, QueryTile *to) {
+    const int group = l->heads / l->kv_heads;
+    const int heads = group < TILE_QUERIES ? group : TILE_QUERIES;
+    const int rows_max = TILE_QUERIES / heads;
+    int count = 0;
+    for (int row = 0, rows; row < b->count; row += rows) {
+        const Row *first = b->rows + row;
+        for (rows = 1; rows < rows_max && row + rows < b->count && first[rows].pages == first->pages &&
+                       first[rows].position == first->position + rows;
+             rows++) {
+        }
+        for (int h = 0; h < l->heads;) {
+            int left = group - h % group;
+            int some = left < heads ? left : heads;
+            to[count++] = (QueryTile){row, rows, h, some};
+            h += some;
+        }
+    }
+    return count;
+}
+
+/* Return a tile's query i, which belongs to its row i / heads and head i % heads. */
+static const float *query_of(const Layer *l, const Workspace *b, QueryTile of, int i) {
+    const float *q = l->mixer == LATENT ? b->latent_q : b->q;
+    return q + ((int64_t)(of.row + i / of.heads) * l->heads + of.head + i % of.heads) * l->head_dim;
+}
+/* Return where that query's output goes. */
+static float *output_of(const Layer *l, const Workspace *b, QueryTile of, int i) {
+    return b->attn_out + ((int64_t)(of.row + i / of.heads) * l->heads + of.head + i % of.heads) * l->value_dim;
+}
+
+/* Return one past the last position that a row attends to. */
+static int end_of(const Layer *l, const Row *row) { return row->position + 1 + (l->window > 0 ? row->ahead : 0); }
+/* The same for all rows of a tile. */
+static int tile_end(const Layer *l, const Workspace *b, QueryTile of) {
+    int last = 0;
+    for (int i = 0; i < of.rows; i++) {
+        const int end = end_of(l, b->rows + of.row + i);
+        last = end > last ? end : last;
+    }
+    return last;
+}
+/* Of a row's scores for the positions from `begin` on, soft-cap those that it sees, and set the others to -infinity.
+ * Returns whether it sees any. */
+static int mask_scores(const Layer *l, const Row *row, int begin, float soft_cap, float *s, int length) {
+    int from = first_seen(l->window, row->position) - begin;
+    int till = end_of(l, row) - begin;
+    from = from < 0 ? 0 : from > length ? length : from;
+    till = till < from ? from : till > length ? length : till;
+    for (int j = from; j < till && soft_cap > 0; j++) {
+        s[j] = capped(s[j], soft_cap);
+    }
+    for (int j = 0; j < from; j++) {
+        s[j] = -INFINITY;
+    }
+    for (int j = till; j < length; j++) {
+        s[j] = -INFINITY;
+    }
+    return from < till;
+}
+/* Return the maximum of a row of scores, whose length is a multiple of 16. */
+static float max_of(const float *s, int length) {
+    float lanes[LANES];
+    Floats top = f_load(s);
+    for (int j = LANES; j < length; j += LANES) {
+        top = f_max(f_load(s + j), top);
+    }
+    f_store(lanes, top);
+    float highest = lanes[0];
+    for (int i = 1; i < LANES; i++) {
+        highest = lanes[i] > highest ? lanes[i] : highest;
+    }
+    return highest;
+}
