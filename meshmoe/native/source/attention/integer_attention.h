@@ -124,19 +124,35 @@ static void multiply_codes(const Code *x, ptrdiff_t stride, int count, int n, co
 
 /* -- pages as matrices --------------------------------------------------------------------------------------------- */
 
-/* Copy `dims` dimensions of 32 rows of 16-bit codes to a matrix, with a column for each row if `keys` is set, and
- * otherwise for each dimension. Meanwhile prefetch as many bytes from `ahead` on. */
-INLINE_FN void arrange_codes(const int keys, const int sign_magnitude, const uint8_t *from, ptrdiff_t stride,
-                             const int dims, const uint8_t *ahead, Codes (*to)[ROW_VECTORS]) {
-    const int rows_at_once = keys ? LANES : LANE_CODES;
-    for (int row = 0; row < PAGE; row += rows_at_once, from += rows_at_once * stride) {
+/* Fetches the records of a chunk into the cache, a little at a time. One core reads memory fastest from several places
+ * at once, so it advances through all four pages together. */
+typedef struct {
+    const uint8_t *pages[CHUNK_PAGES];
+    int at;
+    int end;
+} Prefetcher;
+
+INLINE_FN void prefetch_lines(Prefetcher *p) {
+    if (p->at < p->end) {
         UNROLL
-        for (int i = 0; i < rows_at_once * dims * (sign_magnitude ? 2 : 1); i += 64) {
-            __builtin_prefetch(ahead + row * dims * (sign_magnitude ? 2 : 1) + i);
+        for (int i = 0; i < CHUNK_PAGES; i++) {
+            __builtin_prefetch(p->pages[i] + p->at);
         }
+        p->at += 64;
+    }
+}
+
+/* Copy `dims` dimensions of 32 rows of 16-bit codes to a matrix, with a column for each row if `keys` is set, and
+ * otherwise for each dimension. Meanwhile prefetch about as many bytes. */
+INLINE_FN void arrange_codes(const int keys, const int sign_magnitude, const uint8_t *from, ptrdiff_t stride,
+                             const int dims, Prefetcher *ahead, Codes (*to)[ROW_VECTORS]) {
+    for (int part = 0; keys && part < ROW_VECTORS; part++, from += LANES * stride) {
         UNROLL
-        for (int i = 0; keys && i < dims; i += 4 * LANE_CODES) {
+        for (int i = 0; i < dims; i += 4 * LANE_CODES) {
             Codes four[4];
+            if ((i + 4 * LANE_CODES) * LANES % (sign_magnitude ? 128 : 256) == 0) {
+                prefetch_lines(ahead);
+            }
             UNROLL
             for (int j = 0; j < 4; j++) {
                 four[j] = c_decode(c_down(from + j * stride + 2 * i, stride), sign_magnitude);
@@ -144,20 +160,25 @@ INLINE_FN void arrange_codes(const int keys, const int sign_magnitude, const uin
             c_transpose(four);
             UNROLL
             for (int j = 0; j < 4; j++) {
-                to[i / LANE_CODES + j][row / LANES] = four[j];
+                to[i / LANE_CODES + j][part] = four[j];
             }
         }
+    }
+    for (int row = 0; !keys && row < PAGE; row += 4) {
+        prefetch_lines(ahead);
         UNROLL
-        for (int i = 0; !keys && i < dims; i += LANES) {
-            to[row / LANE_CODES][i / LANES] = c_decode(c_across(from + 2 * i, stride), sign_magnitude);
+        for (int j = 0; j < 4; j += LANE_CODES, from += LANE_CODES * stride, to++) {
+            UNROLL
+            for (int i = 0; i < dims; i += 2 * LANES) {
+                c_across(from + 2 * i, stride, dims - i, sign_magnitude, *to + i / LANES);
+            }
         }
     }
 }
-/* Call arrange_codes() for the codes at offset `at` of a page's records: 32 dimensions, or 16 if only those are `left`.
- * All calls for a page together prefetch the page `next` from front to back. */
+/* Call arrange_codes() for the codes at offset `at` of a page's records: 32 dimensions, or 16 if no more are `left`. */
 INLINE_FN void unpack_codes(const int keys, const RecordLayout *r, const uint8_t *records, int at, int left,
-                            const uint8_t *next, Codes (*to)[ROW_VECTORS]) {
-    const uint8_t *ahead = next + PAGE * at;
+                            Prefetcher *ahead, Codes (*to)[ROW_VECTORS]) {
+    Prefetcher local = *ahead; /* stays in registers, because no store can reach it */
     if (r->dtype == Q8_0) {
         _Alignas(64) int16_t wide[PAGE][BLOCK];
         for (int row = 0; row < PAGE; row++, records += r->bytes) {
@@ -166,12 +187,13 @@ INLINE_FN void unpack_codes(const int keys, const RecordLayout *r, const uint8_t
                 wide[row][i] = (int16_t)(((const int8_t *)records)[at + i] * multiplier);
             }
         }
-        arrange_codes(keys, 0, (const uint8_t *)wide, sizeof *wide, BLOCK, ahead, to);
+        arrange_codes(keys, 0, (const uint8_t *)wide, sizeof *wide, BLOCK, &local, to);
     } else if (left >= BLOCK) {
-        arrange_codes(keys, 1, records + at, r->bytes, BLOCK, ahead, to);
+        arrange_codes(keys, 1, records + at, r->bytes, BLOCK, &local, to);
     } else {
-        arrange_codes(keys, 1, records + at, r->bytes, BLOCK / 2, ahead, to);
+        arrange_codes(keys, 1, records + at, r->bytes, BLOCK / 2, &local, to);
     }
+    ahead->at = local.at;
 }
 
 /* -- a tile -------------------------------------------------------------------------------------------------------- */
@@ -184,11 +206,15 @@ typedef struct {
     RecordLayout layout;
     int count;                          /* queries */
     const Row *rows;                    /* the tile's first row */
+    int64_t records_at;                 /* the offset of the KV head's records in a page */
+    int more_heads;                     /* whether another KV head follows */
+    int first;                          /* the first position that the tile sees */
+    int end;                            /* one past the last */
     int begin;                          /* the chunk's first position */
     int from;                           /* the tile sees the chunk's positions from this one, which begins a page, */
     int till;                           /* to the one before this */
     const uint8_t *pages[CHUNK_PAGES];  /* the chunk's records */
-    const uint8_t *ahead[CHUNK_PAGES];  /* the next chunk's, to prefetch */
+    Prefetcher ahead;                   /* for the next chunk's */
     float query_steps[2][TILE_QUERIES]; /* of the parts that multiply keys and latents */
     Softmax softmax[TILE_QUERIES];
     ChunkShares shares[TILE_QUERIES];
@@ -196,7 +222,7 @@ typedef struct {
     float scores[TILE_QUERIES][CODE_CHUNK];  /* the chunk's scores, then its sizes */
     Code weights[TILE_QUERIES][CODE_CHUNK];  /* the sizes, rounded */
     float sums[TILE_QUERIES][COLUMNS];       /* the result of multiply_codes() */
-    float out[TILE_QUERIES][HEAD_MAX];       /* the weighted sum of values over all chunks so far */
+    float out[TILE_QUERIES][HEAD_MAX];       /* the weighted sum of values so far, in the order of lane_of_code() */
     Code q[TILE_QUERIES][QUERY_CODES_MAX];   /* in the order of a record: for the key, then for the latent */
     Codes matrix[HEAD_MAX / LANE_CODES][ROW_VECTORS];
 } IntegerTile;
@@ -214,26 +240,39 @@ static void round_queries(const Layer *l, const Workspace *b, IntegerTile *t) {
         memset(t->out[i], 0, 4 * (size_t)((r->value_dim + COLUMNS - 1) / COLUMNS * COLUMNS));
     }
 }
-/* Find the records of the chunk at `begin`, of which the tile sees those from `first` to before `end`. */
-static void open_chunk(const Layer *l, IntegerTile *t, int begin, int first, int end) {
-    const int64_t offset = l->cache_at + (int64_t)(t->of.head / (l->heads / l->kv_heads)) * PAGE * t->layout.bytes;
-    const int64_t *pages = t->rows->pages + begin / PAGE;
-    t->begin = begin;
-    t->from = first > begin ? (first - begin) / PAGE * PAGE : 0;
-    t->till = end - begin < CODE_CHUNK ? end - begin : CODE_CHUNK;
-    memset(t->steps, 0, sizeof t->steps);
-    for (int p = t->from / PAGE; p * PAGE < t->till; p++) {
-        const int more = begin + CODE_CHUNK + p * PAGE < end;
-        t->pages[p] = (const uint8_t *)pages[p] + offset;
-        t->ahead[p] = (const uint8_t *)pages[more ? p + CHUNK_PAGES : p] + offset;
-        for (int i = PAGE * t->layout.steps_at; i < PAGE * t->layout.bytes; i += 64) {
-            __builtin_prefetch(t->ahead[p] + i);
-        }
+/* Aim the prefetcher at the chunk at `begin`. Beyond the tile's end, it fetches the first chunk of the next KV head,
+ * which this thread probably computes next. */
+static void aim_prefetcher(IntegerTile *t, int begin) {
+    const int records_bytes = PAGE * t->layout.bytes;
+    for (int p = 0; p < CHUNK_PAGES; p++) {
+        const int beyond = begin + p * PAGE >= t->end;
+        const int position = (beyond ? t->first / CODE_CHUNK * CODE_CHUNK : begin) + p * PAGE;
+        const int seen = position < t->first ? t->first : position < t->end ? position : t->end - 1;
+        const uint8_t *records = (const uint8_t *)t->rows->pages[seen / PAGE] + t->records_at;
+        t->ahead.pages[p] = records + (beyond && t->more_heads ? records_bytes : 0);
     }
-    for (int j = t->from; j < t->till; j++) {
-        const uint8_t *steps = t->pages[j / PAGE] + j % PAGE * t->layout.bytes + t->layout.steps_at;
-        memcpy(&t->steps[0][j], steps, 4);
-        memcpy(&t->steps[1][j], steps + 4, 4);
+    t->ahead.at = 0;
+    t->ahead.end = records_bytes;
+}
+/* Move on to the chunk at `begin`, at which the prefetcher is aimed, and read its steps. */
+static void open_chunk(IntegerTile *t, int begin) {
+    while (t->ahead.at < t->ahead.end) {
+        prefetch_lines(&t->ahead);
+    }
+    memcpy(t->pages, t->ahead.pages, sizeof t->pages);
+    aim_prefetcher(t, begin + CODE_CHUNK);
+    t->begin = begin;
+    t->from = t->first > begin ? (t->first - begin) / PAGE * PAGE : 0;
+    t->till = t->end - begin < CODE_CHUNK ? t->end - begin : CODE_CHUNK;
+    memset(t->steps, 0, sizeof t->steps);
+    for (int at = t->from; at < t->till; at += PAGE) {
+        const uint8_t *steps = t->pages[at / PAGE] + t->layout.steps_at;
+        const int till = at + PAGE < t->till ? at + PAGE : t->till;
+        prefetch_lines(&t->ahead);
+        for (int j = at; j < till; j++, steps += t->layout.bytes) {
+            t->steps[0][j] = ((const float *)(const void *)steps)[0];
+            t->steps[1][j] = ((const float *)(const void *)steps)[1];
+        }
     }
 }
 
@@ -245,7 +284,7 @@ static void score_codes(IntegerTile *t, int part, int add) {
     const int codes_at = part ? r->values_at : 0;
     for (int at = t->from; at < t->till; at += PAGE) {
         for (int i = 0; i < dims; i += BLOCK) {
-            unpack_codes(1, r, t->pages[at / PAGE], codes_at + i * code_size, dims - i, t->ahead[at / PAGE],
+            unpack_codes(1, r, t->pages[at / PAGE], codes_at + i * code_size, dims - i, &t->ahead,
                          t->matrix + i / LANE_CODES);
         }
         multiply_codes(t->q[0] + codes_at / code_size, QUERY_CODES_MAX, t->count, dims, t->matrix, t->sums);
@@ -295,7 +334,7 @@ static void weigh_codes(IntegerTile *t) {
     for (int column = 0; column < dims; column += COLUMNS) {
         for (int at = t->from; at < t->till; at += PAGE) {
             unpack_codes(0, r, t->pages[at / PAGE], r->values_at + column * (r->dtype == Q8_0 ? 1 : 2), dims - column,
-                         t->ahead[at / PAGE], t->matrix + (at - t->from) / LANE_CODES);
+                         &t->ahead, t->matrix + (at - t->from) / LANE_CODES);
         }
         multiply_codes(t->weights[0] + t->from, CODE_CHUNK, t->count, t->till - t->from, t->matrix, t->sums);
         for (int i = 0; i < t->count; i++) {
@@ -313,16 +352,20 @@ static void weigh_codes(IntegerTile *t) {
 /* Integer attention of one tile. Not inlined, so that a caller's stack never holds both kinds of tile. */
 static __attribute__((noinline)) void attend_integers(const Model *m, const Layer *l, const Workspace *b,
                                                       QueryTile of) {
+    const int kv_head = of.head / (l->heads / l->kv_heads);
     IntegerTile t;
     t.of = of;
     t.layout = layout_of(m, l);
     t.count = of.rows * of.heads;
     t.rows = b->rows + of.row;
     round_queries(l, b, &t);
-    const int first = first_seen(l->window, t.rows->position);
-    const int end = tile_end(l, b, of);
-    for (int begin = first / CODE_CHUNK * CODE_CHUNK; begin < end; begin += CODE_CHUNK) {
-        open_chunk(l, &t, begin, first, end);
+    t.records_at = l->cache_at + (int64_t)kv_head * PAGE * t.layout.bytes;
+    t.more_heads = kv_head + 1 < l->kv_heads;
+    t.first = first_seen(l->window, t.rows->position);
+    t.end = tile_end(l, b, of);
+    aim_prefetcher(&t, t.first / CODE_CHUNK * CODE_CHUNK);
+    for (int begin = t.first / CODE_CHUNK * CODE_CHUNK; begin < t.end; begin += CODE_CHUNK) {
+        open_chunk(&t, begin);
         if (t.layout.latent) {
             score_codes(&t, 1, 0);
         }
@@ -337,8 +380,15 @@ static __attribute__((noinline)) void attend_integers(const Model *m, const Laye
     for (int i = 0; i < t.count; i++) {
         const float before = l->sinks ? add_sink_chunk(t.softmax + i, l->sinks[of.head + i % of.heads]) : 1.f;
         float *to = output_of(l, b, of, i);
-        for (int j = 0; j < l->value_dim; j++) {
-            to[j] = t.out[i][j] * before / t.softmax[i].total;
+        for (int j = 0; j < l->value_dim; j += 4) {
+            const float *from = t.out[i] + lane_of_code(j);
+            float four[4];
+            for (int k = 0; k < 4; k++) {
+                four[k] = from[k] * before / t.softmax[i].total;
+            }
+            for (int k = 0; k < 4 && j + k < l->value_dim; k++) {
+                to[j + k] = four[k];
+            }
         }
     }
 }
