@@ -7,7 +7,7 @@ holds everything that differs between a real GPU and an emulated one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from ctypes import CFUNCTYPE, Structure, byref, c_int, c_int64, c_size_t, c_uint64, c_void_p
 from operator import attrgetter
@@ -30,13 +30,11 @@ PARTS = {
         *("scatter_row_", "give_row_", "add_narrow_", "cap_all_"),
     ),
     "DECODE": (
-        *("norm_and_score_", "route_", "join_row_", "place_head_"),
-        *("attend_decode_2_", "attend_decode_4_", "attend_decode_8_"),
+        *("norm_and_score_", "route_", "join_row_"),
+        *("place_head_", "place_latent_", "attend_decode_", "merge_chunks_"),
     ),
-    "ATTENTION": (
-        *("place_latent_", "attend_1_", "attend_16_", "unpack_kv_", "transpose_queries_", "attend_prefill_"),
-        *("score_chunk_", "mix_chunk_", "end_chunks_"),
-    ),
+    "PREFILL": ("attend_prefill_",),
+    "FLOAT_ATTENTION": ("attend_floats_",),
     "SPARSE": ("place_index_", "weigh_keys_", "pick_keys_", "place_group_key_", "weigh_block_", "pick_blocks_"),
     "RECURRENT": ("convolve_", "weigh_row_", "recur_", "end_recurrence_"),
 }
@@ -128,6 +126,7 @@ class DriverTable(Structure):
         *((name, c_void_p) for name in ("context", "stream", "event")),
         ("shared_bytes", c_int64),
         ("multiprocessors", c_int64),
+        ("plain_sums", c_int64),
     )
 
 
@@ -244,9 +243,9 @@ class GpuMemory:
 def source_of(kind: Kind | None, number: Kind = Kind.F32, shared_bytes: int = 0, parts: Iterable[str] = PARTS) -> str:
     """Return the source of the kernels for one weight format, or with None of the general kernels in ``number``."""
     if kind is None:
-        slice_ = 16 if shared_bytes >= 113 << 10 else 8
         wanted = "".join(f"#define {part}_KERNELS\n" for part in parts)
-        return f'{wanted}#define NUMBER {int(number)}\n#define SLICE {slice_}\n#include "kernels.h"\n'
+        shared = f"#define SHARED_BYTES {shared_bytes}\n" if shared_bytes else ""
+        return f'{wanted}#define NUMBER {int(number)}\n{shared}#include "kernels.h"\n'
     return f'#include "kernels.h"\n{"PLAIN" if kind <= Kind.FP8 else "QUANTIZED"}({int(kind)})\n'
 
 
@@ -282,7 +281,8 @@ def _absent(tables: Sequence[Structure], **fields: str) -> dict[str, int]:
 
 def _known_arguments(model: ModelTable, layers: Sequence[LayerTable]) -> str:
     """Return macros that fix the decode kernels' arguments that all layers share; see ``kernels/layer.h``."""
-    attention = [layer for layer in layers if layer.mixer == Mixer.ATTENTION]
+    attention = [layer for layer in layers if layer.mixer in (Mixer.ATTENTION, Mixer.LATENT)]
+    latent = {layer.mixer == Mixer.LATENT for layer in attention}
     routed = [layer for layer in layers if layer.moe >= 0]
     known = {
         "NORM": {
@@ -301,27 +301,48 @@ def _known_arguments(model: ModelTable, layers: Sequence[LayerTable]) -> str:
         | _common([model], "router", "normalise", "groups")
         | _common(routed, "top_k", experts="expert_count")
         | _absent(routed, correction="correction", expert_scale="expert_scale"),
-        "ATTENTION": {"latent": 0}
-        | _common(attention, "heads", "kv_heads", "head_dim", "value_dim", "rotary_dim", "window", "values_normed")
-        | _absent(
-            attention, sinks="sinks", gates="gate.outputs", softplus_gate="softplus_gate", shares_kv="kv_distance"
-        )
+        "ATTENTION": ({"latent": int(*latent)} if len(latent) == 1 else {})
+        | _common(attention, "heads", "kv_heads", "head_dim", "value_dim", "rotary_dim", "values_normed")
+        | ({} if any(latent) else _common(attention, "window"))  # a latent layer's window is its top-k
+        | _absent(attention, sinks="sinks", key_factors="key_factors", shares_kv="kv_distance")
+        | _absent(attention, gates="gate.outputs", softplus_gate="softplus_gate")
+        | (_absent(attention, is_sparse="blocks", sights="blocks") if not any(latent) else {})
         | _absent([model], clip="clip_qkv", soft_cap="soft_cap", each_normed="qk_norm"),
     }
-    return "".join(
-        f"#define KNOWN_{macro}(args) {', '.join(f'args.{name} = {value}' for name, value in values.items())}\n"
-        for macro, values in known.items()
-    )
+    return "".join(_known(macro, values) for macro, values in known.items())
 
 
-def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], shared_bytes: int) -> Iterator[_Module]:
+def _known(macro: str, values: Mapping[str, object]) -> str:
+    return f"#define KNOWN_{macro}(args) {', '.join(f'args.{name} = {value}' for name, value in values.items())}\n"
+
+
+def _prefill_macros(model: ModelTable, layers: Sequence[LayerTable]) -> str:
+    """Return the macros that give the prefill kernel its head sizes; see ``kernels/prefill_attention.h``."""
+    attention = [layer for layer in layers if layer.mixer in (Mixer.ATTENTION, Mixer.LATENT)]
+    shapes = set[tuple[int, int, int]]()
+    for layer in attention:
+        latent = int(layer.mixer == Mixer.LATENT)
+        key_dim = layer.head_dim - latent * layer.value_dim
+        shapes.add((-(-key_dim // 16) * 16, -(-layer.value_dim // 16) * 16, latent))
+    known = _common(attention, "head_dim", "value_dim") | _absent([model], soft_cap="soft_cap")
+    return f"#define HEAD_SHAPES(X) {' '.join(f'X{shape}' for shape in sorted(shapes))}\n" + _known("ATTENTION", known)
+
+
+def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], driver: DriverTable) -> Iterator[_Module]:
     """Yield the kernel modules of a trunk whose matrices have the given formats."""
     layers = list((LayerTable * model.layer_count).from_address(model.layers))
     number = Kind(model.kv_dtype)
     sources = {"LAYER": source_of(None, parts=["LAYER"])}
     if layers:
-        sources["DECODE"] = _known_arguments(model, layers) + source_of(None, number, parts=["DECODE"])
-        sources["ATTENTION"] = source_of(None, number, shared_bytes, ["ATTENTION"])
+        sums = "#define PLAIN_SUMS\n" if driver.plain_sums else ""
+        decode = source_of(None, number, driver.shared_bytes, ["DECODE"])
+        sources["DECODE"] = sums + _known_arguments(model, layers) + decode
+        if number == Kind.F32:
+            sources["FLOAT_ATTENTION"] = source_of(None, parts=["FLOAT_ATTENTION"])
+        else:
+            sources["PREFILL"] = (
+                sums + _prefill_macros(model, layers) + source_of(None, number, driver.shared_bytes, ["PREFILL"])
+            )
     if any(layer.blocks or (layer.mixer == Mixer.LATENT and layer.window) for layer in layers):
         sources["SPARSE"] = source_of(None, number, parts=["SPARSE"])
     states = {(one.head_dim, one.decay.outputs > one.heads) for one in layers if one.mixer == Mixer.RECURRENT}
@@ -370,7 +391,7 @@ class GpuModel:
         self._free.atexit = False
         kinds = [kind for kind in Kind if library().meshmoe_gpu_kinds(self.address) >> kind & 1]
         with ThreadPoolExecutor(cores()) as compilers:
-            list(compilers.map(self._load, _trunk_modules(model, kinds, device.driver.shared_bytes)))
+            list(compilers.map(self._load, _trunk_modules(model, kinds, device.driver)))
 
     @property
     def spare_bytes(self) -> int:

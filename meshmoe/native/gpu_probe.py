@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from ctypes import CFUNCTYPE, Structure, addressof, c_int, c_int32, c_uint, c_uint64, c_void_p
 from pathlib import Path
@@ -25,6 +25,7 @@ from meshmoe.native.reference import fma
 
 SELF_TEST_VARIABLE = "MESHMOE_GPU_SELF_TEST"
 
+_SOURCE = '#include "probe.h"\n'
 _WARP = 32
 _NORMAL, _DENORMAL = 192, 64
 """Operands of each float operation: ordinary ones first, then those with denormal inputs or results."""
@@ -42,6 +43,12 @@ class _ProbeTable(Structure):
     )
 
 
+class _HalfProbeTable(Structure):
+    """See ``GpuHalfProbe``."""
+
+    _fields_ = (("fragments", c_uint64), ("sums", c_uint64), ("cases", c_int32), ("steps", c_int32))
+
+
 def is_self_test_off() -> bool:
     """Return whether the user has turned the self-test off."""
     return os.environ.get(SELF_TEST_VARIABLE, "").strip().lower() == "off"
@@ -49,7 +56,7 @@ def is_self_test_off() -> bool:
 
 def load_probe(device: Device) -> int:
     """Compile and load the probe's kernel. Raises `GpuError` if the compiler or the driver cannot serve this GPU."""
-    return device.kernels(["probe_"], '#include "probe.h"\n')[0]
+    return device.kernels(["probe_"], _SOURCE)[0]
 
 
 def inexact_operations(device: Device) -> list[str]:
@@ -74,6 +81,37 @@ def inexact_operations(device: Device) -> list[str]:
     return wrong
 
 
+def has_exact_half_sums(device: Device) -> bool:
+    """Return whether float16 tensor cores add attention's codes exactly, at their bounds. Raises `GpuError`."""
+    left, right = _codes_at_their_bounds(np.random.default_rng(0))
+    cases, steps = len(left), left.shape[2] // 16
+    halves = [np.ldexp(codes, -24).astype(np.float16) for codes in (left, right)]
+    # Thread 4 g + t has columns 2 t and 2 t + 1 of row g in each 8 by 8 quarter.
+    of_left = halves[0].reshape(cases, 2, 8, steps, 2, 4, 2).transpose(0, 3, 2, 5, 4, 1, 6)
+    of_right = halves[1].reshape(cases, 8, steps, 2, 4, 2).transpose(0, 2, 1, 4, 3, 5)
+    fragments = np.concatenate([one.reshape(cases, steps, _WARP, -1) for one in (of_left, of_right)], axis=3)
+    found = np.zeros((cases, 8, 4, 2, 2), np.float32)
+    kernel = device.kernels(["probe_halves_"], _SOURCE)[0]
+    _launch(device, kernel, [fragments], [found], lambda *addresses: _HalfProbeTable(*addresses, cases, steps))
+    expected = (left @ right.transpose(0, 2, 1)).reshape(cases, 2, 8, 4, 2).transpose(0, 2, 3, 1, 4)
+    return np.array_equal(found, np.ldexp(expected, -48))
+
+
+def _codes_at_their_bounds(rng: np.random.Generator) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Make ``[cases, 16, 128]`` and ``[cases, 8, 128]`` codes whose sums of products need all 24 bits."""
+    left_shape, right_shape = (16, 128), (8, 128)
+    peaked = rng.integers(0, 2, left_shape)
+    peaked[range(16), rng.integers(0, 128, 16)] = 16368
+    values, keys = rng.integers(1000, 1017, right_shape), rng.integers(350, 362, right_shape)
+    cases = (
+        (peaked, values),
+        (rng.integers(120, 129, left_shape), values),
+        (rng.integers(350, 362, left_shape), keys),
+        (rng.integers(-361, 362, left_shape), keys * rng.choice([-1, 1], right_shape)),
+    )
+    return np.stack([left for left, _ in cases]), np.stack([right for _, right in cases])
+
+
 def _operands(rng: np.random.Generator) -> NDArray[np.float32]:
     """Make ``[3, count]`` operands for which fusing, approximating or flushing changes the result."""
     a, b = rng.uniform(1, 2, (2, _NORMAL + _DENORMAL)).astype(np.float32)
@@ -94,24 +132,40 @@ def _fragments(weights: NDArray[np.int8], inputs: NDArray[np.int8]) -> NDArray[n
 def _run_probe(
     device: Device, floats: NDArray[np.float32], fragments: NDArray[np.int8]
 ) -> tuple[NDArray[np.float32], NDArray[np.int32]]:
-    kernel, driver = load_probe(device), device.driver
     float_results = np.zeros((len(_OPERATIONS), floats.shape[1]), np.float32)
     whole_results = np.zeros((_WARP, 8), np.int32)
-    arrays: list[NDArray[Any]] = [floats, fragments, float_results, whole_results]
+    _launch(
+        device,
+        load_probe(device),
+        [floats, fragments],
+        [float_results, whole_results],
+        lambda *addresses: _ProbeTable(*addresses, floats.shape[1]),
+    )
+    return float_results, whole_results
+
+
+def _launch(
+    device: Device,
+    kernel: int,
+    inputs: Sequence[NDArray[Any]],
+    outputs: Sequence[NDArray[Any]],
+    make_table: Callable[..., Structure],
+) -> None:
+    """Run one warp and fill ``outputs``. ``make_table`` makes the kernel's argument from the arrays' GPU addresses."""
+    driver, arrays = device.driver, [*map(np.ascontiguousarray, inputs), *outputs]
     memories = [GpuMemory(device, array.nbytes) for array in arrays]
     try:
         for memory, array in zip(memories, arrays, strict=True):
             memory.upload(0, array.ctypes.data, array.nbytes)
-        table = _ProbeTable(*(memory.address for memory in memories), floats.shape[1])
+        table = make_table(*(memory.address for memory in memories))
         arguments = (c_void_p * 1)(addressof(table))
         if error := _LAUNCH(driver.launch)(kernel, 1, 1, 1, _WARP, 1, 1, 0, driver.stream, arguments, None):
             raise GpuError(f"{device.name} cannot launch a kernel (error {error})", error)
-        for memory, array in zip(memories[2:], arrays[2:], strict=True):
+        for memory, array in zip(memories[len(inputs) :], outputs, strict=True):
             memory.download(0, array.ctypes.data, array.nbytes)
     finally:
         for memory in memories:
             memory.close()
-    return float_results, whole_results
 
 
 class SelfTestResult(msgspec.Struct, frozen=True):
@@ -120,13 +174,15 @@ class SelfTestResult(msgspec.Struct, frozen=True):
     Attributes:
         outcome: ``exact`` if the GPUs computed the CPU's bits, ``slower`` if they did so only without overlapped
             launches and CUDA graphs, ``inexact`` if they must not be used.
-        message: For users; empty if the outcome is ``exact``.
+        message: For users; empty if the GPUs are exact with their fastest kernels.
         gpus: The `identity_of` each tested GPU.
+        plain_sums: Those of them whose attention must avoid tensor cores; see `has_exact_half_sums`.
     """
 
     outcome: Literal["exact", "slower", "inexact"]
     message: str
     gpus: tuple[str, ...]
+    plain_sums: tuple[str, ...] = ()
 
 
 _RESULT = msgspec.json.Decoder(SelfTestResult)

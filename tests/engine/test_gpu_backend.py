@@ -59,14 +59,6 @@ def test_long_texts_have_the_same_bits(gpu):
 
 
 @pytest.mark.slow
-def test_queries_that_have_no_room_together_are_computed_one_by_one():
-    """As those of DeepSeek-V3 on cards for homes."""
-    small = EmulatedGpu()
-    small.driver.shared_bytes = 20 << 10
-    assert differences("deepseek_v3", small) == []
-
-
-@pytest.mark.slow
 def test_tokens_that_all_are_seen_can_be_picked_later(gpu, tmp_path, monkeypatch):
     config = {**tiny_models._FAMILIES["deepseek_v32"], "index_topk": 516, "num_hidden_layers": 2}
     monkeypatch.setitem(tiny_models._FAMILIES, "deepseek_v32", config)

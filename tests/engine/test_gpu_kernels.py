@@ -96,7 +96,7 @@ def test_gpus_of_any_size(weights, hidden, multiprocessors, shared_kib, tmp_path
 
 @pytest.mark.parametrize(("heads", "head_dim", "multiprocessors"), [(6, 128, 1), (2, 256, 132), (4, 192, 3)])
 def test_long_texts_are_shared_among_blocks(heads, head_dim, multiprocessors, tmp_path):
-    """Keys and values come in pieces, and drafts cross the end of a chunk."""
+    """Decode prepares its own key and value, which come in pieces, and drafts cross the end of a chunk."""
     model = small_model(tmp_path, "MXFP4", 64, heads, head_dim)
     passes = [[255], [1], [1], [253], [4], [1], [1, 1]]
     assert different(*model, card_of(multiprocessors, 99), passes) == []

@@ -92,6 +92,24 @@ def test_an_exact_gpu_is_tested_once_for_each_driver_and_model(checkpoint, short
     assert gpu_probe.known_problems(gpu) == []
 
 
+@pytest.mark.slow
+def test_a_gpu_whose_tensor_cores_drop_a_bit_adds_without_them(checkpoint, monkeypatch):
+    monkeypatch.setattr(self_test, "_PASSES", (self_test._Pass("prefill", (33,)), self_test._Pass("decode", (1,))))
+    gpu = EmulatedGpu()
+    kernels = gpu.kernels
+
+    def with_a_narrow_adder(names, source):
+        has_sums = {"probe_halves_", "attend_decode_", "attend_prefill_"}.intersection(names)
+        return kernels(names, "static int bits = emulated_sum_bits = 23;\n" * bool(has_sums) + source)
+
+    monkeypatch.setattr(gpu, "kernels", with_a_narrow_adder)
+    for _ in ("tested", "recalled"):
+        gpu.driver.plain_sums = False
+        warning = f"{gpu.name} uses slower attention: its float16 tensor cores are not exact"
+        assert start(checkpoint, gpu) == (True, warning, None)
+        assert gpu.driver.plain_sums
+
+
 def test_one_wrong_bit_sends_the_model_to_the_cpu(checkpoint, short, monkeypatch, caplog):
     gpu = EmulatedGpu()
     flip_a_bit(monkeypatch, lambda _, rows: rows == 1)

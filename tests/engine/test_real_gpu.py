@@ -19,7 +19,10 @@ from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.gpu import GpuError
+from meshmoe.native.gpu_probe import has_exact_half_sums
+from meshmoe.native.library import Kind
 from tests.engine.test_gpu_kernels import DECODE, different, small_model
+from tests.native.test_gpu_attention import GPU_SHAPES, has_the_librarys_bits
 from tests.node.support import SEEDED, open_test_mesh, written, written_alone
 
 pytestmark = pytest.mark.gpu
@@ -45,6 +48,16 @@ def published_layers(tmp_path, name, weights, layers):
 @pytest.mark.parametrize("family", GPU_FAMILIES)
 def test_bits_of_a_family(family, gpu):
     assert differences(family, gpu) == []
+
+
+def test_bits_of_float16_tensor_cores(gpu):
+    assert has_exact_half_sums(gpu)
+
+
+@pytest.mark.parametrize("kv_dtype", [Kind.BF16, Kind.Q8_0], ids=["16 bits", "q8_0"])
+@pytest.mark.parametrize("shape", GPU_SHAPES)
+def test_bits_of_attention(shape, kv_dtype, gpu):
+    assert all(has_the_librarys_bits(gpu, shape, kind, kv_dtype) for kind in ("normal", "outliers", "bounds"))
 
 
 @pytest.mark.parametrize(("weights", "hidden"), [("Q4_0", 256), ("Q4_K_M", 256), ("MXFP4", 352)])

@@ -98,7 +98,7 @@ def names_of(kind: Kind | None) -> Sequence[str]:
 
 def translated(kind: Kind | None, architecture: str) -> bytes:
     try:
-        return translate(source_of(kind), architecture)
+        return translate(source_of(kind, Kind.BF16), architecture)
     except GpuError as error:
         if "there is no compiler" in str(error):
             pytest.skip(str(error))
@@ -137,6 +137,6 @@ def test_kernels_compile_for_amds_gpus(architecture, kinds, tmp_path):
     for kind in kinds:
         out = tmp_path / "kernels.s"
         command = [sys.executable, "-m", "ziglang", "clang", *flags.split(), *include, "-S", "-o", out, "-"]
-        done = subprocess.run(command, input=source_of(kind), text=True, capture_output=True)
+        done = subprocess.run(command, input=source_of(kind, Kind.BF16), text=True, capture_output=True)
         assert not done.returncode, done.stderr[:1000]
         assert all(f".amdhsa_kernel {name}" in out.read_text() for name in names_of(kind))

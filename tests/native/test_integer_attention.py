@@ -12,6 +12,7 @@ import torch
 from meshmoe.engine.backends.native.key_factors import key_factors
 from meshmoe.engine.backends.native.weights import cache_bytes
 from meshmoe.native import reference
+from meshmoe.native.gpu import GpuMemory, GpuModel
 from meshmoe.native.library import (
     ROW,
     Kind,
@@ -19,7 +20,6 @@ from meshmoe.native.library import (
     MatrixTable,
     Mixer,
     ModelTable,
-    Norm,
     QkNorm,
     WorkspaceTable,
     library,
@@ -83,12 +83,14 @@ class Attention:
             outputs.append(integer_attention(q[:, h], k[:, h // group], values, sinks=sinks, **how))
         return np.stack(outputs, 1)
 
-    def native(self, q, k, v, cuts=CUTS, unwritten=0xFF):
-        """Return the library's outputs, and its pages."""
+    def native(self, q, k, v, cuts=CUTS, unwritten=0xFF, gpu=None):
+        """Return the outputs of the library or of a GPU, and the pages."""
         x = np.concatenate([one.reshape(TOKENS, -1) for one in (q, k, v)], 1)
-        x = np.pad(x, [(0, 0), (0, -x.shape[1] % 16)])
+        wide = 0 if gpu is None else self.heads * self.value_dim  # a GPU's outputs come back in the hidden state
+        x = np.pad(x, [(0, 0), (0, wide + -(x.shape[1] + wide) % 16)])
         selections = torch.eye(x.shape[1])[: q[0].size + k[0].size + v[0].size].split([t[0].size for t in (q, k, v)])
         outputs, unit = torch.zeros(x.shape[1], self.heads * self.value_dim), torch.eye(self.value_dim)
+        outputs[len(outputs) - wide :, :wide] = torch.eye(wide)
         matrices = [pack(plain_matrix(one)) for one in (*selections, outputs, unit)]
         layer = LayerTable(moe=-1, scale=1, heads=self.heads, kv_heads=self.kv_heads, window=self.window)
         layer.head_dim, layer.value_dim = self.head_dim, self.value_dim
@@ -97,12 +99,18 @@ class Attention:
         layer.mixer = Mixer.LATENT if self.latent else Mixer.ATTENTION
         layer.w_uk = layer.w_uv = addressof(identities)
         layer.sinks, layer.key_factors = (one if one is None else one.ctypes.data for one in (self.sinks, self.factors))
+        gain = np.full(x.shape[1], 2.0**55, np.float32)  # with an epsilon of its square, the norm changes nothing
+        layer.in_norm = gain.ctypes.data
         layers = (LayerTable * 3)(layer, layer, layer)  # the middle one has neither embeddings nor logits
         model = ModelTable(layers=addressof(layers), layer_count=3, hidden=x.shape[1], dtype=Kind.F32)
-        model.kv_dtype, model.norm_kind, model.soft_cap = self.kv_dtype, Norm.NONE, self.soft_cap
+        model.kv_dtype, model.norm_eps, model.soft_cap = self.kv_dtype, 2.0**110, self.soft_cap
         model.attention_scale, model.qk_norm_eps = 1, EPS
         pages = np.full((TOKENS // 32, cache_bytes(layer, self.kv_dtype)), unwritten, np.uint8)
         table = np.array([page.ctypes.data for page in pages])
+        if gpu is not None:
+            on_gpu, memory = GpuModel(gpu, model, range(1, 2)), GpuMemory(gpu, pages.nbytes)
+            memory.upload(0, pages.ctypes.data, pages.nbytes)
+            table += memory.address - table[0]
         rows = np.zeros(TOKENS, ROW)
         rows["pages"], rows["position"] = table.ctypes.data, np.arange(TOKENS)
         b, found = WorkspaceTable(), []
@@ -110,6 +118,11 @@ class Attention:
             assert library().meshmoe_fit(byref(b), byref(model), len(part), 0)
             floats(b.rows, rows[part].nbytes // 4)[:] = rows[part].view(np.float32)
             floats(b.x, x[part].size)[:] = x[part].ravel()
+            if gpu is not None:
+                assert on_gpu.run(b, 1, 2) == 2
+                found.append(floats(b.x, x[part].size).reshape(len(part), -1)[:, -wide:].flatten())
+                memory.download(0, pages.ctypes.data, pages.nbytes)
+                continue
             assert library().meshmoe_run(byref(model), byref(b), 1, 2) == 2
             found.append(floats(b.own[3], len(part) * self.heads * self.value_dim).copy())  # attn_out
         library().meshmoe_clear(byref(b))

@@ -3,7 +3,7 @@
  * computes the same results as a GPU. */
 #pragma once
 #define GPU
-#include <smmintrin.h>
+#include <immintrin.h>
 #include <malloc.h>
 #include <math.h>
 #include <stddef.h>
@@ -197,7 +197,7 @@ static void run_grid(dim3 grid, dim3 block, unsigned smem_bytes, const std::func
         for (unsigned y = 0; y < grid.y; y++) {
             for (unsigned x = 0; x < grid.x; x++) {
                 memset(dynamic_smem, 0xff, smem_bytes);
-                blockIdx = dim3(x, y, z); /* in order: decode attention waits for earlier blocks */
+                blockIdx = dim3(x, y, z);
                 run_block(block.x * block.y * block.z);
             }
         }
@@ -261,6 +261,47 @@ template <bool PLAIN> static inline void mma_s8_from(int32_t from, int32_t *c, c
         c[i] = from;
     }
     mma_s8<PLAIN>(c, a, b);
+}
+/* The least exact tensor core that is documented (Volta: Fasi et al. 2021, "Numerical behavior of NVIDIA tensor
+ * cores"). It aligns the products and the accumulator to the largest exponent, keeps 24 bits of each, and truncates.
+ * Products are not normalized first, so a subnormal factor counts with the exponent -14. */
+static int emulated_sum_bits = 24;
+#define EMULATED_TENSOR_CORE
+static __attribute__((noinline)) void emulated_mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
+    typedef int32_t Eight __attribute__((vector_size(32)));
+    const auto *warp = fibers + fiber_now / 32 * 32;
+    const int g = fiber_now % 32 / 4, t = fiber_now % 4;
+    const uint32_t given[6] = {a[0], a[1], a[2], a[3], b0, b1};
+    memcpy(fibers[fiber_now].given, given, sizeof given);
+    __syncwarp();
+    auto eight_of = [&](int row, int word) {
+        const auto *of = warp + 4 * row;
+        return _mm_setr_epi32(of[0].given[word], of[1].given[word], of[2].given[word], of[3].given[word]);
+    };
+    auto power_of = [](__m128i halves) {
+        return _mm256_max_ps(_mm256_cvtph_ps(_mm_and_si128(halves, _mm_set1_epi16(0x7c00))), _mm256_set1_ps(0x1p-14f));
+    };
+    for (int i = 0; i < 4; i++) {
+        __m256 products[2];
+        float top = c[i] ? ldexpf(1, ilogbf(c[i])) : 0x1p-60f;
+        for (int half = 0; half < 2; half++) {
+            const __m128i x = eight_of(g, i / 2 + 2 * half), y = eight_of(2 * t + i % 2, 4 + half);
+            products[half] = _mm256_cvtph_ps(x) * _mm256_cvtph_ps(y);
+            const __m256 powers = (__m256)((Eight)(power_of(x) * power_of(y)) & (products[half] != 0));
+            for (int k = 0; k < 8; k++) {
+                top = powers[k] > top ? powers[k] : top;
+            }
+        }
+        const float steps = (1 << (emulated_sum_bits - 1)) / top;
+        const __m256 low = _mm256_round_ps(products[0] * steps, _MM_FROUND_TRUNC);
+        const __m256 high = _mm256_round_ps(products[1] * steps, _MM_FROUND_TRUNC);
+        double sum = trunc(c[i] * steps);
+        for (int k = 0; k < 8; k++) {
+            sum += (double)low[k] + high[k];
+        }
+        c[i] = (float)(sum / steps);
+    }
+    __syncwarp();
 }
 #define DYNAMIC_SMEM(name) uint8_t *const name = dynamic_smem
 

@@ -1,369 +1,353 @@
-/* Decode attention: few rows, in a single launch for any context length.
+/* Decode attention on tensor cores, for few rows. The arithmetic is that of ../source/attention/codes.h, in which
+ * chunks do not depend on each other.
  *
- * A block of 256 threads takes 2 Q heads that share a KV head (x), one chunk of positions (y) and one row (z). Even
- * warps take the first Q heads, and odd warps the rest. Keys and then values stream through two shared memory buffers
- * in pieces, and the first pieces load while the previous kernel is still running.
+ * attend_decode() has a block of 256 threads for up to eight heads that share a KV head (x), one chunk (y) and one row
+ * (z). The chunk loads while the previous kernel is still running. merge_chunks() then adds the chunks in order.
  *
- * A chunk's softmax needs the maximum score of the earlier chunks, and the last chunk's block combines all chunks in
- * order. So a block spins on words that lower-numbered blocks publish, relying on the GPU starting those blocks first
- * (as in Merrill and Garland's decoupled look-back). A word holds the complement of a float's bits, and is 0 until
- * written. The last block clears the words for the next launch. */
+ * Where shared memory allows it, a launch is `fused`: the blocks prepare Q, K and V themselves unless these are
+ * `placed`, and finish a context of one chunk without merge_chunks(). */
 #pragma once
-#include "attention.h"
+#include "kv_pieces.h"
 
-/* The words that a head publishes for a chunk: these, followed by the weighted sum of values. */
-enum { WORD_HIGHEST, WORD_RESCALE, WORD_TOTAL };
-INLINE_FN uint32_t *words_of(const GpuAttention &a, int head, int chunk) {
-    return (uint32_t *)(void *)a.parts + (((int64_t)blockIdx.z * a.heads + head) * gridDim.y + chunk) * a.part_stride;
-}
-INLINE_FN void publish(uint32_t *word, float x) { *(volatile uint32_t *)word = ~bits_of(x) ? ~bits_of(x) : 1; }
-INLINE_FN float receive(const uint32_t *word) {
-    uint32_t found;
-    do {
-        found = *(const volatile uint32_t *)word;
-    } while (!found);
-    return float_of(~found);
+/* Return a chunk's result for a head: its top score, the sums of its weights and of its sizes, and from PART_SUMS on
+ * the exact sums of its weighted values. */
+INLINE_FN float *part_of(const GpuAttention &a, int head, int chunk) {
+    return a.parts + (((int64_t)blockIdx.z * a.heads + head) * a.chunks + chunk) * (PART_SUMS + a.value_dim);
 }
 
-/* sum[q][c] += factors[q][i] kv[i][c] for Q heads and two columns, for i in [0, 4 * fours), in order. */
-template <int Q>
-INLINE_FN void add_products(const float *factors, const uint8_t *kv, int kv_stride, int fours, float (*sum)[2]) {
-    struct Terms {
-        float factor[Q][4];
-        uint32_t kv[4][NEAR == F32 ? 2 : 1];
-    };
-    auto load = [&](int i) {
-        Terms t;
-        UNROLL
-        for (int q = 0; q < Q; q++) {
-            load_four(factors + q * CHUNK + 4 * i, t.factor[q]);
-        }
-        UNROLL
-        for (int j = 0; j < 4; j++) {
-            const uint32_t *at = (const uint32_t *)(const void *)(kv + (4 * i + j) * kv_stride);
-            t.kv[j][0] = at[0];
-            t.kv[j][NEAR == F32] = at[NEAR == F32];
-        }
-        return t;
-    };
-    pipelined_loop<2, Q == 4 ? 4 : 8>(fours, load, [&](const Terms &t) {
-        UNROLL
-        for (int j = 0; j < 4; j++) {
-            const uint32_t both = t.kv[j][0];
-            const float2 x = NEAR == F32 ? make_float2(float_of(both), float_of(t.kv[j][NEAR == F32]))
-                             : NEAR == BF16
-                                 ? make_float2(float_of(both << 16), float_of(both & 0xffff0000u))
-                                 : make_float2(half_to_float((uint16_t)both), half_to_float((uint16_t)(both >> 16)));
-            UNROLL
-            for (int q = 0; q < Q; q++) {
-                sum[q][0] = fma_one(t.factor[q][j], x.x, sum[q][0]);
-                sum[q][1] = fma_one(t.factor[q][j], x.y, sum[q][1]);
-            }
-        }
-    });
-}
-
-/* The part of the KV cache that a thread block reads. Each warp copies one page. A piece of keys has some dimensions of
- * all pages, and a piece of values has some whole pages. */
-struct KvPieces {
-    enum { SIZE = float_bytes(NEAR) };
-    const GpuAttention &a;
-    uint8_t *buffers;
-    uint8_t *keys; /* of this warp's page; null if it has none */
-    uint8_t *values;
-    int begin; /* the first position, at the start of a page */
-    int count; /* number of positions */
-    int dims;  /* dimensions per piece of keys */
-    int pages; /* pages per piece of values */
-    int key_pieces;
-    int pieces;
-
-    HERE_IN KvPieces(const GpuAttention &a, const GpuRow &row, int position, int kv, int chunk, uint8_t *buffers)
-        : a(a), buffers(buffers) {
-        begin = max_int(chunk * CHUNK, first_seen(a.window, position) / PAGE * PAGE);
-        count = min_int(position + 1, (chunk + 1) * CHUNK) - begin;
-        const int all = (count + PAGE - 1) / PAGE;
-        keys = warp_index() < all ? page_of(a, row, begin + warp_index() * PAGE) + part_of(a, 0, kv) : 0;
-        values = keys + (part_of(a, 1, kv) - part_of(a, 0, kv));
-        dims = min_int(a.head_dim, a.piece_bytes / (all * PAGE * SIZE) / 16 * 16);
-        pages = a.piece_bytes / (PAGE * a.value_dim * SIZE);
-        key_pieces = (a.head_dim + dims - 1) / dims;
-        pieces = key_pieces + (all + pages - 1) / pages;
-    }
-    HERE_IN uint8_t *buffer(int piece) const { return buffers + piece % 2 * (a.piece_bytes + PIECE_PADDING); }
-    HERE_IN uint8_t *keys_in(int piece, int page) const { return buffer(piece) + page * (dims * PAGE * SIZE + 64); }
-    HERE_IN int dims_of(int piece) const { return min_int(dims, a.head_dim - piece * dims); }
-    HERE_IN int first_page(int piece) const { return (piece - key_pieces) * pages; }
-    /* Return the address of this warp's page in a piece, or null if the piece does not contain it. */
-    HERE_IN uint8_t *own(int piece) const {
-        const int page = warp_index() - first_page(piece);
-        return !keys                       ? 0
-               : piece < key_pieces        ? keys_in(piece, warp_index())
-               : page >= 0 && page < pages ? buffer(piece) + page * PAGE * a.value_dim * SIZE
-                                           : 0;
-    }
-    HERE_IN void copy(int piece) const {
-        uint8_t *to = own(piece);
-        const uint8_t *from = piece < key_pieces ? keys + piece * dims * PAGE * SIZE : values;
-        const int bytes = !to ? 0 : (piece < key_pieces ? dims_of(piece) : a.value_dim) * PAGE * SIZE;
-#pragma unroll 4
-        for (int i = 16 * warp_lane(); i < bytes; i += 16 * 32) {
-            cp_async(to + i, from + i);
-        }
-    }
-    HERE_IN void prefetch_values() const { prefetch_l2(values, keys && pieces > 2 ? a.value_dim * PAGE * SIZE : 0); }
-    /* Insert the row's own key or value into a loaded piece, and zero the padding after the last value. */
-    HERE_IN void complete(int piece, bool of_keys, const float *x) const {
-        uint8_t *to = own(piece);
-        const int at = (count - 1) % PAGE;
-        if (!to || warp_index() != (count - 1) / PAGE) {
-            return;
-        }
-        __syncwarp();
-        if (of_keys) {
-            FOR_EACH_LANE (i, 0, a.head_dim) {
-                if (!a.placed && i < dims_of(piece)) {
-                    store_number(to, i * PAGE + at, x[piece * dims + i]);
-                }
-            }
-            return;
-        }
-        FOR_EACH_LANE (i, 0, a.value_dim) {
-            if (!a.placed) {
-                store_number(to, at * a.value_dim + i, x[i]);
-            }
-        }
-        FOR_EACH_LANE (i, 0, 3 * a.value_dim * SIZE / 8) {
-            if (i < (3 - at % 4) * a.value_dim * SIZE / 8) {
-                ((uint2 *)(void *)(to + (at + 1) * a.value_dim * SIZE))[i] = uint2{0, 0};
-            }
-        }
-    }
+/* The shared memory of fixed size. The queries, what a fused launch needs, and the pieces follow it. */
+struct __align__(16) DecodeSmem {
+    ChunkSteps steps;
+    float scores[DECODE_HEADS][CODE_CHUNK + 4];     /* later the weights */
+    uint16_t weights[DECODE_HEADS][CODE_CHUNK + 8]; /* as codes */
+    float summaries[DECODE_HEADS][PART_SUMS];
 };
+static_assert(sizeof(DecodeSmem) == DECODE_SMEM_BYTES, "the host knows the size");
 
-/* Turn a head's scores into softmax weights, like online_softmax(). Called by a whole warp. The first `hidden` of the
- * `count` scores are outside the sliding window. `numbers` receives the running maximum, the rescale factor for earlier
- * chunks, and the sum of the weights. */
-INLINE_FN void softmax_chunk(const GpuAttention &a, int head, bool last, int hidden, int count, float *scores,
-                             float *numbers) {
+/* Turn a head's scores into weights, of which it sees places [from, till). Called by a whole warp. */
+INLINE_FN void weigh_chunk(const GpuAttention &a, DecodeSmem &own, int head, int from, int till) {
     const int lane = warp_lane();
-    uint32_t *words = words_of(a, head, (int)blockIdx.y);
-    float highest = -INFINITY;
-    float before = -INFINITY;
-    float s[CHUNK / 32];
-    FOR_EACH_LANE (t, 0, a.soft_cap > 0 ? count : 0) {
-        scores[t] = capped(scores[t], a.soft_cap);
+    float *scores = own.scores[head];
+    float s[CODE_CHUNK / 32];
+    float top = NOTHING_SEEN;
+    FOR_EACH_LANE (i, 0, a.soft_cap > 0 ? till : 0) {
+        scores[i] = capped(scores[i], a.soft_cap * LOG2_E);
     }
+    auto sees = [&](int place) { return place >= from && place < till; };
     UNROLL
-    for (int i = 0; i < CHUNK / 32; i++) {
-        s[i] = lane + 32 * i >= hidden && lane + 32 * i < count ? scores[lane + 32 * i] : -INFINITY;
-        highest = fmaxf(highest, s[i]);
+    for (int i = 0; i < CODE_CHUNK / 32; i++) {
+        s[i] = scores[lane + 32 * i];
+        top = sees(lane + 32 * i) ? fmaxf(top, s[i]) : top;
     }
-    highest = warp_max_float(highest);
-    if (!last && lane == 0) {
-        publish(words + WORD_HIGHEST, highest);
-    }
-    NO_UNROLL
-    FOR_EACH_LANE (chunk, 0, (int)blockIdx.y) {
-        before = fmaxf(before, receive(words_of(a, head, chunk) + WORD_HIGHEST));
-    }
-    before = warp_max_float(before);
-    highest = fmaxf(highest, before);
-    float total = 0;
+    top = ceilf(warp_max_float(top));
+    float sum = 0; /* a lane of the weights' sum in the first 16 threads, and of the sizes' in the others */
     UNROLL
-    for (int i = 0; i < CHUNK / 32; i++) {
-        const float weight = exp_negative(s[i] - highest);
-        scores[lane + 32 * i] = weight;
-        total = total + weight + __shfl_xor_sync(ALL_LANES, weight, 16); /* in order for the first 16 threads */
+    for (int i = 0; i < CODE_CHUNK / 32; i++) {
+        const int place = lane + 32 * i;
+        const float weight = sees(place) ? weight_of(s[i], top) : 0.f;
+        s[i] = sees(place) ? weight * own.steps.value[place] : 0.f;
+        const float other = __shfl_xor_sync(ALL_LANES, lane < 16 ? s[i] : weight, 16);
+        sum = lane < 16 ? sum + weight + other : sum + other + s[i];
     }
-    total = sum_lanes(total);
-    const float rescale = exp_negative(before - highest);
+    sum += __shfl_xor_sync(ALL_LANES, sum, 8);
+    UNROLL
+    for (int away = 1; away < 8; away *= 2) {
+        sum += __shfl_xor_sync(ALL_LANES, sum, away);
+    }
+    const float other = __shfl_xor_sync(ALL_LANES, sum, 16);
+    const float factor = codes_per_size(lane < 16 ? other : sum) * 0x1p-24f;
+    UNROLL
+    for (int i = 0; i < CODE_CHUNK / 32; i++) {
+        own.weights[head][lane + 32 * i] = (uint16_t)pack_halves(s[i] * factor, 0);
+    }
     if (lane == 0) {
-        numbers[WORD_HIGHEST] = highest;
-        numbers[WORD_RESCALE] = rescale;
-        numbers[WORD_TOTAL] = total;
-    }
-    if (lane == 0 && !last) {
-        publish(words + WORD_RESCALE, rescale);
-        publish(words + WORD_TOTAL, total);
+        *(float4 *)(void *)own.summaries[head] = float4{top, sum, other, 0};
     }
 }
-
-/* Accumulate four columns of the earlier chunks in order, and return the sum of their weights. */
-INLINE_FN float add_earlier_chunks(const GpuAttention &a, int head, int column, float *y) {
-    enum { AT_ONCE = 8 };
-    const int chunks = (int)blockIdx.y;
-    const uint32_t *first = words_of(a, head, 0);
-    float total = 0;
-    NO_UNROLL
-    for (int chunk = 0; chunk < chunks;) {
-        uint4 numbers[AT_ONCE];
-        uint4 mixed[AT_ONCE];
-        UNROLL
-        for (int i = 0; i < AT_ONCE; i++) {
-            const uint32_t *words = first + min_int(chunk + i, chunks - 1) * (int)a.part_stride;
-            numbers[i] = load_volatile(words);
-            mixed[i] = load_volatile(words + CHUNK_WORDS + column);
-        }
-        UNROLL
-        for (int i = 0; i < AT_ONCE; i++, chunk++) {
-            const uint4 n = numbers[i];
-            const uint4 m = mixed[i];
-            if (chunk == chunks || !n.y || !n.z || !m.x || !m.y || !m.z || !m.w) {
-                break;
-            }
-            const float rescale = float_of(~n.y);
-            total = fma_one(total, rescale, float_of(~n.z));
-            y[0] = fma_one(y[0], rescale, float_of(~m.x));
-            y[1] = fma_one(y[1], rescale, float_of(~m.y));
-            y[2] = fma_one(y[2], rescale, float_of(~m.z));
-            y[3] = fma_one(y[3], rescale, float_of(~m.w));
+/* Add the products of a warp's 16 positions of a piece, which has up to `dims` dimensions, and eight queries. `codes`
+ * are those of this thread's query. */
+INLINE_FN void score_piece(const uint8_t *piece, int dims, const uint8_t *codes, float *sums) {
+    UNROLL
+    for (int i = 0; i < PIECE_DIMS / 16; i++) {
+        if (16 * i < dims) {
+            const uint2 query = ((const uint2 *)(const void *)codes)[i / 2 * 8 + warp_lane() % 4 * 2 + i % 2];
+            uint32_t keys[4];
+            load_matrices<false>(keys, tile_in(piece, 16 * warp_index(), 16 * i), PIECE_PITCH);
+            const uint32_t by_columns[4] = {keys[0], keys[2], keys[1], keys[3]};
+            mma_f16(sums, by_columns, query.x, query.y);
         }
     }
-    return total;
 }
-/* In the last chunk's block, add this chunk's weighted values to those of the others, and finish the softmax. */
-INLINE_FN void combine_chunks(const GpuAttention &a, int head, int heads, const float *mixed, const float *numbers) {
-    const int row = (int)blockIdx.z;
+/* Add the products of 16 columns of a piece, from `dim` on, and the weights of eight heads for the places before
+ * `till`. */
+INLINE_FN void mix_piece(const uint8_t *piece, int dim, int till, const DecodeSmem &own, float *sums) {
+    const uint32_t *weights = (const uint32_t *)(const void *)own.weights[warp_lane() / 4] + warp_lane() % 4;
+    UNROLL
+    for (int j = 0; j < CODE_CHUNK / 16; j++) {
+        if (16 * j < till) {
+            uint32_t values[4];
+            load_matrices<true>(values, tile_in(piece, 16 * j, dim), PIECE_PITCH);
+            const uint32_t by_columns[4] = {values[0], values[2], values[1], values[3]};
+            mma_f16(sums, by_columns, weights[8 * j], weights[8 * j + 4]);
+        }
+    }
+}
+/* Finish the heads of a context of one chunk, whose exact sums are [heads][value dim]. */
+INLINE_FN void finish_chunk(const GpuAttention &a, int row, int head, int heads, const DecodeSmem &own,
+                            const float *sums) {
     const int all = heads * a.value_dim;
     NO_UNROLL
     for (int i = 4 * (int)threadIdx.x; i < (all + 127) / 128 * 128; i += 4 * 256) {
         float y[4] = {0, 0, 0, 0};
         if (i < all) {
-            const int h = i / a.value_dim;
-            const int column = i % a.value_dim;
-            const float *own = numbers + h * CHUNK_WORDS;
-            const float total = fma_one(add_earlier_chunks(a, head + h, column, y), own[WORD_RESCALE], own[WORD_TOTAL]);
+            const float4 summary = load_four(own.summaries[i / a.value_dim]);
+            Softmax softmax = {NOTHING_SEEN, 0};
+            const float now = add_chunk(&softmax, summary.x, summary.y, summary.z).now * PRODUCT_SCALE;
             UNROLL
             for (int c = 0; c < 4; c++) {
-                y[c] = fma_one(y[c], own[WORD_RESCALE], mixed[h * CHUNK + column + c]);
+                y[c] = fma_one(sums[i + c], now, 0.f);
             }
-            end_mixture<4>(a, row, head + h, column, y, own[WORD_HIGHEST], total);
+            finish_outputs<4>(a, row, head + i / a.value_dim, i % a.value_dim, softmax, y);
         }
-        quantize_fours(y, a.q8 && i < all ? a.q8 + ((row * a.heads + head) * a.value_dim + i) / BLOCK : 0);
-    }
-    if (blockIdx.y == 0) {
-        return;
-    }
-    __syncthreads();
-    uint4 *words = (uint4 *)(void *)words_of(a, head, 0);
-    NO_UNROLL
-    for (int i = (int)threadIdx.x; i < heads * (int)gridDim.y * (int)a.part_stride / 4; i += 256) {
-        words[i] = uint4{0, 0, 0, 0};
+        quantize_fours(y, a.q8 && i < all ? a.q8 + (output_at(a, row, head) + i) / BLOCK : 0);
     }
 }
 
-template <int Q> struct __align__(16) DecodeSmem {
-    float heads[2 * Q + 2][CHUNK]; /* the row's key and value, then the queries; finally the weighted values */
-    float scores[2 * Q][CHUNK];
-    float tables[4][CHUNK]; /* norms of queries and keys, cosines, sines */
-    float numbers[2 * Q][CHUNK_WORDS];
-};
-template <int Q> INLINE_FN void attend_decode(GpuAttention a) {
+INLINE_FN void attend_decode(GpuAttention a) {
     KNOWN_ATTENTION(a);
-    static_assert(sizeof(DecodeSmem<Q>) == decode_smem_bytes(2 * Q), "the host knows the size");
     DYNAMIC_SMEM(smem);
-    DecodeSmem<Q> &own = *(DecodeSmem<Q> *)(void *)smem;
-    const int thread = (int)threadIdx.x;
+    if (NUMBER == F32) {
+        return; /* never launched, so it need not be compiled */
+    }
     const int warp = uniform(warp_index());
-    const GpuRow &row = a.rows[blockIdx.z];
+    const int lane = warp_lane();
+    const int group = a.heads / a.kv_heads;
+    const int parts = (group + a.tile_heads - 1) / a.tile_heads;
+    const int kv = (int)blockIdx.x / parts;
+    const int head = kv * group + (int)blockIdx.x % parts * a.tile_heads;
+    const int heads = min_int(a.tile_heads, (kv + 1) * group - head);
+    const int r = a.first_row + (int)blockIdx.z;
+    if (a.is_sparse) {
+        grid_dependency_wait(); /* the previous kernel writes the rows */
+    }
+    const GpuRow &row = rows_of(a, kv)[r];
     const int position = uniform(row.position);
     const int seen = first_seen(a.window, position);
-    const int chunk = seen / CHUNK + (int)blockIdx.y;
-    const bool last = chunk == position / CHUNK;
-    if (chunk > position / CHUNK) {
+    const int begin = (seen / CODE_CHUNK + (int)blockIdx.y) * CODE_CHUNK;
+    if (begin > position) {
         return;
     }
-    const int group = a.heads / a.kv_heads;
-    const int parts = (group + 2 * Q - 1) / (2 * Q);
-    const int kv = (int)blockIdx.x / parts;
-    const int head = kv * group + (int)blockIdx.x % parts * 2 * Q;
-    const int heads = min_int(2 * Q, (kv + 1) * group - head);
-    const KvPieces pieces(a, row, position, kv, chunk, smem + sizeof own);
-    const HeadTables tables = head_tables(a, row).staged(a, own.tables);
-    uint8_t *last_page = page_of(a, row, position);
-    if (a.placed && (chunk + 1) * CHUNK > a.rows[row.first].position) {
+    const int till = min_int(position + 1 - begin, CODE_CHUNK);
+    const bool writes_record = !a.placed && position < begin + CODE_CHUNK;
+    const bool finishes = a.fused && a.chunks == 1;
+
+    const int widest = max_int(a.head_dim, a.value_dim);
+    DecodeSmem &own = *(DecodeSmem *)(void *)smem;
+    uint8_t *queries = smem + sizeof own;
+    uint8_t *record = queries + DECODE_HEADS * query_bytes_of(a);
+    float (*tables)[FUSED_DIM_MAX] = (float (*)[FUSED_DIM_MAX])(void *)(record + record_bytes_of(a));
+    float *vectors = tables[4]; /* a head for each warp; finally the exact sums */
+    uint8_t *buffers = record + (a.fused ? fused_smem_bytes(record_bytes_of(a), widest) : 0);
+
+    KvPieces pieces = {a, a.latent ? pieces_of(a.value_dim) : 0, pieces_of(key_dim_of(a)), 0};
+    const int score_pieces = pieces.latent_pieces + pieces.key_pieces;
+    const int all_pieces = score_pieces + pieces_of(a.value_dim);
+    pieces.select(row, a.latent && row.topk_indices, kv, begin, seen, position + a.placed,
+                  pieces.page_at(row, begin, position + 1));
+    const HeadTables staged = a.placed ? HeadTables{} : head_tables(a, row).staged(a, tables);
+    if (a.placed && begin + CODE_CHUNK > a.rows[row.first].position) {
         grid_dependency_wait(); /* the previous kernel writes to these pages */
     }
-    NO_UNROLL
-    for (int piece = 0; piece < 2; piece++) {
-        pieces.copy(piece);
+    auto buffer_of = [&](int piece) { return buffers + (piece & (2 * a.stage_pieces - 1)) * PIECE_BYTES; };
+    auto copy_pieces = [&](int first, int count) {
+        NO_UNROLL
+        for (int piece = first; piece < min_int(first + count, all_pieces); piece++) {
+            pieces.copy(piece, buffer_of(piece));
+        }
         cp_async_commit();
-    }
-    pieces.prefetch_values();
+    };
+    /* Return the address of the next piece. At the start of a stage, wait for it and start copying the next. */
+    auto arrive = [&](int piece) {
+        if ((piece & (a.stage_pieces - 1)) == 0) {
+            cp_async_wait<0>();
+            NO_UNROLL
+            for (int i = piece; writes_record && i < min_int(piece + a.stage_pieces, all_pieces); i++) {
+                pieces.insert(i, buffer_of(i), till - 1, record);
+            }
+            __syncthreads();
+            copy_pieces(piece + a.stage_pieces, piece ? a.stage_pieces : 0);
+        }
+        return buffer_of(piece);
+    };
+    pieces.copy_steps(own.steps);
+    copy_pieces(0, 2 * a.stage_pieces);
     __syncthreads();
     grid_dependency_wait();
     launch_dependents();
 
+    if (a.placed) {
+        for (int i = 16 * (int)threadIdx.x; i < heads * query_bytes_of(a); i += 16 * 256) {
+            cp_async(queries + i, query_of(a, r, head) + i);
+        }
+        cp_async_commit();
+    }
     NO_UNROLL
-    for (int i = warp + (last && !a.placed ? 0 : 2); i < heads + 2; i += 8) {
-        const int part = i == 0 ? KEY : i == 1 ? VALUE : QUERY;
-        load_head(a, (int)blockIdx.z, part, i < 2 ? kv : head + i - 2, own.heads[i]);
-        if (!a.placed) {
-            prepare_head(a, tables, part, own.heads[i]);
+    for (int i = warp; !a.placed && i < heads + 2 * writes_record; i += 8) {
+        const int part = i < heads ? QUERY : i == heads ? KEY : VALUE;
+        float *x = vectors + warp * widest;
+        __syncwarp();
+        load_head(a, r, part, part == QUERY ? head + i : kv, x);
+        prepare_head(a, staged, part, kv, x);
+        if (part == QUERY) {
+            write_query(a, false, x, queries + i * query_bytes_of(a));
+        } else {
+            write_record(a, part == VALUE, x, record);
+        }
+    }
+    if (writes_record) {
+        __syncthreads();
+        const float *steps = (const float *)(const void *)(record + steps_at(NUMBER, a.head_dim, a.value_dim));
+        if (threadIdx.x == 0) {
+            own.steps.key[till - 1] = steps[0];
+            own.steps.value[till - 1] = steps[1];
+        }
+    }
+
+    /* Thread 4 g + t supplies query g, and receives rows g and g + 8 of its warp's tile for queries 2 t and 2 t + 1. */
+    const uint8_t *codes = queries + min_int(lane / 4, heads - 1) * query_bytes_of(a);
+    float latent_sums[4] = {0, 0, 0, 0};
+    float key_sums[4] = {0, 0, 0, 0};
+    NO_UNROLL
+    for (int i = 0; i < pieces.latent_pieces; i++) {
+        const uint8_t *piece = arrive(i);
+        const int dims = 16 * warp < till ? a.value_dim - i * PIECE_DIMS : 0;
+        score_piece(piece, dims, codes + query_codes_at(a, true) + 2 * i * PIECE_DIMS, latent_sums);
+    }
+    NO_UNROLL
+    for (int i = 0; i < pieces.key_pieces; i++) {
+        const uint8_t *piece = arrive(pieces.latent_pieces + i);
+        const int dims = 16 * warp < till ? key_dim_of(a) - i * PIECE_DIMS : 0;
+        score_piece(piece, dims, codes + query_codes_at(a, false) + 2 * i * PIECE_DIMS, key_sums);
+    }
+    UNROLL
+    for (int i = 0; i < 4; i++) {
+        const int query = lane % 4 * 2 + i % 2;
+        const int place = 16 * warp + lane / 4 + i / 2 * 8;
+        const float *steps = (const float *)(const void *)(queries + query * query_bytes_of(a));
+        const float of_key = key_sums[i] * own.steps.key[place];
+        own.scores[query][place] = a.latent
+                                       ? fma_one(of_key, steps[0], latent_sums[i] * own.steps.value[place] * steps[1])
+                                       : of_key * steps[0];
+    }
+    __syncthreads();
+    if (warp < heads) {
+        weigh_chunk(a, own, warp, seen - begin, till);
+    }
+    if (writes_record && head == kv * group && 7 - warp < (record_bytes_of(a) + 511) / 512) {
+        uint4 *to = (uint4 *)(void *)record_in(a, page_of(a, row, position), kv, position);
+        if (const int i = 32 * (7 - warp) + lane; i < record_bytes_of(a) / 16) {
+            to[i] = ((const uint4 *)(const void *)record)[i];
         }
     }
     __syncthreads();
 
-    const int first = warp % 2 * Q;                     /* this thread's first head */
-    const int pair = 2 * (warp / 2 * 32 + warp_lane()); /* its first of two positions, and later of two columns */
-    float sum[Q][2] = {};
-    auto arrive = [&](int piece, bool of_keys) {
-        cp_async_wait<1>();
-        if (last) {
-            pieces.complete(piece, of_keys, own.heads[!of_keys]);
+    NO_UNROLL
+    for (int i = 0; i < all_pieces - score_pieces; i++) {
+        const uint8_t *piece = arrive(score_pieces + i);
+        const int dim = (16 * warp - i * PIECE_DIMS) & 127; /* the warps take tiles of 16 columns in turn */
+        if (dim >= PIECE_DIMS || i * PIECE_DIMS + dim >= a.value_dim) {
+            continue;
         }
-        __syncthreads();
-    };
-    auto leave = [&](int piece, float (*to)[CHUNK]) {
+        float sums[4] = {0, 0, 0, 0};
+        mix_piece(piece, dim, till, own, sums);
         UNROLL
-        for (int q = 0; q < Q; q++) {
-            *(float2 *)(void *)(to[first + q] + pair) = make_float2(sum[q][0], sum[q][1]);
+        for (int j = 0; j < 4; j++) {
+            const int query = lane % 4 * 2 + j % 2;
+            const int column = i * PIECE_DIMS + dim + lane / 4 + j / 2 * 8;
+            if (query < heads && column < a.value_dim && finishes) {
+                vectors[query * a.value_dim + column] = sums[j];
+            } else if (query < heads && column < a.value_dim) {
+                part_of(a, head + query, (int)blockIdx.y)[PART_SUMS + column] = sums[j];
+            }
         }
+    }
+    if (finishes) {
         __syncthreads();
-        if (piece + 2 < pieces.pieces) {
-            pieces.copy(piece + 2);
+        finish_chunk(a, r, head, heads, own, vectors);
+    } else if (threadIdx.x < heads) {
+        store_four(part_of(a, head + (int)threadIdx.x, (int)blockIdx.y), own.summaries[threadIdx.x]);
+    }
+}
+
+/* Return the maximum of x over the earlier threads of a warp, and set `all` to the maximum over the whole warp. */
+INLINE_FN float max_before(float x, float *all) {
+    float before = NOTHING_SEEN;
+    UNROLL
+    for (int away = 1; away < 32; away *= 2) {
+        const float other = __shfl_xor_sync(ALL_LANES, x, away);
+        before = warp_lane() & away ? fmaxf(before, other) : before;
+        x = fmaxf(x, other);
+    }
+    *all = x;
+    return before;
+}
+/* Add the chunks of 32 columns (x) of a head (y) and a row (z), and finish them. In each round, every thread loads one
+ * chunk and computes its shares, which leaves only two dependent operations per chunk to the first warp. */
+INLINE_FN void merge_chunks(GpuAttention a) {
+    KNOWN_ATTENTION(a);
+    DYNAMIC_SMEM(smem);
+    __shared__ float warp_tops[8];
+    const int thread = (int)threadIdx.x;
+    const int threads = (int)blockDim.x;
+    const int head = (int)blockIdx.y;
+    const int r = a.first_row + (int)blockIdx.z;
+    const int first_column = 32 * (int)blockIdx.x;
+    /* attend_decode() has waited for all kernels before it, and the next kernel reads only its weights early. */
+    launch_dependents();
+    const int position = rows_of(a, head / (a.heads / a.kv_heads))[r].position;
+    const int chunks = position / CODE_CHUNK + 1 - first_seen(a.window, position) / CODE_CHUNK;
+    float *sums = (float *)(void *)smem;                       /* [threads][32] */
+    float4 *factors = (float4 *)(void *)(sums + 32 * threads); /* before, now, and the chunk's part of the total */
+    Softmax softmax = {NOTHING_SEEN, 0};
+    float y = 0;
+    grid_dependency_wait();
+    NO_UNROLL
+    for (int first = 0; first < chunks; first += threads) {
+        const int count = min_int(threads, chunks - first);
+        for (int i = 4 * thread; i < 32 * count; i += 4 * threads) {
+            if (first_column + i % 32 < a.value_dim) {
+                cp_async(sums + i, part_of(a, head, first + i / 32) + PART_SUMS + first_column + i % 32);
+            }
         }
         cp_async_commit();
-    };
-    NO_UNROLL
-    for (int piece = 0; piece < pieces.key_pieces; piece++) {
-        arrive(piece, true);
-        if (first < heads && pair < pieces.count) {
-            add_products<Q>(own.heads[2 + first] + piece * pieces.dims,
-                            pieces.keys_in(piece, pair / PAGE) + pair % PAGE * KvPieces::SIZE, PAGE * KvPieces::SIZE,
-                            pieces.dims_of(piece) / 4, sum);
+        const float4 summary =
+            thread < count ? load_four(part_of(a, head, first + thread)) : float4{NOTHING_SEEN, 0, 0, 0};
+        float warp_top;
+        Softmax own = {fmaxf(max_before(summary.x, &warp_top), softmax.top), 0};
+        warp_tops[warp_index()] = warp_top;
+        __syncthreads();
+        for (int i = 0; i < threads / 32; i++) {
+            own.top = i < warp_index() ? fmaxf(own.top, warp_tops[i]) : own.top;
+            softmax.top = fmaxf(softmax.top, warp_tops[i]);
         }
-        leave(piece, own.scores);
-    }
-    if (7 - warp < heads) { /* uses the last warps, because the first ones load the pages of a short context */
-        softmax_chunk(a, head + 7 - warp, last, seen - pieces.begin, pieces.count, own.scores[7 - warp],
-                      own.numbers[7 - warp]);
-    }
-    if (last && !a.placed && head == kv * group && warp < 2) {
-        store_head(a, last_page, position, warp ? VALUE : KEY, kv, own.heads[warp]);
-    }
-    UNROLL
-    for (int q = 0; q < Q; q++) {
-        sum[q][0] = sum[q][1] = 0;
-    }
-    NO_UNROLL
-    for (int piece = pieces.key_pieces; piece < pieces.pieces; piece++) {
-        const int at = pieces.first_page(piece) * PAGE;
-        arrive(piece, false);
-        if (first < heads && pair < a.value_dim) {
-            add_products<Q>(own.scores[first] + at, pieces.buffer(piece) + pair * KvPieces::SIZE,
-                            a.value_dim * KvPieces::SIZE, (min_int(pieces.count - at, pieces.pages * PAGE) + 3) / 4,
-                            sum);
+        /* The total is the weights' sum times a power of two, so adding it later equals add_chunk()'s fma. */
+        const ChunkShares shares = add_chunk(&own, summary.x, summary.y, summary.z);
+        factors[thread] = float4{shares.before, shares.now * PRODUCT_SCALE, own.total, 0};
+        cp_async_wait<0>();
+        __syncthreads();
+#pragma unroll 16
+        for (int i = 0; i < (thread < 32 ? count : 0); i++) {
+            const float4 f = factors[i];
+            y = fma_one(sums[32 * i + thread], f.y, y * f.x);
+            softmax.total = f.z + softmax.total * f.x;
         }
-        leave(piece, own.heads + 2);
+        __syncthreads();
     }
-    if (last) {
-        combine_chunks(a, head, heads, own.heads[2], own.numbers[0]);
-        return;
-    }
-    NO_UNROLL
-    for (int h = 0; h < heads && thread < a.value_dim; h++) {
-        publish(words_of(a, head + h, (int)blockIdx.y) + CHUNK_WORDS + thread, own.heads[2 + h][thread]);
+    const int column = first_column + thread;
+    if (thread < 32 && column < a.value_dim) {
+        finish_outputs<1>(a, r, head, column, softmax, &y);
+        if (a.q8) { /* set only if heads are whole blocks of 32 */
+            quantize_block(y, a.q8 + (output_at(a, r, head) + column) / BLOCK);
+        }
     }
 }

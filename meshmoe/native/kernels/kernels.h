@@ -1,8 +1,11 @@
 /* The entry points of all GPU kernels. Each takes one argument struct from ../source/gpu_host/args.h.
  *
- *     attention.h           RoPE, KV cache writes, and the general attention kernels
- *     decode_attention.h    fast attention for decode
- *     prefill_attention.h   fast attention for prefill
+ *     attention.h           RoPE, KV cache writes, and the end of attention's outputs
+ *     decode_attention.h    attention for few rows, on tensor cores
+ *     prefill_attention.h   attention for many rows, on tensor cores
+ *     kv_pieces.h           copies the KV cache to shared memory for those two
+ *     half_products.h       their float16 products
+ *     float_attention.h     unrounded attention, for a float32 KV cache
  *     sparse.h              top-k indexers for sparse attention
  *     recurrent.h           linear attention and state space models
  *     matmul.h              quantized matrix multiplication for few rows
@@ -54,22 +57,19 @@ KERNEL_OF(512, 2, norm_and_score_, GpuScoring, norm_and_score)
 KERNEL(1024, route_, GpuRouting, route)
 KERNEL_OF(768, 1, join_row_, GpuJoin, join_row)
 KERNEL(256, place_head_, GpuAttention, place_head)
-KERNEL_OF(256, 2, attend_decode_2_, GpuAttention, attend_decode<1>)
-KERNEL_OF(256, 2, attend_decode_4_, GpuAttention, attend_decode<2>)
-KERNEL_OF(256, 2, attend_decode_8_, GpuAttention, attend_decode<4>)
+KERNEL(32, place_latent_, GpuAttention, place_latent)
+KERNEL_OF(256, 2, attend_decode_, GpuAttention, attend_decode)
+KERNEL(256, merge_chunks_, GpuAttention, merge_chunks)
 #endif
 
-#if defined(ATTENTION_KERNELS)
+#if defined(PREFILL_KERNELS)
 #include "prefill_attention.h"
-KERNEL(128, place_latent_, GpuAttention, place_latent)
-KERNEL(256, attend_1_, GpuAttention, attend<1>)
-KERNEL(256, attend_16_, GpuAttention, attend<16>)
-KERNEL(256, unpack_kv_, GpuAttention, unpack_kv)
-KERNEL(256, transpose_queries_, GpuAttention, transpose_queries)
-KERNEL_OF(256, 2, attend_prefill_, GpuAttention, attend_prefill)
-KERNEL(256, score_chunk_, GpuAttention, score_chunk)
-KERNEL(256, mix_chunk_, GpuAttention, mix_chunk)
-KERNEL(256, end_chunks_, GpuAttention, combine_splits)
+KERNEL_OF(256, 1, attend_prefill_, GpuAttention, attend_prefill)
+#endif
+
+#if defined(FLOAT_ATTENTION_KERNELS)
+#include "float_attention.h"
+KERNEL(256, attend_floats_, GpuAttention, attend_floats)
 #endif
 
 #if defined(SPARSE_KERNELS)
@@ -86,7 +86,7 @@ KERNEL(1024, pick_blocks_, GpuPicking, pick_blocks)
 #include "recurrent.h"
 KERNEL(256, convolve_, GpuRecurrence, convolve)
 KERNEL(256, weigh_row_, GpuRecurrence, weigh_row)
-KERNEL(32, recur_, GpuRecurrence, recur)
+KERNEL_OF(RECUR_THREADS, STATE_DIM <= 128 && !EACH_KEY_DECAYS ? 4 : 2, recur_, GpuRecurrence, recur)
 KERNEL(128, end_recurrence_, GpuRecurrence, end_recurrence)
 #endif
 

@@ -10,6 +10,8 @@
 #define KNOWN_NORM(args)
 #define KNOWN_JOIN(args)
 #define KNOWN_ROUTING(args)
+#endif
+#if !defined(KNOWN_ATTENTION)
 #define KNOWN_ATTENTION(args)
 #endif
 

@@ -1,388 +1,420 @@
-/* Prefill attention, with the same sums in the same order as attention.h.
+/* Prefill attention on tensor cores. The arithmetic is that of ../source/attention/codes.h, whose long sums are exact
+ * in any order.
  *
- * A block of 256 threads takes 64 queries that share a KV head. For a chunk's scores, each thread takes 8 queries by 8
- * positions. For the weighted values, it takes 8 queries by 4 columns. Its queries are `own` + 8 i.
- *
- * Two small kernels first unpack the inputs to floats: keys as [dimension][256] and values as [tile][256][128] per
- * chunk and head, and queries as [dimension][64] per block. The data then loads in double-buffered pieces of 16 KiB (or
- * 8). `attn_out` accumulates the result of the earlier chunks. */
+ * A block of 256 threads takes up to 128 queries that share a KV head, which are heads of one group in consecutive
+ * rows, and up to 256 of their columns. It goes through the chunks in order. A warp has 16 queries, of which thread
+ * 4 g + t has queries g and g + 8. Its scores, weights and outputs stay in registers. */
 #pragma once
-#include "attention.h"
+#include "kv_pieces.h"
 
-#if !defined(SLICE)
-/* Key dimensions per piece; a piece of values has twice as many positions. It is 8 on GPUs with less than 113 KiB of
- * shared memory per block. */
-#define SLICE 16
+/* The sizes for which the kernel is compiled: X(key dim, value dim, is latent) in ascending order. A layer uses the
+ * first that is large enough. */
+#if !defined(HEAD_SHAPES)
+#define HEAD_SHAPES(X) X(128, 128, false)
 #endif
-enum { PROBS_STRIDE = CHUNK + 4 };
-struct AttentionSmem {
-    float kv[2][SLICE * CHUNK];
-    float queries[2][SLICE * QUERY_TILE];
-    float probs[QUERY_TILE][PROBS_STRIDE];
-    float row_max[QUERY_TILE];
-    float row_sum[QUERY_TILE];
-    float rescale[QUERY_TILE];
-    /* each query's position and output offset; -1 after the last query */
-    int32_t position[QUERY_TILE];
-    int32_t out[QUERY_TILE];
-};
-/* Return the first row of block `at`, where each sequence in turn is split into blocks of `rows_per_block` rows. Adds
- * the chunks of the preceding sequences to `chunks`. */
-INLINE_FN int find_rows(const GpuAttention &a, int at, int rows_per_block, int *chunks) {
+
+/* Return the first row of tile `at`, where each sequence in turn is split into tiles. */
+INLINE_FN int first_row_of(const GpuAttention &a, int at) {
+    if (a.tile_rows == 1) {
+        return at;
+    }
     for (int row = 0;;) {
         const int run = a.rows[row].run;
-        const int some = (run + rows_per_block - 1) / rows_per_block;
-        if (at < some) {
-            return row + at * rows_per_block;
+        const int tiles = (run + a.tile_rows - 1) / a.tile_rows;
+        if (at < tiles) {
+            return row + at * a.tile_rows;
         }
-        at -= some;
-        *chunks += (a.rows[row].position + run + CHUNK - 1) / CHUNK;
+        at -= tiles;
         row += run;
     }
 }
-/* Return element `at` of a head's part of a page, which has d elements per position. In Q8_0, `scale` is the index of
- * its scale, after the data. */
-INLINE_FN float unpacked(const uint8_t *part, int d, int at, int scale) {
-    return NUMBER == Q8_0 ? f_mul(f_i8(part + at), f_bf16(part + PAGE * d + 2 * scale)) : number_at(part, at);
+
+#if !defined(STAGGER)
+#define STAGGER 1
+#endif
+/* Half of the warps start their scores only when the others have theirs. One half's softmax then runs beside the other
+ * half's products. This affects only the speed. */
+INLINE_FN void wait_for_early_warps(void) {
+#if defined(__CUDACC__)
+    asm volatile("bar.sync 1, 256;" ::: "memory");
+#endif
 }
-/* Unpack the KV cache to floats for 32 positions (x, across all chunks of all sequences) and one head (y). */
-INLINE_FN void unpack_kv(const GpuAttention &a) {
-    grid_dependency_wait();
-    launch_dependents();
-    int chunk = (int)blockIdx.x / (CHUNK / PAGE);
-    int row = 0;
-    for (int all; chunk >= (all = (a.rows[row].position + a.rows[row].run + CHUNK - 1) / CHUNK);
-         row += a.rows[row].run) {
-        chunk -= all;
-    }
-    const GpuRow &first = a.rows[row];
-    const int thread = (int)threadIdx.x;
-    const int page = (int)blockIdx.x % (CHUNK / PAGE);
-    const int kv = (int)blockIdx.y;
-    const int d = a.head_dim;
-    const int value_dim = a.value_dim;
-    const int begin = chunk * CHUNK + page * PAGE;
-    const int n = first.position + first.run - begin;
-    float *to =
-        a.parts + ((int64_t)(blockIdx.x / (CHUNK / PAGE)) * a.kv_heads + kv) * unpacked_floats(a.head_dim, a.value_dim);
-    const uint8_t *from = n > 0 ? page_of(a, first, begin) : 0;
-    const uint8_t *keys = from + part_of(a, 0, kv);
-    const uint8_t *values = from + part_of(a, 1, kv);
-    for (int i = thread; i < d * PAGE; i += 256) {
-        to[i / PAGE * CHUNK + page * PAGE + i % PAGE] =
-            i % PAGE < n ? unpacked(keys, d, i, i / PAGE / BLOCK * PAGE + i % PAGE) : 0.f;
-    }
-    to += CHUNK * d + page * PAGE * VALUE_TILE;
-    for (int i = thread; i < PAGE * value_dim; i += 256) {
-        const int column = i % value_dim;
-        to[(column / VALUE_TILE * CHUNK + i / value_dim) * VALUE_TILE + column % VALUE_TILE] =
-            i / value_dim < n ? unpacked(values, value_dim, i, i / BLOCK) : 0.f;
-    }
+INLINE_FN void release_late_warps(void) {
+#if defined(__CUDACC__)
+    asm volatile("bar.arrive 1, 256;" ::: "memory");
+#endif
 }
-/* Transpose the queries for one block of attend_prefill(). */
-INLINE_FN void transpose_queries(const GpuAttention &a) {
-    grid_dependency_wait();
-    launch_dependents();
-    const int group = a.heads / a.kv_heads;
-    const int heads_max = min_int(group, QUERY_TILE);
-    const int parts = (group + heads_max - 1) / heads_max;
-    const int rows_per_block = QUERY_TILE / heads_max;
-    const int head = (int)blockIdx.x / parts * group + (int)blockIdx.x % parts * heads_max;
-    const int heads = min_int(heads_max, ((int)blockIdx.x / parts + 1) * group - head);
-    int chunks = 0;
-    const int row = find_rows(a, (int)blockIdx.y, rows_per_block, &chunks);
-    const int count = heads * min_int(rows_per_block, a.rows[row].first + a.rows[row].run - row);
-    float *to = a.queries + ((int64_t)blockIdx.y * gridDim.x + blockIdx.x) * QUERY_TILE * a.head_dim;
-    for (int i = (int)threadIdx.x; i < QUERY_TILE * a.head_dim / 4; i += 256) {
-        const int place = i % QUERY_TILE; /* query `at` is stored in slot `place` */
-        const int at = place % 8 * 8 + place / 8;
-        const int j = i / QUERY_TILE * 4;
-        const float4 q = at < count ? load_four(a.q + (int64_t)(row + at / heads) * a.q_stride +
-                                                (int64_t)(head + at % heads) * a.head_dim + j)
-                                    : float4{0, 0, 0, 0};
-        to[j * QUERY_TILE + place] = q.x;
-        to[(j + 1) * QUERY_TILE + place] = q.y;
-        to[(j + 2) * QUERY_TILE + place] = q.z;
-        to[(j + 3) * QUERY_TILE + place] = q.w;
-    }
-}
-/* Accumulate SLICE more dimensions into 8 by 4 H scores. */
-template <int H> INLINE_FN void score_slice(const float *queries, const float *keys, float (*sum)[8]) {
-    UNROLL
-    for (int j = 0; j < SLICE; j++) {
-        const float4 y[2] = {load_four(queries + j * QUERY_TILE), load_four(queries + j * QUERY_TILE + 4)};
-        const float4 x[2] = {load_four(keys + j * CHUNK),
-                             H == 2 ? load_four(keys + j * CHUNK + CHUNK / 2) : float4{0, 0, 0, 0}};
-        const float of[8] = {y[0].x, y[0].y, y[0].z, y[0].w, y[1].x, y[1].y, y[1].z, y[1].w};
-        const float at[8] = {x[0].x, x[0].y, x[0].z, x[0].w, x[1].x, x[1].y, x[1].z, x[1].w};
+
+typedef float ChunkScores[CODE_CHUNK / 8][4];
+
+/* A thread's codes of DIMS dimensions of its two queries. */
+template <int DIMS> struct QueryCodes {
+    uint32_t of[(DIMS + 31) / 32 * 2][4];
+
+    /* Load them from `offset` on, where the queries have `dims` more dimensions. */
+    HERE_IN void load(const uint8_t *const *queries, int offset, int dims) {
         UNROLL
-        for (int i = 0; i < 8; i++) {
+        for (int i = 0; i < (DIMS + 31) / 32; i++) {
             UNROLL
-            for (int k = 0; k < 4 * H; k++) {
-                sum[i][k] = fma_one(of[i], at[k], sum[i][k]);
+            for (int h = 0; h < 2; h++) {
+                const uint4 *from = (const uint4 *)(const void *)(queries[h] + offset) + 4 * i + warp_lane() % 4;
+                const uint4 codes = 32 * i < dims ? *from : uint4{0, 0, 0, 0};
+                of[2 * i][h] = codes.x;
+                of[2 * i][2 + h] = codes.y;
+                of[2 * i + 1][h] = codes.z;
+                of[2 * i + 1][2 + h] = codes.w;
+            }
+        }
+    }
+};
+/* Add the products of up to `dims` dimensions of the queries and the first 8 N places of a piece. */
+template <int N>
+INLINE_FN void add_scores(const uint32_t (*queries)[4], const uint8_t *piece, int dims, float (&sums)[N][4]) {
+    UNROLL
+    for (int i = 0; i < PIECE_DIMS / 16; i++) {
+        UNROLL
+        for (int n = 0; n < N / 2; n++) {
+            if (16 * i < dims) {
+                uint32_t keys[4];
+                load_matrices<false>(keys, tile_in(piece, 16 * n, 16 * i), PIECE_PITCH);
+                mma_f16(sums[2 * n], queries[i], keys[0], keys[1]);
+                mma_f16(sums[2 * n + 1], queries[i], keys[2], keys[3]);
             }
         }
     }
 }
-/* Turn a query's scores into softmax weights, like online_softmax(). ALL means that no position is masked. */
-template <bool ALL> INLINE_FN void softmax_row(const GpuAttention &a, AttentionSmem *w, int at, int begin, int n) {
-    const int side = (int)threadIdx.x % 32;
-    const int own = w->position[at];
-    const int least = ALL ? 0 : first_seen(a.window, own) - begin;
-    const int till = ALL ? CHUNK : min_int(own + 1 - begin, n);
-    float *probs = w->probs[at] + side * 4;
-    float s[8];
-    float highest = -INFINITY;
+/* Turn exact sums into scores, or if ADD, add them to the scores so far. */
+template <bool ADD, int N>
+INLINE_FN void scale_scores(const float (&sums)[N][4], const float *steps, const float *query_steps, float (*to)[4]) {
+    UNROLL
+    for (int n = 0; n < N; n++) {
+        const float2 pair = *(const float2 *)(const void *)(steps + 8 * n + warp_lane() % 4 * 2);
+        UNROLL
+        for (int i = 0; i < 4; i++) {
+            const float sum = sums[n][i] * (i % 2 ? pair.y : pair.x);
+            to[n][i] = ADD ? fma_one(sum, query_steps[i / 2], to[n][i]) : sum * query_steps[i / 2];
+        }
+    }
+}
+/* chunk_sum(), where thread t of four holds lanes 2 t, 2 t + 1, 2 t + 8 and 2 t + 9. */
+INLINE_FN float quad_sum(const float *lanes) {
+    float sum = (lanes[0] + lanes[2]) + (lanes[1] + lanes[3]);
+    sum += __shfl_xor_sync(ALL_LANES, sum, 1);
+    return sum + __shfl_xor_sync(ALL_LANES, sum, 2);
+}
+
+/* The softmax of a thread's two queries. */
+struct PrefillSoftmax {
+    Softmax of[2];
+    ChunkShares shares[2];                /* of the current chunk */
+    uint32_t weights[CODE_CHUNK / 16][4]; /* its weights as codes */
+
+    /* Add a chunk. If MASKED, query h sees only its places in [from[h], till[h]). */
+    template <bool MASKED>
+    HERE_IN void add(ChunkScores &s, const float *value_steps, const int *from, const int *till) {
+        const int column = warp_lane() % 4 * 2;
+        auto sees = [&](int n, int i) {
+            return !MASKED || (8 * n + i % 2 >= from[i / 2] - column && 8 * n + i % 2 < till[i / 2] - column);
+        };
+        float top[4] = {NOTHING_SEEN, NOTHING_SEEN, NOTHING_SEEN, NOTHING_SEEN};
+        UNROLL
+        for (int n = 0; n < CODE_CHUNK / 8; n++) {
+            UNROLL
+            for (int i = 0; i < 4; i++) {
+                top[i] = sees(n, i) ? fmaxf(top[i], s[n][i]) : top[i];
+            }
+        }
+        UNROLL
+        for (int h = 0; h < 2; h++) {
+            float highest = fmaxf(top[2 * h], top[2 * h + 1]);
+            highest = fmaxf(highest, __shfl_xor_sync(ALL_LANES, highest, 1));
+            top[h] = ceilf(fmaxf(highest, __shfl_xor_sync(ALL_LANES, highest, 2)));
+        }
+        float weight_lanes[2][4] = {};
+        float size_lanes[2][4] = {};
+        UNROLL
+        for (int n = 0; n < CODE_CHUNK / 8; n++) {
+            const float2 steps = *(const float2 *)(const void *)(value_steps + 8 * n + column);
+            UNROLL
+            for (int i = 0; i < 4; i++) {
+                const float weight = weight_of(s[n][i], top[i / 2]);
+                s[n][i] = sees(n, i) ? weight * (i % 2 ? steps.y : steps.x) : 0.f;
+                weight_lanes[i / 2][n % 2 * 2 + i % 2] += sees(n, i) ? weight : 0.f;
+                size_lanes[i / 2][n % 2 * 2 + i % 2] += s[n][i];
+            }
+        }
+        UNROLL
+        for (int h = 0; h < 2; h++) {
+            const float sizes = quad_sum(size_lanes[h]);
+            const float factor = codes_per_size(sizes) * 0x1p-24f;
+            shares[h] = add_chunk(of + h, top[h], quad_sum(weight_lanes[h]), sizes);
+            shares[h].now *= PRODUCT_SCALE;
+            UNROLL
+            for (int n = 0; n < CODE_CHUNK / 8; n++) {
+                weights[n / 2][n % 2 * 2 + h] = pack_halves(s[n][2 * h] * factor, s[n][2 * h + 1] * factor);
+            }
+        }
+    }
+    /* Add the weighted values of up to `dims` columns of a piece to the outputs, which have been rescaled. */
+    HERE_IN void add_values(const uint8_t *piece, int dims, float (*out)[4]) const {
+        float sums[PIECE_DIMS / 8][4] = {};
+        UNROLL
+        for (int j = 0; j < CODE_CHUNK / 16; j++) {
+            UNROLL
+            for (int n = 0; n < PIECE_DIMS / 16; n++) {
+                if (16 * n < dims) {
+                    uint32_t values[4];
+                    load_matrices<true>(values, tile_in(piece, 16 * j, 16 * n), PIECE_PITCH);
+                    mma_f16(sums[2 * n], weights[j], values[0], values[1]);
+                    mma_f16(sums[2 * n + 1], weights[j], values[2], values[3]);
+                }
+            }
+        }
+        UNROLL
+        for (int n = 0; n < PIECE_DIMS / 8; n++) {
+            UNROLL
+            for (int i = 0; i < 4 && 8 * n < dims; i++) {
+                out[n][i] = fma_one(sums[n][i], shares[i / 2].now, out[n][i]);
+            }
+        }
+    }
+};
+
+/* The queries and columns of a thread block. */
+struct QueryTile {
+    int kv;
+    int head; /* the first head, row and column */
+    int row;
+    int column;
+    int heads;
+    int rows;
+
+    HERE_IN QueryTile(const GpuAttention &a) {
+        const int group = a.heads / a.kv_heads;
+        const int parts = (group + a.tile_heads - 1) / a.tile_heads;
+        const int column_tiles = (a.value_dim + VALUE_TILE - 1) / VALUE_TILE;
+        const int part = (int)blockIdx.x / column_tiles;
+        column = (int)blockIdx.x % column_tiles * VALUE_TILE;
+        kv = part / parts;
+        head = kv * group + part % parts * a.tile_heads;
+        heads = min_int(a.tile_heads, (kv + 1) * group - head);
+        row = first_row_of(a, (int)gridDim.y - 1 - (int)blockIdx.y); /* the longest contexts start first */
+        rows = a.tile_rows == 1 ? 1 : min_int(a.tile_rows, a.rows[row].first + a.rows[row].run - row);
+    }
+    HERE_IN int count() const { return heads * rows; }
+};
+
+/* Finish and store a piece's worth of a warp's outputs. They pass through shared memory, so that a thread gets
+ * adjacent columns. */
+INLINE_FN void store_piece(const GpuAttention &a, const QueryTile &tile, int first_column, int dims,
+                           const float (*out)[4], const Softmax *softmax, uint8_t *smem) {
+    enum { PITCH = PIECE_DIMS + 4 };
+    float (*rows)[PITCH] = (float (*)[PITCH])(void *)smem + 16 * warp_index();
+    const int lane = warp_lane();
+    __syncwarp();
     UNROLL
     for (int h = 0; h < 2; h++) {
-        const float4 f = load_four(probs + h * CHUNK / 2);
-        s[4 * h] = f.x;
-        s[4 * h + 1] = f.y;
-        s[4 * h + 2] = f.z;
-        s[4 * h + 3] = f.w;
-    }
-    if (!ALL) {
+        float *to = rows[lane / 4 + 8 * h];
         UNROLL
-        for (int k = 0; k < 8; k++) {
-            const int t = side * 4 + k % 4 + k / 4 * CHUNK / 2;
-            s[k] = t >= least && t < till ? s[k] : -INFINITY;
-        }
-    }
-    if (!ALL && a.soft_cap > 0) {
-#pragma unroll 1
-        for (int k = 0; k < 8; k++) { /* rotates the values, so that capped() is emitted only once */
-            const float first = s[0];
-            UNROLL
-            for (int i = 0; i < 7; i++) {
-                s[i] = s[i + 1];
+        for (int n = 0; n < PIECE_DIMS / 8; n++) {
+            if (8 * n < dims) {
+                *(float2 *)(void *)(to + 8 * n + lane % 4 * 2) = make_float2(out[n][2 * h], out[n][2 * h + 1]);
             }
-            s[7] = first > -INFINITY ? capped(first, a.soft_cap) : first;
+        }
+        if (lane % 4 == 0) {
+            *(float2 *)(void *)(to + PIECE_DIMS) = make_float2(softmax[h].top, softmax[h].total);
         }
     }
-    UNROLL
-    for (int k = 0; k < 8; k++) {
-        highest = s[k] > highest ? s[k] : highest;
-    }
-    highest = warp_max_float(highest);
-    const float before = w->row_max[at];
-    const float now = highest > before ? highest : before;
-    UNROLL
-    for (int k = 0; k < 8; k++) {
-        s[k] = !ALL && highest == -INFINITY ? 0.f : exp_negative(s[k] - now);
-    }
-    store_four(probs, s);
-    store_four(probs + CHUNK / 2, s + 4);
     __syncwarp();
-    if (side == 0) {
-        w->rescale[at] = highest == -INFINITY ? 1.f : before == -INFINITY ? 0.f : exp_negative(before - now);
-        w->row_max[at] = now;
+    NO_UNROLL
+    for (int i = 4 * lane; i < 16 * PIECE_DIMS; i += 4 * 32) {
+        const float *from = rows[i / PIECE_DIMS];
+        const int query = 16 * warp_index() + i / PIECE_DIMS;
+        const int row = tile.row + query / tile.heads;
+        const int head = tile.head + query % tile.heads;
+        const int column = first_column + i % PIECE_DIMS;
+        const bool exists = query < tile.count() && column < a.value_dim;
+        float y[4] = {0, 0, 0, 0};
+        if (exists) {
+            load_four(from + i % PIECE_DIMS, y);
+            finish_outputs<4>(a, row, head, column, Softmax{from[PIECE_DIMS], from[PIECE_DIMS + 1]}, y);
+        }
+        if (a.q8) {
+            quantize_fours(y, exists ? a.q8 + (output_at(a, row, head) + column) / BLOCK : 0);
+        }
     }
 }
 
-INLINE_FN void attend_prefill(const GpuAttention &a) {
+template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(GpuAttention a) {
+    enum {
+        COLUMNS = VALUE_DIM < VALUE_TILE ? VALUE_DIM : VALUE_TILE,
+        LATENT_PIECES = LATENT ? (VALUE_DIM + PIECE_DIMS - 1) / PIECE_DIMS : 0,
+        KEY_PIECES = (KEY_DIM + PIECE_DIMS - 1) / PIECE_DIMS,
+        VALUE_PIECES = (COLUMNS + PIECE_DIMS - 1) / PIECE_DIMS,
+        PIECES = LATENT_PIECES + KEY_PIECES + VALUE_PIECES,
+        STAGE_PIECES = prefill_stage_pieces(SHARED_BYTES),
+        ADDS_KEYS_IN_PARTS = LATENT && KEY_PIECES == 1, /* the registers do not hold two sets of scores */
+        STAGGERS = STAGGER && !LATENT && KEY_PIECES <= STAGE_PIECES,
+        KEEPS_QUERIES = !LATENT && KEY_DIM <= 128 /* larger ones do not fit in registers, and are read for each piece */
+    };
     DYNAMIC_SMEM(smem);
-    grid_dependency_wait();
-    launch_dependents();
-    const int group = a.heads / a.kv_heads;
-    const int heads_max = min_int(group, QUERY_TILE);
-    const int parts = (group + heads_max - 1) / heads_max;
-    const int rows_per_block = QUERY_TILE / heads_max;
-    const int head = (int)blockIdx.x / parts * group + (int)blockIdx.x % parts * heads_max;
-    const int heads = min_int(heads_max, ((int)blockIdx.x / parts + 1) * group - head);
-    const int block = (int)gridDim.y - 1 - (int)blockIdx.y; /* blocks with the longest context start first */
-    int chunks = 0;
-    const int row = find_rows(a, block, rows_per_block, &chunks);
-    const int rows = min_int(rows_per_block, a.rows[row].first + a.rows[row].run - row);
-    const int count = heads * rows;
-    const int position = a.rows[row].position;
-    const int end = position + rows;
-    const int thread = (int)threadIdx.x;
-    const int side = thread % 32;
-    const int warp = thread / 32;
-    const int value_dim = a.value_dim;
-    /* A warp is arranged as 4 by 8 threads, so that neighbors read the same data. */
-    const int own = warp % 2 * 4 + side / 16 * 2 + side % 2;
-    const int place = warp / 2 * 8 + side % 16 / 2;
-    const int from = warp / 2 * 32;
-    AttentionSmem *w = (AttentionSmem *)(void *)smem;
-    if (thread < QUERY_TILE) {
-        w->row_max[thread] = -INFINITY;
-        w->row_sum[thread] = 0;
-        w->position[thread] = thread < count ? position + thread / heads : -1;
-        w->out[thread] = thread < count ? ((row + thread / heads) * a.heads + head + thread % heads) * value_dim : -1;
+    a.latent = LATENT;
+    ChunkSteps *all_steps = (ChunkSteps *)(void *)(smem + 2 * STAGE_PIECES * PIECE_BYTES);
+    const QueryTile tile(a);
+    GpuRow row = rows_of(a, tile.kv)[tile.row];
+    row.position = uniform(row.position);
+    const int seen = first_seen(a.window, row.position);
+    const int end = row.position + uniform(tile.rows);
+    const bool is_active = uniform(16 * warp_index() < tile.count());
+    const bool is_late = uniform(warp_index() >= 4);
+
+    KvPieces pieces = {a, LATENT_PIECES, KEY_PIECES, tile.column};
+    int begin = seen / CODE_CHUNK * CODE_CHUNK;
+    int buffer = 0;
+    uint8_t *next_page = pieces.page_at(row, begin, end); /* looked up a chunk ahead, which hides the latency */
+    auto copy_stage = [&](int chunk_begin, int first_piece) {
+        if (first_piece == 0) {
+            pieces.select(row, LATENT && row.topk_indices, tile.kv, chunk_begin, seen, end, next_page);
+            next_page = pieces.page_at(row, chunk_begin + CODE_CHUNK, end);
+            pieces.copy_steps(all_steps[chunk_begin / CODE_CHUNK & 1]);
+        }
+        UNROLL
+        for (int i = 0; i < STAGE_PIECES; i++) {
+            if (first_piece + i < PIECES) {
+                pieces.copy(first_piece + i, smem + ((buffer ^ 1) * STAGE_PIECES + i) * PIECE_BYTES);
+            }
+        }
+        cp_async_commit();
+    };
+    /* Return the address of the next piece. At the start of a stage, wait for it and start copying the next. */
+    auto arrive = [&](int piece) {
+        if (piece % STAGE_PIECES == 0) {
+            cp_async_wait<0>();
+            __syncthreads();
+            buffer ^= 1;
+            if (piece + STAGE_PIECES < PIECES) {
+                copy_stage(begin, piece + STAGE_PIECES);
+            } else if (begin + CODE_CHUNK < end) {
+                copy_stage(begin + CODE_CHUNK, 0);
+            }
+        }
+        return smem + (buffer * STAGE_PIECES + piece % STAGE_PIECES) * PIECE_BYTES;
+    };
+    copy_stage(begin, 0);
+
+    const uint8_t *queries[2];
+    int positions[2];
+    float key_query_steps[2];
+    float latent_query_steps[2];
+    UNROLL
+    for (int h = 0; h < 2; h++) {
+        const int query = min_int(16 * warp_index() + warp_lane() / 4 + 8 * h, tile.count() - 1);
+        queries[h] = query_of(a, tile.row + query / tile.heads, tile.head + query % tile.heads);
+        positions[h] = row.position + query / tile.heads;
+        key_query_steps[h] = ((const float *)(const void *)queries[h])[0];
+        latent_query_steps[h] = ((const float *)(const void *)queries[h])[LATENT];
     }
-    const int start = first_seen(a.window, position) / CHUNK * CHUNK;
-    const int slices = a.head_dim / SLICE;
-    const int stride = a.kv_heads * unpacked_floats(a.head_dim, a.value_dim);
-    const float *queries = a.queries + ((int64_t)block * gridDim.x + blockIdx.x) * QUERY_TILE * a.head_dim + thread * 4;
-    const float *keys = a.parts +
-                        ((int64_t)(chunks + start / CHUNK) * a.kv_heads + (int)blockIdx.x / parts) *
-                            unpacked_floats(a.head_dim, a.value_dim) +
-                        thread * 4; /* of this chunk */
-    const SmemPointer kv = smem_pointer(w->kv[0] + thread * 4);
-    const SmemPointer query_smem = smem_pointer(w->queries[0] + thread * 4);
-    auto prefetch = [&](const float *from, int turn) {
+    const int windows[2] = {first_seen(a.window, positions[0]), first_seen(a.window, positions[1])};
+    const int seen_by_all = first_seen(a.window, end - 1);
+    QueryCodes<KEEPS_QUERIES ? KEY_DIM : PIECE_DIMS> codes;
+    if (KEEPS_QUERIES) {
+        codes.load(queries, query_codes_at(a, false), key_dim_of(a));
+    }
+    PrefillSoftmax softmax;
+    softmax.of[0] = softmax.of[1] = Softmax{NOTHING_SEEN, 0};
+    float out[COLUMNS / 8][4] = {};
+
+    NO_UNROLL
+    for (; begin < end; begin += CODE_CHUNK) {
+        const ChunkSteps &steps = all_steps[begin / CODE_CHUNK & 1];
+        ChunkScores scores = {};
+        ChunkScores key_sums = {};
         UNROLL
-        for (int i = 0; i < SLICE / 4; i++) {
-            cp_async_to(kv + 4 * (turn * SLICE * CHUNK + i * 1024), from + i * 1024);
-        }
-    };
-    auto prefetch_queries = [&](int slice, int turn) {
-        if (SLICE == 16 || thread < SLICE * 16) {
-            cp_async_to(query_smem + 4 * turn * SLICE * QUERY_TILE, queries + slice * SLICE * QUERY_TILE);
-        }
-    };
-    prefetch(keys, 0);
-    prefetch_queries(0, 0);
-    cp_async_commit();
-    int turn = 0; /* the buffer that holds the next piece */
-#pragma unroll 1
-    for (int begin = start; begin < end; begin += CHUNK, keys += stride) {
-        const int n = min_int(end - begin, CHUNK);
-        const int pieces = (n + 2 * SLICE - 1) / (2 * SLICE);
-        {
-            float sum[8][8];
-            UNROLL
-            for (int i = 0; i < 64; i++) {
-                sum[i / 8][i % 8] = 0;
-            }
-#pragma unroll 1
-            for (int s = 0; s < slices; s++, turn ^= 1) {
-                cp_async_wait<0>();
-                __syncthreads();
-                if (s + 1 < slices) {
-                    prefetch(keys + (s + 1) * SLICE * CHUNK, turn ^ 1);
-                    prefetch_queries(s + 1, turn ^ 1);
-                } else {
-                    prefetch(keys + CHUNK * a.head_dim, turn ^ 1);
-                }
-                cp_async_commit();
-                if (from + CHUNK / 2 < n) {
-                    score_slice<2>(w->queries[turn] + own * 8, w->kv[turn] + place * 4, sum);
-                } else if (from < n) {
-                    score_slice<1>(w->queries[turn] + own * 8, w->kv[turn] + place * 4, sum);
-                }
-            }
-            UNROLL
-            for (int i = 0; i < 8; i++) {
-                store_four(w->probs[own + 8 * i] + place * 4, sum[i]);
-                store_four(w->probs[own + 8 * i] + place * 4 + CHUNK / 2, sum[i] + 4);
+        for (int i = 0; i < LATENT_PIECES; i++) {
+            codes.load(queries, query_codes_at(a, true) + 2 * i * PIECE_DIMS, a.value_dim - i * PIECE_DIMS);
+            const uint8_t *piece = arrive(i);
+            if (is_active) {
+                add_scores(codes.of, piece, VALUE_DIM - i * PIECE_DIMS, scores);
             }
         }
-        __syncthreads();
-        /* Whether every query sees the whole chunk. */
-        const bool all = begin + CHUNK <= position + 1 && !a.window && !(a.soft_cap > 0) && count == QUERY_TILE;
-        if (all) {
-#pragma unroll 2
-            for (int i = 0; i < 8; i++) {
-                softmax_row<true>(a, w, warp * 8 + i, begin, n);
-            }
-        } else {
-#pragma unroll 1
-            for (int i = 0; i < 8; i++) {
-                softmax_row<false>(a, w, warp * 8 + i, begin, n);
-            }
+        if (LATENT) {
+            scale_scores<false>(scores, steps.value, latent_query_steps, scores);
         }
-        __syncwarp();
         UNROLL
-        for (int i = 0; i < 4; i++) { /* 16 lanes, then the order of sum_of() */
-            const int at = warp * 8 + side / 16 * 4 + i;
-            float s = 0;
-            UNROLL
-            for (int t = 0; t < CHUNK; t += PANEL) {
-                s += w->probs[at][t + side % 16];
+        for (int i = 0; i < KEY_PIECES; i++) {
+            if (!KEEPS_QUERIES) {
+                codes.load(queries, query_codes_at(a, false) + 2 * i * PIECE_DIMS, key_dim_of(a) - i * PIECE_DIMS);
             }
-            UNROLL
-            for (int away = 8; away; away /= 2) {
-                s += __shfl_xor_sync(0xffffffffu, s, away);
+            const uint8_t *piece = arrive(LATENT_PIECES + i);
+            if (STAGGERS && i == 0 && is_late) {
+                wait_for_early_warps();
             }
-            if (side % 16 == 0 && s != 0) {
-                w->row_sum[at] = fma_one(w->row_sum[at], w->rescale[at], s);
+            if (is_active && ADDS_KEYS_IN_PARTS) {
+                UNROLL
+                for (int place = 0; place < CODE_CHUNK; place += 16) {
+                    float sums[2][4] = {};
+                    add_scores(codes.of, piece + 2 * PIECE_PITCH * place, KEY_DIM, sums);
+                    scale_scores<true>(sums, steps.key + place, key_query_steps, scores + place / 8);
+                }
+            } else if (is_active) {
+                add_scores(codes.of + (KEEPS_QUERIES ? i * PIECE_DIMS / 16 : 0), piece, KEY_DIM - i * PIECE_DIMS,
+                           key_sums);
             }
         }
-        NO_UNROLL
-        for (int tile = 0; tile < value_dim; tile += VALUE_TILE) {
-            const float *values = keys + CHUNK * (a.head_dim + tile);
-            const int column = tile + place * 4;
-            float sum[8][4];
-            UNROLL
-            for (int i = 0; i < 32; i++) {
-                sum[i / 4][i % 4] = 0;
+        if (STAGGERS && !is_late) {
+            release_late_warps();
+        }
+        if (is_active) {
+            if (KEY_PIECES && !ADDS_KEYS_IN_PARTS) {
+                scale_scores<LATENT>(key_sums, steps.key, key_query_steps, scores);
             }
-#pragma unroll 1
-            for (int s = 0; s < pieces; s++, turn ^= 1) {
-                cp_async_wait<0>();
-                __syncthreads();
-                if (s + 1 < pieces) {
-                    prefetch(values + (s + 1) * SLICE * CHUNK, turn ^ 1);
-                } else if (tile + VALUE_TILE < value_dim) {
-                    prefetch(values + CHUNK * VALUE_TILE, turn ^ 1);
-                } else if (begin + CHUNK < end) {
-                    prefetch(keys + stride, turn ^ 1);
-                    prefetch_queries(0, turn ^ 1);
-                }
-                cp_async_commit();
-                if (column >= value_dim) {
-                    continue;
-                }
-                const float *now = w->kv[turn] + place * 4;
-                const float *probs_at = w->probs[own] + s * 2 * SLICE;
-#pragma unroll 4
-                for (int t = 0; t < 2 * SLICE; t += 4) {
-                    float4 x[4];
-                    float4 y[8];
-                    UNROLL
-                    for (int k = 0; k < 4; k++) {
-                        x[k] = load_four(now + (t + k) * VALUE_TILE);
-                    }
-                    UNROLL
-                    for (int i = 0; i < 8; i++) {
-                        y[i] = load_four(probs_at + 8 * i * PROBS_STRIDE + t);
-                    }
-                    UNROLL
-                    for (int k = 0; k < 4; k++) {
-                        UNROLL
-                        for (int i = 0; i < 8; i++) {
-                            const float of = k == 0 ? y[i].x : k == 1 ? y[i].y : k == 2 ? y[i].z : y[i].w;
-                            sum[i][0] = fma_one(of, x[k].x, sum[i][0]);
-                            sum[i][1] = fma_one(of, x[k].y, sum[i][1]);
-                            sum[i][2] = fma_one(of, x[k].z, sum[i][2]);
-                            sum[i][3] = fma_one(of, x[k].w, sum[i][3]);
-                        }
-                    }
+            if (a.soft_cap > 0) {
+                UNROLL
+                for (int i = 0; i < CODE_CHUNK / 2; i++) {
+                    scores[i / 4][i % 4] = capped(scores[i / 4][i % 4], a.soft_cap * LOG2_E);
                 }
             }
-            if (column >= value_dim) {
-                continue;
+            const int from[2] = {windows[0] - begin, windows[1] - begin};
+            const int till[2] = {positions[0] + 1 - begin, positions[1] + 1 - begin};
+            if (begin >= seen_by_all && begin + CODE_CHUNK <= row.position + 1) {
+                softmax.add<false>(scores, steps.value, from, till);
+            } else {
+                softmax.add<true>(scores, steps.value, from, till);
             }
-            float4 was[8]; /* the result of the earlier chunks */
-            UNROLL
-            for (int i = 0; i < 8; i++) {
-                const int at = w->out[own + 8 * i];
-                was[i] = begin == start || at < 0 ? float4{0, 0, 0, 0} : load_four(a.attn_out + at + column);
-            }
-            UNROLL
-            for (int i = 0; i < 8; i++) {
-                const int at = w->out[own + 8 * i];
-                const float rescale = w->rescale[own + 8 * i];
-                const float y[4] = {fma_one(was[i].x, rescale, sum[i][0]), fma_one(was[i].y, rescale, sum[i][1]),
-                                    fma_one(was[i].z, rescale, sum[i][2]), fma_one(was[i].w, rescale, sum[i][3])};
-                if (at >= 0) {
-                    store_four(a.attn_out + at + column, y);
+            /* The top score seldom rises after the first chunks. */
+            if (__ballot_sync(ALL_LANES, softmax.shares[0].before != 1 || softmax.shares[1].before != 1)) {
+                UNROLL
+                for (int i = 0; i < COLUMNS / 2; i++) {
+                    out[i / 4][i % 4] *= softmax.shares[i % 4 / 2].before;
                 }
+            }
+        }
+        UNROLL
+        for (int i = 0; i < VALUE_PIECES; i++) {
+            const uint8_t *piece = arrive(LATENT_PIECES + KEY_PIECES + i);
+            if (is_active) {
+                softmax.add_values(piece, COLUMNS - i * PIECE_DIMS, out + i * PIECE_DIMS / 8);
             }
         }
     }
     __syncthreads();
-    NO_UNROLL
-    for (int i = 4 * thread; i < (count * value_dim + 127) / 128 * 128; i += 4 * 256) {
-        const int q = i / value_dim;
-        const int at = q < count ? w->out[q] + i % value_dim : -1;
-        float y[4] = {0, 0, 0, 0};
-        if (at >= 0) {
-            load_four(a.attn_out + at, y);
-            end_mixture<4>(a, row + q / heads, head + q % heads, i % value_dim, y, w->row_max[q], w->row_sum[q]);
+    UNROLL
+    for (int i = 0; i < VALUE_PIECES; i++) {
+        if (is_active) {
+            store_piece(a, tile, tile.column + i * PIECE_DIMS, COLUMNS - i * PIECE_DIMS, out + i * PIECE_DIMS / 8,
+                        softmax.of, smem);
         }
-        quantize_fours(y, a.q8 && at >= 0 ? a.q8 + at / BLOCK : 0);
     }
+}
+
+INLINE_FN void attend_prefill(GpuAttention a) {
+    KNOWN_ATTENTION(a);
+    grid_dependency_wait();
+    launch_dependents();
+#define ATTEND_IF_LARGE_ENOUGH(KEY_DIM, VALUE_DIM, LATENT)                                                             \
+    if (a.latent == LATENT && key_dim_of(a) <= KEY_DIM && a.value_dim <= VALUE_DIM) {                                  \
+        attend_tile<KEY_DIM, VALUE_DIM, LATENT>(a);                                                                    \
+        return;                                                                                                        \
+    }
+    HEAD_SHAPES(ATTEND_IF_LARGE_ENOUGH)
 }

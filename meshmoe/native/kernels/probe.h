@@ -1,6 +1,7 @@
 /* The self-test's probe: the few operations on which equal bits with the CPU rest, one result of each per thread.
  * meshmoe.native.gpu_probe launches one warp and compares the results. */
 #pragma once
+#include "half_products.h"
 #include "kernels.h"
 
 typedef struct {
@@ -32,3 +33,22 @@ INLINE_FN void probe(const GpuProbe &p) {
     }
 }
 KERNEL(32, probe_, GpuProbe, probe)
+
+typedef struct {
+    const uint32_t *fragments; /* [cases][steps][32][6]: each thread's arguments of mma_f16() */
+    float *sums;               /* [cases][32][4] */
+    int32_t cases;
+    int32_t steps;
+} GpuHalfProbe;
+
+INLINE_FN void probe_halves(const GpuHalfProbe &p) {
+    for (int i = 0; i < p.cases; i++) {
+        float sums[4] = {0, 0, 0, 0};
+        for (int step = 0; step < p.steps; step++) {
+            const uint32_t *own = p.fragments + ((i * p.steps + step) * 32 + warp_lane()) * 6;
+            mma_f16(sums, own, own[4], own[5]);
+        }
+        store_four(p.sums + (i * 32 + warp_lane()) * 4, sums);
+    }
+}
+KERNEL(32, probe_halves_, GpuHalfProbe, probe_halves)

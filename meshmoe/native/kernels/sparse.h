@@ -4,6 +4,13 @@
 #pragma once
 #include "attention.h"
 
+/* Return a number of the index keys, which are floats in the model's dtype. */
+INLINE_FN float number_at(const uint8_t *p, int64_t at) {
+    return NUMBER == F32    ? ((const float *)(const void *)p)[at]
+           : NUMBER == BF16 ? float_of((uint32_t)((const uint16_t *)(const void *)p)[at] << 16)
+                            : half_to_float(((const uint16_t *)(const void *)p)[at]);
+}
+
 /* Store a row's index key in its page, [dim][32], and apply RoPE to its index queries. */
 INLINE_FN void place_index(const GpuPicking &p) {
     grid_dependency_wait();
@@ -62,7 +69,7 @@ INLINE_FN void weigh_keys(const GpuPicking &p) {
     if (at > own.position) {
         return;
     }
-    const uint8_t *keys = (const uint8_t *)own.pages[at / PAGE] + p.keys_at + at % PAGE * float_bytes(NEAR);
+    const uint8_t *keys = (const uint8_t *)own.pages[at / PAGE] + p.keys_at + at % PAGE * float_bytes(NUMBER);
     for (int h = 0; h < wide; h += TOGETHER) {
         float sum[TOGETHER];
         UNROLL
@@ -253,7 +260,7 @@ INLINE_FN void weigh_block(const GpuPicking &p) {
         }
         for (int t = thread; t < p.rate; t += 256) {
             const int at = block * p.rate + t;
-            const uint8_t *keys = (const uint8_t *)own.pages[at / PAGE] + p.keys_at + at % PAGE * float_bytes(NEAR);
+            const uint8_t *keys = (const uint8_t *)own.pages[at / PAGE] + p.keys_at + at % PAGE * float_bytes(NUMBER);
             float sum[TOGETHER];
             UNROLL
             for (int i = 0; i < TOGETHER; i++) {

@@ -29,6 +29,7 @@ from meshmoe.native.gpu import MORE_FUNCTIONS, Device, GpuError
 from meshmoe.native.gpu_probe import (
     SELF_TEST_VARIABLE,
     SelfTestResult,
+    has_exact_half_sums,
     identity_of,
     inexact_operations,
     is_self_test_off,
@@ -98,6 +99,8 @@ def verify(subject: Subject, shares: Sequence[GpuShare]) -> str:
         result = _test(subject, shares) if recalled is None or recalled.outcome == "inexact" else recalled
     if result.outcome == "slower":
         _use_plain_launches(devices)
+    for device in devices:
+        device.driver.plain_sums = identity_of(device) in result.plain_sums
     if result.message:
         _log.warning("%s", result.message)
     return result.message
@@ -119,15 +122,24 @@ def _test(subject: Subject, shares: Sequence[GpuShare]) -> SelfTestResult:
     for device in devices:
         with blame(device):
             wrong = inexact_operations(device)
+            device.driver.plain_sums = not wrong and not has_exact_half_sums(device)
         if wrong:
             raise reject([device], ", ".join(wrong))
     pool = subject.make_pool()
-    result = SelfTestResult("exact", "", tuple(map(identity_of, devices)))
+    plain = [device for device in devices if device.driver.plain_sums]
+    warnings = [f"{names_of(plain)} uses slower attention: its float16 tensor cores are not exact"] if plain else []
     if differing := _first_difference(subject, pool, shares):
         if not _use_plain_launches(devices) or _first_difference(subject, pool, shares):
             raise reject(devices, differing)
-        message = f"{names_of(devices)} uses slower kernels: with the fastest, the self-test differed in {differing}"
-        result = SelfTestResult("slower", message, result.gpus)
+        warnings += [
+            f"{names_of(devices)} uses slower kernels: with the fastest, the self-test differed in {differing}"
+        ]
+    result = SelfTestResult(
+        "slower" if differing else "exact",
+        "; ".join(warnings),
+        tuple(map(identity_of, devices)),
+        tuple(map(identity_of, plain)),
+    )
     remember_result(devices, subject.description, result)
     return result
 

@@ -67,7 +67,12 @@ INLINE_FN int multiplier_of(float most, int most_codes) {
 INLINE_FN float weight_of(float score, float top) {
     const float shift = 12583039.f - top; /* 1.5 * 2^23, which rounds to an integer, plus the exponent's bias */
     const float lowest = top + (float)LOWEST_POWER;
+#if __CUDA_ARCH__ >= 800
+    float x;
+    asm("max.NaN.f32 %0, %1, %2;" : "=f"(x) : "f"(score), "f"(lowest));
+#else
     const float x = score < lowest ? lowest : score;
+#endif
     const float whole = x + shift;
     const float f = x - (whole - shift);
     const float p = fma_one(fma_one(fma_one(0.05500893f, f, 0.24221096f), f, 0.69328293f), f, 1.f);

@@ -1,6 +1,7 @@
 /* The kernels' arguments, passed by value. The host code in this directory fills them in, and the kernels in
  * ../../kernels read them. All pointers are GPU addresses unless noted. */
 #pragma once
+#include "attention/codes.h"
 #include "blocks/router.h"
 
 /* -- sizes that the host and the kernels share --------------------------------------------------------------------- */
@@ -41,15 +42,31 @@ CONSTEXPR_FN int prefill_stage_bytes(int kind) {
 }
 CONSTEXPR_FN int prefill_stages(int kind) { return 3 * prefill_stage_bytes(kind) <= 99 << 10 ? 3 : 2; }
 
-/* For kernels/prefill_attention.h. unpacked_floats() is the size of one KV head's cache for one chunk. */
-enum { QUERY_TILE = 64, VALUE_TILE = 128 };
-CONSTEXPR_FN int unpacked_floats(int head_dim, int value_dim) {
-    return CHUNK * (head_dim + (value_dim + VALUE_TILE - 1) / VALUE_TILE * VALUE_TILE);
+/* For kernels/kv_pieces.h, on a GPU with `shared_bytes` of shared memory per thread block. */
+CONSTEXPR_FN int piece_dims(int shared_bytes) { return shared_bytes < 64 << 10 ? 32 : 64; }
+CONSTEXPR_FN int piece_bytes(int shared_bytes) { return 2 * CODE_CHUNK * (piece_dims(shared_bytes) + 8); }
+/* Return the size of a rounded query: see write_query(). */
+CONSTEXPR_FN int query_bytes(int key_dim, int latent_dim) {
+    return 16 + 64 * ((key_dim + 31) / 32 + (latent_dim + 31) / 32);
+}
+
+/* For kernels/prefill_attention.h. */
+enum { QUERY_TILE = 128, VALUE_TILE = 256, STEPS_BYTES = 8 * CODE_CHUNK };
+CONSTEXPR_FN int prefill_stage_pieces(int shared_bytes) {
+    const int fit = (shared_bytes - 2 * STEPS_BYTES) / (2 * piece_bytes(shared_bytes));
+    return fit >= 4 ? 4 : fit >= 2 ? 2 : 1;
 }
 
 /* For kernels/decode_attention.h. */
-enum { CHUNK_WORDS = 4, PIECE_PADDING = CHUNK / PAGE * 64 };
-CONSTEXPR_FN int decode_smem_bytes(int heads) { return 4 * ((2 * heads + 6) * CHUNK + heads * CHUNK_WORDS); }
+enum {
+    DECODE_HEADS = 8,
+    PART_SUMS = 4,
+    FUSED_DIM_MAX = 256,
+    DECODE_SMEM_BYTES = STEPS_BYTES + DECODE_HEADS * (4 * (CODE_CHUNK + 4) + 2 * (CODE_CHUNK + 8) + 4 * PART_SUMS)
+};
+CONSTEXPR_FN int fused_smem_bytes(int record_bytes, int widest) {
+    return record_bytes + 4 * (4 * FUSED_DIM_MAX + DECODE_HEADS * widest);
+}
 
 /* For kernels/recurrent.h: the columns of S, and the threads, in a thread block of recur(). */
 enum { RECUR_COLUMNS = 32, RECUR_THREADS = 128 };
@@ -64,7 +81,7 @@ typedef struct {          /* a row of the batch */
     uint8_t *state;
     uint8_t *snapshot;
     const float *rotations[4];
-    const int32_t *topk_indices; /* the visible positions, in units of `picked_every`; null for all */
+    const int32_t *topk_indices; /* the visible positions; null for all */
     int32_t position;
     int32_t first; /* its sequence has `run` consecutive rows, starting at row `first` */
     int32_t run;
@@ -207,7 +224,10 @@ typedef struct {
     const GpuRow *rows;
     const float *q_norm;
     const float *k_norm;
+    const float *key_factors;
     const float *sinks;
+    uint8_t *queries; /* see query_of() */
+    float *parts;     /* see part_of() */
     int64_t q_stride;
     int64_t k_stride;
     int64_t v_stride;
@@ -223,25 +243,26 @@ typedef struct {
     int32_t values_normed;
     int32_t latent;
     int32_t window;
-    int32_t key_inputs;
-    int32_t piece_bytes; /* see KvPieces */
-    int32_t placed;      /* whether place_head() has run */
-    int32_t near;        /* pages that a thread block holds in shared memory at once; 0 for half a page */
+    int32_t key_inputs; /* latent attention: the dimensions of a query without RoPE, and of the shared key */
+    int32_t shared_dim;
+    int32_t placed; /* whether place_head() or place_latent() has run */
+    int32_t fused;  /* see kernels/decode_attention.h */
     float eps;
     float scale;
     float clip;
     float soft_cap;
-    float *parts;   /* see words_of(), part_at() or unpack_kv() */
-    float *queries; /* see transpose_queries() */
-    int64_t part_stride;
-    int32_t chunks;
-    int32_t value_stride; /* elements between the values of two positions */
+    int32_t row_count;
+    int32_t first_row; /* of a launch for decode */
+    int32_t tile_rows; /* the most rows and heads of a thread block */
+    int32_t tile_heads;
+    int32_t chunks;       /* the most that a row sees in decode */
+    int32_t stage_pieces; /* a power of two: see kernels/kv_pieces.h */
     int32_t gate_each;    /* values of a head that share a gate */
     int32_t softplus_gate;
     int32_t shares_kv; /* whether an earlier layer has stored the KV entries */
     int32_t tempered;
-    int32_t picked_every;
-    int32_t sights; /* head groups with their own `rows` table; 0 if all heads share one */
+    int32_t is_sparse; /* whether a kernel has written `rows` */
+    int32_t sights;    /* head groups with their own `rows` table; 0 if all heads share one */
 } GpuAttention;
 
 typedef struct { /* the indexer's top-k selection for sparse attention */

@@ -4,7 +4,8 @@
  *     args.h      the kernels' argument structs, and the sizes that host and kernels share
  *     memory.h    the driver interface, the model's trunk in GPU memory, and working buffers
  *     products.h  launches matrix multiplications and norms
- *     mixers.h    launches attention and recurrent layers
+ *     attention.h launches the attention kernels
+ *     mixers.h    launches the layers that have attention or a recurrent state
  *     layer.h     launches the router, the experts and their sum
  *     experts.h   stores experts in GPU memory
  *     offload.h   computes the experts that are only in host memory

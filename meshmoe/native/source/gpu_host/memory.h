@@ -34,6 +34,7 @@ typedef struct {
     void *event;
     int64_t shared_bytes; /* the most shared memory per thread block */
     int64_t multiprocessors;
+    int64_t plain_sums; /* whether attention must avoid tensor cores: see kernels/half_products.h */
 } Driver;
 
 /* Kernel indices, in the same order as in meshmoe.native.gpu. The kernels for each weight format follow GENERAL. */
@@ -52,18 +53,11 @@ enum {
     ROUTE,
     JOIN,
     PLACE,
-    ATTEND_DECODE_2,
-    ATTEND_DECODE_4,
-    ATTEND_DECODE_8,
     PLACE_LATENT,
-    ATTEND_1,
-    ATTEND_16,
-    UNPACK_KV,
-    TRANSPOSE_QUERIES,
+    ATTEND_DECODE,
+    MERGE_CHUNKS,
     ATTEND_PREFILL,
-    SCORE,
-    MIX,
-    END_CHUNKS,
+    ATTEND_FLOATS,
     PLACE_INDEX,
     WEIGH_KEYS,
     PICK_KEYS,
@@ -123,7 +117,6 @@ enum {
     NARROW,
     ADDED,
     LAYER_INPUTS,
-    EXCHANGE,
     PACKED_INNER,
     QUERIES,
     PACKED,
@@ -402,6 +395,7 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         VECTOR(q_norm, all ? wide : l->head_dim);
         VECTOR(k_norm, l->mixer == LATENT ? l->value_dim : all ? l->kv_heads * l->head_dim : l->head_dim);
         VECTOR(sinks, l->heads);
+        VECTOR(key_factors, l->kv_heads * l->head_dim);
         VECTOR(correction, l->expert_count);
         VECTOR(q_in_norm, l->q_in.outputs);
         VECTOR(conv_weight, (int64_t)l->tap_count * channels);

@@ -1,134 +1,8 @@
 /* Launches attention and recurrent layers on a GPU. Each mixer reads NORMED and writes its output to SUM. */
 #pragma once
-#include "gpu_host/products.h"
+#include "gpu_host/attention.h"
 
-enum { SHORT_TEXT = 2 * CHUNK }; /* beyond this length, it pays to process all chunks in parallel */
-
-/* Return the batch's highest position, rounded up to the end of its chunk. Launches may depend only on this rounded
- * value, so that graphs can be reused: see forward_with_graph(). */
-static int last_of(const Workspace *b) {
-    int last = 0;
-    for (int r = 0; r < b->count; r++) {
-        at_least_int(&last, b->rows[r].position / CHUNK * CHUNK + CHUNK - 1);
-    }
-    return last;
-}
-/* Count the consecutive rows of one sequence, starting at row r. */
-static int run_at(const Workspace *b, int r) {
-    const Row *first = b->rows + r;
-    int run = 1;
-    while (r + run < b->count && first[run].pages == first->pages && first[run].position == first->position + run) {
-        run++;
-    }
-    return run;
-}
-/* Whether any sequence has more than one row. */
-static int has_runs(const Workspace *b) {
-    int r = 0;
-    while (r < b->count && run_at(b, r) == 1) {
-        r++;
-    }
-    return r < b->count;
-}
-
-/* See attend_prefill(). */
-static int64_t prefill_smem_bytes(const Gpu *c) {
-    const int slice = c->driver.shared_bytes >= 113 << 10 ? 16 : 8; /* must match meshmoe.native.gpu */
-    return 4 * (2 * slice * (CHUNK + 64) + 64 * (CHUNK + 4) + 5 * 64);
-}
-enum { UNPACKED_BYTES_MAX = 1 << 30 }; /* the limit on the output of unpack_kv() */
-/* Return the number of blocks of `rows_per_block` consecutive rows, and add the chunks of all sequences to `chunks`. */
-static int query_blocks(const Workspace *b, int rows_per_block, int *chunks) {
-    int found = 0;
-    for (int r = 0, run; r < b->count; r += run) {
-        const Row *first = b->rows + r;
-        run = run_at(b, r);
-        found += (run + rows_per_block - 1) / rows_per_block;
-        *chunks += (first->position + run + CHUNK - 1) / CHUNK;
-    }
-    return found;
-}
-/* The launch configuration of the general attention kernel: its heads, and its use of shared memory. */
-typedef struct {
-    int rows;              /* queries per thread block, 1 or 16 */
-    int blocks;            /* thread blocks per row, or per 16 rows */
-    int64_t queries_bytes; /* queries, their scores and outputs */
-    int64_t page_bytes;    /* keys or values of 32 positions */
-    int pages;             /* that fit beside the queries: 0 for half a page, -1 where a head is too large */
-    int64_t smem_bytes;    /* for queries and pages together */
-} AttentionPlan;
-static AttentionPlan plan_attention(const Gpu *c, const Layer *t, const GpuAttention *a, int rows) {
-    const int kv_bytes = (int)float_bytes(c->model->kv_dtype == Q8_0 ? F32 : c->model->kv_dtype);
-    const int group = a->latent ? t->heads : t->heads / t->kv_heads;
-    const int64_t query_bytes = 4 * (a->head_dim + CHUNK + (a->value_dim + 3) / 4 * 4);
-    const int64_t room = c->driver.shared_bytes - 6144;
-    AttentionPlan plan = {.page_bytes = (int64_t)PAGE * greater_of(a->head_dim, a->value_dim) * kv_bytes + 64};
-    plan.rows = rows > 8 && 16 * query_bytes + plan.page_bytes <= room ? 16 : 1;
-    const int heads = least_of_two(group, plan.rows);
-    plan.blocks = (a->latent ? 1 : t->kv_heads) * ((group + heads - 1) / heads);
-    plan.queries_bytes = plan.rows * query_bytes;
-    const int64_t pages = (room - plan.queries_bytes) / plan.page_bytes;
-    plan.pages = pages > CHUNK / PAGE ? CHUNK / PAGE : (int)pages;
-    /* A page of latents can be split, because it is ordered by position. */
-    const int halved = plan.pages < 1 && a->latent;
-    plan.smem_bytes = plan.queries_bytes + (halved ? plan.page_bytes / 2 : greater_of(1, plan.pages) * plan.page_bytes);
-    plan.pages = plan.smem_bytes > room ? -1 : plan.pages;
-    return plan;
-}
-/* Prefill attention, with 64 queries per block and a KV cache that is unpacked once. Returns 0 if this path does not
- * apply. */
-static int attend_prompt_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a) {
-    if (b->count <= FEW_ROWS || a->latent || a->sights || a->head_dim % 16 || a->value_dim % BLOCK ||
-        a->value_stride != a->value_dim || prefill_smem_bytes(c) > c->driver.shared_bytes) {
-        return 0;
-    }
-    int chunks = 0;
-    const int group = t->heads / t->kv_heads;
-    const int heads = least_of_two(group, 64);
-    const int blocks = query_blocks(b, 64 / heads, &chunks);
-    const int parts = t->kv_heads * ((group + heads - 1) / heads);
-    const int64_t unpacked_bytes = (int64_t)chunks * t->kv_heads * 4 * unpacked_floats(a->head_dim, a->value_dim);
-    if (unpacked_bytes > UNPACKED_BYTES_MAX) {
-        return 0;
-    }
-    room_for_use(c, PARTS_OF, unpacked_bytes);
-    room_for_use(c, QUERIES, (int64_t)blocks * parts * 4 * QUERY_TILE * a->head_dim);
-    a->parts = AT(float, PARTS_OF);
-    a->queries = AT(float, QUERIES);
-    launch_kernel(c, UNPACK_KV, chunks * (CHUNK / PAGE), t->kv_heads, 1, 256, 0, a);
-    launch_kernel(c, TRANSPOSE_QUERIES, parts, blocks, 1, 256, 0, a);
-    launch_kernel(c, ATTEND_PREFILL, parts, blocks, 1, 256, prefill_smem_bytes(c), a);
-    return 1;
-}
-/* Attention for a few rows with a long context: all chunks run in parallel, and then their softmaxes are combined. */
-static void attend_long_text_gpu(Gpu *c, const Layer *t, int rows, GpuAttention *a, AttentionPlan plan, int last) {
-    a->chunks = last / CHUNK + 1;
-    a->part_stride = (a->value_dim > CHUNK ? a->value_dim : CHUNK) + 2;
-    room_for_use(c, PARTS_OF, 4 * a->part_stride * rows * t->heads * a->chunks);
-    a->parts = AT(float, PARTS_OF);
-    launch_kernel(c, SCORE, plan.blocks, rows, a->chunks, 256, plan.smem_bytes, a);
-    launch_kernel(c, MIX, plan.blocks, rows, a->chunks, 256, plan.smem_bytes, a);
-    launch_kernel(c, END_CHUNKS, plan.blocks, rows, 1, 256, plan.queries_bytes, a);
-}
-/* Attention for all rows, whose positions are at most `last`. */
-static void attend_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a, int last) {
-    const int rows = b->count;
-    const AttentionPlan plan = plan_attention(c, t, a, rows);
-    if (plan.pages < 0) {
-        c->error = -4;
-        return;
-    }
-    a->near = plan.pages;
-    if (attend_prompt_gpu(c, t, b, a)) {
-        return;
-    }
-    if (rows > 8 || last < SHORT_TEXT || (a->window && abs(a->window) <= SHORT_TEXT)) {
-        launch_kernel(c, plan.rows == 16 ? ATTEND_16 : ATTEND_1, plan.blocks, rows, 1, 256, plan.smem_bytes, a);
-        return;
-    }
-    attend_long_text_gpu(c, t, rows, a, plan, last);
-}
-static GpuAttention attention_of(Gpu *c, const Layer *t) {
+static GpuAttention attention_of(Gpu *c, const Layer *t, int rows) {
     const Model *m = c->model;
     return (GpuAttention){.q = AT(float, Q),
                           .k = AT(float, K),
@@ -139,6 +13,7 @@ static GpuAttention attention_of(Gpu *c, const Layer *t) {
                           .rows = AT(GpuRow, IN_ROWS),
                           .q_norm = t->q_norm,
                           .k_norm = t->k_norm,
+                          .key_factors = t->key_factors,
                           .sinks = t->sinks,
                           .q_stride = padded(t->q.outputs),
                           .k_stride = padded(t->k.outputs),
@@ -158,7 +33,7 @@ static GpuAttention attention_of(Gpu *c, const Layer *t) {
                           .scale = m->attention_scale,
                           .clip = m->clip_qkv,
                           .soft_cap = m->soft_cap,
-                          .value_stride = t->mixer == LATENT ? t->head_dim : t->value_dim,
+                          .row_count = rows,
                           .softplus_gate = t->softplus_gate,
                           .shares_kv = t->kv_distance != 0,
                           .tempered = t->tempered,
@@ -212,55 +87,13 @@ static int pick_blocks_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttent
         launch_kernel(c, PICK_BLOCKS, groups, least_of_two(some, rows - p.row), 1, 1024, 0, &p);
     }
     a->rows = p.seen;
+    a->is_sparse = 1;
     a->sights = groups;
     return f->picks * rate - 1;
 }
-static void place_heads_gpu(Gpu *c, GpuAttention *a, int rows) {
-    launch_kernel(c, PLACE, divide_up(a->heads + 2 * a->kv_heads, 8), rows, 1, 256,
-                  4 * 8 * greater_of(a->head_dim, a->value_dim), a);
-    a->placed = 1;
-}
-/* Decode attention with attend_decode(). Returns 0 if this path does not apply. */
-static int attend_decode_gpu(Gpu *c, const Workspace *b, GpuAttention *a) {
-    enum { EXCHANGE_BYTES_MAX = 128 << 20 };
-    const int rows = b->count;
-    const int widest = greater_of(16, greater_of(a->head_dim, a->value_dim));
-    const int all = last_of(b) / CHUNK + 1;
-    const int chunks = a->window ? least_of_two(all, divide_up(abs(a->window), CHUNK) + 1) : all;
-    const int64_t exchange_bytes = 4 * (int64_t)(CHUNK_WORDS + a->value_dim) * rows * a->heads * chunks;
-    if (rows > FEW_ROWS || c->model->kv_dtype == Q8_0 || widest > CHUNK || exchange_bytes > EXCHANGE_BYTES_MAX) {
-        return 0;
-    }
-    /* A thread block has 2, 4 or 8 heads. Fewer heads finish sooner, and more heads share their KV reads. */
-    const int group = a->heads / a->kv_heads;
-    int heads = 1;
-    int blocks;
-    do {
-        heads *= 2;
-        blocks = a->kv_heads * divide_up(group, heads);
-    } while (heads < least_of_two(group, 8) && blocks * chunks * rows > 2 * c->driver.multiprocessors);
-    const int size = float_bytes(c->model->kv_dtype);
-    const int own_bytes = decode_smem_bytes(heads) + 2 * PIECE_PADDING;
-    const int least_bytes = greater_of(16 * CHUNK, PAGE * a->value_dim) * size;
-    const int share_bytes = (int)(smem_share(c, blocks * chunks * rows, 2) - own_bytes) / 2;
-    a->piece_bytes =
-        greater_of(1, least_of_two(share_bytes, widest * CHUNK * size / (chunks > 1 ? 1 : 2)) / least_bytes) *
-        least_bytes;
-    if (own_bytes + 2 * a->piece_bytes > c->driver.shared_bytes) {
-        return 0;
-    }
-    room_of_zeros(c, EXCHANGE, exchange_bytes);
-    if (has_runs(b) || a->shares_kv) { /* the KV entries come from other rows, or from another layer */
-        place_heads_gpu(c, a, rows);
-    }
-    a->parts = AT(float, EXCHANGE);
-    a->part_stride = CHUNK_WORDS + a->value_dim;
-    launch_kernel(c, ATTEND_DECODE_2 + heads / 4, blocks, chunks, rows, 256, own_bytes + 2 * a->piece_bytes, a);
-    return 1;
-}
 static void attention_gpu(Gpu *c, const Layer *t, const Workspace *b) {
     const int rows = b->count;
-    GpuAttention a = attention_of(c, t);
+    GpuAttention a = attention_of(c, t, rows);
     GpuProduct in_products[] = {of_normed(c, &t->q, a.q),
                                 of_normed(c, &t->k, a.k),
                                 of_normed(c, &t->v, a.v),
@@ -279,10 +112,10 @@ static void attention_gpu(Gpu *c, const Layer *t, const Workspace *b) {
     if (t->gate.outputs) {
         a.gates = AT(float, GATES_OF);
     }
-    if (t->blocks || !attend_decode_gpu(c, b, &a)) {
-        place_heads_gpu(c, &a, rows);
-        attend_gpu(c, t, b, &a, t->blocks ? pick_blocks_gpu(c, t, b, &a) : last_of(b));
+    if (t->blocks || !can_fuse(c, &a) || has_runs(b) || a.shares_kv) { /* those need other rows' or layers' records */
+        place_gpu(c, &a);
     }
+    attend_gpu(c, b, &a, t->blocks ? pick_blocks_gpu(c, t, b, &a) : last_of(b));
     GpuProduct o = product_gpu(&t->o, a.attn_out, (int64_t)t->heads * t->value_dim, a.q8, AT(float, SUM));
     multiply_gpu(c, &o, 1, rows);
 }
@@ -324,7 +157,7 @@ static int pick_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a)
     p.topk_indices = AT(int32_t, PICKED);
     p.index_scores = AT(float, WORTH);
     a->rows = p.seen;
-    a->picked_every = p.rate;
+    a->is_sparse = 1;
     if (!d && c->picks_gpu) {
         return picks - 1;
     }
@@ -340,12 +173,12 @@ static int pick_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a)
 }
 static void latent_attention_gpu(Gpu *c, const Layer *t, const Workspace *b) {
     const int rows = b->count;
-    GpuAttention a = attention_of(c, t);
+    GpuAttention a = attention_of(c, t, rows);
     a.latent = 1;
     a.window = 0;
     a.v = AT(float, WIDE);
     a.key_inputs = t->w_uk->inputs;
-    a.kv_heads = t->k.outputs - t->value_dim;
+    a.shared_dim = t->k.outputs - t->value_dim;
     GpuProduct in[] = {of_normed(c, t->q_in.outputs ? &t->q_in : &t->q, t->q_in.outputs ? AT(float, LOW) : a.q),
                        of_normed(c, &t->k, a.k), of_normed(c, &t->decay, AT(float, DECAY)),
                        of_normed(c, &t->beta, AT(float, BETA))};
@@ -358,8 +191,8 @@ static void latent_attention_gpu(Gpu *c, const Layer *t, const Workspace *b) {
     }
     /* The projection into the latent space can come first, because it reads only the non-RoPE part of each query. */
     multiply_heads_gpu(c, t->w_uk, t->heads, a.q, t->q.outputs / t->heads, rows, a.v, t->head_dim);
-    launch_kernel(c, PLACE_LATENT, 1 + t->heads, rows, 1, 128, 4 * padded(t->head_dim), &a);
-    attend_gpu(c, t, b, &a, t->window ? pick_gpu(c, t, b, &a) : last_of(b));
+    place_gpu(c, &a);
+    attend_gpu(c, b, &a, t->window ? pick_gpu(c, t, b, &a) : last_of(b));
     multiply_heads_gpu(c, t->w_uv, t->heads, a.attn_out, t->value_dim, rows, AT(float, V), t->w_uv->outputs);
     GpuProduct o = product_gpu(&t->o, AT(float, V), t->o.inputs, 0, AT(float, SUM));
     multiply_gpu(c, &o, 1, rows);

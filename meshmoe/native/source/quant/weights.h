@@ -375,12 +375,11 @@ INLINE_FN Floats block_min(const int kind, const uint8_t *head, const uint8_t *b
     }
 }
 
-/* Load a vector of float weights or KV cache entries as float32. For Q8_0, the scale is not applied. */
+/* Load a vector of float weights or KV cache entries as float32. */
 INLINE_FN Floats floats_of(const int kind, const uint8_t *p) {
     return kind == F32    ? f_load((const void *)p)
            : kind == BF16 ? f_bf16((const void *)p)
            : kind == F16  ? f_half((const void *)p)
-           : kind == Q8_0 ? f_i8((const void *)p)
                           : f_e4m3((const void *)p);
 }
 

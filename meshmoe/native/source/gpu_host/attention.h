@@ -1,0 +1,124 @@
+/* Launches the attention kernels for rows whose Q, K and V have been projected. */
+#pragma once
+#include "gpu_host/products.h"
+
+/* Return the batch's highest position, rounded up. Launches may depend only on this rounded value, so that graphs can
+ * be reused: see forward_with_graph(). A context of one chunk has its own value, because it saves a kernel. */
+static int last_of(const Workspace *b) {
+    enum { GRAPH_POSITIONS = 256 };
+    int last = 0;
+    for (int r = 0; r < b->count; r++) {
+        at_least_int(&last, b->rows[r].position);
+    }
+    return last | (last < CODE_CHUNK ? CODE_CHUNK - 1 : GRAPH_POSITIONS - 1);
+}
+/* Count the consecutive rows of one sequence, starting at row r. */
+static int run_at(const Workspace *b, int r) {
+    const Row *first = b->rows + r;
+    int run = 1;
+    while (r + run < b->count && first[run].pages == first->pages && first[run].position == first->position + run) {
+        run++;
+    }
+    return run;
+}
+/* Whether any sequence has more than one row. */
+static int has_runs(const Workspace *b) {
+    int r = 0;
+    while (r < b->count && run_at(b, r) == 1) {
+        r++;
+    }
+    return r < b->count;
+}
+
+static int key_dim_of(const GpuAttention *a) { return a->latent ? a->head_dim - a->value_dim : a->head_dim; }
+static int query_bytes_of(const GpuAttention *a) { return query_bytes(key_dim_of(a), a->latent ? a->value_dim : 0); }
+
+/* Prepare all rows' queries, and store their keys and values in the KV cache. */
+static void place_gpu(Gpu *c, GpuAttention *a) {
+    if (c->model->kv_dtype != F32) {
+        room_for_use(c, QUERIES, (int64_t)a->row_count * a->heads * query_bytes_of(a));
+        a->queries = AT(uint8_t, QUERIES);
+    }
+    if (a->latent) {
+        launch_kernel(c, PLACE_LATENT, 1 + a->heads, a->row_count, 1, 32, 4 * a->head_dim, a);
+    } else {
+        launch_kernel(c, PLACE, divide_up(a->heads + 2 * a->kv_heads, 8), a->row_count, 1, 256,
+                      4 * 8 * greater_of(a->head_dim, a->value_dim), a);
+    }
+    a->placed = 1;
+}
+
+static void attend_prefill_gpu(Gpu *c, const Workspace *b, GpuAttention *a) {
+    const int shared_bytes = (int)c->driver.shared_bytes;
+    const int group = a->heads / a->kv_heads;
+    a->tile_heads = least_of_two(group, QUERY_TILE);
+    a->tile_rows = a->is_sparse ? 1 : QUERY_TILE / a->tile_heads; /* sparse rows see different positions */
+    int tiles = 0;
+    for (int r = 0, run; r < b->count; r += run) {
+        run = run_at(b, r);
+        tiles += divide_up(run, a->tile_rows);
+    }
+    const int parts = a->kv_heads * divide_up(group, a->tile_heads) * divide_up(a->value_dim, VALUE_TILE);
+    const int smem_bytes = 2 * (prefill_stage_pieces(shared_bytes) * piece_bytes(shared_bytes) + STEPS_BYTES);
+    launch_kernel(c, ATTEND_PREFILL, parts, tiles, 1, 256, smem_bytes, a);
+}
+
+/* Return the shared memory of attend_decode() without its pieces. */
+static int decode_own_bytes(const Gpu *c, const GpuAttention *a, int fused) {
+    const int record = record_bytes(c->model->kv_dtype, key_dim_of(a), a->value_dim);
+    return DECODE_SMEM_BYTES + DECODE_HEADS * query_bytes_of(a) +
+           (fused ? fused_smem_bytes(record, greater_of(a->head_dim, a->value_dim)) : 0);
+}
+/* Whether attend_decode() can prepare Q, K and V itself. */
+static int can_fuse(const Gpu *c, const GpuAttention *a) {
+    const int shared_bytes = (int)c->driver.shared_bytes;
+    return c->model->kv_dtype != F32 && a->row_count <= FEW_ROWS && !a->latent &&
+           greater_of(a->head_dim, a->value_dim) <= FUSED_DIM_MAX &&
+           decode_own_bytes(c, a, 1) + 2 * piece_bytes(shared_bytes) <= shared_bytes;
+}
+static void attend_decode_gpu(Gpu *c, GpuAttention *a, int last) {
+    enum { PARTS_BYTES_MAX = 64 << 20 }; /* limits how many rows run at a time */
+    const int all = last / CODE_CHUNK + 1;
+    const int group = a->heads / a->kv_heads;
+    a->chunks = a->window ? least_of_two(all, divide_up(abs(a->window) - 1, CODE_CHUNK) + 1) : all;
+    a->fused = can_fuse(c, a);
+    /* Fewer heads per block finish sooner, and more heads share their KV reads. */
+    const int is_small = a->kv_heads * divide_up(group, 4) * a->chunks * a->row_count <= c->driver.multiprocessors;
+    a->tile_heads = is_small ? 4 : DECODE_HEADS;
+    const int parts = a->kv_heads * divide_up(group, a->tile_heads);
+
+    const int shared_bytes = (int)c->driver.shared_bytes;
+    const int own_bytes = decode_own_bytes(c, a, a->fused);
+    const int dims = piece_dims(shared_bytes);
+    const int pieces = divide_up(key_dim_of(a), dims) + (1 + a->latent) * divide_up(a->value_dim, dims);
+    const int64_t fit =
+        (smem_share(c, (int64_t)parts * a->chunks * a->row_count, 2) - own_bytes) / piece_bytes(shared_bytes);
+    for (a->stage_pieces = 1; 2 * a->stage_pieces < pieces && least_of_two(pieces, 4 * a->stage_pieces) <= fit;) {
+        a->stage_pieces *= 2;
+    }
+    const int smem_bytes = own_bytes + least_of_two(pieces, 2 * a->stage_pieces) * piece_bytes(shared_bytes);
+
+    const int64_t row_bytes = 4 * (int64_t)a->heads * a->chunks * (PART_SUMS + a->value_dim);
+    const int at_once = least_of_two(a->row_count, greater_of(1, (int)(PARTS_BYTES_MAX / row_bytes)));
+    room_for_use(c, PARTS_OF, at_once * row_bytes);
+    a->parts = AT(float, PARTS_OF);
+    const int threads = least_of_two(256, 32 * divide_up(a->chunks, 8));
+    for (a->first_row = 0; a->first_row < a->row_count; a->first_row += at_once) {
+        const int rows = least_of_two(at_once, a->row_count - a->first_row);
+        launch_kernel(c, ATTEND_DECODE, parts, a->chunks, rows, 256, smem_bytes, a);
+        if (a->chunks > 1 || !a->fused) {
+            launch_kernel(c, MERGE_CHUNKS, divide_up(a->value_dim, 32), a->heads, rows, threads, 4 * 36 * threads, a);
+        }
+    }
+}
+
+/* Attention for all rows, whose positions are at most `last`. Unless can_fuse(), place_gpu() must have run. */
+static void attend_gpu(Gpu *c, const Workspace *b, GpuAttention *a, int last) {
+    if (c->model->kv_dtype == F32) {
+        launch_kernel(c, ATTEND_FLOATS, a->heads, b->count, 1, 256, 0, a);
+    } else if (b->count > FEW_ROWS) {
+        attend_prefill_gpu(c, b, a);
+    } else {
+        attend_decode_gpu(c, a, last);
+    }
+}
