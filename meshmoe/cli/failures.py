@@ -147,7 +147,7 @@ class _StandardError(io.FileIO):
             return len(whole)
 
 
-class _HandedOverError(io.RawIOBase):
+class _UnpolledStream(io.RawIOBase):
     """Like `_StandardError`, where a stream cannot be polled: a thread does the writes that must not block.
 
     A Windows console blocks its writers for as long as the user has text selected.
@@ -205,7 +205,7 @@ def prepare() -> None:
         if system.can_poll_streams or sys.stderr is None:
             raw: io.RawIOBase = _StandardError()
         else:  # Python's own stream knows how to write Unicode to a console
-            raw = _HandedOverError(getattr(sys.stderr.buffer, "raw", sys.stderr.buffer))
+            raw = _UnpolledStream(getattr(sys.stderr.buffer, "raw", sys.stderr.buffer))
         sys.stderr = io.TextIOWrapper(io.BufferedWriter(raw), encoding, "backslashreplace", line_buffering=True)
 
 
@@ -213,7 +213,7 @@ def make_nonblocking() -> None:
     """From now on, drop log lines instead of blocking the process on them."""
     buffer = getattr(sys.stderr, "buffer", None)
     raw = getattr(buffer, "raw", None)
-    if isinstance(raw, _StandardError | _HandedOverError):
+    if isinstance(raw, _StandardError | _UnpolledStream):
         raw.patient = False
 
 

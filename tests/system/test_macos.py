@@ -44,7 +44,7 @@ def test_the_macos_branch_passes_with_the_differences_injected(tmp_path):
 
 @injected
 def test_the_kernel_is_asked_in_its_own_way(tmp_path):
-    assert (system.name, system.compute_cores(), system.cpu_flags()) == ("macOS", 8, {"asimd", "asimddp"})
+    assert (system.name, system.compute_cores(), system.cpu_flags()) == ("macOS", 1, {"asimd", "asimddp"})
     assert system.machine_id() == b"ab" * 16
     assert system.descriptor_limit(16_384) == 1000
     kinds = [system.interface_kind(name, ["up", "broadcast"], "") for name in ("en0", "bridge0", "bridge100", "awdl0")]
@@ -75,11 +75,11 @@ def test_a_mesh_generates_the_tokens_of_one_node(tiny, tmp_path_factory):
     async def main():
         async with open_local_mesh(tmp_path_factory.mktemp("m")) as mesh:
             whole = mesh.add("whole", "--no-discovery", "--threads", "2", "--model", str(tiny("qwen3_next")))
-            empty = mesh.add("empty", "--no-discovery", "--threads", "1", "--capacity", "0")
+            small = mesh.add("small", "--no-discovery", "--threads", "1", "--capacity", "40KiB")
             whole.start()
-            empty.start("--peer", await mesh.join_token("whole"))
+            small.start("--peer", await mesh.join_token("whole"))
             await mesh.wait_serving()
-            return [(await node.complete(request))["choices"][0]["meshmoe"]["token_ids"] for node in (whole, empty)]
+            return [(await node.complete(request))["choices"][0]["meshmoe"]["token_ids"] for node in (whole, small)]
 
     alone, through_peer = trio.run(main)
     assert len(alone) == 24

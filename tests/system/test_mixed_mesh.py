@@ -4,7 +4,6 @@ import json
 import os
 import signal
 import socket
-import subprocess
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -13,6 +12,7 @@ import pytest
 import trio
 
 from meshmoe.core.ids import NodeId
+from meshmoe.core.system import system
 from meshmoe.lab.local_mesh import LocalNode, open_local_mesh
 from meshmoe.model.bundled import bundled_model_dir
 
@@ -22,6 +22,7 @@ pytestmark = [
     pytest.mark.skipif("WINE_DIR" not in os.environ, reason="needs the Wine that `make test-windows` sets up"),
 ]
 
+START_S_MAX = 900
 FLAGS = ("--no-discovery", "--threads", "1")
 PROMPT = "def fibonacci(n):\n    " * 12
 REQUESTS = [
@@ -40,29 +41,26 @@ class WindowsNode(LocalNode):
             self._port = probe.getsockname()[1]
 
     def _command(self, *arguments):
-        wine = Path(os.environ["WINE_DIR"])
-        here = "Z:" + str(self.directory).replace("/", "\\")
-        places = [f"XDG_{kind}_HOME={here}\\{kind.lower()}" for kind in ("STATE", "CACHE", "DATA")]
-        # Wine does not pass XDG variables on under their own names.
-        variables = [*(f"WINE{place}" for place in places), f"MESHMOE_SOCKET={here}\\node.sock"]
-        return ["env", *variables, wine / "python", "-m", "meshmoe", *arguments]
+        """Return a command line. -P keeps it from importing the checkout instead of the wheel."""
+        python = Path(os.environ["WINE_DIR"]) / "python"
+        return [python, "-P", "-m", "meshmoe", *arguments, "--socket", self._windows_path("node.sock")]
+
+    def _windows_path(self, name):
+        return "Z:" + str(self.directory / name).replace("/", "\\")
 
     def start(self, *extra):
         listening = ("--listen", "127.0.0.1:0", "--http", f"127.0.0.1:{self._port}")
-        command = self._command("join", "--name", self.name, *listening, *self._arguments, *extra)
-        with self.log_path.open("ab") as log:  # Python cannot start under Wine with a file as its output
-            copy = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=log)
-        with copy.stdin as pipe:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": pipe, "stderr": pipe}
-            self._process = subprocess.Popen(command, cwd=self.directory, **streams)
-        self._copy = copy
+        identity = ("--name", self.name, "--state", self._windows_path("state"))
+        command = self._command("join", *identity, *listening, *self._arguments, *extra)
+        with self.log_path.open("ab") as log:
+            self._process = system.start_child(command, log)
 
     def client(self, timeout_s=300.0):
         return httpx.AsyncClient(base_url=f"http://127.0.0.1:{self._port}", timeout=timeout_s, trust_env=False)
 
     async def run(self, *arguments, stdin=b""):
         """Run another command on this node's machine, and return its output."""
-        options = {"stdin": stdin, "capture_stdout": True, "capture_stderr": True, "cwd": self.directory}
+        options = {"stdin": stdin, "capture_stdout": True, "capture_stderr": True}
         done = await trio.run_process(self._command(*arguments), check=False, **options)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout.decode()
@@ -71,7 +69,7 @@ class WindowsNode(LocalNode):
 @asynccontextmanager
 async def mixed_mesh(directory, model, *windows_flags):
     """Yield a mesh, its Linux node, that node's results alone, and a Windows node that has joined by token."""
-    async with open_local_mesh(directory) as mesh:
+    async with open_local_mesh(directory, START_S_MAX) as mesh:
         linux = mesh.add("linux", *FLAGS, "--model", str(model))
         linux.start()
         await mesh.wait_serving()
@@ -97,16 +95,16 @@ def test_a_recurrent_model_has_the_same_bits_and_survives_a_kill_on_either_syste
     async def main():
         async with mixed_mesh(tmp_path_factory.mktemp("m"), tiny("qwen3_next")) as (mesh, linux, windows, expected):
             await windows.wait_status(holds_everything, "holding all experts")
-            assert list(windows.directory.glob("state/meshmoe/windows/models/*/experts/*.bin"))
+            assert list(windows.directory.glob("state/models/*/experts/*.bin"))
             assert await results(windows) == expected
             await linux.stop()
             assert await results(windows) == expected
 
-            # This node gets its trunk from Windows, which also computes all its experts.
-            empty = mesh.add("empty", *FLAGS, "--capacity", "0")
-            empty.start("--peer", json.loads(await windows.run("status", "--json"))["join_command"].split()[-1])
-            await mesh.wait_serving("windows", "empty")
-            assert await results(empty) == expected
+            # This node gets its trunk from Windows, which also computes for it: only one expert fits.
+            small = mesh.add("small", *FLAGS, "--capacity", "40KiB")
+            small.start("--peer", json.loads(await windows.run("status", "--json"))["join_command"].split()[-1])
+            await mesh.wait_serving("windows", "small")
+            assert await results(small) == expected
 
             # Windows dies while it is the only node that computes for the request, and Linux takes over.
             linux.start()
@@ -115,7 +113,7 @@ def test_a_recurrent_model_has_the_same_bits_and_survives_a_kill_on_either_syste
             whole = (await linux.complete(long))["choices"][0]["meshmoe"]["token_ids"]
             linux.send_signal(signal.SIGSTOP)
             tokens = []
-            async for chunk in empty.stream(long):
+            async for chunk in small.stream(long):
                 tokens += [token for choice in chunk["choices"] for token in choice["meshmoe"]["token_ids"]]
                 if len(tokens) >= 8 and windows.exit_code is None:
                     await windows.stop()

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import io
 import logging
+import os
 import shutil
 import tempfile
 import threading
@@ -413,7 +414,7 @@ def fetch_one(
             raise CheckpointError(
                 f"{reader.name}: {file.name} arrived damaged and was deleted: the same command fetches it again"
             )
-    part.replace(directory / file.local)
+    system.replace(part, directory / file.local)
 
 
 class _Growing(io.FileIO):
@@ -492,11 +493,12 @@ def check_heads(heads: Sequence[tuple[Path, str, int]], directory: Path, read: R
         for begun, name, size_bytes in heads:
             with begun.open("rb") as file, (Path(made) / name).open("wb") as out:
                 out.write(file.read(HEAD_BYTES))
-                out.truncate(size_bytes)
+                out.flush()
+                system.extend(out.fileno(), size_bytes)
         try:
             paths = tuple(Path(made) / name for _, name, _ in heads)
             if read is not None:
                 fill_config_tensors(GgufFiles(paths), read)
             _open(paths[0])
         except CheckpointError as error:
-            raise CheckpointError(str(error).replace(f"{made}/", "")) from None
+            raise CheckpointError(str(error).replace(f"{made}{os.sep}", "")) from None

@@ -28,7 +28,7 @@ __attribute__((constructor)) static void use_small_stacks(void) {
     pthread_setattr_default_np(&attributes);
 }
 
-/* bsd/kern/kern_mib.c, with the values of an M1 Pro. */
+/* bsd/kern/kern_mib.c, for Apple silicon with one performance core. */
 int sysctlbyname(const char *name, void *value, size_t *size, void *new_value, size_t new_size) {
     static const struct {
         const char *name, *text;
@@ -36,7 +36,7 @@ int sysctlbyname(const char *name, void *value, size_t *size, void *new_value, s
     } known[] = {
         {"hw.nperflevels", 0, 2},
         {"hw.perflevel0.name", "Performance"},
-        {"hw.perflevel0.physicalcpu", 0, 8},
+        {"hw.perflevel0.physicalcpu", 0, 1},
         {"hw.perflevel1.name", "Efficiency"},
         {"hw.perflevel1.physicalcpu", 0, 2},
         {"hw.optional.neon", 0, 1},

@@ -3,7 +3,6 @@
 import mmap
 import os
 import resource
-import socket
 import sys
 import threading
 import time
@@ -20,7 +19,7 @@ from meshmoe.native import build  # noqa: E402 - it must see the replaced system
 build._SUFFIXES["macos"] = ".so"
 build._flags = lambda: real_flags
 
-del os.sched_getaffinity, socket.SO_PEERCRED, time.CLOCK_BOOTTIME, mmap.MADV_HUGEPAGE, mmap.MAP_POPULATE
+del os.sched_getaffinity, time.CLOCK_BOOTTIME, mmap.MADV_HUGEPAGE, mmap.MAP_POPULATE
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 threading.stack_size(16 << 20)  # as CPython does on macOS
 
