@@ -49,6 +49,7 @@ nav:
   - Understand:
       - Concepts: concepts.md
       - Placement: placement.md
+      - KV cache: kv-cache.md
       - Profiles and topologies: topology.md
       - Benchmarks: benchmarks.md
       - Comparison: comparison.md

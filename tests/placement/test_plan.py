@@ -34,6 +34,16 @@ def test_plans_are_as_good_as_annealing(name):
     assert cost_s(mesh, found, found) < 1.05 * cost_s(mesh, best, best)
 
 
+def test_moving_layers_costs_their_kv_cache_too():
+    model = model_of()
+    graph = graph_of(model, *MESHES["three Pis"])
+    idle = mesh_of(model, graph)
+    graph.nodes["n00"]["box"] = replace(graph.nodes["n00"]["box"], context_bytes=model.total_bytes // 2)
+    busy, plan = mesh_of(model, graph), planned(idle)
+    moves_s = [cost_s(mesh, plan, np.roll(plan, 1, axis=0)) - cost_s(mesh, plan, plan) for mesh in (idle, busy)]
+    assert moves_s[1] == pytest.approx(1.5 * moves_s[0]) and moves_s[0] > 0
+
+
 def test_two_sites_that_can_hold_the_model_keep_their_tokens():
     model = model_of()
     mesh = mesh_of(model, graph_of(model, *MESHES["two sites of two"]), prompt_rows=0.0)

@@ -37,6 +37,7 @@ from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.peer_calls import BatchAbandonedError, DirectCaller, PeerCalls
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, ROWS_MAX, BlockPool, KvSequence, Progress, Row
+from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.kvcache.remote import RemoteCache, local_layers
 from meshmoe.engine.remote_interface import LayerOutput, Pipeline, PipelineError, RemoteExperts, RemoteLayers, StepRows
 from meshmoe.engine.runtime.job import Job, Wakeup
@@ -119,21 +120,31 @@ class Batch(ABC):
             torch.stack(list(found)) if found else torch.empty(0, self._backend.sizes.vocabulary, dtype=torch.float32)
         )
 
-    def read(self, rows: Sequence[Row], pipelines: Sequence[Pipeline] = ()) -> Sequence[Tensor]:
-        """Like `forward`, but return a view of each row's logits, valid until the batch is reused or closed."""
+    def read(
+        self, rows: Sequence[Row], pipelines: Sequence[Pipeline] = (), layers: range | None = None
+    ) -> Sequence[Tensor]:
+        """Like `forward`, but return a view of each row's logits, valid until the batch is reused or closed.
+
+        With ``layers``, only the KV cache of those is computed; see `meshmoe.engine.scheduler.repair`.
+        """
+        count = len(self._backend.sizes.moe)
         with self._reserved_rows(rows) as lengths:
-            at, layers = 0, len(self._backend.sizes.moe)
-            if (seen := self._seen()) is not None:
+            at, end = (0, count) if layers is None else (layers.start, layers.stop)
+            if (seen := self._seen()) is not None and at:
+                self._put(seen, slice(0, len(rows)))
+            elif seen is not None:
                 self._set_image_rows(seen)
             for pipeline in pipelines:
                 if at < pipeline[0].begin:
                     self._compute_next(at, pipeline[0].begin)
-                self._run_pipeline(pipeline, lengths)
+                self._run_pipeline(pipeline, lengths, keeps=layers is None and pipeline is pipelines[0])
                 at = pipeline[-1].end
-            self._compute_next(at, layers)
+            if at < end or end == count:
+                self._compute_next(at, end)
             self._wait_for_previous_chunks(self._progress.END)
             logits = self._logits()
-        self._count(self._chosen(), self._columns.stats)
+        if layers is None:
+            self._count(self._chosen(), self._columns.stats)
         return logits
 
     def decode_burst(self, choose: Callable[[Sequence[Tensor]], Sequence[int]]) -> None:
@@ -283,8 +294,11 @@ class Batch(ABC):
         self._compute_with_images(begin, end)
         self._progress.reach(end)
 
-    def _run_pipeline(self, pipeline: Pipeline, lengths: dict[KvSequence, int]) -> None:
-        """Send the batch through a pipeline of peers, and store its output as the next layer's input."""
+    def _run_pipeline(self, pipeline: Pipeline, lengths: dict[KvSequence, int], *, keeps: bool) -> None:
+        """Send the batch through a pipeline of peers, and store its output as the next layer's input.
+
+        With ``keeps``, the sequences keep the input of a prefill step, in case the pipeline fails.
+        """
         peers, begin, end = self._backend.remote_layers, pipeline[0].begin, pipeline[-1].end
         assert peers is not None
         counts = Counter(row.sequence for row in self._rows)
@@ -308,7 +322,11 @@ class Batch(ABC):
         self._away.update(range(moe.start, moe.stop))
         if direct is not None and direct.layers(self.peers, pipeline, asked):
             return
-        call = self._job.call(peers.run_pipeline, pipeline, asked, self._seen() if begin == 0 else self._hidden())
+        hidden = self._seen() if begin == 0 else self._hidden()
+        if keeps and begin and hidden is not None and not self._decode and self._backend.remote_cache is not None:
+            for one, own in zip(lengths, hidden.split([counts[one] for one in lengths]), strict=True):
+                one.keep_sent(lengths[one] - len(own), own)
+        call = self._job.call(peers.run_pipeline, pipeline, asked, hidden)
         self._progress.reach(end)  # Calls stay in order, so the next chunk may be sent now.
         done = self.peers.wait(call)
         self._put(done.hidden, wanted)
@@ -484,9 +502,15 @@ class Backend(ABC):
         """The pipelines that new sequences use."""
         return () if self.remote_layers is None else tuple(self.remote_layers.pipelines)
 
-    def sequence(self, long: bool = False, pipelines: Sequence[Pipeline] = ()) -> KvSequence:
-        """Create an empty sequence. Set ``long`` if it will exceed the model's `CacheTraits.switch_tokens`."""
-        return KvSequence(self.blocks, long, local_layers(pipelines))
+    def sequence(self, long: bool = False, pipelines: Sequence[Pipeline] = (), layers: int = ALL_LAYERS) -> KvSequence:
+        """Create an empty sequence.
+
+        Args:
+            long: Whether it will exceed the model's `CacheTraits.switch_tokens`.
+            pipelines: The layer ranges that peers compute.
+            layers: The mask of the layers that are computed at all.
+        """
+        return KvSequence(self.blocks, long, layers & local_layers(pipelines))
 
     def waits(self) -> None:
         """Report that a batch starts to wait, by running the `on_wait` callbacks."""

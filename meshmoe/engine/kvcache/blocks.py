@@ -70,13 +70,16 @@ class KvSequence:
         table: The block table: the int64 address of each block, for the C library.
         table_at: The address of ``table``, cached because asking numpy costs more than the rest of a row's setup.
         state: The state of the recurrent layers, if the model has any.
+        sent: The hidden states of consecutive prefill chunks, as they were sent to its first pipeline.
+        sent_from: The position of the first of them.
     """
 
     def __init__(self, pool: BlockPool, long: bool = False, layers: int = ALL_LAYERS) -> None:
         self.length = self.reading = 0
         self.last: Progress | None = None
         self.long, self.layers = long, layers
-        self.published = 0
+        self.published = self.sent_from = self._sent_until = 0
+        self.sent: list[torch.Tensor] = []
         self.name = random.getrandbits(62)
         self.digests: list[bytes] = []
         self._digests_sent = 0
@@ -116,6 +119,13 @@ class KvSequence:
         if (found == found[0, 0] + np.arange(end - begin)).all():
             return int(found[0, 0])
         return found
+
+    def keep_sent(self, position: int, hidden: torch.Tensor) -> None:
+        """Add a chunk to `sent`, so that the layers before the pipeline need not run again if it fails."""
+        if position != self._sent_until:
+            self.sent, self.sent_from = [], position
+        self.sent.append(hidden)
+        self._sent_until = position + len(hidden)
 
     def keep(self, what: object) -> None:
         """Keep an object alive until no step is in flight."""
@@ -188,6 +198,7 @@ class KvSequence:
     def close(self) -> None:
         """Release all blocks."""
         self.truncate(0)
+        self.sent, self.sent_from, self._sent_until = [], 0, 0
 
     def share(self, digests: Iterable[bytes]) -> int:
         """Start an empty sequence from the longest cached prefix, and return that prefix's length in tokens.
@@ -316,7 +327,8 @@ class Row(NamedTuple):
         decode: True in a decode step, False in prefill. The same for all rows of a step.
         logits: Whether to compute its logits.
         seen: For an image row on the home node: its embedding, followed by the features that are added after the early
-            layers. See `meshmoe.model.vision.encoder.PreparedImage`.
+            layers. See `meshmoe.model.vision.encoder.PreparedImage`. In a pass that skips the first layers, every
+            row has its hidden state here.
         ahead: The number of later rows that it attends to in sliding-window layers. They must be in the same step.
     """
 

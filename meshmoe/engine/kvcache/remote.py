@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from meshmoe.engine.kvcache.layout import Prefix, layer_mask
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, Prefix, layer_mask
 from meshmoe.transport.messages import LayerRange
 
 Route = tuple[tuple[LayerRange, ...], ...]
@@ -20,21 +20,28 @@ def local_layers(pipelines: Sequence[Sequence[LayerRange]]) -> int:
 
 
 class Context(NamedTuple):
-    """The first blocks of a request, and the route whose nodes have or need them."""
+    """The first blocks of a request, and the route whose nodes have or need them.
+
+    Attributes:
+        prefix: The blocks.
+        pipelines: The route.
+        layers: The mask of the layers that are meant: all, except while lost layers are being recomputed.
+    """
 
     prefix: Prefix
     pipelines: Route
+    layers: int = ALL_LAYERS
 
     def first(self, blocks: int) -> Context:
         """Return a copy with at most this many blocks."""
-        return Context(self.prefix.first(blocks), self.pipelines)
+        return self._replace(prefix=self.prefix.first(blocks))
 
 
 class RemoteCache(Protocol):
     """Copies KV blocks between nodes. No method raises: what cannot be copied is recomputed."""
 
-    def cached_here(self, prefix: Prefix) -> int:
-        """Return how many blocks of a prefix this node has in all layers. Safe on any thread."""
+    def cached_here(self, prefix: Prefix, layers: int = ALL_LAYERS) -> int:
+        """Return how many blocks of a prefix this node has in these layers. Safe on any thread."""
         ...
 
     def is_worth_asking(self, wanted: Context, token_s: float) -> bool:

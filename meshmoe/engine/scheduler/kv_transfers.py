@@ -4,7 +4,8 @@
   for that, and other requests do not. The same happens when it starts again after a failure.
 - When the route changes, the new nodes fetch the request's blocks while it keeps running on the old route. It then
   switches, and recomputes only the tokens after the last full block or snapshot.
-- A long request is copied to standby nodes in the background.
+- A long request is copied to standby nodes in the background. If its pipeline fails before that, only the lost layers
+  are recomputed (`meshmoe.engine.scheduler.repair`).
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, LONG_BLOCKS
 from meshmoe.engine.kvcache.remote import Context, RemoteCache, Route
 from meshmoe.engine.kvcache.state import SNAPSHOT_TOKENS
 from meshmoe.engine.runtime.thread import ComputeThread
+from meshmoe.engine.scheduler.repair import plan_repair
 from meshmoe.engine.scheduler.request import Request
+from meshmoe.transport.base import next_beat
 
 LOOK_S = 0.2
 """Interval at which a running request compares its route with the current one."""
@@ -89,16 +92,19 @@ class KvTransfers:
     def restart(self, request: Request, *, forgotten: bool) -> None:
         """Start a request again after its pipeline has failed, or has ``forgotten`` its KV cache."""
         remote, context = self._backend.remote_cache, request.context
+        has_standby = False
+        if remote and context and context.pipelines and _is_long(context) and request.repair is None:
+            prefix = request.wanted().prefix
+            has_standby = _missing_tokens(context, remote.cached_here(prefix)) <= TAIL_TOKENS
+            if not has_standby:
+                layers = len(self._backend.sizes.moe)
+                request.repair = plan_repair(remote, prefix, request.sequence, context.pipelines, layers)
         # Without a remote cache, nothing tells how much of a prefix the peers still have.
         request.restart(alone=forgotten and (remote is None or request.pipeline_failures > FORGOTTEN_MAX))
-        request.gathered = None
+        # With a standby copy here, the request continues at once, and moves to the next route while it runs.
+        request.gathered = request.wanted()._replace(pipelines=()) if has_standby else None
         if request.pipelines and not forgotten:  # Returning to a route that still fails would pause the stream again.
             request.routes_tried[request.pipelines] = perf_counter() + RETRY_S_MAX, RETRY_S_MAX
-        if remote is not None and context is not None and _is_long(context):
-            # With a standby copy here, the request continues at once, and moves to the next route while it runs.
-            wanted = request.wanted()._replace(pipelines=())
-            if context.pipelines and _missing_tokens(context, remote.cached_here(wanted.prefix)) <= TAIL_TOKENS:
-                request.gathered = wanted
 
     # -- on the trio thread ------------------------------------------------------------------------------------------
 
@@ -124,11 +130,13 @@ class KvTransfers:
     def _gathered(self, request: Request, found: Context) -> None:
         """On the compute thread."""
         request.gathering, request.gathered = None, found
+        if request.repair is not None and len(found.prefix.digests) * BLOCK_TOKENS not in request.repair.tokens:
+            request.repair = request.gathered = None  # As a rule, another node had the lost layers after all.
         self._wake()
 
     async def _follow_route(self, remote: RemoteCache, request: Request) -> None:
         while True:
-            await trio.sleep(LOOK_S)
+            await next_beat(LOOK_S)
             route, context = request.best_route(), request.context
             next_s, wait_s = request.routes_tried.get(route, (0.0, RETRY_S))
             if context is None or route == context.pipelines or request.moving or perf_counter() < next_s:
@@ -152,8 +160,8 @@ class KvTransfers:
 
     async def _protect_when_long(self, remote: RemoteCache, request: Request) -> None:
         try:
-            while not _is_long(request.context):  # noqa: ASYNC110 - cheaper than a signal for every block
-                await trio.sleep(LOOK_S)
+            while not _is_long(request.context):
+                await next_beat(LOOK_S)
         finally:  # The copy outlives the request, because the conversation may continue.
             if _is_long(request.context):
                 self._nursery.start_soon(self._protect, remote, request)

@@ -24,13 +24,14 @@ from meshmoe.engine.generation import (
     TokenLogprob,
 )
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
-from meshmoe.engine.kvcache.layout import Prefix
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, Prefix
 from meshmoe.engine.kvcache.remote import Context, Route
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.sampling.detokenizer import StoppingText, token_text
 from meshmoe.engine.sampling.grammar import Constraint
 from meshmoe.engine.sampling.sampler import Choice, Sampler
+from meshmoe.engine.scheduler.repair import Repair
 from meshmoe.engine.speculative import MTP, MTP_DEPTH_MAX, DraftLengths, PromptLookup
 from meshmoe.native.library import ThreadPool
 
@@ -57,6 +58,7 @@ class Request:
         gathering: The prefix that it is waiting for, if any; see `meshmoe.engine.scheduler.kv_transfers`.
         wants_prefix: Set on the trio thread after ``gathering``.
         gathered: The prefix that the nodes of its next route have, until it has started from it.
+        repair: The lost layers that it is recomputing, if any.
         moving: Whether it should start again on the best route, which has its KV cache by now.
         routes_tried: For each route, the ``perf_counter()`` time from which it may move there, and the next wait.
         computed: The most tokens that its KV cache has held.
@@ -109,6 +111,7 @@ class Request:
         self.gathering: Context | None = None
         self.wants_prefix = trio.Event()
         self.gathered: Context | None = None
+        self.repair: Repair | None = None
         self.moving = False
         self.routes_tried: dict[Route, tuple[float, float]] = {}
         self.computed = self.pipeline_failures = 0
@@ -132,6 +135,7 @@ class Request:
         self._digests: list[bytes] = []
         self._alone = False
         """Whether to bypass the prefix cache, because a peer keeps evicting its part of the prefix."""
+        self._layers = ALL_LAYERS
         self._sent = False
         """Whether peers know the current sequence."""
 
@@ -145,7 +149,12 @@ class Request:
     @property
     def pending(self) -> int:
         """The number of tokens still to be scheduled before the next one can be sampled."""
-        return len(self.writer.ids) - self.sequence.reading
+        return (len(self.writer.ids) if self.repair is None else self.repair.tokens.stop) - self.sequence.reading
+
+    @property
+    def layers(self) -> range | None:
+        """The layers that its steps compute, or None for all."""
+        return None if self.repair is None else self.repair.layers
 
     @property
     def decoding(self) -> bool:
@@ -190,26 +199,33 @@ class Request:
         """Return the pipelines that the request would use if it started now. Safe on any thread."""
         # If pipelines keep failing, fall back to remote calls for individual experts.
         failed = self.pipeline_failures > PIPELINE_FAILURES_MAX
-        return () if failed else tuple(filter(self._can_use, self._backend.pipelines))
+        route, repair = () if failed else tuple(filter(self._can_use, self._backend.pipelines)), self.repair
+        return route if repair is None else repair.within(route)
 
     def wanted(self) -> Context:
         """Return the longest prefix that the request could start from, on the best route."""
         ids = self.writer.ids
         # The last token is always computed, because its logits are needed.
         digests = block_digests(ids, self._digests)[: 0 if self._alone else (len(ids) - 1) // BLOCK_TOKENS]
-        return Context(Prefix(self._switch is not None and len(ids) > self._switch, digests), self.best_route())
+        wanted = Context(Prefix(self._switch is not None and len(ids) > self._switch, digests), self.best_route())
+        if self.repair is not None:
+            return wanted._replace(layers=self.repair.mask).first(self.repair.tokens.stop // BLOCK_TOKENS)
+        return wanted
 
     def start(self) -> None:
         """Start or restart prefill, reusing any cached prefix."""
         self._end_sequence()
-        prefix, self.pipelines = self.gathered or self.wanted()
-        self.sequence = self._backend.sequence(prefix.long, self.pipelines)
+        prefix, self.pipelines, self._layers = self.gathered or self.wanted()
+        self.sequence = self._backend.sequence(prefix.long, self.pipelines, self._layers)
         if self._asked.positions is not None:
             self.sequence.turn(0, self._asked.positions)
         self.sequence.digests = self._digests
         shared = self.sequence.share(prefix.digests)
         if not self.computed:
             self.stats.shared_tokens = shared
+        if self.repair is not None and shared not in self.repair.tokens:  # The cache has changed since it was planned.
+            self.repair = self.gathered = None
+            self.start()
 
     def _can_use(self, pipeline: Pipeline) -> bool:
         """Whether this request can use a pipeline.
@@ -247,7 +263,8 @@ class Request:
         block_digests(self.writer.ids, self._digests)
         sequence.publish_new()
         if self.context is None or len(self.context.prefix.digests) != sequence.published:
-            self.context = Context(Prefix(sequence.long, self._digests[: sequence.published]), self.pipelines)
+            prefix = Prefix(sequence.long, self._digests[: sequence.published])
+            self.context = Context(prefix, self.pipelines, self._layers)
 
     # -- the input of a step -----------------------------------------------------------------------------------------
 
@@ -265,6 +282,9 @@ class Request:
                 rows[at - begin] = rows[at - begin]._replace(
                     token=max(ids[at], -1), seen=self._image_rows.get(at), ahead=ahead
                 )
+        if self.repair is not None and self.repair.inputs is not None:
+            inputs = self.repair.inputs[begin - self.repair.tokens.start :][:count]
+            rows = [row._replace(token=0, seen=hidden) for row, hidden in zip(rows, inputs, strict=True)]
         if end == len(ids):
             rows[-1] = rows[-1]._replace(logits=True)
         return rows
@@ -317,10 +337,15 @@ class Request:
             logits: One ``[vocabulary]`` tensor if the chunk ended the prompt, otherwise empty.
             hidden: ``[n, H]``, the final hidden states of the last n tokens, or None.
         """
-        if hidden is not None:
-            self._note_hidden(hidden)
         self.gathered = None
         self._publish()
+        if self.repair is not None:
+            if self.sequence.length == self.repair.tokens.stop:
+                self.repair = None
+                self.restart()
+            return []
+        if hidden is not None:
+            self._note_hidden(hidden)
         if logits:
             self._alone = False
             self.sequence.archive()
@@ -512,11 +537,11 @@ class EventQueue:
 def ids_with_image_digests(asked: GenerationRequest) -> list[int]:
     """Return a prompt's token ids, with each image row replaced by a negative number taken from the image's digest.
 
-    Two prompts then have a common prefix only if they contain the same images.
+    Two prompts then have a common prefix only if they contain the same images, encoded to the same bits.
     """
     ids = list(asked.prompt_ids)
     for one in asked.images:
-        names = [-2 - (number >> 2) for number in struct.unpack("<4Q", one.look.digest)]
+        names = [-2 - (number >> 2) for number in struct.unpack("<4Q", one.look.rows_digest)]
         for at, place in enumerate(one.places):
             ids[place] = names[at % len(names)]
     return ids

@@ -82,7 +82,7 @@ class Step(NamedTuple):
     """The work scheduled for one forward pass.
 
     Attributes:
-        requests: The requests in the batch. All of them use the same pipelines.
+        requests: The requests in the batch. All of them use the same pipelines and layers.
         chunks: The number of prompt tokens to prefill for each request. Empty in a decode step.
         allowed: The token budget that the prefill step had.
         beside: Whether other requests decode during this prefill step.
@@ -250,7 +250,8 @@ class Scheduler:
                 if not self._transfers.ready(request):
                     continue
                 request.start()
-            if chunks and request.pipelines != next(iter(chunks)).pipelines:
+            first = next(iter(chunks), request)
+            if (request.pipelines, request.layers) != (first.pipelines, first.layers):
                 continue
             if request.pipelines:  # Peers refuse chunks as large as a GPU's.
                 left = min(left, ROWS_MAX)
@@ -347,7 +348,7 @@ class Scheduler:
         counts, pipelines = list(map(len, rows)), requests[0].pipelines
         if pipelines:  # Deliver events first: the step may begin by waiting for peers.
             self._compute.hub.flush()
-        found, logits, at = batch.read(list(chain.from_iterable(rows)), pipelines), [], 0
+        found, logits, at = batch.read(list(chain.from_iterable(rows)), pipelines, requests[0].layers), [], 0
         for own in rows:
             wanted = own[-1].logits if step.chunks else len(own)
             logits.append(found[at : at + wanted])

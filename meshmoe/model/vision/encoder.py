@@ -8,6 +8,7 @@ tokens, and each occurrence of the image token takes one of the image's rows ins
 from __future__ import annotations
 
 import threading
+import zlib
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
@@ -85,6 +86,15 @@ class PreparedImage:
         self.digest, self.text, self.row_count = digest, text, row_count
         self.inputs, self.grid = inputs, inputs.get("image_grid_thw")
         self.rows: Tensor | None = None
+        self._rows_digest = b""
+
+    @property
+    def rows_digest(self) -> bytes:
+        """Identifies the image together with its ``rows``, whose last bits can differ between machines."""
+        if not self._rows_digest and self.rows is not None:
+            checksum = zlib.crc32(self.rows.contiguous().view(torch.uint8).numpy().data)
+            self._rows_digest = sha256(self.digest + checksum.to_bytes(4, "little")).digest()
+        return self._rows_digest or self.digest
 
     @property
     def size_bytes(self) -> int:

@@ -16,6 +16,7 @@ nothing about the cache is gossiped. Whatever fails, the tokens are recomputed.
 from __future__ import annotations
 
 import logging
+import math
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -32,7 +33,7 @@ from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, Prefix, laye
 from meshmoe.engine.kvcache.remote import Context, Route, local_layers
 from meshmoe.remote.kv.link import STALL_S, KvLink
 from meshmoe.remote.kv.plan import pack_mask, unpack_digests, unpack_mask
-from meshmoe.remote.kv.pull import Puller, Want, is_worth_copying
+from meshmoe.remote.kv.pull import GRACE_S_MAX, Puller, Want, is_worth_copying
 from meshmoe.remote.kv.source import KvSource
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
@@ -230,16 +231,16 @@ class KvExchange:
 
     def _shares(self, context: Context) -> dict[NodeId, int]:
         """Return the layers that each node of a route computes, starting with this node."""
-        shares = {self._node: self._all_layers & local_layers(context.pipelines)}
+        shares = {self._node: self._all_layers & context.layers & local_layers(context.pipelines)}
         for layers in (layers for pipeline in context.pipelines for layers in pipeline):
             shares[layers.node] = shares.get(layers.node, 0) | layer_mask(layers.begin, layers.end)
         return shares
 
     # -- before prefill, and before a change of route ----------------------------------------------------------------
 
-    def cached_here(self, prefix: Prefix) -> int:
+    def cached_here(self, prefix: Prefix, layers: int = ALL_LAYERS) -> int:
         """See `RemoteCache.cached_here`."""
-        return self.link.store.usable(prefix.names(), ALL_LAYERS)
+        return self.link.store.usable(prefix.names(), layers)
 
     def is_worth_asking(self, wanted: Context, token_s: float) -> bool:
         """See `RemoteCache.is_worth_asking`."""
@@ -259,6 +260,9 @@ class KvExchange:
             if has[node] < len(prefix.digests):  # The others need not fetch what this node cannot use.
                 scope.cancel()
 
+        # Each pull bounds its own time. This limit is for a node that keeps reporting one that never ends.
+        limit_s = math.inf if token_s is None else count * BLOCK_TOKENS * token_s + GRACE_S_MAX + STALL_S
+        deadline_s = trio.current_time() + limit_s
         for _ in range(ROUNDS_MAX):
             # A recurrent model resumes only at a snapshot, so a longer prefix does not imply a shorter one.
             exact = self.link.store.recurrent
@@ -266,8 +270,11 @@ class KvExchange:
             if not count or not open_nodes:
                 return count
             async with trio.open_nursery() as nursery:
+                nursery.cancel_scope.deadline = deadline_s
                 for node in open_nodes:
                     nursery.start_soon(ask, node, wanted.prefix.first(count), nursery.cancel_scope)
+            if trio.current_time() >= deadline_s:
+                break
             count = min(count, *has.values())
         return 0
 
@@ -317,7 +324,7 @@ class KvExchange:
     async def _copy(self, context: Context, standby: Standby, *, own: bool) -> None:
         """Update the standby copy of this node's own layers, or of all the others."""
         shares = self._shares(context)
-        mask = shares[self._node] if own else self._all_layers & ~shares[self._node]
+        mask = shares[self._node] if own else self._all_layers & context.layers & ~shares[self._node]
         if not mask:
             standby.node, standby.blocks, standby.problem = None, len(context.prefix.digests), ""
             return

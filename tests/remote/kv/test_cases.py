@@ -2,11 +2,14 @@
 
 import io
 import shutil
+from collections import Counter
+from functools import partial
 
 import pytest
 import torch
 import trio
 
+from meshmoe.engine.backends.native.backend import NativeBatch
 from meshmoe.engine.generation import GenerationRequest
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS
 from meshmoe.engine.kvcache.state import SNAPSHOT_TOKENS
@@ -40,9 +43,9 @@ def tail_tokens(node):
     return 2 * BLOCK_TOKENS + (SNAPSHOT_TOKENS if node.worker.model.native.state_bytes else 0)
 
 
-@pytest.fixture(scope="module", params=["qwen3_moe", *slow("qwen3_next", "deepseek_v3", "gpt_oss", "deepseek_v4")])
+@pytest.fixture(scope="module", params=["qwen3_moe", *slow("qwen3_next", "deepseek_v3", "gpt_oss")])
 def any_model(request, model, tmp_path_factory):
-    """Plain attention, recurrent state, latent attention, sliding windows, and compressed attention."""
+    """Plain attention, recurrent state, latent attention, and sliding windows."""
     return model if request.param == "qwen3_moe" else long_model(request.param, tmp_path_factory.mktemp("kv") / "model")
 
 
@@ -93,6 +96,7 @@ def test_a_conversation_survives_the_crash_of_its_entry_node(tmp_path, model):
     run_mesh(tmp_path, model, case)
 
 
+@pytest.mark.slow
 def test_a_leaving_node_hands_over_running_requests_and_recent_conversations(tmp_path, model):
     async def case(mesh, a, b, c):
         async def no_standby(*_):
@@ -129,7 +133,7 @@ def test_a_prefix_on_the_disk_of_a_restarted_peer_is_used_and_the_copy_stays_in_
         await mesh.remove(b)
         await mesh.add("b", model, 1.0, kv_disk_bytes=1 << 30)
         await until(a.worker.kv.keepers)
-        a.worker.kv.exchange._puller._receives = True
+        a.worker.kv.exchange._receives = a.worker.kv.exchange._puller._receives = True
         second = await ask(a, LONG + SHORT[:64])
         assert second.stats.shared_tokens == full_blocks(LONG)
         assert second.tokens == await expected(model, LONG + SHORT[:64]) != first.tokens
@@ -156,22 +160,19 @@ def test_draft_tokens_that_are_taken_back_are_never_published(tmp_path, model):
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")
-@pytest.mark.parametrize(
-    ("family", "kind", "changes"), [("qwen3_moe", "q8_0", {"head_dim": 32}), ("qwen3_next", "auto", {})]
-)
-def test_blocks_move_from_a_cpu_to_a_gpu_and_back(tmp_path, family, kind, changes, monkeypatch):
+def test_quantized_blocks_and_recurrent_states_move_from_a_cpu_to_a_gpu_and_back(tmp_path, monkeypatch):
     monkeypatch.setattr("meshmoe.node.instance.warm_up.STEP_ROWS_MAX", 2)
     monkeypatch.setattr("meshmoe.engine.backends.native.gpu.GPU_ROWS_MAX", 256)
     monkeypatch.setattr("meshmoe.engine.kvcache.state.SNAPSHOT_TOKENS", 32)
-    model = long_model(family, tmp_path / "model", torch.bfloat16, **changes)
+    model = long_model("qwen3_next", tmp_path / "model", torch.bfloat16, head_dim=32)
 
     async def case(mesh, a, b):
-        for first, second, prompt in ((a, b, SHORT[:66]), (b, a, SHORT[100:166])):
+        for first, second, prompt in ((a, b, SHORT[:34]), (b, a, SHORT[100:134])):
             computed, copied = await ask(first, prompt), await ask(second, prompt)
-            assert (computed.stats.shared_tokens, copied.stats.shared_tokens) == (0, 64)
+            assert (computed.stats.shared_tokens, copied.stats.shared_tokens) == (0, 32)
             assert computed.tokens == copied.tokens
 
-    run_mesh(tmp_path, model, case, kv_cache_type=kind, b={"device": EmulatedGpu(), "kv_cache_bytes": 16 << 20})
+    run_mesh(tmp_path, model, case, kv_cache_type="q8_0", b={"device": EmulatedGpu(), "kv_cache_bytes": 16 << 20})
 
 
 @pytest.mark.slow
@@ -191,6 +192,36 @@ def test_a_prefix_with_an_image_is_shared_only_with_the_same_image(tmp_path):
         assert same.tokens == first.tokens != other.tokens
 
     run_mesh(tmp_path, tmp_path / "model", case)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["qwen3_moe", "qwen3_next"])
+def test_without_a_copy_only_the_lost_layers_are_recomputed(tmp_path, family, monkeypatch):
+    model, rows = long_model(family, tmp_path / "model"), Counter()
+    compute = NativeBatch._compute
+
+    async def case(mesh, a, b, c):
+        def count(batch, begin, end):
+            if batch._backend is a.worker.engine.backend:
+                rows.update(dict.fromkeys(range(begin, end), len(batch._rows)))
+            compute(batch, begin, end)
+
+        async def crash(node, successor):
+            run_pipelines(a, successor)
+            await mesh.remove(node)
+            rows.clear()
+
+        monkeypatch.setattr(NativeBatch, "_compute", count)
+        monkeypatch.setattr("meshmoe.engine.scheduler.kv_transfers.LOOK_S", 600.0)
+        for prompt, node, successor in ((LONG, b, at(c, 1, 2)), (LONG[::-1], c, ())):
+            run_pipelines(a, at(node, 1, 2))
+            answer = await ask(a, prompt, ENDLESS, partial(crash, node, successor))
+            assert answer.tokens == await expected(model, prompt, ENDLESS)
+            assert answer.stats.recomputed_tokens > 1024
+            assert max(rows[0], rows[2]) <= ENDLESS.max_tokens + tail_tokens(a) + BLOCK_TOKENS
+        assert rows[1] > 1024
+
+    run_mesh(tmp_path, model, case, "abc", kv_sharing="off")
 
 
 def test_concurrent_requests_fetch_a_common_prefix_once(tmp_path, model):

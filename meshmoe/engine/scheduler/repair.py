@@ -1,0 +1,64 @@
+"""Recomputes only the lost layers of a request's KV cache, when no node has a copy of them.
+
+The layers after the lost ones are simply left out, because nothing needs their output. The layers before them can be
+left out where the home node still has the hidden states that it sent to the pipeline, which it keeps during prefill.
+The blocks that result are published, and the request then starts again from a cache that has all layers.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from meshmoe.engine.kvcache.blocks import KvSequence
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, Prefix, layer_mask
+from meshmoe.engine.kvcache.remote import RemoteCache, Route
+from meshmoe.transport.messages import LayerRange
+
+
+class Repair(NamedTuple):
+    """A prefill of some layers.
+
+    Attributes:
+        layers: The layers to compute.
+        tokens: The positions for which that is possible. It ends with a block, or with a snapshot.
+        inputs: ``[tokens, H]``, the input of the first of these layers; None if that is the model's first layer.
+    """
+
+    layers: range
+    tokens: range
+    inputs: Tensor | None
+
+    @property
+    def mask(self) -> int:
+        """The mask of its layers."""
+        return layer_mask(self.layers.start, self.layers.stop)
+
+    def within(self, route: Route) -> Route:
+        """Return the part of a route that computes these layers."""
+        first, last = self.layers.start, self.layers.stop
+        cut = [[LayerRange(one.node, max(first, one.begin), min(last, one.end)) for one in own] for own in route]
+        return tuple(filter(None, (tuple(one for one in own if one.begin < one.end) for own in cut)))
+
+
+def plan_repair(remote: RemoteCache, prefix: Prefix, sequence: KvSequence, route: Route, layers: int) -> Repair | None:
+    """Plan how to recompute what a failed route has lost. Returns None if no layer could be left out.
+
+    Args:
+        remote: Tells which blocks this node has.
+        prefix: The request's blocks.
+        sequence: Its KV cache on this node, before it is closed.
+        route: Its pipelines, of which there is at least one.
+        layers: The number of the model's layers.
+    """
+    begin, end, complete = route[0][0].begin, route[-1][-1].end, remote.cached_here(prefix)
+    first, sent = sequence.sent_from, sequence.sent
+    if sent and first <= complete * BLOCK_TOKENS:
+        covered = prefix.first((first + sum(map(len, sent))) // BLOCK_TOKENS)
+        if (blocks := remote.cached_here(covered, ~layer_mask(begin, end))) > complete:
+            return Repair(range(begin, end), range(first, blocks * BLOCK_TOKENS), torch.cat(sent))
+    if end < layers and (blocks := remote.cached_here(prefix, ~layer_mask(0, end))) > complete:
+        return Repair(range(end), range(blocks * BLOCK_TOKENS), None)
+    return None
