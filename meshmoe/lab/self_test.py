@@ -42,11 +42,11 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "float32": Case("?", "qwen3_moe", torch.float32),
-    "4-bit weights": Case("?", "qwen3_moe", torch.bfloat16, "4bit"),
-    "windows and sinks": Case("?", "gpt_oss", torch.float16, "8bit"),
-    "latent attention": Case("?", "deepseek_v3", torch.bfloat16),
-    "recurrent layers": Case("?", "qwen3_5_moe_text", torch.bfloat16, "8bit"),
+    "float32": Case("b92bb01de208d6cd", "qwen3_moe", torch.float32),
+    "4-bit weights": Case("9ce6281f447017cd", "qwen3_moe", torch.bfloat16, "4bit"),
+    "windows and sinks": Case("c2a65b8c8985c871", "gpt_oss", torch.float16, "8bit"),
+    "latent attention": Case("16936a790977469c", "deepseek_v3", torch.bfloat16),
+    "recurrent layers": Case("aefddc55d1e84d8d", "qwen3_5_moe_text", torch.bfloat16, "8bit"),
 }
 
 _REQUEST = {
@@ -58,7 +58,7 @@ _REQUEST = {
     "logprobs": 0,
 }
 
-RECORDED_TOKENS = "?"
+RECORDED_TOKENS = "9ee647ae25acf318"
 """The digest of the tokens and log-probabilities that the bundled model samples for `_REQUEST`."""
 
 
