@@ -25,7 +25,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.library import ThreadPool
 
-PASSES = ((1, 64, 1), (1, 4096, 1), (4, 64, 1), (16, 64, 1), (1, 0, 2048), (1, 0, 4096))
+PASSES = ((1, 64, 1), (1, 4096, 1), (1, 32000, 1), (4, 64, 1), (16, 64, 1), (1, 0, 4096), (1, 28000, 4096))
 """The number of sequences, the context length of each, and its rows in the pass."""
 
 
@@ -49,7 +49,7 @@ def main(path):
     while fill(residents):
         pass
     with ThreadPool(1) as threads:
-        engine = NativeBackend(residents, None, _kv_bytes(model, 8192), threads)
+        engine = NativeBackend(residents, None, _kv_bytes(model, 33000), threads)
         batch = engine.batch(_Alone())
 
         def read(texts, count):

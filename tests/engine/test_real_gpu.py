@@ -10,18 +10,19 @@ from dataclasses import replace
 
 import msgspec
 import pytest
+import torch
 import trio
 
-from meshmoe.engine.backends.native.gpu import LOOK_S
+from meshmoe.engine.backends.native.gpu import LOOK_S, GpuResidentExperts
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.gpu import GPU_FAMILIES, differences, resident_pool
+from meshmoe.lab.bench.gpu import GPU_FAMILIES, differences, equal_shares, fill, resident_pool
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.gpu_probe import has_exact_half_sums
 from meshmoe.native.library import Kind
-from tests.engine.test_gpu_kernels import DECODE, different, small_model
+from tests.engine.test_gpu_kernels import DECODE, different, outputs, small_model
 from tests.native.test_gpu_attention import GPU_SHAPES, has_the_librarys_bits
 from tests.node.support import SEEDED, open_test_mesh, written, written_alone
 
@@ -75,6 +76,22 @@ def test_bits_of_published_layers(name, weights, layers, gpu, tmp_path):
     model = load_model(checkpoint)
     pool = resident_pool(model, checkpoint)
     assert different(model.native, pool, gpu, [*DECODE, [256], [1], [4]], kv_bytes=1 << 30) == []
+
+
+def test_bits_behind_a_long_context(gpu, tmp_path):
+    """More than 256 chunks are merged in two rounds."""
+    passes = [[256]] * 130 + [[1], [4], [1, 1]]
+    assert different(*small_model(tmp_path, "MXFP4", 64, heads=1), gpu, passes) == []
+
+
+def test_bits_of_more_rows_than_decode_takes_at_a_time(gpu, tmp_path):
+    """The CPU would be slow with this many heads, so the same rows are prefilled for comparison."""
+    model, pool = small_model(tmp_path, "MXFP4", 64, heads=32)
+    residents = GpuResidentExperts(model, pool, equal_shares(model, 1 << 30, gpu))
+    while fill(residents):
+        pass
+    (*_, decoded), (*_, prefilled) = (outputs(residents, [[256]] * 130 + last) for last in ([[32], [32]], [[64]]))
+    assert torch.equal(decoded[-32 * 64 :], prefilled[-32 * 64 :])
 
 
 def another_process():
