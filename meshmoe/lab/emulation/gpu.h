@@ -262,9 +262,9 @@ template <bool PLAIN> static inline void mma_s8_from(int32_t from, int32_t *c, c
     }
     mma_s8<PLAIN>(c, a, b);
 }
-/* The least exact tensor core that is documented (Volta: Fasi et al. 2021, "Numerical behavior of NVIDIA tensor
- * cores"). It aligns the products and the accumulator to the largest exponent, keeps 24 bits of each, and truncates.
- * Products are not normalized first, so a subnormal factor counts with the exponent -14. */
+/* The least exact tensor core that attention allows. It aligns the products and the accumulator to the largest
+ * exponent, keeps 24 bits of each, and truncates. Products are not normalized first, so a subnormal factor counts with
+ * the exponent -14. */
 static int emulated_sum_bits = 24;
 #define EMULATED_TENSOR_CORE
 static __attribute__((noinline)) void emulated_mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {

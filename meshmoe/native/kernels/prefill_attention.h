@@ -29,22 +29,6 @@ INLINE_FN int first_row_of(const GpuAttention &a, int at) {
     }
 }
 
-#if !defined(STAGGER)
-#define STAGGER 1
-#endif
-/* Half of the warps start their scores only when the others have theirs. One half's softmax then runs beside the other
- * half's products. This affects only the speed. */
-INLINE_FN void wait_for_early_warps(void) {
-#if defined(__CUDACC__)
-    asm volatile("bar.sync 1, 256;" ::: "memory");
-#endif
-}
-INLINE_FN void release_late_warps(void) {
-#if defined(__CUDACC__)
-    asm volatile("bar.arrive 1, 256;" ::: "memory");
-#endif
-}
-
 typedef float ChunkScores[CODE_CHUNK / 8][4];
 
 /* A thread's codes of DIMS dimensions of its two queries. */
@@ -254,7 +238,6 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
         PIECES = LATENT_PIECES + KEY_PIECES + VALUE_PIECES,
         STAGE_PIECES = prefill_stage_pieces(SHARED_BYTES),
         ADDS_KEYS_IN_PARTS = LATENT && KEY_PIECES == 1, /* the registers do not hold two sets of scores */
-        STAGGERS = STAGGER && !LATENT && KEY_PIECES <= STAGE_PIECES,
         KEEPS_QUERIES = !LATENT && KEY_DIM <= 128 /* larger ones do not fit in registers, and are read for each piece */
     };
     DYNAMIC_SMEM(smem);
@@ -266,7 +249,6 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
     const int seen = first_seen(a.window, row.position);
     const int end = row.position + uniform(tile.rows);
     const bool is_active = uniform(16 * warp_index() < tile.count());
-    const bool is_late = uniform(warp_index() >= 4);
 
     KvPieces pieces = {a, LATENT_PIECES, KEY_PIECES, tile.column};
     int begin = seen / CODE_CHUNK * CODE_CHUNK;
@@ -346,9 +328,6 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
                 codes.load(queries, query_codes_at(a, false) + 2 * i * PIECE_DIMS, key_dim_of(a) - i * PIECE_DIMS);
             }
             const uint8_t *piece = arrive(LATENT_PIECES + i);
-            if (STAGGERS && i == 0 && is_late) {
-                wait_for_early_warps();
-            }
             if (is_active && ADDS_KEYS_IN_PARTS) {
                 UNROLL
                 for (int place = 0; place < CODE_CHUNK; place += 16) {
@@ -360,9 +339,6 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
                 add_scores(codes.of + (KEEPS_QUERIES ? i * PIECE_DIMS / 16 : 0), piece, KEY_DIM - i * PIECE_DIMS,
                            key_sums);
             }
-        }
-        if (STAGGERS && !is_late) {
-            release_late_warps();
         }
         if (is_active) {
             if (KEY_PIECES && !ADDS_KEYS_IN_PARTS) {
