@@ -36,6 +36,7 @@ nav:
       - Installation: install.md
       - Quick start: quickstart.md
       - Models: models.md
+      - Switching and deleting models: switching.md
       - Local models: local-models.md
       - GPUs: gpus.md
   - Use:

@@ -131,7 +131,7 @@ def print_join_command(console: Console, status: NodeStatus) -> None:
 def better_model(model: str) -> str | None:
     """Suggest a chat model if ``model`` is the bundled one, which is too small to answer questions."""
     name, size = ANSWERS
-    return f"for a real chat model ({size}): meshmoe join --model {name}" if model == BUNDLED else None
+    return f"for a real chat model ({size}): meshmoe model use {name}" if model == BUNDLED else None
 
 
 def first_request(model: str, *, chats: bool) -> str:

@@ -9,7 +9,6 @@ When the mesh switches its model, the node ends its *run* and goes through these
 
 from __future__ import annotations
 
-import dataclasses
 import gc
 import logging
 import sys
@@ -18,9 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from functools import partial
 from random import Random
-from typing import NoReturn
 
-import msgspec
 import numpy as np
 import trio
 from numpy.typing import NDArray
@@ -37,21 +34,17 @@ from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.runtime.thread import ComputeError
-from meshmoe.membership.events import Learned
+from meshmoe.node.arrival import COME_BACK_EVERY_S as COME_BACK_EVERY_S  # released under this module
+from meshmoe.node.arrival import Arrival, TryAgainError
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
-from meshmoe.node.cluster.compatibility import ModelFingerprint, arithmetic_of, require_same_release
+from meshmoe.node.cluster.compatibility import ModelFingerprint, arithmetic_of
 from meshmoe.node.cluster.network import Network, open_listening
-from meshmoe.node.cluster.returning import is_returning, remember_join
+from meshmoe.node.cluster.returning import is_returning
 from meshmoe.node.cluster.security import Security
 from meshmoe.node.handshake import (
     JoinClient,
     JoinServer,
-    NoAnswerError,
-    RefusedError,
-    contact_of,
-    former_members,
     keep_reconnecting,
-    rejoin,
 )
 from meshmoe.node.instance.announcing import State, announce
 from meshmoe.node.instance.custody_driver import CustodyFile
@@ -59,17 +52,14 @@ from meshmoe.node.instance.serving import HistorySample, Meters
 from meshmoe.node.instance.worker import Worker, open_worker
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.mesh_model import MeshModel, PinnedModel, switching_error
-from meshmoe.node.model_history import log_following
 from meshmoe.node.model_source import DTYPES as DTYPES  # released under this module
-from meshmoe.node.model_source import ModelSource, load_for_node, model_of_mesh, open_last_model
+from meshmoe.node.model_source import ModelSource, load_for_node
 from meshmoe.node.reporting import model_status, with_network, with_worker
 from meshmoe.node.settings import NodeSettings, rss_bytes
 from meshmoe.node.status import LeaveProgress, NodeStatus, ServingStatus, TransferStatus
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.preparing import failure
-from meshmoe.node.switch.starting import foreign_model_error, open_starting_model
 from meshmoe.node.weights.transfer import UnitServer
-from meshmoe.switching.machine import ModelChosen
 from meshmoe.switching.records import Ledger
 from meshmoe.transport.base import EmulatedTransport, next_beat
 from meshmoe.transport.messages import Hello, Welcome
@@ -89,8 +79,8 @@ other node accepts any."""
 DRAIN_TIMEOUT_S = 30.0
 """How long a leaving node's own requests may go on."""
 
-COME_BACK_EVERY_S = 2.0
-"""Interval at which a node that needs its mesh for the model checks whether a member is reachable."""
+FAILED_RUN_S = 2.0
+"""How long a run that has failed stays connected before the next one begins, so that gossip can spread the reason."""
 
 
 class Node(MeshModel):
@@ -136,17 +126,11 @@ class Node(MeshModel):
         self._emulated: EmulatedTransport | None = None
         self.started_s, self._began_s = int(time.time()), time.monotonic()
         self._reading: TransferStatus | None = None
-        self._own: ModelSource | None = None
-        """The model that this node would serve without a mesh."""
-        self._waits_for = ""
-        self._is_member = self._is_foreign = False
-        """See `meshmoe.node.switch.starting`."""
-        self._runs = 1
         self._listened: Endpoints | None = None
-        self._former: list[Contact] = []
-        """The other members as of the end of an earlier run."""
+        """The ports of the previous run."""
         self._run_over, self._starting = trio.Event(), trio.CancelScope()
         self.switcher = SwitchDriver(settings, self._end_run)
+        self._arrival = Arrival(settings, self.switcher)
         self._stop = trio.Event()
         self._failure: MeshmoeError | None = None
 
@@ -160,9 +144,7 @@ class Node(MeshModel):
         """
         settings, rng = self.settings, Random(self.settings.seed)
         sys.setswitchinterval(SWITCH_S)
-        self._is_member = not settings.peers or await trio.to_thread.run_sync(is_returning, settings)
-        if not self._is_member:
-            self.switcher.forget_ledger()
+        is_member = not settings.peers or await trio.to_thread.run_sync(is_returning, settings)
         if settings.insecure:
             logger.warning("INSECURE: nothing is encrypted, and anyone who reaches a port is trusted (--insecure)")
         else:
@@ -170,13 +152,11 @@ class Node(MeshModel):
             if not settings.peers:
                 self.security.begin()
         self.phase, last = "loading", self.custody_file.state
-        self._own, self._is_foreign = await open_starting_model(
-            settings,
-            self.switcher,
+        await self._arrival.open_first_model(
             last.model_digest if last is not None else None,
             self._note_reading,
-            is_member=self._is_member,
-            has_company=self._has_company(),
+            is_member=is_member,
+            has_company=self.security is not None and len(self.security.members) > 1,
         )
         async with trio.open_nursery() as nursery:
             await nursery.start(self.models.run)
@@ -193,6 +173,7 @@ class Node(MeshModel):
     async def _run_once(self, rng: Random) -> None:
         """Take part in the mesh with one generation and one model, until the node stops or the model changes."""
         settings, keyring = self.settings, self.security.keyring if self.security is not None else None
+        is_first = self._listened is None
         listening = open_listening(settings, self.generation, keyring, rng.getrandbits(32), self._listened)
         async with listening as (transport, self._emulated), trio.open_nursery() as nursery:
             self._listened = transport.endpoints
@@ -201,7 +182,7 @@ class Node(MeshModel):
             greeter = JoinClient(network.messenger, network.admission, self.switcher.receive)
             JoinServer(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
             self.models.connect(network, nursery)
-            if self._runs > 1:  # free the previous model now, while no peer minds the pause
+            if not is_first:  # free the previous model now, while no peer minds the pause
                 gc.unfreeze()
                 gc.collect()
             nursery.start_soon(network.run)
@@ -215,18 +196,18 @@ class Node(MeshModel):
                     if not self._survives(cause(group)):
                         raise
                     await self.switcher.gate.interrupt()
-                    with trio.move_on_after(COME_BACK_EVERY_S):  # gives gossip time to spread the outcome
+                    with trio.move_on_after(FAILED_RUN_S):
                         await self._run_over.wait()
             if not self._stop.is_set():
-                members = network.membership.machine.members.values()
-                self._former = [contact_of(network, one) for one in members] or self._former
                 await network.membership.leave()
             nursery.cancel_scope.cancel()
 
     async def _join_and_serve(self, greeter: JoinClient, network: Network, nursery: trio.Nursery) -> None:
         settings = self.settings
-        source, welcome = await self._join(greeter, network, nursery)
-        self.model_source = source
+        self.phase = "joining"
+        welcome = await self._arrival.greet(greeter, network, partial(self._hello, network))
+        self.phase = "fetching"
+        self.model_source = source = await self._arrival.model(welcome, network, nursery)
         self.unit_server = UnitServer(network.messenger, source.source)
         nursery.start_soon(self.unit_server.run)
         nursery.start_soon(network.unit_client.enable_hub, source.source, source.origin)
@@ -252,7 +233,7 @@ class Node(MeshModel):
                 working.start_soon(self._stop_on_compute_failure, worker)
                 hello = partial(self._hello, network, source)
                 reconnect = partial(keep_reconnecting, at_once=self.switcher.ledger.model is not None)
-                working.start_soon(reconnect, network, greeter, self._peers(), hello, self._heard)
+                working.start_soon(reconnect, network, greeter, self._arrival.peers, hello, self._heard)
                 await self._run_over.wait()
                 if self._stop.is_set():
                     await self._before_stop()  # notify the clients of open streams before the engine stops
@@ -263,8 +244,11 @@ class Node(MeshModel):
                 working.cancel_scope.cancel()
 
     def _survives(self, error: BaseException) -> bool:
-        """Revert a switch whose model has caused an error. Returns whether the next run has another model."""
-        loading = self.switcher.ledger.loading
+        """Revert a switch whose model has caused an error. Returns whether another run may succeed."""
+        if isinstance(error, TryAgainError):
+            logger.info("%s: trying again", error)
+            return True
+        loading = self.switcher.ledger.loading if self._arrival.is_member else None  # a newcomer has no say yet
         if loading is not None and self.model_source is not None and self.switcher.gate.accepting:
             self.switcher.feed(failure(loading, self.settings.node, error))
         return not self.switcher.gate.accepting
@@ -277,19 +261,11 @@ class Node(MeshModel):
 
     async def _begin_next_run(self) -> None:
         """Let go of the run that has ended, and open the model that the ledger names."""
-        wanted, own = self.switcher.ledger.model, self._own
-        assert wanted is not None, "only a switch ends a run without stopping the node"
-        if (
-            own is not None
-            and own.path == self.settings.model is not None
-            and own.manifest.model_digest != wanted.digest
-        ):
-            log_following(own.name, wanted)
-        self.phase, self._reading, self._waits_for = "loading", None, ""
-        self.network = self.model_source = self.unit_server = self._own = None
+        assert self.network is not None
+        self._arrival = self._arrival.after(self.network)
+        self.phase, self._reading = "loading", None
+        self.network = self.model_source = self.unit_server = None
         self._run_over, self._starting = trio.Event(), trio.CancelScope()
-        self._is_member, self._is_foreign = True, False
-        self._runs += 1
         self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
         self.switcher.end_run()
         await self.switcher.save()
@@ -297,7 +273,7 @@ class Node(MeshModel):
             self.security.keyring.forget_listeners()
             await trio.to_thread.run_sync(self.security.write)
         self.custody_file = await trio.to_thread.run_sync(CustodyFile, self.settings.state_dir)
-        self._own = await self.switcher.open_known(wanted)
+        await self._arrival.open_next_model()
 
     def stop(self, failure: MeshmoeError | None = None) -> None:
         """Stop the node at once, without handing over its experts."""
@@ -309,110 +285,6 @@ class Node(MeshModel):
     def is_stopping(self) -> bool:
         """Whether the node is about to stop, for any reason."""
         return self._stop.is_set()
-
-    def _has_company(self) -> bool:
-        return self.security is not None and len(self.security.members) > 1
-
-    def _peers(self) -> list[Contact]:
-        """Return the addresses to greet besides the member list, which an insecure mesh does not have."""
-        return list(dict.fromkeys([*self.settings.peers, *(self._former if self.security is None else ())]))
-
-    async def _join(
-        self, greeter: JoinClient, network: Network, nursery: trio.Nursery
-    ) -> tuple[ModelSource, Welcome | None]:
-        """Join or rejoin the mesh and return its model. A node that starts alone returns its own, and no welcome."""
-        self.phase, switcher = "joining", self.switcher
-        if (wanted := switcher.ledger.model) is not None and not self._is_foreign:
-            switcher.feed(ModelChosen(wanted.digest))
-        elif self._own is not None and not self._is_foreign:
-            switcher.feed(ModelChosen(self._own.manifest.model_digest))
-        is_first_run = self._runs == 1
-        welcome = await self._greet_peers(greeter, network) if self.settings.peers and is_first_run else None
-        welcome = welcome or await self._come_back(greeter, network)
-        own, wanted = self._own, switcher.ledger.model
-        if welcome is None:
-            assert own is not None
-            if self._is_foreign and wanted is not None and wanted.digest != own.manifest.model_digest:
-                if self._has_company():
-                    raise foreign_model_error(own, wanted)
-                switcher.forget_ledger()  # no other member can disagree
-                await switcher.joined()
-            return self._named(own), None
-        require_same_release(welcome.node, welcome.arithmetic)
-        await switcher.joined()
-        network.membership.feed(Learned(NodeId(welcome.node), welcome.generation, welcome.endpoints))
-        if wanted is not None and wanted.digest != welcome.model_digest:
-            await self._try_again(f"{welcome.node} has not switched to {wanted.name} yet")
-        switcher.feed(ModelChosen(welcome.model_digest))
-        self.phase = "fetching"
-        if wanted is None:
-            return await model_of_mesh(welcome, own, network, self.settings, nursery), welcome
-        if self._is_member:  # the mesh has downloaded this model from the hub already
-            welcome = msgspec.structs.replace(welcome, model_origin="")
-        try:
-            own = own or await switcher.open_known(wanted)
-            return self._named(await model_of_mesh(welcome, own, network, self.settings, nursery)), welcome
-        except JoinError as error:
-            if is_first_run:
-                raise
-            await self._try_again(str(error))
-
-    async def _try_again(self, why: str) -> NoReturn:
-        """End a run that cannot get the mesh's model now, so that the next one tries again."""
-        logger.info("%s: trying again", why)
-        await trio.sleep(COME_BACK_EVERY_S)
-        self._end_run()
-        await trio.sleep_forever()
-
-    def _named(self, source: ModelSource) -> ModelSource:
-        """Give a model the names under which the mesh has switched to it."""
-        wanted = self.switcher.ledger.model
-        if wanted is None or wanted.digest != source.manifest.model_digest:
-            return source
-        return dataclasses.replace(source, name=wanted.name, hub_name=wanted.hub_name)
-
-    async def _greet_peers(self, greeter: JoinClient, network: Network) -> Welcome | None:
-        """Join through ``--peer``. If no peer answers a returning member, open its last model and return None."""
-        settings, last = self.settings, self.custody_file.state
-        try:
-            welcome = await greeter.greet(settings.peers, self._hello(network, self._own))
-        except NoAnswerError as error:
-            if not await trio.to_thread.run_sync(is_returning, settings):
-                raise
-            logger.warning("%s (this node has been a member, so it keeps trying)", error)
-            if self._own is None and last is not None and self.switcher.ledger.model is None:
-                self._own = await open_last_model(settings, last.model_digest)
-            return None
-        await trio.to_thread.run_sync(remember_join, settings)
-        return welcome
-
-    async def _come_back(self, greeter: JoinClient, network: Network) -> Welcome | None:
-        """Rejoin the node's former mesh. A node that needs the mesh for its model waits until a member answers."""
-        own, hello = self._own, partial(self._hello, network)
-        while former := [*former_members(network), *self._peers()]:
-            try:
-                welcome = await rejoin(greeter, former, hello, own)
-            except RefusedError as error:
-                is_free = self.settings.model is None and self.switcher.ledger.model is None
-                if error.reason != "other_model" or not is_free or own is None:
-                    raise
-                own = None  # the mesh has changed its model since this node last ran
-                continue
-            if welcome is not None or self._own is not None:
-                return welcome
-            if not self._waits_for:
-                named = (former_members(network) or former)[:8]
-                where = ", ".join(
-                    f"{one.node or 'a peer'} at {one.addresses[0][0]}:{one.addresses[0][1]}" for one in named
-                )
-                self._waits_for = f"its mesh, of which nobody answers yet ({where})"
-                logger.warning(
-                    "waiting for %s: this node has no files of the model; to start a new mesh instead, restart it with "
-                    "--new-mesh",
-                    self._waits_for,
-                )
-            await trio.sleep(COME_BACK_EVERY_S)
-        return None
 
     async def _load_trunk(self, source: ModelSource) -> LoadedModel:
         self.phase = "loading"
@@ -490,9 +362,9 @@ class Node(MeshModel):
         """Build the reply to a join request. Returns None while this node has no model."""
         if member:
             self.switcher.receive(hello.ledger)
-        source, wanted = self.model_source, self.switcher.ledger.model
-        if source is None and self._own is not None and hello.model_digest == self._own.manifest.model_digest:
-            source = self._own  # both come back at once
+        source, own, wanted = self.model_source, self._arrival.own, self.switcher.ledger.model
+        if source is None and own is not None and hello.model_digest == own.manifest.model_digest:
+            source = own  # both come back at once
         if source is None or self.network is None or self.phase == "leaving":
             return None
         manifest = source.manifest
@@ -583,7 +455,7 @@ class Node(MeshModel):
         if self.phase == "leaving":
             return NotReadyError(f"node {self.settings.node} is leaving the mesh: ask another node")
         if self.worker is None:
-            waits = f", and waits for {self._waits_for}" if self._waits_for else ""
+            waits = f", and waits for {self._arrival.waits_for}" if self._arrival.waits_for else ""
             return NotReadyError(f"node {self.settings.node} is {self.phase}{waits}: try again in a moment")
         problem = self.worker.problem()
         if problem is None and not self.worker.warm and self.worker.engine.backend.gpu is not None:

@@ -182,7 +182,7 @@ def test_who_lives_at_a_peer_address_later_is_met(tmp_path, model, monkeypatch):
 )
 def test_a_member_that_starts_before_its_peer_keeps_trying(tmp_path, model, monkeypatch, given):
     monkeypatch.setattr("meshmoe.node.handshake.GREET_AGAIN_S", 0.2)
-    monkeypatch.setattr("meshmoe.node.node.COME_BACK_EVERY_S", 0.1)
+    monkeypatch.setattr("meshmoe.node.arrival.COME_BACK_EVERY_S", 0.1)
     options, real = {"insecure": given == "insecure"}, socket.getaddrinfo
 
     def lookup(host, *arguments, **more):

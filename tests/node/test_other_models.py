@@ -13,7 +13,7 @@ from meshmoe.core.errors import JoinError, StartAgainError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.membership.events import Learned
-from meshmoe.node import node as node_module
+from meshmoe.node import arrival
 from meshmoe.node.cluster import compatibility
 from meshmoe.node.node import Node
 from tests.node.support import GREEDY, open_test_mesh, settings, written, written_alone
@@ -73,7 +73,7 @@ def test_two_that_meet_with_other_models_go_on_apart(
             b = await mesh.add("b", models[0], 1.0)
             await mesh.settle()
             await mesh.remove(b)
-            monkeypatch.setattr(node_module, "former_members", lambda _: [])  # as if the network were cut just then
+            monkeypatch.setattr(arrival, "former_members", lambda _: [])  # as if the network were cut just then
             b = await mesh.add("b", models[1], 1.0, peers=())
             b.network.membership.feed(Learned(NodeId("a"), a.generation, a.network.endpoints))
             with trio.fail_after(60):
@@ -127,7 +127,7 @@ def test_a_node_of_another_release_is_refused_before_it_fetches_anything(
             assert a.fingerprint.endswith(f"-arithmetic{compatibility.ARITHMETIC}")
             await mesh.remove(b)
             monkeypatch.setattr(compatibility, "ARITHMETIC", 99)
-            monkeypatch.setattr(node_module, "model_of_mesh", None)
+            monkeypatch.setattr(arrival, "model_of_mesh", None)
             with pytest.raises((JoinError, BaseExceptionGroup)) as raised, trio.fail_after(60):
                 await Node(settings(tmp_path, "b", models[0], share=1.0)).run()
             assert str(cause(raised.value)).endswith("with arithmetic 99: upgrade meshmoe on the mesh's nodes")

@@ -16,7 +16,7 @@ const chat = new Chat(document);
 
 let picked = null;
 let latest = null;
-let served = false;
+let served = null; // the digest of the model that the chat has adapted to
 
 function pick(node) {
   picked = node;
@@ -35,8 +35,8 @@ function show(status) {
     const words = `${partWord(status)}s${heading.dataset.of}`;
     heading.textContent = heading.tagName === "H2" ? words[0].toUpperCase() + words.slice(1) : words;
   }
-  if (status.serving.ready && !served) {
-    served = true;
+  if (status.serving.ready && served !== (model?.digest ?? "")) {
+    served = model?.digest ?? "";
     chat.suit().catch(() => {});
   }
   const alive = status.peers.filter((peer) => peer.state === "alive").length;

@@ -1,0 +1,235 @@
+"""The beginning of a run: choosing the model that the node brings, and finding the mesh with it."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from collections.abc import Callable, Sequence
+
+import msgspec
+import trio
+
+from meshmoe.core.errors import JoinError
+from meshmoe.core.ids import NodeId
+from meshmoe.core.token import Contact
+from meshmoe.membership.events import Learned
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.node.cluster.compatibility import require_same_release
+from meshmoe.node.cluster.network import Network
+from meshmoe.node.cluster.returning import remember_join
+from meshmoe.node.handshake import JoinClient, NoAnswerError, RefusedError, contact_of, former_members, rejoin
+from meshmoe.node.model_history import log_following
+from meshmoe.node.model_source import ModelSource, Progress, model_of_mesh, open_last_model, open_model
+from meshmoe.node.settings import NodeSettings
+from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.switching.machine import ModelChosen
+from meshmoe.switching.records import ModelRef
+from meshmoe.transport.messages import Hello, Welcome
+
+logger = logging.getLogger(__name__)
+
+COME_BACK_EVERY_S = 2.0
+"""Interval at which a node that needs its mesh for the model checks whether a member is reachable."""
+
+BuildHello = Callable[[ModelSource | None], Hello]
+
+
+class TryAgainError(JoinError):
+    """This run cannot get the mesh's model, but the next one may."""
+
+
+class Arrival:
+    """Brings one run of a node into its mesh.
+
+    Attributes:
+        own: The model that the node would serve without a mesh; None if its weights must come from one.
+        peers: The addresses to greet besides those in the member list.
+        is_member: Whether the node starts in its own mesh, and is not joining another one.
+        waits_for: What the node is waiting for, as part of a sentence; empty if it is not.
+    """
+
+    def __init__(self, settings: NodeSettings, switcher: SwitchDriver) -> None:
+        """Create the arrival of a process's first run. `open_first_model` must follow."""
+        self._settings, self._switcher = settings, switcher
+        self.own: ModelSource | None = None
+        self.peers: Sequence[Contact] = settings.peers
+        self.is_member = True
+        self.waits_for = ""
+        self._is_first = True
+        self._is_foreign = False
+        """Whether ``--model`` names a model that this node has never served with its mesh. Such a node does not follow
+        the mesh to another model: it is welcomed or refused."""
+        self._has_company = False
+        self._last_digest: str | None = None
+
+    @property
+    def _wanted(self) -> ModelRef | None:
+        return self._switcher.ledger.model
+
+    # -- the model that the node brings --------------------------------------------------------------------------------
+
+    async def open_first_model(
+        self, last_digest: str | None, progress: Progress, *, is_member: bool, has_company: bool
+    ) -> None:
+        """Open the model of ``--model``, else the one that the mesh has switched to, the last one or the bundled one.
+
+        Args:
+            last_digest: The model in the custody file, if there is one.
+            progress: Receives the progress of computing digests.
+            is_member: See the attribute.
+            has_company: Whether the node's mesh has other members.
+
+        Raises:
+            CheckpointError: The model of ``--model`` is not usable.
+        """
+        settings, switcher = self._settings, self._switcher
+        self._last_digest, self.is_member, self._has_company = last_digest, is_member, has_company
+        if not is_member:
+            switcher.forget_ledger()
+        wanted = self._wanted
+        if settings.model is not None:
+            self.own = await open_model(settings.model, settings.cache_dir, progress)
+            digest = self.own.manifest.model_digest
+            is_known = wanted is not None and switcher.history.of_digest(digest) is not None
+            self._is_foreign = not (is_member and (is_known or digest == last_digest))
+            if self._is_foreign:
+                return
+            await switcher.remember(self.own)
+            if wanted is None or wanted.digest == digest:
+                return
+            log_following(self.own.name, wanted)
+        if wanted is not None:
+            self.own = await switcher.open_known(wanted)
+        elif not settings.peers:
+            self.own = await open_last_model(settings, last_digest) if last_digest is not None else None
+            if self.own is None and not (has_company and last_digest is not None):
+                self.own = await open_model(bundled_model_dir(), settings.cache_dir, progress)
+
+    def after(self, network: Network) -> Arrival:
+        """Return the arrival of the run after the one with this network. `open_next_model` must follow."""
+        wanted, own = self._wanted, self.own
+        is_named = own is not None and own.path is not None and own.path == self._settings.model
+        if wanted is not None and own is not None and is_named and own.manifest.model_digest != wanted.digest:
+            log_following(own.name, wanted)
+        following = Arrival(self._settings, self._switcher)
+        following._is_first = False
+        if network.admission is None:  # an insecure mesh has no member list
+            following.peers = list(dict.fromkeys([*_tracked(network), *self.peers]))
+        return following
+
+    async def open_next_model(self) -> None:
+        """Open the model that the mesh has switched to, if this machine has its trunk."""
+        assert self._wanted is not None, "only a switch ends a run without stopping the node"
+        self.own = await self._switcher.open_known(self._wanted)
+
+    # -- finding the mesh ----------------------------------------------------------------------------------------------
+
+    async def greet(self, greeter: JoinClient, network: Network, hello: BuildHello) -> Welcome | None:
+        """Join or rejoin the mesh. Returns None if no member answers, so that the node starts alone with `own`.
+
+        Raises:
+            JoinError: The node is refused, or has neither a mesh nor a model.
+        """
+        switcher = self._switcher
+        if not self._is_foreign and self._wanted is not None:
+            switcher.feed(ModelChosen(self._wanted.digest))
+        elif not self._is_foreign and self.own is not None:
+            switcher.feed(ModelChosen(self.own.manifest.model_digest))
+        welcome = await self._greet_peers(greeter, hello) if self._settings.peers and self._is_first else None
+        welcome = welcome or await self._come_back(greeter, network, hello)
+        wanted = self._wanted
+        if welcome is None:
+            await self._start_alone()
+            return None
+        require_same_release(welcome.node, welcome.arithmetic)
+        await switcher.joined()
+        network.membership.feed(Learned(NodeId(welcome.node), welcome.generation, welcome.endpoints))
+        if wanted is not None and wanted.digest != welcome.model_digest:
+            raise TryAgainError(f"{welcome.node} has not switched to {wanted.name} yet")
+        switcher.feed(ModelChosen(welcome.model_digest))
+        return welcome
+
+    async def model(self, welcome: Welcome | None, network: Network, nursery: trio.Nursery) -> ModelSource:
+        """Return the run's model, fetching its trunk from the mesh if necessary.
+
+        Raises:
+            MeshmoeError: No peer supplies the files, or they cannot be stored.
+        """
+        wanted, source = self._wanted, self.own
+        if welcome is not None:
+            if wanted is not None:
+                source = source or await self._switcher.open_known(wanted)
+            if wanted is not None and self.is_member:  # the mesh has downloaded this model from the hub already
+                welcome = msgspec.structs.replace(welcome, model_origin="")
+            try:
+                source = await model_of_mesh(welcome, source, network, self._settings, nursery)
+            except JoinError as error:
+                raise (error if self._is_first else TryAgainError(str(error))) from None
+        assert source is not None
+        if wanted is None or wanted.digest != source.manifest.model_digest:
+            return source
+        return dataclasses.replace(source, name=wanted.name, hub_name=wanted.hub_name)
+
+    async def _start_alone(self) -> None:
+        own, wanted = self.own, self._wanted
+        if own is None:
+            raise JoinError(
+                f"the files of {wanted.name if wanted else 'the model'} are gone, and this node knows no peer to fetch "
+                "them from: start it with `meshmoe join --new-mesh --model NAME`"
+            )
+        if self._is_foreign and wanted is not None and wanted.digest != own.manifest.model_digest:
+            if self._has_company:
+                raise JoinError(
+                    f"this node's mesh serves {wanted.name}, and --model names {own.name}: start without --model and "
+                    "switch the mesh with `meshmoe model use`, or start a new mesh with `meshmoe join --new-mesh`"
+                )
+            self._switcher.forget_ledger()  # no other member can disagree
+            await self._switcher.joined()
+
+    async def _greet_peers(self, greeter: JoinClient, hello: BuildHello) -> Welcome | None:
+        """Join through ``--peer``. If no peer answers a returning member, open its last model and return None."""
+        try:
+            welcome = await greeter.greet(self._settings.peers, hello(self.own))
+        except NoAnswerError as error:
+            if not self.is_member:
+                raise
+            logger.warning("%s (this node has been a member, so it keeps trying)", error)
+            if self.own is None and self._last_digest is not None and self._wanted is None:
+                self.own = await open_last_model(self._settings, self._last_digest)
+            return None
+        await trio.to_thread.run_sync(remember_join, self._settings)
+        return welcome
+
+    async def _come_back(self, greeter: JoinClient, network: Network, hello: BuildHello) -> Welcome | None:
+        """Rejoin the node's former mesh. A node that needs the mesh for its model waits until a member answers."""
+        own = self.own
+        # Members that have probed this node meanwhile are no longer among the former ones, but have the model too.
+        while former := [*former_members(network), *self.peers, *(_tracked(network) if self.own is None else ())]:
+            try:
+                welcome = await rejoin(greeter, former, hello, own)
+            except RefusedError as error:
+                is_free = self._settings.model is None and self._wanted is None
+                if error.reason != "other_model" or not is_free or own is None:
+                    raise
+                own = None  # the mesh was restarted with another model since this node last ran
+                continue
+            if welcome is not None or self.own is not None:
+                return welcome
+            if not self.waits_for:
+                named = (former_members(network) or former)[:8]
+                where = ", ".join(
+                    f"{one.node or 'a peer'} at {one.addresses[0][0]}:{one.addresses[0][1]}" for one in named
+                )
+                self.waits_for = f"its mesh, of which nobody answers yet ({where})"
+                logger.warning(
+                    "waiting for %s: this node has no files of the model; to start a new mesh instead, restart it with "
+                    "--new-mesh",
+                    self.waits_for,
+                )
+            await trio.sleep(COME_BACK_EVERY_S)
+        return None
+
+
+def _tracked(network: Network) -> list[Contact]:
+    """Return the members that membership knows, whether alive or not."""
+    return [contact_of(network, member) for member in network.membership.machine.members.values()]
