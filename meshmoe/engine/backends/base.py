@@ -324,7 +324,7 @@ class Batch(ABC):
             return
         hidden = self._seen() if begin == 0 else self._hidden()
         if keeps and begin and hidden is not None and not self._decode and self._backend.remote_cache is not None:
-            for one, own in zip(lengths, hidden.split([counts[one] for one in lengths]), strict=True):
+            for one, own in zip(lengths, torch.split(hidden, [counts[one] for one in lengths]), strict=True):
                 one.keep_sent(lengths[one] - len(own), own)
         call = self._job.call(peers.run_pipeline, pipeline, asked, hidden)
         self._progress.reach(end)  # Calls stay in order, so the next chunk may be sent now.
