@@ -39,6 +39,8 @@ BODY_BYTES_MAX = 64 << 20
 OUTPUT_BYTES_MAX = 64 << 10
 """A response pauses while this much of it has not been collected."""
 
+_CLOSED = "this node is reconnecting to its mesh"
+
 
 class Output(NamedTuple):
     """A piece of a response. The first one has the head, and the last one has ``more`` false."""
@@ -60,13 +62,16 @@ class Forwarding:
         messenger: Sends and receives messages.
         calls: The calls in flight, which fail when their peer dies.
         handler: Answers the requests of peers.
-        nursery: Runs those requests.
+        nursery: Runs those requests, and ends with the network.
     """
 
     def __init__(self, messenger: Messenger, calls: CallTable, handler: Handler, nursery: trio.Nursery) -> None:
         self._messenger, self._calls, self._handler, self._nursery = messenger, calls, handler, nursery
         self._inboxes: dict[tuple[NodeId, int], trio.MemorySendChannel[tuple[int, bytes]]] = {}
         self._scopes: dict[tuple[NodeId, int], trio.CancelScope] = {}
+        self._pending: dict[int, NodeId] = {}
+        self._closed = False
+        nursery.start_soon(self._fail_calls_at_end)
         messenger.on(ForwardCall, self._on_call)
         messenger.on(ForwardReply, self._on_reply)
         messenger.on(ForwardCancel, self._on_cancel)
@@ -98,10 +103,14 @@ class Forwarding:
                 early = [await self._call(peer, exchange, None if at else head, body[at : at + CHUNK_BYTES])]
             yield read
         finally:
-            self._messenger.try_post(peer, Lane.BULK, ForwardCancel(exchange))
+            if not self._closed:
+                self._messenger.try_post(peer, Lane.BULK, ForwardCancel(exchange))
 
     async def _call(self, peer: NodeId, exchange: int, head: RequestHead | None, data: bytes) -> Output:
+        if self._closed:
+            raise PeerError(_CLOSED)
         call = self._calls.open(peer, "a forwarded request")
+        self._pending[call.id] = peer
         try:
             with trio.move_on_after(REPLY_S_MAX):
                 await self._messenger.send(peer, Lane.BULK, ForwardCall(call.id, exchange, head), data)
@@ -111,8 +120,18 @@ class Forwarding:
                     raise PeerError(f"{peer} {getattr(reply, 'failure', 'sent an invalid reply')}")
                 return Output(reply.head, b"".join(decoded.payload), reply.more)
         finally:
+            del self._pending[call.id]
             self._calls.end(call.id)
         raise PeerError(f"{peer} did not answer within {REPLY_S_MAX:.0f} s")
+
+    async def _fail_calls_at_end(self) -> None:
+        """The API outlives the network when the mesh switches its model, and must not wait for replies then."""
+        try:
+            await trio.sleep_forever()
+        finally:
+            self._closed = True
+            for call, peer in self._pending.items():
+                self._calls.settle(call, peer, PeerError(_CLOSED))
 
     def _on_reply(self, parcel: Parcel, decoded: Decoded) -> None:
         assert isinstance(decoded.message, ForwardReply)
