@@ -28,7 +28,7 @@ class _ThreadDefaultDtype(TorchFunctionMode):
     """Converts the results whose dtype torch would take from its default: floats made from nothing or from integers."""
 
     def __init__(self, dtype: torch.dtype, _model_class_name: str | None = None) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._dtype = dtype
 
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:

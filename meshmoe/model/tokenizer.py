@@ -117,7 +117,7 @@ def per_tokenizer(function: Callable[Concatenate[Any, P], T]) -> Callable[Concat
     caches = WeakKeyDictionary[Any, Callable[..., T]]()
 
     @wraps(function)
-    def cached(tokenizer: Any, *args: P.args, **kwargs: P.kwargs) -> T:
+    def cached(tokenizer: Any, /, *args: Any, **kwargs: Any) -> T:
         if (cache := caches.get(tokenizer)) is None:
             weak = ref(tokenizer)
             cache = caches[tokenizer] = lru_cache(maxsize=4)(lambda *rest, **named: function(weak(), *rest, **named))

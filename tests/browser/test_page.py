@@ -18,7 +18,14 @@ from playwright.sync_api import Page, expect
 from meshmoe.api.prompt.content import IMAGE
 from meshmoe.model.vision.encoder import PreparedImage
 from meshmoe.node.instance.serving import HistorySample
-from meshmoe.node.status import AgreementStatus, ExchangeStatus, LinkStatus, NodeStatus, PlacementStatus
+from meshmoe.node.status import (
+    AgreementStatus,
+    ExchangeStatus,
+    LinkStatus,
+    LocalModelStatus,
+    NodeStatus,
+    PlacementStatus,
+)
 from tests.api.chatting import ChattingService
 from tests.api.scripted import ScriptedService, tokenizer
 from tests.api.serving import Served
@@ -63,6 +70,9 @@ class ThreeNodes(ScriptedService):
             LinkStatus(nodes=pair, rtt_ms=5.25, rate_bytes_per_s=12.5e6)
             for pair in (("a", "b"), ("a", "c"), ("b", "c"))
         ]
+        status.local_models = [
+            LocalModelStatus(name="Org/Vectors", node="c", kind="embed", size_bytes=3 << 20, modified_s=0, stamp="")
+        ]
         status.agreement = AgreementStatus(digest="ab", equal=False, differ=["c"])
         status.placement = PlacementStatus(
             rule="exchange", plan_version=4, quiet=True, settled=1, decision_ms_max=2.0, exchanges=[_EXCHANGE]
@@ -93,6 +103,7 @@ def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
     expect(page.locator("#graph")).to_have_attribute("aria-label", re.compile("3 nodes: a alive, b alive, c alive"))
     expect(page.locator("#graph canvas").first).to_be_visible()
     expect(page.locator("#nodes")).to_contain_text("500 Mbit/s")
+    expect(page.locator("#local-models tbody td")).to_contain_text(["Org/Vectors", "embeddings", "c", "3 MiB"])
     expect(page.locator("#legend")).to_contain_text("1 missing")
     expect(page.locator("#figure-p99")).to_have_text("9.5 ms")
     expect(page.locator("#figure-pass")).to_have_text("2.50")

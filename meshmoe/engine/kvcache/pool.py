@@ -176,6 +176,11 @@ class BlockPool:
         return len(self._free) + len(self._kept) + self.lent
 
     @property
+    def free_bytes(self) -> int:
+        """Bytes of the blocks that hold nothing, which includes all memory that has never been written."""
+        return len(self._free) * self.block_bytes + (0 if self.states is None else self.states.free_bytes)
+
+    @property
     def used_bytes(self) -> int:
         """Bytes of the blocks that sequences use."""
         own = (self.capacity - self.available) * self.block_bytes

@@ -10,13 +10,12 @@ from typing import Any, NamedTuple, Protocol
 
 import trio
 
-from meshmoe import __version__
 from meshmoe.core.errors import CheckpointError, NotReadyError
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.embedding import Embedder, memory_needed
 from meshmoe.engine.engine import STATES_MIN, Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
-from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.engine.loaded_model import FINGERPRINT, LoadedModel, load_model
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.files import open_embedding_model
@@ -29,7 +28,7 @@ from meshmoe.node.instance.vision import VisionService
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.model_source import open_checkpoint
 from meshmoe.node.paths import PACKED
-from meshmoe.node.removal import mark_in_use
+from meshmoe.node.removal import mark_in_use, note_custody
 from meshmoe.node.settings import NodeSettings
 
 OVERHEAD_BYTES = 64 << 20
@@ -90,7 +89,7 @@ class LocalModel:
     """A `ServedModel` that this node runs alone. It refers to no weights once it is closed."""
 
     model_aliases: Sequence[str] = ()
-    fingerprint = f"meshmoe-{__version__}"
+    fingerprint = FINGERPRINT
 
     def __init__(self, name: str, engine: Engine, serving: Serving) -> None:
         self.model_name = name
@@ -178,6 +177,8 @@ async def _open_generator(
 ) -> AsyncIterator[LocalModel]:
     spare_bytes = await reserve(entry.size_bytes + OVERHEAD_BYTES)
     source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None)
+    # From this note, `meshmoe model rm` learns which packed copy to delete with the model.
+    await trio.to_thread.run_sync(note_custody, entry.path, settings.state_dir, source.manifest.model_digest)
     files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
     load = partial(load_model, source.source, files=files, mtp=settings.drafts.kind in ("auto", "fixed"))
     model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
@@ -206,8 +207,7 @@ async def _open_generator(
 
 def unused_kv_bytes(engine: Engine) -> int:
     """Return the RAM that an engine's KV cache may still take."""
-    blocks = engine.backend.blocks
-    return 0 if engine.backend.gpu is not None else blocks.capacity * blocks.block_bytes - blocks.used_bytes
+    return 0 if engine.backend.gpu is not None else engine.backend.blocks.free_bytes
 
 
 def _kv_cache_bytes(model: LoadedModel, spare_bytes: int) -> int:
