@@ -71,7 +71,7 @@ async def _ignore(_progress: DownloadProgress) -> None:
 
 def _not_on_hub(name: str) -> RequestError:
     return RequestError(
-        f"{name[:NAME_CHARS_MAX]!r} is not a name on Hugging Face, and models come only from there: pull "
+        f"the model {name[:NAME_CHARS_MAX]!r} does not exist here, and only Hugging Face models can be pulled: write "
         "hf.co/OWNER/NAME[:TAG], such as hf.co/unsloth/Qwen3-4B-GGUF:Q4_K_M",
         param="model",
         code="model_not_found",
