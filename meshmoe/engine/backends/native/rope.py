@@ -49,23 +49,24 @@ def rotation_of(config: Any, layer_type: str | None, dim: int, *, long: bool) ->
     if kind == "dynamic":  # Hunyuan scales the base once
         base *= float(power(rope["alpha"], dim / (dim - 2)))
     periods = power(np.float32(base), np.arange(0, dim, 2, dtype=np.float32) / np.float32(dim)).astype(np.float32)
+    plain = np.reciprocal(periods)
     factor = rope.get("factor") or 1.0
     if kind in ("yarn", "longrope") and not rope.get("factor"):
         factor = config.max_position_embeddings / rope["original_max_position_embeddings"]
     match kind:
         case "linear":
-            found = Rotation(1 / periods / np.float32(factor))
+            found = Rotation(np.divide(plain, np.float32(factor)))
         case "proportional":
             rotated = np.arange(len(periods)) < rope.get("partial_rotary_factor", 1.0) * dim // 2
-            found = Rotation(np.where(rotated, 1 / periods / np.float32(factor), np.float32(0)))
+            found = Rotation(np.where(rotated, plain / np.float32(factor), np.float32(0)))
         case "llama3":
-            found = _llama3(rope, 1 / periods)
+            found = _llama3(rope, plain)
         case "yarn":
             found = _yarn(rope, periods, dim, factor, truncate=config.rope_parameters.get("truncate", True))
         case "longrope":  # transformers' Phi-3.5-MoE keeps the short factors at every length
             found = _longrope(rope, periods, factor, long=long and config.model_type != "phimoe")
         case _:
-            found = Rotation(1 / periods)
+            found = Rotation(plain)
     if config.model_type == "phimoe" and kind != "default":
         return found._replace(scale=rope["long_mscale" if long else "short_mscale"])
     return found
@@ -123,4 +124,5 @@ def _longrope(rope: Mapping[str, Any], periods: Floats, factor: float, *, long: 
     scale = rope.get("attention_factor")
     if scale is None:
         scale = 1.0 if factor <= 1 else sqrt(1 + log(factor) / log(rope["original_max_position_embeddings"]))
-    return Rotation(1 / (np.array(rope["long_factor" if long else "short_factor"], np.float32) * periods), scale)
+    factors = np.array(rope["long_factor" if long else "short_factor"], np.float32)
+    return Rotation(np.reciprocal(factors * periods), scale)
