@@ -204,7 +204,7 @@ def load_model(
         weights: The precision to which unquantized weights are rounded.
         files: Returns the directory for packed weights of a given precision; None to pack them in RAM.
         mtp: Whether to load the multi-token prediction layer, if there is one.
-        kv_cache_type: ``q8_0`` for an 8-bit KV cache, ``auto`` for one in ``dtype``.
+        kv_cache_type: ``q8_0`` for an 8-bit KV cache, ``auto`` for one with as many bits as ``dtype``.
 
     Raises:
         CheckpointError: Something is missing, damaged or unsupported, or the native backend was required and cannot
