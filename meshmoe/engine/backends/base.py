@@ -446,6 +446,7 @@ class Backend(ABC):
         direct: Calls peers through the relay. None without a relay.
         gpu_warning: Why a GPU is unused, slower or untested since the start; empty if none is.
         steps_s: The durations of the most recent single-token decode steps.
+        prefill_token_s: An estimate of the prefill time per token, until requests have shown it. By default a CPU's.
         on_wait: Callbacks that run on the compute thread when a batch starts to wait, so that another can compute.
     """
 
@@ -469,6 +470,7 @@ class Backend(ABC):
         self.pauses = 1
         self.gpu_warning = ""
         self.steps_s: deque[float] = deque(maxlen=STEPS_KEPT)
+        self.prefill_token_s = 0.01
         self.on_wait: list[Callable[[], None]] = []
 
     @property

@@ -103,6 +103,11 @@ class KvStore:
 
         return await self._compute.run(_PRIORITY, work)
 
+    async def remember(self, prefix: Prefix) -> None:
+        """Add a prefix that another node has handed over to the `recent` ones."""
+        key = int.from_bytes(prefix.digests[-1], "little")
+        await self._compute.run(_PRIORITY, lambda _: self._blocks.remember(key, prefix))
+
     async def recent(self) -> list[Prefix]:
         """Return the latest long sequences, newest first."""
         return await self._compute.run(_PRIORITY, lambda _: list(reversed(self._blocks.recent.values())))

@@ -36,8 +36,8 @@ TAIL_TOKENS = 2 * SNAPSHOT_TOKENS
 RETRY_S, RETRY_S_MAX = 2.0, 60.0
 """How long a request waits before it tries the same route again. The time doubles with each attempt."""
 
-TOKEN_S_GUESS = 0.01
-"""The assumed prefill time per token until one has been measured: that of a CPU."""
+ESTIMATE_S_MIN = 2e-4
+"""The least prefill time per token that is assumed without a measurement. Estimates are too low for small models."""
 
 MEMORY_TOKENS = 2048
 """The prefill time is averaged over roughly this many recent tokens."""
@@ -67,7 +67,9 @@ class KvTransfers:
     @property
     def token_s(self) -> float:
         """The measured prefill time per token, including the time spent on peers."""
-        return self._prefill_s / self._prefill_tokens if self._prefill_tokens >= BLOCK_TOKENS else TOKEN_S_GUESS
+        if self._prefill_tokens < BLOCK_TOKENS:
+            return max(ESTIMATE_S_MIN, self._backend.prefill_token_s)
+        return self._prefill_s / self._prefill_tokens
 
     def prefilled(self, tokens: int, began_s: float) -> None:
         """Record a prefill step that has just ended. Chunks overlap in a pipeline, and that time counts once."""

@@ -99,6 +99,13 @@ class Worker:
             nursery.start_soon(self._warm_up)
             async for times in measurements(self.engine, self.placement.peers, self.client):
                 self.times = times
+                self.engine.backend.prefill_token_s = self._prefill_token_s()
+
+    def _prefill_token_s(self) -> float:
+        """Estimate the prefill time per token from the speed of an expert. Attention is taken to double it."""
+        model = self.placement.model
+        experts = model.top_k + model.trunk_bytes / float(model.expert_bytes[model.exists].mean())
+        return 2 * len(model.expert_bytes) * experts / max(1, self.expert_rows_per_s)
 
     async def _warm_up(self) -> None:
         while self.problem() is not None:

@@ -334,6 +334,9 @@ class KvExchange:
             keepers = self.link.peers.keepers() if self._offers else []
             nodes = sorted(keepers, key=lambda node: (node != standby.node, node not in shares))
 
+        if standby.node not in nodes:
+            standby.node, standby.blocks = None, 0
+
         def report(node: NodeId, blocks: int) -> None:
             standby.node, standby.blocks, standby.problem = node, blocks, ""
 
@@ -363,6 +366,6 @@ class KvExchange:
                 mask |= 1 << layer
         # A peer that has other layers of these blocks needs no further blocks for them.
         for node in sorted(keepers, key=lambda node: node not in others) if mask else ():
-            if not (await self._have_pulled(node, Want(prefix, mask))).problem:
+            if (await self._have_pulled(node, Want(prefix, mask))).blocks >= store.usable(names, mask):
                 return True
         return not mask

@@ -248,6 +248,8 @@ class _Pull:
             with self._measured(list(sizes)):
                 await self._fetch(copies)
         await self._store.touch(prefix)
+        if self._want.token_s is None and not self._want.paced:  # In a rolling restart, this node leaves next.
+            await self._store.remember(self._want.prefix)
         return ""
 
     def _progress(self, size_bytes: int) -> None:

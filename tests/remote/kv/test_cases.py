@@ -104,6 +104,7 @@ def test_a_leaving_node_hands_over_running_requests_and_recent_conversations(tmp
 
         for node in (a, b):
             node.worker.kv.exchange.protect = no_standby
+        b.network.peers.nearest_first = sorted
         earlier, steps = await ask(b, LONG[::-1]), []
         run_pipelines(a, at(b))
 
@@ -119,6 +120,9 @@ def test_a_leaving_node_hands_over_running_requests_and_recent_conversations(tmp
         assert answer.tokens == await expected(model, LONG, ENDLESS)
         assert not answer.stats.retries and answer.stats.recomputed_tokens <= tail_tokens(a)
         assert steps[-2:] == ["others take over the KV cache", "left"]
+        async with a.leave() as progress:  # Whoever has taken the conversation over passes it on.
+            assert [step.text async for step in progress][-1] == "left"
+        await mesh.remove(a)
         again = await ask(c, LONG[::-1])
         assert (again.tokens, again.stats.shared_tokens) == (earlier.tokens, full_blocks(LONG))
 
