@@ -102,8 +102,13 @@ def test_a_mesh_switches_and_frees_the_old_model(tmp_path: Path, models: dict[st
     trio.run(main)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("insecure", [False, True], ids=["secured", "insecure"])
+@pytest.mark.parametrize(
+    "insecure",
+    [
+        pytest.param(False, id="secured", marks=pytest.mark.slow),
+        pytest.param(True, id="insecure", marks=pytest.mark.soak),
+    ],
+)
 def test_a_node_that_was_off_follows_despite_its_service_file(
     tmp_path: Path, models: dict[str, Path], caplog: pytest.LogCaptureFixture, insecure: bool
 ) -> None:
@@ -134,7 +139,7 @@ def test_a_node_that_was_off_follows_despite_its_service_file(
     trio.run(main)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_concurrent_switches_end_on_one_model(tmp_path: Path, models: dict[str, Path]) -> None:
     outcomes = {}
 

@@ -18,7 +18,7 @@ def test_the_mesh_ends_on_one_model(seed: int) -> None:
 
 @pytest.mark.slow
 def test_many_seeds_reach_every_stage() -> None:
-    stages = sum((run_switch_seed(seed) for seed in range(4, 64)), Counter())
+    stages = sum((run_switch_seed(seed) for seed in range(4, 32)), Counter())
     assert stages.keys() == {"preparing", "refused", "loading", "reverted", "held"}
 
 

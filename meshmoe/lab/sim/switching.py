@@ -48,7 +48,7 @@ def _model(name: str, expert_bytes: int) -> ModelRef:
 
 FIRST, SMALL, LARGE = _model("a first", 10), _model("b small", 5), _model("c large", 14)
 HUGE, BROKEN = _model("d huge", 1000), _model("e broken", 5)
-"""`HUGE` fits no mesh. `BROKEN` passes the trial, and then fails to load on the first node."""
+"""`HUGE` fits no mesh. `BROKEN` passes the trial, and the first node fails to load it until it is held."""
 
 
 @dataclass
@@ -184,8 +184,9 @@ class SwitchNode:
             if any(digest in self.world.disks[node].weights for node in self._serving()):
                 self.disk.weights[digest] = set()
             self._later(1.0, self._load)
-        elif self.model == BROKEN and self.name == "n0" and loading is not None:
+        elif self.model == BROKEN and self.name == "n0" and loading is not None and loading.model == BROKEN:
             self.feed(protocol.Failed(loading.id, "it cannot be loaded"))
+            self._later(2.0, self._begin_run)
         else:
             self.loaded = True
             self._announce()
