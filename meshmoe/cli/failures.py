@@ -205,7 +205,8 @@ def prepare() -> None:
         if system.can_poll_streams or sys.stderr is None:
             raw: io.RawIOBase = _StandardError()
         else:  # Python's own stream knows how to write Unicode to a console
-            raw = _UnpolledStream(getattr(sys.stderr.buffer, "raw", sys.stderr.buffer))
+            buffer: Any = sys.stderr.buffer  # with -u, it is the raw stream
+            raw = _UnpolledStream(getattr(buffer, "raw", buffer))
         sys.stderr = io.TextIOWrapper(io.BufferedWriter(raw), encoding, "backslashreplace", line_buffering=True)
 
 

@@ -120,6 +120,7 @@ def test_a_recurrent_model_has_the_same_bits_and_survives_a_kill_on_either_syste
                     linux.send_signal(signal.SIGCONT)
             assert windows.exit_code == -signal.SIGKILL
             assert tokens == whole
+            assert await results(small) == expected
 
     trio.run(main)
 
