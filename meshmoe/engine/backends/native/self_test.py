@@ -61,6 +61,9 @@ _PASSES = (
     # Long contexts have kernels of their own. The CPU copies the GPUs' KV cache instead of prefilling that far.
     *[_Pass("filling the context", (70,), compared=False)] * 3,
     _Pass("prefill behind a long context", (36,)),
+    # Drafts and short prompts run the decode kernels in another mode. This many rows also fill a large GPU, which
+    # selects the thread block sizes of long contexts. Recurrent layers log them, and the next pass replays the log.
+    _Pass("draft verification", (17,)),
     _Pass("decode behind a long context", (1,)),
 )
 
