@@ -13,13 +13,10 @@ recomputed from a snapshot.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS
+from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, BlockLayout
 from meshmoe.native.library import TAKEN_BACK
-
-if TYPE_CHECKING:
-    from meshmoe.engine.kvcache.pool import BlockPool
 
 SNAPSHOT_TOKENS = 256
 """States are snapshotted at multiples of this: the last one in each step, and all multiples of `LASTING_TOKENS`."""
@@ -32,6 +29,44 @@ STATES_MAX = 64
 
 class NoBlocksError(Exception):
     """All blocks are in use."""
+
+
+class StatePool(Protocol):
+    """The part of `meshmoe.engine.kvcache.pool.BlockPool` that a state uses."""
+
+    capacity: int
+    layout: BlockLayout
+
+    @property
+    def available(self) -> int:
+        """The number of blocks that can be allocated."""
+
+    def take(self) -> int:
+        """Allocate a block."""
+
+    def give(self, block: int) -> None:
+        """Release a block."""
+
+    def address(self, block: int) -> int:
+        """Return a block's address."""
+
+    def clear(self, block: int, layers: int) -> None:
+        """Zero some layers of a block."""
+
+    def copy(self, block: int, layers: int) -> int:
+        """Allocate a copy of a block."""
+
+    def knows(self, digest: bytes, layers: int) -> bool:
+        """Return whether a block is published."""
+
+    def share(self, digest: bytes, layers: int) -> int | None:
+        """Take a reference to a published block."""
+
+    def publish(self, block: int, digest: bytes, layers: int) -> None:
+        """Publish a block."""
+
+    def withdraw(self, digest: bytes) -> None:
+        """Free a published block."""
 
 
 class _Snapshot:
@@ -58,7 +93,7 @@ class State:
         layers: The layers that this node computes for the sequence.
     """
 
-    def __init__(self, pool: BlockPool) -> None:
+    def __init__(self, pool: StatePool) -> None:
         self.address = self.firm = 0
         self.layers = ALL_LAYERS
         self._pool = pool
