@@ -47,8 +47,9 @@ def _model(name: str, expert_bytes: int) -> ModelRef:
 
 
 FIRST, SMALL, LARGE = _model("a first", 10), _model("b small", 5), _model("c large", 14)
-HUGE, BROKEN = _model("d huge", 1000), _model("e broken", 5)
-"""`HUGE` fits no mesh. `BROKEN` passes the trial, and the first node fails to load it until it is held."""
+HUGE, BROKEN, FLAKY = _model("d huge", 1000), _model("e broken", 5), _model("f flaky", 5)
+"""`HUGE` fits no mesh. The others pass the trial. Then no node can load `BROKEN`, and the first cannot load `FLAKY`
+until it is held, so that reverting races with holding."""
 
 
 @dataclass
@@ -95,7 +96,7 @@ class SwitchWorld:
         rng, name = self.rng, self.rng.choice(sorted(self.nodes))
         match rng.choices(("use", "crash", "pause", "split", "weather"), (4, 3, 1, 2, 1))[0]:
             case "use":
-                self.use(name, rng.choice((FIRST, SMALL, SMALL, LARGE, LARGE, HUGE, BROKEN)))
+                self.use(name, rng.choice((FIRST, SMALL, SMALL, LARGE, LARGE, HUGE, BROKEN, FLAKY)))
             case "crash":
                 self.nodes[name].process.end()
                 self.clock.after(rng.expovariate(1 / 8), lambda: self.restart(name))
@@ -180,11 +181,12 @@ class SwitchNode:
 
     def _load(self) -> None:
         digest, loading = self.model.digest, self.machine.ledger.loading
+        fails = self.model == BROKEN or (self.model == FLAKY and self.name == "n0")
         if digest not in self.disk.weights:
             if any(digest in self.world.disks[node].weights for node in self._serving()):
                 self.disk.weights[digest] = set()
             self._later(1.0, self._load)
-        elif self.model == BROKEN and self.name == "n0" and loading is not None and loading.model == BROKEN:
+        elif fails and loading is not None and loading.model == self.model:
             self.feed(protocol.Failed(loading.id, "it cannot be loaded"))
             self._later(2.0, self._begin_run)
         else:
@@ -373,9 +375,9 @@ def run_switch_seed(seed: int, machine: type[SwitchMachine] = SwitchMachine) -> 
         node.process.resume()
         world.restart(name)
     before = world.settle().model or FIRST
-    model = world.rng.choice((FIRST, SMALL, LARGE, HUGE))
+    model = world.rng.choice((FIRST, SMALL, LARGE, HUGE, BROKEN))
     world.use(world.rng.choice(sorted(world.nodes)), model)
     after = world.settle().model or FIRST
-    if after != (before if model == HUGE else model):
+    if after != (before if model in (HUGE, BROKEN) else model):
         raise InvariantError(f"after switching from {before.name} to {model.name}, the mesh serves {after.name}")
     return world.stages
