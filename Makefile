@@ -25,6 +25,9 @@ slow: .venv/dev  ## Run the tests that take many seconds each; CI runs them too
 test-windows: .venv/cross-compiler  ## Set up Wine, and test the Windows wheel alone and in a mesh with Linux nodes
 	@.ci/test-windows
 
+test-vulkan: .venv/cross-compiler  ## Test the Vulkan backend on a software renderer, which this installs; CI runs it too
+	@.ci/vulkan $(BIN)/python -m pytest -m vulkan -n 2 --dist load -rs $(DEADLINE) tests/vulkan
+
 lint: .venv/dev  ## Check formatting, style and import layers
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports
 	@git ls-files '*.c' '*.h' | xargs $(BIN)/clang-format --dry-run -Werror
@@ -32,7 +35,7 @@ lint: .venv/dev  ## Check formatting, style and import layers
 types: .venv/dev  ## Check types with mypy in strict mode
 	@$(BIN)/mypy
 
-check: lint types test slow  ## Run everything that CI runs on Linux
+check: lint types test slow test-vulkan test-vulkan  ## Run everything that CI runs on Linux
 
 journeys: .venv/dev  ## List, in order, the source files that a token and a migrating expert pass through
 	@$(BIN)/python -m meshmoe.lab.journeys

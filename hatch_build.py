@@ -1,7 +1,7 @@
 """Compile the C library into a wheel; for an editable installation, into the checkout.
 
 ``MESHMOE_WHEEL`` makes a portable wheel: ``x86_64`` or ``aarch64`` for Linux, ``x86_64-windows`` or ``aarch64-macos``.
-With ``MESHMOE_PROCESSOR``, that wheel holds only one instruction set.
+With ``MESHMOE_PROCESSOR``, that wheel holds only one instruction set, and no kernels for Vulkan.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 ROOT = Path(__file__).parent
 sys.path.insert(0, str(ROOT))
 
-from meshmoe.native.build import (  # noqa: E402 - not installed yet
+# ruff: noqa: E402 - the package is not installed yet
+from meshmoe.native.build import (
     LIBRARIES,
     NativeError,
     build,
@@ -26,6 +27,8 @@ from meshmoe.native.build import (  # noqa: E402 - not installed yet
     split_target,
     usable_kinds,
 )
+from meshmoe.native.gpu import GpuError
+from meshmoe.native.vulkan import api, compiler
 
 
 class LibraryHook(BuildHookInterface):
@@ -34,7 +37,8 @@ class LibraryHook(BuildHookInterface):
     def dependencies(self) -> list[str]:
         """Request ziglang (100 MB) only where no other compiler can do the build."""
         pinned = (ROOT / "constraints.txt").read_text().splitlines()
-        return [line for line in pinned if line.startswith("ziglang==")] if needs_ziglang(_target()) else []
+        is_needed = needs_ziglang(_target()) or _wants_vulkan()
+        return [line for line in pinned if line.startswith("ziglang==")] if is_needed else []
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile for this CPU (editable installs) or for every instruction set of the wheel's architecture."""
@@ -42,10 +46,12 @@ class LibraryHook(BuildHookInterface):
         try:
             if version == "editable":
                 build(usable_kinds()[:1], LIBRARIES, report=_report)
+                _build_vulkan(LIBRARIES)
                 return
             self._output = TemporaryDirectory()
             build(_kinds(target), Path(self._output.name), target, _report)
-        except NativeError as error:
+            _build_vulkan(Path(self._output.name))
+        except (NativeError, GpuError) as error:
             self.app.abort(f"meshmoe: {error}")
         for path in Path(self._output.name).iterdir():
             build_data["force_include"][str(path)] = f"meshmoe/native/library/{path.name}"
@@ -59,6 +65,23 @@ class LibraryHook(BuildHookInterface):
         """Remove the temporary libraries once they are in the wheel."""
         if version != "editable":
             self._output.cleanup()
+
+
+def _wants_vulkan() -> bool:
+    """Return whether to compile the kernels for Vulkan: for a portable wheel, or where a GPU has no other API."""
+    if target := _target():
+        return split_target(target)[1] != "macos" and not os.environ.get("MESHMOE_PROCESSOR")
+    try:
+        adapters = [one for one in api.adapters() if one.kind != "software" and one.properties.vendor != api.NVIDIA]
+    except GpuError:
+        return False
+    return any(not adapter.lacks(compiler.SHARED_BYTES[0]) for adapter in adapters)
+
+
+def _build_vulkan(libraries: Path) -> None:
+    if _wants_vulkan():
+        _report("compiling the GPU kernels for Vulkan; this takes a few minutes, once")
+        compiler.build_common(libraries / compiler.INSTALLED.name)
 
 
 def _kinds(target: str | None) -> tuple[str, ...]:

@@ -31,6 +31,8 @@ from meshmoe.core.system import UserDir, system
 from meshmoe.core.units import format_size
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.gpu import GpuError
+from meshmoe.native.vulkan import api as vulkan_api
+from meshmoe.native.vulkan.device import VulkanGpu, is_worth_using
 from meshmoe.node.cluster.addresses import InterfaceKind, everywhere, local_addresses
 from meshmoe.node.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads
 from meshmoe.node.status import NodeStatus, PeerStatus
@@ -220,23 +222,46 @@ def _cpu() -> Finding:
 
 
 def _gpus() -> Iterator[Finding]:
+    found, none = list[Finding](), None
     try:
         gpus = [CudaGpu()]
         gpus += [CudaGpu(number) for number in range(1, gpus[0].count)]
+        found += map(_gpu, gpus)
     except GpuError as error:
-        yield Finding(_GPU, "ok" if error.no_gpu else "note", f"none: {error}")
-    else:
-        yield from map(_gpu, gpus)
+        none = Finding(_GPU, "ok" if error.no_gpu else "note", f"none: {error}")
+    found += _vulkan_gpus(without_nvidia=any(finding.state == "ok" for finding in found))
+    if none is not None and not found and none.state == "ok":
+        yield Finding(_GPU, "ok", "none: neither CUDA nor Vulkan finds a GPU")
+    elif none is not None and none.state != "ok":
+        yield none
+    yield from found
 
 
-def _gpu(gpu: CudaGpu) -> Finding:
+def _vulkan_gpus(*, without_nvidia: bool) -> Iterator[Finding]:
+    try:
+        adapters = vulkan_api.adapters()
+    except GpuError as error:
+        if not error.no_gpu:
+            yield Finding(_GPU, "note", "Vulkan is not used", str(error))
+        return
+    for adapter in adapters:
+        if adapter.kind == "software" or (without_nvidia and adapter.properties.vendor == vulkan_api.NVIDIA):
+            continue
+        try:
+            yield _gpu(VulkanGpu(adapter))
+        except MeshmoeError as error:
+            yield Finding(_GPU, "note", f"{adapter.name} (Vulkan), not used", str(error))
+
+
+def _gpu(gpu: CudaGpu | VulkanGpu) -> Finding:
     """Check a GPU as a starting node does: compile a kernel, load it, and probe its arithmetic."""
     from meshmoe.native import gpu_probe  # it imports numpy, which only a machine with a GPU should wait for
 
     words = gpu.name
     try:
         words += f", {format_size(gpu.free_bytes())} free of {format_size(gpu.memory_bytes)}"
-        words += f" at {gpu.rate_bytes_per_s() / 1e9:,.0f} GB/s"
+        if isinstance(gpu, CudaGpu):
+            words += f" at {gpu.rate_bytes_per_s() / 1e9:,.0f} GB/s"
         gpu_probe.load_probe(gpu)
         wrong = [] if gpu_probe.is_self_test_off() else gpu_probe.inexact_operations(gpu)
     except GpuError as error:
@@ -245,7 +270,13 @@ def _gpu(gpu: CudaGpu) -> Finding:
         return Finding(_GPU, "note", f"{words}, not used", f"its bits differ from the CPU's in {', '.join(wrong)}")
     if problems := gpu_probe.known_problems(gpu):
         return Finding(_GPU, "note", words, problems[0])
-    if gpu.integrated:
+    if isinstance(gpu, VulkanGpu) and gpu.integrated:
+        words += ", shared with the CPU"
+        if not is_worth_using(gpu.adapter):
+            return Finding(
+                _GPU, "note", words, "it may be slower than the CPU, and is used only with `--device vulkan`"
+            )
+    elif gpu.integrated:
         return Finding(_GPU, "note", f"{words}, shared with the CPU", "it is used only with `--device cuda`")
     advice = f"its self-test is off ({gpu_probe.SELF_TEST_VARIABLE})" if gpu_probe.is_self_test_off() else ""
     return Finding(_GPU, "ok", words, advice)

@@ -175,9 +175,9 @@ Join it, with the token that the first node or `meshmoe token new` prints:
 )
 @click.option(
     "--device",
-    type=click.Choice(["auto", "cpu", "cuda"]),
+    type=click.Choice(["auto", "cpu", "cuda", "vulkan"]),
     default="auto",
-    help="Where to compute. auto uses an NVIDIA GPU if there is one, cpu never does, and cuda requires one.",
+    help="Where to compute. auto uses a GPU if there is one, cpu never does, and cuda or vulkan requires one.",
 )
 @click.option(
     "--drafts",

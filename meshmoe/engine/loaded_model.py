@@ -6,7 +6,7 @@ import contextlib
 import logging
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -33,10 +33,11 @@ from meshmoe.model.mtp import open_mtp
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import Trunk, load_trunk
-from meshmoe.native.cuda import open_gpus
+from meshmoe.native.cuda import CudaGpu, find_compiler, open_gpus
 from meshmoe.native.gpu import Device, GpuError
 from meshmoe.native.library import Kind
 from meshmoe.native.packed_files import SIZE_BYTES_MIN, PackedFiles
+from meshmoe.native.vulkan import device as vulkan
 
 _log = logging.getLogger(__name__)
 
@@ -199,8 +200,8 @@ def load_model(
         dtype: The dtype to compute in; None for the checkpoint's own.
         decode: ``lean`` for the native backend, ``generic`` for the transformers backend, ``auto`` for the native
             backend where it supports the family.
-        device: The GPUs to compute on, ``cuda`` for all of the machine's, ``auto`` for those if there are any, or None
-            for the CPU.
+        device: The GPUs to compute on, ``cuda`` or ``vulkan`` for all of the machine's through that API, ``auto`` for
+            those if there are any, or None for the CPU.
         weights: The precision to which unquantized weights are rounded.
         files: Returns the directory for packed weights of a given precision; None to pack them in RAM.
         mtp: Whether to load the multi-token prediction layer, if there is one.
@@ -309,6 +310,28 @@ def _mtp_model(source: Checkpoint, native: NativeModel, files: PackedFiles | Non
         return None
 
 
+def _open_gpus(device: torch.device | str) -> Sequence[Device]:
+    """Open the GPUs that ``--device`` names. ``auto`` prefers CUDA to Vulkan."""
+    if device == "vulkan":
+        return vulkan.open_gpus(required=True)
+    if device != "auto":
+        return open_gpus(torch.device(device).index)
+    found = list[Device]()
+    try:
+        found = open_gpus(None)
+        if isinstance(found[0], CudaGpu):
+            find_compiler()
+    except GpuError as error:
+        if others := vulkan.instead_of_cuda(error):
+            return others
+        if not found:
+            raise
+    gpus = [gpu for gpu in found if not gpu.integrated]
+    if not gpus:
+        raise GpuError(f"{found[0].name} shares the machine's RAM and is used only with --device cuda")
+    return gpus
+
+
 def _gpus(
     device: Device | list[Device] | torch.device | str | None, native: NativeModel | None
 ) -> tuple[tuple[Device, ...], bool]:
@@ -318,10 +341,7 @@ def _gpus(
     insists = device != "auto"
     try:
         if isinstance(device, str | torch.device):
-            found = open_gpus(None if device == "auto" else torch.device(device).index)
-            gpus = found if insists else [gpu for gpu in found if not gpu.integrated]
-            if not gpus:
-                raise GpuError(f"{found[0].name} shares the machine's RAM and is used only with --device cuda")
+            gpus = _open_gpus(device)
         else:
             gpus = device if isinstance(device, list) else [device]
         if native is None:

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 KERNELS = Path(__file__).parent / "kernels"
 
+PROBE_SOURCE = '#include "probe.h"\n'
+
 PARTS = {
     "LAYER": (
         *("round_all_", "norm_row_", "pack_rows_", "activate_", "copy_words_", "tile_pairs_"),
@@ -52,6 +54,7 @@ _MIXED_KINDS = 32
 """The index, after all weight formats, of the kernels that handle several formats in one launch."""
 
 _OF_KIND = len(QUANTIZED) + len(PLAIN)
+_MIXED_AT = len(GENERAL) + _MIXED_KINDS * _OF_KIND
 
 _ENTER = CFUNCTYPE(c_int, c_void_p)
 _COPY = CFUNCTYPE(c_int, c_uint64, c_uint64, c_size_t, c_void_p)
@@ -73,7 +76,7 @@ FUNCTIONS = {
     "copy": "cuMemcpyDtoDAsync_v2",
     "fill": "cuMemsetD8Async",
 }
-"""The driver's functions as CUDA calls them; HIP's take the same arguments."""
+"""The driver's functions as CUDA calls them."""
 
 MORE_FUNCTIONS = {
     "capture": "cuStreamBeginCapture_v2",
@@ -116,6 +119,10 @@ class GpuError(MeshmoeError):
         return self.code == 2
 
 
+class NoCompilerError(GpuError):
+    """Kernels have to be compiled, and no compiler is installed."""
+
+
 class DriverTable(Structure):
     """Mirrors ``Driver`` in C: the addresses of the driver's functions, their handles, and the device's limits."""
 
@@ -123,7 +130,7 @@ class DriverTable(Structure):
         *((name, c_void_p) for name in ("launch", "send", "fetch", "wait", "allocate", "release", "record", "await_")),
         *((name, c_void_p) for name in ("enter", "pin", "unpin", "copy", "fill", "launch_early")),
         *((name, c_void_p) for name in ("capture", "captured", "make_graph", "repeat", "drop_graph", "drop_recording")),
-        *((name, c_void_p) for name in ("context", "stream", "event")),
+        *((name, c_void_p) for name in ("pinned_address", "context", "stream", "event")),
         ("shared_bytes", c_int64),
         ("multiprocessors", c_int64),
         ("plain_sums", c_int64),
@@ -357,7 +364,7 @@ def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], driver: DriverTable
     quantised = [kind for kind in kinds if kind > Kind.FP8]
     if len(quantised) > 1:
         names = [f"{name}mixed" for name in _FEW_ROWS]
-        yield _Module(len(GENERAL) + _MIXED_KINDS * _OF_KIND, names, mixed_source(quantised))
+        yield _Module(_MIXED_AT, names, mixed_source(quantised))
 
 
 class GpuModel:
@@ -387,7 +394,7 @@ class GpuModel:
         if not self.address:
             raise GpuError(f"{device.name} cannot take the model's trunk (error {error.value})", error.value)
 
-        self._free = finalize(self, _free, self.address, model, self._kernels)
+        self._free = finalize(self, _free, self.address, model, self._kernels, device)
         self._free.atexit = False
         kinds = [kind for kind in Kind if library().meshmoe_gpu_kinds(self.address) >> kind & 1]
         with ThreadPoolExecutor(cores()) as compilers:
@@ -445,9 +452,14 @@ class GpuModel:
 
     def _load(self, module: _Module) -> None:
         """Compile and load a module's kernels, unless they are loaded."""
-        if not self._kernels[module.at]:
+        if self._kernels[module.at]:
+            return
+        try:
             for number, kernel in enumerate(self._device.kernels(module.names, module.source), module.at):
                 self._kernels[number] = kernel
+        except NoCompilerError:
+            if module.at != _MIXED_AT:  # without those, each format takes a launch of its own
+                raise
 
 
 def _free(address: int, *_used: object) -> None:

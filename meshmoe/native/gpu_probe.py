@@ -20,12 +20,11 @@ from numpy.typing import NDArray
 
 from meshmoe.core.files import cache_dir, write_whole
 from meshmoe.native.build import source_files
-from meshmoe.native.gpu import KERNELS, Device, GpuError, GpuMemory
+from meshmoe.native.gpu import KERNELS, PROBE_SOURCE, Device, GpuError, GpuMemory
 from meshmoe.native.reference import fma
 
 SELF_TEST_VARIABLE = "MESHMOE_GPU_SELF_TEST"
 
-_SOURCE = '#include "probe.h"\n'
 _WARP = 32
 _NORMAL, _DENORMAL = 192, 64
 """Operands of each float operation: ordinary ones first, then those with denormal inputs or results."""
@@ -56,7 +55,7 @@ def is_self_test_off() -> bool:
 
 def load_probe(device: Device) -> int:
     """Compile and load the probe's kernel. Raises `GpuError` if the compiler or the driver cannot serve this GPU."""
-    return device.kernels(["probe_"], _SOURCE)[0]
+    return device.kernels(["probe_"], PROBE_SOURCE)[0]
 
 
 def inexact_operations(device: Device) -> list[str]:
@@ -91,7 +90,7 @@ def has_exact_half_sums(device: Device) -> bool:
     of_right = halves[1].reshape(cases, 8, steps, 2, 4, 2).transpose(0, 2, 1, 4, 3, 5)
     fragments = np.concatenate([one.reshape(cases, steps, _WARP, -1) for one in (of_left, of_right)], axis=3)
     found = np.zeros((cases, 8, 4, 2, 2), np.float32)
-    kernel = device.kernels(["probe_halves_"], _SOURCE)[0]
+    kernel = device.kernels(["probe_halves_"], PROBE_SOURCE)[0]
     _launch(device, kernel, [fragments], [found], lambda *addresses: _HalfProbeTable(*addresses, cases, steps))
     expected = (left @ right.transpose(0, 2, 1)).reshape(cases, 2, 8, 4, 2).transpose(0, 2, 3, 1, 4)
     return np.array_equal(found, np.ldexp(expected, -48))

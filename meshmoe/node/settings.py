@@ -48,7 +48,7 @@ class NodeSettings:
         drafts: The mode of speculative decoding.
         weights: The format that unquantized weights are rounded to (`load_model`).
         kv_cache_type: The format that the KV cache is rounded to (`load_model`).
-        device: Where to compute (`load_model`): ``auto``, ``cpu``, ``cuda`` or an opened GPU.
+        device: Where to compute (`load_model`): ``auto``, ``cpu``, ``cuda``, ``vulkan`` or an opened GPU.
         dtype: ``auto`` (the checkpoint's own), ``float32``, ``bfloat16`` or ``float16``.
         socket_path: The local socket.
         http: Host and port of the API; None for the socket alone.

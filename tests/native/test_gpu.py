@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
-import sys
 from collections.abc import Sequence
 from ctypes import POINTER, addressof, byref, c_float, c_int32, cast
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
 
 from meshmoe.lab.emulation.gpu import EmulatedGpu
-from meshmoe.native.build import SOURCES
 from meshmoe.native.cuda import translate
-from meshmoe.native.gpu import GENERAL, KERNELS, PLAIN, QUANTIZED, GpuError, GpuModel, source_of
+from meshmoe.native.gpu import GENERAL, PLAIN, QUANTIZED, GpuError, GpuModel, source_of
 from meshmoe.native.library import ROW, Kind, LayerTable, ModelTable, ThreadPool, WorkspaceTable, library
 from meshmoe.native.matrix import PANEL, pack, plain_matrix
 from tests.native.test_formats import SCHEMES
@@ -60,6 +56,10 @@ def wide(matrix, times):
     "scheme", [name if name in FAST else pytest.param(name, marks=pytest.mark.slow) for name in SCHEMES]
 )
 def test_products_have_the_librarys_bits(scheme, times, gpu):
+    check_products(scheme, times, gpu, ROWS)
+
+
+def check_products(scheme, times, gpu, row_counts):
     """A model without layers: its head is the matrix."""
     stored = wide(SCHEMES[scheme](), times)
     head = pack(stored)
@@ -83,7 +83,7 @@ def test_products_have_the_librarys_bits(scheme, times, gpu):
         return found
 
     with ThreadPool(1) as threads:
-        for rows in ROWS:
+        for rows in row_counts:
             expected = logits(rows, lambda workspace: library().meshmoe_run(byref(model), byref(workspace), 0, 0))
             assert np.abs(expected).max() > 0
             for gpu.driver.multiprocessors in (1, 132)[: 2 if rows < TOKENS else 1]:  # the kernel depends on them
@@ -123,20 +123,3 @@ def test_nothing_is_rounded_as_a_gpu_likes(kind):
     assert all(name in code for name in names_of(kind))
     assert re.search(r"\b(add|fma)(\.rn)?\.f32\b", code)
     assert not re.findall(r"\b\w+[.\w]*\.(?:approx|ftz)[.\w]*", code)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("architecture", "kinds"), [("gfx1030", [Kind.Q4_K]), ("gfx1100", [None, Kind.F16]), ("gfx1201", [Kind.MXFP4])]
-)
-def test_kernels_compile_for_amds_gpus(architecture, kinds, tmp_path):
-    """None has run them."""
-    zig = pytest.importorskip("ziglang")
-    flags = f"-x hip --offload-arch={architecture} --cuda-device-only -nogpuinc -nogpulib -std=c++17 -O1 -w"
-    include = "-I", KERNELS, "-I", SOURCES, "-isystem", Path(zig.__file__).with_name("lib") / "include"
-    for kind in kinds:
-        out = tmp_path / "kernels.s"
-        command = [sys.executable, "-m", "ziglang", "clang", *flags.split(), *include, "-S", "-o", out, "-"]
-        done = subprocess.run(command, input=source_of(kind, Kind.BF16), text=True, capture_output=True)
-        assert not done.returncode, done.stderr[:1000]
-        assert all(f".amdhsa_kernel {name}" in out.read_text() for name in names_of(kind))

@@ -37,6 +37,7 @@ class MacOS(Posix):
     """macOS."""
 
     name = "macOS"
+    vulkan_loaders = ("libvulkan.1.dylib",)
     socket_path_bytes_max = 103  # bsd/sys/un.h: 104 bytes, including the terminating zero
 
     def __init__(self) -> None:

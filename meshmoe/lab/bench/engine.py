@@ -46,7 +46,7 @@ _turns = click.option(
 _json = click.option("--json", "as_json", is_flag=True, help="Print all results as JSON.")
 _device = click.option(
     "--device",
-    type=click.Choice(["auto", "cpu", "cuda"]),
+    type=click.Choice(["auto", "cpu", "cuda", "vulkan"]),
     default="cpu",
     show_default=True,
     help="Where to compute, as in `meshmoe join`.",
@@ -278,6 +278,13 @@ def llama(
     help="Number of repetitions. The median is reported.",
 )
 @_json
+@click.option(
+    "--device",
+    type=click.Choice(["auto", "cuda", "vulkan"]),
+    default="auto",
+    show_default=True,
+    help="The GPU API to measure. auto prefers CUDA.",
+)
 def gpu(
     models: tuple[Path, ...],
     shape: str,
@@ -290,6 +297,7 @@ def gpu(
     turns: int,
     as_json: bool,
     rows: tuple[str, ...] = (),
+    device: str = "auto",
 ) -> None:
     """Check that this machine's GPU matches the CPU bit for bit, and measure its speed.
 
@@ -301,6 +309,8 @@ def gpu(
     from meshmoe.lab.bench.gpu_llama import llama_directory
     from meshmoe.lab.models.random_gguf import GGUF_SHAPES
     from meshmoe.native.cuda import open_gpus
+    from meshmoe.native.gpu import Device, GpuError
+    from meshmoe.native.vulkan import device as vulkan
     from meshmoe.node.settings import auto_threads
 
     chosen = () if families == ("none",) else families or GPU_FAMILIES
@@ -313,7 +323,16 @@ def gpu(
     directory = None if program is None else llama_directory(program)
     only = [parse_row(row) for row in rows]
     trial = GpuTrial(chosen, models, random, layers or 0, threads or auto_threads(), turns, directory, skip, only)
-    report = try_gpus(open_gpus, trial, _progress if as_json else click.echo)
+
+    def open_devices() -> list[Device]:
+        try:
+            return [*vulkan.open_gpus(required=True)] if device == "vulkan" else open_gpus()
+        except GpuError as error:
+            if device == "auto" and (others := vulkan.instead_of_cuda(error)):
+                return [*others]
+            raise
+
+    report = try_gpus(open_devices, trial, _progress if as_json else click.echo)
     if as_json:
         found = {"load": psutil.getloadavg(), "differences": report.differences, "figures": report.figures}
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")

@@ -7,6 +7,7 @@
 #include "warp.h"
 #include "math/numbers.h"
 
+#if !defined(VULKAN)
 /* Round two numbers to float16, to the nearest and with ties to even. */
 INLINE_FN uint32_t pack_halves(float low, float high) {
     uint32_t pair;
@@ -24,6 +25,7 @@ INLINE_FN uint32_t pack_halves(float low, float high) {
 #endif
     return pair;
 }
+#endif
 
 /* Load the quarters of a 16 by 16 tile in shared memory, or of its transpose: top left, top right, bottom left, bottom
  * right. The tile's rows are `pitch` numbers apart and aligned to 16 bytes. */
@@ -52,6 +54,7 @@ template <bool TRANSPOSE> INLINE_FN void load_matrices(uint32_t *r, const uint16
 #endif
 }
 
+#if !defined(VULKAN)
 /* c += a b, for a of 16 by 16 and b of 16 by 8. `a` holds its quarters by columns: top left, bottom left, top right,
  * bottom right. `b0` and `b1` are the left and right half of b's transpose. c[0] and c[1] are of the top half. */
 INLINE_FN void mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
@@ -88,3 +91,4 @@ INLINE_FN void mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
     }
 #endif
 }
+#endif

@@ -13,7 +13,8 @@
  *     products.h            code common to those two, and float weights with few rows
  *     routing.h, top_k.h    the MoE router, and the fast path for a single row's experts
  *     layer.h               norms, activations, and the sum of the experts' outputs
- *     warp.h, platform.h    warp-level helpers, and the differences between CUDA and HIP
+ *     warp.h, platform.h    warp-level helpers, and CUDA's instructions
+ *     platform_vulkan.h     the same primitives for Vulkan
  *
  * The kernels are compiled in parallel parts, and only those that a model needs. To select a part, meshmoe.native.gpu
  * defines its macro before this file, or appends a line QUANTIZED(kind) or PLAIN(kind). */
@@ -21,17 +22,19 @@
 #include "prefill.h"
 #include "top_k.h"
 
-#if defined(__CUDACC__) || defined(__HIP__)
+#if defined(__CUDACC__)
 #define KERNEL_OF(threads, blocks, name, Told, what)                                                                   \
     extern "C" __global__ void __launch_bounds__(threads, blocks) name(const __grid_constant__ Told args) {            \
         what(args);                                                                                                    \
     }
 #define KERNEL(threads, name, Told, what)                                                                              \
     extern "C" __global__ void __launch_bounds__(threads) name(const __grid_constant__ Told args) { what(args); }
-#else /* emulated */
+#elif !defined(VULKAN) /* emulated */
 #define KERNEL_OF(threads, blocks, name, Told, what) KERNEL(threads, name, Told, what)
 #define KERNEL(threads, name, Told, what)                                                                              \
     extern "C" void name(dim3 grid, dim3 block, unsigned smem_bytes, const void *args) {                               \
+        if (block.x > (unsigned)(threads))                                                                             \
+            abort(); /* a real GPU refuses such a launch */                                                            \
         run_grid(grid, block, smem_bytes, [&] { what(*(const Told *)args); });                                         \
     }
 #endif

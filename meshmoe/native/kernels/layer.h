@@ -67,6 +67,16 @@ INLINE_FN const float *stage_floats(const float *from, int n, float *to) {
     cp_async_commit();
     return from ? to : 0;
 }
+/* stage_floats() for the weights that follow a row. Those of a long row stay where they are on GPUs whose shared memory
+ * may be too small for both. */
+INLINE_FN const float *stage_weights(const GpuNorm &of, float *x) {
+#if __CUDA_ARCH__ < 800
+    if (of.stride > COMPACT_ROW_FLOATS) {
+        return of.weight;
+    }
+#endif
+    return stage_floats(of.weight, of.n, x + of.stride);
+}
 /* Load a row into x, adding `of.sum` to it if there is one. */
 INLINE_FN void load_row(const GpuNorm &of, int row, float *x, bool keep) {
     const float *from = of.x + (of.from ? of.from[row] : row) * of.stride;
@@ -133,7 +143,7 @@ INLINE_FN void store_normed(const GpuNorm &to, int row, const float *x) {
 INLINE_FN void norm_row(const GpuNorm &to) {
     DYNAMIC_SMEM(smem);
     float *x = (float *)(void *)smem;
-    const float *weight = stage_floats(to.weight, to.n, x + to.stride);
+    const float *weight = stage_weights(to, x);
     grid_dependency_wait();
     launch_dependents();
     load_row(to, (int)blockIdx.x, x, true);
@@ -252,7 +262,7 @@ INLINE_FN void join_row(GpuJoin j) {
     const bool normed = j.experts_norm || j.out_norm; /* whether the layer's output has its own norms */
     float *x = (float *)(void *)smem;
     float *dense = x + 2 * to.stride;
-    const float *weight = stage_floats(to.weight, n, x + to.stride);
+    const float *weight = stage_weights(to, x);
     grid_dependency_wait();
     launch_dependents();
     const float gate = j.share ? j.share[row * PANEL] : 0.f;

@@ -167,126 +167,7 @@ static __device__ __forceinline__ void mma_s8_from(int32_t from, int32_t *c, con
 #endif
 }
 #define DYNAMIC_SMEM(name) extern __shared__ __align__(128) uint8_t name[]
-#elif defined(__HIP__)
-/* AMD, compiled by hiprtc or clang. Only compiler builtins are used, not the HIP headers. */
-#include <stdint.h>
-#include <string.h>
-#define __global__ __attribute__((global))
-#define __device__ __attribute__((device))
-#define __host__ __attribute__((host))
-#define __shared__ __attribute__((shared))
-#define __constant__ __attribute__((constant))
-#define __forceinline__ inline __attribute__((always_inline))
-#define __align__(n) __attribute__((aligned(n)))
-#define __launch_bounds__(n, ...) __attribute__((amdgpu_flat_work_group_size(1, n)))
-#define __grid_constant__
-#define memcpy __builtin_memcpy
-#define WORK(what) static __device__ __forceinline__ what
-struct Triple {
-    unsigned x, y, z;
-};
-struct float2 {
-    float x;
-    float y;
-};
-struct uint2 {
-    uint32_t x;
-    uint32_t y;
-};
-struct __align__(16) float4 {
-    float x;
-    float y;
-    float z;
-    float w;
-};
-struct __align__(16) uint4 {
-    uint32_t x;
-    uint32_t y;
-    uint32_t z;
-    uint32_t w;
-};
-WORK(float2) make_float2(float x, float y) { return {x, y}; }
-#define threadIdx                                                                                                      \
-    (Triple{__builtin_amdgcn_workitem_id_x(), __builtin_amdgcn_workitem_id_y(), __builtin_amdgcn_workitem_id_z()})
-#define blockIdx                                                                                                       \
-    (Triple{__builtin_amdgcn_workgroup_id_x(), __builtin_amdgcn_workgroup_id_y(), __builtin_amdgcn_workgroup_id_z()})
-#define blockDim                                                                                                       \
-    (Triple{__builtin_amdgcn_workgroup_size_x(), __builtin_amdgcn_workgroup_size_y(),                                  \
-            __builtin_amdgcn_workgroup_size_z()})
-#define gridDim                                                                                                        \
-    (*(const __attribute__((address_space(4))) Triple *)__builtin_amdgcn_implicitarg_ptr()) /* since code object 5 */
-WORK(void) __syncthreads() {
-    __builtin_amdgcn_fence(__ATOMIC_RELEASE, "workgroup");
-    __builtin_amdgcn_s_barrier();
-    __builtin_amdgcn_fence(__ATOMIC_ACQUIRE, "workgroup");
-}
-WORK(void) __threadfence() { __builtin_amdgcn_fence(__ATOMIC_SEQ_CST, "agent"); }
-WORK(void) __syncwarp() {
-    __builtin_amdgcn_fence(__ATOMIC_RELEASE, "wavefront");
-    __builtin_amdgcn_wave_barrier();
-    __builtin_amdgcn_fence(__ATOMIC_ACQUIRE, "wavefront");
-}
-/* Warps have 32 threads, as on RDNA. */
-WORK(uint32_t) shuffled(uint32_t v, int from) { return (uint32_t)__builtin_amdgcn_ds_bpermute(4 * from, (int)v); }
-template <class T> WORK(T) __shfl_xor_sync(unsigned, T v, int with) {
-    return __builtin_bit_cast(
-        T, shuffled(__builtin_bit_cast(uint32_t, v), (int)(__builtin_amdgcn_mbcnt_lo(~0u, 0) ^ with)));
-}
-WORK(uint32_t) __ballot_sync(unsigned, bool yes) { return __builtin_amdgcn_ballot_w32(yes); }
-WORK(int) atomicAdd(int32_t *to, int32_t n) { return __atomic_fetch_add(to, n, __ATOMIC_RELAXED); }
-WORK(float) __fadd_rn(float a, float b) { return a + b; }
-WORK(float) __fsub_rn(float a, float b) { return a - b; }
-WORK(float) __fmul_rn(float a, float b) { return a * b; }
-WORK(float) __fmaf_rn(float a, float b, float c) { return __builtin_fmaf(a, b, c); }
-WORK(float) fabsf(float a) { return __builtin_fabsf(a); }
-WORK(float) fmaxf(float a, float b) { return __builtin_fmaxf(a, b); }
-WORK(float) fminf(float a, float b) { return __builtin_fminf(a, b); }
-WORK(float) sqrtf(float a) { return __builtin_sqrtf(a); }
-WORK(int) __dp4a(int a, int b, int c) {
-#if defined(__gfx1100__) || defined(__gfx1101__) || defined(__gfx1102__) || defined(__gfx1151__) ||                    \
-    defined(__gfx1200__) || defined(__gfx1201__)
-    return __builtin_amdgcn_sudot4(true, a, true, b, c, false);
-#else
-    return __builtin_amdgcn_sdot4(a, b, c, false);
-#endif
-}
-WORK(float) half_to_float(uint16_t h) { return (float)__builtin_bit_cast(_Float16, h); }
-WORK(uint32_t) choose_bytes(uint32_t low, uint32_t high, uint32_t at) { return __builtin_amdgcn_perm(high, low, at); }
-WORK(uint32_t) spread_signs(uint32_t a) { return (a >> 7 & 0x01010101u) * 255u; }
-WORK(void) cp_async(void *to, const void *from) { *(uint4 *)to = *(const uint4 *)from; }
-typedef uint8_t *SmemPointer;
-WORK(SmemPointer) smem_pointer(void *p) { return (SmemPointer)p; }
-WORK(void) cp_async_to(SmemPointer to, const void *from) { *(uint4 *)to = *(const uint4 *)from; }
-WORK(void) cp_async_word_to(SmemPointer to, const void *from) { *(uint32_t *)to = *(const uint32_t *)from; }
-WORK(void) cp_async_commit(void) {}
-template <int LEFT> WORK(void) cp_async_wait(void) {}
-WORK(void) launch_dependents(void) {}
-WORK(void) grid_dependency_wait(void) {}
-template <bool PLAIN>
-WORK(void)
-mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) { /* without the matrix cores */
-    const int lane = (int)__builtin_amdgcn_mbcnt_lo(~0u, 0);
-    const int g = lane / 4 * 4;
-    const int t = lane % 4;
-    for (int k = 0; k < 8; k++) {
-        for (int i = 0; i < 4; i++) {
-            const uint32_t w = shuffled(a[2 * (k / 4) + i / 2], g + k % 4);
-            const uint32_t x = shuffled(b[k / 4], 4 * (2 * t + i % 2) + k % 4);
-            c[i] = __dp4a((int)(PLAIN ? w ^ 0x80808080u : w), (int)x, c[i]);
-            if (PLAIN) {
-                c[i] += 128 * __dp4a(0x01010101, (int)x, 0);
-            }
-        }
-    }
-}
-template <bool PLAIN> WORK(void) mma_s8_from(int32_t from, int32_t *c, const uint32_t *a, const uint32_t *b) {
-    for (int i = 0; i < 4; i++) {
-        c[i] = from;
-    }
-    mma_s8<PLAIN>(c, a, b);
-}
-#define DYNAMIC_SMEM(name) extern __shared__ __align__(128) uint8_t name[]
-#endif /* otherwise meshmoe/lab/emulation/gpu.h provides all of this */
+#endif /* otherwise platform_vulkan.h or meshmoe/lab/emulation/gpu.h provides all of this */
 
 #if !defined(__CUDACC__)
 static HERE_IN void cp_async_streaming(SmemPointer to, int offset, const void *from) { cp_async_to(to + offset, from); }
@@ -301,7 +182,7 @@ static HERE_IN uint4 load_volatile(const void *p) {
  * code. */
 #if defined(__CUDACC__)
 static HERE_IN int uniform(int x) { return __shfl_sync(0xffffffffu, x, 0); }
-#else
+#elif !defined(VULKAN)
 static HERE_IN int uniform(int x) { return x; }
 #endif
 

@@ -52,20 +52,33 @@ INLINE_FN Bytes less(int zero, Bytes a) { /* codes minus `zero`, as signed bytes
 
 /* A tile's sums are staged in shared memory, [row][260], so that whole rows are stored with coalesced writes. */
 enum { OUTPUT_STRIDE = PREFILL_PANELS * PANEL + 4, INNER_STRIDE = PREFILL_PANELS / 2 * PANEL + 4 };
-INLINE_FN void store_rows(const Job &job, const float *out) {
+/* The compact form of the kernel, for GPUs with little shared memory, has one stage and stores half a tile at a time.
+ * Those GPUs have no asynchronous copies that further stages could hide. It is unrolled less, or AMD's registers spill. */
+INLINE_FN bool is_compact(const GpuProducts &p) {
+#if __CUDA_ARCH__ >= 800
+    return false;
+#elif defined(VULKAN)
+    return true;
+#else
+    return p.stages == 1;
+#endif
+}
+INLINE_FN int staged_rows(const GpuProducts &p) { return is_compact(p) ? PREFILL_ROWS / 2 : PREFILL_ROWS; }
+/* Store rows [begin, end) of the tile. */
+INLINE_FN void store_rows(const Job &job, const float *out, int begin, int end) {
     const int side = (int)threadIdx.x % 32;
     const int first = (int)blockIdx.x * PREFILL_PANELS * PANEL + side * 4;
     const int all = (job.m.outputs + PANEL - 1) / PANEL * PANEL;
     const bool more = job.m.factor != 1.f || job.m.bias;
 #pragma unroll 4
-    for (int r = (int)threadIdx.x / 32; r < job.rows; r += (int)blockDim.x / 32) {
+    for (int r = begin + (int)threadIdx.x / 32; r < end; r += (int)blockDim.x / 32) {
         float *to = job.y + (job.to ? job.to[r] : r) * job.y_stride + first;
         UNROLL
         for (int i = 0; i < PREFILL_PANELS * PANEL; i += 128) {
             if (first + i >= all) {
                 continue;
             }
-            float4 four = load_four(out + r * OUTPUT_STRIDE + side * 4 + i);
+            float4 four = load_four(out + (r - begin) * OUTPUT_STRIDE + side * 4 + i);
             if (more) {
                 four = float4{
                     scale_and_add_bias(job, first + i, four.x), scale_and_add_bias(job, first + i + 1, four.y),
@@ -77,17 +90,17 @@ INLINE_FN void store_rows(const Job &job, const float *out) {
 }
 /* Apply the activation to the up and gate sums, each [row][132], and pack the resulting 128 elements per row as the
  * input of the down projection. */
-INLINE_FN void store_activated(const GpuProducts &of, const Job &job, float *out) {
+INLINE_FN void store_activated(const GpuProducts &of, const Job &job, float *out, int begin) {
     const int thread = (int)threadIdx.x;
-    const int r = thread % PREFILL_ROWS;
-    const int b = thread / PREFILL_ROWS;
+    const int r = begin + thread % staged_rows(of);
+    const int b = thread / staged_rows(of);
     const int first = (int)blockIdx.x * PREFILL_PANELS / 2 * PANEL + b * BLOCK;
     if (b >= PREFILL_PANELS / 2 * PANEL / BLOCK || r >= job.rows || first >= job.m.outputs) {
         return;
     }
     const Job gate = take_job(of, GATE);
-    out += r * INNER_STRIDE + b * BLOCK;
-    float *gates = out + PREFILL_ROWS * INNER_STRIDE;
+    out += (r - begin) * INNER_STRIDE + b * BLOCK;
+    float *gates = out + staged_rows(of) * INNER_STRIDE;
     float max_abs = 0;
 #pragma unroll 1
     for (int i = 0; i < BLOCK; i += 4) {
@@ -129,6 +142,18 @@ INLINE_FN void store_activated(const GpuProducts &of, const Job &job, float *out
     *(float *)(void *)(to + packed_scale(r)) = block.scale;
     if (of.inner_bytes > PREFILL_ROWS * 36) {
         *(float *)(void *)(to + PREFILL_ROWS * 4 + packed_scale(r)) = block.scaled_sum;
+    }
+}
+
+/* Store the staged rows, the first of which is row `begin` of the tile. */
+INLINE_FN void store_staged(const GpuProducts &p, int which, int begin) {
+    DYNAMIC_SMEM(smem);
+    const Job job = take_job(p, which); /* recomputed, to save registers during the main loop */
+    if (p.inner) {
+        store_activated(p, job, (float *)(void *)smem, begin);
+    } else {
+        const int end = is_compact(p) ? min_int(job.rows, begin + staged_rows(p)) : job.rows;
+        store_rows(job, (const float *)(const void *)smem, begin, end);
     }
 }
 
@@ -192,7 +217,6 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
     typedef Run<KIND, PREFILL_BLOCKS> Weights;
     enum {
         P = PREFILL_PANELS / 8,
-        STAGES = prefill_stages(KIND),
         STAGE = prefill_stage_bytes(KIND),
         UNIT = packed_bytes(KIND),
         INPUTS_AT = PREFILL_PANELS * Weights::BYTES
@@ -209,12 +233,13 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
         const int own = of.inner ? (int)blockIdx.x * 8 + warp : ((int)blockIdx.x * 8 + warp) * P + p;
         panels[p] = take_job(of, of.inner ? p : which).m.panels + min_int(own, (m.outputs - 1) / PANEL) * m.panel_bytes;
     }
+    const int stages = is_compact(of) ? 1 : prefill_stages(KIND);
     float sum[P][T][4] = {};
     NO_UNROLL
-    for (int next = 0, stage = 0; next < blocks + (STAGES - 1) * PREFILL_BLOCKS; next += PREFILL_BLOCKS) {
-        const int begin = next - (STAGES - 1) * PREFILL_BLOCKS;
+    for (int next = 0, stage = 0; next < blocks + (stages - 1) * PREFILL_BLOCKS; next += PREFILL_BLOCKS) {
+        const int begin = next - (stages - 1) * PREFILL_BLOCKS;
         if (begin >= 0) {
-            cp_async_wait<STAGES - 2>();
+            cp_async_wait<prefill_stages(KIND) - 2>();
             __syncthreads();
         }
         uint8_t *empty = smem + stage * STAGE;
@@ -231,12 +256,16 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
             }
         }
         cp_async_commit();
-        stage = stage + 1 == STAGES ? 0 : stage + 1;
+        if (is_compact(of)) {
+            cp_async_wait<0>();
+            __syncthreads();
+        }
+        stage = stage + 1 == stages ? 0 : stage + 1;
         const uint8_t *full = smem + stage * STAGE;
         auto add = [&](int b) {
             add_prefill_block<KIND, P, T>(full + warp * P * Weights::BYTES, b, full + INPUTS_AT + b * UNIT, sum);
         };
-        if (begin >= 0 && begin + PREFILL_BLOCKS <= blocks && scales_per_block(KIND) == 1) {
+        if (begin >= 0 && begin + PREFILL_BLOCKS <= blocks && scales_per_block(KIND) == 1 && !is_compact(of)) {
             UNROLL
             for (int b = 0; b < PREFILL_BLOCKS; b++) {
                 add(b);
@@ -248,14 +277,19 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
             }
         }
     }
-    __syncthreads();
     float *out = (float *)(void *)smem + warp_lane() / 4 * 2;
+    __syncthreads();
     UNROLL
-    for (int p = 0; p < P; p++) {
+    for (int i = 0; i < 2 * T; i++) {
+        if (is_compact(of) && i == 8) {
+            __syncthreads();
+            store_staged(of, which, 0);
+            __syncthreads();
+        }
         UNROLL
-        for (int i = 0; i < 2 * T; i++) {
-            const int r = i / 2 * 8 + thread % 4 * 2 + i % 2;
-            const int at = of.inner ? (p * PREFILL_ROWS + r) * INNER_STRIDE + warp * PANEL
+        for (int p = 0; p < P; p++) {
+            const int r = i / 2 * 8 % staged_rows(of) + thread % 4 * 2 + i % 2;
+            const int at = of.inner ? (p * staged_rows(of) + r) * INNER_STRIDE + warp * PANEL
                                     : r * OUTPUT_STRIDE + (warp * P + p) * PANEL;
             *(float2 *)(void *)(out + at) = make_float2(sum[p][i / 2][i % 2], sum[p][i / 2][2 + i % 2]);
         }
@@ -265,7 +299,6 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
 /* A thread block takes a tile of rows (y) and 16 panels (x) of a matrix (z), or 8 panels each of UP and GATE. */
 template <int KIND> INLINE_FN void multiply_prefill(const GpuProducts &p) {
     if constexpr (has_prefill_kernel(KIND)) {
-        DYNAMIC_SMEM(smem);
         grid_dependency_wait();
         launch_dependents();
         const int which = matrix_of_block(p);
@@ -280,12 +313,7 @@ template <int KIND> INLINE_FN void multiply_prefill(const GpuProducts &p) {
         } else {
             multiply_prefill_tile<KIND, 2>(p, which);
         }
-        const Job job = take_job(p, which); /* recomputed, to save registers during the main loop */
-        if (p.inner) {
-            store_activated(p, job, (float *)(void *)smem);
-        } else {
-            store_rows(job, (const float *)(const void *)smem);
-        }
+        store_staged(p, which, rows > staged_rows(p) && is_compact(p) ? staged_rows(p) : 0);
     }
 }
 

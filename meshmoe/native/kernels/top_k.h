@@ -34,6 +34,9 @@ INLINE_FN int find_ranked(const float *scores, int count, int rank) {
 
 /* Multiply the row by its expert of rank blockIdx.y: either UP and GATE, or DOWN. */
 template <int KIND> INLINE_FN void matmul_top_k(const GpuProducts &p) {
+#if defined(VULKAN)
+    return; /* launched only where kernels overlap */
+#endif
     DYNAMIC_SMEM(smem);
     const GpuTopK &top = p.top_k;
     const int which = matrix_of_warp(p);

@@ -20,6 +20,7 @@ from meshmoe.core.errors import CapacityError, MeshmoeError
 from meshmoe.core.units import format_size
 from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.backends.native.gpu import added_capacity_bytes
 from meshmoe.engine.engine import Engine, EngineLimits, gpu_shares, open_engine
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
@@ -243,7 +244,7 @@ def make_pool(
         capacity_bytes = auto_capacity_bytes(trunk_bytes + (settings.local_memory_bytes or 0))
         if maps and model.gpus:
             with contextlib.suppress(GpuError):  # the engine will then run without the GPU, or stop the node
-                capacity_bytes += gpu_shares(model, limits).expert_bytes
+                capacity_bytes = max(0, capacity_bytes + added_capacity_bytes(gpu_shares(model, limits), trunk_bytes))
     if capacity_bytes < min(sizes):
         raise CapacityError(
             f"capacity {format_size(capacity_bytes)} is too small for one "

@@ -124,14 +124,23 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
     rooms = [_free_bytes(device) for device in devices]
     largest = sorted(range(len(devices)), key=lambda at: -rooms[at])
     trunk_bytes, room_bytes = sum(sizes.trunk) + sizes.head, 0
+    # Vulkan drivers limit one allocation to a few gigabytes, and the KV cache is one.
+    allocation_bytes = min(getattr(device, "allocation_bytes_max", 1 << 62) for device in devices)
     for count in range(1, min(len(devices), len(sizes.trunk)) + 1):
         chosen = sorted(largest[:count])
         left_bytes = sum(rooms[at] for at in chosen) - trunk_bytes
         share_bytes = int(min(KV_SHARE * left_bytes, KV_SHARE * memory().total_bytes))
-        room_bytes = min(kv_most_bytes, max(KV_BYTES_MIN, share_bytes)) if kv_bytes is None else kv_bytes
+        room_bytes = (
+            min(kv_most_bytes, allocation_bytes, max(KV_BYTES_MIN, share_bytes)) if kv_bytes is None else kv_bytes
+        )
         if left_bytes >= room_bytes + sum(sizes.experts):
             break
     some = [devices[at] for at in chosen]
+    if room_bytes > allocation_bytes * len(some):
+        raise GpuError(
+            f"the driver of {names_of(some)} limits the KV cache to {format_size(allocation_bytes)} per GPU: "
+            "give less with --kv-cache"
+        )
     kept = [room_bytes * own // max(1, sum(sizes.kept)) for own in sizes.kept]
     fixed = [trunk + own for trunk, own in zip(sizes.trunk, kept, strict=True)]
     fixed[-1] += sizes.head
@@ -148,6 +157,18 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
         )
     gpus = tuple(GpuShare(*one) for one in zip(some, parts, left, strict=True))
     return GpuShares(room_bytes, sum(left), gpus)
+
+
+def added_capacity_bytes(shares: GpuShares, trunk_bytes: int) -> int:
+    """Return how many more bytes of experts fit on a machine with these GPUs than in its RAM alone.
+
+    Memory that a GPU shares with the CPU counts only once. The trunk's copy and the KV cache take part of it, so the
+    result can be negative.
+    """
+    if not any(share.device.integrated for share in shares.gpus):
+        return shares.expert_bytes
+    own_bytes: int = sum(getattr(share.device, "own_memory_bytes", 0) for share in shares.gpus)
+    return min(shares.expert_bytes, own_bytes - trunk_bytes - shares.kv_bytes)
 
 
 def _free_bytes(device: Device) -> int:
@@ -205,7 +226,8 @@ class MultiGpuMemory:
         for _, device, size_bytes in parts:
             with blame(device):
                 self._parts.append((GpuMemory(device, blocks * size_bytes), size_bytes))
-        self.address = self._parts[0][0].address  # a nominal base, which each GPU maps to its own part
+        # A nominal base, which each GPU maps to its own part. Block tables are signed, and AMD's addresses are high.
+        self.address = self._parts[0][0].address % (1 << 62)
         begin = 0
         for (gpu, _, size_bytes), (there, _) in zip(parts, self._parts, strict=True):
             to = (there.address - begin) % (1 << 64)  # offsets within a block count from its beginning

@@ -32,6 +32,9 @@ CONSTEXPR_FN int matmul_stage_bytes(int kind, int rows) {
     return MATMUL_WARPS * run_bytes(kind, RUN_BLOCKS) + rows * RUN_ROW_BYTES;
 }
 
+/* With no more shared memory than this, prefill and the norms of long rows take compact forms. */
+enum { COMPACT_SHARED_BYTES = 64 << 10, COMPACT_ROW_FLOATS = 4096 };
+
 /* For kernels/prefill.h. */
 enum { PREFILL_PANELS = 16, PREFILL_ROWS = 64, PREFILL_BLOCKS = 4 };
 CONSTEXPR_FN int has_prefill_kernel(int kind) { return !is_float(kind) && terms_per_block(kind) <= 2; }

@@ -9,6 +9,7 @@
  *     layer.h     launches the router, the experts and their sum
  *     experts.h   stores experts in GPU memory
  *     offload.h   computes the experts that are only in host memory
+ *     vulkan.h    the driver interface on Vulkan; CUDA's own functions fit it as they are
  *
  * Between calls, a batch's activations are all in host memory. Batches can therefore take turns, and the CPU can take
  * over any part of the work with bit-identical results. Experts that do not fit on the GPU run on the CPU,

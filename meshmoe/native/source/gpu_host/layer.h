@@ -255,7 +255,7 @@ static void feed_dense_gpu(Gpu *c, const Layer *t, int rows) {
 }
 static void launch_join(Gpu *c, const GpuJoin *join, int rows) {
     launch_kernel(c, JOIN, rows, 1, 1, row_threads(c->model->hidden, rows),
-                  4 * (join->experts_norm ? 3 : 2) * join->to.stride, join);
+                  join->experts_norm ? 12 * join->to.stride : norm_smem(c, &join->to), join);
 }
 /* Compute what a layer's own embeddings add to IN_X, before its norm, into DENSE: see blocks/embeddings.h. */
 static void per_layer_gpu(Gpu *c, int at, int rows) {

@@ -4,7 +4,7 @@
 #include "attention/mixers.h"
 #include <time.h>
 
-/* The vendor's driver functions, which have the same signatures in CUDA and HIP. They return 0 on success. */
+/* The driver's functions, with CUDA's signatures; vulkan.h implements them on Vulkan. They return 0 on success. */
 typedef struct {
     int (*launch)(void *, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, void *, void **,
                   void **);
@@ -29,6 +29,8 @@ typedef struct {
     int (*repeat)(void *, void *);
     int (*drop_graph)(void *);
     int (*drop_recording)(void *);
+    /* The address by which kernels reach pinned memory. Null if that is the host's own address. */
+    void *(*pinned_address)(const void *, void *);
     void *context;
     void *stream;
     void *event;
@@ -561,6 +563,9 @@ static uint8_t *pinned(Gpu *c, int use, int64_t bytes) {
     c->error = c->error ? c->error : error;
     return c->staged[use];
 }
+static void *pinned_for_kernels(const Gpu *c, const void *at) {
+    return c->driver.pinned_address ? c->driver.pinned_address(at, c->driver.stream) : (void *)at;
+}
 static int divide_up(int a, int b) { return (a + b - 1) / b; }
 /* Copy to or from pinned memory: large copies through the driver, and small ones in a single kernel. */
 static void transfer(Gpu *c, int to_gpu, GpuCopies copies) {
@@ -574,6 +579,11 @@ static void transfer(Gpu *c, int to_gpu, GpuCopies copies) {
                     : c->driver.fetch(copies.of[i].to, (uint64_t)(uintptr_t)copies.of[i].from, bytes,
                                       c->driver.stream));
             copies.of[i].bytes = 0;
+        }
+        if (to_gpu) {
+            copies.of[i].from = pinned_for_kernels(c, copies.of[i].from);
+        } else {
+            copies.of[i].to = pinned_for_kernels(c, copies.of[i].to);
         }
         update_max(&most, copies.of[i].bytes);
     }

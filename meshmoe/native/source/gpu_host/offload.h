@@ -139,7 +139,9 @@ static void send_outputs(Gpu *c, const Workspace *b, const int32_t *chosen, cons
             places[n++] = i;
         }
     }
-    launch_kernel(c, SCATTER, count, 1, 1, 512, 0, &(GpuScatter){outputs, places, AT(float, OUTPUTS), stride});
+    const GpuScatter scatter = {pinned_for_kernels(c, outputs), pinned_for_kernels(c, places), AT(float, OUTPUTS),
+                                stride};
+    launch_kernel(c, SCATTER, count, 1, 1, 512, 0, &scatter);
 }
 /* Compute a layer's experts that are not on the GPU, while the GPU computes its own. The routing and the experts' input
  * arrive in `back`. Returns whether some experts are not on this node at all. */

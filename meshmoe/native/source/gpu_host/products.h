@@ -10,10 +10,12 @@ static int64_t smem_share(const Gpu *c, int64_t blocks, int most) {
     const int64_t each = (blocks + c->driver.multiprocessors - 1) / c->driver.multiprocessors;
     return (c->driver.shared_bytes + 1024) / (each < most ? each : most) - 1024;
 }
-static int64_t prefill_smem(int kind) {
-    const int outputs_bytes = 4 * PREFILL_ROWS * (PREFILL_PANELS * PANEL + 8);
-    return greater_of(prefill_stages(kind) * prefill_stage_bytes(kind), outputs_bytes);
+/* Return the shared memory that multiply_prefill() needs, in its full form or in the compact one. */
+static int64_t prefill_smem(int kind, int compact) {
+    const int outputs_bytes = 4 * PREFILL_ROWS / (compact ? 2 : 1) * (PREFILL_PANELS * PANEL + 8);
+    return greater_of((compact ? 1 : prefill_stages(kind)) * prefill_stage_bytes(kind), outputs_bytes);
 }
+static int has_little_smem(const Gpu *c) { return c->driver.shared_bytes <= COMPACT_SHARED_BYTES; }
 
 /* Return the rows per tile, which also selects the kernel, for matrices like `m` with `rows` rows each and `panels`
  * panels in total. */
@@ -22,7 +24,8 @@ static int tile_rows(const Gpu *c, const Matrix *m, int rows, int64_t panels) {
     if (is_float(m->kind)) {
         return rows == 1 ? 1 : rows > FEW_ROWS && m->kind != FP8 && m->inputs % 4 == 0 ? 32 : 16;
     }
-    if (rows > 16 && has_prefill_kernel(m->kind) && prefill_smem(m->kind) <= c->driver.shared_bytes &&
+    if (rows > 16 && has_prefill_kernel(m->kind) &&
+        prefill_smem(m->kind, has_little_smem(c)) <= c->driver.shared_bytes &&
         2 * panels * divide_up(rows, PREFILL_ROWS) >= PREFILL_PANELS * multiprocessors) {
         return PREFILL_ROWS;
     }
@@ -106,8 +109,9 @@ static void launch_prefill(Gpu *c, GpuProducts *all, int count, int widest) {
             of[i].packed = i && of[i].q8 == of[i - 1].q8 ? of[i - 1].packed : pack_gpu(c, PACKED + i, all, of + i);
         }
     }
+    all->stages = has_little_smem(c) ? 1 : prefill_stages(of->m.kind);
     launch_kernel(c, kernel_for(of, count, TILES_PREFILL), divide_up(widest, PREFILL_PANELS / (all->inner ? 2 : 1)),
-                  all->tiles.count, all->inner ? 1 : count, 256, prefill_smem(of->m.kind), all);
+                  all->tiles.count, all->inner ? 1 : count, 256, prefill_smem(of->m.kind, has_little_smem(c)), all);
 }
 static void launch_plain(Gpu *c, const GpuProducts *all, int count, int widest) {
     const GpuProduct *of = all->of + all->first;
@@ -174,14 +178,14 @@ static GpuProduct with_inputs(Gpu *c, GpuProduct of, int i, int rows) {
     return of;
 }
 /* Multiply the same rows by several matrices. Each weight format takes one launch, except that with few rows all
- * quantized formats share one. */
+ * quantized formats share one, if that kernel is loaded. */
 static void multiply_gpu(Gpu *c, const GpuProduct *of, int count, int rows) {
+    const int mixes = rows <= FEW_ROWS && c->kernels[GENERAL + MIXED_KINDS * OF_KIND];
     for (int kind = 0; kind <= MIXED_KINDS; kind++) {
         GpuProducts all;
         int n = 0;
         for (int i = 0; i < count; i++) {
-            if (!of[i].m.outputs ||
-                kind != (rows <= FEW_ROWS && !is_float(of[i].m.kind) ? MIXED_KINDS : of[i].m.kind)) {
+            if (!of[i].m.outputs || kind != (mixes && !is_float(of[i].m.kind) ? MIXED_KINDS : of[i].m.kind)) {
                 continue;
             }
             if (!n) {
@@ -216,8 +220,12 @@ static void multiply_heads_gpu(Gpu *c, const Matrix *m, int heads, const float *
 /* A thread handles four elements of a row. With many rows, blocks are smaller so that several fit on a
  * multiprocessor. */
 static int row_threads(int n, int rows) { return least_of_two(divide_up(n, 128) * 32, rows > FEW_ROWS ? 256 : 768); }
+/* Return the shared memory for a row and, unless stage_weights() leaves them out, its weights. */
+static int64_t norm_smem(const Gpu *c, const GpuNorm *norm) {
+    return (has_little_smem(c) && norm->stride > COMPACT_ROW_FLOATS ? 4 : 8) * norm->stride;
+}
 static void launch_norm(Gpu *c, const GpuNorm *norm, int rows) {
-    launch_kernel(c, NORM, rows, 1, 1, row_threads(norm->n, rows), 8 * norm->stride, norm);
+    launch_kernel(c, NORM, rows, 1, 1, row_threads(norm->n, rows), norm_smem(c, norm), norm);
 }
 static GpuNorm norm_of(Gpu *c, const float *weight, const float *bias, int dtype) {
     const Model *m = c->model;

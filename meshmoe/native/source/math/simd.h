@@ -9,7 +9,7 @@
 #include <stdint.h>
 #include <string.h>
 
-#if defined(__CUDACC__) || defined(__HIP__) || defined(GPU)
+#if defined(__CUDACC__) || defined(GPU)
 #define ON_GPU
 #define INLINE_FN static __device__ __forceinline__
 #define TABLE static __constant__ const __align__(16)
