@@ -38,6 +38,9 @@ _DIGEST = re.compile(r"[0-9a-f]{40}\Z")
 _DIGEST_CHARS_MIN = 12
 """The shortest start of a digest that names a model."""
 
+_WORK_DIRECTORY = re.compile(r"\.hub(-[0-9a-f]+)?\Z")
+"""Matches the directories that ``meshmoe model fetch --part`` works in."""
+
 _STORE_FILES = (TRUNK_NAME, "name", *MODEL_FILES, *PROCESSOR_FILES)
 
 
@@ -234,8 +237,8 @@ def _lock_unused(directory: Path, locks: ExitStack) -> None:
             system.lock(descriptor, wait=False)
         except BlockingIOError:
             raise RequestError(
-                f"{directory} is in use by a node or a download: switch to another model with `meshmoe model use`, or "
-                "stop that process",
+                f"{directory} is in use by a node or a download: if it is the mesh's model, switch to another with "
+                "`meshmoe model use`; if it is a local model, wait until it is unloaded; or stop that process",
                 http_status=409,
             ) from None
         except OSError:
@@ -328,7 +331,8 @@ def _tidy(copy: _Copy) -> None:
     if not local.read_record(directory):
         for name in (local.RECORD_FILE, local.FOUND_FILE, ORIGIN_FILE):
             system.remove(directory / name)
-        for folder in (directory / USERS, directory / local.STAGING, *directory.glob(".hub*")):
+        unfinished = [path for path in directory.glob(".hub*") if _WORK_DIRECTORY.match(path.name)]
+        for folder in (directory / USERS, directory / local.STAGING, *unfinished):
             shutil.rmtree(folder, ignore_errors=True)  # it does not follow links
     owner = [copy.pointer.parent] if copy.pointer is not None else []
     for folder in (directory / "experts", directory / "tower", directory, *owner):

@@ -13,6 +13,7 @@ from meshmoe.core.files import cache_dir, lock_directory
 from meshmoe.core.ids import NodeId
 from meshmoe.custody.records import CustodyState
 from meshmoe.model.hub import local
+from meshmoe.model.hub.names import parse_hub_name
 from meshmoe.node.cluster.security import Security
 from meshmoe.node.model_history import ModelHistory, write_history
 from meshmoe.node.paths import needs_download, place_for, remember, state_dir
@@ -37,7 +38,7 @@ def fetched(name: str, files=FILES, directory: Path | None = None) -> Path:
     """Lay out a download as `meshmoe model fetch` leaves it."""
     directory = directory or place_for(name)
     directory.mkdir(parents=True, exist_ok=True)
-    local.note_found(directory, files)
+    local.note_found(directory, parse_hub_name(name), files)
     for file in files:
         (directory / file).write_bytes(b"12345")
     local.commit(directory, name, list(files), f"{name}@0123456789", [])
@@ -119,6 +120,20 @@ def test_the_users_own_files_and_the_targets_of_links_stay(tmp_path: Path) -> No
     fetched("Org/Again", directory=own)
     remove_model("Org/Again")
     assert [path.name for path in own.iterdir()] == ["model.safetensors"]
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+def test_the_users_own_files_stay_in_a_directory_with_an_earlier_download(tmp_path: Path, has_record: bool) -> None:
+    directory = fetched("Org/Tiny:Q4_0", ["t-Q4_0.gguf"], tmp_path / "shared")
+    if not has_record:
+        (directory / local.RECORD_FILE).unlink()
+    (directory / "t-Q8_0.gguf").write_bytes(b"12345")
+    (directory / ".hubconfig").mkdir()
+    fetched("Org/Tiny:Q8_0", ["t-Q8_0.gguf", "mmproj.gguf"], directory)
+    fetched("Org/Tiny:Q8_0", ["t-Q8_0.gguf", "mmproj.gguf"], directory)  # an update does not disown mmproj.gguf
+    remove_model("Org/Tiny:Q8_0")
+    assert sorted(path.name for path in directory.glob("*.gguf")) == ["t-Q4_0.gguf", "t-Q8_0.gguf"]
+    assert (directory / ".hubconfig").exists()
 
 
 def test_models_that_share_a_directory_keep_each_others_files(tmp_path: Path) -> None:

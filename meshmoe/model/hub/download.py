@@ -244,7 +244,7 @@ def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint | 
         names = [file.local for file in model.all_files] + ([] if model.is_gguf else ["config.json"])
         stale = local.stale_files(directory, name, names, is_gguf=model.is_gguf)
         looked_up = {"config.json", INDEX_FILE, MODULES_FILE} if work == directory else set()
-        local.note_found(directory, [file_name for file_name in names if file_name not in looked_up])
+        local.note_found(directory, HubName(model.name, model.tag), set(names) - looked_up)
         missing = _missing(model, directory, work, progress)
         # Nothing of another revision may stay where it could look like a finished file of this one.
         outdated = [file.local for file in missing]

@@ -42,7 +42,7 @@ RECORD_FILE = ".fetched"
 """Lists the files that were downloaded for each name, since several GGUF models may share a directory."""
 
 FOUND_FILE = ".found"
-"""Lists a model's files that were in the directory before the first download. They are the user's own."""
+"""Lists the files that were in the directory before their model was downloaded. They are the user's own."""
 
 _JOURNAL_FILE = ".commit"
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model", "tiktoken.model")
@@ -206,11 +206,14 @@ def files_found(directory: Path) -> set[str]:
         return set()
 
 
-def note_found(directory: Path, names: Iterable[str]) -> None:
-    """Before the first download into a directory, record which of these files are there already."""
-    found = [name for name in names if (directory / name).exists()]
-    if found and not (directory / ORIGIN_FILE).exists():
-        write_whole(directory / FOUND_FILE, "\n".join(found).encode())
+def note_found(directory: Path, model: HubName, names: Iterable[str]) -> None:
+    """Before a download, record which of the model's files are in the directory without having been downloaded."""
+    record, origin = read_record(directory), origin_of(directory)
+    if not record and origin is not None and origin.repository == model.repository and origin.tag in ("", model.tag):
+        return  # an interrupted download of this model, or one by the first release, which kept no record
+    downloaded = {file for files in record.values() for file in files}
+    if found := {name for name in names if name not in downloaded and (directory / name).exists()}:
+        write_whole(directory / FOUND_FILE, "\n".join(sorted(found | files_found(directory))).encode())
 
 
 def _are_plain(names: Iterable[str]) -> bool:
