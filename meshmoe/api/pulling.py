@@ -17,7 +17,7 @@ from meshmoe.api.models import registry_of
 from meshmoe.api.ollama_models import NamedModel
 from meshmoe.api.prompt.request_body import decode_json
 from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, watching
-from meshmoe.core.errors import OverloadedError, RequestError, cause
+from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.model.hub.names import HubName
 from meshmoe.node.local.download import DownloadProgress, download, pullable_name
 from meshmoe.node.local.names import NAME_CHARS_MAX, is_among
@@ -46,6 +46,10 @@ async def pull(request: Request) -> ASGIApp:
         if name is None:
             raise
         selection = None
+    except NotReadyError:
+        if name is None or not registry.mesh.model_name:
+            raise
+        selection = None  # the node that has the model is unavailable, so this one needs its own copy
     if name is None or (selection is not None and selection.is_mesh_model):
         return JsonResponse(_SUCCESS)
     is_available = selection is not None and is_among(str(name), [selection.name])

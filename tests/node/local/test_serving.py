@@ -143,10 +143,10 @@ async def test_a_forwarded_request_survives_or_reports_what_happens_to_its_nodes
 
 @pytest.mark.slow
 @in_trio
-async def test_the_models_of_a_node_that_has_left_get_a_retryable_error(tiny, tmp_path):
+async def test_the_models_of_a_node_that_has_left_get_a_retryable_error(tiny, tmp_path, monkeypatch):
     install(tiny(seed=1), tmp_path / "models", "Org/Small")
     async with open_test_mesh(tmp_path) as mesh:
-        a = await mesh.add("a", tiny(), 1.0)
+        a = await mesh.add("a", tiny(), 1.0, models_dir=tmp_path / "empty")
         b = await mesh.add("b", None, 1.0, models_dir=tmp_path / "models")
         client = await client_of(a, mesh)
         await until(a.models.status)
@@ -156,6 +156,13 @@ async def test_the_models_of_a_node_that_has_left_get_a_retryable_error(tiny, tm
         await until(lambda: not a.models.status())
         refused = await complete(client, "small")
         assert (refused.status_code, "is on node b, which is unavailable" in refused.text) == (503, True)
+
+        async def download(_name, _report):
+            install(tiny(seed=1), tmp_path / "empty", "Org/Small")
+
+        monkeypatch.setattr("meshmoe.api.pulling.download", download)
+        assert (await client.post("/api/pull", json={"model": "Org/Small", "stream": False})).status_code == 200
+        assert (await complete(client, "small")).status_code == 200
 
 
 @pytest.mark.slow
