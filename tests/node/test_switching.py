@@ -21,8 +21,11 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.node import node as node_module
 from meshmoe.node.model_history import HISTORY_FILE
 from meshmoe.node.node import Node
+from meshmoe.node.settings import NodeSettings
 from meshmoe.node.switch import driver
+from meshmoe.node.switch.preparing import capacity_for
 from meshmoe.switching.machine import DEFAULT
+from meshmoe.switching.records import ModelRef
 from tests.node.support import GREEDY, READY_TIMEOUT_S, open_test_mesh, settings, written, written_alone
 
 PROMPT = (5, 90, 17, 44, 201, 8)
@@ -60,6 +63,14 @@ async def refusal(node: Node) -> str:
         await node.run()
     assert isinstance(cause(raised.value), JoinError)
     return str(cause(raised.value))
+
+
+def test_memory_that_is_reserved_for_local_models_does_not_count_for_the_new_model(tmp_path: Path) -> None:
+    model = ModelRef("ab" * 20, "m", "", 1, None, 1, 1, 1, 1)
+    plain = NodeSettings(node="a", state_dir=tmp_path, cache_dir=tmp_path, socket_path=tmp_path / "s")
+    assert capacity_for(model, plain, None) == 1
+    with pytest.raises(CapacityError):
+        capacity_for(model, dataclasses.replace(plain, local_memory_bytes=1 << 50), None)
 
 
 def test_a_mesh_switches_and_frees_the_old_model(tmp_path: Path, models: dict[str, Path]) -> None:

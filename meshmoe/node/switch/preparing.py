@@ -117,7 +117,8 @@ def capacity_for(model: ModelRef, settings: NodeSettings, worker: Worker | None)
     if settings.capacity is not None:
         capacity_bytes = settings.capacity.resolve(model.expert_bytes_total)
     else:
-        capacity_bytes = max(0, int(free_bytes * MEMORY_SHARE) - model.trunk_bytes) + gpu_bytes
+        reserved_bytes = model.trunk_bytes + (settings.local_memory_bytes or 0)
+        capacity_bytes = max(0, int(free_bytes * MEMORY_SHARE) - reserved_bytes) + gpu_bytes
     if capacity_bytes < model.expert_bytes_max:
         raise CapacityError(
             f"a capacity of {format_size(capacity_bytes)} is too small for one of its experts "
