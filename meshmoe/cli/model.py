@@ -155,6 +155,8 @@ def info(directory: Path | None, as_json: bool) -> None:
     from meshmoe.model.store.partial import PartialStore, open_model
     from meshmoe.model.tokenizer import load_tokenizer
 
+    if directory is not None and _show_embedding_model(directory, as_json=as_json):
+        return
     source = open_model(directory or bundled_model_dir(), cache_dir())
     if not isinstance(source, PartialStore) or not source.missing():
         load_tokenizer(source.directory)  # a node would refuse a model without one, too
@@ -163,6 +165,27 @@ def info(directory: Path | None, as_json: bool) -> None:
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
     else:
         _show(found)
+
+
+def _show_embedding_model(path: Path, *, as_json: bool) -> bool:
+    """Describe an embedding or reranking model. Returns False, having printed nothing, for any other model."""
+    from meshmoe.model.embedding.description import KIND_NAMES, ROUTES
+    from meshmoe.model.embedding.files import kind_of, open_embedding_model
+
+    if kind_of(path) == "generate":
+        return False
+    found = open_embedding_model(path)
+    family = found.config.model_type
+    if as_json:
+        about = {"kind": found.kind, "family": family, "size_bytes": found.size_bytes}
+        click.echo(
+            msgspec.json.encode({**about, "context_tokens": found.tokens_max, "pooling": found.pooling}).decode()
+        )
+    else:
+        pooling = f", {' and '.join(found.pooling)} pooling" if found.pooling else ""
+        click.echo(f"{path} is {KIND_NAMES[found.kind]} ({family}{pooling}, {format_size(found.size_bytes)}).")
+        click.echo(f"It runs on one machine, and answers {ROUTES[found.kind]} for up to {found.tokens_max} tokens.")
+    return True
 
 
 @model.command()

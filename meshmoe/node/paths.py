@@ -390,4 +390,7 @@ def _linked(name: HubName) -> Path | None:
 def _link(name: HubName) -> Path:
     """Return the pointer, a symbolic link where there are such, from a model's name to its directory."""
     owner, _, rest = str(name).partition("/")
-    return data_dir() / "models" / owner / system.file_name(quote(rest, safe=":@"))
+    link = data_dir() / "models" / owner / system.file_name(quote(rest, safe=":@"))
+    # The hub ignores letter case, so another spelling must not become a second download.
+    spellings = (one for one in link.parent.parent.glob("*/*") if str(one).lower() == str(link).lower())
+    return link if os.path.lexists(link) else next(spellings, link)

@@ -286,7 +286,7 @@ def _files_of(copy: _Copy) -> list[Path]:
     record = local.read_record(directory)
     names = set(record.pop(str(copy.name), None) or _unrecorded_files(copy, shared=bool(record)))
     names -= {name for theirs in record.values() for name in theirs} | local.files_found(directory)
-    unfinished = [] if record else [*directory.glob(".*.part")]
+    unfinished = [] if record else local.partial_files(directory)
     return [*(directory / name for name in sorted(names)), *unfinished]
 
 

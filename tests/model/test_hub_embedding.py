@@ -6,7 +6,9 @@ import shutil
 import gguf
 import pytest
 import torch
+from click.testing import CliRunner
 
+from meshmoe.cli.model import info
 from meshmoe.core.errors import CheckpointError
 from meshmoe.node.paths import find_model
 from tests.engine.test_embedding import embed, rerank
@@ -25,6 +27,7 @@ def test_the_steps_after_the_transformer_are_fetched_and_updated(hub, tmp_path):
         run(REPO)
         assert torch.equal(embed(find_model(REPO), TEXTS).vectors, embed(hub.directory, TEXTS).vectors)
     assert not list(find_model(REPO).glob("2_Dense*"))
+    assert "an embedding model (bert, cls pooling" in CliRunner().invoke(info, [REPO]).output
     with pytest.raises(CheckpointError, match="is an embedding model"):
         run(REPO, "--trunk-only", "--to", tmp_path / "part")
 

@@ -208,3 +208,13 @@ def test_rope_factors_that_come_after_the_head_of_a_file(
         monkeypatch.setattr(f"meshmoe.model.hub.{module}.HEAD_BYTES", file.stat().st_size - 1000)
     run(REPO, *options)
     assert open_model(find_model(REPO)).config.rope_parameters["long_factor"] == factors.tolist()
+
+
+def test_another_spelling_is_the_same_download_and_other_programs_files_stay(hub, revisions, tmp_path):
+    hub.directory, target = revisions["single"], tmp_path / "own"
+    target.mkdir()
+    (target / ".video.mp4.part").touch()
+    run(REPO, "--to", target)
+    assert (target / ".video.mp4.part").exists()
+    assert not needs_download(REPO.upper())
+    assert find_model(REPO.upper()) == target

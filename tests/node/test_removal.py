@@ -154,7 +154,7 @@ def test_a_download_without_a_record_is_deleted_only_if_its_files_are_certain(tm
     refused("Org/Else", "no record")
     (directory / "converted.gguf").write_bytes(b"mine")
     refused("Org/Tiny", "no record")
-    (directory / "converted.gguf").rename(directory / ".model.safetensors.0123.part")
+    (directory / "converted.gguf").rename(directory / ".model.safetensors.0123456789abcdef.part")
     remove_model("Org/Tiny")
     assert not directory.exists()
 

@@ -256,7 +256,7 @@ def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint | 
         if work != directory and (missing or stale):
             _check_staged(model, names, directory, work)
         local.commit(directory, name, names, model.origin, stale)
-        for path in directory.glob(".*.part"):  # left by revisions that were never finished
+        for path in local.partial_files(directory):  # left by revisions that were never finished
             system.remove(path)
     return _open(directory / names[0] if model.is_gguf else directory)
 

@@ -106,6 +106,11 @@ def require_one_revision(directory: Path) -> None:
         )
 
 
+def partial_files(directory: Path) -> list[Path]:
+    """Return the unfinished downloads in a directory. Their names have 16 hex digits, unlike other programs' files."""
+    return list(directory.glob(f".*.{'[0-9a-f]' * 16}.part"))
+
+
 def is_unfinished(directory: Path) -> bool:
     """Return whether a directory lacks a complete model. Partial downloads beside a complete one do not count."""
     if (directory / MANIFEST_NAME).exists():
@@ -231,7 +236,10 @@ def fetched_model(directory: Path, name: HubName) -> Path | None:
     """
     finish_commit(directory)
     record, origin = read_record(directory), origin_of(directory)
-    if files := record.get(str(name)):
+    spelled = (
+        str(name) if str(name) in record else next((one for one in record if one.lower() == str(name).lower()), "")
+    )
+    if files := record.get(spelled):
         if not all((directory / file).is_file() for file in files if "mmproj" not in file.lower()):
             return None
         found = directory / files[0] if files[0].lower().endswith(".gguf") else directory
