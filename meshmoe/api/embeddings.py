@@ -11,6 +11,7 @@ from functools import partial
 from typing import Annotated, Any, Literal, TypeVar, cast
 
 import msgspec
+import torch
 import trio
 from msgspec import Meta
 from starlette.requests import Request
@@ -189,7 +190,7 @@ async def _while_wanted(request: Request, compute: Callable[[], Awaitable[T]]) -
 async def _encode(vectors: Tensor, convert: Callable[[Tensor], Any]) -> list[msgspec.Raw]:
     """Encode each vector as JSON. Millions of numbers at once would block the event loop, which streams tokens too."""
     encoded = []
-    for some in vectors.split(64):
+    for some in torch.split(vectors, 64):
         encoded += [msgspec.Raw(msgspec.json.encode(convert(vector))) for vector in some]
         await trio.lowlevel.checkpoint()
     return encoded

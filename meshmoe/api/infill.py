@@ -98,7 +98,8 @@ class InfillDialect(Dialect):
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> dict[str, Any]:
         """Build the non-streaming response."""
-        return self._end(self._wanted("".join(event.text for event in (*tokens[0], *finishes))), finishes[0])
+        text = "".join(event.text for event in tokens[0]) + finishes[0].text
+        return self._end(self._wanted(text), finishes[0])
 
     def _wanted(self, text: str) -> str:
         if self._body.n_predict == 0:

@@ -42,7 +42,7 @@ class _StoredEmbedding(nn.Module):
         self.weight = torch.empty(0)
 
     def forward(self, ids: Tensor) -> Tensor:
-        distinct, places = ids.unique(return_inverse=True)
+        distinct, places = torch.unique(ids, return_inverse=True)
         return (torch.from_numpy(dequantize(self._matrix.rows(distinct))) * self._scale)[places]
 
 

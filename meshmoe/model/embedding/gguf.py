@@ -215,7 +215,7 @@ def _wordpiece(entries: Mapping[str, Any]) -> Tokenizer:
 def _unigram(entries: Mapping[str, Any]) -> Tokenizer:
     pieces = list(zip(entries["tokens"], entries["scores"], strict=True))
     tokenizer = Tokenizer(models.Unigram(pieces, entries.get("unknown_token_id", 3), byte_fallback=False))
-    steps = []
+    steps: list[normalizers.Normalizer] = []
     if table := entries.get("precompiled_charsmap"):
         steps.append(normalizers.Precompiled(bytes(byte & 0xFF for byte in table)))
     if entries.get("remove_extra_whitespaces"):
