@@ -19,8 +19,8 @@ from time import perf_counter
 import trio
 
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, LONG_BLOCKS
-from meshmoe.engine.kvcache.remote import Context, RemoteCache, Route
+from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, LONG_BLOCKS, block_name
+from meshmoe.engine.kvcache.remote import Context, RemoteCache, Route, local_layers
 from meshmoe.engine.kvcache.state import SNAPSHOT_TOKENS
 from meshmoe.engine.runtime.thread import ComputeThread
 from meshmoe.engine.scheduler.repair import plan_repair
@@ -81,6 +81,8 @@ class KvTransfers:
     def ready(self, request: Request) -> bool:
         """Return whether a request may start to prefill. If not, it is waiting for its prefix to be fetched."""
         remote = self._backend.remote_cache
+        if request.gathered is not None and self._cached_blocks(request, request.known_blocks) > request.known_blocks:
+            request.gathered = None  # While it was queued, an earlier request has prefilled more of its prefix.
         if remote is None or request.gathered is not None:
             return True
         if request.gathering is None:
@@ -90,6 +92,13 @@ class KvTransfers:
             request.gathering = wanted
             self._compute.hub.post(lambda: request.wants_prefix.set())
         return False
+
+    def _cached_blocks(self, request: Request, first: int) -> int:
+        """Return where a request's prefix ends in this node's memory, counting on from block ``first``."""
+        (long, digests), pipelines, layers = request.wanted()
+        pool, own = self._backend.blocks, layers & local_layers(pipelines)
+        lacking = (at for at in range(first, len(digests)) if not pool.knows(block_name(long, digests[at]), own))
+        return next(lacking, len(digests))
 
     def restart(self, request: Request, *, forgotten: bool) -> None:
         """Start a request again after its pipeline has failed, or has ``forgotten`` its KV cache."""
@@ -105,6 +114,7 @@ class KvTransfers:
         request.restart(alone=forgotten and (remote is None or request.pipeline_failures > FORGOTTEN_MAX))
         # With a standby copy here, the request continues at once, and moves to the next route while it runs.
         request.gathered = request.wanted()._replace(pipelines=()) if has_standby else None
+        request.known_blocks = len(request.wanted().prefix.digests)
         if request.pipelines and not forgotten:  # Returning to a route that still fails would pause the stream again.
             request.routes_tried[request.pipelines] = perf_counter() + RETRY_S_MAX, RETRY_S_MAX
 
@@ -132,6 +142,7 @@ class KvTransfers:
     def _gathered(self, request: Request, found: Context) -> None:
         """On the compute thread."""
         request.gathering, request.gathered = None, found
+        request.known_blocks = self._cached_blocks(request, len(found.prefix.digests))
         if request.repair is not None and len(found.prefix.digests) * BLOCK_TOKENS not in request.repair.tokens:
             request.repair = request.gathered = None  # As a rule, another node had the lost layers after all.
         self._wake()

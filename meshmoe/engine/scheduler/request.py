@@ -58,6 +58,7 @@ class Request:
         gathering: The prefix that it is waiting for, if any; see `meshmoe.engine.scheduler.kv_transfers`.
         wants_prefix: Set on the trio thread after ``gathering``.
         gathered: The prefix that the nodes of its next route have, until it has started from it.
+        known_blocks: How many blocks of its prefix this node had when ``gathered`` was set.
         repair: The lost layers that it is recomputing, if any.
         moving: Whether it should start again on the best route, which has its KV cache by now.
         routes_tried: For each route, the ``perf_counter()`` time from which it may move there, and the next wait.
@@ -114,7 +115,7 @@ class Request:
         self.repair: Repair | None = None
         self.moving = False
         self.routes_tried: dict[Route, tuple[float, float]] = {}
-        self.computed = self.pipeline_failures = 0
+        self.computed = self.pipeline_failures = self.known_blocks = 0
         self.drafts: tuple[list[int], int] = [], 0
         self.sequence = backend.sequence()
         self._backend, self._asked = backend, asked
@@ -258,7 +259,7 @@ class Request:
 
     def _publish(self) -> None:
         """Add the newly filled blocks to the prefix cache, where a restart or another node finds them."""
-        sequence = self.sequence
+        sequence, self.gathered = self.sequence, None
         self.computed = max(self.computed, sequence.length)
         block_digests(self.writer.ids, self._digests)
         sequence.publish_new()
@@ -291,6 +292,7 @@ class Request:
 
     def decode_rows(self, lengths: DraftLengths, beside: int, most: int) -> list[Row]:
         """Return the rows for the last token and the draft tokens that follow it."""
+        self._sent = bool(self.pipelines)  # After a restart, all earlier tokens may have been cached.
         rows = [Row(self.sequence, self.writer.ids[-1], self.stats)]
         if self._mode.length:
             self.drafts = self._draft(lengths, beside, most)
@@ -337,7 +339,6 @@ class Request:
             logits: One ``[vocabulary]`` tensor if the chunk ended the prompt, otherwise empty.
             hidden: ``[n, H]``, the final hidden states of the last n tokens, or None.
         """
-        self.gathered = None
         self._publish()
         if self.repair is not None:
             if self.sequence.length == self.repair.tokens.stop:
@@ -403,6 +404,7 @@ class Request:
             if self.writer.finished:
                 break
         if self._switch is not None and len(self.writer.ids) > self._switch and not self.sequence.long:
+            self.gathered = None
             self.restart()
         else:
             self._publish()

@@ -244,3 +244,22 @@ def test_concurrent_requests_fetch_a_common_prefix_once(tmp_path, model):
         assert b.worker.kv.status().received_bytes == full_blocks(SHORT) // BLOCK_TOKENS * block_bytes
 
     run_mesh(tmp_path, model, case)
+
+
+def test_queued_requests_reuse_a_common_prefix_that_the_first_one_prefills(tmp_path, model, monkeypatch):
+    monkeypatch.setattr("meshmoe.remote.kv.pull.WORTH_S", 0.0)
+    monkeypatch.setattr("meshmoe.engine.scheduler.scheduler.ChunkRows.within", lambda *_: BLOCK_TOKENS)
+
+    async def case(mesh, a, b):
+        async def one(prompt, shared):
+            shared.append((await ask(a, prompt)).stats.shared_tokens)
+
+        for prefix, route in ((SHORT, ()), (SHORT[::-1], at(b))):
+            run_pipelines(a, route)
+            shared = []
+            async with trio.open_nursery() as nursery:
+                for token in range(3, 6):
+                    nursery.start_soon(one, (*prefix, token), shared)
+            assert max(shared) >= full_blocks(SHORT) // 2
+
+    run_mesh(tmp_path, model, case)
