@@ -316,7 +316,7 @@ class Engine:
     def is_decoding(self) -> bool:
         """Return whether this node generates tokens, for its own requests or for peers."""
         server, relay = self._layer_server, self.backend.relay
-        work = (0 if server is None else server.decode_steps) + (0 if relay is None else relay.pairs)
+        work = (0 if server is None else server.decode_steps) + (0 if relay is None else relay.pairs + relay.steps)
         if work != self._peer_work:
             self._peer_work, self._peer_work_s = work, perf_counter()
         return perf_counter() < self._peer_work_s + _DECODING_S or any(one.decoding for one in self._running)

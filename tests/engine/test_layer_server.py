@@ -4,7 +4,7 @@ import math
 from types import SimpleNamespace
 
 from meshmoe.engine.remote_interface import PeerStep, StepRows
-from meshmoe.engine.scheduler.layer_server import LayerServer
+from meshmoe.engine.scheduler.layer_server import RUNNING_S, LayerServer
 from meshmoe.transport.messages import SequenceRows
 
 
@@ -22,3 +22,15 @@ def test_a_step_that_comes_while_the_next_is_chosen_waits():
     server.submit(first)
     assert server._schedule() == [first]
     assert list(server._steps) == [step]
+
+
+def test_a_sequence_whose_steps_the_relay_computes_counts_as_running(monkeypatch):
+    now_s, relay = 100.0, SimpleNamespace(steps=0)
+    monkeypatch.setattr("meshmoe.engine.scheduler.layer_server.perf_counter", lambda: now_s)
+    server = LayerServer(SimpleNamespace(blocks=SimpleNamespace(states=None), on_wait=[], relay=relay))
+    server._sequences = ["a peer's sequence"]
+    assert not server.running
+    relay.steps += 1
+    assert server.running
+    now_s += RUNNING_S
+    assert not server.running

@@ -413,6 +413,10 @@ class StepRelay(Protocol):
     def pairs(self) -> int:
         """The number of (row, expert) pairs computed for peers."""
 
+    @property
+    def steps(self) -> int:
+        """The number of decode steps computed for peers."""
+
     def traffic(self, peer: NodeId) -> tuple[int, int]:
         """Return the bytes sent to a peer and received from it."""
 

@@ -39,7 +39,7 @@ STALE_S = 60.0
 """A sequence without a step for this long is taken to have ended, because its home node may have failed to say so."""
 
 RUNNING_S = 10.0
-"""How long after the latest step peers' sequences count as running. The relay takes 31 of 32 decode steps."""
+"""How long after the latest step peers' sequences count as running."""
 
 _log = logging.getLogger(__name__)
 
@@ -60,12 +60,15 @@ class LayerServer:
         """The batches that are currently in a prefill step."""
         self._wakeups = [Wakeup() for _ in range(WORKERS)]
         self._stepped_s = -RUNNING_S
-        self.decode_steps = 0
+        self.decode_steps = self._relay_steps = 0
         backend.on_wait.append(self._on_batch_wait)
 
     @property
     def running(self) -> bool:
         """Whether requests of peers are using this node's layers."""
+        relay = self._backend.relay
+        if relay is not None and relay.steps != self._relay_steps:  # It takes 31 of 32 decode steps.
+            self._relay_steps, self._stepped_s = relay.steps, perf_counter()
         return bool(self._busy) or (len(self._sequences) > 0 and perf_counter() < self._stepped_s + RUNNING_S)
 
     def release(self, home: NodeId, name: int) -> None:

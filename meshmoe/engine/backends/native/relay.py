@@ -202,6 +202,11 @@ class Relay:
         """The number of (row, expert) pairs computed for peers' expert calls."""
         return int(self._table.pairs)
 
+    @property
+    def steps(self) -> int:
+        """The number of decode steps computed for peers."""
+        return int(self._table.steps)
+
     def wait(self) -> None:
         """Serve peers' calls until a reply arrives or `wake_up` is called."""
         self._lib.meshmoe_relay_wait(self._address)
