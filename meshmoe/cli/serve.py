@@ -26,7 +26,7 @@ from meshmoe.cli.progress import (
     wait_until_served,
     waiting,
 )
-from meshmoe.core.errors import ConfigError, JoinError
+from meshmoe.core.errors import ConfigError, JoinError, NotReadyError
 from meshmoe.core.files import default_socket_path
 from meshmoe.core.messages import Endpoints
 from meshmoe.core.system import system
@@ -168,9 +168,8 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         await node.ready.wait()
         gc.collect()  # free the garbage from loading before it is frozen, and before thousands of experts arrive
         status = node.status()
-        if status.model is None or node.worker is None:  # the mesh has switched again
+        if status.model is None:  # the mesh has switched again
             await trio.sleep_forever()
-        chats = bool(node.tokenizer.chat_template)
         if beacon is not None and node.network is not None:  # others may have to join before this one can serve
             port = node.network.endpoints.control_port
             await beacon.announce(port, status.model.name, status.model.digest, needs_token=status.secured)
@@ -195,7 +194,10 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
     print_join_command(console, status)
     socket = node.settings.socket_path
     where = "" if socket == default_socket_path() else f" --socket {system.shell_word(str(socket))}"
-    example = first_request(status.model.name, chats=chats)
+    try:
+        example = first_request(status.model.name, chats=bool(node.tokenizer.chat_template))
+    except NotReadyError:  # the mesh has switched again
+        return
     console.print(f"  try it: {example}{where}", markup=False, soft_wrap=True)
     console.print(f"  check it: meshmoe status{where}", markup=False, soft_wrap=True)
     hint = better_model(status.model.name)

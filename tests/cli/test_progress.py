@@ -35,7 +35,10 @@ def test_it_serves_when_a_request_would_be_and_says_before_what_it_waits_for():
         ready = trio.Event()
         ready.set()
         node = SimpleNamespace(
-            ready=ready, settings=SimpleNamespace(socket_path="/s"), tokenizer=service.tokenizer, status=lambda: waits
+            ready=ready,
+            settings=SimpleNamespace(tls=None, socket_path="/s"),
+            tokenizer=service.tokenizer,
+            status=lambda: waits,
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve._announce, node, ("0.0.0.0", 8080), Console(file=said, width=80), None)
