@@ -8,7 +8,7 @@ ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
 # A test that hangs prints its threads' stacks and fails.
 DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 
-.PHONY: demo test test-windows slow lint types check journeys soak load sim failover audit fuzz sanitize gpu card chaos wheels clean help
+.PHONY: demo test test-windows test-vulkan slow lint types check journeys soak load sim failover audit fuzz sanitize gpu card chaos wheels clean help
 
 help:           ## Show this list
 	@grep -E '^[a-z-]+: .*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | sort
@@ -35,7 +35,7 @@ lint: .venv/dev  ## Check formatting, style and import layers
 types: .venv/dev  ## Check types with mypy in strict mode
 	@$(BIN)/mypy
 
-check: lint types test slow test-vulkan test-vulkan  ## Run everything that CI runs on Linux
+check: lint types test slow  ## Check style and types, and run the default and slow tests
 
 journeys: .venv/dev  ## List, in order, the source files that a token and a migrating expert pass through
 	@$(BIN)/python -m meshmoe.lab.journeys

@@ -58,6 +58,10 @@ def test_a_weight_format(scheme, gpu):
     check_products(scheme, 1, gpu, (1, 3))
 
 
+def test_a_row_that_does_not_fit_in_shared_memory_beside_its_norm(gpu):
+    check_products("F32", 16, gpu, (1,))
+
+
 def test_q4_k_m_with_batches_graphs_and_prefill(gpu, tmp_path):
     """The third pass of a shape replays a recorded command buffer."""
     gpu.driver.multiprocessors = 2  # so that this small model takes the prefill kernels

@@ -1,5 +1,7 @@
 """Finding compiled kernels, and the translator's refusals. These tests need neither a driver nor clang."""
 
+from pathlib import Path
+
 import pytest
 import torch
 
@@ -53,6 +55,10 @@ def test_installed_kernels_serve_a_model(family, sizes, translated, tmp_path):
         for module in _trunk_modules(residents.model, [Kind.Q6_K, Kind.Q4_K], DriverTable(shared_bytes=shared_bytes)):
             compiler.compiled(module.source, "PORTABLE")
     assert translated == []
+
+
+def test_the_compiler_is_the_pinned_one():
+    assert compiler._COMPILER in (Path(__file__).parents[2] / "constraints.txt").read_text().splitlines()
 
 
 def test_a_missing_compiler_is_named(monkeypatch):

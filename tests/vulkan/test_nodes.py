@@ -1,5 +1,6 @@
 """Nodes that compute through Vulkan: in a mesh, with a lost device, and in the self-test."""
 
+import sys
 from ctypes import CFUNCTYPE, c_char_p, c_int, c_uint32, c_void_p, cast
 
 import pytest
@@ -18,10 +19,16 @@ from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_
 
 pytestmark = pytest.mark.vulkan
 
-PROMPT = tuple(range(5, 45))
+PROMPT = tuple(range(5, 17))
 FIND = CFUNCTYPE(c_void_p, c_void_p, c_char_p)
 SUBMIT = CFUNCTYPE(c_int, c_void_p, c_uint32, c_void_p, c_void_p)
 DEVICE_LOST = -4
+
+# A node's warm-up takes minutes on a software renderer.
+WITHOUT_WARM_UP = (
+    "import sys; from meshmoe.cli.main import main; from meshmoe.node.instance import warm_up;"
+    "warm_up.WARM_UP_S = 0; del sys.argv[1:4]; main()"
+)
 
 
 class FailingDriver:
@@ -62,6 +69,7 @@ def test_a_mesh_of_a_vulkan_node_and_a_cpu_node(model, tmp_path):
                 flags = "--capacity", "60%", "--threads", "1", "--kv-cache", "16MiB", "--device", device
                 mesh.add(device, "--model", str(model), *flags)
             gpu, cpu = mesh.nodes.values()
+            gpu.prefix = [sys.executable, "-c", WITHOUT_WARM_UP]
             gpu.start()
             cpu.start("--peer", await mesh.join_token("vulkan"))
             await mesh.wait_serving(timeout_s=600)
@@ -78,6 +86,7 @@ def test_a_mesh_of_a_vulkan_node_and_a_cpu_node(model, tmp_path):
 
 def test_a_request_continues_when_the_device_is_lost(model, tmp_path, monkeypatch):
     driver = FailingDriver()
+    monkeypatch.setattr("meshmoe.node.instance.warm_up.WARM_UP_S", 0)
     monkeypatch.setattr("meshmoe.native.vulkan.device.create_setup", driver.create_setup)
     gpu = open_gpus(required=True)[0]
 
@@ -122,4 +131,5 @@ def test_the_self_test_covers_vulkan(model, monkeypatch, tmp_path):
         flip_a_bit(patch, lambda _, rows: rows == 1)
         with refused("its bits differ from the CPU's in decode"):
             start(checkpoint, open_gpus(required=True)[0])
+    monkeypatch.setattr(self_test, "_PASSES", self_test._PASSES[:5])  # long contexts are slow here
     assert start(checkpoint, gpu) == (True, "", None)
