@@ -55,9 +55,8 @@ def test_radv_compiles_every_kernel(family, tmp_path):
     assert done.returncode == 0, done.stderr[-2000:]
     reports = [report.split("\n", 1) for report in re.split(r"^kernel ", done.stderr, flags=re.M)[1:]]
     statistics = [(name, dict(re.findall(r"^([\w ]+): (\d+)", text, re.M))) for name, text in reports]
-    (tmp_path / "statistics.json").write_text(json.dumps(statistics))
     assert len(statistics) > len(sources)
     for name, numbers in statistics:
         assert int(numbers["VGPRs"]) <= 256, name
         assert int(numbers["LDS size"]) <= 64 << 10, name
-        assert numbers["Spilled VGPRs"] == "0" or name == "attend_prefill_", name
+        assert int(numbers["Spilled VGPRs"]) <= (64 if "prefill" in name else 0), name

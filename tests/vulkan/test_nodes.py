@@ -55,6 +55,11 @@ class FailingDriver:
         return setup
 
 
+@pytest.fixture(autouse=True)
+def _without_warm_up(monkeypatch):
+    monkeypatch.setattr("meshmoe.node.instance.warm_up.WARM_UP_S", 0)
+
+
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
     return make_tiny_checkpoint("qwen3_moe", tmp_path_factory.mktemp("vulkan") / "model")
@@ -62,6 +67,16 @@ def model(tmp_path_factory):
 
 def test_a_mesh_of_a_vulkan_node_and_a_cpu_node(model, tmp_path):
     (alone,) = trio.run(written_alone, model, [PROMPT], [GREEDY])
+
+    async def on_vulkan_alone():
+        """This also fills the driver's cache, so that no peer's call waits for a compiler."""
+        async with open_test_mesh(tmp_path / "alone") as mesh:
+            node = await mesh.add("vulkan", model, 1.0, device="vulkan", kv_cache_bytes=16 << 20)
+            await mesh.settle()
+            return await written(node, PROMPT, GREEDY)
+
+    (tmp_path / "alone").mkdir()
+    assert trio.run(on_vulkan_alone) == alone
 
     async def main():
         async with open_local_mesh(tmp_path) as mesh:
@@ -86,7 +101,6 @@ def test_a_mesh_of_a_vulkan_node_and_a_cpu_node(model, tmp_path):
 
 def test_a_request_continues_when_the_device_is_lost(model, tmp_path, monkeypatch):
     driver = FailingDriver()
-    monkeypatch.setattr("meshmoe.node.instance.warm_up.WARM_UP_S", 0)
     monkeypatch.setattr("meshmoe.native.vulkan.device.create_setup", driver.create_setup)
     gpu = open_gpus(required=True)[0]
 

@@ -1,4 +1,4 @@
-/* The part of the Vulkan API that vulkan.h calls, declared here so that building needs no Vulkan SDK. Names, numbers
+/* The part of the Vulkan API that meshmoe calls, declared here so that building needs no Vulkan SDK. Names, numbers
  * and layouts are those of the Vulkan specification; `make test-vulkan` checks them with the validation layer. */
 #pragma once
 #include <stddef.h>
@@ -6,6 +6,7 @@
 
 typedef void *VkHandle; /* any object */
 
+enum { VK_TIMEOUT = 2 };
 enum { VK_ERROR_OUT_OF_HOST_MEMORY = -1, VK_ERROR_OUT_OF_DEVICE_MEMORY = -2, VK_ERROR_TOO_MANY_OBJECTS = -10 };
 enum {
     VK_SUBMIT_INFO = 4,
