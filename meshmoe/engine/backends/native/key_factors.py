@@ -47,5 +47,5 @@ def _channel_sizes(
 
 
 def _magnitudes(address: int, heads: int, head_dim: int) -> NDArray[np.float32]:
-    numbers = np.frombuffer((c_float * (heads * head_dim)).from_address(address), np.float32)
-    return np.abs(numbers).reshape(heads, head_dim)
+    numbers: NDArray[np.float32] = np.ctypeslib.as_array((c_float * (heads * head_dim)).from_address(address))
+    return np.abs(numbers.reshape(heads, head_dim))
