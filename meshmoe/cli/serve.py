@@ -66,7 +66,7 @@ async def live(settings: NodeSettings, discovery: bool, log: Log, seeks_mesh: bo
         nursery.cancel_scope.cancel()
 
 
-async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Log, seeks_mesh: bool) -> None:
+async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Log, seeks_mesh: bool = True) -> None:
     console = log.console()
     known = not settings.insecure and was_member(settings.state_dir)
     if settings.peers:
