@@ -57,6 +57,8 @@ def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, un
         http=None,
         api_key=None,
         cors_origins=(),
+        trusted_networks=(),
+        tls=None,
         links_file=None,
     )
     trio.run(serve._live_announced, settings, None, Log("json", verbose=False, node="a"))
