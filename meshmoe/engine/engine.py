@@ -297,8 +297,8 @@ class Engine:
         assert self._layer_server is not None
         self._layer_server.submit(step)
 
-    def release_layers(self, home: NodeId, sequence: int) -> None:
-        """Close a peer's sequence, which has ended or moved. Safe on any thread."""
+    def release_layers(self, home: NodeId, sequence: int | None) -> None:
+        """Close a peer's sequence that has ended or moved, or with None all of its sequences. Safe on any thread."""
         if (server := self._layer_server) is not None:
             self.compute.hub.tell(lambda _: server.release(home, sequence), None)
 

@@ -73,12 +73,20 @@ def test_an_evicted_block_keeps_none_of_its_layers():
 def test_a_copy_takes_no_block_from_a_running_request_or_from_its_own_prefix():
     pool, pages = small_pool(3), {0: memoryview(b"abcd")}
     pool.take()
-    lent = pool.take()
+    pool.take()
     pool.lent, pool.reclaim = 1, lambda: pytest.fail("a peer's request was evicted")
     assert pool.store(b"x", pages, {b"x", b"y"}, received=True)
     assert not pool.store(b"y", pages, {b"x", b"y"}, received=True)
-    pool.reclaim_stale = lambda: pool.give(lent) or True
-    assert pool.store(b"y", pages, {b"x", b"y"}, received=True) and pool.knows(b"x", 1)
+    assert pool.fits([b"x", b"y"], beside_lent=False) and not pool.fits([b"x", b"y"], beside_lent=True)
+
+
+def test_a_copy_evicts_the_least_recently_used_prefix_of_a_full_cache():
+    pool, pages = small_pool(2), {0: memoryview(b"abcd")}
+    for name in (b"used", b"old"):
+        pool.store(name, pages, (), received=False)
+    pool.touch([b"used"])
+    assert pool.fits([b"copy"], beside_lent=True) and pool.store(b"copy", pages, {b"copy"}, received=True)
+    assert [pool.knows(name, 1) for name in (b"used", b"old", b"copy")] == [True, False, True]
 
 
 def test_the_record_format_is_fixed_and_every_change_of_a_record_is_detected():

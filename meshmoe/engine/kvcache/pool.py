@@ -11,7 +11,7 @@ Invariants:
 - The layers that a published block holds are read-only.
 - Memory never exceeds the budget. Only used pages are touched, and the most recently freed blocks are reused first.
 - The blocks of peers' sequences are *lent* (see `meshmoe.engine.scheduler.layer_server`). They can be reclaimed at any
-  time, so they count as available. A received copy never takes them from a running request.
+  time, so they count as available. A received copy never takes them, however long they have been idle.
 
 Only the compute thread uses a pool, except for `BlockPool.held`.
 """
@@ -107,7 +107,6 @@ class BlockPool:
         capacity: The number of blocks that fit in the budget.
         lent: A lower bound on the number of blocks that `reclaim` can free.
         reclaim: Frees some lent blocks, and returns whether there were any.
-        reclaim_stale: Like `reclaim`, but only for sequences whose requests are evidently over.
         recent: The latest long sequences by id, oldest first. Their blocks may have been evicted since.
         memory: The memory that holds the blocks.
         states: The pool of recurrent states. None for models without recurrent layers.
@@ -133,7 +132,6 @@ class BlockPool:
         self._kept: OrderedDict[int, None] = OrderedDict()
         self.lent = 0
         self.reclaim: Callable[[], bool] = lambda: False
-        self.reclaim_stale: Callable[[], bool] = lambda: False
         self.recent: OrderedDict[int, Prefix] = OrderedDict()
         self.states: BlockPool | None = None
         self.files: BlockArchive | None = None
@@ -235,9 +233,8 @@ class BlockPool:
             received: Whether the pages came from another node.
         """
         if digest not in self._published:
-            while not self._free and not self._can_evict(spared):
-                if not self.reclaim_stale():
-                    return False
+            if not self._free and not self._can_evict(spared):
+                return False
             fresh = self.take()
             self.publish(fresh, digest, 0)
             self.give(fresh)
@@ -264,10 +261,10 @@ class BlockPool:
                 assert block is not None
                 self._kept.move_to_end(block)
 
-    def fits(self, digests: Sequence[bytes]) -> bool:
-        """Return whether the blocks of a prefix could all be in the pool at once, beside this node's own requests."""
-        blocks = map(self._published.get, digests)
-        return sum(block is None or block in self._kept for block in blocks) <= self.available
+    def fits(self, digests: Sequence[bytes], *, beside_lent: bool) -> bool:
+        """Return whether a whole prefix fits beside this node's own requests, and optionally beside those of peers."""
+        blocks, available = map(self._published.get, digests), self.available - (self.lent if beside_lent else 0)
+        return sum(block is None or block in self._kept for block in blocks) <= available
 
     def remember(self, sequence: int, prefix: Prefix) -> None:
         """Add a sequence to `recent`."""

@@ -94,12 +94,12 @@ class KvStore:
         store = partial(self._pool(state).store, spared=spared, received=True)
         return await self._compute.run(_PRIORITY, lambda _: all(store(*one) for one in blocks.items()))
 
-    async def touch(self, names: Sequence[bytes]) -> bool:
-        """Mark a prefix as just used, and return whether all of it would fit in the cache."""
+    async def touch(self, names: Sequence[bytes], *, beside_lent: bool = False) -> bool:
+        """Mark a prefix as just used, and return whether all of it would fit in the cache (see `BlockPool.fits`)."""
 
         def work(_: Job) -> bool:
             self._blocks.touch(names)
-            return self._blocks.fits(names)
+            return self._blocks.fits(names, beside_lent=beside_lent)
 
         return await self._compute.run(_PRIORITY, work)
 

@@ -8,7 +8,6 @@ step computes at a time, but another may start while it waits for a remote exper
 from __future__ import annotations
 
 import logging
-import math
 from collections import OrderedDict, deque
 from time import perf_counter
 from typing import NamedTuple
@@ -34,9 +33,6 @@ STEPS_MAX = 256
 
 SEQUENCES_MAX = 1024
 """Maximum number of peers' sequences whose KV cache is kept."""
-
-STALE_S = 60.0
-"""A sequence without a step for this long is taken to have ended, because its home node may have failed to say so."""
 
 RUNNING_S = 10.0
 """How long after the latest step peers' sequences count as running."""
@@ -71,8 +67,8 @@ class LayerServer:
             self._relay_steps, self._stepped_s = relay.steps, perf_counter()
         return bool(self._busy) or (len(self._sequences) > 0 and perf_counter() < self._stepped_s + RUNNING_S)
 
-    def release(self, home: NodeId, name: int) -> None:
-        """Close a sequence that has ended or moved. Its full blocks stay in the prefix cache."""
+    def release(self, home: NodeId, name: int | None) -> None:
+        """Close a sequence, or with None all of a home node's. Their full blocks stay in the prefix cache."""
         self._sequences.release(home, name)
 
     async def run(self, compute: ComputeThread) -> None:
@@ -229,11 +225,11 @@ class RemoteSequences:
 
     def __init__(self, pool: BlockPool, relay: StepRelay | None = None) -> None:
         self._pool, self._relay = pool, relay
-        self._idle: OrderedDict[SequenceKey, tuple[KvSequence, float]] = OrderedDict()
-        """Each sequence with the ``perf_counter()`` time of its last step, least recently used first."""
+        self._idle: OrderedDict[SequenceKey, KvSequence] = OrderedDict()
+        """The sequences that are between two steps, least recently used first."""
         for own in (pool, pool.states):
             if own is not None:
-                own.reclaim, own.reclaim_stale = self.reclaim, self.reclaim_stale
+                own.reclaim = self.reclaim
 
     def __len__(self) -> int:
         return len(self._idle)
@@ -260,7 +256,7 @@ class RemoteSequences:
     def leave(self, key: SequenceKey, sequence: KvSequence, call: int = 0) -> None:
         """Return a sequence after the step of ``call``, keeping its KV cache."""
         sequence.publish_new()
-        self._idle[key] = sequence, perf_counter()
+        self._idle[key] = sequence
         if self._relay is not None:
             self._relay.prepare(key, call, sequence)
         sequence.lend(1)
@@ -274,18 +270,13 @@ class RemoteSequences:
         self._close(next(iter(self._idle)))
         return True
 
-    def reclaim_stale(self) -> bool:
-        """Like `reclaim`, but only if that sequence has had no step for `STALE_S`."""
-        _, used_s = next(iter(self._idle.values()), (None, math.inf))
-        return perf_counter() - used_s > STALE_S and self.reclaim()
-
-    def release(self, home: NodeId, name: int) -> None:
-        """Close a sequence in all of its layer ranges."""
-        for key in [key for key in self._idle if (key.home, key.name) == (home, name)]:
+    def release(self, home: NodeId, name: int | None) -> None:
+        """Close a sequence in all of its layer ranges, or with None all sequences of a home node."""
+        for key in [key for key in self._idle if key.home == home and name in (None, key.name)]:
             self._close(key)
 
     def _check_out(self, key: SequenceKey) -> KvSequence:
-        sequence, _ = self._idle.pop(key)
+        sequence = self._idle.pop(key)
         if self._relay is not None:
             self._relay.take_back(key)
         sequence.lend(-1)

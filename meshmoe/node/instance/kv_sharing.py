@@ -46,7 +46,18 @@ class KvSharing:
 
     async def run(self) -> None:
         """Work until cancelled."""
-        await self._link.run()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._link.run)
+            await self._release_departed()
+
+    async def _release_departed(self) -> None:
+        """Close the sequences of home nodes that have left, died or restarted, because nobody else will."""
+        present = set[tuple[NodeId, int]]()
+        while True:
+            before, present = present, {(node, view.generation) for node, view in self._peers.view.nodes.items()}
+            for node, _ in before - present:
+                self._engine.release_layers(node, None)
+            await self._peers.wait_changed()
 
     @property
     def alone(self) -> bool:

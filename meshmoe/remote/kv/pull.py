@@ -43,7 +43,7 @@ CREDIT = 6
 """Pieces in flight. A source copies them out of its cache between two of its own steps."""
 
 ATTEMPTS = 3
-"""How many times a pull looks for sources, if they fail or have evicted their blocks."""
+"""How often a source may lack blocks that it has just offered before a pull stops asking it."""
 
 RATE_KEPT_S = 30.0
 """How long a measured bandwidth is trusted. Without one, copying is tried, and so measured again."""
@@ -206,19 +206,25 @@ class _Pull:
         self._coming: set[Copy] = set()
 
     async def run(self) -> KvProblem:
-        failed = set[NodeId]()
+        misses = Counter[NodeId]()
+
+        def lacks(found: dict[NodeId, Holdings]) -> bool:
+            return self._lacks({peer: held for peer, held in found.items() if not misses[peer]})
+
         if self._want.token_s is not None:
             self._scope.deadline = trio.current_time() + self._grace_s
         with self._scope:
-            for _ in range(ATTEMPTS):
+            while True:
+                failed = {peer for peer, count in misses.items() if count >= ATTEMPTS}
                 peers = [peer for peer in self._link.peers.sources() if peer not in failed]
-                holders = await self._puller.probe(self._names, peers, self._grace_s / 2, self._lacks)
+                found = await self._puller.probe(self._names, peers, self._grace_s / 2, lacks)
+                # A source that has not delivered is read only for the blocks that no other one has.
+                holders = {peer: found[peer] for peer in sorted(found, key=lambda peer: misses[peer])}
                 try:
                     return await self._copy_from(holders) or ("failed" if failed and self._lacks(holders) else "")
                 except _SourceError as error:
                     logger.info("fetching KV blocks: %s", error)
-                    failed.update(() if error.evicted else [error.peer])
-            return "failed"
+                    misses[error.peer] += 1 if error.evicted else ATTEMPTS
         logger.info("copying KV blocks is slower than prefill, so the rest is recomputed")
         return "slow"
 
@@ -243,7 +249,8 @@ class _Pull:
                 break
         prefix = self._all_names[: len(self._all_names) - len(self._names) + count]
         with self._announced(copies):
-            if not await self._store.touch(prefix):
+            # A waiting request gains from a part of its prefix. A standby copy must fit whole to evict anything.
+            if not await self._store.touch(prefix, beside_lent=self._want.paced):
                 raise _FullError("the KV cache is full")
             with self._measured(list(sizes)):
                 await self._fetch(copies)

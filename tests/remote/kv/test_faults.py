@@ -1,6 +1,7 @@
 """Whatever a source or a standby does, the tokens are the same, and no block is sent without its digest."""
 
 from functools import partial
+from time import perf_counter
 
 import pytest
 import trio
@@ -15,6 +16,8 @@ from meshmoe.transport.kv_messages import KvData, KvProbe, KvRead
 from meshmoe.transport.messages import LayerRange
 from tests.remote.kv.support import ENDLESS, LONG, SHORT, ask, contexts, expected, full_blocks, run_mesh, until
 from tests.remote.test_pipelines import run_pipelines
+
+BLOCK_BYTES = 3 * 2 * 2 * 16 * 4 * BLOCK_TOKENS  # layers, keys and values, heads, width, bytes
 
 
 def prompts():
@@ -60,6 +63,40 @@ def test_a_source_that_misbehaves_costs_only_the_recomputation(tmp_path, model, 
             await recomputed()
 
     run_mesh(tmp_path, model, case)
+
+
+def test_a_source_that_offers_blocks_and_sends_none_is_replaced(tmp_path, model):
+    async def case(mesh, a, b, c):
+        first, _ = await ask(a, SHORT), await ask(b, SHORT)
+
+        async def nothing(read):
+            return b""
+
+        a.worker.kv.exchange._source._piece = nothing
+        c.worker.kv.exchange._puller.rate = {"a": 2e9, "b": 1e9}.get
+        second = await ask(c, SHORT)
+        assert (second.tokens, second.stats.shared_tokens) == (first.tokens, full_blocks(SHORT))
+
+    run_mesh(tmp_path, model, case, "abc")
+
+
+@pytest.mark.slow
+def test_a_paused_request_keeps_its_blocks_from_copies_until_its_home_node_is_gone(tmp_path, model, monkeypatch):
+    async def case(mesh, a, b, c):
+        prompt, pool = LONG[:300], b.worker.engine.backend.blocks
+        await ask(c, prompt)
+        run_pipelines(a, ((LayerRange("b", 1, 3),),))
+        a.worker.kv.exchange.release = lambda *_: None  # To b, the request is paused from its last step on.
+        await ask(a, SHORT)
+        await until(lambda: pool.lent)
+        monkeypatch.setattr("meshmoe.engine.scheduler.layer_server.perf_counter", lambda: perf_counter() + 3600)
+        pull, want = b.worker.kv.exchange._puller.pull, Want(Prefix(False, block_digests(prompt, [])), 0b111)
+        assert await pull(want) == "full" and pool.lent
+        await mesh.remove(a)
+        await until(lambda: not pool.lent)
+        assert await pull(want) == "" and b.worker.kv.exchange.cached_here(want.prefix) == 9
+
+    run_mesh(tmp_path, model, case, "abc", b={"kv_cache_bytes": 16 * BLOCK_BYTES})
 
 
 def test_blocks_go_only_to_who_presents_their_digest_and_only_if_that_is_faster(tmp_path, model, monkeypatch):
@@ -151,5 +188,4 @@ def test_a_standby_without_room_keeps_its_own_request_and_the_context_is_reporte
         answer = await ask(b, SHORT, ENDLESS, beside)
         assert answer.tokens == await expected(model, SHORT, ENDLESS) and not answer.stats.recomputed_tokens
 
-    block_bytes = 3 * 2 * 2 * 16 * 4 * BLOCK_TOKENS  # layers, keys and values, heads, width, bytes
-    run_mesh(tmp_path, model, case, b={"kv_cache_bytes": 36 * block_bytes})
+    run_mesh(tmp_path, model, case, b={"kv_cache_bytes": 36 * BLOCK_BYTES})
