@@ -9,13 +9,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-import trio
-
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.local_socket import LOOPBACK, TOKEN_BYTES, Handshake, LocalPort
+from meshmoe.core.local_socket import LOOPBACK, TOKEN_BYTES, LocalPort
 from meshmoe.core.system import system
-
-HANDSHAKE_S_MAX = 5.0
 
 
 @contextmanager
@@ -74,25 +70,3 @@ def _withdraw(path: Path, descriptor: int) -> None:
         if os.path.samestat(path.stat(), os.fstat(descriptor)):
             system.remove(path)
     os.close(descriptor)
-
-
-async def admit(stream: trio.SocketStream, key: bytes) -> bool:
-    """Run the handshake on a new connection. Returns False, and closes it, unless the client has the key."""
-    handshake = Handshake(key)
-    with trio.move_on_after(HANDSHAKE_S_MAX), suppress(trio.BrokenResourceError):
-        await stream.send_all(handshake.answer_client(await _receive_token(stream)))
-        if handshake.admits(await _receive_token(stream)):
-            return True
-    await trio.aclose_forcefully(stream)
-    return False
-
-
-async def _receive_token(stream: trio.SocketStream) -> bytes:
-    """Read exactly one challenge or proof, because the HTTP request follows at once."""
-    token = b""
-    while len(token) < TOKEN_BYTES:
-        more = await stream.receive_some(TOKEN_BYTES - len(token))
-        if not more:
-            raise trio.BrokenResourceError
-        token += more
-    return token

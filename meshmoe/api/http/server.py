@@ -35,7 +35,7 @@ from meshmoe.api.errors import error_response
 from meshmoe.api.http.app import build_app
 from meshmoe.api.http.lan import Network
 from meshmoe.api.http.listeners import listen_http, listening_unix_socket
-from meshmoe.api.http.local_port import admit
+from meshmoe.api.http.local_handshake import admit
 from meshmoe.core.errors import ConfigError, RequestError, cause
 from meshmoe.core.local_socket import find_port, uses_port
 from meshmoe.core.system import system
