@@ -170,11 +170,11 @@ def test_a_full_page_depends_only_on_its_tokens(kv_dtype):
     np.testing.assert_array_equal(attention.native(*inputs)[1], attention.native(*inputs, [TOKENS], unwritten=0)[1])
 
 
-@pytest.mark.parametrize("factor", [4, 0.25], ids=["query", "key"])
+@pytest.mark.parametrize("factor", [2.0**30, 2.0**-30], ids=["query", "key"])
 def test_a_number_that_overflows_is_not_hidden(factor):
     attention = Attention(16, 16, factors=np.full((1, 16), factor, np.float32))
     q, k, v = attention.inputs()
-    (q if factor > 1 else k)[-1, :, 3] = 3e38
+    (q if factor > 1 else k)[-1, :, 3] = 1e15  # the layer's norm passes it, and the factor makes its square overflow
     found = attention.native(q, k, v)[0]
     assert np.isfinite(found[:-1]).all()
     assert np.isnan(found[-1]).all()
