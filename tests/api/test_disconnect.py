@@ -211,6 +211,7 @@ def test_stop_does_not_wait_for_idle_connections(served: Served) -> None:
         assert served.stops_at_once()
 
 
+@pytest.mark.slow
 def test_two_requests_at_once_on_a_connection_that_breaks(served: Served) -> None:
     served.service.stays_at = 20
     raw = raw_request(served, ENDLESS)

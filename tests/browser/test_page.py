@@ -29,6 +29,7 @@ from meshmoe.node.status import (
 from tests.api.chatting import ChattingService
 from tests.api.scripted import ScriptedService, tokenizer
 from tests.api.serving import Served
+from tests.variants import slow_except
 
 Opened = Callable[..., Page]
 
@@ -379,8 +380,8 @@ def test_by_keyboard_alone(url: str, opened: Opened) -> None:
     expect(page.locator("#heat-reading")).to_have_text("Layer 1, expert 3: no node holds it")
 
 
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize("width", [1280, 390])
+@pytest.mark.parametrize("scheme", slow_except(["light", "dark"], "light"))
+@pytest.mark.parametrize("width", slow_except([1280, 390], 1280))
 def test_accessible(url: str, opened: Opened, service: ThreeNodes, scheme: str, width: int) -> None:
     page = opened(url, color_scheme=scheme, viewport={"width": width, "height": 900}, reduced_motion="reduce")
     expect(page.locator("#nodes tbody tr")).to_have_count(3)

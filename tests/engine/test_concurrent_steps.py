@@ -86,6 +86,7 @@ def test_prompts_are_read_beside_steps_that_write_one_at_a_time(monkeypatch, exp
     assert scheduler.CHUNK_ALONE_S not in {seconds for beside, seconds in steps.seconds if beside}
 
 
+@pytest.mark.slow
 def test_where_steps_wait_for_peers_another_goes_on_meanwhile(monkeypatch, expected):
     model, whole = edge()[1], edge_pool()
     chance = random.Random(3)

@@ -13,6 +13,7 @@ from meshmoe.lab.models.tiny import DENSE_FAMILIES, make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, complete, pool_of
 from tests.families import sample_ids, stock_model
+from tests.variants import slow_except
 
 TOKENS = 12
 
@@ -28,7 +29,7 @@ def greedy(model, ids):
     return tuple(ids[-TOKENS:]), found
 
 
-@pytest.mark.parametrize("family", DENSE_FAMILIES)
+@pytest.mark.parametrize("family", slow_except(DENSE_FAMILIES, *list(DENSE_FAMILIES)[:4]))
 def test_tokens_are_those_of_transformers(family, tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint(family, tmp_path, seed=5))
     model = load_model(checkpoint, torch.float32)

@@ -251,6 +251,7 @@ def test_which_gpu_is_opened(device, number, tmp_path, monkeypatch):
     assert opened == [number]
 
 
+@pytest.mark.slow
 def test_the_bench_says_what_it_finds(tmp_path, monkeypatch):
     gpu = EmulatedGpu(1 << 30)
     small = {"WRITTEN": 4, "STREAMS": ((1, 8), (2, 8)), "PROMPTS": (16,), "PART_STREAMS": ((1, 8),), "PART_PROMPTS": ()}

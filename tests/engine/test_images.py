@@ -19,6 +19,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.gpu import Device
 from meshmoe.node.instance.vision import VisionService
 from tests.engine.support import pool_of
+from tests.variants import slow_except
 from tests.vision_models import FAMILIES, continued, noise, prompted, seeing
 
 COUNT = 12
@@ -35,7 +36,7 @@ def test_rows_of_images_on_a_gpu(tmp_path: Path) -> None:
     compare("qwen3_vl_moe", tmp_path, EmulatedGpu())
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", slow_except(FAMILIES, "idefics3", "qwen3_vl_moe"))
 def test_a_node_sees_what_transformers_sees(family: str, tmp_path: Path) -> None:
     compare(family, tmp_path)
 

@@ -18,6 +18,7 @@ from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models.tiny import byte_tokenizer, randomize, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, complete, pool_of
+from tests.variants import slow_except
 
 PROMPTS = [tuple(random.Random(length).choices(range(3, 288), k=length)) for length in (90, 7)]
 
@@ -134,7 +135,7 @@ def check(model, directory, *, native):
         assert ids == whole[0, len(prompt) :].tolist()
 
 
-@pytest.mark.parametrize("name", sorted(WHOLES))
+@pytest.mark.parametrize("name", slow_except(sorted(WHOLES), *sorted(WHOLES)[:2]))
 def test_the_text_part_of_a_model_that_sees(name, tmp_path):
     parts = type(AutoConfig.for_model(name)).sub_configs
     sight = {"vision_config": SIGHT} if "vision_config" in parts else {}

@@ -19,6 +19,7 @@ from meshmoe.lab.models import tiny as tiny_models
 from meshmoe.lab.models.tiny import TINY_FAMILIES, make_tiny_checkpoint, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, called, complete, pool_of
+from tests.variants import slow_except
 
 UNDRAFTED = EngineLimits(drafts=OFF)
 """So that counts are of the tokens that were written."""
@@ -26,7 +27,10 @@ UNDRAFTED = EngineLimits(drafts=OFF)
 OPTIONS = {"max_tokens": 16, "ignore_eos": True, "logprobs": 0}
 
 
-@pytest.fixture(scope="module", params=sorted(set(FAMILIES) & set(TINY_FAMILIES)))
+POPULAR = ("qwen3_moe", "qwen3_5_moe_text", "gpt_oss", "deepseek_v3", "gemma4_text", "glm4_moe", "nemotron_h")
+
+
+@pytest.fixture(scope="module", params=slow_except(sorted(set(FAMILIES) & set(TINY_FAMILIES)), *POPULAR))
 def family(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp(request.param)
     make_tiny_checkpoint(request.param, directory, seed=5)
@@ -168,6 +172,7 @@ PECULIAR = {
 
 
 @pytest.mark.parametrize("name", sorted(PECULIAR))
+@pytest.mark.slow
 def test_what_configurations_may_switch_on(name, tmp_path, monkeypatch):
     config = tiny_config(name)
     for key, value in PECULIAR[name].items():

@@ -15,6 +15,7 @@ from meshmoe.gossip.machine import Publish
 from meshmoe.gossip.messages import Holdings, Load
 from meshmoe.membership.events import Doubted, NameConflict
 from tests.membership.virtual import Path, VirtualNet
+from tests.variants import slow_except
 
 FAULTS_S = 60.0
 QUIET_S = 45.0
@@ -160,7 +161,7 @@ class Chaos:
         return "\n".join(lines)
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", slow_except(range(24), *range(6)))
 def test_faults_then_quiet_then_all_agree(seed):
     chaos = Chaos(seed)
     chaos.run()

@@ -16,6 +16,7 @@ def test_a_death_is_known_to_all_within_ten_seconds(n, seed):
     assert run.suspicions == 0
 
 
+@pytest.mark.slow
 def test_a_death_is_known_to_all_of_a_hundred_within_ten_seconds():
     assert detect(100, 0.0, 1, watch_s=1, settle_s=4).last_s < 10
 

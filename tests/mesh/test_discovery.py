@@ -52,6 +52,7 @@ async def said(node: LocalNode, words: str, within_s: float = 120.0) -> None:
             await trio.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_a_mesh_is_found_asks_for_its_token_and_knows_its_members_again(tmp_path: Path, space: list[str]) -> None:
     model = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
 

@@ -48,6 +48,7 @@ FAMILIES = [
 
 
 @pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.slow
 def test_a_node_dies_while_it_reads_prompts_and_writes_answers(family, tmp_path):
     model = make_tiny_checkpoint(family, tmp_path / "model", seed=5)
     prompts = prompts_of(family)

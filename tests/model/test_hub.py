@@ -77,6 +77,7 @@ def through(
 
 
 @pytest.mark.parametrize("scheme", ["socks", "socks5h"])
+@pytest.mark.slow
 def test_the_hub_is_reached_through_a_proxy(
     hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
 ) -> None:
@@ -192,6 +193,7 @@ def test_errors_are_one_line(hub: Hub, tmp_path: Path, name: str, words: str) ->
     assert len(done.stderr.strip().splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_a_hub_that_says_later_is_asked_later(hub: Hub, tmp_path: Path) -> None:
     hub.refusals = [(429, "1"), (503, "0"), (500, ""), (429, "Wed, 21 Oct 2015 07:28:00 GMT"), (502, "")]
     done = fetch(hub, tmp_path / "model")
@@ -253,6 +255,7 @@ def test_files_of_equal_size_but_another_revision_are_fetched_anew(hub: Hub, rep
     assert asked == {"tiny-moe", changed.name, "config.json", "model.safetensors.index.json"}
 
 
+@pytest.mark.slow
 def test_a_hub_whose_list_tells_names_alone(hub: Hub, repository: Path, tmp_path: Path) -> None:
     hub.lists_sizes = False
     target = tmp_path / "model"

@@ -82,6 +82,7 @@ def test_a_wrong_name_and_no_network_are_one_line_each(tmp_path: Path) -> None:
     assert said.read_text().count("\n") == later.read_text().count("\n") == 1
 
 
+@pytest.mark.slow
 def test_another_machine_finds_the_model_on_the_hub_too(tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     make_tiny_checkpoint("qwen3_moe", repository)

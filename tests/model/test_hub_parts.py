@@ -107,6 +107,7 @@ def test_capacity_profile_and_trunk_only_say_how_much(hub: Hub, tmp_path: Path, 
     assert f"{experts // 4} of {experts} experts" in meshmoe("model", "info", str(tmp_path / "quarter")).stdout
 
 
+@pytest.mark.slow
 def test_goes_on_where_it_was_killed(hub: Hub, tmp_path: Path) -> None:
     target = tmp_path / "model"
     hub.stall_after_bytes = 20_000  # longer than an expert's matrix, shorter than the embeddings
@@ -148,6 +149,7 @@ def test_goes_on_where_it_was_killed(hub: Hub, tmp_path: Path) -> None:
             assert asked != had_passed
 
 
+@pytest.mark.slow
 def test_answers_that_break_off_are_taken_up(hub: Hub, tmp_path: Path, manifest: Path) -> None:
     hub.breaks = 5
     done = fetch(hub, tmp_path / "model", REPO, *HALF, "--manifest", str(manifest))
@@ -156,6 +158,7 @@ def test_answers_that_break_off_are_taken_up(hub: Hub, tmp_path: Path, manifest:
     check_units(PartialStore.open(tmp_path / "model"), Checkpoint.open(hub.directory))
 
 
+@pytest.mark.slow
 def test_signed_addresses_are_renewed_and_get_no_key(
     hub: Hub, tmp_path: Path, manifest: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -222,6 +225,7 @@ def test_a_manifest_of_another_model_is_refused(hub: Hub, tmp_path: Path) -> Non
     assert len(done.stderr.strip().splitlines()) <= 2
 
 
+@pytest.mark.slow
 def test_headers_that_lie_are_refused(tmp_path: Path, repository: Path) -> None:
     lying = tmp_path / "lying"
     lying.mkdir()
@@ -276,6 +280,7 @@ def test_interrupted_it_ends_soon_and_goes_on_later(hub: Hub, tmp_path: Path, ma
     check_units(PartialStore.open(target), Checkpoint.open(hub.directory))
 
 
+@pytest.mark.slow
 def test_slices_of_a_dense_model(tmp_path: Path) -> None:
     """Each has a little of every row of a matrix, which is downloaded once for all of a layer."""
     repository = make_tiny_checkpoint("llama", tmp_path / "hub", dtype=torch.bfloat16)

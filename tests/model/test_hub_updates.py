@@ -139,6 +139,7 @@ def test_the_users_own_files_are_never_deleted(hub: Hub, revisions: dict[str, Pa
 
 @pytest.mark.parametrize("has_record", [True, False])
 @pytest.mark.parametrize("own", ["preprocessor_config.json", "converted-F16.gguf"])
+@pytest.mark.slow
 def test_an_update_keeps_the_files_that_the_user_added(
     hub: Hub, revisions: dict[str, Path], own: str, has_record: bool
 ) -> None:

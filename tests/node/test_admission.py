@@ -91,6 +91,7 @@ def test_a_copy_of_a_living_node_is_told_so_and_does_no_harm(tmp_path, model):
 
 
 @pytest.mark.parametrize("company", [True, False])
+@pytest.mark.slow
 def test_a_copy_that_was_started_alone_yields_when_it_meets_the_original(tmp_path, model, monkeypatch, company):
     monkeypatch.setattr(handshake, "GREET_AGAIN_S", 1.0)
     heard = {"original": [], "copy": []}

@@ -154,6 +154,7 @@ def test_other_programs_take_the_memory(tmp_path, model):
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_compute_any_more_ends_and_nobody_waits_for_it(tmp_path, model, monkeypatch):
     """Found by taking its memory: requests hung for ever, and the node went on promising its experts."""
 

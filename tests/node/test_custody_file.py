@@ -55,6 +55,7 @@ def test_a_directory_that_cannot_be_written_costs_a_line(tmp_path, caplog):
     assert "cannot be kept" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_node_whose_state_is_damaged_rejoins_empty(tmp_path, caplog):
     model = make_tiny_checkpoint("qwen3_moe", tmp_path / "model", seed=0)
 

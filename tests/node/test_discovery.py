@@ -78,6 +78,7 @@ def test_machines_switched_on_together_make_one_mesh() -> None:
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_several_meshes_are_not_guessed_between() -> None:
     async def main() -> None:
         async with AsyncExitStack() as stack:
@@ -148,6 +149,7 @@ def test_names_that_dns_cannot_hold_are_found() -> None:
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_who_has_decided_to_start_a_mesh_goes_before_a_machine_whose_clock_says_1970(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

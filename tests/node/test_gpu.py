@@ -134,6 +134,7 @@ def test_a_machine_whose_gpu_fails_while_it_is_timed_is_timed_anew(tmp_path, mon
     assert len(runs) == calibration.MOMENTS + 1 + 3 * calibration.MOMENTS
 
 
+@pytest.mark.slow
 def test_a_chain_of_gpus(tmp_path):
     """Each card computes one layer; steps pass from card to card without Python, whichever end is asked."""
     directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model", dtype=torch.bfloat16)

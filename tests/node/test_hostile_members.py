@@ -63,6 +63,7 @@ def corrupt(node, change) -> None:
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
+@pytest.mark.slow
 def test_answers_that_are_no_numbers_are_asked_for_elsewhere(tmp_path, model, add, value):
     def spoil(outputs):
         outputs = outputs.clone()
@@ -197,6 +198,7 @@ def test_one_peer_does_not_take_all_the_room():
     assert room.enter("a", 1)
 
 
+@pytest.mark.slow
 def test_gossip_about_experts_that_the_model_does_not_have(tmp_path, model, add):
     """It is in form, so it reaches custody, placement, dispatch and the status: all must bear it."""
 

@@ -110,6 +110,7 @@ def test_a_leaving_node_hands_over_what_only_it_holds(tmp_path, model):
     assert trio.run(main) == trio.run(written_alone, model, [PROMPT], [GREEDY])[0]
 
 
+@pytest.mark.slow
 def test_two_nodes_that_leave_together_do_not_wait_for_each_other(tmp_path, model):
     """They took 15 s and more to see that nobody takes anything; where nothing else runs it takes 4 s."""
 
@@ -150,6 +151,7 @@ def test_a_mesh_of_other_files_is_not_joined(tmp_path, model):
     shutil.rmtree(other)
 
 
+@pytest.mark.slow
 def test_who_lives_at_a_peer_address_later_is_met(tmp_path, model, monkeypatch):
     """The only node that knew both has gone, and another one has taken its place, knowing nobody."""
     monkeypatch.setattr("meshmoe.node.handshake.GREET_AGAIN_S", 0.5)
@@ -180,6 +182,7 @@ def test_who_lives_at_a_peer_address_later_is_met(tmp_path, model, monkeypatch):
     ["address", "no files"]
     + [pytest.param(given, marks=pytest.mark.slow) for given in ("token", "name that does not resolve", "insecure")],
 )
+@pytest.mark.slow
 def test_a_member_that_starts_before_its_peer_keeps_trying(tmp_path, model, monkeypatch, given):
     monkeypatch.setattr("meshmoe.node.handshake.GREET_AGAIN_S", 0.2)
     monkeypatch.setattr("meshmoe.node.arrival.COME_BACK_EVERY_S", 0.1)

@@ -82,6 +82,7 @@ def test_tokens_of_two_sites_do_not_cross_the_line_between_them(tmp_path):
     trio.run(live)
 
 
+@pytest.mark.slow
 def test_a_node_with_too_little_memory_serves_from_its_disk_until_another_one_comes(tmp_path, monkeypatch):
     for module in (packed_files, engine_model, worker):
         monkeypatch.setattr(module, "SIZE_BYTES_MIN", 0)  # the bundled model's experts are small

@@ -109,6 +109,7 @@ def contact_by(node: Node, port: int):
     return parse_peer(node.join_token())._replace(addresses=(("127.0.0.1", port),))
 
 
+@pytest.mark.slow
 def test_who_joins_through_a_proxy_joins_only_if_it_changes_nothing(tmp_path, model):
     changes = {
         "greeting": (flip(GREETING), untouched),

@@ -97,6 +97,7 @@ def test_two_that_meet_with_other_models_go_on_apart(
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_a_node_without_files_goes_on_with_the_model_of_its_mesh(tmp_path: Path, models: tuple[Path, Path]) -> None:
     async def main() -> None:
         async with open_test_mesh(tmp_path) as mesh:
@@ -153,6 +154,7 @@ def test_a_call_from_another_arithmetic_is_refused(tmp_path: Path, models: tuple
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_a_node_without_files_gives_way_to_another_model(tmp_path: Path, models: tuple[Path, Path]) -> None:
     """All were off; the one that has the files comes back last, with another model by its owner's command."""
 

@@ -34,6 +34,7 @@ def custody(node):
     return set(node.worker.custody.machine.context.book.standing())
 
 
+@pytest.mark.slow
 def test_two_parts_make_one_model(tmp_path, model):
     """Each node claims only what it has (and got); together they write what one whole node writes."""
     first_part, second_part = part_of(model, tmp_path / "a" / "m", (1, 1, 2)), part_of(model, tmp_path / "b", (2, 2, 2))
@@ -72,6 +73,7 @@ def test_a_trunk_alone_begins_a_mesh_that_a_whole_copy_completes(tmp_path, model
     assert trio.run(main) == trio.run(written_alone, model, [PROMPT], [GREEDY])[0]
 
 
+@pytest.mark.slow
 def test_experts_that_no_disk_has_are_named(tmp_path, model):
     """One part alone: requests that need the others fail and say which; nothing hangs."""
     part = part_of(model, tmp_path / "part", (1, 1, 2))

@@ -11,13 +11,14 @@ from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEv
 from meshmoe.transport.messages import LayerRange
 from tests.node.support import open_test_mesh
 from tests.remote.test_pipelines import run_pipelines
+from tests.variants import slow_except
 from tests.vision_models import continued, noise, prompted, seeing
 
 COUNT = 12
 
 
-@pytest.mark.parametrize("layers", [2, 3])
-@pytest.mark.parametrize("family", ["idefics3", "qwen3_vl_moe"])
+@pytest.mark.parametrize("layers", slow_except([2, 3], 2))
+@pytest.mark.parametrize("family", slow_except(["idefics3", "qwen3_vl_moe"], "qwen3_vl_moe"))
 def test_a_peer_computes_what_another_node_sees(family, layers, tmp_path):
     model_dir = tmp_path / "model"
     model_dir.mkdir()

@@ -49,7 +49,7 @@ def either_model(request, tmp_path_factory):
 
 @pytest.fixture(
     scope="module",
-    params=["qwen3_moe", "qwen3_next", GENERAL, *slow("deepseek_v3", "glm_moe_dsa", "deepseek_v4", "qwen4_exp_text")],
+    params=["qwen3_moe", "qwen3_next", *slow(GENERAL, "deepseek_v3", "glm_moe_dsa", "deepseek_v4", "qwen4_exp_text")],
 )
 def any_model(request, tmp_path_factory):
     """Keys and values, a state beside them, latents, some that are picked; what transformers' modules compute."""
@@ -155,6 +155,7 @@ def test_relayed_steps_pass_emulated_links(tmp_path, model):
     )
 
 
+@pytest.mark.slow
 def test_who_asks_before_it_can_be_answered_gets_its_answer(tmp_path, model):
     """A box that has slept: its peers hear it again before they have a connection to it."""
 
@@ -302,6 +303,7 @@ def test_a_sequence_that_the_peer_has_forgotten_is_prefilled_again(tmp_path, any
 
 
 @pytest.mark.parametrize("family", ["qwen3_next", "deepseek_v3"])
+@pytest.mark.slow
 def test_guesses_of_the_models_own_layer(tmp_path, tmp_path_factory, family):
     """Made at home of what comes back, also once a peer has forgotten the sequence."""
     model = make_with_mtp(family, tmp_path_factory.mktemp("mtp") / "model", dtype=torch.float32)

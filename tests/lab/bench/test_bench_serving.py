@@ -69,6 +69,7 @@ def test_a_node_that_reads_prompts_beside_its_streams(tmp_path):
     assert figure["beside_p50_ms"] > 0
 
 
+@pytest.mark.slow
 def test_how_much_faster_two_machines_read_a_prompt(tmp_path):
     make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny")
     asked = ["prefill", "--model", str(tmp_path / "tiny"), "--turns", "1", "--tokens", "40", "--boxes", "2", "--json"]

@@ -18,9 +18,10 @@ from meshmoe.lab.commands import sim
 from meshmoe.lab.sim import InvariantError, run_seed
 from meshmoe.membership.table import MemberTable
 from tests.custody.exhaustive.mutants import ForgetMinted
+from tests.variants import slow_except
 
 
-@pytest.mark.parametrize("seed", [*range(12), 555])  # the last strands an expert on the disk of a full node
+@pytest.mark.parametrize("seed", slow_except([*range(12), 555], 0, 1, 555))  # 555 strands an expert on a full node
 def test_seed_is_clean(seed):
     outcome = run_seed(seed)
     assert outcome.messages > 500
