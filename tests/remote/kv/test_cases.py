@@ -211,9 +211,9 @@ def test_without_a_copy_only_the_lost_layers_are_recomputed(tmp_path, family, mo
             compute(batch, begin, end)
 
         async def crash(node, successor):
+            rows.clear()  # first, because recomputing begins while the node is still stopping
             run_pipelines(a, successor)
             await mesh.remove(node)
-            rows.clear()
 
         monkeypatch.setattr(NativeBatch, "_compute", count)
         monkeypatch.setattr("meshmoe.engine.scheduler.kv_transfers.LOOK_S", 600.0)
