@@ -132,8 +132,11 @@ class DriverTable(Structure):
         *((name, c_void_p) for name in ("capture", "captured", "make_graph", "repeat", "drop_graph", "drop_recording")),
         *((name, c_void_p) for name in ("pinned_address", "context", "stream", "event")),
         ("shared_bytes", c_int64),
+        ("compiled_bytes", c_int64),
         ("multiprocessors", c_int64),
         ("plain_sums", c_int64),
+        ("cooperative_matrices", c_int64),
+        ("large_tiles_rows", c_int64),
     )
 
 

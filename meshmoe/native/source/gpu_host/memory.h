@@ -34,9 +34,12 @@ typedef struct {
     void *context;
     void *stream;
     void *event;
-    int64_t shared_bytes; /* the most shared memory per thread block */
+    int64_t shared_bytes;   /* the most shared memory per thread block */
+    int64_t compiled_bytes; /* the kernels' SHARED_BYTES, if they were compiled for less than that; otherwise 0 */
     int64_t multiprocessors;
-    int64_t plain_sums; /* whether attention must avoid tensor cores: see kernels/half_products.h */
+    int64_t plain_sums;           /* whether attention must avoid tensor cores: see kernels/half_products.h */
+    int64_t cooperative_matrices; /* whether prefill uses them: see kernels/matrix_units.h */
+    int64_t large_tiles_rows;     /* unless 0, batches of this many rows take the kernels of long prompts */
 } Driver;
 
 /* Kernel indices, in the same order as in meshmoe.native.gpu. The kernels for each weight format follow GENERAL. */
@@ -121,6 +124,7 @@ enum {
     LAYER_INPUTS,
     PACKED_INNER,
     QUERIES,
+    SPILLED,
     PACKED,
     USES = PACKED + PRODUCTS
 };

@@ -267,7 +267,7 @@ INLINE_FN void codes_at(const int form, const uint8_t *q, const int j, Bytes w[2
         return;
     }
     Bytes v = b_load(q + 64 * j);
-#if defined(ON_GPU) && !defined(__HIP__)
+#if defined(ON_GPU)
     if (form >= E2M1 && most_of(form) < 128) { /* look up nibbles in place, in half the instructions */
         const uint32_t *t = (const uint32_t *)NUMBERS[form - IQ1];
         const uint32_t flipped = v ^ 0x88888888u;
