@@ -45,7 +45,7 @@ class _ProbeTable(Structure):
 class _HalfProbeTable(Structure):
     """See ``GpuHalfProbe``."""
 
-    _fields_ = (("fragments", c_uint64), ("sums", c_uint64), ("cases", c_int32), ("steps", c_int32))
+    _fields_ = (*((name, c_uint64) for name in ("left", "right", "sums")), ("cases", c_int32))
 
 
 def is_self_test_off() -> bool:
@@ -83,30 +83,24 @@ def inexact_operations(device: Device) -> list[str]:
 def has_exact_half_sums(device: Device) -> bool:
     """Return whether float16 tensor cores add attention's codes exactly, at their bounds. Raises `GpuError`."""
     left, right = _codes_at_their_bounds(np.random.default_rng(0))
-    cases, steps = len(left), left.shape[2] // 16
     halves = [np.ldexp(codes, -24).astype(np.float16) for codes in (left, right)]
-    # Thread 4 g + t has columns 2 t and 2 t + 1 of row g in each 8 by 8 quarter.
-    of_left = halves[0].reshape(cases, 2, 8, steps, 2, 4, 2).transpose(0, 3, 2, 5, 4, 1, 6)
-    of_right = halves[1].reshape(cases, 8, steps, 2, 4, 2).transpose(0, 2, 1, 4, 3, 5)
-    fragments = np.concatenate([one.reshape(cases, steps, _WARP, -1) for one in (of_left, of_right)], axis=3)
-    found = np.zeros((cases, 8, 4, 2, 2), np.float32)
+    found = np.zeros((len(left), 16, 16), np.float32)
     kernel = device.kernels(["probe_halves_"], PROBE_SOURCE)[0]
-    _launch(device, kernel, [fragments], [found], lambda *addresses: _HalfProbeTable(*addresses, cases, steps))
-    expected = (left @ right.transpose(0, 2, 1)).reshape(cases, 2, 8, 4, 2).transpose(0, 2, 3, 1, 4)
-    return np.array_equal(found, np.ldexp(expected, -48))
+    _launch(device, kernel, halves, [found], lambda *addresses: _HalfProbeTable(*addresses, len(left)))
+    return np.array_equal(found, np.ldexp(left @ right.transpose(0, 2, 1), -48))
 
 
 def _codes_at_their_bounds(rng: np.random.Generator) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Make ``[cases, 16, 128]`` and ``[cases, 8, 128]`` codes whose sums of products need all 24 bits."""
-    left_shape, right_shape = (16, 128), (8, 128)
-    peaked = rng.integers(0, 2, left_shape)
+    """Make two arrays of ``[cases, 16, 128]`` codes whose sums of products need all 24 bits."""
+    shape = 16, 128
+    peaked = rng.integers(0, 2, shape)
     peaked[range(16), rng.integers(0, 128, 16)] = 16368
-    values, keys = rng.integers(1000, 1017, right_shape), rng.integers(350, 362, right_shape)
+    values, keys = rng.integers(1000, 1017, shape), rng.integers(350, 362, shape)
     cases = (
         (peaked, values),
-        (rng.integers(120, 129, left_shape), values),
-        (rng.integers(350, 362, left_shape), keys),
-        (rng.integers(-361, 362, left_shape), keys * rng.choice([-1, 1], right_shape)),
+        (rng.integers(120, 129, shape), values),
+        (rng.integers(350, 362, shape), keys),
+        (rng.integers(-361, 362, shape), keys * rng.choice([-1, 1], shape)),
     )
     return np.stack([left for left, _ in cases]), np.stack([right for _, right in cases])
 

@@ -13,6 +13,7 @@ from meshmoe.native.build import SOURCES
 from meshmoe.native.gpu import PROBE_SOURCE, source_of
 from meshmoe.native.library import Kind
 from meshmoe.native.vulkan import compiler
+from meshmoe.native.vulkan.matrices import GPU_SHAPES, with_matrices
 
 pytestmark = pytest.mark.vulkan
 
@@ -27,10 +28,10 @@ def validate(source, variant):
         assert done.returncode == 0, (name, done.stderr)
 
 
-@pytest.mark.parametrize("variant", ["PORTABLE", "COOPERATIVE_MATRICES"])
-def test_the_spirv_is_valid(variant):
+def test_the_spirv_is_valid():
     for source in (PROBE_SOURCE, source_of(None, parts=["LAYER"]), source_of(Kind.Q4_K)):
-        validate(source, variant)
+        for version in filter(None, (source, *(with_matrices(source, shape) for shape in GPU_SHAPES))):
+            validate(version, "PORTABLE")
 
 
 @pytest.mark.parametrize("family", ["gfx1100", "gfx1151"])

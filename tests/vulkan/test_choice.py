@@ -84,7 +84,7 @@ def test_auto_takes_vulkan_where_there_is_no_cuda(install, monkeypatch):
         raise GpuError("there is no NVIDIA driver on this machine", NO_GPU)
 
     monkeypatch.setattr(loaded_model, "open_gpus", no_cuda)
-    monkeypatch.setattr(device, "VulkanGpu", lambda one: SimpleNamespace(name=one.name, use_matrices_if_exact=list))
+    monkeypatch.setattr(device, "VulkanGpu", lambda one: SimpleNamespace(name=one.name))
     install("llvmpipe", "Strix Halo")
     assert [gpu.name for gpu in loaded_model._open_gpus("auto")] == ["Strix Halo"]
     install("llvmpipe")

@@ -6,6 +6,9 @@
 #pragma once
 #include "warp.h"
 #include "math/numbers.h"
+#if defined(MATRIX_M)
+#include "matrix_units.h"
+#endif
 
 #if !defined(VULKAN)
 /* Round two numbers to float16, to the nearest and with ties to even. */
@@ -91,4 +94,23 @@ INLINE_FN void mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
     }
 #endif
 }
+#endif
+
+#if !defined(MATRIX_M) /* matrix_units.h has its own versions of these two */
+/* Multiply `a` by up to N tiles in shared memory, which have `columns` columns in all, and add to two sums for each. A
+ * tile's columns are rows of `tiles`; if TRANSPOSE, they are its columns. */
+template <bool TRANSPOSE, int N, int PITCH>
+INLINE_FN void add_tile_products(float (*sums)[4], const uint32_t *a, const uint16_t *tiles, int columns) {
+    UNROLL
+    for (int n = 0; n < N; n++) {
+        if (16 * n < columns) {
+            uint32_t b[4];
+            load_matrices<TRANSPOSE>(b, tiles + 16 * n * (TRANSPOSE ? 1 : PITCH), PITCH);
+            mma_f16(sums[2 * n], a, b[0], b[1]);
+            mma_f16(sums[2 * n + 1], a, b[2], b[3]);
+        }
+    }
+}
+/* Bring sums of add_tile_products() into the order of mma_f16(). Nothing else may read them before. */
+template <int N> INLINE_FN void finish_tile_products(float (&sums)[N][4]) {}
 #endif

@@ -15,6 +15,7 @@
  *     layer.h               norms, activations, and the sum of the experts' outputs
  *     warp.h, platform.h    warp-level helpers, and CUDA's instructions
  *     platform_vulkan.h     the same primitives for Vulkan
+ *     matrix_units.h        prefill's products with Vulkan's cooperative matrices
  *
  * The kernels are compiled in parallel parts, and only those that a model needs. To select a part, meshmoe.native.gpu
  * defines its macro before this file, or appends a line QUANTIZED(kind) or PLAIN(kind). */
@@ -98,10 +99,11 @@ KERNEL(128, end_recurrence_, GpuRecurrence, end_recurrence)
     KERNEL_OF(MATVEC_THREADS, 2, matvec_##name, GpuProducts, (matvec<KINDS>))                                          \
     KERNEL_OF(32 * MATMUL_WARPS, 5, matmul_4_##name, GpuProducts, (matmul<KINDS, 4>))                                  \
     KERNEL_OF(32 * MATMUL_WARPS, 4, matmul_16_##name, GpuProducts, (matmul<KINDS, 16>))
+#define MANY_ROWS(KIND) KERNEL_OF(256, 2, tiles_prefill_##KIND, GpuProducts, (multiply_prefill<KIND>))
 #define QUANTIZED(KIND)                                                                                                \
     FEW_ROWS(KIND, 1u << KIND)                                                                                         \
     KERNEL_OF(32 * MATMUL_WARPS, 5, top_k_##KIND, GpuProducts, (matmul_top_k<KIND>))                                   \
-    KERNEL_OF(256, 2, tiles_prefill_##KIND, GpuProducts, (multiply_prefill<KIND>))
+    MANY_ROWS(KIND)
 #define PLAIN(KIND)                                                                                                    \
     KERNEL(256, plain_1_##KIND, GpuProducts, (multiply_plain<KIND, 1>))                                                \
     KERNEL(256, plain_16_##KIND, GpuProducts, (multiply_plain<KIND, 16>))                                              \

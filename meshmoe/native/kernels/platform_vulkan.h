@@ -1,10 +1,8 @@
 /* The platform of the kernels on Vulkan: what CUDA and platform.h provide on NVIDIA's GPUs.
  *
  * meshmoe.native.vulkan.compiler has clang compile the kernels to LLVM IR with this file in front. The translator turns
- * the undefined vk_ functions into SPIR-V instructions. Two macros select a variant:
- *
- *     COOPERATIVE_MATRICES   matrix products use the GPU's matrix units instead of shuffles and dot products
- *     EMULATED_WARPS         for lavapipe, whose subgroups have fewer than 32 threads
+ * the undefined vk_ functions into SPIR-V instructions. The macro EMULATED_WARPS selects a variant for
+ * lavapipe, whose subgroups have fewer than 32 threads.
  */
 #pragma once
 #define GPU
@@ -30,10 +28,6 @@ PURE float vk_half(uint32_t pair, int which), vk_rough_divide(float a, float b),
 PURE uint32_t vk_pack_halves(float low, float high);
 PURE uint32_t vk_shuffle(uint32_t x, uint32_t lane), vk_shuffle_xor(uint32_t x, uint32_t mask), vk_first(uint32_t x);
 PURE uint32_t vk_ballot(bool yes), vk_max(uint32_t x), vk_sum(uint32_t x);
-PURE int vk_multiply_s8(uint32_t, uint32_t, uint32_t, uint32_t, uint32_t, uint32_t, int, int, int, int);
-PURE int vk_multiply_f16(uint32_t, uint32_t, uint32_t, uint32_t, uint32_t, uint32_t, float, float, float, float);
-PURE int vk_element_s32(int product, int at);
-PURE float vk_element_f32(int product, int at);
 BUILT_IN void vk_sync_block(void), vk_sync_warp(void), vk_fence(void), vk_arguments(int bytes);
 
 /* -- CUDA's types and built-in functions --------------------------------------------------------------------------- */
@@ -217,34 +211,6 @@ template <int LEFT> PRIMITIVE void cp_async_wait(void) {}
 PRIMITIVE void launch_dependents(void) {}
 PRIMITIVE void grid_dependency_wait(void) {}
 
-#if defined(COOPERATIVE_MATRICES)
-/* Vulkan does not say which elements of a matrix a thread holds. This variant assumes the order of NVIDIA's
- * instructions, and is used only where the probe confirms it. */
-template <bool PLAIN> PRIMITIVE void mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) {
-    /* Drivers do not multiply unsigned by signed bytes. A byte's highest bit counts -128, so it is taken off twice. */
-    const uint32_t high = PLAIN ? 0x80808080u : 0;
-    const uint32_t any = (a[0] | a[1] | a[2] | a[3]) & high;
-    const int all = vk_multiply_s8(a[0], a[1], a[2], a[3], b[0], b[1], c[0], c[1], c[2], c[3]);
-#pragma unroll
-    for (int i = 0; i < 4; i++) {
-        c[i] = vk_element_s32(all, i);
-    }
-    if (!__builtin_constant_p(any) || any) {
-        const int wrong = vk_multiply_s8(a[0] & high, a[1] & high, a[2] & high, a[3] & high, b[0], b[1], 0, 0, 0, 0);
-#pragma unroll
-        for (int i = 0; i < 4; i++) {
-            c[i] -= 2 * vk_element_s32(wrong, i);
-        }
-    }
-}
-PRIMITIVE void mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
-    const int product = vk_multiply_f16(a[0], a[1], a[2], a[3], b0, b1, c[0], c[1], c[2], c[3]);
-#pragma unroll
-    for (int i = 0; i < 4; i++) {
-        c[i] = vk_element_f32(product, i);
-    }
-}
-#else
 /* Call add(i, word of A, word of B) for all pairs of words that belong to a thread's output i. The four threads of a
  * quad together hold two rows of A and one column of B. */
 template <class Add> PRIMITIVE void for_each_pair(const uint32_t *a, uint32_t b0, uint32_t b1, Add add) {
@@ -274,7 +240,6 @@ PRIMITIVE void mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
         c[i] = __builtin_fmaf(vk_half(w, 1), vk_half(x, 1), __builtin_fmaf(vk_half(w, 0), vk_half(x, 0), c[i]));
     });
 }
-#endif
 template <bool PLAIN> PRIMITIVE void mma_s8_from(int32_t from, int32_t *c, const uint32_t *a, const uint32_t *b) {
     c[0] = c[1] = c[2] = c[3] = from;
     mma_s8<PLAIN>(c, a, b);

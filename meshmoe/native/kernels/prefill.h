@@ -2,6 +2,9 @@
  * are unpacked only once per 64 rows. */
 #pragma once
 #include "products.h"
+#if defined(MATRIX_M)
+#include "matrix_units.h"
+#endif
 
 /* Quantized weights.
  *
@@ -52,8 +55,9 @@ INLINE_FN Bytes less(int zero, Bytes a) { /* codes minus `zero`, as signed bytes
 
 /* A tile's sums are staged in shared memory, [row][260], so that whole rows are stored with coalesced writes. */
 enum { OUTPUT_STRIDE = PREFILL_PANELS * PANEL + 4, INNER_STRIDE = PREFILL_PANELS / 2 * PANEL + 4 };
-/* The compact form of the kernel, for GPUs with little shared memory, has one stage and stores half a tile at a time.
- * Those GPUs have no asynchronous copies that further stages could hide. It is unrolled less, or AMD's registers spill. */
+/* The compact form of the kernel fits in 32 KiB of shared memory. It has one short stage, and stores COMPACT_ROWS rows
+ * at a time. Its GPUs have no asynchronous copies that further stages could hide. It is unrolled less, or AMD's
+ * registers spill. */
 INLINE_FN bool is_compact(const GpuProducts &p) {
 #if __CUDA_ARCH__ >= 800
     return false;
@@ -63,7 +67,7 @@ INLINE_FN bool is_compact(const GpuProducts &p) {
     return p.stages == 1;
 #endif
 }
-INLINE_FN int staged_rows(const GpuProducts &p) { return is_compact(p) ? PREFILL_ROWS / 2 : PREFILL_ROWS; }
+INLINE_FN int staged_rows(const GpuProducts &p) { return is_compact(p) ? COMPACT_ROWS : PREFILL_ROWS; }
 /* Store rows [begin, end) of the tile. */
 INLINE_FN void store_rows(const Job &job, const float *out, int begin, int end) {
     const int side = (int)threadIdx.x % 32;
@@ -157,14 +161,60 @@ INLINE_FN void store_staged(const GpuProducts &p, int which, int begin) {
     }
 }
 
-/* Accumulate one block of 32 inputs for P panels and 8 T rows. */
+#if !defined(MATRIX_M) /* matrix_units.h has its own versions of these three */
+/* Start copying 16 bytes of packed inputs to offset `at` of a stage's inputs. */
+template <int KIND> INLINE_FN void copy_inputs(uint8_t *to, int at, const uint8_t *from) { cp_async(to + at, from); }
+
+/* Multiply the unpacked codes of P panels by 8 T rows of inputs, and add the scaled results. In formats with two scales
+ * per block, only the codes of one `half` are not zero. */
 template <int KIND, int P, int T>
-INLINE_FN void add_prefill_block(const uint8_t *runs, int b, const uint8_t *inputs, float (*sum)[T][4]) {
+INLINE_FN void add_scaled_products(const Bytes (*codes)[4], const float (*scale)[2], const float (*least)[2], int half,
+                                   const uint8_t *inputs, float (*sum)[T][4]) {
+    const float *numbers = (const float *)(const void *)(inputs + PREFILL_ROWS * BLOCK) + 4 * (warp_lane() % 4);
+    UNROLL
+    for (int i = 0; i < T; i += 2) {
+        const uint4 in = ((const uint4 *)(const void *)inputs)[16 * i + warp_lane()];
+        const uint32_t both[2][2] = {{in.x, in.y}, {in.z, in.w}};
+        float scales[4];
+        float sums[4];
+        load_four(numbers + 8 * i, scales);
+        load_four(numbers + 8 * i + (has_min(KIND) ? PREFILL_ROWS : 0), sums);
+        UNROLL
+        for (int k = 0; k < 2; k++) {
+            UNROLL
+            for (int p = 0; p < P; p++) {
+                int32_t dots[4];
+                mma_s8_from<zero_point(KIND) == 0>(0, dots, codes[p], both[k]);
+                UNROLL
+                for (int j = 0; j < 4; j++) {
+                    float *to = &sum[p][i + k][j];
+                    *to = f_fma((float)dots[j], f_mul(scale[p][j / 2], scales[2 * k + j % 2]), *to);
+                    if (has_min(KIND)) {
+                        *to = f_fma(least[p][j / 2], sums[2 * k + j % 2], *to);
+                    }
+                }
+            }
+        }
+    }
+}
+
+/* Write a panel's sums for 16 rows to shared memory, where rows are `pitch` floats apart. */
+INLINE_FN void stage_sums(const float (*sums)[4], float *to, int pitch) {
+    to += warp_lane() % 4 * 2 * pitch + warp_lane() / 4 * 2;
+    UNROLL
+    for (int i = 0; i < 4; i++) {
+        *(float2 *)(void *)(to + (i / 2 * 8 + i % 2) * pitch) = make_float2(sums[i / 2][i % 2], sums[i / 2][2 + i % 2]);
+    }
+}
+#endif
+
+/* Accumulate block `b` of a stage for 8 T rows and P panels, whose runs are `run_bytes` apart. */
+template <int KIND, int P, int T>
+INLINE_FN void add_prefill_block(const uint8_t *runs, int run_bytes, int b, const uint8_t *inputs, float (*sum)[T][4]) {
     typedef Run<KIND, PREFILL_BLOCKS> Weights;
     constexpr int halves = scales_per_block(KIND);
     const int output = warp_lane() / 4 * 2;
     const int t = warp_lane() % 4;
-    const float *numbers = (const float *)(const void *)(inputs + PREFILL_ROWS * BLOCK) + 4 * t;
     UNROLL
     for (int h = 0; h < halves; h++) {
         Bytes codes[P][4];
@@ -172,8 +222,8 @@ INLINE_FN void add_prefill_block(const uint8_t *runs, int b, const uint8_t *inpu
         float least[P][2];
         UNROLL
         for (int p = 0; p < P; p++) {
-            const uint8_t *head = runs + p * Weights::BYTES + Weights::head_at(b);
-            const uint8_t *block = runs + p * Weights::BYTES + Weights::block_at(b);
+            const uint8_t *head = runs + p * run_bytes + Weights::head_at(b);
+            const uint8_t *block = runs + p * run_bytes + Weights::block_at(b);
             load_fragment<KIND>(block, codes[p]);
             UNROLL
             for (int i = 0; i < 4; i++) {
@@ -185,42 +235,16 @@ INLINE_FN void add_prefill_block(const uint8_t *runs, int b, const uint8_t *inpu
                 least[p][o] = has_min(KIND) ? block_min(KIND, head, block, h, scale[p][o], output + o) : 0.f;
             }
         }
-        UNROLL
-        for (int i = 0; i < T; i += 2) {
-            const uint4 in = ((const uint4 *)(const void *)inputs)[16 * i + warp_lane()];
-            const uint32_t both[2][2] = {{in.x, in.y}, {in.z, in.w}};
-            float scales[4];
-            float sums[4];
-            load_four(numbers + 8 * i, scales);
-            load_four(numbers + 8 * i + (has_min(KIND) ? PREFILL_ROWS : 0), sums);
-            UNROLL
-            for (int k = 0; k < 2; k++) {
-                UNROLL
-                for (int p = 0; p < P; p++) {
-                    int32_t dots[4];
-                    mma_s8_from<zero_point(KIND) == 0>(0, dots, codes[p], both[k]);
-                    UNROLL
-                    for (int j = 0; j < 4; j++) {
-                        float *to = &sum[p][i + k][j];
-                        *to = f_fma((float)dots[j], f_mul(scale[p][j / 2], scales[2 * k + j % 2]), *to);
-                        if (has_min(KIND)) {
-                            *to = f_fma(least[p][j / 2], sums[2 * k + j % 2], *to);
-                        }
-                    }
-                }
-            }
-        }
+        add_scaled_products<KIND, P, T>(codes, scale, least, h, inputs, sum);
     }
 }
 
+/* Compute a tile of up to 8 T rows. Its last rows stay in shared memory, for store_staged(). */
 template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProducts &of, int which) {
-    typedef Run<KIND, PREFILL_BLOCKS> Weights;
-    enum {
-        P = PREFILL_PANELS / 8,
-        STAGE = prefill_stage_bytes(KIND),
-        UNIT = packed_bytes(KIND),
-        INPUTS_AT = PREFILL_PANELS * Weights::BYTES
-    };
+    enum { P = PREFILL_PANELS / 8, STAGE = prefill_stage_bytes(KIND, PREFILL_BLOCKS), UNIT = packed_bytes(KIND) };
+    const int step = is_compact(of) ? COMPACT_BLOCKS : PREFILL_BLOCKS;
+    const int run = run_bytes(KIND, step);
+    const int inputs_at = PREFILL_PANELS * run;
     DYNAMIC_SMEM(smem);
     const int thread = (int)threadIdx.x;
     const int warp = warp_index();
@@ -236,8 +260,8 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
     const int stages = is_compact(of) ? 1 : prefill_stages(KIND);
     float sum[P][T][4] = {};
     NO_UNROLL
-    for (int next = 0, stage = 0; next < blocks + (stages - 1) * PREFILL_BLOCKS; next += PREFILL_BLOCKS) {
-        const int begin = next - (stages - 1) * PREFILL_BLOCKS;
+    for (int next = 0, stage = 0; next < blocks + (stages - 1) * step; next += step) {
+        const int begin = next - (stages - 1) * step;
         if (begin >= 0) {
             cp_async_wait<prefill_stages(KIND) - 2>();
             __syncthreads();
@@ -246,12 +270,16 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
         if (next < blocks) {
             UNROLL
             for (int p = 0; p < P; p++) {
-                Weights::template copy<false>(m, panels[p], next, empty + (warp * P + p) * Weights::BYTES);
+                if (is_compact(of)) {
+                    Run<KIND, COMPACT_BLOCKS>::template copy<false>(m, panels[p], next, empty + (warp * P + p) * run);
+                } else {
+                    Run<KIND, PREFILL_BLOCKS>::template copy<false>(m, panels[p], next, empty + (warp * P + p) * run);
+                }
             }
             UNROLL
-            for (int i = 0; i < PREFILL_BLOCKS * UNIT; i += 256 * 16) {
-                if (i + thread * 16 < min_int(blocks - next, PREFILL_BLOCKS) * UNIT) {
-                    cp_async(empty + INPUTS_AT + i + thread * 16, inputs + next * UNIT + i);
+            for (int i = 0; i < step * UNIT; i += 256 * 16) {
+                if (i + thread * 16 < min_int(blocks - next, step) * UNIT) {
+                    copy_inputs<KIND>(empty + inputs_at, i + thread * 16, inputs + next * UNIT + i);
                 }
             }
         }
@@ -263,7 +291,7 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
         stage = stage + 1 == stages ? 0 : stage + 1;
         const uint8_t *full = smem + stage * STAGE;
         auto add = [&](int b) {
-            add_prefill_block<KIND, P, T>(full + warp * P * Weights::BYTES, b, full + INPUTS_AT + b * UNIT, sum);
+            add_prefill_block<KIND, P, T>(full + warp * P * run, run, b, full + inputs_at + b * UNIT, sum);
         };
         if (begin >= 0 && begin + PREFILL_BLOCKS <= blocks && scales_per_block(KIND) == 1 && !is_compact(of)) {
             UNROLL
@@ -272,29 +300,31 @@ template <int KIND, int T> INLINE_FN void multiply_prefill_tile(const GpuProduct
             }
         } else if (begin >= 0) {
             NO_UNROLL
-            for (int b = 0; b < min_int(blocks - begin, PREFILL_BLOCKS); b++) {
+            for (int b = 0; b < min_int(blocks - begin, step); b++) {
                 add(b);
             }
         }
     }
-    float *out = (float *)(void *)smem + warp_lane() / 4 * 2;
-    __syncthreads();
-    UNROLL
-    for (int i = 0; i < 2 * T; i++) {
-        if (is_compact(of) && i == 8) {
-            __syncthreads();
-            store_staged(of, which, 0);
-            __syncthreads();
-        }
+    const int pitch = of.inner ? INNER_STRIDE : OUTPUT_STRIDE;
+    NO_UNROLL
+    for (int begin = 0;; begin += COMPACT_ROWS) {
+        __syncthreads();
         UNROLL
-        for (int p = 0; p < P; p++) {
-            const int r = i / 2 * 8 % staged_rows(of) + thread % 4 * 2 + i % 2;
-            const int at = of.inner ? (p * staged_rows(of) + r) * INNER_STRIDE + warp * PANEL
-                                    : r * OUTPUT_STRIDE + (warp * P + p) * PANEL;
-            *(float2 *)(void *)(out + at) = make_float2(sum[p][i / 2][i % 2], sum[p][i / 2][2 + i % 2]);
+        for (int i = 0; i < T; i += 2) {
+            UNROLL
+            for (int p = 0; p < P; p++) {
+                const int at = of.inner ? p * staged_rows(of) * INNER_STRIDE + warp * PANEL : (warp * P + p) * PANEL;
+                if (!is_compact(of) || 8 * i == begin) {
+                    stage_sums(sum[p] + i, (float *)(void *)smem + at + 8 * i % staged_rows(of) * pitch, pitch);
+                }
+            }
         }
+        __syncthreads();
+        if (!is_compact(of) || 8 * T == COMPACT_ROWS || begin + COMPACT_ROWS >= take_job(of, which).rows) {
+            return;
+        }
+        store_staged(of, which, begin);
     }
-    __syncthreads();
 }
 /* A thread block takes a tile of rows (y) and 16 panels (x) of a matrix (z), or 8 panels each of UP and GATE. */
 template <int KIND> INLINE_FN void multiply_prefill(const GpuProducts &p) {
@@ -313,7 +343,7 @@ template <int KIND> INLINE_FN void multiply_prefill(const GpuProducts &p) {
         } else {
             multiply_prefill_tile<KIND, 2>(p, which);
         }
-        store_staged(p, which, rows > staged_rows(p) && is_compact(p) ? staged_rows(p) : 0);
+        store_staged(p, which, is_compact(p) ? (rows - 1) / COMPACT_ROWS * COMPACT_ROWS : 0);
     }
 }
 

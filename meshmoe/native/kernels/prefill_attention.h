@@ -56,20 +56,15 @@ template <int N>
 INLINE_FN void add_scores(const uint32_t (*queries)[4], const uint8_t *piece, int dims, float (&sums)[N][4]) {
     UNROLL
     for (int i = 0; i < PIECE_DIMS / 16; i++) {
-        UNROLL
-        for (int n = 0; n < N / 2; n++) {
-            if (16 * i < dims) {
-                uint32_t keys[4];
-                load_matrices<false>(keys, tile_in(piece, 16 * n, 16 * i), PIECE_PITCH);
-                mma_f16(sums[2 * n], queries[i], keys[0], keys[1]);
-                mma_f16(sums[2 * n + 1], queries[i], keys[2], keys[3]);
-            }
+        if (16 * i < dims) {
+            add_tile_products<false, N / 2, PIECE_PITCH>(sums, queries[i], tile_in(piece, 0, 16 * i), 8 * N);
         }
     }
 }
-/* Turn exact sums into scores, or if ADD, add them to the scores so far. */
+/* Turn the exact sums of add_scores() into scores, or if ADD, add them to the scores so far. */
 template <bool ADD, int N>
-INLINE_FN void scale_scores(const float (&sums)[N][4], const float *steps, const float *query_steps, float (*to)[4]) {
+INLINE_FN void scale_scores(float (&sums)[N][4], const float *steps, const float *query_steps, float (*to)[4]) {
+    finish_tile_products(sums);
     UNROLL
     for (int n = 0; n < N; n++) {
         const float2 pair = *(const float2 *)(const void *)(steps + 8 * n + warp_lane() % 4 * 2);
@@ -144,16 +139,9 @@ struct PrefillSoftmax {
         float sums[PIECE_DIMS / 8][4] = {};
         UNROLL
         for (int j = 0; j < CODE_CHUNK / 16; j++) {
-            UNROLL
-            for (int n = 0; n < PIECE_DIMS / 16; n++) {
-                if (16 * n < dims) {
-                    uint32_t values[4];
-                    load_matrices<true>(values, tile_in(piece, 16 * j, 16 * n), PIECE_PITCH);
-                    mma_f16(sums[2 * n], weights[j], values[0], values[1]);
-                    mma_f16(sums[2 * n + 1], weights[j], values[2], values[3]);
-                }
-            }
+            add_tile_products<true, PIECE_DIMS / 16, PIECE_PITCH>(sums, weights[j], tile_in(piece, 16 * j, 0), dims);
         }
+        finish_tile_products(sums);
         UNROLL
         for (int n = 0; n < PIECE_DIMS / 8; n++) {
             UNROLL
@@ -319,7 +307,7 @@ template <int KEY_DIM, int VALUE_DIM, bool LATENT> INLINE_FN void attend_tile(Gp
                 add_scores(codes.of, piece, VALUE_DIM - i * PIECE_DIMS, scores);
             }
         }
-        if (LATENT) {
+        if (LATENT && is_active) {
             scale_scores<false>(scores, steps.value, latent_query_steps, scores);
         }
         UNROLL

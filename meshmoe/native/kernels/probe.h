@@ -34,21 +34,41 @@ INLINE_FN void probe(const GpuProbe &p) {
 }
 KERNEL(32, probe_, GpuProbe, probe)
 
+enum { PROBE_TERMS = 128 };
 typedef struct {
-    const uint32_t *fragments; /* [cases][steps][32][6]: each thread's arguments of mma_f16() */
-    float *sums;               /* [cases][32][4] */
+    const uint32_t *left;  /* [cases][16][PROBE_TERMS / 2]: pairs of float16 */
+    const uint16_t *right; /* [cases][16][PROBE_TERMS] */
+    float *sums;           /* [cases][16][16] */
     int32_t cases;
-    int32_t steps;
 } GpuHalfProbe;
 
+/* Multiply `left` by the transpose of `right` as attention does. Odd cases lay `right` out as values, even ones as keys. */
 INLINE_FN void probe_halves(const GpuHalfProbe &p) {
+    __shared__ __align__(16) uint16_t tile[16 * 16];
+    const int g = warp_lane() / 4;
+    const int t = warp_lane() % 4;
     for (int i = 0; i < p.cases; i++) {
-        float sums[4] = {0, 0, 0, 0};
-        for (int step = 0; step < p.steps; step++) {
-            const uint32_t *own = p.fragments + ((i * p.steps + step) * 32 + warp_lane()) * 6;
-            mma_f16(sums, own, own[4], own[5]);
+        float sums[2][4] = {};
+        for (int first = 0; first < PROBE_TERMS; first += 16) {
+            __syncwarp();
+            for (int at = warp_lane(); at < 16 * 16; at += 32) {
+                tile[i % 2 ? at % 16 * 16 + at / 16 : at] = p.right[(16 * i + at / 16) * PROBE_TERMS + first + at % 16];
+            }
+            __syncwarp();
+            uint32_t left[4];
+            for (int j = 0; j < 4; j++) {
+                left[j] = p.left[((16 * i + g + j % 2 * 8) * PROBE_TERMS + first) / 2 + j / 2 * 4 + t];
+            }
+            if (i % 2) {
+                add_tile_products<true, 1, 16>(sums, left, tile, 16);
+            } else {
+                add_tile_products<false, 1, 16>(sums, left, tile, 16);
+            }
         }
-        store_four(p.sums + (i * 32 + warp_lane()) * 4, sums);
+        finish_tile_products(sums);
+        for (int j = 0; j < 8; j++) {
+            p.sums[(16 * i + g + j % 4 / 2 * 8) * 16 + j / 4 * 8 + 2 * t + j % 2] = sums[j / 4][j % 4];
+        }
     }
 }
 KERNEL(32, probe_halves_, GpuHalfProbe, probe_halves)

@@ -15,6 +15,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 from meshmoe.core.system import system
 from meshmoe.native.gpu import NO_GPU, GpuError
+from meshmoe.native.vulkan.matrices import Factors, Shape, choose_shapes
 
 _T = TypeVar("_T", bound=Structure)
 
@@ -84,8 +85,8 @@ _Memory = _struct("Memory", type_count=c_uint32, types=_MemoryType * 32, heap_co
 _Budget = _struct("Budget", budget_bytes=c_uint64 * 16, used_bytes=c_uint64 * 16)
 _MatrixShape = _struct("MatrixShape", words=c_uint32 * 9)
 
-# M, N and K; the types of A, B, C and the result; no saturation; for a subgroup.
-_MATRIX_SHAPES = {(16, 8, 32, 3, 3, 5, 5, 0, 3), (16, 8, 16, 0, 0, 1, 1, 0, 3)}
+# What follows M, N and K: the types of A, B, C and the result; no saturation; for a subgroup.
+_MATRIX_FACTORS: dict[tuple[int, ...], Factors] = {(3, 3, 5, 5, 0, 3): "int8", (0, 0, 1, 1, 0, 3): "float16"}
 
 
 class _Feature(NamedTuple):
@@ -256,17 +257,18 @@ class Adapter:
         }
         return [name for name, met in needs.items() if not met] + [one for one in _REQUIRED if one not in self.features]
 
-    def has_matrix_shapes(self) -> bool:
-        """Return whether its cooperative matrices have the shapes that the kernels multiply."""
+    def matrix_shapes(self) -> list[Shape]:
+        """Return the shapes of cooperative matrices that the kernels can use on it."""
         if "cooperativeMatrix" not in self.features:
-            return False
+            return []
         find = ctypes.CFUNCTYPE(c_void_p, c_void_p, c_char_p)(("vkGetInstanceProcAddr", loader()))
         address = find(_instance(), b"vkGetPhysicalDeviceCooperativeMatrixPropertiesKHR")
         if not address:
-            return False
+            return []
         function = ctypes.CFUNCTYPE(c_uint32, c_void_p, c_void_p, c_void_p)(address)
-        shapes = _list(function, _MatrixShape, self._handle, type_=1000506001)
-        return {tuple(shape.words) for shape in shapes} >= _MATRIX_SHAPES
+        listed = [tuple(one.words) for one in _list(function, _MatrixShape, self._handle, type_=1000506001)]
+        offered = [Shape(_MATRIX_FACTORS[one[3:]], *one[:3]) for one in listed if one[3:] in _MATRIX_FACTORS]
+        return choose_shapes(offered, is_software=self.kind == "software")
 
     def memory(self) -> tuple[list[tuple[int, int]], list[Heap]]:
         """Return the flags and the heap of each memory type, and the heaps as they are now."""

@@ -26,10 +26,11 @@ from meshmoe.native.build import LIBRARIES, SOURCES
 from meshmoe.native.gpu import KERNELS, PROBE_SOURCE, GpuError, NoCompilerError, mixed_source, source_of
 from meshmoe.native.kernel_cache import STANDARD_HEADERS, keep, own_headers
 from meshmoe.native.library import Kind
+from meshmoe.native.vulkan.matrices import GPU_SHAPES, Shape, with_matrices
 from meshmoe.native.vulkan.translator.kernel import Kernel
 from meshmoe.native.vulkan.translator.package import unpack
 
-Variant = Literal["PORTABLE", "COOPERATIVE_MATRICES", "EMULATED_WARPS"]
+Variant = Literal["PORTABLE", "EMULATED_WARPS"]
 """A macro of ``kernels/platform_vulkan.h``. Packages hold only the first, which suits every real GPU."""
 
 INSTALLED = LIBRARIES / "vulkan"
@@ -92,9 +93,15 @@ def common_sources() -> Iterator[str]:
         yield f"#define STATE_DIM {dim}\n#define EACH_KEY_DECAYS {each_decays}\n" + source_of(None, parts=["RECURRENT"])
 
 
-def build_common(directory: Path) -> None:
-    """Put the kernels of `common_sources` into a directory, in place of older ones. Raises `GpuError`."""
-    wanted = {_file_name(source, "PORTABLE"): source for source in map(generalize, common_sources())}
+def packaged_sources(shapes: Sequence[Shape] = GPU_SHAPES) -> list[str]:
+    """Return `common_sources` as they are compiled, and their versions for some shapes of cooperative matrices."""
+    sources = list(dict.fromkeys(map(generalize, common_sources())))
+    return sources + [found for shape in shapes for source in sources if (found := with_matrices(source, shape))]
+
+
+def build_common(directory: Path, shapes: Sequence[Shape] = GPU_SHAPES) -> None:
+    """Put the kernels of `packaged_sources` into a directory, in place of older ones. Raises `GpuError`."""
+    wanted = {_file_name(source, "PORTABLE"): source for source in packaged_sources(shapes)}
     directory.mkdir(parents=True, exist_ok=True)
     for old in directory.iterdir():
         if old.name not in wanted:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from ctypes import CFUNCTYPE, Structure, byref, c_char_p, c_int, c_int32, c_size_t, c_uint32, c_uint64, c_void_p, cast
 from threading import Lock
 from weakref import finalize
@@ -13,11 +14,11 @@ import psutil
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.resources import memory
-from meshmoe.native.gpu import NO_GPU, DriverTable, GpuError
+from meshmoe.native.gpu import NO_GPU, DriverTable, GpuError, NoCompilerError
 from meshmoe.native.library import library
-from meshmoe.native.vulkan import api
+from meshmoe.native.vulkan import api, matrices
 from meshmoe.native.vulkan.api import DEVICE_LOCAL, HOST_CACHED, HOST_COHERENT, HOST_VISIBLE, Adapter, Heap
-from meshmoe.native.vulkan.compiler import SHARED_BYTES, Variant, compiled, generalize, has_compiler
+from meshmoe.native.vulkan.compiler import SHARED_BYTES, Variant, compiled, generalize
 from meshmoe.native.vulkan.translator import package
 from meshmoe.native.vulkan.translator.kernel import Kernel
 
@@ -109,10 +110,11 @@ class VulkanGpu:
         integrated: Whether the GPU shares the machine's RAM (unified memory).
         allocation_bytes_max: The size limit of one allocation, which is 2 or 4 GiB on many drivers.
         variant: The kernels that it runs.
+        matrix_shapes: The cooperative matrices that it uses, unless the self-test has turned them off in ``driver``.
     """
 
     def __init__(self, adapter: Adapter) -> None:
-        """Open a GPU. Raises `GpuError` if it lacks something, or its driver fails."""
+        """Open a GPU. Raises `GpuError` if it lacks something or its driver fails, and `ConfigError`."""
         if missing := adapter.lacks(SHARED_BYTES[0]):
             raise GpuError(f"{adapter.name} lacks {', '.join(missing[:3])}: a newer driver may help")
         self.adapter, self.name = adapter, f"{adapter.name} (Vulkan)"
@@ -120,7 +122,8 @@ class VulkanGpu:
         self.memory_bytes = sum(heap.size_bytes for heap in self._heaps())
         is_software = adapter.kind == "software"
         self.variant: Variant = "EMULATED_WARPS" if is_software else "PORTABLE"
-        self._loaded, self._loading = dict[tuple[str, Variant], dict[str, int]](), Lock()
+        self.matrix_shapes = adapter.matrix_shapes() if matrices.are_wanted(is_software=is_software) else []
+        self._loaded, self._loading = dict[str, dict[str, int]](), Lock()
         self.driver = DriverTable()
         shared_bytes = max(
             size for size in SHARED_BYTES if size <= max(adapter.properties.shared_bytes, SHARED_BYTES[0])
@@ -129,7 +132,7 @@ class VulkanGpu:
             library().meshmoe_vulkan_open(byref(create_setup(adapter, shared_bytes)), byref(self.driver)), "be opened"
         )
         finalize(self, library().meshmoe_vulkan_close, self.driver.context).atexit = False
-        self.driver.shared_bytes = shared_bytes
+        self.driver.shared_bytes, self.driver.cooperative_matrices = shared_bytes, bool(self.matrix_shapes)
         self.driver.multiprocessors = 4 if is_software else adapter.compute_units or _UNKNOWN_UNITS
 
     def _heaps(self) -> list[Heap]:
@@ -139,32 +142,26 @@ class VulkanGpu:
     @property
     def identity(self) -> str:
         """Names this GPU, its driver and its kernels. A stored self-test holds only for the same identity."""
-        adapter = self.adapter
-        return f"{self.name} {adapter.uuid.hex()}, {adapter.driver} {adapter.properties.driver_version}, {self.variant}"
-
-    def use_matrices_if_exact(self) -> None:
-        """Switch to cooperative matrices, if the driver has their shapes and the probe confirms their layout."""
-        if self.variant != "PORTABLE" or not has_compiler() or not self.adapter.has_matrix_shapes():
-            return
-        from meshmoe.native import gpu_probe  # it imports numpy
-
-        self.variant = "COOPERATIVE_MATRICES"
-        try:
-            is_exact = not gpu_probe.inexact_operations(self) and gpu_probe.has_exact_half_sums(self)
-        except GpuError:
-            is_exact = False
-        if not is_exact:
-            self.variant = "PORTABLE"
+        adapter, kernels = self.adapter, f"{self.variant} {self.matrix_shapes}"
+        return f"{self.name} {adapter.uuid.hex()}, {adapter.driver} {adapter.properties.driver_version}, {kernels}"
 
     def kernels(self, names: Iterable[str], source: str) -> list[int]:
         """See `Device`. The driver compiles a kernel to machine code when it is first launched."""
-        key = generalize(source), self.variant
-        if key not in self._loaded:
-            kernels = compiled(*key)
+        found = self._kernels_of(source)
+        for shape in self.matrix_shapes if self.driver.cooperative_matrices else ():
+            if faster := matrices.with_matrices(source, shape):
+                with suppress(NoCompilerError):  # the package was built for another GPU
+                    found = found | self._kernels_of(faster)
+        return [found[name] for name in names]
+
+    def _kernels_of(self, source: str) -> dict[str, int]:
+        source = generalize(source)
+        if source not in self._loaded:
+            kernels = compiled(source, self.variant)
             with self._loading:
-                if key not in self._loaded:
-                    self._loaded[key] = {name: self._load(name, kernel) for name, kernel in kernels.items()}
-        return [self._loaded[key][name] for name in names]
+                if source not in self._loaded:
+                    self._loaded[source] = {name: self._load(name, kernel) for name, kernel in kernels.items()}
+        return self._loaded[source]
 
     def _load(self, name: str, kernel: Kernel) -> int:
         address = 0
@@ -266,10 +263,7 @@ def choose_adapters(*, required: bool) -> list[Adapter]:
 
 def open_gpus(*, required: bool) -> list[VulkanGpu]:
     """Open the GPUs of `choose_adapters`. Raises `GpuError` or `ConfigError`."""
-    gpus = [VulkanGpu(adapter) for adapter in choose_adapters(required=required)]
-    for gpu in gpus:
-        gpu.use_matrices_if_exact()
-    return gpus
+    return [VulkanGpu(adapter) for adapter in choose_adapters(required=required)]
 
 
 def instead_of_cuda(error: GpuError) -> list[VulkanGpu]:

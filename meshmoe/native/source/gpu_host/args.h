@@ -35,15 +35,23 @@ CONSTEXPR_FN int matmul_stage_bytes(int kind, int rows) {
 /* With no more shared memory than this, prefill and the norms of long rows take compact forms. */
 enum { COMPACT_SHARED_BYTES = 64 << 10, COMPACT_ROW_FLOATS = 4096 };
 
-/* For kernels/prefill.h. */
-enum { PREFILL_PANELS = 16, PREFILL_ROWS = 64, PREFILL_BLOCKS = 4 };
+/* For kernels/prefill.h: a tile's size, and the blocks per stage. The compact form has shorter stages, and stores fewer
+ * rows at a time. */
+enum { PREFILL_PANELS = 16, PREFILL_ROWS = 64, PREFILL_BLOCKS = 4, COMPACT_BLOCKS = 2, COMPACT_ROWS = 16 };
 CONSTEXPR_FN int has_prefill_kernel(int kind) { return !is_float(kind) && terms_per_block(kind) <= 2; }
 /* Return the packed size of 32 inputs for PREFILL_ROWS rows. */
 CONSTEXPR_FN int packed_bytes(int kind) { return PREFILL_ROWS * (has_min(kind) ? 40 : 36); }
-CONSTEXPR_FN int prefill_stage_bytes(int kind) {
-    return PREFILL_PANELS * run_bytes(kind, PREFILL_BLOCKS) + PREFILL_BLOCKS * packed_bytes(kind);
+CONSTEXPR_FN int prefill_stage_bytes(int kind, int blocks) {
+    return PREFILL_PANELS * run_bytes(kind, blocks) + blocks * packed_bytes(kind);
 }
-CONSTEXPR_FN int prefill_stages(int kind) { return 3 * prefill_stage_bytes(kind) <= 99 << 10 ? 3 : 2; }
+CONSTEXPR_FN int prefill_stages(int kind) { return 3 * prefill_stage_bytes(kind, PREFILL_BLOCKS) <= 99 << 10 ? 3 : 2; }
+/* Return the shared memory that multiply_prefill() needs, in its full form or in the compact one. */
+CONSTEXPR_FN int prefill_smem(int kind, int compact) {
+    const int outputs_bytes = 4 * (compact ? COMPACT_ROWS : PREFILL_ROWS) * (PREFILL_PANELS * PANEL + 8);
+    const int stages_bytes = compact ? prefill_stage_bytes(kind, COMPACT_BLOCKS)
+                                     : prefill_stages(kind) * prefill_stage_bytes(kind, PREFILL_BLOCKS);
+    return stages_bytes > outputs_bytes ? stages_bytes : outputs_bytes;
+}
 
 /* For kernels/kv_pieces.h, on a GPU with `shared_bytes` of shared memory per thread block. */
 CONSTEXPR_FN int piece_dims(int shared_bytes) { return shared_bytes < 64 << 10 ? 32 : 64; }
@@ -57,7 +65,7 @@ CONSTEXPR_FN int query_bytes(int key_dim, int latent_dim) {
 enum { QUERY_TILE = 128, VALUE_TILE = 256, STEPS_BYTES = 8 * CODE_CHUNK };
 CONSTEXPR_FN int prefill_stage_pieces(int shared_bytes) {
     const int fit = (shared_bytes - 2 * STEPS_BYTES) / (2 * piece_bytes(shared_bytes));
-    return fit >= 4 ? 4 : fit >= 2 ? 2 : 1;
+    return shared_bytes <= COMPACT_SHARED_BYTES ? 1 : fit >= 4 ? 4 : fit >= 2 ? 2 : 1;
 }
 
 /* For kernels/decode_attention.h. */

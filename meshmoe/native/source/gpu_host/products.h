@@ -10,11 +10,6 @@ static int64_t smem_share(const Gpu *c, int64_t blocks, int most) {
     const int64_t each = (blocks + c->driver.multiprocessors - 1) / c->driver.multiprocessors;
     return (c->driver.shared_bytes + 1024) / (each < most ? each : most) - 1024;
 }
-/* Return the shared memory that multiply_prefill() needs, in its full form or in the compact one. */
-static int64_t prefill_smem(int kind, int compact) {
-    const int outputs_bytes = 4 * PREFILL_ROWS / (compact ? 2 : 1) * (PREFILL_PANELS * PANEL + 8);
-    return greater_of((compact ? 1 : prefill_stages(kind)) * prefill_stage_bytes(kind), outputs_bytes);
-}
 static int has_little_smem(const Gpu *c) { return c->driver.shared_bytes <= COMPACT_SHARED_BYTES; }
 
 /* Return the rows per tile, which also selects the kernel, for matrices like `m` with `rows` rows each and `panels`

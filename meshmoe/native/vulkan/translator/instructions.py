@@ -26,7 +26,6 @@ _SIGN = 1 << 31
 
 # Acquire and release, for buffers and shared memory, making writes available and visible.
 _FENCE = 0x8 | 0x40 | 0x100 | 0x2000 | 0x4000
-_COOPERATIVE_MATRIX = 6022
 
 
 def name_of(one: Instruction) -> str:
@@ -245,42 +244,3 @@ class Arithmetic:
     def _emit_vk_fence(self, _: Instruction) -> int:
         self._out.do("MemoryBarrier", self._out.constant(Scope.QUEUE), self._out.constant(_FENCE))
         return 0
-
-    # -- cooperative matrices: the product is a matrix, which C++ holds as a number and reads with vk_element() ------
-
-    def _emit_vk_multiply_s8(self, _: Instruction, *words: int) -> int:
-        all_signed = 0xF
-        return self._multiply(self._out.type("Int", 8, 1), 4, self._out.type("Int", 32, 1), words, all_signed)
-
-    def _emit_vk_multiply_f16(self, _: Instruction, *words: int) -> int:
-        return self._multiply(self._out.type("Float", 16), 2, self._out.f32, words)
-
-    def _multiply(self, factor: int, per_word: int, total: int, words: Sequence[int], *signs: int) -> int:
-        """Compute A B + C for 16 by 8 outputs, from a thread's four words of A, two of B and four of C."""
-        out = self._out
-        out.capabilities.add(_COOPERATIVE_MATRIX)
-        out.extensions.add("SPV_KHR_cooperative_matrix")
-
-        def unpack(word: int) -> list[int]:
-            vector = out.op("Bitcast", out.type("Vector", factor, per_word), word)
-            return [out.op("CompositeExtract", factor, vector, at) for at in range(per_word)]
-
-        def matrix(element: int, shape: tuple[int, int], use: int, elements: Sequence[int]) -> tuple[int, int]:
-            type_ = out.type("CooperativeMatrixKHR", element, *map(out.constant, (Scope.SUBGROUP, *shape, use)))
-            found = out.shared_global("ConstantNull", type_)
-            for at, value in enumerate(elements):
-                found = out.op("CompositeInsert", type_, value, found, at)
-            return type_, found
-
-        _, a = matrix(factor, (16, 8 * per_word), 0, [part for word in words[:4] for part in unpack(word)])
-        _, b = matrix(factor, (8 * per_word, 8), 1, [part for word in words[4:6] for part in unpack(word)])
-        sums = [word if total == out.f32 else out.op("Bitcast", total, word) for word in words[6:]]
-        type_, c = matrix(total, (16, 8), 2, sums)
-        return out.op("CooperativeMatrixMulAddKHR", type_, a, b, c, *signs)
-
-    def _emit_vk_element_s32(self, one: Instruction, matrix: int, _: int) -> int:
-        signed = self._out.type("Int", 32, 1)
-        return self._bits(self._out.op("CompositeExtract", signed, matrix, int(one.operands[1].name)))
-
-    def _emit_vk_element_f32(self, one: Instruction, matrix: int, _: int) -> int:
-        return self._out.op("CompositeExtract", self._out.f32, matrix, int(one.operands[1].name))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from meshmoe.native.vulkan.translator import cooperative
 from meshmoe.native.vulkan.translator.control_flow import Nesting
 from meshmoe.native.vulkan.translator.instructions import Arithmetic, name_of
 from meshmoe.native.vulkan.translator.llvm import UNDEFINED, Function, Instruction, Module, Value, bits_of, literal_bits
@@ -20,7 +21,7 @@ from meshmoe.native.vulkan.translator.memory import (
     Vector,
     find_vectors,
 )
-from meshmoe.native.vulkan.translator.pointers import GLOBAL
+from meshmoe.native.vulkan.translator.pointers import GLOBAL, SHARED
 from meshmoe.native.vulkan.translator.spirv import Builder, Decoration, Scope, Storage
 
 _EXACT = {"fdiv": "vk_divide", "llvm.sqrt": "vk_sqrt"}
@@ -113,6 +114,7 @@ class _Body:
         self.memories = Memories(shader.out, function, shader.module.variables, thread)
         self._tables = self.memories.tables_address() if self.memories.tables else 0
         self._ids = parameters
+        self._matrices = cooperative.Matrices(shader.out, self._read, self._shared_pointer)
         self._variables = dict[tuple[str, str], int]()
         self._block = self._nesting.entry
         self._vectors, self._words = dict[Instruction, Vector](), dict[Instruction, int]()
@@ -157,6 +159,8 @@ class _Body:
             self._out.do("Store", self._variable("kept", one.result, self._type(one)), id_)
 
     def _register(self, name: str) -> int:
+        if self._matrices.holds(name):
+            raise NotImplementedError("a matrix that is kept in memory, or chosen at run time")
         if self._is_behind_loop(name, self._block):
             type_ = self._type(self._definitions[name][0])
             return self._out.op("Load", type_, self._variable("kept", name, type_))
@@ -295,6 +299,8 @@ class _Body:
             return self._emit_address(one)
         if name in ("load", "store", "atomicrmw", "llvm.memcpy", "llvm.memmove", "llvm.memset"):
             return self._emit_access(one, name)
+        if name.startswith(cooperative.PREFIX):
+            return self._matrices.translate(one)
         if name in _BUILT_INS:
             return self._shader.built_in(name, int(one.operands[0].name))
         if name == "vk_threads":
@@ -374,6 +380,12 @@ class _Body:
         scope = out.constant(Scope.QUEUE if address.memory == GLOBAL else Scope.WORKGROUP)
         operands = self.memories.pointer(address, 4), scope, out.constant(0), self._read(value)
         return out.op(f"Atomic{_ATOMICS[one.detail]}", out.u32, *operands)
+
+    def _shared_pointer(self, pointer: Value, size_bytes: int) -> int:
+        if self.memories.of(pointer.name) != [SHARED]:
+            raise NotImplementedError("a matrix outside shared memory")
+        (address,) = self._addresses(pointer)
+        return self.memories.pointer(address, size_bytes)
 
     def _addresses(self, pointer: Value) -> Iterator[Address]:
         """Yield a pointer's address in each memory that it may be in, under a test that it is there."""

@@ -19,7 +19,7 @@ ARGUMENT_BYTES, HEADER_BYTES = 2048, 16
 _SIZES = (1, 2, 4, 8, 16)
 """Shared memory is one array of each element size. Specialization constants 1 to 5 are their lengths."""
 
-_VOLATILE, _ALIGNED, _AVAILABLE, _VISIBLE, _NON_PRIVATE = 1, 2, 8, 16, 32
+_VOLATILE, _ALIGNED, _AVAILABLE, _VISIBLE, NON_PRIVATE = 1, 2, 8, 16, 32
 
 
 class Address(NamedTuple):
@@ -197,7 +197,7 @@ class Memories:
 
     def _access(self, memory: str, size: int, coherence: int) -> tuple[int, ...]:
         """Return the memory operands with which barriers order an access, as they do in CUDA."""
-        flags, operands = _NON_PRIVATE, list[int]()
+        flags, operands = NON_PRIVATE, list[int]()
         if memory == GLOBAL:
             flags |= _ALIGNED
             operands.append(size)
@@ -250,9 +250,8 @@ def find_vectors(block: Sequence[Instruction]) -> dict[Instruction, Vector]:
     run = dict[Value, Instruction]()
     for one in block:
         is_load = one.op == "load"
-        if not (
-            is_load or one.op in ("store", "atomicrmw", "br", "switch", "ret") or (one.op == "call" and not one.result)
-        ):
+        has_effect = one.op == "call" and (not one.result or one.detail == "vk_matrix_load")
+        if not (is_load or has_effect or one.op in ("store", "atomicrmw", "br", "switch", "ret")):
             continue
         is_word = one.op in ("load", "store") and (one.type if is_load else one.operands[0].type) in ("i32", "float")
         pointer = one.operands[-1] if is_word and not one.volatile else None

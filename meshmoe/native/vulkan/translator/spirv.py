@@ -29,7 +29,8 @@ OPS = _numbered("""
     AtomicAnd=240 AtomicOr=241 LoopMerge=246 SelectionMerge=247 Label=248 Branch=249 BranchConditional=250 Return=253
     ReturnValue=254 GroupNonUniformBroadcastFirst=338 GroupNonUniformBallot=339 GroupNonUniformShuffle=345
     GroupNonUniformShuffleXor=346 GroupNonUniformIAdd=349 GroupNonUniformUMax=357 FmaKHR=4427 SDot=4450 SUDot=4452
-    TypeCooperativeMatrixKHR=4456 CooperativeMatrixMulAddKHR=4459
+    TypeCooperativeMatrixKHR=4456 CooperativeMatrixLoadKHR=4457 CooperativeMatrixStoreKHR=4458
+    CooperativeMatrixMulAddKHR=4459
 """)
 """Opcodes by name, without the prefix ``Op``."""
 
