@@ -192,12 +192,13 @@ def _movement(status: NodeStatus) -> str:
 def _node_row(status: NodeStatus, peer: PeerStatus, layers: str) -> Row:
     present = peer.state not in ("dead", "left")
     gpu_name, gpu_bytes = gpu_of(status, peer)
+    own_bytes = gpu_bytes - peer.gpu_unified_bytes  # the rest is in the column RAM
     device = _VENDOR_WORDS.sub("", gpu_name) or (f"CPU, {plural(peer.cpu_cores, 'core')}" if peer.cpu_cores else "")
     return {
         "NODE": node_cell(peer),
         "STATE": Text(peer.state, STATE_STYLES.get(peer.state, "")),
         "DEVICE": cell(device or ("unknown" if present else "")),
-        "VRAM": cell(gpu_bytes and format_size(gpu_bytes)),
+        "VRAM": cell(gpu_bytes and (format_size(own_bytes) if own_bytes > 0 else "shared")),
         "RAM": cell(peer.ram_bytes and format_size(peer.ram_bytes)),
         "WEIGHTS": cell(present and format_size(peer.held_bytes)),
         "LAYERS": cell(layers),

@@ -112,7 +112,8 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
         yield "Weights", f"{shared} shared by the mesh", ""
         yield "Weights", f"trunk (all other weights, on every node): {format_size(model.trunk_bytes)}", ""
     if (gpu := status.gpu) is not None:
-        yield "GPU", f"{gpu.name}, {format_size(gpu.memory_bytes)}", ""
+        unified = f" ({format_size(gpu.unified_bytes)} of it is the machine's RAM)" if gpu.unified_bytes else ""
+        yield "GPU", f"{gpu.name}, {format_size(gpu.memory_bytes)}{unified}", ""
         yield "GPU", f"holds {plural(gpu.experts, part)} ({format_size(gpu.expert_bytes)})", ""
         if gpu.memory_bytes_per_s:
             yield "GPU", f"the CPU reads the other {part}s at {gpu.memory_bytes_per_s / 1e9:.3g} GB/s", ""

@@ -6,7 +6,9 @@ import ipaddress
 
 from meshmoe.core.system import Memory, system
 
-DESCRIPTORS_WANTED = 16_384
+DESCRIPTORS_WANTED = 65_536
+"""Each expert that is mapped from a file holds one descriptor, and the largest models have about 25,000."""
+
 DESCRIPTORS_MIN = 192
 """The process itself needs about 60 descriptors, each peer 12, and each local client one."""
 
@@ -14,6 +16,14 @@ DESCRIPTORS_MIN = 192
 def memory() -> Memory:
     """Return the most memory that this process may use, and how much of that is available now."""
     return system.memory()
+
+
+def unified_free_bytes() -> int:
+    """Return the RAM that an integrated GPU can still take.
+
+    Mapped weights count as free. Otherwise an expert that leaves the GPU would free nothing, and all would follow it.
+    """
+    return memory().available_bytes + system.mapped_bytes()
 
 
 def cores() -> int:

@@ -16,6 +16,7 @@ from torch import nn
 from meshmoe import __version__
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
+from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.model import NativeModel
@@ -214,12 +215,22 @@ def load_model(
     """
     dtype = dtype or source.dtype
     tokenizer = load_tokenizer(source.directory)
+    gpus, gpu_wanted = _gpus(device)
     trunk = load_trunk(source, dtype)
     module = trunk.module
     layers = bind_experts(module)
+    rounded = _EXPERT_KINDS[weights]
+    sizes = _expert_bytes(source, dtype, rounded)
+    # Where a GPU's memory is RAM, a trunk that the CPU maps from files leaves only the GPU's copy in memory.
+    is_unified = any(gpu.integrated for gpu in gpus)
+    place: PackedFiles | None = None
+    if files is not None and (is_unified or max(sizes) >= SIZE_BYTES_MIN):
+        with contextlib.suppress(OSError):
+            stored = str(_kept_in(source, source.layers, dtype)).removeprefix("torch.")
+            place = files(stored if weights == "published" else weights)
     try:
-        native = (
-            None if decode == "generic" else _native_model(source, trunk, layers, dtype, weights, decode, kv_cache_type)
+        native = _native_model(
+            source, trunk, layers, dtype, weights, decode, kv_cache_type, place if is_unified else None
         )
         if native is None and kv_cache_type != "auto":
             raise CheckpointError(f"{source.origin}: only the native backend supports --kv-cache-type: omit it")
@@ -231,15 +242,13 @@ def load_model(
             f"{source.origin}: this {source.family} model cannot compute: {brief(error)}; "
             "compare its config.json with the published one"
         ) from error
-    rounded = _EXPERT_KINDS[weights]
-    sizes = _expert_bytes(source, dtype, rounded)
-    gpus, gpu_wanted = _gpus(device, native)
+    if gpus and (native is None or native.gpu_unsupported):
+        only_native = "GPUs compute only the model families of the native backend"
+        reason = only_native if native is None else f"GPUs do not compute {native.gpu_unsupported}"
+        gpus = _without_gpus(GpuError(reason), insists=gpu_wanted)
+    if is_unified:
+        system.release_free_memory()
     wishes = {name: getattr(module.generation_config, name, None) for name in SAMPLING_FIELDS}
-    place: PackedFiles | None = None
-    if files is not None and max(sizes) >= SIZE_BYTES_MIN:
-        with contextlib.suppress(OSError):
-            stored = str(_kept_in(source, source.layers, dtype)).removeprefix("torch.")
-            place = files(stored if weights == "published" else weights)
     return LoadedModel(
         trunk=module,
         tokenizer=tokenizer,
@@ -283,10 +292,13 @@ def _native_model(
     weights: Rounding,
     decode: Decode,
     kv_cache_type: KvCacheType,
+    files: PackedFiles | None,
 ) -> NativeModel | None:
+    if decode == "generic":
+        return None
     try:
         kept = Kind.Q8_0 if kv_cache_type == "q8_0" else None
-        return NativeModel(trunk.module, layers, dtype, trunk.matrices, _TRUNK_KINDS[weights], kept)
+        return NativeModel(trunk.module, layers, dtype, trunk.matrices, _TRUNK_KINDS[weights], kept, files)
     except ValueError as error:
         raise CheckpointError(f"{source.origin}: {error}") from error
     except UnsupportedModelError as error:
@@ -332,9 +344,7 @@ def _open_gpus(device: torch.device | str) -> Sequence[Device]:
     return gpus
 
 
-def _gpus(
-    device: Device | list[Device] | torch.device | str | None, native: NativeModel | None
-) -> tuple[tuple[Device, ...], bool]:
+def _gpus(device: Device | list[Device] | torch.device | str | None) -> tuple[tuple[Device, ...], bool]:
     """Return the GPUs to compute on, and whether the user requires them."""
     if device is None or str(device) == "cpu":
         return (), False
@@ -344,17 +354,18 @@ def _gpus(
             gpus = _open_gpus(device)
         else:
             gpus = device if isinstance(device, list) else [device]
-        if native is None:
-            raise GpuError("GPUs compute only the model families of the native backend")
-        if native.gpu_unsupported:
-            raise GpuError(f"GPUs do not compute {native.gpu_unsupported}")
         return tuple(gpus), insists
     except GpuError as error:
-        if insists:
-            raise GpuError(f"no GPU can be used: {error}; omit --device, or use --device cpu") from error
-        if not error.no_gpu:
-            _log.warning("%s: this node computes with its processor (CPU) instead", error)
-        return (), False
+        return _without_gpus(error, insists=insists), False
+
+
+def _without_gpus(error: GpuError, *, insists: bool) -> tuple[Device, ...]:
+    """Log why the CPU computes alone, and return no GPUs. Raises `GpuError` if the user ``insists`` on one."""
+    if insists:
+        raise GpuError(f"no GPU can be used: {error}; omit --device, or use --device cpu") from error
+    if not error.no_gpu:
+        _log.warning("%s: this node computes with its processor (CPU) instead", error)
+    return ()
 
 
 def _expert_bytes(source: WeightSource, dtype: torch.dtype, rounded: Kind | None) -> tuple[int, ...]:

@@ -52,6 +52,7 @@ class Hardware(msgspec.Struct, frozen=True, array_like=True):
     ram_bytes: ByteCount = 0
     gpu_name: ShortText = ""
     gpu_memory_bytes: ByteCount = 0
+    gpu_unified_bytes: ByteCount = 0
 
 
 class NodeInfo(msgspec.Struct, frozen=True, array_like=True):

@@ -7,9 +7,9 @@ holds everything that differs between a real GPU and an emulated one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from ctypes import CFUNCTYPE, Structure, byref, c_int, c_int64, c_size_t, c_uint64, c_void_p
+from ctypes import CFUNCTYPE, POINTER, Structure, byref, c_int, c_int64, c_size_t, c_uint64, c_void_p
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol
@@ -57,6 +57,7 @@ _OF_KIND = len(QUANTIZED) + len(PLAIN)
 _MIXED_AT = len(GENERAL) + _MIXED_KINDS * _OF_KIND
 
 _ENTER = CFUNCTYPE(c_int, c_void_p)
+_UPLOADED = CFUNCTYPE(None, c_int)
 _COPY = CFUNCTYPE(c_int, c_uint64, c_uint64, c_size_t, c_void_p)
 _SERVE = CFUNCTYPE(c_int, *(c_void_p, c_void_p, c_int), *(c_void_p, c_void_p, c_int, c_void_p, c_void_p, c_void_p))
 
@@ -143,7 +144,7 @@ class DriverTable(Structure):
 class BlocksTable(Structure):
     """Mirrors ``GpuBlocks`` in C: maps the host's addresses of KV blocks to those on a GPU."""
 
-    _fields_ = tuple((name, c_uint64) for name in ("from_", "from_bytes", "to", "to_bytes"))
+    _fields_ = (*((name, c_uint64) for name in ("from_", "from_bytes", "count")), ("to", POINTER(c_uint64)))
 
 
 class Device(Protocol):
@@ -191,6 +192,7 @@ class GpuUse(NamedTuple):
         room_bytes: The part of it that experts may use.
         experts: The number of experts in GPU memory.
         expert_bytes: Their size.
+        unified_bytes: The part of ``memory_bytes`` that is the machine's RAM.
     """
 
     name: str
@@ -198,6 +200,7 @@ class GpuUse(NamedTuple):
     room_bytes: int
     experts: int
     expert_bytes: int
+    unified_bytes: int = 0
 
 
 class GpuMemory:
@@ -218,9 +221,9 @@ class GpuMemory:
         """Free the memory now."""
         self._free()
 
-    def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """Copy between two offsets of the allocation. Raises `GpuError`."""
-        self.device.copy(self.address + to, self.address + source, size_bytes)
+    def copy(self, to: int, source: int, size_bytes: int, other: GpuMemory | None = None) -> None:
+        """Copy to an offset from one of this allocation, or of an ``other`` on the same GPU. Raises `GpuError`."""
+        self.device.copy(self.address + to, (other or self).address + source, size_bytes)
 
     def get(self, place: int, size_bytes: int) -> Tensor:
         """Return a uint8 copy in RAM of the bytes at an offset. Raises `GpuError`."""
@@ -377,13 +380,20 @@ class GpuModel:
         address: The address of the C library's ``Gpu``.
     """
 
-    def __init__(self, device: Device, model: ModelTable, layers: range | None = None) -> None:
+    def __init__(
+        self,
+        device: Device,
+        model: ModelTable,
+        layers: range | None = None,
+        uploaded: Callable[[int], None] | None = None,
+    ) -> None:
         """Copy the trunk to the device and compile its kernels.
 
         Args:
             device: The GPU.
             model: The C library's description of the model, which must outlive this object.
             layers: The layers to compute, with the head if the last layer is among them; None for all.
+            uploaded: Called with a layer's number once the GPU has it, and with the number of layers for the head.
 
         Raises:
             GpuError: The trunk does not fit, or the driver reports an error.
@@ -391,8 +401,9 @@ class GpuModel:
         self._device, self._model = device, model
         self._kernels = (c_void_p * (len(GENERAL) + (_MIXED_KINDS + 1) * _OF_KIND))()
         error, layers = c_int(), layers or range(model.layer_count)
+        self._blocks, callback = dict[bool, BlocksTable](), _UPLOADED(uploaded or (lambda _: None))
         self.address = library().meshmoe_gpu_new(
-            byref(device.driver), self._kernels, byref(model), layers.start, layers.stop, byref(error)
+            byref(device.driver), self._kernels, byref(model), layers.start, layers.stop, callback, byref(error)
         )
         if not self.address:
             raise GpuError(f"{device.name} cannot take the model's trunk (error {error.value})", error.value)
@@ -419,6 +430,7 @@ class GpuModel:
 
     def keep_blocks(self, blocks: BlocksTable, *, states: bool) -> None:
         """Set where this GPU stores its layers' part of all KV blocks, or of all recurrent states."""
+        self._blocks[states] = blocks  # it owns the array of addresses
         library().meshmoe_gpu_keep_blocks(self.address, states, byref(blocks))
 
     def place(self, layer: int, index: int, expert: ExpertTable | None) -> int:

@@ -14,11 +14,12 @@ A file is validated by its length and modification time, and is rebuilt if it wa
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from ctypes import c_char
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,6 +37,9 @@ UNUSED_S = 30 * 86_400
 
 SIZE_BYTES_MIN = 256 << 10
 """Smaller matrices are not cached, because packing them is as fast as opening a file."""
+
+TRUNK_PREFIX = "trunk-"
+"""The beginning of the file names of `PackedFiles.move`."""
 
 _FREE_BYTES_MIN = 10 << 30
 _FREE_SHARE_MIN = 0.1
@@ -142,6 +146,20 @@ class PackedFiles:
                 system.remove(part)
             os.close(descriptor)
 
+    def move(self, matrices: Sequence[Matrix]) -> list[Matrix]:
+        """Move packed matrices of the trunk from memory to a file. Returns them unchanged if they cannot be cached.
+
+        The file is named after its content, because a trunk's rows are ordered by code that `LAYOUT` does not cover.
+        """
+        digest, named = hashlib.sha256(), {str(at): matrix for at, matrix in enumerate(matrices)}
+        for matrix in matrices:
+            digest.update(repr([getattr(matrix.table, field) for field in _NUMBERS]).encode())
+            for part, content in _contents(matrix).items():
+                digest.update(part.encode())
+                digest.update(content)
+        size_bytes = sum(matrix.size_bytes for matrix in matrices)
+        return list(self.load(TRUNK_PREFIX + digest.hexdigest()[:40], size_bytes, lambda: named).values())
+
     def _has_room(self, size_bytes: int) -> bool:
         """Return whether a file fits on the disk, after removing unused models if necessary."""
         spare_bytes = min(_FREE_BYTES_MIN, int(shutil.disk_usage(self._directory).total * _FREE_SHARE_MIN))
@@ -220,27 +238,35 @@ def _locked(path: Path, *, shared: bool = False, wait: bool = True) -> int:
     return descriptor
 
 
+def _contents(matrix: Matrix) -> dict[str, memoryview]:
+    """Return the bytes that a matrix's table points to, by the name of the pointer."""
+    sizes = {"panels": matrix.size_bytes, "bias": 4 * matrix.outputs, "perm": 4 * matrix.inputs}
+    return {
+        part: memoryview((c_char * size_bytes).from_address(address))
+        for part, size_bytes in sizes.items()
+        if (address := getattr(matrix.table, part))
+    }
+
+
 def _write(descriptor: int, matrices: Mapping[str, Matrix]) -> None:
     """Write matrices and their index to a file. Raises `OSError`."""
     os.ftruncate(descriptor, 0)
     with os.fdopen(os.dup(descriptor), "wb") as file:
 
-        def put(address: int | None, size_bytes: int) -> int | None:
-            if not address:
-                return None
+        def put(content: memoryview) -> int:
             file.write(bytes(-file.tell() % _ALIGNMENT_BYTES))
             begin = file.tell()
-            file.write((c_char * size_bytes).from_address(address))
+            file.write(content)
             return begin
 
         entries = {}
         for name, matrix in matrices.items():
-            table = matrix.table
+            offsets = {part: put(content) for part, content in _contents(matrix).items()}
             entries[name] = _Entry(
-                **{field: getattr(table, field) for field in _NUMBERS},
-                panels=put(table.panels, matrix.size_bytes) or 0,
-                bias=put(table.bias, 4 * matrix.outputs),
-                perm=put(table.perm, 4 * matrix.inputs),
+                **{field: getattr(matrix.table, field) for field in _NUMBERS},
+                panels=offsets.get("panels", 0),
+                bias=offsets.get("bias"),
+                perm=offsets.get("perm"),
             )
         written_ns = int(time.time()) // 2 * 2 * 10**9  # Some file systems have a resolution of two seconds.
         index = msgspec.msgpack.encode(_Index(written_ns, entries))

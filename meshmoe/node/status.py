@@ -37,10 +37,11 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         read_bytes_per_s: The reported rate at which it reads weights while computing, GPU included; 0 if unknown.
         saves_ms: How much longer a token would take without this node, averaged over all nodes. None if some expert
             would then have no holder, and while it is unknown.
-        cpu_cores: CPU cores that it may use. This and the next three are 0 or empty if the node does not report them.
+        cpu_cores: CPU cores that it may use. This and the next four are 0 or empty if the node does not report them.
         ram_bytes: Total RAM of its machine, or the limit of its container.
         gpu_name: Name of the GPU or GPUs that it computes on; empty without one.
         gpu_memory_bytes: Total memory of those GPUs.
+        gpu_unified_bytes: The part of it that is also counted in ``ram_bytes``.
     """
 
     node: str
@@ -64,6 +65,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     ram_bytes: int = 0
     gpu_name: str = ""
     gpu_memory_bytes: int = 0
+    gpu_unified_bytes: int = 0
 
 
 class LinkStatus(msgspec.Struct, kw_only=True):
@@ -86,6 +88,7 @@ class GpuStatus(msgspec.Struct, kw_only=True):
     Attributes:
         name: The vendor's name for it.
         memory_bytes: Its total memory.
+        unified_bytes: The part of it that is the machine's RAM.
         capacity_bytes: GPU memory that experts may use.
         room_bytes: The older name of ``capacity_bytes``.
         experts: Number of resident experts that are also in GPU memory.
@@ -95,6 +98,7 @@ class GpuStatus(msgspec.Struct, kw_only=True):
 
     name: str
     memory_bytes: int
+    unified_bytes: int = 0
     capacity_bytes: int = 0
     room_bytes: int = 0
     experts: int

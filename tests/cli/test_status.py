@@ -155,6 +155,14 @@ def shown(monkeypatch: pytest.MonkeyPatch, status: NodeStatus, width: int, *, ve
     return re.sub(r"\x1b\[\d+m", "", out.getvalue())
 
 
+def test_unified_memory_is_not_shown_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    status = healthy(3)
+    for peer, own_bytes in zip(status.peers[1:], (0, 64 << 30), strict=True):
+        peer.gpu_name, peer.gpu_memory_bytes, peer.gpu_unified_bytes = "8060S", own_bytes + (32 << 30), 32 << 30
+    rows = shown(monkeypatch, status, 80).splitlines()[7:9]
+    assert [row.split()[3] for row in rows] == ["shared", "64.0"]
+
+
 def test_devices_memory_and_layers_of_eight_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     status = healthy(8)
     assert status.coverage is not None

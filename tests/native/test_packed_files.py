@@ -53,6 +53,16 @@ def test_what_is_mapped_is_what_was_packed(place, tmp_path):
     assert sorted(file.name for file in kept.path.iterdir()) == ["a"]
 
 
+def test_matrices_that_move_to_files_are_found_by_their_content(place, tmp_path, monkeypatch):
+    monkeypatch.setattr(packed_files, "SIZE_BYTES_MIN", 0)
+    plain = plain_matrix(torch.randn(40, 512))
+    variants = [(plain, None), (plain, torch.ones(40)), (plain.rows(torch.arange(40).flip(0)), None)]
+    for stored, bias in 2 * variants:
+        assert torch.equal(place.move([pack(stored, bias)])[0](X), pack(stored, bias)(X))
+    assert len(list(tmp_path.glob("*/trunk-*"))) == len(variants)
+    assert torch.equal(products(dict(enumerate(place.move([*make().values()])))), products(make()))
+
+
 @pytest.mark.parametrize("harm", ["shortened", "changed", "emptied"])
 def test_a_damaged_file_is_made_anew(place, tmp_path, harm):
     place.load("a", SIZE, make)

@@ -6,11 +6,9 @@ import pytest
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.engine import loaded_model
-from meshmoe.engine.backends.native.gpu import LayerBytes, added_capacity_bytes, divide
 from meshmoe.native.gpu import NO_GPU, GpuError
 from meshmoe.native.vulkan import api, device
 
-GIB = 1 << 30
 MACHINE = {
     "Radeon": ("discrete", 48, []),
     "Arc": ("discrete", 0, []),
@@ -90,20 +88,3 @@ def test_auto_takes_vulkan_where_there_is_no_cuda(install, monkeypatch):
     install("llvmpipe")
     with pytest.raises(GpuError, match="no NVIDIA driver"):
         loaded_model._open_gpus("auto")
-
-
-def shares_of(kv_bytes=None, **more):
-    gpu = SimpleNamespace(name="a GPU", memory_bytes=60 * GIB, free_bytes=lambda: 60 * GIB, **more)
-    return divide([gpu], LayerBytes([GIB] * 2, [1] * 2, [40 * GIB] * 2, 0), 100 * GIB, kv_bytes)
-
-
-def test_unified_memory_counts_once():
-    assert added_capacity_bytes(shares_of(GIB, integrated=False), 2 * GIB) == 51 * GIB
-    assert added_capacity_bytes(shares_of(GIB, integrated=True), 2 * GIB) == -3 * GIB
-    assert added_capacity_bytes(shares_of(GIB, integrated=True, own_memory_bytes=32 * GIB), 2 * GIB) == 29 * GIB
-
-
-def test_the_kv_cache_stays_within_one_allocation():
-    assert shares_of(allocation_bytes_max=GIB // 16).kv_bytes == GIB // 16
-    with pytest.raises(GpuError, match=r"limits the KV cache to .*--kv-cache"):
-        shares_of(2 * GIB, allocation_bytes_max=GIB)

@@ -240,6 +240,14 @@ class System(ABC):
         machine = psutil.virtual_memory()
         return Memory(int(machine.total), int(machine.available))
 
+    def mapped_bytes(self) -> int:
+        """Return the RAM that this process's mapped files take, or 0 if unknown. `memory` counts it as used."""
+        return 0
+
+    def gpu_carve_out_bytes(self, vendor: int, product: int) -> int:
+        """Return the RAM that the firmware has set aside for the integrated GPU with these PCI ids, or 0 if unknown."""
+        return 0
+
     # -- the machine ---------------------------------------------------------------------------------------------------
 
     def cores(self) -> int:

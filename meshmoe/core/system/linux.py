@@ -25,6 +25,7 @@ from meshmoe.core.system.posix import TIME_ERROR, Posix
 
 _PROC = Path("/proc/self")
 _INTERFACES = Path("/sys/class/net")
+_PCI_DEVICES = Path("/sys/bus/pci/devices")
 
 _PR_SET_PDEATHSIG = 1
 
@@ -49,14 +50,21 @@ class Linux(Posix):
 
     def memory(self) -> Memory:
         total, available = super().memory()
-        lines = _text(_PROC.parent / "meminfo").splitlines()
-        mapped_kib = next((int(line.split()[1]) for line in lines if line.startswith("Mapped:")), 0)
-        available = max(0, available - mapped_kib * 1024)
+        available = max(0, available - _size_bytes(_PROC.parent / "meminfo", "Mapped"))
         for version, group in _groups("memory"):
             limit, used = _memory_of_group(version, group)
             if limit is not None:
                 total, available = min(total, limit), min(available, max(0, limit - used))
         return Memory(total, available)
+
+    def mapped_bytes(self) -> int:
+        return _size_bytes(_PROC / "status", "RssFile")
+
+    def gpu_carve_out_bytes(self, vendor: int, product: int) -> int:
+        for path in _PCI_DEVICES.glob("*/mem_info_vram_total"):  # only AMD's driver has this file
+            if [_text(path.with_name(name)) for name in ("vendor", "device")] == [f"{vendor:#06x}", f"{product:#06x}"]:
+                return int(_text(path) or 0)
+        return 0
 
     def release_free_memory(self) -> None:
         with suppress(AttributeError):  # musl has no such function, and needs none
@@ -141,6 +149,11 @@ class Linux(Posix):
             flags = int((parent / "stat").read_text().rpartition(")")[2].split()[6])
             return bool(flags & _FORKED_ONLY) and not (parent / "io").read_text().startswith("rchar: 0\n")
         return False
+
+
+def _size_bytes(path: Path, name: str) -> int:
+    """Return the size on a line such as ``Mapped: 1234 kB``, or 0 if the file has none."""
+    return next((int(line.split()[1]) << 10 for line in _text(path).splitlines() if line.startswith(f"{name}:")), 0)
 
 
 def _memory_of_group(version: int, group: Path) -> tuple[int | None, int]:

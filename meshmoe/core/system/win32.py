@@ -108,6 +108,7 @@ SetFileInformationByHandle = _kernel("SetFileInformationByHandle", HANDLE, c_int
 SetFileTime = _kernel("SetFileTime", HANDLE, c_void_p, c_void_p, c_void_p)
 SetInformationJobObject = _kernel("SetInformationJobObject", HANDLE, c_int, c_void_p, DWORD)
 SetThreadPriority = _kernel("SetThreadPriority", HANDLE, c_int, checked=False)
+VirtualUnlock = _kernel("VirtualUnlock", c_void_p, c_size_t, checked=False)
 WriteFile = _kernel("WriteFile", HANDLE, c_void_p, DWORD, c_void_p, c_void_p)
 
 ConvertSidToStringSid = _security("ConvertSidToStringSidW", c_void_p, c_void_p)

@@ -233,7 +233,11 @@ class Windows(System):
         return mmap.mmap(-1, size_bytes)
 
     def advise(self, mapping: mmap.mmap, advice: Advice) -> None:
-        """Do nothing. Windows reads ahead in mapped files, and reclaims their unused pages, by itself."""
+        if advice == "dontneed":  # Windows reads ahead by itself
+            import numpy as np  # ctypes gives no address of read-only memory
+
+            # For pages that are not locked, this removes them from the working set, and reports failure.
+            win32.VirtualUnlock(np.frombuffer(mapping, np.uint8).ctypes.data, len(mapping))
 
     def lower_thread_priority(self) -> None:
         win32.SetThreadPriority(win32.GetCurrentThread(), win32.THREAD_PRIORITY_BELOW_NORMAL)

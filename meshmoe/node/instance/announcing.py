@@ -45,7 +45,7 @@ def announce(
         arithmetic=network.basis.arithmetic if network.basis is not None else "",
         relays=worker is not None and worker.relay_links is not None,
         stranded=worker.custody.stranded if worker is not None else (),
-        hardware=_hardware("", 0) if gpu is None else _hardware(gpu.name, gpu.memory_bytes),
+        hardware=_hardware("", 0, 0) if gpu is None else _hardware(gpu.name, gpu.memory_bytes, gpu.unified_bytes),
     )
     network.gossip.publish(info)
     if worker is None:
@@ -58,8 +58,8 @@ def announce(
 
 
 @cache
-def _hardware(gpu_name: str, gpu_memory_bytes: int) -> Hardware:
-    return Hardware(cores(), memory().total_bytes, gpu_name[:_GPU_NAME_CHARS_MAX], gpu_memory_bytes)
+def _hardware(gpu_name: str, gpu_memory_bytes: int, gpu_unified_bytes: int) -> Hardware:
+    return Hardware(cores(), memory().total_bytes, gpu_name[:_GPU_NAME_CHARS_MAX], gpu_memory_bytes, gpu_unified_bytes)
 
 
 def _link_news(network: Network) -> list[Links]:

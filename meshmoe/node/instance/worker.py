@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import shutil
 from collections.abc import AsyncIterator
@@ -17,6 +18,7 @@ import trio
 from torch import Tensor
 
 from meshmoe.core.errors import CapacityError, MeshmoeError
+from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.custody.rule import NodeRun
 from meshmoe.engine.backends.expert_pool import ExpertPool
@@ -27,7 +29,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.model.store.source import WeightSource
 from meshmoe.native.gpu import GpuError
-from meshmoe.native.packed_files import SIZE_BYTES_MIN
+from meshmoe.native.packed_files import SIZE_BYTES_MIN, TRUNK_PREFIX
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.calibration import ExpertTimes, measurements
 from meshmoe.node.instance.custody_driver import CustodyDriver, CustodyFile
@@ -40,12 +42,14 @@ from meshmoe.node.instance.vision import VisionService, fetch_encoder
 from meshmoe.node.instance.warm_up import warm_up
 from meshmoe.node.model_source import ModelSource
 from meshmoe.node.paths import KV_FILES, PACKED
-from meshmoe.node.settings import NodeSettings, auto_capacity_bytes
+from meshmoe.node.settings import MEMORY_SHARE, NodeSettings, auto_capacity_bytes
 from meshmoe.placement.mesh import ModelBytes
 from meshmoe.remote.calls import Home
 from meshmoe.remote.client import Client
 from meshmoe.remote.peer_times import SpotChecks
 from meshmoe.remote.server import Server
+
+_log = logging.getLogger(__name__)
 
 DISK_FREE_BYTES = 10 << 30
 """Disk space that must remain free after the packed weights are written."""
@@ -242,9 +246,17 @@ def make_pool(
     else:
         trunk_bytes = source.source.trunk_bytes - source.source.table_bytes
         capacity_bytes = auto_capacity_bytes(trunk_bytes + (settings.local_memory_bytes or 0))
-        if maps and model.gpus:
+        if model.gpus:
             with contextlib.suppress(GpuError):  # the engine will then run without the GPU, or stop the node
-                capacity_bytes = max(0, capacity_bytes + added_capacity_bytes(gpu_shares(model, limits), trunk_bytes))
+                spare_bytes = int((1 - MEMORY_SHARE) * memory().available_bytes)
+                added_bytes = added_capacity_bytes(gpu_shares(model, limits), spare_bytes)
+                capacity_bytes = max(0, capacity_bytes + (added_bytes if maps else min(0, added_bytes)))
+    if not maps and min(sizes) >= SIZE_BYTES_MIN and any(gpu.integrated for gpu in model.gpus):
+        _log.warning(
+            "%s has no space for the packed weights, so those on the GPU take RAM twice: keep %s free on that disk",
+            settings.cache_dir / PACKED,
+            format_size(sum(sizes) + DISK_FREE_BYTES),
+        )
     if capacity_bytes < min(sizes):
         raise CapacityError(
             f"capacity {format_size(capacity_bytes)} is too small for one "
@@ -266,6 +278,8 @@ def maps_experts(model: LoadedModel, packed: Path, digest: str) -> bool:
     total_bytes = sum(model.expert_bytes[expert.layer] for expert in model.experts)
     there_bytes = 0
     for path in packed.glob(f"*{digest[:16]}*/*"):
+        if path.name.startswith(TRUNK_PREFIX):
+            continue
         with contextlib.suppress(FileNotFoundError):  # another node on this machine has just finished and renamed it
             there_bytes += path.stat().st_size
     return shutil.disk_usage(packed).free + there_bytes > total_bytes + DISK_FREE_BYTES

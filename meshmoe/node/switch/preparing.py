@@ -108,7 +108,8 @@ def capacity_for(model: ModelRef, settings: NodeSettings, worker: Worker | None)
         weights, gpu = worker.model.source, worker.engine.backend.gpu
         free_bytes += weights.trunk_bytes - weights.table_bytes if weights is not None else 0
         free_bytes += 0 if worker.maps_experts else worker.pool.used_bytes  # mapped files count as available already
-        gpu_bytes = gpu.room_bytes if gpu is not None else 0
+        if gpu is not None:  # unified memory that holds no expert is part of the free RAM
+            gpu_bytes = max(gpu.expert_bytes, gpu.room_bytes - gpu.unified_bytes)
     if model.trunk_bytes > free_bytes:
         raise CapacityError(
             f"its trunk needs {format_size(model.trunk_bytes)} of memory, and only {format_size(free_bytes)} would "

@@ -7,6 +7,9 @@ evicts experts when other programs need VRAM.
 With several GPUs, each gets a range of layers in proportion to its memory, and hidden states pass between them through
 RAM. A model that fits on fewer GPUs leaves the others unused.
 
+An integrated GPU's memory is the machine's RAM (unified memory). The CPU maps the weights from files, and releases each
+one's pages once the GPU has it, so only the GPU's copy stays in memory.
+
 GPUs compute the CPU's bits, so no output depends on where an expert is. When a GPU fails, the node continues without
 it and prefills the running requests again.
 """
@@ -15,8 +18,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from ctypes import POINTER, c_uint64, c_void_p, cast
 from functools import partial
 from itertools import accumulate, pairwise
@@ -24,18 +27,17 @@ from time import perf_counter
 from typing import NamedTuple
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.engine.backends.native.backend import ResidentExperts
+from meshmoe.engine.backends.native.gpu_blocks import MultiGpuMemory, allocation_bytes_max, blame
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, Memory
-from meshmoe.native.gpu import BlocksTable, Device, GpuError, GpuMemory, GpuModel, GpuUse
+from meshmoe.native.gpu import Device, GpuError, GpuModel, GpuUse
 from meshmoe.native.library import ModelTable, WorkspaceTable, library, locked_library
 
 _log = logging.getLogger(__name__)
@@ -68,7 +70,8 @@ KV_SHARE = 0.25
 
 KV_BYTES_MIN = 64 << 20
 
-_ZEROS_BYTES = 64 << 10
+UNIFIED_KV_SHARE = 0.1
+"""The share of unified memory that the KV cache may take even if the experts then no longer fit."""
 
 
 class LayerBytes(NamedTuple):
@@ -124,22 +127,24 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
     rooms = [_free_bytes(device) for device in devices]
     largest = sorted(range(len(devices)), key=lambda at: -rooms[at])
     trunk_bytes, room_bytes = sum(sizes.trunk) + sizes.head, 0
-    # Vulkan drivers limit one allocation to a few gigabytes, and the KV cache is one.
-    allocation_bytes = min(getattr(device, "allocation_bytes_max", 1 << 62) for device in devices)
     for count in range(1, min(len(devices), len(sizes.trunk)) + 1):
         chosen = sorted(largest[:count])
         left_bytes = sum(rooms[at] for at in chosen) - trunk_bytes
         share_bytes = int(min(KV_SHARE * left_bytes, KV_SHARE * memory().total_bytes))
-        room_bytes = (
-            min(kv_most_bytes, allocation_bytes, max(KV_BYTES_MIN, share_bytes)) if kv_bytes is None else kv_bytes
-        )
+        if any(
+            devices[at].integrated for at in chosen
+        ):  # there, experts that the KV cache displaces have no RAM either
+            both_bytes = memory().available_bytes + _added_bytes([devices[at] for at in chosen]) - trunk_bytes
+            spare_bytes = max((both_bytes - sum(sizes.experts)) // 2, int(UNIFIED_KV_SHARE * both_bytes))
+            share_bytes = min(share_bytes, spare_bytes)
+        room_bytes = min(kv_most_bytes, max(KV_BYTES_MIN, share_bytes)) if kv_bytes is None else kv_bytes
         if left_bytes >= room_bytes + sum(sizes.experts):
             break
     some = [devices[at] for at in chosen]
-    if room_bytes > allocation_bytes * len(some):
+    if sizes.head > (allocation_bytes := allocation_bytes_max(some[-1])):  # no other matrix comes close
         raise GpuError(
-            f"the driver of {names_of(some)} limits the KV cache to {format_size(allocation_bytes)} per GPU: "
-            "give less with --kv-cache"
+            f"the driver of {some[-1].name} limits one allocation to {format_size(allocation_bytes)}, too little for "
+            f"this model's output head ({format_size(sizes.head)}): use a quantized model, or --weights 8bit"
         )
     kept = [room_bytes * own // max(1, sum(sizes.kept)) for own in sizes.kept]
     fixed = [trunk + own for trunk, own in zip(sizes.trunk, kept, strict=True)]
@@ -159,16 +164,26 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
     return GpuShares(room_bytes, sum(left), gpus)
 
 
-def added_capacity_bytes(shares: GpuShares, trunk_bytes: int) -> int:
+def added_capacity_bytes(shares: GpuShares, spare_bytes: int) -> int:
     """Return how many more bytes of experts fit on a machine with these GPUs than in its RAM alone.
 
-    Memory that a GPU shares with the CPU counts only once. The trunk's copy and the KV cache take part of it, so the
-    result can be negative.
+    Unified memory adds only what the firmware has set aside for the GPU. The KV cache and the reserve come out of it
+    and of the RAM that experts leave free anyway, ``spare_bytes``. If they need more, the result is negative.
     """
-    if not any(share.device.integrated for share in shares.gpus):
+    devices = [share.device for share in shares.gpus]
+    if not any(device.integrated for device in devices):
         return shares.expert_bytes
-    own_bytes: int = sum(getattr(share.device, "own_memory_bytes", 0) for share in shares.gpus)
-    return min(shares.expert_bytes, own_bytes - trunk_bytes - shares.kv_bytes)
+    return min(sum(map(own_bytes, devices)), _added_bytes(devices) + spare_bytes - shares.kv_bytes)
+
+
+def own_bytes(device: Device) -> int:
+    """Return the part of a GPU's memory that is not the machine's RAM."""
+    return getattr(device, "own_memory_bytes", 0 if device.integrated else device.memory_bytes)
+
+
+def _added_bytes(devices: Sequence[Device]) -> int:
+    """Return the free memory that GPUs have besides the machine's RAM, less their reserves."""
+    return sum(min(own_bytes(device) - reserve_bytes(device), _free_bytes(device)) for device in devices)
 
 
 def _free_bytes(device: Device) -> int:
@@ -187,109 +202,10 @@ def _cut(layers: Sequence[int], rooms: Sequence[int]) -> list[range]:
     return [range(*pair) for pair in pairwise([*cuts, len(layers)])]
 
 
-@contextmanager
-def blame(device: Device) -> Iterator[None]:
-    """Record ``device`` in any `GpuError` that the block raises."""
-    try:
-        yield
-    except GpuError as error:
-        error.device = device
-        raise
-
-
 def names_of(devices: Sequence[Device]) -> str:
     """Return the GPUs' names for a message, such as ``2 x RTX 4090``."""
     counts = Counter(device.name for device in devices)
     return " and ".join(name if count == 1 else f"{count} x {name}" for name, count in counts.items())
-
-
-class MultiGpuMemory:
-    """KV blocks in VRAM; implements `meshmoe.engine.kvcache.blocks.Memory`. Each GPU stores its layers' part.
-
-    Writes do not raise, because they run outside passes, where nothing recovers. `check` raises for them.
-    """
-
-    def __init__(self, parts: Sequence[tuple[GpuModel, Device, int]], blocks: int, *, states: bool) -> None:
-        """Allocate the blocks.
-
-        Args:
-            parts: The GPUs in layer order, each with the bytes of a block that it stores.
-            blocks: The number of blocks.
-            states: Whether the blocks are states of recurrent layers.
-
-        Raises:
-            GpuError: There is too little VRAM.
-        """
-        self._block_bytes = sum(size_bytes for *_, size_bytes in parts)
-        self._parts = list[tuple[GpuMemory, int]]()
-        self._failure: GpuError | None = None
-        for _, device, size_bytes in parts:
-            with blame(device):
-                self._parts.append((GpuMemory(device, blocks * size_bytes), size_bytes))
-        # A nominal base, which each GPU maps to its own part. Block tables are signed, and AMD's addresses are high.
-        self.address = self._parts[0][0].address % (1 << 62)
-        begin = 0
-        for (gpu, _, size_bytes), (there, _) in zip(parts, self._parts, strict=True):
-            to = (there.address - begin) % (1 << 64)  # offsets within a block count from its beginning
-            gpu.keep_blocks(BlocksTable(self.address, self._block_bytes, to, size_bytes), states=states)
-            begin += size_bytes
-
-    def close(self) -> None:
-        """Free the VRAM, even if something still refers to this object."""
-        for there, _ in self._parts:
-            there.close()
-
-    def check(self) -> None:
-        """Raise `GpuError` if a write has failed, after which no block may be read."""
-        if self._failure is not None:
-            raise self._failure
-
-    @contextmanager
-    def _writing(self, device: Device) -> Iterator[None]:
-        try:
-            yield
-        except GpuError as error:
-            self._failure = GpuError(str(error))  # without its code: freeing memory would not repair the block
-            self._failure.device = device
-
-    def _pieces(self, place: int, size_bytes: int) -> Iterator[tuple[GpuMemory, int, slice]]:
-        """Split a range of one block by GPU. Yields the memory, the offset in it, and its part of the range."""
-        block, begin = divmod(place, self._block_bytes)
-        own_begin = 0
-        for there, own_bytes in self._parts:
-            first, last = max(begin, own_begin), min(begin + size_bytes, own_begin + own_bytes)
-            if first < last:
-                yield there, block * own_bytes + first - own_begin, slice(first - begin, last - begin)
-            own_begin += own_bytes
-
-    def copy(self, to: int, source: int, size_bytes: int) -> None:
-        """See `Memory`. Both ranges have the same offset within their blocks."""
-        pairs = zip(self._pieces(to, size_bytes), self._pieces(source, size_bytes), strict=True)
-        for (there, at, part), (_, source_at, _) in pairs:
-            with self._writing(there.device):
-                there.copy(at, source_at, part.stop - part.start)
-
-    def get(self, place: int, size_bytes: int) -> Tensor:
-        """See `Memory`."""
-        self.check()
-        return torch.cat([there.get(at, part.stop - part.start) for there, at, part in self._pieces(place, size_bytes)])
-
-    def put(self, place: int, content: Tensor) -> None:
-        """See `Memory`."""
-        for there, at, part in self._pieces(place, len(content)):
-            with self._writing(there.device):
-                there.put(at, content[part])
-
-    def clear(self, place: int, size_bytes: int) -> None:
-        """See `Memory`. A few zeros are uploaded and then doubled on the GPU, because a state can have 100 MB."""
-        for there, at, part in self._pieces(place, size_bytes):
-            total_bytes = part.stop - part.start
-            done_bytes = min(total_bytes, _ZEROS_BYTES)
-            with self._writing(there.device):
-                there.put(at, torch.zeros(done_bytes, dtype=torch.uint8))
-                while done_bytes < total_bytes:
-                    there.copy(at + done_bytes, at, min(done_bytes, total_bytes - done_bytes))
-                    done_bytes *= 2
 
 
 # -- experts ---------------------------------------------------------------------------------------------------------
@@ -307,7 +223,14 @@ class GpuLayers:
         room_bytes: The VRAM that experts may use at present.
     """
 
-    def __init__(self, share: GpuShare, model: ModelTable, moe: Sequence[int], calls: NDArray[np.float64]) -> None:
+    def __init__(
+        self,
+        share: GpuShare,
+        model: ModelTable,
+        moe: Sequence[int],
+        calls: NDArray[np.float64],
+        uploaded: Callable[[int], None] | None = None,
+    ) -> None:
         """Copy the layers' trunk to the GPU.
 
         Args:
@@ -315,13 +238,14 @@ class GpuLayers:
             model: The C library's description of the model, with this node's experts.
             moe: The layer number of each MoE layer.
             calls: The decayed count of each expert's uses.
+            uploaded: See `GpuModel`.
 
         Raises:
             GpuError: The trunk does not fit, or its kernels cannot be compiled.
         """
         self.device, self.layers = share.device, share.layers
         with blame(share.device):
-            self.gpu = GpuModel(share.device, model, share.layers)
+            self.gpu = GpuModel(share.device, model, share.layers, uploaded)
         self.placed: dict[ExpertId, int] = {}
         self.used_bytes = 0
         self.most_bytes = self.room_bytes = share.expert_bytes
@@ -343,7 +267,8 @@ class GpuLayers:
 
     def rows_for(self, rows: int) -> int:
         """Return how many rows a pass may have within the reserve, extrapolated from a pass of ``rows`` rows."""
-        return int(WORKING_SHARE * reserve_bytes(self.device) / max(1, self.gpu.working_bytes) * rows)
+        most_bytes = min(WORKING_SHARE * reserve_bytes(self.device), allocation_bytes_max(self.device))
+        return int(most_bytes / max(1, self.gpu.working_bytes) * rows)
 
     def fill(self, till_s: float) -> None:
         """Copy experts to free VRAM until the ``perf_counter()`` time ``till_s``."""
@@ -439,7 +364,7 @@ class GpuResidentExperts(ResidentExperts):
         self._at = [at for at, moe in enumerate(model.moe) if moe >= 0]
         self._calls: NDArray[np.float64] = np.zeros(self.addresses.shape)
         self._calls_at = int(self._calls.ctypes.data)
-        self.gpus = [GpuLayers(share, self.model, self._at, self._calls) for share in gpus]
+        self.gpus = [GpuLayers(share, self.model, self._at, self._calls, model.release_pages) for share in gpus]
         self._seen = self._kept
         self._looked_s = -LOOK_S
         self._go_on = go_on
@@ -499,7 +424,8 @@ class GpuResidentExperts(ResidentExperts):
         """See `ResidentExperts.use`."""
         devices = [one.device for one in self.gpus]
         sizes = sum(one.memory_bytes for one in devices), sum(one.most_bytes for one in self.gpus)
-        return GpuUse(names_of(devices), *sizes, sum(len(one.placed) for one in self.gpus), self.used_bytes)
+        experts, unified_bytes = sum(len(one.placed) for one in self.gpus), sizes[0] - sum(map(own_bytes, devices))
+        return GpuUse(names_of(devices), *sizes, experts, self.used_bytes, unified_bytes)
 
     def called(self, chosen: NDArray[np.int32], first: int) -> None:
         """See `ResidentExperts.called`."""

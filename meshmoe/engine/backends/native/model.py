@@ -51,6 +51,7 @@ from meshmoe.native.library import (
     library,
 )
 from meshmoe.native.matrix import StoredMatrix
+from meshmoe.native.packed_files import PackedFiles
 
 EXPERTS_MAX = 1024
 """The most experts per layer that the library's routers support."""
@@ -97,6 +98,7 @@ class NativeModel:
         quantized: Mapping[str, StoredMatrix],
         rounded: Kind | None = None,
         kv_dtype: Kind | None = None,
+        files: PackedFiles | None = None,
     ) -> None:
         """Pack a trunk. Packed weights are removed from its modules.
 
@@ -107,6 +109,7 @@ class NativeModel:
             quantized: The quantized matrices, which the modules do not hold, by parameter name.
             rounded: The format to quantize float matrices to, if any. Routers, norms and biases are never quantized.
             kv_dtype: ``Q8_0`` to quantize the KV cache; None for float32 in that `dtype`, and otherwise 16-bit codes.
+            files: Where to map the packed matrices from, so that `release_pages` frees them; None to keep them in RAM.
 
         Raises:
             UnsupportedModelError: The family is unknown, or this model uses something that the library lacks.
@@ -147,7 +150,7 @@ class NativeModel:
         ordinals = {id(layer.parent): layer for layer in experts}
         for block in model.layers:  # a dry run finds unsupported parts while the modules still have their weights
             LayerReader(TrunkShapes(trunk), config, family, self.positions, model).read(block, ordinals)
-        weights = self._weights = TrunkWeights(trunk, quantized, rounded)
+        weights = self._weights = TrunkWeights(trunk, quantized, rounded, files)
         reader = LayerReader(weights, config, family, self.positions, model)
         self.layers = (LayerTable * len(model.layers))(*(reader.read(block, ordinals) for block in model.layers))
         table.layers = addressof(self.layers)
@@ -211,6 +214,14 @@ class NativeModel:
             switch_tokens=self.positions.switch_tokens,
         )
         self.token_trunk_bytes = weights.size_bytes - lookup_bytes - (0 if tied else embedding_bytes)
+
+    def release_pages(self, layer: int) -> None:
+        """Free the RAM of a layer's matrices if they are mapped from files. The CPU reads them again on demand.
+
+        The number after the last layer's stands for the head and the embeddings.
+        """
+        for matrix in self._weights.groups[layer]:
+            matrix.release_pages()
 
     def _balance_keys(self) -> None:
         """Set the `key_factors` of attention layers. A layer that reads another's KV cache has that layer's."""

@@ -19,7 +19,8 @@ from torch import Tensor
 
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
-from meshmoe.engine.backends.native.gpu import GpuResidentExperts, GpuShare, blame, names_of
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts, GpuShare, names_of
+from meshmoe.engine.backends.native.gpu_blocks import blame
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
@@ -36,7 +37,7 @@ from meshmoe.native.gpu_probe import (
     recall_result,
     remember_result,
 )
-from meshmoe.native.library import ThreadPool
+from meshmoe.native.library import ThreadPool, WorkspaceTable
 from meshmoe.native.matrix import FLOATS, ExpertMatrices, StoredMatrix, dequantize
 
 _log = logging.getLogger(__name__)
@@ -167,7 +168,8 @@ def _first_difference(subject: Subject, pool: ExpertPool, shares: Sequence[GpuSh
         residents.refresh()
         while any(one.filling for one in residents.gpus):
             residents.refresh()
-        cpu = stack.enter_context(closing(_Runner(ResidentExperts(model, pool), threads)))
+        reference = _ReleasingExperts if any(share.device.integrated for share in shares) else ResidentExperts
+        cpu = stack.enter_context(closing(_Runner(reference(model, pool), threads)))
         for name, counts, compared in _PASSES:
             tokens = [[rng.randrange(model.vocabulary) for _ in range(count)] for count in counts]
             found = gpu.forward(tokens)
@@ -181,6 +183,19 @@ def _first_difference(subject: Subject, pool: ExpertPool, shares: Sequence[GpuSh
 def _have_equal_bits(ours: Tensor, theirs: Tensor) -> bool:
     # GPUs and CPUs encode NaN differently.
     return torch.equal(*(one.float().nan_to_num().view(torch.int32) for one in (ours, theirs)))
+
+
+class _ReleasingExperts(ResidentExperts):
+    """Computes on the CPU with one layer's trunk in RAM at a time, because the GPU's copy is in RAM too."""
+
+    def run(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
+        for layer in range(begin, end):
+            found = super().run(workspace, layer, layer + 1)
+            self.native.release_pages(layer)
+            if found != layer + 1:
+                return found
+        self.native.release_pages(len(self.native.layers))
+        return end
 
 
 class _SoleJob:

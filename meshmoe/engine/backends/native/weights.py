@@ -20,7 +20,8 @@ from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.model.gguf.names import parts_of
 from meshmoe.native.elementary import log
 from meshmoe.native.library import Kind, LayerTable, MatrixTable, Mixer
-from meshmoe.native.matrix import BLOCK, StoredMatrix, dequantize, pack, plain_matrix
+from meshmoe.native.matrix import BLOCK, Matrix, StoredMatrix, dequantize, pack, plain_matrix
+from meshmoe.native.packed_files import PackedFiles
 
 ROUTER_GROUP = 64
 """The number of consecutive inputs in each partial sum of a router's score, as in ``source/blocks/router.h``."""
@@ -59,18 +60,27 @@ class TrunkWeights:
 
     Attributes:
         size_bytes: Total size of the matrices packed so far.
+        groups: The matrices that were packed between each `release` and the next.
     """
 
-    def __init__(self, trunk: nn.Module, quantized: Mapping[str, StoredMatrix], rounded: Kind | None) -> None:
+    def __init__(
+        self,
+        trunk: nn.Module,
+        quantized: Mapping[str, StoredMatrix],
+        rounded: Kind | None,
+        files: PackedFiles | None = None,
+    ) -> None:
         """Prepare to pack a model.
 
         Args:
             trunk: The model without its routed experts.
             quantized: The quantized matrices, which the modules do not hold, by parameter name.
             rounded: The format to quantize float matrices to, if any.
+            files: Where to map the packed matrices from; None to keep them in RAM.
         """
         self._names = {id(module): name for name, module in trunk.named_modules()}
-        self._quantized, self._rounded = quantized, rounded
+        self._quantized, self._rounded, self._files = quantized, rounded, files
+        self.groups: list[list[Matrix]] = [[]]
         self._kept: list[object] = []
         self._used: dict[int, Any] = {}
         self.size_bytes = 0
@@ -122,15 +132,19 @@ class TrunkWeights:
 
     def pack(self, stored: StoredMatrix, bias: Tensor | None = None, *, exact: bool = False) -> MatrixTable:
         """Pack a matrix."""
-        packed = pack(stored, bias, None if exact else self._rounded)
-        self._kept.append(packed)
-        self.size_bytes += packed.size_bytes
-        return packed.table
+        return self._add([pack(stored, bias, None if exact else self._rounded)])[0]
 
     def heads(self, matrices: Iterable[StoredMatrix]) -> int:
         """Pack one matrix per head. Returns the address of the array of their tables."""
-        tables = [self.pack(matrix) for matrix in matrices]
+        tables = self._add([pack(matrix, None, self._rounded) for matrix in matrices])
         return self.hold((MatrixTable * len(tables))(*tables))
+
+    def _add(self, matrices: list[Matrix]) -> list[MatrixTable]:
+        if self._files is not None:
+            matrices = self._files.move(matrices)
+        self.groups[-1] += matrices
+        self.size_bytes += sum(matrix.size_bytes for matrix in matrices)
+        return [matrix.table for matrix in matrices]
 
     def hold(self, thing: Any) -> int:
         """Keep a structure or tensor alive as long as this object, and return its address."""
@@ -163,6 +177,7 @@ class TrunkWeights:
         for module in self._used.values():
             module.weight = nn.Parameter(torch.empty(0), requires_grad=False)
         self._used.clear()
+        self.groups.append([])
 
 
 class TrunkShapes(TrunkWeights):
@@ -179,6 +194,10 @@ class TrunkShapes(TrunkWeights):
     def pack(self, stored: StoredMatrix, bias: Tensor | None = None, *, exact: bool = False) -> MatrixTable:
         """Return a table that has only the shape."""
         return MatrixTable(outputs=stored.outputs, inputs=stored.inputs)
+
+    def heads(self, matrices: Iterable[StoredMatrix]) -> int:
+        """Return a null address."""
+        return 0
 
     def keep(self, numbers: Tensor) -> int:
         """Return a null address."""

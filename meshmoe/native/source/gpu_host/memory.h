@@ -153,8 +153,8 @@ enum { GRAPHS = 128 };
 typedef struct {
     uint64_t from;
     uint64_t from_bytes; /* size of a block; 0 if the host's addresses are used unchanged */
-    uint64_t to;
-    uint64_t to_bytes;
+    uint64_t count;
+    const uint64_t *to; /* [count]: the address of each block, since they may lie in several allocations */
 } GpuBlocks;
 
 /* Experts of one size are stored in slabs of several slots, because the driver rounds each allocation up to 2 MiB. The
@@ -352,8 +352,10 @@ void meshmoe_gpu_free(Gpu *c) {
     free(c);
 }
 /* Upload layers [begin, end) of a model's trunk to a GPU, with the head if they include the last layer. `kernels` and
- * `m` must outlive the result. Returns null on failure, and stores the driver's error code in `error`. */
-Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m, int begin, int end, int *error) {
+ * `m` must outlive the result. `uploaded` is called after each layer, and with the layer count after the head. Returns
+ * null on failure, and stores the driver's error code in `error`. */
+Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m, int begin, int end,
+                     void (*uploaded)(int), int *error) {
     Gpu *c = calloc(1, sizeof *c);
     const size_t layers = (size_t)m->layer_count;
     if (!c) {
@@ -376,6 +378,7 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
     if (end == m->layer_count) {
         c->head = keep_matrix(c, &m->head);
         c->kinds = 0;
+        uploaded(end);
     }
     for (int i = 0; i < m->layer_count && !c->error; i++) {
         const Layer *l = m->layers + i;
@@ -443,6 +446,7 @@ Gpu *meshmoe_gpu_new(const Driver *driver, void *const *kernels, const Model *m,
         t->w_uk = l->mixer == LATENT ? keep_heads(c, l->w_uk, l->heads) : 0;
         t->w_uv = l->mixer == LATENT ? keep_heads(c, l->w_uv, l->heads) : 0;
         t->blocks = keep_blocks(c, l);
+        uploaded(i);
         if (l->moe < 0) {
             continue;
         }
@@ -466,7 +470,11 @@ void meshmoe_gpu_keep_blocks(Gpu *c, int states, const GpuBlocks *there) {
     *(states ? &c->states : &c->pages) = *there;
 }
 static uint64_t block_gpu(const GpuBlocks *b, uint64_t at) {
-    return at && b->from_bytes ? b->to + (at - b->from) / b->from_bytes * b->to_bytes : at;
+    if (!at || !b->from_bytes) {
+        return at;
+    }
+    const uint64_t block = (at - b->from) / b->from_bytes;
+    return block < b->count ? b->to[block] : 0;
 }
 /* Return the total size of the working buffers allocated so far. */
 int64_t meshmoe_gpu_working_bytes(const Gpu *c) {
