@@ -75,7 +75,7 @@ def _wants_vulkan() -> bool:
         adapters = [one for one in api.adapters() if one.kind != "software" and one.properties.vendor != api.NVIDIA]
     except GpuError:
         return False
-    return any(not adapter.lacks(compiler.SHARED_BYTES[0]) for adapter in adapters)
+    return any(not adapter.lacks(compiler.SHARED_BYTES) for adapter in adapters)
 
 
 def _build_vulkan(libraries: Path) -> None:

@@ -344,17 +344,17 @@ def _prefill_macros(model: ModelTable, layers: Sequence[LayerTable]) -> str:
 def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], driver: DriverTable) -> Iterator[_Module]:
     """Yield the kernel modules of a trunk whose matrices have the given formats."""
     layers = list((LayerTable * model.layer_count).from_address(model.layers))
-    number = Kind(model.kv_dtype)
+    number, shared_bytes = Kind(model.kv_dtype), driver.compiled_bytes or driver.shared_bytes
     sources = {"LAYER": source_of(None, parts=["LAYER"])}
     if layers:
         sums = "#define PLAIN_SUMS\n" if driver.plain_sums else ""
-        decode = source_of(None, number, driver.shared_bytes, ["DECODE"])
+        decode = source_of(None, number, shared_bytes, ["DECODE"])
         sources["DECODE"] = sums + _known_arguments(model, layers) + decode
         if number == Kind.F32:
             sources["FLOAT_ATTENTION"] = source_of(None, parts=["FLOAT_ATTENTION"])
         else:
             sources["PREFILL"] = (
-                sums + _prefill_macros(model, layers) + source_of(None, number, driver.shared_bytes, ["PREFILL"])
+                sums + _prefill_macros(model, layers) + source_of(None, number, shared_bytes, ["PREFILL"])
             )
     if any(layer.blocks or (layer.mixer == Mixer.LATENT and layer.window) for layer in layers):
         sources["SPARSE"] = source_of(None, number, parts=["SPARSE"])
@@ -363,7 +363,7 @@ def _trunk_modules(model: ModelTable, kinds: Sequence[Kind], driver: DriverTable
         raise GpuError("GPUs cannot compute a model whose recurrent layers differ in shape")
     for dim, each_decays in states:
         shape = f"#define STATE_DIM {dim or 1}\n#define EACH_KEY_DECAYS {int(each_decays)}\n"
-        sources["RECURRENT"] = shape + source_of(None, parts=["RECURRENT"])
+        sources["RECURRENT"] = shape + source_of(None, Kind.F32, shared_bytes, ["RECURRENT"])
     for part, source in sources.items():
         yield _Module(GENERAL.index(PARTS[part][0]), PARTS[part], source)
     yield from map(_module_of, {*kinds, Kind(model.head.kind)})
@@ -396,7 +396,7 @@ class GpuModel:
             uploaded: Called with a layer's number once the GPU has it, and with the number of layers for the head.
 
         Raises:
-            GpuError: The trunk does not fit, or the driver reports an error.
+            GpuError: The trunk does not fit, a kernel would not fit in shared memory, or the driver reports an error.
         """
         self._device, self._model = device, model
         self._kernels = (c_void_p * (len(GENERAL) + (_MIXED_KINDS + 1) * _OF_KIND))()
@@ -410,6 +410,13 @@ class GpuModel:
 
         self._free = finalize(self, _free, self.address, model, self._kernels, device)
         self._free.atexit = False
+        needed_bytes = library().meshmoe_gpu_needed_shared_bytes(self.address, layers.start, layers.stop)
+        if needed_bytes > device.driver.shared_bytes:
+            self.close()
+            raise GpuError(
+                f"{device.name} has {device.driver.shared_bytes >> 10} KiB of shared memory per thread block, and "
+                f"this model needs {-(-needed_bytes // 1024)} KiB: use another GPU, or --device cpu"
+            )
         kinds = [kind for kind in Kind if library().meshmoe_gpu_kinds(self.address) >> kind & 1]
         with ThreadPoolExecutor(cores()) as compilers:
             list(compilers.map(self._load, _trunk_modules(model, kinds, device.driver)))

@@ -7,11 +7,14 @@ import torch
 
 from meshmoe.engine.backends.native.backend import ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts
-from meshmoe.lab.bench.gpu import equal_shares
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.bench.gpu import equal_shares, resident_pool
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models import tiny
+from tests.changed_models import make
 from tests.engine.test_gpu_backend import loaded
 from tests.engine.test_gpu_kernels import different, outputs, small_model
+from tests.native.test_gpu import check_products
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")]
 
@@ -21,6 +24,43 @@ def turing():
     gpu = EmulatedGpu()
     gpu.limit_shared_memory(64 << 10)
     return gpu
+
+
+@pytest.fixture
+def smallest():
+    """A GPU with 32 KiB of shared memory, as AMD's Vulkan driver for Windows offers."""
+    gpu = EmulatedGpu()
+    gpu.limit_shared_memory(32 << 10)
+    gpu.driver.launch_early = None
+    return gpu
+
+
+@pytest.mark.parametrize("scheme", ["F32", "BF16", "FP8", "Q8_0", "Q6_K", "INT8", "AFFINE6", "AFFINE8"])
+def test_the_largest_weight_formats_in_32_kib(scheme, smallest):
+    check_products(scheme, 4, smallest, (1, 3, 20, 40))
+
+
+GEMMA = {"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_attention"]}
+MAMBA = {"num_hidden_layers": 1, "layer_types": ["mamba"], "mamba_expand": 48, "mamba_d_head": 384}
+
+
+@pytest.mark.parametrize(
+    ("family", "sizes", "dtype"),
+    [
+        pytest.param("qwen3_moe", {"hidden_size": 1444, "head_dim": 128}, torch.float32, id="router, fused attention"),
+        pytest.param("gemma4_text", GEMMA | {"hidden_size": 2816}, torch.bfloat16, id="two rows in a join"),
+        pytest.param("gemma4_text", GEMMA | {"hidden_size": 8192}, torch.bfloat16, id="spilled rows"),
+        pytest.param("granitemoehybrid", MAMBA | {"mamba_d_state": 128}, torch.bfloat16, id="spilled recurrence"),
+    ],
+)
+def test_wide_layers_in_32_kib(family, sizes, dtype, smallest, tmp_path):
+    checkpoint = make(tmp_path, family, sizes)
+    model = load_model(checkpoint, dtype, "lean")
+    assert not different(model.native, resident_pool(model, checkpoint), smallest, ([1], [2, 1], [9], [1, 1]))
+
+
+def test_fused_experts_and_mixed_formats_in_32_kib(smallest, tmp_path):
+    assert not different(*small_model(tmp_path, "Q4_K_M", hidden=512), smallest, ([1], [2, 1, 7], [1] * 16, [70]))
 
 
 def test_float32_matrices_on_turing(turing, tmp_path):

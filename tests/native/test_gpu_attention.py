@@ -26,6 +26,7 @@ CASES = [
     ("chunked and capped", "normal", Kind.Q8_0, 99),
     ("factors", "normal", Kind.BF16, 99),
     ("latent", "outliers", Kind.BF16, 48),
+    ("published latent", "normal", Kind.BF16, 32),
     ("latent without RoPE", "bounds", Kind.Q8_0, 99),
 ]
 """The shape, the kind of inputs, the KV cache's type, and the KiB of shared memory."""

@@ -23,7 +23,7 @@ def threads_of(name):
 
 
 def main(library, *sources):
-    adapter, shared_bytes = api.adapters()[0], compiler.SHARED_BYTES[-1]
+    adapter, shared_bytes = api.adapters()[0], compiler.SHARED_BYTES
     assert adapter.lacks(shared_bytes) == [], adapter.lacks(shared_bytes)
     adapter.memory = lambda: ([], [])  # RADV crashes when it is asked for the memory budget of an absent GPU
     setup, compile_only = create_setup(adapter, shared_bytes), CDLL(library).compile_only

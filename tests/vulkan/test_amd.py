@@ -18,7 +18,6 @@ from meshmoe.native.vulkan.matrices import GPU_SHAPES, with_matrices
 pytestmark = pytest.mark.vulkan
 
 ALL = list(dict.fromkeys(map(compiler.generalize, compiler.common_sources())))
-FOR_AMD = [source for source in ALL if f"SHARED_BYTES {compiler.SHARED_BYTES[0]}" not in source]
 
 
 def validate(source, variant):
@@ -50,7 +49,7 @@ def test_radv_compiles_every_kernel(family, tmp_path):
         "RADV_DEBUG": "shaderstats,nocache",
     }
     # The two tests may run at once, and each then finds half of the sources in the cache.
-    sources = FOR_AMD if family == "gfx1100" else FOR_AMD[::-1]
+    sources = ALL if family == "gfx1100" else ALL[::-1]
     command = [sys.executable, "-m", "tests.vulkan.compile_only", library, *sources]
     done = subprocess.run(command, env=os.environ | settings, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-2000:]
@@ -59,5 +58,5 @@ def test_radv_compiles_every_kernel(family, tmp_path):
     assert len(statistics) > len(sources)
     for name, numbers in statistics:
         assert int(numbers["VGPRs"]) <= 256, name
-        assert int(numbers["LDS size"]) <= 64 << 10, name
+        assert int(numbers["LDS size"]) <= compiler.SHARED_BYTES, name
         assert int(numbers["Spilled VGPRs"]) <= (64 if "prefill" in name else 0), name

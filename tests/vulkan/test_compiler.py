@@ -51,9 +51,9 @@ def test_installed_kernels_serve_a_model(family, sizes, translated, tmp_path):
     translated.clear()
     model = load_model(make(tmp_path / "model", family, sizes), torch.bfloat16, "lean")
     residents = ResidentExperts(model.native, ExpertPool(1))
-    for shared_bytes in compiler.SHARED_BYTES:
-        for module in _trunk_modules(residents.model, [Kind.Q6_K, Kind.Q4_K], DriverTable(shared_bytes=shared_bytes)):
-            compiler.compiled(module.source, "PORTABLE")
+    driver = DriverTable(shared_bytes=64 << 10, compiled_bytes=compiler.SHARED_BYTES)
+    for module in _trunk_modules(residents.model, [Kind.Q6_K, Kind.Q4_K], driver):
+        compiler.compiled(module.source, "PORTABLE")
     assert translated == []
 
 

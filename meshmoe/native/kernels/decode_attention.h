@@ -158,7 +158,8 @@ INLINE_FN void attend_decode(GpuAttention a) {
     if (a.placed && begin + CODE_CHUNK > a.rows[row.first].position) {
         grid_dependency_wait(); /* the previous kernel writes to these pages */
     }
-    auto buffer_of = [&](int piece) { return buffers + (piece & (2 * a.stage_pieces - 1)) * PIECE_BYTES; };
+    const int stages = CAN_BE_COMPACT ? a.stages : 2;
+    auto buffer_of = [&](int piece) { return buffers + (piece & (stages * a.stage_pieces - 1)) * PIECE_BYTES; };
     auto copy_pieces = [&](int first, int count) {
         NO_UNROLL
         for (int piece = first; piece < min_int(first + count, all_pieces); piece++) {
@@ -166,21 +167,26 @@ INLINE_FN void attend_decode(GpuAttention a) {
         }
         cp_async_commit();
     };
-    /* Return the address of the next piece. At the start of a stage, wait for it and start copying the next. */
+    /* Return the address of the next piece. At the start of a stage, wait for it and start copying the next. A single
+     * stage can be copied only when the previous one has been read. */
     auto arrive = [&](int piece) {
         if ((piece & (a.stage_pieces - 1)) == 0) {
+            if (stages == 1 && piece) {
+                __syncthreads();
+                copy_pieces(piece, a.stage_pieces);
+            }
             cp_async_wait<0>();
             NO_UNROLL
             for (int i = piece; writes_record && i < min_int(piece + a.stage_pieces, all_pieces); i++) {
                 pieces.insert(i, buffer_of(i), till - 1, record);
             }
             __syncthreads();
-            copy_pieces(piece + a.stage_pieces, piece ? a.stage_pieces : 0);
+            copy_pieces(piece + a.stage_pieces, stages == 2 && piece ? a.stage_pieces : 0);
         }
         return buffer_of(piece);
     };
     pieces.copy_steps(own.steps);
-    copy_pieces(0, 2 * a.stage_pieces);
+    copy_pieces(0, stages * a.stage_pieces);
     __syncthreads();
     grid_dependency_wait();
     launch_dependents();

@@ -2,14 +2,11 @@
  *
  * A piece has PIECE_DIMS dimensions of the keys or values of one chunk, so heads of any size need the same shared
  * memory. A chunk's pieces come in the order of their use: latents (in latent attention), keys, then values. They are
- * copied in stages of several pieces, into two buffers in turn. */
+ * copied in stages of several pieces, into two buffers in turn where there is room for two. */
 #pragma once
 #include "attention.h"
 #include "half_products.h"
 
-#if !defined(SHARED_BYTES)
-#define SHARED_BYTES (48 << 10) /* the most shared memory per thread block */
-#endif
 enum { PIECE_DIMS = piece_dims(SHARED_BYTES), PIECE_PITCH = PIECE_DIMS + 8, PIECE_BYTES = piece_bytes(SHARED_BYTES) };
 
 INLINE_FN int pieces_of(int dims) { return (dims + PIECE_DIMS - 1) / PIECE_DIMS; }

@@ -67,15 +67,19 @@ INLINE_FN const float *stage_floats(const float *from, int n, float *to) {
     cp_async_commit();
     return from ? to : 0;
 }
-/* stage_floats() for the weights that follow a row. Those of a long row stay where they are on GPUs whose shared memory
- * may be too small for both. */
+/* stage_floats() for the weights that follow a row. In the compact form, they stay where they are. */
+INLINE_FN bool is_compact(const GpuNorm &of) { return CAN_BE_COMPACT && of.compact; }
 INLINE_FN const float *stage_weights(const GpuNorm &of, float *x) {
-#if __CUDA_ARCH__ < 800
-    if (of.stride > COMPACT_ROW_FLOATS) {
-        return of.weight;
+    return is_compact(of) ? of.weight : stage_floats(of.weight, of.n, x + of.stride);
+}
+/* Call work() with the thread block's scratch space: its shared memory, or else its part of `spill`. */
+template <class Work> INLINE_FN void with_scratch(const GpuSpill &spill, Work work) {
+    DYNAMIC_SMEM(smem);
+    if (CAN_BE_COMPACT && spill.floats) {
+        work(spill.floats + ((int64_t)blockIdx.y * gridDim.x + blockIdx.x) * spill.stride);
+    } else {
+        work((float *)(void *)smem);
     }
-#endif
-    return stage_floats(of.weight, of.n, x + of.stride);
 }
 /* Load a row into x, adding `of.sum` to it if there is one. */
 INLINE_FN void load_row(const GpuNorm &of, int row, float *x, bool keep) {
@@ -140,9 +144,7 @@ INLINE_FN void store_normed(const GpuNorm &to, int row, const float *x) {
         quantize_fours(y, to.q8 && i / BLOCK < blocks ? to.q8 + (int64_t)row * blocks + i / BLOCK : 0);
     }
 }
-INLINE_FN void norm_row(const GpuNorm &to) {
-    DYNAMIC_SMEM(smem);
-    float *x = (float *)(void *)smem;
+INLINE_FN void norm_row_in(const GpuNorm &to, float *x) {
     const float *weight = stage_weights(to, x);
     grid_dependency_wait();
     launch_dependents();
@@ -151,6 +153,9 @@ INLINE_FN void norm_row(const GpuNorm &to) {
         normalise(to, weight, x);
         store_normed(to, (int)blockIdx.x, x);
     }
+}
+INLINE_FN void norm_row(const GpuNorm &to) {
+    with_scratch(to.spill, [&](float *x) { norm_row_in(to, x); });
 }
 
 /* -- before and after the experts ---------------------------------------------------------------------------------- */
@@ -250,18 +255,13 @@ INLINE_FN void add_narrow(const GpuJoin &j) {
 }
 
 /* Finish a layer: add the dense and expert outputs to the residual, and apply the next layer's input norm. */
-INLINE_FN void join_row(GpuJoin j) {
-    KNOWN_JOIN(j);
-    KNOWN_NORM(j.to);
-    j.to.dtype = F32;
-    DYNAMIC_SMEM(smem);
+INLINE_FN void join_row_in(const GpuJoin &j, float *x) {
     const GpuNorm &to = j.to;
     const int n = to.n;
     const int row = (int)blockIdx.x;
     const int64_t at = row * to.stride;
     const bool normed = j.experts_norm || j.out_norm; /* whether the layer's output has its own norms */
-    float *x = (float *)(void *)smem;
-    float *dense = x + 2 * to.stride;
+    float *dense = x + (is_compact(to) ? 1 : 2) * to.stride;
     const float *weight = stage_weights(to, x);
     grid_dependency_wait();
     launch_dependents();
@@ -311,6 +311,12 @@ INLINE_FN void join_row(GpuJoin j) {
         normalise(to, weight, x);
         store_normed(to, row, x);
     }
+}
+INLINE_FN void join_row(GpuJoin j) {
+    KNOWN_JOIN(j);
+    KNOWN_NORM(j.to);
+    j.to.dtype = F32;
+    with_scratch(j.to.spill, [&](float *x) { join_row_in(j, x); });
 }
 INLINE_FN void cap_all(const GpuCap &c) {
     grid_dependency_wait();

@@ -258,17 +258,6 @@ INLINE_FN void add_run(const uint8_t *run, int count, float *scales, const uint8
     }
 }
 
-/* Wait for the oldest of `stages` - 1 groups of copies. */
-INLINE_FN void wait_for_stage(int stages) {
-    if (stages >= 4) {
-        cp_async_wait<2>();
-    } else if (stages == 3) {
-        cp_async_wait<1>();
-    } else {
-        cp_async_wait<0>();
-    }
-}
-
 /* Streams a warp's panel into shared memory, run by run. Each stage holds one run per warp, followed by the inputs. */
 template <int KIND> struct PanelStream {
     typedef Run<KIND, RUN_BLOCKS> Weights;
@@ -351,6 +340,10 @@ INLINE_FN void multiply_tile(const GpuProducts &p, const Job &job, PanelStream<K
             weights.copy(job.m, empty_at);
         }
         cp_async_commit();
+        if (CAN_BE_COMPACT && p.stages == 1) { /* the run that was just copied is the one to add */
+            cp_async_wait<0>();
+            __syncthreads();
+        }
         add_run<KIND, ROWS>(weights.run + full_at, blocks - r * RUN_BLOCKS, scales, smem + INPUTS_AT + full_at, sum);
         empty_at = full_at;
         full_at = full_at == last_at ? 0 : full_at + stage_bytes;

@@ -349,7 +349,7 @@ template <int KIND> INLINE_FN void multiply_prefill(const GpuProducts &p) {
 
 /* -- float weights: a thread block takes 32 rows and 64 outputs, and a thread takes 2 by 4 of them ----------------- */
 
-enum { PLAIN_SLICE = 32, PLAIN_STAGES = 3, PLAIN_ROWS = 32 };
+enum { PLAIN_SLICE = 32, PLAIN_ROWS = 32 };
 template <int KIND> struct PlainStage {
     float x[PLAIN_ROWS][PLAIN_SLICE + 4];
     uint8_t w[4][(PLAIN_SLICE + 1) * PANEL * float_bytes(KIND)];
@@ -374,6 +374,7 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
         }
         const float *inputs = input_row(of, min_int(thread / 8, of.rows - 1)) + thread % 8 * 4;
         Stage *stages = (Stage *)(void *)smem;
+        const int turns = CAN_BE_COMPACT && p.stages == 2 ? 2 : 3;
         auto prefetch = [&](int begin, int turn) {
             const int count = min_int(n - begin, PLAIN_SLICE);
             if (count > 0) {
@@ -392,7 +393,7 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
             cp_async_commit();
         };
         UNROLL
-        for (int i = 0; i < PLAIN_STAGES - 1; i++) {
+        for (int i = 0; i < turns - 1; i++) {
             prefetch(i * PLAIN_SLICE, i);
         }
         float sum[2][4]; /* of the current group */
@@ -403,10 +404,10 @@ template <int KIND> INLINE_FN void multiply_plain_prefill(const GpuProducts &p) 
             total[i / 4][i % 4] = 0;
         }
         int group_end = min_int(of.m.group, n);
-        for (int begin = 0, turn = 0; begin < n; begin += PLAIN_SLICE, turn = (turn + 1) % PLAIN_STAGES) {
-            cp_async_wait<PLAIN_STAGES - 2>();
+        for (int begin = 0, turn = 0; begin < n; begin += PLAIN_SLICE, turn = (turn + 1) % turns) {
+            wait_for_stage(turns);
             __syncthreads();
-            prefetch(begin + (PLAIN_STAGES - 1) * PLAIN_SLICE, (turn + PLAIN_STAGES - 1) % PLAIN_STAGES);
+            prefetch(begin + (turns - 1) * PLAIN_SLICE, (turn + turns - 1) % turns);
             const float *x = stages[turn].x[own];
             const uint8_t *w = stages[turn].w[place / 4] + place % 4 * 4 * float_bytes(KIND);
             const int count = min_int(n - begin, PLAIN_SLICE);

@@ -52,6 +52,17 @@ INLINE_FN float load_half(int kind, const uint8_t *p, int at) { /* F16 or BF16 *
     return kind == BF16 ? float_of((uint32_t)u << 16) : half_to_float(u);
 }
 
+/* Wait for the oldest of `stages` - 1 groups of copies. */
+INLINE_FN void wait_for_stage(int stages) {
+    if (stages >= 4) {
+        cp_async_wait<2>();
+    } else if (stages == 3) {
+        cp_async_wait<1>();
+    } else {
+        cp_async_wait<0>();
+    }
+}
+
 /* One matrix and one tile of rows, like the CPU's Product. */
 struct Job {
     Matrix m;
@@ -103,14 +114,11 @@ INLINE_FN void finish(const Job &job, int row, int output, float sum) {
 
 /* Multiply by float weights. One thread accumulates each output, in input order. All 256 threads copy weights to shared
  * memory, several stages ahead. A single row's inputs are loaded up front; with several rows, inputs are loaded stage
- * by stage. */
-template <int KIND, int R> struct Plain {
-    enum { INPUTS_AT_ONCE = R == 1 ? 256 : 128, TURNS = 4, BYTES = INPUTS_AT_ONCE * PANEL * float_bytes(KIND) };
-};
+ * by stage. The compact form has two stages instead of four. */
 template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
-    typedef Plain<KIND, R> Some;
-    enum { INPUTS_AT_ONCE = Some::INPUTS_AT_ONCE, TURNS = Some::TURNS, BYTES = Some::BYTES };
+    enum { INPUTS_AT_ONCE = R == 1 ? 256 : 128, BYTES = INPUTS_AT_ONCE * PANEL * float_bytes(KIND) };
     DYNAMIC_SMEM(room);
+    const int turns = CAN_BE_COMPACT && p.stages == 2 ? 2 : 4;
     if (p.tiles.tiles) {
         grid_dependency_wait();
     }
@@ -128,7 +136,7 @@ template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
     if (KIND == FP8) {
         panel += (int64_t)(n + group - 1) / group * PANEL * 4;
     }
-    float *x = (float *)(void *)(room + TURNS * BYTES);
+    float *x = (float *)(void *)(room + turns * BYTES);
     auto prefetch = [&](int begin, int turn) {
         const int size = begin < n ? min_int(n - begin, INPUTS_AT_ONCE) * PANEL * float_bytes(KIND) : 0;
         for (int i = thread * 16; i < size; i += 256 * 16) {
@@ -136,7 +144,7 @@ template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
         }
         cp_async_commit();
     };
-    for (int t = 0; t < TURNS - 1; t++) {
+    for (int t = 0; t < turns - 1; t++) {
         prefetch(t * INPUTS_AT_ONCE, t);
     }
     grid_dependency_wait();
@@ -149,7 +157,7 @@ template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
     }
     float sum = 0;
     float in = 0;
-    for (int begin = 0, turn = 0; begin < n; begin += INPUTS_AT_ONCE, turn = (turn + 1) % TURNS) {
+    for (int begin = 0, turn = 0; begin < n; begin += INPUTS_AT_ONCE, turn = (turn + 1) % turns) {
         const int count = min_int(n - begin, INPUTS_AT_ONCE);
         if (R > 1) {
             if (begin) {
@@ -161,9 +169,9 @@ template <int KIND, int R> INLINE_FN void multiply_plain(const GpuProducts &p) {
                 }
             }
         }
-        cp_async_wait<TURNS - 2>();
+        wait_for_stage(turns);
         __syncthreads();
-        prefetch(begin + (TURNS - 1) * INPUTS_AT_ONCE, (turn + TURNS - 1) % TURNS);
+        prefetch(begin + (turns - 1) * INPUTS_AT_ONCE, (turn + turns - 1) % turns);
         if (r >= rows) {
             continue;
         }

@@ -144,7 +144,12 @@ struct __align__(16) RecurStep {
     float values[RECUR_COLUMNS]; /* for a logged step, the changes */
     float beta;
 };
-enum { RECUR_STEPS = sizeof(RecurStep) <= 1280 ? 16 : sizeof(RecurStep) <= 2560 ? 8 : 4 }; /* rows copied at once */
+enum {
+    FITTING_STEPS = (SHARED_BYTES < 40 << 10 ? SHARED_BYTES : 40 << 10) / (2 * sizeof(RecurStep)),
+    RECUR_STEPS = FITTING_STEPS >= 16 ? 16
+    : FITTING_STEPS >= 8              ? 8
+                                      : 4 /* rows copied at once */
+};
 
 struct StatePart {
     float s[4 * OWN_FOURS][2];
@@ -386,14 +391,12 @@ INLINE_FN void recur(const GpuRecurrence &c) {
 }
 
 /* Normalize and gate one group (x) of a row's (y) outputs, then log what the next pass needs. */
-INLINE_FN void end_recurrence(const GpuRecurrence &c) {
-    DYNAMIC_SMEM(smem);
+INLINE_FN void end_recurrence_in(const GpuRecurrence &c, float *x) {
     const int row = (int)blockIdx.y;
     const int size = c.norm_group;
     const int first = (int)blockIdx.x * size;
     const int64_t at = (int64_t)row * c.heads * c.value_dim + first;
     const GpuRow own = c.rows[row];
-    float *x = (float *)(void *)smem;
     const float *z = c.gates + row * c.v_stride + first;
     grid_dependency_wait();
     launch_dependents();
@@ -432,4 +435,7 @@ INLINE_FN void end_recurrence(const GpuRecurrence &c) {
             state.decays[r * c.decays + i - wide] = c.decay[row * c.decay_stride + i - wide];
         }
     }
+}
+INLINE_FN void end_recurrence(const GpuRecurrence &c) {
+    with_scratch(c.spill, [&](float *x) { end_recurrence_in(c, x); });
 }

@@ -66,6 +66,24 @@ INLINE_FN float dot_in_order(const float *x, const float *weights, int fours) {
     return sum;
 }
 
+/* dot_in_order() for the group of inputs at `begin`, with an output's weights where they are in GPU memory. */
+INLINE_FN float dot_with_panel(const float *x, const Matrix &m, int output, int begin) {
+    const uint8_t *weights =
+        m.panels + output / PANEL * m.panel_bytes + (begin * PANEL + output % PANEL) * float_bytes(m.kind);
+    float sum = 0;
+    auto add_all = [&](auto weight) {
+        pipelined_loop<16, 16>(
+            min_int(ROUTER_GROUP, m.inputs - begin), [&](int i) { return make_float2(x[i], weight(i * PANEL)); },
+            [&](float2 term) { sum = fma_one(term.x, term.y, sum); });
+    };
+    if (m.kind == F32) {
+        add_all([&](int at) { return ((const float *)(const void *)weights)[at]; });
+    } else {
+        add_all([&](int at) { return load_half(m.kind, weights, at); });
+    }
+    return sum;
+}
+
 /* Return whether this is the last of `warps` warps to arrive, and so sees the writes of all of them. `counter` is 0
  * before and after. */
 INLINE_FN bool is_last(int32_t *counter, int warps) {
@@ -81,7 +99,7 @@ INLINE_FN bool is_last(int32_t *counter, int warps) {
 /* The norm before the experts, fused with the router's scores, for few rows and float weights. A thread block takes
  * four experts (x) and up to eight rows (y), and each thread sums one group of a score's inputs. With a single row per
  * block, each block normalizes the row itself, and one extra block stores it. With `s.top_k`, the last block to finish
- * selects the experts. */
+ * selects the experts. The compact form keeps only the rows in shared memory, and no weights. */
 INLINE_FN void norm_and_score(const GpuScoring &s) {
     DYNAMIC_SMEM(smem);
     GpuNorm norm = s.norm;
@@ -99,14 +117,16 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
     const int first = routed ? 4 * (int)blockIdx.x : 0;
     const bool ranks = routed && s.top_k.experts && first + own < of.m.outputs;
     float *weights = (float *)(void *)smem;
-    float *x = weights + 4 * stride;
-    float *sums = x + max_int(2, s.rows_per_block) * stride; /* [rows][groups][4] */
-    const float *norm_weight = stage_floats(s.rows_per_block == 1 ? norm.weight : 0, n, x + stride);
+    const bool compact = CAN_BE_COMPACT && norm.compact;
+    float *x = weights + (compact ? 0 : 4) * stride;
+    float *sums = x + max_int(compact ? 1 : 2, s.rows_per_block) * stride; /* [rows][groups][4] */
+    const float *norm_weight =
+        compact ? norm.weight : stage_floats(s.rows_per_block == 1 ? norm.weight : 0, n, x + stride);
     const float bias = bias_of(of.m, first + own);
     const float correction = ranks && s.by.correction ? s.by.correction[first + own] : 0.f;
     auto ranked = [&](float score) { return s.by.router == SIGMOID ? sigmoid_of(score) + correction : score; };
     if (!stores) {
-        transpose_weights(of.m, first, n, weights, stride);
+        transpose_weights(of.m, first, compact ? 0 : n, weights, stride);
     } else if (warp == 0) {
         prefetch_l2((const uint8_t *)s.top_k.experts, s.top_k.expert_count * (int)sizeof(GpuExpert));
     }
@@ -129,8 +149,9 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
     for (int i = (int)threadIdx.x; i < rows * groups * 4 && !stores; i += (int)blockDim.x) {
         const int r = rows == 1 ? 0 : i / 4 / groups;
         const int begin = (i / 4 - r * groups) * ROUTER_GROUP;
-        sums[i] =
-            dot_in_order(x + r * stride + begin, weights + own * stride + begin, min_int(ROUTER_GROUP, n - begin) / 4);
+        sums[i] = compact ? dot_with_panel(x + r * stride + begin, of.m, first + own, begin)
+                          : dot_in_order(x + r * stride + begin, weights + own * stride + begin,
+                                         min_int(ROUTER_GROUP, n - begin) / 4);
     }
     __syncthreads();
     if (!stores && warp == 0 && warp_lane() / 4 < rows) {
@@ -210,6 +231,8 @@ struct Tiling {
         }
     }
 };
+
+static_assert(sizeof(Tiling) <= TILING_SMEM_BYTES, "the host knows the size");
 
 INLINE_FN void tile_pairs(const GpuTiling &g) {
     __shared__ Tiling tiling;

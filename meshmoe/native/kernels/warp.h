@@ -6,6 +6,17 @@
 #define ALL_LANES 0xffffffffu
 #define NO_UNROLL _Pragma("unroll 1")
 
+#if !defined(SHARED_BYTES)
+#define SHARED_BYTES (48 << 10) /* the shared memory per thread block that attention and recurrence may use */
+#endif
+/* The host chooses compact forms of some kernels where shared memory is small: see COMPACT_SHARED_BYTES. From Ampere on
+ * it never is, and those forms are compiled out. */
+#if __CUDA_ARCH__ >= 800
+enum { CAN_BE_COMPACT = false };
+#else
+enum { CAN_BE_COMPACT = true };
+#endif
+
 INLINE_FN int min_int(int a, int b) { return a < b ? a : b; }
 INLINE_FN int max_int(int a, int b) { return a > b ? a : b; }
 INLINE_FN int lane_of(void) { return (int)(threadIdx.x % PANEL); } /* among the 16 threads of a panel */

@@ -252,8 +252,7 @@ class Adapter:
             "subgroups of 32 threads": has_warps or self.kind == "software",
             "subgroup shuffles": self._operations & _SUBGROUP_OPERATIONS == _SUBGROUP_OPERATIONS,
             "blocks of 1,024 threads": self.properties.threads >= 1024,
-            f"{shared_bytes >> 10} KiB of shared memory": self.properties.shared_bytes >= shared_bytes
-            or self.kind == "software",
+            f"{shared_bytes >> 10} KiB of shared memory": self.properties.shared_bytes >= shared_bytes,
         }
         return [name for name, met in needs.items() if not met] + [one for one in _REQUIRED if one not in self.features]
 

@@ -35,8 +35,8 @@ Variant = Literal["PORTABLE", "EMULATED_WARPS"]
 
 INSTALLED = LIBRARIES / "vulkan"
 
-SHARED_BYTES = (48 << 10, 64 << 10)
-"""The sizes of shared memory that kernels are compiled for: NVIDIA's limit in Vulkan, and AMD's and Intel's."""
+SHARED_BYTES = 32 << 10
+"""The shared memory that kernels are compiled for, which is the limit of AMD's driver for Windows."""
 
 _HEAD_SHAPES = ((64, 64, 0), (128, 128, 0), (256, 256, 0), (512, 512, 0), (64, 512, 1))
 """Upper bounds of the head sizes, in the order in which they are tried; see ``kernels/prefill_attention.h``."""
@@ -85,12 +85,12 @@ def common_sources() -> Iterator[str]:
         yield mixed_source(kinds)
     for number in (Kind.F32, Kind.F16, Kind.BF16, Kind.Q8_0):
         yield source_of(None, number, parts=["SPARSE"])
-        for shared_bytes in SHARED_BYTES:
-            yield source_of(None, number, shared_bytes, ["DECODE"])
-            for shapes in (*zip(_HEAD_SHAPES), _HEAD_SHAPES[2:4]) if number != Kind.F32 else ():
-                yield _shapes_macro(shapes) + source_of(None, number, shared_bytes, ["PREFILL"])
+        yield source_of(None, number, SHARED_BYTES, ["DECODE"])
+        for shapes in (*zip(_HEAD_SHAPES), _HEAD_SHAPES[2:4]) if number != Kind.F32 else ():
+            yield _shapes_macro(shapes) + source_of(None, number, SHARED_BYTES, ["PREFILL"])
     for dim, each_decays in ((1, 0), (64, 0), (128, 0), (128, 1), (256, 0)):
-        yield f"#define STATE_DIM {dim}\n#define EACH_KEY_DECAYS {each_decays}\n" + source_of(None, parts=["RECURRENT"])
+        shape = f"#define STATE_DIM {dim}\n#define EACH_KEY_DECAYS {each_decays}\n"
+        yield shape + source_of(None, Kind.F32, SHARED_BYTES, ["RECURRENT"])
 
 
 def packaged_sources(shapes: Sequence[Shape] = GPU_SHAPES) -> list[str]:

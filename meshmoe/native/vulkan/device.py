@@ -32,6 +32,9 @@ INTEGRATED_UNITS_MIN = 12
 _UNKNOWN_UNITS = 24
 """The multiprocessors assumed where the driver does not say, as Intel's does not. This only affects speed."""
 
+_SHARED_BYTES_MAX = 64 << 10
+"""The most shared memory that is used. With more, the host would not choose the kernels' compact forms."""
+
 _EMULATED_WARP_BYTES = (48 << 10) + 32
 """The shared memory with which ``platform_vulkan.h`` emulates warps."""
 
@@ -115,7 +118,7 @@ class VulkanGpu:
 
     def __init__(self, adapter: Adapter) -> None:
         """Open a GPU. Raises `GpuError` if it lacks something or its driver fails, and `ConfigError`."""
-        if missing := adapter.lacks(SHARED_BYTES[0]):
+        if missing := adapter.lacks(SHARED_BYTES):
             raise GpuError(f"{adapter.name} lacks {', '.join(missing[:3])}: a newer driver may help")
         self.adapter, self.name = adapter, f"{adapter.name} (Vulkan)"
         self.integrated, self.allocation_bytes_max = adapter.kind != "discrete", adapter.allocation_bytes_max
@@ -125,14 +128,13 @@ class VulkanGpu:
         self.matrix_shapes = adapter.matrix_shapes() if matrices.are_wanted(is_software=is_software) else []
         self._loaded, self._loading = dict[str, dict[str, int]](), Lock()
         self.driver = DriverTable()
-        shared_bytes = max(
-            size for size in SHARED_BYTES if size <= max(adapter.properties.shared_bytes, SHARED_BYTES[0])
-        )
+        shared_bytes = min(adapter.properties.shared_bytes, _SHARED_BYTES_MAX)
         self._check(
             library().meshmoe_vulkan_open(byref(create_setup(adapter, shared_bytes)), byref(self.driver)), "be opened"
         )
         finalize(self, library().meshmoe_vulkan_close, self.driver.context).atexit = False
         self.driver.shared_bytes, self.driver.cooperative_matrices = shared_bytes, bool(self.matrix_shapes)
+        self.driver.compiled_bytes = SHARED_BYTES
         self.driver.multiprocessors = 4 if is_software else adapter.compute_units or _UNKNOWN_UNITS
 
     def _heaps(self) -> list[Heap]:
@@ -252,7 +254,7 @@ def choose_adapters(*, required: bool) -> list[Adapter]:
     offered = [adapter for adapter in api.adapters() if required or is_worth_using(adapter)]
     if not offered:
         raise GpuError(f"{api.adapters()[0].name} is used only with --device vulkan", NO_GPU)
-    usable = [adapter for adapter in offered if not adapter.lacks(SHARED_BYTES[0])]
+    usable = [adapter for adapter in offered if not adapter.lacks(SHARED_BYTES)]
     # A software renderer never stands in for a GPU whose driver is too old.
     real = [adapter for adapter in usable if adapter.kind != "software"]
     candidates = real or [adapter for adapter in offered if adapter.kind != "software"][:1] or offered

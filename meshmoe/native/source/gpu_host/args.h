@@ -32,8 +32,10 @@ CONSTEXPR_FN int matmul_stage_bytes(int kind, int rows) {
     return MATMUL_WARPS * run_bytes(kind, RUN_BLOCKS) + rows * RUN_ROW_BYTES;
 }
 
-/* With no more shared memory than this, prefill and the norms of long rows take compact forms. */
-enum { COMPACT_SHARED_BYTES = 64 << 10, COMPACT_ROW_FLOATS = 4096 };
+/* With no more shared memory than this, kernels have compact forms, which fit in 32 KiB and add in the same order. */
+enum { COMPACT_SHARED_BYTES = 64 << 10 };
+/* Covers the few static words of the kernels that size their dynamic shared memory by the limit. */
+enum { STATIC_SMEM_BYTES = 128 };
 
 /* For kernels/prefill.h: a tile's size, and the blocks per stage. The compact form has shorter stages, and stores fewer
  * rows at a time. */
@@ -82,7 +84,8 @@ CONSTEXPR_FN int fused_smem_bytes(int record_bytes, int widest) {
 /* For kernels/recurrent.h: the columns of S, and the threads, in a thread block of recur(). */
 enum { RECUR_COLUMNS = 32, RECUR_THREADS = 128 };
 
-/* For kernels/routing.h: the scratch space of choose(), in floats. */
+/* For kernels/routing.h: the static shared memory of route(), and the scratch space of choose() in floats. */
+enum { TILING_SMEM_BYTES = 4 * EXPERTS_MAX + STATIC_SMEM_BYTES };
 CONSTEXPR_FN int route_floats(int experts, int top_k) { return (3 * experts + PANEL + 2 * top_k + 3) / 4 * 4; }
 
 /* -- arguments ----------------------------------------------------------------------------------------------------- */
@@ -114,6 +117,12 @@ typedef struct {
     int32_t room;
 } GpuCap;
 
+/* Scratch space in GPU memory, for rows that do not fit in shared memory. */
+typedef struct {
+    float *floats; /* [thread blocks][stride]; null if they fit */
+    int64_t stride;
+} GpuSpill;
+
 /* Add norm(sum) to x if there is a sum, then normalize the result and quantize it to 8 bits. */
 typedef struct {
     float *x;              /* [rows][stride] */
@@ -130,8 +139,9 @@ typedef struct {
     int32_t kind;
     int32_t dtype;
     float eps;
-    float sum_eps; /* epsilon of `sum_norm`, and of the norms in a GpuJoin */
-    int32_t room;
+    float sum_eps;   /* epsilon of `sum_norm`, and of the norms in a GpuJoin */
+    int32_t compact; /* whether weights are not copied to shared memory */
+    GpuSpill spill;
 } GpuNorm;
 
 /* The product of some rows and one matrix. */
@@ -274,6 +284,7 @@ typedef struct {
     int32_t tempered;
     int32_t is_sparse; /* whether a kernel has written `rows` */
     int32_t sights;    /* head groups with their own `rows` table; 0 if all heads share one */
+    int32_t stages;    /* of pieces in decode: 1 or 2 */
 } GpuAttention;
 
 typedef struct { /* the indexer's top-k selection for sparse attention */
@@ -428,4 +439,5 @@ typedef struct {
     int32_t count;
     float eps;
     int32_t room;
+    GpuSpill spill;
 } GpuRecurrence;

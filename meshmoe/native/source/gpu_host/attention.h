@@ -33,6 +33,9 @@ static int has_runs(const Workspace *b) {
 static int key_dim_of(const GpuAttention *a) { return a->latent ? a->head_dim - a->value_dim : a->head_dim; }
 static int query_bytes_of(const GpuAttention *a) { return query_bytes(key_dim_of(a), a->latent ? a->value_dim : 0); }
 
+static int place_smem(const GpuAttention *a) {
+    return a->latent ? 4 * a->head_dim : 4 * 8 * greater_of(a->head_dim, a->value_dim);
+}
 /* Prepare all rows' queries, and store their keys and values in the KV cache. */
 static void place_gpu(Gpu *c, GpuAttention *a) {
     if (c->model->kv_dtype != F32) {
@@ -40,16 +43,20 @@ static void place_gpu(Gpu *c, GpuAttention *a) {
         a->queries = AT(uint8_t, QUERIES);
     }
     if (a->latent) {
-        launch_kernel(c, PLACE_LATENT, 1 + a->heads, a->row_count, 1, 32, 4 * a->head_dim, a);
+        launch_kernel(c, PLACE_LATENT, 1 + a->heads, a->row_count, 1, 32, place_smem(a), a);
     } else {
-        launch_kernel(c, PLACE, divide_up(a->heads + 2 * a->kv_heads, 8), a->row_count, 1, 256,
-                      4 * 8 * greater_of(a->head_dim, a->value_dim), a);
+        launch_kernel(c, PLACE, divide_up(a->heads + 2 * a->kv_heads, 8), a->row_count, 1, 256, place_smem(a), a);
     }
     a->placed = 1;
 }
 
+/* Return the SHARED_BYTES that the attention kernels were compiled with, which sets the size of their pieces. */
+static int compiled_shared_bytes(const Gpu *c) {
+    return (int)(c->driver.compiled_bytes ? c->driver.compiled_bytes : c->driver.shared_bytes);
+}
+
 static void attend_prefill_gpu(Gpu *c, const Workspace *b, GpuAttention *a) {
-    const int shared_bytes = (int)c->driver.shared_bytes;
+    const int shared_bytes = compiled_shared_bytes(c);
     const int group = a->heads / a->kv_heads;
     a->tile_heads = least_of_two(group, QUERY_TILE);
     a->tile_rows = a->is_sparse ? 1 : QUERY_TILE / a->tile_heads; /* sparse rows see different positions */
@@ -69,15 +76,19 @@ static int decode_own_bytes(const Gpu *c, const GpuAttention *a, int fused) {
     return DECODE_SMEM_BYTES + DECODE_HEADS * query_bytes_of(a) +
            (fused ? fused_smem_bytes(record, greater_of(a->head_dim, a->value_dim)) : 0);
 }
+/* Return the least shared memory with which attend_decode() runs. Its compact form has a single stage. */
+static int decode_least_bytes(const Gpu *c, const GpuAttention *a, int fused) {
+    return decode_own_bytes(c, a, fused) + (has_little_smem(c) ? 1 : 2) * piece_bytes(compiled_shared_bytes(c));
+}
 /* Whether attend_decode() can prepare Q, K and V itself. */
 static int can_fuse(const Gpu *c, const GpuAttention *a) {
-    const int shared_bytes = (int)c->driver.shared_bytes;
     return c->model->kv_dtype != F32 && a->row_count <= FEW_ROWS && !a->latent &&
            greater_of(a->head_dim, a->value_dim) <= FUSED_DIM_MAX &&
-           decode_own_bytes(c, a, 1) + 2 * piece_bytes(shared_bytes) <= shared_bytes;
+           decode_least_bytes(c, a, 1) <= c->driver.shared_bytes;
 }
 static void attend_decode_gpu(Gpu *c, GpuAttention *a, int last) {
     enum { PARTS_BYTES_MAX = 64 << 20 }; /* limits how many rows run at a time */
+    enum { MERGE_THREAD_BYTES = 4 * 36 };
     const int all = last / CODE_CHUNK + 1;
     const int group = a->heads / a->kv_heads;
     a->chunks = a->window ? least_of_two(all, divide_up(abs(a->window) - 1, CODE_CHUNK) + 1) : all;
@@ -87,7 +98,7 @@ static void attend_decode_gpu(Gpu *c, GpuAttention *a, int last) {
     a->tile_heads = is_small ? 4 : DECODE_HEADS;
     const int parts = a->kv_heads * divide_up(group, a->tile_heads);
 
-    const int shared_bytes = (int)c->driver.shared_bytes;
+    const int shared_bytes = compiled_shared_bytes(c);
     const int own_bytes = decode_own_bytes(c, a, a->fused);
     const int dims = piece_dims(shared_bytes);
     const int pieces = divide_up(key_dim_of(a), dims) + (1 + a->latent) * divide_up(a->value_dim, dims);
@@ -96,18 +107,21 @@ static void attend_decode_gpu(Gpu *c, GpuAttention *a, int last) {
     for (a->stage_pieces = 1; 2 * a->stage_pieces < pieces && least_of_two(pieces, 4 * a->stage_pieces) <= fit;) {
         a->stage_pieces *= 2;
     }
-    const int smem_bytes = own_bytes + least_of_two(pieces, 2 * a->stage_pieces) * piece_bytes(shared_bytes);
+    a->stages = own_bytes + 2 * piece_bytes(shared_bytes) <= c->driver.shared_bytes ? 2 : 1;
+    const int smem_bytes = own_bytes + least_of_two(pieces, a->stages * a->stage_pieces) * piece_bytes(shared_bytes);
 
     const int64_t row_bytes = 4 * (int64_t)a->heads * a->chunks * (PART_SUMS + a->value_dim);
     const int at_once = least_of_two(a->row_count, greater_of(1, (int)(PARTS_BYTES_MAX / row_bytes)));
     room_for_use(c, PARTS_OF, at_once * row_bytes);
     a->parts = AT(float, PARTS_OF);
-    const int threads = least_of_two(256, 32 * divide_up(a->chunks, 8));
+    const int fitting_warps = (int)(dynamic_smem_max(c) / (32 * MERGE_THREAD_BYTES));
+    const int threads = 32 * least_of_two(least_of_two(8, fitting_warps), divide_up(a->chunks, 8));
     for (a->first_row = 0; a->first_row < a->row_count; a->first_row += at_once) {
         const int rows = least_of_two(at_once, a->row_count - a->first_row);
         launch_kernel(c, ATTEND_DECODE, parts, a->chunks, rows, 256, smem_bytes, a);
         if (a->chunks > 1 || !a->fused) {
-            launch_kernel(c, MERGE_CHUNKS, divide_up(a->value_dim, 32), a->heads, rows, threads, 4 * 36 * threads, a);
+            launch_kernel(c, MERGE_CHUNKS, divide_up(a->value_dim, 32), a->heads, rows, threads,
+                          MERGE_THREAD_BYTES * threads, a);
         }
     }
 }

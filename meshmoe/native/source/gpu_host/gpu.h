@@ -17,6 +17,33 @@
 #pragma once
 #include "gpu_host/offload.h"
 
+/* Return the shared memory per thread block without which some pass of this model would fail. Launches that are not
+ * counted here size themselves to fit in 32 KiB. */
+int64_t meshmoe_gpu_needed_shared_bytes(Gpu *c, int begin, int end) {
+    const Model *m = c->model;
+    int64_t row_floats = 2 * padded(m->hidden); /* the most that scratch_smem() is asked for */
+    int64_t most = 0;
+    for (const Layer *t = c->layers + begin; t < c->layers + end; t++) {
+        update_max(&row_floats, t->experts_out_norm ? 3 * padded(m->hidden) : 0);
+        update_max(&row_floats, t->mixer == RECURRENT ? 3 * t->norm_group : 0);
+        if (t->mixer > LATENT) {
+            continue;
+        }
+        GpuAttention a = attention_of(c, t, 1);
+        a.latent = t->mixer == LATENT;
+        update_max(&row_floats, 2 * padded(m->qk_norm == ALL_HEADS ? t->q.outputs : t->q_in.outputs));
+        update_max(&most, place_smem(&a));
+        update_max(&most, m->kv_dtype == F32 ? 0 : decode_least_bytes(c, &a, 0));
+        update_max(&most, a.latent ? index_smem(t->decay.outputs, t->beta.outputs) : 0);
+        if (t->blocks) {
+            const int dim = t->blocks->k.outputs;
+            update_max(&most, index_smem(dim, t->blocks->q.outputs / dim) + STATIC_SMEM_BYTES);
+        }
+    }
+    update_max(&most, has_little_smem(c) ? 0 : 4 * row_floats + STATIC_SMEM_BYTES);
+    return most;
+}
+
 /* Allocate the GPU buffers for a pass of `rows` rows, like meshmoe_fit(). */
 static void reserve_gpu(Gpu *c, int rows) {
     const Model *m = c->model;

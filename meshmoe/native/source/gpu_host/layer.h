@@ -42,15 +42,31 @@ static int activates_at_once(const Expert *e) {
     return e->gate.outputs && e->gate.kind == e->up.kind && takes_q8(&e->up) && takes_q8(&e->gate) &&
            takes_q8(&e->down);
 }
-/* Return the shared memory that norm_and_score() needs for `rows` rows per block, or 0 if it cannot run this layer. */
-static int64_t scoring_smem(const Gpu *c, const Layer *t, int rows) {
+/* Return the shared memory that norm_and_score() needs for `rows` rows per block, in its full form or in the compact
+ * one. Returns 0 if that form cannot run this layer. */
+static int64_t scoring_smem(const Gpu *c, const Layer *t, int rows, int compact) {
+    const int vectors = compact ? rows : 4 + greater_of(2, rows);
     const int64_t smem =
-        4 * ((4 + greater_of(2, rows)) * (padded(c->model->hidden) + 4) +
-             4 * rows * divide_up(c->model->hidden, ROUTER_GROUP) + route_floats(t->expert_count, c->model->top_k));
+        4 * (vectors * (padded(c->model->hidden) + 4) + 4 * rows * divide_up(c->model->hidden, ROUTER_GROUP) +
+             (compact ? 0 : route_floats(t->expert_count, c->model->top_k)));
     return (t->router_norm || t->post_norm) && has_grouped_floats(&t->router) && has_grouped_floats(&t->dense_mix) &&
                    smem < c->driver.shared_bytes - 1024
                ? smem
                : 0;
+}
+/* Choose the form of norm_and_score() and the rows of each of its `blocks`. Returns its shared memory, or 0 if the
+ * scores need a matrix multiplication instead. */
+static int64_t fit_scoring(const Gpu *c, const Layer *t, GpuScoring *s, int blocks) {
+    if (s->rows > FEW_ROWS) {
+        return 0;
+    }
+    s->norm.compact = has_little_smem(c) && !scoring_smem(c, t, 1, 0);
+    s->rows_per_block = blocks * s->rows <= 2 * c->driver.multiprocessors ? 1 : least_of_two(s->rows, 8);
+    const int fewest = has_little_smem(c) ? 1 : 4;
+    for (int most = 8; most > fewest && !scoring_smem(c, t, most, s->norm.compact); most /= 2) {
+        s->rows_per_block = least_of_two(s->rows_per_block, most / 2);
+    }
+    return scoring_smem(c, t, s->rows_per_block, s->norm.compact);
 }
 /* Set up the single-row path, in which the expert kernels find their own experts. `experts` is null if that path does
  * not apply. */
@@ -60,7 +76,7 @@ static GpuTopK top_k_of(Gpu *c, int at, int rows) {
     const int plain = m->groups <= 1 && (m->router == SIGMOID || (m->router <= SOFTMAX_OF_CHOSEN && !t->correction));
     if (rows > 1 || t->moe < 0 || !plain || !c->driver.launch_early || c->there[at] < t->expert_count ||
         t->expert_count > TOP_K_EXPERTS || t->top_k > 32 || t->router_norm || reads_own(m, t) ||
-        !activates_at_once(c->forms + at) || !scoring_smem(c, t, 1)) {
+        !activates_at_once(c->forms + at) || !scoring_smem(c, t, 1, 0)) {
         return (GpuTopK){0};
     }
     room_for_use(c, RANKED, 2 * 4 * TOP_K_EXPERTS);
@@ -108,9 +124,7 @@ static void router_gpu(Gpu *c, int at, int rows) {
     room_of_zeros(c, FINISHED, 4);
     s.finished = AT(int32_t, FINISHED);
     s.rows = rows;
-    s.rows_per_block =
-        blocks * rows <= 2 * c->driver.multiprocessors ? 1 : least_of_two(rows, scoring_smem(c, t, 8) ? 8 : 4);
-    const int64_t smem = rows <= FEW_ROWS ? scoring_smem(c, t, s.rows_per_block) : 0;
+    const int64_t smem = fit_scoring(c, t, &s, blocks);
     if (!smem || s.rows_per_block > 1) {
         launch_norm(c, &s.norm, rows);
     }
@@ -161,8 +175,10 @@ static GpuTiles choose_experts_gpu(Gpu *c, int at, int rows) {
                           tiling_of(c, at, rows, rows * m->top_k, l->expert_count),
                           rows};
     const int64_t row_bytes = 4 * route_floats(l->expert_count, m->top_k);
-    const int alone = rows <= FEW_ROWS && rows * row_bytes + 8 * EXPERTS_MAX <= c->driver.shared_bytes;
-    const int warps = alone ? greater_of(rows, least_of_two(8, divide_up(l->expert_count, 32))) : 4;
+    const int fitting_rows = (int)((c->driver.shared_bytes - TILING_SMEM_BYTES) / row_bytes);
+    const int alone = rows <= least_of_two(FEW_ROWS, fitting_rows);
+    const int warps =
+        alone ? greater_of(rows, least_of_two(8, divide_up(l->expert_count, 32))) : least_of_two(4, fitting_rows);
     launch_kernel(c, ROUTE, divide_up(rows, warps), 1, 1, 32 * warps, least_of_two(rows, warps) * row_bytes, &routing);
     if (!alone) {
         launch_kernel(c, TILE_PAIRS, 1, 1, 1, 1024, 0, &routing.tiling);
@@ -254,8 +270,9 @@ static void feed_dense_gpu(Gpu *c, const Layer *t, int rows) {
     multiply_gpu(c, all.of + DOWN, 1, rows);
 }
 static void launch_join(Gpu *c, const GpuJoin *join, int rows) {
-    launch_kernel(c, JOIN, rows, 1, 1, row_threads(c->model->hidden, rows),
-                  join->experts_norm ? 12 * join->to.stride : norm_smem(c, &join->to), join);
+    GpuJoin fitted = *join;
+    const int64_t smem = fit_norm(c, &fitted.to, rows, join->experts_norm ? 2 : 1);
+    launch_kernel(c, JOIN, rows, 1, 1, row_threads(c->model->hidden, rows), smem, &fitted);
 }
 /* Compute what a layer's own embeddings add to IN_X, before its norm, into DENSE: see blocks/embeddings.h. */
 static void per_layer_gpu(Gpu *c, int at, int rows) {

@@ -39,6 +39,8 @@ static GpuAttention attention_of(Gpu *c, const Layer *t, int rows) {
                           .tempered = t->tempered,
                           .gate_each = t->gate.outputs ? t->heads * t->value_dim / t->gate.outputs : 1};
 }
+/* Return the shared memory for a row's index queries. */
+static int64_t index_smem(int dim, int heads) { return 4 * (int64_t)dim * padded(heads); }
 /* Select blocks for each group of heads, and point `a` at them. Returns the highest position that attention then
  * reads. */
 static int pick_blocks_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a) {
@@ -82,8 +84,7 @@ static int pick_blocks_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttent
     p.pages = AT(int64_t, PICKED_PAGES);
     p.index_scores = AT(float, WORTH);
     for (; p.row < rows; p.row += some) {
-        launch_kernel(c, WEIGH_BLOCK, blocks, least_of_two(some, rows - p.row), 1, 256, 4 * (int64_t)d * padded(groups),
-                      &p);
+        launch_kernel(c, WEIGH_BLOCK, blocks, least_of_two(some, rows - p.row), 1, 256, index_smem(d, groups), &p);
         launch_kernel(c, PICK_BLOCKS, groups, least_of_two(some, rows - p.row), 1, 1024, 0, &p);
     }
     a->rows = p.seen;
@@ -164,7 +165,7 @@ static int pick_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a)
     for (; p.row < rows; p.row += some) {
         if (d) {
             launch_kernel(c, WEIGH_KEYS, (last + CHUNK) / CHUNK, least_of_two(some, rows - p.row), 1, 256,
-                          4 * (int64_t)d * padded(p.heads), &p);
+                          index_smem(d, p.heads), &p);
         }
         p.known = !d;
         launch_kernel(c, PICK_KEYS, least_of_two(some, rows - p.row), 1, 1, 1024, 0, &p);
@@ -230,43 +231,43 @@ static void recurrence_gpu(Gpu *c, const Layer *t, const Workspace *b) {
         multiply_gpu(c, &p, 1, rows);
     }
     const int64_t begin = (int64_t)(uintptr_t)at.from;
-    const GpuRecurrence r = {.q = AT(float, Q),
-                             .k = AT(float, K),
-                             .v = AT(float, V),
-                             .convolved = AT(float, WIDE),
-                             .q8 = wide && t->norm_group && t->norm_group % BLOCK == 0 ? AT(Q8Block, Q8_ON) : 0,
-                             .decay = decay,
-                             .beta = AT(float, BETA),
-                             .attn_out = AT(float, ATTENDED),
-                             .gates = gates,
-                             .rows = AT(GpuRow, IN_ROWS),
-                             .conv_weight = t->conv_weight,
-                             .taps_bias = t->taps_bias,
-                             .decay_rate = t->decay_rate,
-                             .dt_bias = t->dt_bias,
-                             .skip = t->skip,
-                             .mixed_norm = t->mixed_norm,
-                             .q_stride = padded(wide),
-                             .v_stride = padded(values),
-                             .decay_stride = padded(t->decay.outputs),
-                             .beta_stride = padded(t->heads),
-                             .state_at = begin,
-                             .inputs_at = (int64_t)(uintptr_t)at.inputs - begin,
-                             .s_at = (int64_t)(uintptr_t)at.s - begin,
-                             .decays_at = (int64_t)(uintptr_t)at.decays - begin,
-                             .keys_at = (int64_t)(uintptr_t)at.keys - begin,
-                             .changes_at = (int64_t)(uintptr_t)at.changes - begin,
-                             .heads = t->heads,
-                             .kv_heads = t->kv_heads,
-                             .head_dim = t->head_dim,
-                             .value_dim = t->value_dim,
-                             .decays = t->decay.outputs,
-                             .tap_count = t->tap_count,
-                             .norm_group = t->norm_group,
-                             .gating = t->gating,
-                             .corrects = t->corrects,
-                             .count = rows,
-                             .eps = c->model->norm_eps};
+    GpuRecurrence r = {.q = AT(float, Q),
+                       .k = AT(float, K),
+                       .v = AT(float, V),
+                       .convolved = AT(float, WIDE),
+                       .q8 = wide && t->norm_group && t->norm_group % BLOCK == 0 ? AT(Q8Block, Q8_ON) : 0,
+                       .decay = decay,
+                       .beta = AT(float, BETA),
+                       .attn_out = AT(float, ATTENDED),
+                       .gates = gates,
+                       .rows = AT(GpuRow, IN_ROWS),
+                       .conv_weight = t->conv_weight,
+                       .taps_bias = t->taps_bias,
+                       .decay_rate = t->decay_rate,
+                       .dt_bias = t->dt_bias,
+                       .skip = t->skip,
+                       .mixed_norm = t->mixed_norm,
+                       .q_stride = padded(wide),
+                       .v_stride = padded(values),
+                       .decay_stride = padded(t->decay.outputs),
+                       .beta_stride = padded(t->heads),
+                       .state_at = begin,
+                       .inputs_at = (int64_t)(uintptr_t)at.inputs - begin,
+                       .s_at = (int64_t)(uintptr_t)at.s - begin,
+                       .decays_at = (int64_t)(uintptr_t)at.decays - begin,
+                       .keys_at = (int64_t)(uintptr_t)at.keys - begin,
+                       .changes_at = (int64_t)(uintptr_t)at.changes - begin,
+                       .heads = t->heads,
+                       .kv_heads = t->kv_heads,
+                       .head_dim = t->head_dim,
+                       .value_dim = t->value_dim,
+                       .decays = t->decay.outputs,
+                       .tap_count = t->tap_count,
+                       .norm_group = t->norm_group,
+                       .gating = t->gating,
+                       .corrects = t->corrects,
+                       .count = rows,
+                       .eps = c->model->norm_eps};
     launch_kernel(c, CONVOLVE, (2 * wide + values + 255) / 256, rows, 1, 256, 0, &r);
     if (wide) {
         launch_kernel(c, WEIGH, 1 + (t->corrects ? divide_up(2 * t->kv_heads, 8) : 0), rows, 1, 256, 0, &r);
@@ -274,7 +275,9 @@ static void recurrence_gpu(Gpu *c, const Layer *t, const Workspace *b) {
         const int sequences = rows <= FEW_ROWS ? rows : count_sequences(b);
         launch_kernel(c, RECUR, divide_up(t->value_dim, RECUR_COLUMNS), sequences, t->heads, RECUR_THREADS, 0, &r);
     }
-    launch_kernel(c, END_RECURRENCE, t->norm_group ? values / t->norm_group : 1, rows, 1, 128, 12 * t->norm_group, &r);
+    const int groups = t->norm_group ? values / t->norm_group : 1;
+    const int64_t smem = scratch_smem(c, &r.spill, (int64_t)groups * rows, 3 * t->norm_group);
+    launch_kernel(c, END_RECURRENCE, groups, rows, 1, 128, smem, &r);
     GpuProduct o = product_gpu(&t->o, wide ? r.attn_out : r.convolved, values, r.q8, AT(float, SUM));
     multiply_gpu(c, &o, 1, rows);
 }

@@ -4,6 +4,7 @@
 
 enum { FEW_ROWS = 32 }; /* up to this size, a pass is a chain of short kernels and launch overhead matters */
 
+static int64_t dynamic_smem_max(const Gpu *c) { return c->driver.shared_bytes - STATIC_SMEM_BYTES; }
 /* Return the shared memory per thread block if all `blocks` are to be resident at once, with at most `most` per
  * multiprocessor. */
 static int64_t smem_share(const Gpu *c, int64_t blocks, int most) {
@@ -72,6 +73,15 @@ static int launch_matvec(Gpu *c, GpuProducts *all, int count, int panels) {
                   smem, all);
     return 1;
 }
+/* Return the shared memory of matmul() with this many stages. */
+static int matmul_smem(const GpuProducts *all, int count, int stages) {
+    int most = 0;
+    for (int i = all->first; i < all->first + count; i++) {
+        const int kind = all->of[i].m.kind;
+        at_least_int(&most, matmul_scales_bytes(kind) + stages * matmul_stage_bytes(kind, all->tiles.rows));
+    }
+    return most;
+}
 static void launch_matmul(Gpu *c, GpuProducts *all, int count, int widest, int panels) {
     enum { PREFETCH_BYTES = 128 << 10 }; /* of the L2 cache, for each multiprocessor */
     const GpuProduct *of = all->of + all->first;
@@ -90,12 +100,15 @@ static void launch_matmul(Gpu *c, GpuProducts *all, int count, int widest, int p
     if (all->top_k.experts) { /* the UP and DOWN kernels are resident at the same time */
         all->stages = least_of_two(all->stages, greater_of(4, runs - 4));
     }
+    if (matmul_smem(all, count, least_of_two(all->stages, runs)) > c->driver.shared_bytes - 512) {
+        all->stages = 1; /* the compact form, in which copies and products take turns */
+    }
     all->prefetch_bytes =
         all->tiles.tiles ? 0 : (int)(PREFETCH_BYTES * c->driver.multiprocessors / (blocks * MATMUL_WARPS) / 16 * 16);
     const int kernel = all->top_k.experts ? MATMUL_TOP_K : all->tiles.rows == 4 ? MATMUL_4 : MATMUL_16;
     const int matrices = all->heads ? all->heads : all->inner ? 1 : count;
     launch_kernel(c, kernel_for(of, count, kernel), divide_up(widest, all->inner ? 2 : MATMUL_WARPS), all->tiles.count,
-                  matrices, 32 * MATMUL_WARPS, scales_bytes + least_of_two(all->stages, runs) * stage_bytes, all);
+                  matrices, 32 * MATMUL_WARPS, matmul_smem(all, count, least_of_two(all->stages, runs)), all);
 }
 static void launch_prefill(Gpu *c, GpuProducts *all, int count, int widest) {
     GpuProduct *of = all->of + all->first;
@@ -108,21 +121,22 @@ static void launch_prefill(Gpu *c, GpuProducts *all, int count, int widest) {
     launch_kernel(c, kernel_for(of, count, TILES_PREFILL), divide_up(widest, PREFILL_PANELS / (all->inner ? 2 : 1)),
                   all->tiles.count, all->inner ? 1 : count, 256, prefill_smem(of->m.kind, has_little_smem(c)), all);
 }
-static void launch_plain(Gpu *c, const GpuProducts *all, int count, int widest) {
+static void launch_plain(Gpu *c, GpuProducts *all, int count, int widest) {
     const GpuProduct *of = all->of + all->first;
     const int64_t input_bytes = PANEL * float_bytes(of->m.kind);
+    all->stages = has_little_smem(c) ? 2 : all->tiles.rows == 32 ? 3 : 4;
     /* PLAIN_1 keeps a whole row in shared memory. Where that does not fit, PLAIN_16 adds in the same order. */
-    const int64_t row_smem = 4 * 256 * input_bytes + 4 * padded(of->m.inputs);
+    const int64_t row_smem = all->stages * 256 * input_bytes + 4 * padded(of->m.inputs);
     const int tiles = all->tiles.count;
     const int matrices = all->heads ? all->heads : count;
     if (all->tiles.rows == 32) {
         launch_kernel(c, kernel_for(of, 1, PLAIN_PREFILL), divide_up(widest, 4), tiles, matrices, 256,
-                      3 * (32 * 36 * 4 + 4 * 33 * input_bytes), all);
+                      all->stages * (32 * 36 * 4 + 4 * 33 * input_bytes), all);
     } else if (all->tiles.rows == 1 && row_smem <= c->driver.shared_bytes) {
         launch_kernel(c, kernel_for(of, 1, PLAIN_1), widest, tiles, matrices, 256, row_smem, all);
     } else {
-        launch_kernel(c, kernel_for(of, 1, PLAIN_16), widest, tiles, matrices, 256, 4 * 128 * input_bytes + 16 * 512,
-                      all);
+        launch_kernel(c, kernel_for(of, 1, PLAIN_16), widest, tiles, matrices, 256,
+                      all->stages * 128 * input_bytes + 16 * 512, all);
     }
 }
 /* Launch `count` products with the same input width together, starting at all->first. Experts come with their tiles. */
@@ -215,12 +229,25 @@ static void multiply_heads_gpu(Gpu *c, const Matrix *m, int heads, const float *
 /* A thread handles four elements of a row. With many rows, blocks are smaller so that several fit on a
  * multiprocessor. */
 static int row_threads(int n, int rows) { return least_of_two(divide_up(n, 128) * 32, rows > FEW_ROWS ? 256 : 768); }
-/* Return the shared memory for a row and, unless stage_weights() leaves them out, its weights. */
-static int64_t norm_smem(const Gpu *c, const GpuNorm *norm) {
-    return (has_little_smem(c) && norm->stride > COMPACT_ROW_FLOATS ? 4 : 8) * norm->stride;
+/* Return the shared memory for `floats` of scratch space. If that is too much, return 0, and set `spill` to GPU memory
+ * for `blocks` thread blocks: see with_scratch(). */
+static int64_t scratch_smem(Gpu *c, GpuSpill *spill, int64_t blocks, int64_t floats) {
+    if (!has_little_smem(c) || 4 * floats <= dynamic_smem_max(c)) {
+        return 4 * floats;
+    }
+    room_for_use(c, SPILLED, 4 * blocks * floats);
+    *spill = (GpuSpill){AT(float, SPILLED), floats};
+    return 0;
+}
+/* Choose where a norm keeps each row's `vectors` and its weights, and return the shared memory that this takes. */
+static int64_t fit_norm(Gpu *c, GpuNorm *norm, int rows, int vectors) {
+    norm->compact = has_little_smem(c) && 4 * (vectors + 1) * norm->stride > dynamic_smem_max(c);
+    return scratch_smem(c, &norm->spill, rows, (vectors + !norm->compact) * norm->stride);
 }
 static void launch_norm(Gpu *c, const GpuNorm *norm, int rows) {
-    launch_kernel(c, NORM, rows, 1, 1, row_threads(norm->n, rows), norm_smem(c, norm), norm);
+    GpuNorm fitted = *norm;
+    const int64_t smem = fit_norm(c, &fitted, rows, 1);
+    launch_kernel(c, NORM, rows, 1, 1, row_threads(norm->n, rows), smem, &fitted);
 }
 static GpuNorm norm_of(Gpu *c, const float *weight, const float *bias, int dtype) {
     const Model *m = c->model;
