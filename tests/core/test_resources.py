@@ -101,3 +101,13 @@ def test_an_address_of_a_link_is_looked_for_on_each(tmp_path: Path, monkeypatch:
     assert resources.with_zone("fe80::7") == ["fe80::7%eth0", "fe80::7%wlan0"]
     for host in ("fe80::7%eth1", "fd00::7", "192.168.1.7", "desk"):
         assert resources.with_zone(host) == [host]
+
+
+def test_the_carve_out_is_that_of_the_named_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(linux, "_PCI_DEVICES", tmp_path)
+    for slot, product, size_bytes in (("0000:03:00.0", "0x744c", 24 * GIB), ("0000:c5:00.0", "0x1586", 64 * GIB)):
+        (tmp_path / slot).mkdir()
+        for name, text in {"vendor": "0x1002", "device": product, "mem_info_vram_total": size_bytes}.items():
+            (tmp_path / slot / name).write_text(f"{text}\n")
+    assert linux.Linux().gpu_carve_out_bytes(0x1002, 0x1586) == 64 * GIB
+    assert linux.Linux().gpu_carve_out_bytes(0x8086, 0x1586) == 0

@@ -125,6 +125,15 @@ def test_writes_to_a_copied_mapping_stay_in_memory(place, opened):
         assert (mapping[:], (place / "f").read_bytes()[step:]) == (b"xbc", b"abc")
 
 
+def test_released_pages_are_read_again(place, opened):
+    content = os.urandom(1 << 20)
+    (place / "f").write_bytes(content)
+    with system.map_file(opened(system.open_to_read(place / "f"))) as mapping:
+        assert mapping[:] == content
+        system.advise(mapping, "dontneed")
+        assert mapping[:] == content
+
+
 def test_the_change_time_moves_when_the_modification_time_is_put_back(place):
     def write():
         with os.fdopen(system.open_to_write(place / "f"), "wb") as file:
