@@ -170,12 +170,14 @@ class SelfTestResult(msgspec.Struct, frozen=True):
         message: For users; empty if the GPUs are exact with their fastest kernels.
         gpus: The `identity_of` each tested GPU.
         plain_sums: Those of them whose attention must avoid tensor cores; see `has_exact_half_sums`.
+        without_matrices: Those that must not use Vulkan's cooperative matrices.
     """
 
     outcome: Literal["exact", "slower", "inexact"]
     message: str
     gpus: tuple[str, ...]
     plain_sums: tuple[str, ...] = ()
+    without_matrices: tuple[str, ...] = ()
 
 
 _RESULT = msgspec.json.Decoder(SelfTestResult)

@@ -13,13 +13,16 @@ from meshmoe.engine.backends.expert_pool import Expert
 from meshmoe.engine.backends.native import self_test
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.loaded_model import load_model
+from meshmoe.lab.bench.gpu import equal_shares
 from meshmoe.lab.emulation.gpu import EmulatedGpu
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native import gpu_probe
 from meshmoe.native.gpu import GpuError, GpuModel
+from meshmoe.native.library import Kind
 from meshmoe.native.matrix import ExpertMatrices, dequantize
 from tests.engine.support import complete, pool_of
+from tests.engine.test_gpu_kernels import small_model
 from tests.native.test_formats import SCHEMES
 
 pytestmark = pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")
@@ -134,6 +137,23 @@ def test_a_gpu_whose_fastest_kernels_are_wrong_takes_slower_ones(checkpoint, sho
         assert tokens == start(checkpoint, None, 3)[2]
 
 
+@pytest.mark.parametrize("fault", ["differed in prefill", "failed (the driver rejects a kernel)"])
+def test_a_gpu_whose_cooperative_matrices_are_wrong_does_without(fault, checkpoint, short, monkeypatch):
+    def is_wrong(device, _):
+        if device.driver.cooperative_matrices and fault.startswith("failed"):
+            raise GpuError("the driver rejects a kernel")
+        return device.driver.cooperative_matrices
+
+    flip_a_bit(monkeypatch, is_wrong)
+    for _ in ("tested", "recalled"):
+        gpu = EmulatedGpu()
+        gpu.driver.cooperative_matrices = True
+        warning = f"{gpu.name} uses slower prefill: with cooperative matrices, the self-test {fault}"
+        assert start(checkpoint, gpu) == (True, warning, None)
+        assert not gpu.driver.cooperative_matrices
+        assert gpu.driver.capture
+
+
 def test_a_gpu_that_fails_during_the_test_does_not_pass_it(checkpoint, short, monkeypatch):
     gpu = EmulatedGpu()
     flip_a_bit(monkeypatch, lambda device, _: device.fail())
@@ -233,3 +253,27 @@ def test_random_experts_have_finite_outputs_that_show_errors(scheme):
     assert np.isfinite(dequantize(made.up)).all()
     outputs = Expert.of(made).up(torch.randn(2, like.inputs))
     assert 1e-4 < outputs.abs().max() < 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("of_experts", [False, True], ids=["trunk", "experts"])
+def test_a_short_pass_reaches_the_kernels_of_long_prompts(of_experts, tmp_path, monkeypatch):
+    """A large GPU takes them only for hundreds of rows, which the CPU would need minutes for."""
+    monkeypatch.setattr(self_test, "_PASSES", (self_test._Pass("prefill", (self_test._LARGE_TILES_ROWS,)),))
+    model, pool = small_model(tmp_path, "Q4_0")
+    gpu = EmulatedGpu()
+    gpu.driver.multiprocessors, kernels = 132, gpu.kernels
+    faulty = f"""#include "kernels.h"
+        static void skip(const GpuProducts &p) {{ if (!p.tiles.tiles == {of_experts:d}) multiply_prefill<Q4_0>(p); }}
+        KERNEL(256, faulty, GpuProducts, skip)"""
+
+    def with_a_fault(names, source):
+        found = dict(zip(names, kernels(names, source), strict=True))
+        (found[f"tiles_prefill_{Kind.Q4_0:d}"],) = kernels(["faulty"], faulty)
+        return [found[name] for name in names]
+
+    subject = self_test.Subject(model, "", lambda: pool, 1)
+    assert self_test._first_difference(subject, pool, equal_shares(model, 1 << 30, gpu)) == ""
+    monkeypatch.setattr(gpu, "kernels", with_a_fault)
+    assert self_test._first_difference(subject, pool, equal_shares(model, 1 << 30, gpu)) == "prefill"
+    assert gpu.driver.large_tiles_rows == 0

@@ -45,6 +45,9 @@ _log = logging.getLogger(__name__)
 _SEQUENCES = 3
 _LONGEST_TOKENS = 320
 
+_LARGE_TILES_ROWS = 40
+"""From this size on, the test's passes take the matrix kernels of long prompts, which would take minutes on the CPU."""
+
 
 class _Pass(NamedTuple):
     """A forward pass of the test: its name, and how many tokens each sequence gets."""
@@ -61,7 +64,7 @@ _PASSES = (
     _Pass("batched decode", (1, 1, 1)),
     # Long contexts have kernels of their own. The CPU copies the GPUs' KV cache instead of prefilling that far.
     *[_Pass("filling the context", (70,), compared=False)] * 3,
-    _Pass("prefill behind a long context", (36,)),
+    _Pass("prefill behind a long context", (_LARGE_TILES_ROWS,)),
     # Drafts and short prompts run the decode kernels in another mode. This many rows also fill a large GPU, which
     # selects the thread block sizes of long contexts. Recurrent layers log them, and the next pass replays the log.
     _Pass("draft verification", (17,)),
@@ -105,6 +108,7 @@ def verify(subject: Subject, shares: Sequence[GpuShare]) -> str:
         _use_plain_launches(devices)
     for device in devices:
         device.driver.plain_sums = identity_of(device) in result.plain_sums
+        device.driver.cooperative_matrices &= identity_of(device) not in result.without_matrices
     if result.message:
         _log.warning("%s", result.message)
     return result.message
@@ -126,14 +130,27 @@ def _test(subject: Subject, shares: Sequence[GpuShare]) -> SelfTestResult:
     for device in devices:
         with blame(device):
             wrong = inexact_operations(device)
-            device.driver.plain_sums = not wrong and not has_exact_half_sums(device)
         if wrong:
             raise reject([device], ", ".join(wrong))
-    pool = subject.make_pool()
-    plain = [device for device in devices if device.driver.plain_sums]
-    warnings = [f"{names_of(plain)} uses slower attention: its float16 tensor cores are not exact"] if plain else []
-    if differing := _first_difference(subject, pool, shares):
-        if not _use_plain_launches(devices) or _first_difference(subject, pool, shares):
+    pool, warnings = subject.make_pool(), list[str]()
+
+    def compare() -> str:
+        for device in devices:
+            with blame(device):
+                device.driver.plain_sums = not has_exact_half_sums(device)
+        return _first_difference(subject, pool, shares)
+
+    with_matrices = [device for device in devices if device.driver.cooperative_matrices]
+    fault = _fault_of(compare) if with_matrices else ""
+    if fault:
+        warnings += [f"{names_of(with_matrices)} uses slower prefill: with cooperative matrices, the self-test {fault}"]
+        for device in with_matrices:
+            device.driver.cooperative_matrices = False
+    differing = compare() if fault or not with_matrices else ""
+    if plain := [device for device in devices if device.driver.plain_sums]:
+        warnings += [f"{names_of(plain)} uses slower attention: its float16 tensor cores are not exact"]
+    if differing:
+        if not _use_plain_launches(devices) or compare():
             raise reject(devices, differing)
         warnings += [
             f"{names_of(devices)} uses slower kernels: with the fastest, the self-test differed in {differing}"
@@ -143,9 +160,21 @@ def _test(subject: Subject, shares: Sequence[GpuShare]) -> SelfTestResult:
         "; ".join(warnings),
         tuple(map(identity_of, devices)),
         tuple(map(identity_of, plain)),
+        tuple(map(identity_of, with_matrices if fault else ())),
     )
     remember_result(devices, subject.description, result)
     return result
+
+
+def _fault_of(compare: Callable[[], str]) -> str:
+    """Describe how a comparison has differed or failed; empty if it has passed. A driver may reject a kernel."""
+    try:
+        differing = compare()
+    except GpuError as error:
+        if error.out_of_memory:
+            raise
+        return f"failed ({error})"
+    return differing and f"differed in {differing}"
 
 
 def _use_plain_launches(devices: Sequence[Device]) -> bool:
@@ -162,6 +191,9 @@ def _first_difference(subject: Subject, pool: ExpertPool, shares: Sequence[GpuSh
     model, rng = subject.model, random.Random(0)
     with ExitStack() as stack:
         threads = stack.enter_context(ThreadPool(subject.threads))
+        for share in shares:
+            share.device.driver.large_tiles_rows = _LARGE_TILES_ROWS
+            stack.callback(setattr, share.device.driver, "large_tiles_rows", 0)
         residents = stack.enter_context(closing(GpuResidentExperts(model, pool, shares)))
         # Recurrent states can make the test's KV cache larger than the one for serving, so experts get only the rest.
         gpu = stack.enter_context(closing(_Runner(residents, threads)))
