@@ -151,7 +151,7 @@ def test_a_gpu_whose_cooperative_matrices_are_wrong_does_without(fault, checkpoi
         warning = f"{gpu.name} uses slower prefill: with cooperative matrices, the self-test {fault}"
         assert start(checkpoint, gpu) == (True, warning, None)
         assert not gpu.driver.cooperative_matrices
-        assert gpu.driver.capture
+        assert gpu.driver.launch_early
 
 
 def test_a_gpu_that_fails_during_the_test_does_not_pass_it(checkpoint, short, monkeypatch):

@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from typing import NamedTuple, cast
+from typing import NamedTuple, NoReturn, cast
 
 import numpy as np
 import torch
@@ -24,7 +24,6 @@ from meshmoe.engine.backends.native.gpu_blocks import blame
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
-from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job
 from meshmoe.native.gpu import MORE_FUNCTIONS, Device, GpuError
 from meshmoe.native.gpu_probe import (
@@ -239,6 +238,13 @@ class _SoleJob:
         pass
 
 
+class _StrictBackend(NativeBackend):
+    """Raises a GPU's errors, where a node would continue without that GPU."""
+
+    def recover(self, error: GpuError) -> NoReturn:
+        raise error
+
+
 class _Runner:
     """Runs forward passes on a backend with a small KV cache of its own."""
 
@@ -248,7 +254,7 @@ class _Runner:
         # Recurrent states get half of the budget, and each sequence has one state and one snapshot.
         budget = blocks * model.block_bytes
         kv_bytes = 2 * max(budget, 2 * _SEQUENCES * model.state_bytes) if model.state_bytes else budget
-        self._backend = NativeBackend(residents, None, kv_bytes, threads)
+        self._backend = _StrictBackend(residents, None, kv_bytes, threads)
         self._batch = self._backend.batch(cast(Job, _SoleJob()))
         self._sequences = [self._backend.sequence() for _ in range(_SEQUENCES)]
 
@@ -257,10 +263,7 @@ class _Runner:
 
     def forward(self, tokens: Sequence[Sequence[int]]) -> tuple[Tensor, Tensor]:
         """Return the logits of each sequence's last token, and all hidden states."""
-        try:
-            return self._batch.forward(list(self._rows(tokens))), self._batch.outcome()
-        except PipelineError as error:
-            raise error.__cause__ if isinstance(error.__cause__, GpuError) else GpuError(str(error)) from None
+        return self._batch.forward(list(self._rows(tokens))), self._batch.outcome()
 
     def skip(self, tokens: Sequence[Sequence[int]], other: _Runner) -> None:
         """Advance without computing, and copy the KV cache of a runner that has computed the same passes."""
