@@ -91,7 +91,7 @@ def has_exact_half_sums(device: Device) -> bool:
 
 
 def _codes_at_their_bounds(rng: np.random.Generator) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Make two arrays of ``[cases, 16, 128]`` codes whose sums of products need all 24 bits."""
+    """Make two arrays of ``[cases, 16, 128]`` codes, most of whose sums of products need all 24 bits."""
     shape = 16, 128
     peaked = rng.integers(0, 2, shape)
     peaked[range(16), rng.integers(0, 128, 16)] = 16368
@@ -101,6 +101,9 @@ def _codes_at_their_bounds(rng: np.random.Generator) -> tuple[NDArray[np.int64],
         (rng.integers(120, 129, shape), values),
         (rng.integers(350, 362, shape), keys),
         (rng.integers(-361, 362, shape), keys * rng.choice([-1, 1], shape)),
+        (peaked, values * rng.choice([-1, 1], shape)),
+        # RDNA 3 is off by less than a unit for negative terms, which only small sums show.
+        (rng.integers(-3, 4, shape), rng.integers(-3, 4, shape)),
     )
     return np.stack([left for left, _ in cases]), np.stack([right for _, right in cases])
 
