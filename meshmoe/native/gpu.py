@@ -131,7 +131,7 @@ class DriverTable(Structure):
         *((name, c_void_p) for name in ("launch", "send", "fetch", "wait", "allocate", "release", "record", "await_")),
         *((name, c_void_p) for name in ("enter", "pin", "unpin", "copy", "fill", "launch_early")),
         *((name, c_void_p) for name in ("capture", "captured", "make_graph", "repeat", "drop_graph", "drop_recording")),
-        *((name, c_void_p) for name in ("pinned_address", "context", "stream", "event")),
+        *((name, c_void_p) for name in ("pinned_address", "expect_work", "context", "stream", "event")),
         ("shared_bytes", c_int64),
         ("compiled_bytes", c_int64),
         ("multiprocessors", c_int64),

@@ -76,6 +76,7 @@ INLINE_FN const float *stage_weights(const GpuNorm &of, float *x) {
 template <class Work> INLINE_FN void with_scratch(const GpuSpill &spill, Work work) {
     DYNAMIC_SMEM(smem);
     if (CAN_BE_COMPACT && spill.floats) {
+        share_global_memory();
         work(spill.floats + ((int64_t)blockIdx.y * gridDim.x + blockIdx.x) * spill.stride);
     } else {
         work((float *)(void *)smem);
@@ -181,6 +182,7 @@ INLINE_FN void activate(const GpuActivation &a) {
 }
 
 INLINE_FN void give_row(const GpuGiving &g) {
+    share_global_memory();
     grid_dependency_wait();
     launch_dependents();
     const int row = (int)blockIdx.x;

@@ -169,11 +169,22 @@ static __device__ __forceinline__ void mma_s8_from(int32_t from, int32_t *c, con
 #define DYNAMIC_SMEM(name) extern __shared__ __align__(128) uint8_t name[]
 #endif /* otherwise platform_vulkan.h or meshmoe/lab/emulation/gpu.h provides all of this */
 
+#if defined(VULKAN)
+enum { KERNELS_OVERLAP = false };
+#define READ_EARLY
+#else
+enum { KERNELS_OVERLAP = true };
+#define READ_EARLY volatile /* for memory that an overlapping kernel writes */
+/* Make the barriers that follow order global memory too, for threads that pass data through it or overwrite what
+ * another has read. On Vulkan they otherwise order only shared memory, because drivers then bypass their caches. */
+static HERE_IN void share_global_memory(void) {}
+#endif
+
 #if !defined(__CUDACC__)
 static HERE_IN void cp_async_streaming(SmemPointer to, int offset, const void *from) { cp_async_to(to + offset, from); }
 static HERE_IN void prefetch_l2(const uint8_t *, int) {}
 static HERE_IN uint4 load_volatile(const void *p) {
-    const volatile uint32_t *words = (const volatile uint32_t *)p;
+    const READ_EARLY uint32_t *words = (const READ_EARLY uint32_t *)p;
     return uint4{words[0], words[1], words[2], words[3]};
 }
 #endif

@@ -22,13 +22,14 @@
 #define BUILT_IN extern "C" __device__ __attribute__((nothrow))
 #define PURE BUILT_IN __attribute__((const))
 
-PURE uint32_t vk_thread(int axis), vk_block(int axis), vk_blocks(int axis), vk_threads(void);
+PURE uint32_t vk_thread(int axis), vk_block(int axis), vk_blocks(int axis), vk_threads(void), vk_warp(void),
+    vk_lane(void);
 PURE int vk_dot(uint32_t a, uint32_t b), vk_mixed_dot(uint32_t with_signs, uint32_t without_signs);
 PURE float vk_half(uint32_t pair, int which), vk_rough_divide(float a, float b), vk_rough_sqrt(float a);
 PURE uint32_t vk_pack_halves(float low, float high);
 PURE uint32_t vk_shuffle(uint32_t x, uint32_t lane), vk_shuffle_xor(uint32_t x, uint32_t mask), vk_first(uint32_t x);
 PURE uint32_t vk_ballot(bool yes), vk_max(uint32_t x), vk_sum(uint32_t x);
-BUILT_IN void vk_sync_block(void), vk_sync_warp(void), vk_fence(void), vk_arguments(int bytes);
+BUILT_IN void vk_sync_block(void), vk_sync_warp(void), vk_fence(void), vk_share_global(void), vk_arguments(int bytes);
 
 /* -- CUDA's types and built-in functions --------------------------------------------------------------------------- */
 
@@ -54,7 +55,11 @@ PRIMITIVE uint32_t below(uint32_t x, uint32_t limit) { /* lets the compiler drop
     __builtin_assume(x < limit);
     return x;
 }
+#if defined(EMULATED_WARPS)
 #define threadIdx (Triple{below(vk_thread(0), 1024), 0, 0})
+#else /* Vulkan's own thread numbers need not follow the subgroups */
+#define threadIdx (Triple{32 * below(vk_warp(), 32) + below(vk_lane(), 32), 0, 0})
+#endif
 #define blockDim (Triple{below(vk_threads(), 1025), 1, 1})
 #define blockIdx (Triple{below(vk_block(0), 1u << 31), below(vk_block(1), 1 << 16), below(vk_block(2), 1 << 16)})
 #define gridDim (Triple{vk_blocks(0), vk_blocks(1), vk_blocks(2)})
@@ -210,6 +215,7 @@ PRIMITIVE void cp_async_commit(void) {}
 template <int LEFT> PRIMITIVE void cp_async_wait(void) {}
 PRIMITIVE void launch_dependents(void) {}
 PRIMITIVE void grid_dependency_wait(void) {}
+PRIMITIVE void share_global_memory(void) { vk_share_global(); }
 
 /* Call add(i, word of A, word of B) for all pairs of words that belong to a thread's output i. The four threads of a
  * quad together hold two rows of A and one column of B. */

@@ -84,7 +84,7 @@ INLINE_FN Job take_job(const GpuProducts &p, int which) {
     const int row = (int)blockIdx.y * p.tiles.rows;
     Job job = {of.m, of.q8, of.x, 0, 0, of.y, of.stride, of.y_stride, row, min_int(p.tiles.rows, p.rows - row)};
     if (p.tiles.tiles) {
-        const volatile GpuTile &tile = p.tiles.tiles[blockIdx.y]; /* may be read before grid_dependency_wait() */
+        const READ_EARLY GpuTile &tile = p.tiles.tiles[blockIdx.y]; /* may be read before grid_dependency_wait() */
         job.m.panels = tile.expert.panels[which];
         job.m.bias = tile.expert.bias[which];
         job.m.factor = tile.expert.factor[which];

@@ -100,6 +100,7 @@ INLINE_FN void convolve(const GpuRecurrence &c) {
 /* The last block (x) computes a row's (y) decay for the state S, and its beta, the weight of v. The other blocks
  * normalize the delta rule's queries and keys, with one warp each. */
 INLINE_FN void weigh_row(const GpuRecurrence &c) {
+    share_global_memory();
     grid_dependency_wait();
     launch_dependents();
     const int row = (int)blockIdx.y;
@@ -272,6 +273,7 @@ INLINE_FN void stage_steps(const GpuRecurrence &c, const GpuState &state, int ro
  * the changes that the previous pass logged are replayed. If the grid has a y for each row of the batch, only those of
  * a sequence's first row are used. */
 INLINE_FN void recur(const GpuRecurrence &c) {
+    share_global_memory();
     __shared__ RecurStep steps[2][RECUR_STEPS];
     int row = (int)gridDim.y == c.count ? (int)blockIdx.y : 0;
     NO_UNROLL

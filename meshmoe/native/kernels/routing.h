@@ -115,7 +115,8 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
     const int own = (int)threadIdx.x % 4;
     const int groups = (n + ROUTER_GROUP - 1) / ROUTER_GROUP;
     const int first = routed ? 4 * (int)blockIdx.x : 0;
-    const bool ranks = routed && s.top_k.experts && first + own < of.m.outputs;
+    const bool selects = KERNELS_OVERLAP && s.top_k.experts;
+    const bool ranks = routed && selects && first + own < of.m.outputs;
     float *weights = (float *)(void *)smem;
     const bool compact = CAN_BE_COMPACT && norm.compact;
     float *x = weights + (compact ? 0 : 4) * stride;
@@ -164,12 +165,12 @@ INLINE_FN void norm_and_score(const GpuScoring &s) {
             s.top_k.scores[first + own] = ranked(score);
         }
     }
-    if (stores || s.top_k.experts) { /* matmul_top_k() reads the row and the scores as soon as it is launched */
+    if (KERNELS_OVERLAP && (stores || selects)) { /* matmul_top_k() reads the row and the scores at its launch */
         __threadfence();
         __syncthreads();
     }
     launch_dependents();
-    if (s.top_k.experts && routed && warp == 0 && is_last(s.finished, (s.of[0].m.outputs + 3) / 4)) {
+    if (selects && routed && warp == 0 && is_last(s.finished, (s.of[0].m.outputs + 3) / 4)) {
         Routing by = s.by;
         KNOWN_ROUTING(by);
         route_row(by, s.of[0].y, x + stride, s.weights, s.chosen);

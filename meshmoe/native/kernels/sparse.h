@@ -13,6 +13,7 @@ INLINE_FN float number_at(const uint8_t *p, int64_t at) {
 
 /* Store a row's index key in its page, [dim][32], and apply RoPE to its index queries. */
 INLINE_FN void place_index(const GpuPicking &p) {
+    share_global_memory();
     grid_dependency_wait();
     launch_dependents();
     const int row = (int)blockIdx.x;
@@ -303,6 +304,7 @@ INLINE_FN void weigh_block(const GpuPicking &p) {
 /* Select the blocks for a group of heads, and write them as a row that attention reads: a table of pages that ends with
  * the row's own block. */
 INLINE_FN void pick_blocks(const GpuPicking &p) {
+    share_global_memory();
     grid_dependency_wait();
     launch_dependents();
     const int group = (int)blockIdx.x;

@@ -32,6 +32,12 @@ INTEGRATED_UNITS_MIN = 12
 _UNKNOWN_UNITS = 24
 """The multiprocessors assumed where the driver does not say, as Intel's does not. This only affects speed."""
 
+_UNIT_WORK_MAX = 1 << 32
+"""The multiply-adds of one batch for each multiprocessor: 0.3 s at a tenth of an AMD compute unit's peak."""
+
+_SMALLEST_UNITS = 4
+"""The multiprocessors for which batches are sized where the driver does not say."""
+
 _SHARED_BYTES_MAX = 64 << 10
 """The most shared memory that is used. With more, the host would not choose the kernels' compact forms."""
 
@@ -51,7 +57,8 @@ class _SetupTable(Structure):
 
     _fields_ = (
         *((name, c_void_p) for name in ("device", "find_function")),
-        *((name, c_uint64) for name in ("allocation_bytes_max", "poll_ns", "timeout_ns")),
+        *((name, c_uint64) for name in ("allocation_bytes_max", "poll_ns", "timeout_ns", "work_max")),
+        ("multiprocessors", c_uint32),
         *((name, c_uint32) for name in ("queue_family", "subgroup_size", "shared_bytes_max", "shared_step_bytes")),
         ("blocks_max", c_uint32 * 3),
         ("memory_types", c_int32 * 33 * 3),
@@ -64,7 +71,8 @@ def create_setup(adapter: Adapter, shared_bytes: int) -> _SetupTable:
     device, queue_family = adapter.create_device()
     setup = _SetupTable(device, cast(api.loader().vkGetDeviceProcAddr, c_void_p), adapter.allocation_bytes_max)
     setup.queue_family, setup.subgroup_size = queue_family, adapter.subgroup_size
-    setup.blocks_max = adapter.properties.blocks
+    setup.blocks_max, setup.multiprocessors = adapter.properties.blocks, adapter.compute_units or _UNKNOWN_UNITS
+    setup.work_max = _UNIT_WORK_MAX * (adapter.compute_units or _SMALLEST_UNITS)
     # Lavapipe has more shared memory than it reports, compiles slowly, and does so while the host waits.
     setup.shared_bytes_max = shared_bytes + is_software * _EMULATED_WARP_BYTES
     setup.shared_step_bytes = setup.shared_bytes_max if is_software else 4 << 10

@@ -55,7 +55,12 @@ static int compiled_shared_bytes(const Gpu *c) {
     return (int)(c->driver.compiled_bytes ? c->driver.compiled_bytes : c->driver.shared_bytes);
 }
 
-static void attend_prefill_gpu(Gpu *c, const Workspace *b, GpuAttention *a) {
+/* Announce the work of `queries` that each see up to `last` + 1 positions. */
+static void expect_attention(const Gpu *c, const GpuAttention *a, int64_t queries, int last) {
+    const int seen = a->window ? least_of_two(last + 1, abs(a->window) + CODE_CHUNK) : last + 1;
+    expect_work(c, queries * seen * (a->head_dim + a->value_dim));
+}
+static void attend_prefill_gpu(Gpu *c, const Workspace *b, GpuAttention *a, int last) {
     const int shared_bytes = compiled_shared_bytes(c);
     const int group = a->heads / a->kv_heads;
     a->tile_heads = least_of_two(group, QUERY_TILE);
@@ -67,6 +72,7 @@ static void attend_prefill_gpu(Gpu *c, const Workspace *b, GpuAttention *a) {
     }
     const int parts = a->kv_heads * divide_up(group, a->tile_heads) * divide_up(a->value_dim, VALUE_TILE);
     const int smem_bytes = 2 * (prefill_stage_pieces(shared_bytes) * piece_bytes(shared_bytes) + STEPS_BYTES);
+    expect_attention(c, a, (int64_t)parts * tiles * QUERY_TILE, last);
     launch_kernel(c, ATTEND_PREFILL, parts, tiles, 1, 256, smem_bytes, a);
 }
 
@@ -118,6 +124,7 @@ static void attend_decode_gpu(Gpu *c, GpuAttention *a, int last) {
     const int threads = 32 * least_of_two(least_of_two(8, fitting_warps), divide_up(a->chunks, 8));
     for (a->first_row = 0; a->first_row < a->row_count; a->first_row += at_once) {
         const int rows = least_of_two(at_once, a->row_count - a->first_row);
+        expect_attention(c, a, (int64_t)parts * rows * DECODE_HEADS, last);
         launch_kernel(c, ATTEND_DECODE, parts, a->chunks, rows, 256, smem_bytes, a);
         if (a->chunks > 1 || !a->fused) {
             launch_kernel(c, MERGE_CHUNKS, divide_up(a->value_dim, 32), a->heads, rows, threads,
@@ -129,9 +136,10 @@ static void attend_decode_gpu(Gpu *c, GpuAttention *a, int last) {
 /* Attention for all rows, whose positions are at most `last`. Unless can_fuse(), place_gpu() must have run. */
 static void attend_gpu(Gpu *c, const Workspace *b, GpuAttention *a, int last) {
     if (c->model->kv_dtype == F32) {
+        expect_attention(c, a, (int64_t)a->heads * b->count * DECODE_HEADS, last); /* heads share no reads */
         launch_kernel(c, ATTEND_FLOATS, a->heads, b->count, 1, 256, 0, a);
     } else if (b->count > FEW_ROWS) {
-        attend_prefill_gpu(c, b, a);
+        attend_prefill_gpu(c, b, a, last);
     } else {
         attend_decode_gpu(c, a, last);
     }

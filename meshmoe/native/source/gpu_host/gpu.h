@@ -310,9 +310,9 @@ static int forward_with_graph(Gpu *c, Workspace *b, int begin, int end, const in
     if (recording) {
         c->driver.drop_recording(recording);
     }
-    if (c->error || !graph) { /* this driver cannot capture graphs */
+    if (c->error || !graph) { /* either the other graphs take all of their memory, or this driver has no graphs */
+        c->driver.capture = c->error == DRIVER_OUT_OF_MEMORY && drop_graphs(c) ? c->driver.capture : 0;
         c->error = 0;
-        c->driver.capture = 0;
         return forward_layers(c, b, begin, end, wanted, count, layer_back, 0);
     }
     place->graph = graph;

@@ -31,6 +31,8 @@ typedef struct {
     int (*drop_recording)(void *);
     /* The address by which kernels reach pinned memory. Null if that is the host's own address. */
     void *(*pinned_address)(const void *, void *);
+    /* Announces the next launch's work in multiply-adds. Null if launches may take any time. */
+    void (*expect_work)(int64_t, void *);
     void *context;
     void *stream;
     void *event;
@@ -41,6 +43,7 @@ typedef struct {
     int64_t cooperative_matrices; /* whether prefill uses them: see kernels/matrix_units.h */
     int64_t large_tiles_rows;     /* unless 0, batches of this many rows take the kernels of long prompts */
 } Driver;
+enum { DRIVER_OUT_OF_MEMORY = 2 };
 
 /* Kernel indices, in the same order as in meshmoe.native.gpu. The kernels for each weight format follow GENERAL. */
 enum {
@@ -302,6 +305,18 @@ static const Blocks *keep_blocks(Gpu *c, const Layer *l) {
     return there;
 }
 
+/* Drop all graphs, and return whether there was any. */
+static int drop_graphs(Gpu *c) {
+    int found = 0;
+    for (Graph *one = c->graphs; one < c->graphs + GRAPHS; one++) {
+        if (one->graph) {
+            c->driver.drop_graph(one->graph);
+            one->graph = 0;
+            found = 1;
+        }
+    }
+    return found;
+}
 void meshmoe_gpu_free(Gpu *c) {
     if (!c) {
         return;
@@ -309,11 +324,7 @@ void meshmoe_gpu_free(Gpu *c) {
     if (c->driver.enter) {
         c->driver.enter(c->driver.context);
     }
-    for (int i = 0; i < GRAPHS; i++) {
-        if (c->graphs[i].graph) {
-            c->driver.drop_graph(c->graphs[i].graph);
-        }
-    }
+    drop_graphs(c);
     for (int64_t i = 0; i < c->kept_count; i++) {
         c->driver.release(c->kept[i]);
     }
@@ -493,6 +504,12 @@ int meshmoe_gpu_error(Gpu *c) {
 
 /* -- launches and buffers ------------------------------------------------------------------------------------------ */
 
+/* Call this before a launch whose time grows with the size of a matrix or of the context. */
+static void expect_work(const Gpu *c, int64_t multiply_adds) {
+    if (c->driver.expect_work && !c->error) {
+        c->driver.expect_work(multiply_adds, c->driver.stream);
+    }
+}
 static void launch_kernel(Gpu *c, int kernel, int x, int y, int z, int threads, int64_t room, const void *args) {
     void *arguments[] = {(void *)args};
     if (c->error || x < 1 || y < 1 || z < 1) {

@@ -84,6 +84,7 @@ static int pick_blocks_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttent
     p.pages = AT(int64_t, PICKED_PAGES);
     p.index_scores = AT(float, WORTH);
     for (; p.row < rows; p.row += some) {
+        expect_work(c, (int64_t)least_of_two(some, rows - p.row) * (last + 1) * groups * d);
         launch_kernel(c, WEIGH_BLOCK, blocks, least_of_two(some, rows - p.row), 1, 256, index_smem(d, groups), &p);
         launch_kernel(c, PICK_BLOCKS, groups, least_of_two(some, rows - p.row), 1, 1024, 0, &p);
     }
@@ -164,6 +165,7 @@ static int pick_gpu(Gpu *c, const Layer *t, const Workspace *b, GpuAttention *a)
     }
     for (; p.row < rows; p.row += some) {
         if (d) {
+            expect_work(c, least_of_two(some, rows - p.row) * stride * p.heads * d);
             launch_kernel(c, WEIGH_KEYS, (last + CHUNK) / CHUNK, least_of_two(some, rows - p.row), 1, 256,
                           index_smem(d, p.heads), &p);
         }

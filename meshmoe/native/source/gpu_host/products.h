@@ -49,6 +49,14 @@ static int kernel_for(const GpuProduct *of, int count, int kernel) {
     }
     return GENERAL + kind * OF_KIND + kernel;
 }
+/* Reading a weight takes about as long as multiplying four rows by it. */
+static void expect_products(const Gpu *c, const GpuProducts *all, int count) {
+    int64_t weights = 0;
+    for (const GpuProduct *of = all->of + all->first; of < all->of + all->first + count; of++) {
+        weights += (int64_t)of->m.inputs * of->m.outputs * greater_of(1, all->heads);
+    }
+    expect_work(c, weights * all->tiles.count * greater_of(4, all->tiles.rows));
+}
 /* Launch matvec(). Returns 0 if the matrices are too large for it. */
 static int launch_matvec(Gpu *c, GpuProducts *all, int count, int panels) {
     enum { PANELS_MAX = 6 }; /* panels times rows per multiprocessor */
@@ -107,6 +115,7 @@ static void launch_matmul(Gpu *c, GpuProducts *all, int count, int widest, int p
         all->tiles.tiles ? 0 : (int)(PREFETCH_BYTES * c->driver.multiprocessors / (blocks * MATMUL_WARPS) / 16 * 16);
     const int kernel = all->top_k.experts ? MATMUL_TOP_K : all->tiles.rows == 4 ? MATMUL_4 : MATMUL_16;
     const int matrices = all->heads ? all->heads : all->inner ? 1 : count;
+    expect_products(c, all, count);
     launch_kernel(c, kernel_for(of, count, kernel), divide_up(widest, all->inner ? 2 : MATMUL_WARPS), all->tiles.count,
                   matrices, 32 * MATMUL_WARPS, matmul_smem(all, count, least_of_two(all->stages, runs)), all);
 }
@@ -118,6 +127,7 @@ static void launch_prefill(Gpu *c, GpuProducts *all, int count, int widest) {
         }
     }
     all->stages = has_little_smem(c) ? 1 : prefill_stages(of->m.kind);
+    expect_products(c, all, count);
     launch_kernel(c, kernel_for(of, count, TILES_PREFILL), divide_up(widest, PREFILL_PANELS / (all->inner ? 2 : 1)),
                   all->tiles.count, all->inner ? 1 : count, 256, prefill_smem(of->m.kind, has_little_smem(c)), all);
 }
@@ -129,6 +139,7 @@ static void launch_plain(Gpu *c, GpuProducts *all, int count, int widest) {
     const int64_t row_smem = all->stages * 256 * input_bytes + 4 * padded(of->m.inputs);
     const int tiles = all->tiles.count;
     const int matrices = all->heads ? all->heads : count;
+    expect_products(c, all, count);
     if (all->tiles.rows == 32) {
         launch_kernel(c, kernel_for(of, 1, PLAIN_PREFILL), divide_up(widest, 4), tiles, matrices, 256,
                       all->stages * (32 * 36 * 4 + 4 * 33 * input_bytes), all);

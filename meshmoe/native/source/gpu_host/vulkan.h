@@ -1,5 +1,5 @@
 /* The Driver of memory.h on Vulkan 1.3. meshmoe.native.vulkan creates the device, and this file does all that follows.
- * A graph is a command buffer that is kept. Errors have CUDA's numbers. */
+ * A graph is a chain of command buffers that are kept. Errors have CUDA's numbers. */
 #pragma once
 #include "gpu_host/vulkan_memory.h"
 
@@ -54,41 +54,82 @@ static int take_uniform_page(Vulkan *v, VulkanBatch *graph) {
     }
     return VULKAN_NO_MEMORY;
 }
-static int dispatch(Vulkan *v, VulkanKernel *kernel, const uint32_t *blocks, uint32_t threads, uint32_t shared_bytes,
-                    const void *arguments) {
-    const uint32_t bytes = UNIFORM_HEAD_BYTES + kernel->argument_bytes;
-    VkHandle pipeline;
-    VulkanBatch *batch;
-    for (int i = 0; i < 3; i++) {
-        MUST(blocks[i] > v->setup.blocks_max[i] ? VULKAN_TOO_LARGE : 0);
-    }
-    MUST(find_pipeline(v, kernel, threads, kernel->shared_bytes + shared_bytes, &pipeline));
-    MUST(next_command(v, VK_STAGE_COMPUTE_SHADER, &batch));
-    MUST(batch->uniforms_at + bytes > batch->uniforms_end ? take_uniform_page(v, batch) : 0);
-    uint8_t *uniforms = v->uniforms.mapped + batch->uniforms_at;
-    memcpy(uniforms, (uint64_t[]){kernel->tables, 0}, UNIFORM_HEAD_BYTES);
-    memcpy(uniforms + UNIFORM_HEAD_BYTES, arguments, kernel->argument_bytes);
-    v->f.vkCmdBindPipeline(batch->commands, VK_BIND_COMPUTE, pipeline);
-    v->f.vkCmdBindDescriptorSets(batch->commands, VK_BIND_COMPUTE, v->layout, 0, 1, &v->set, 1, &batch->uniforms_at);
-    v->f.vkCmdDispatch(batch->commands, blocks[0], blocks[1], blocks[2]);
-    batch->uniforms_at += (bytes + UNIFORM_ALIGNMENT - 1) / UNIFORM_ALIGNMENT * UNIFORM_ALIGNMENT;
-    return 0;
-}
 static int create_commands(Vulkan *v, VulkanBatch *batch) {
     const VkCommandBufferAllocateInfo info = {VK_COMMAND_BUFFER_ALLOCATE_INFO, 0, v->pool, 0, 1};
     return created(v, VK(AllocateCommandBuffers, &info, &batch->commands));
 }
-static int begin_capture(Vulkan *v) {
-    v->capture = calloc(1, sizeof *v->capture);
-    if (!v->capture || create_commands(v, v->capture)) {
-        free(v->capture);
-        v->capture = 0;
+/* Begin a graph, or another batch of the one that is being recorded. */
+static int extend_capture(Vulkan *v) {
+    VulkanBatch *batch = calloc(1, sizeof *batch);
+    if (!batch || create_commands(v, batch)) {
+        free(batch);
         return VULKAN_NO_MEMORY;
     }
+    batch->earlier = v->capture;
+    v->capture = batch;
+    MUST(batch->earlier ? end_batch(v, batch->earlier) : 0);
     const VkCommandBufferBeginInfo begin = {VK_COMMAND_BUFFER_BEGIN_INFO};
-    return vital(v, v->f.vkBeginCommandBuffer(v->capture->commands, &begin));
+    return vital(v, v->f.vkBeginCommandBuffer(batch->commands, &begin));
 }
-/* A recording is a pointer to its batch, until make_graph takes that out. */
+/* Start another batch if `work` more would make this one too long. */
+static int fit_work(Vulkan *v, uint64_t work) {
+    const uint64_t so_far = (v->capture ? v->capture : v->batch)->work;
+    if (so_far && so_far + work > v->setup.work_max) {
+        return v->capture ? extend_capture(v) : flush_batch(v);
+    }
+    return 0;
+}
+static int dispatch_slice(Vulkan *v, VkHandle pipeline, const VulkanHeader *header, const uint32_t *blocks,
+                          uint64_t work, const void *arguments, uint32_t argument_bytes) {
+    const uint32_t bytes = sizeof *header + argument_bytes;
+    VulkanBatch *batch;
+    MUST(work ? fit_work(v, work) : 0);
+    MUST(next_command(v, VK_STAGE_COMPUTE_SHADER, &batch));
+    MUST(batch->uniforms_at + bytes > batch->uniforms_end ? take_uniform_page(v, batch) : 0);
+    uint8_t *uniforms = v->uniforms.mapped + batch->uniforms_at;
+    memcpy(uniforms, header, sizeof *header);
+    memcpy(uniforms + sizeof *header, arguments, argument_bytes);
+    v->f.vkCmdBindPipeline(batch->commands, VK_BIND_COMPUTE, pipeline);
+    v->f.vkCmdBindDescriptorSets(batch->commands, VK_BIND_COMPUTE, v->layout, 0, 1, &v->set, 1, &batch->uniforms_at);
+    v->f.vkCmdDispatch(batch->commands, blocks[0], blocks[1], blocks[2]);
+    batch->uniforms_at += (bytes + UNIFORM_ALIGNMENT - 1) / UNIFORM_ALIGNMENT * UNIFORM_ALIGNMENT;
+    batch->work += work;
+    return 0;
+}
+/* Choose the size of the slices of a grid whose blocks each have this work. */
+static void size_slices(const Vulkan *v, const uint32_t *grid, uint64_t block_work, uint32_t *slice) {
+    const uint64_t rounds = v->setup.work_max / (block_work ? block_work : 1) / v->setup.multiprocessors;
+    uint64_t left = block_work ? (rounds ? rounds : 1) * v->setup.multiprocessors : UINT64_MAX;
+    for (int i = 0; i < 3; i++) {
+        slice[i] = grid[i] < v->setup.blocks_max[i] ? grid[i] : v->setup.blocks_max[i];
+        slice[i] = left < slice[i] ? (uint32_t)left : slice[i];
+        left /= slice[i];
+    }
+}
+/* Run a grid, in slices if it is too long for a batch, or too large for the driver: Intel's allow 65,535 blocks. */
+static int dispatch(Vulkan *v, VulkanKernel *kernel, const uint32_t *grid, uint32_t threads, uint32_t shared_bytes,
+                    const void *arguments) {
+    const uint64_t block_work = v->next_work / grid[0] / grid[1] / grid[2];
+    VulkanHeader header = {kernel->tables, .blocks = {grid[0], grid[1], grid[2]}};
+    VkHandle pipeline;
+    uint32_t most[3];
+    v->next_work = 0;
+    size_slices(v, grid, block_work, most);
+    MUST(find_pipeline(v, kernel, threads, kernel->shared_bytes + shared_bytes, &pipeline));
+    for (uint32_t *first = header.first_block; first[2] < grid[2];) {
+        uint32_t blocks[3];
+        for (int i = 0; i < 3; i++) {
+            blocks[i] = grid[i] - first[i] < most[i] ? grid[i] - first[i] : most[i];
+        }
+        const uint64_t work = block_work * blocks[0] * blocks[1] * blocks[2];
+        MUST(dispatch_slice(v, pipeline, &header, blocks, work, arguments, kernel->argument_bytes));
+        for (int i = 0; (first[i] += most[i]) >= grid[i] && i < 2; i++) {
+            first[i] = 0;
+        }
+    }
+    return 0;
+}
+/* A recording is a pointer to its last batch, until make_graph takes that out. */
 static int end_capture(Vulkan *v, void **recording) {
     VulkanBatch *graph = v->capture;
     VulkanBatch **holder = *recording = graph ? malloc(sizeof *holder) : 0;
@@ -98,11 +139,14 @@ static int end_capture(Vulkan *v, void **recording) {
     return end_batch(v, graph);
 }
 static int repeat_graph(Vulkan *v, VulkanBatch *graph) {
-    MUST(flush_batch(v));
+    MUST(graph->earlier ? repeat_graph(v, graph->earlier) : flush_batch(v));
     MUST(wait_until(v, graph->done_at));
     return submit(v, graph);
 }
 static int destroy_graph(Vulkan *v, VulkanBatch *graph) {
+    if (graph->earlier) {
+        destroy_graph(v, graph->earlier);
+    }
     for (int page = BATCHES; page < UNIFORM_PAGES; page++) {
         v->page_owners[page] = v->page_owners[page] == graph ? 0 : v->page_owners[page];
     }
@@ -113,14 +157,14 @@ static int destroy_graph(Vulkan *v, VulkanBatch *graph) {
     return vital(v, 0);
 }
 static int set_event(Vulkan *v) {
-    MUST(flush_batch(v));
-    v->event = v->submitted;
+    MUST(submit_with_receipt(v));
+    v->event = v->receipt;
     return 0;
 }
 /* The host waits for an event to work beside the GPU, which therefore gets all later commands first. */
 static int await_event(Vulkan *v) {
     MUST(flush_batch(v));
-    return wait_until(v, v->event);
+    return await_receipt(v, v->event);
 }
 
 /* -- the driver's functions: the context, the stream and the event are all the Vulkan ------------------------------ */
@@ -129,6 +173,10 @@ static int vulkan_launch(void *kernel, unsigned x, unsigned y, unsigned z, unsig
                          unsigned threads_z, unsigned shared_bytes, void *stream, void **arguments, void **more) {
     Vulkan *v = stream;
     return UNLESS_LOST(dispatch(v, kernel, (uint32_t[]){x, y, z}, threads, shared_bytes, *arguments));
+}
+static void vulkan_expect_work(int64_t work, void *stream) {
+    Vulkan *v = stream;
+    (void)LOCKED((v->next_work = (uint64_t)work, 0));
 }
 static int vulkan_send(uint64_t to, const void *from, size_t bytes, void *stream) {
     Vulkan *v = stream;
@@ -182,7 +230,7 @@ static int vulkan_fill(uint64_t to, unsigned char value, size_t bytes, void *str
 }
 static int vulkan_capture(void *stream, int mode) {
     Vulkan *v = stream;
-    return UNLESS_LOST(begin_capture(v));
+    return UNLESS_LOST(extend_capture(v));
 }
 static int vulkan_captured(void *stream, void **recording) {
     Vulkan *v = stream;
@@ -232,7 +280,9 @@ static int create_queue(Vulkan *v) {
     for (int i = 0; i < BATCHES; i++) {
         MUST(create_commands(v, v->batches + i));
     }
-    return create_buffer(v, &v->staging, STAGING_BYTES, FOR_HOST);
+    MUST(create_buffer(v, &v->staging, STAGING_BYTES + sizeof *receipt_of(v), FOR_HOST));
+    *receipt_of(v) = 0;
+    return 0;
 }
 static int create_layout(Vulkan *v) {
     const VkDescriptorSetLayoutBinding binding = {0, VK_UNIFORM_BUFFER_DYNAMIC, 1, VK_SHADER_COMPUTE};
@@ -314,6 +364,7 @@ int meshmoe_vulkan_open(const VulkanSetup *setup, Driver *driver) {
                        .drop_graph = vulkan_drop_graph,
                        .drop_recording = vulkan_drop_recording,
                        .pinned_address = vulkan_pinned_address,
+                       .expect_work = vulkan_expect_work,
                        .context = v,
                        .stream = v,
                        .event = v};

@@ -1,7 +1,9 @@
 /* The state of a Vulkan device, and its queue.
  *
  * A CUDA stream becomes one queue whose commands each stand behind a barrier. They are submitted in small batches, so
- * the GPU works while the host records. A timeline semaphore counts the finished batches. */
+ * the GPU works while the host records. A timeline semaphore counts the finished batches.
+ *
+ * Windows and Linux's amdgpu reset a GPU that spends 2 s on one batch, so batches are also limited in their work. */
 #pragma once
 #include "gpu_host/memory.h"
 #include "gpu_host/vulkan_api.h"
@@ -11,9 +13,8 @@ enum { FOR_KERNELS, FOR_HOST, FOR_ARGUMENTS, MEMORY_USES };
 
 /* Drivers allow as few as 4,096 allocations, so small ones share a buffer. */
 enum { SMALL_BYTES = 1 << 20, SHARED_BUFFER_BYTES = 16 << 20, STAGING_BYTES = 32 << 20, STAGING_STEP_BYTES = 4 << 20 };
-/* A kernel reads a uniform buffer: the address of its constant tables, a zero, and its arguments. */
-enum { UNIFORM_BYTES = 2048, UNIFORM_HEAD_BYTES = 16, UNIFORM_ALIGNMENT = 256 };
-/* Short batches also stay below the time after which a system resets its GPU, which is 2 s on Windows. */
+/* A kernel reads a uniform buffer, which holds a VulkanHeader and then its arguments. */
+enum { UNIFORM_BYTES = 2048, UNIFORM_ALIGNMENT = 256 };
 enum { BATCHES = 64, BATCH_COMMANDS = 16 };
 /* Each batch has one page for its uniform buffers, and graphs take the other pages. */
 enum { UNIFORM_PAGE_BYTES = BATCH_COMMANDS * UNIFORM_BYTES, UNIFORM_PAGES = 2048 };
@@ -24,7 +25,9 @@ typedef struct {
     void *(*find_function)(VkHandle, const char *);
     uint64_t allocation_bytes_max;
     uint64_t poll_ns;    /* how long a wait polls before it sleeps */
-    uint64_t timeout_ns; /* a GPU that takes longer counts as lost */
+    uint64_t timeout_ns; /* a GPU that finishes no batch for so long counts as lost */
+    uint64_t work_max;   /* of one batch, in multiply-adds */
+    uint32_t multiprocessors;
     uint32_t queue_family;
     uint32_t subgroup_size; /* the size to ask for; 0 if there is no choice */
     uint32_t shared_bytes_max;
@@ -62,8 +65,19 @@ typedef struct VulkanKernel {
     VulkanPipeline *pipelines;
 } VulkanKernel;
 
+/* Mirrored by meshmoe.native.vulkan.translator.memory. */
 typedef struct {
+    uint64_t tables; /* the address of the kernel's constant tables */
+    uint32_t zero;
+    uint32_t first_block[3]; /* of the slice of the grid that this dispatch runs */
+    uint32_t blocks[3];      /* of the whole grid */
+    uint32_t padding[3];
+} VulkanHeader;
+
+typedef struct VulkanBatch {
+    struct VulkanBatch *earlier; /* in a graph, the batch before this one */
     VkHandle commands;
+    uint64_t work;
     uint64_t done_at; /* the semaphore's value once its last submission has finished */
     int count;        /* of commands */
     uint32_t uniforms_at;
@@ -82,9 +96,10 @@ typedef struct {
     int64_t allocated_bytes;
     VulkanBatch batches[BATCHES];
     VulkanBatch *batch;   /* the one that is being recorded */
-    VulkanBatch *capture; /* the graph that is being recorded instead, or null */
+    VulkanBatch *capture; /* the last one of the graph that is being recorded instead, or null */
+    uint64_t next_work;   /* of the next launch */
     const VulkanBatch *page_owners[UNIFORM_PAGES];
-    uint64_t submitted, finished, event; /* values of the semaphore */
+    uint64_t submitted, finished, event, receipt; /* values of the semaphore */
     int lost;
     int hung; /* a wait has timed out, so the GPU may still be using everything */
 } Vulkan;
@@ -123,8 +138,11 @@ static int created(Vulkan *v, int result) {
 
 static int sleep_until(Vulkan *v, uint64_t value) {
     const VkSemaphoreWaitInfo wait = {VK_SEMAPHORE_WAIT_INFO, 0, 0, 1, &v->semaphore, &value};
-    const int result = v->hung ? VK_TIMEOUT : VK(WaitSemaphores, &wait, v->setup.timeout_ns);
-    v->hung = result == VK_TIMEOUT;
+    int result = VK_TIMEOUT;
+    while (!v->hung && (result = VK(WaitSemaphores, &wait, v->setup.timeout_ns)) == VK_TIMEOUT) {
+        const uint64_t before = v->finished;
+        v->hung = VK(GetSemaphoreCounterValue, v->semaphore, &v->finished) || v->finished == before;
+    }
     return vital(v, result);
 }
 static int wait_until(Vulkan *v, uint64_t value) {
@@ -161,28 +179,14 @@ static int flush_batch(Vulkan *v) {
         return 0;
     }
     batch->count = 0;
+    batch->work = 0;
     v->batch = v->batches + (batch - v->batches + 1) % BATCHES;
     MUST(end_batch(v, batch));
     return submit(v, batch);
 }
-static int finish_all(Vulkan *v) {
-    MUST(v->lost ? VULKAN_LOST : flush_batch(v));
-    MUST(wait_until(v, v->submitted));
-    v->staged_bytes = 0;
-    return 0;
-}
-/* Wait until the GPU has stopped, and return whether it has. Earlier commands may run on after a call has failed. */
-static int may_destroy(Vulkan *v) {
-    if (finish_all(v)) {
-        sleep_until(v, v->submitted);
-    }
-    return !v->hung;
-}
-/* Prepare for one more command, which follows all earlier ones, and return its batch in `to`. */
-static int next_command(Vulkan *v, uint32_t stage, VulkanBatch **to) {
-    MUST(!v->capture && v->batch->count == BATCH_COMMANDS ? flush_batch(v) : 0);
-    VulkanBatch *batch = *to = v->capture ? v->capture : v->batch;
-    if (!v->capture && !batch->count) {
+/* Prepare for one more command in a batch. It follows all earlier ones. */
+static int add_command(Vulkan *v, VulkanBatch *batch, uint32_t stage) {
+    if (batch == v->batch && !batch->count) {
         const VkCommandBufferBeginInfo begin = {VK_COMMAND_BUFFER_BEGIN_INFO, 0, VK_ONE_TIME_SUBMIT};
         MUST(wait_until(v, batch->done_at));
         MUST(vital(v, v->f.vkBeginCommandBuffer(batch->commands, &begin)));
@@ -194,4 +198,43 @@ static int next_command(Vulkan *v, uint32_t stage, VulkanBatch **to) {
                 stage == VK_STAGE_TRANSFER ? VK_ACCESS_TRANSFER_READ | VK_ACCESS_TRANSFER_WRITE
                                            : VK_ACCESS_SHADER_READ | VK_ACCESS_SHADER_WRITE);
     return 0;
+}
+/* add_command() for the graph or the batch that is being recorded, which is returned in `to`. */
+static int next_command(Vulkan *v, uint32_t stage, VulkanBatch **to) {
+    MUST(!v->capture && v->batch->count == BATCH_COMMANDS ? flush_batch(v) : 0);
+    return add_command(v, *to = v->capture ? v->capture : v->batch, stage);
+}
+
+/* -- receipts ------------------------------------------------------------------------------------------------------ */
+
+/* A wait may report success although the device is lost and has run nothing. The host would then take an earlier step's
+ * logits for this one's. So a batch that it waits for ends by writing its number behind the staging buffer. */
+static volatile uint32_t *receipt_of(const Vulkan *v) {
+    return (uint32_t *)(void *)(v->staging.mapped + STAGING_BYTES);
+}
+static int submit_with_receipt(Vulkan *v) {
+    if (!v->batch->count && v->receipt == v->submitted) {
+        return 0;
+    }
+    MUST(add_command(v, v->batch, VK_STAGE_TRANSFER));
+    v->receipt = v->submitted + 1;
+    v->f.vkCmdFillBuffer(v->batch->commands, v->staging.handle, STAGING_BYTES, 4, (uint32_t)v->receipt);
+    return flush_batch(v);
+}
+static int await_receipt(Vulkan *v, uint64_t value) {
+    MUST(wait_until(v, value));
+    return vital(v, value && (int32_t)(*receipt_of(v) - (uint32_t)value) < 0);
+}
+static int finish_all(Vulkan *v) {
+    MUST(v->lost ? VULKAN_LOST : submit_with_receipt(v));
+    MUST(await_receipt(v, v->receipt));
+    v->staged_bytes = 0;
+    return 0;
+}
+/* Wait until the GPU has stopped, and return whether it has. Earlier commands may run on after a call has failed. */
+static int may_destroy(Vulkan *v) {
+    if (finish_all(v)) {
+        sleep_until(v, v->submitted);
+    }
+    return !v->hung;
 }

@@ -24,8 +24,9 @@ _SUBGROUP = {"vk_shuffle": "Shuffle", "vk_shuffle_xor": "ShuffleXor", "vk_first"
 _REDUCTIONS = {"vk_max": "UMax", "vk_sum": "IAdd"}
 _SIGN = 1 << 31
 
-# Acquire and release, for buffers and shared memory, making writes available and visible.
-_FENCE = 0x8 | 0x40 | 0x100 | 0x2000 | 0x4000
+# Acquire and release, making writes available and visible: for shared memory, and for buffers too.
+_SHARED_FENCE = 0x8 | 0x2000 | 0x4000 | 0x100
+_FENCE = _SHARED_FENCE | 0x40
 
 
 def name_of(one: Instruction) -> str:
@@ -234,12 +235,11 @@ class Arithmetic:
         votes = out.op("GroupNonUniformBallot", out.type("Vector", out.u32, 4), out.constant(Scope.SUBGROUP), yes)
         return out.op("CompositeExtract", out.u32, votes, 0)
 
-    def _emit_vk_sync_block(self, one: Instruction) -> int:
-        scope = self._out.constant(Scope.WORKGROUP if one.detail == "vk_sync_block" else Scope.SUBGROUP)
-        self._out.do("ControlBarrier", scope, scope, self._out.constant(_FENCE))
-        return 0
-
-    _emit_vk_sync_warp = _emit_vk_sync_block
+    def barrier(self, scope: Scope, *, orders_global: bool) -> None:
+        """Emit a barrier that orders shared memory, and perhaps global memory."""
+        out = self._out
+        semantics = out.constant(_FENCE if orders_global else _SHARED_FENCE)
+        out.do("ControlBarrier", out.constant(scope), out.constant(scope), semantics)
 
     def _emit_vk_fence(self, _: Instruction) -> int:
         self._out.do("MemoryBarrier", self._out.constant(Scope.QUEUE), self._out.constant(_FENCE))

@@ -15,6 +15,8 @@ from meshmoe.native.vulkan.translator.instructions import Arithmetic, name_of
 from meshmoe.native.vulkan.translator.llvm import UNDEFINED, Function, Instruction, Module, Value, bits_of, literal_bits
 from meshmoe.native.vulkan.translator.memory import (
     ARGUMENT_BYTES,
+    BLOCKS_AT,
+    FIRST_BLOCK_AT,
     HEADER_BYTES,
     Address,
     Memories,
@@ -27,9 +29,10 @@ from meshmoe.native.vulkan.translator.spirv import Builder, Decoration, Scope, S
 _EXACT = {"fdiv": "vk_divide", "llvm.sqrt": "vk_sqrt"}
 """Operations that Vulkan only approximates, and the functions of ``platform_vulkan.h`` that replace them."""
 
-_BUILT_INS = {"vk_thread": 27, "vk_block": 26, "vk_blocks": 24}
+_BUILT_INS = {"vk_thread": 27, "vk_block": 26, "vk_warp": 40, "vk_lane": 41}
+_BARRIERS = {"vk_sync_block": Scope.WORKGROUP, "vk_sync_warp": Scope.SUBGROUP}
 _WORKGROUP_SIZE = 25
-_IGNORED = ("alloca", "llvm.lifetime", "llvm.assume", "llvm.experimental", "vk_arguments")
+_IGNORED = ("alloca", "llvm.lifetime", "llvm.assume", "llvm.experimental", "vk_arguments", "vk_share_global")
 _ATOMICS = {"add": "IAdd", "and": "And", "or": "Or", "xchg": "Exchange"}
 _ATOMICS |= {"max": "SMax", "min": "SMin", "umax": "UMax", "umin": "UMin"}
 _END = "end"
@@ -95,13 +98,25 @@ class _Shader:
             self._functions[name] = found, body.memories
         return self._functions[name]
 
-    def built_in(self, name: str, axis: int) -> int:
-        """Load a thread's or a block's index, or the number of blocks."""
-        out = self.out
+    def built_in(self, name: str, axis: int | None = None) -> int:
+        """Load the number of a warp or a lane, or one axis of a thread's or a block's index."""
+        out, type_ = self.out, self.out.u32 if axis is None else self._triple
         if name not in self._built_ins:
-            self._built_ins[name] = out.variable(Storage.INPUT, self._triple)
+            self._built_ins[name] = out.variable(Storage.INPUT, type_)
             out.decorate(self._built_ins[name], Decoration.BUILT_IN, _BUILT_INS[name])
-        return out.op("CompositeExtract", out.u32, out.op("Load", self._triple, self._built_ins[name]), axis)
+        found = out.op("Load", type_, self._built_ins[name])
+        return found if axis is None else out.op("CompositeExtract", out.u32, found, axis)
+
+
+def _blocks_from(function: Function, callee: str) -> set[str]:
+    """Return the blocks that call a function, and all that can run after them."""
+    found = set[str]()
+    pending = [name for name, block in function.blocks.items() if any(one.detail == callee for one in block)]
+    while pending:
+        if (name := pending.pop()) not in found:
+            found.add(name)
+            pending += function.blocks[name][-1].labels
+    return found
 
 
 class _Body:
@@ -113,7 +128,7 @@ class _Body:
         thread = shader.built_in("vk_thread", 0) if shader.guarded else 0
         self.memories = Memories(shader.out, function, shader.module.variables, thread)
         self._tables = self.memories.tables_address() if self.memories.tables else 0
-        self._ids = parameters
+        self._ids, self._sharing_global = parameters, _blocks_from(function, "vk_share_global")
         self._matrices = cooperative.Matrices(shader.out, self._read, self._shared_pointer)
         self._variables = dict[tuple[str, str], int]()
         self._block = self._nesting.entry
@@ -301,10 +316,11 @@ class _Body:
             return self._emit_access(one, name)
         if name.startswith(cooperative.PREFIX):
             return self._matrices.translate(one)
-        if name in _BUILT_INS:
-            return self._shader.built_in(name, int(one.operands[0].name))
-        if name == "vk_threads":
-            return self._shader.threads
+        if name in (*_BUILT_INS, "vk_blocks", "vk_threads"):
+            return self._emit_index(name, *(int(axis.name) for axis in one.operands))
+        if name in _BARRIERS:
+            self._arithmetic.barrier(_BARRIERS[name], orders_global=self._block in self._sharing_global)
+            return 0
         if name == "icmp" and self._are_offsets_alike(one.operands):
             signed = one.detail if one.detail in ("eq", "ne") else f"s{one.detail[1:]}"
             as_words = Instruction("", "icmp", "i1", [Value("i32", "")], signed)
@@ -316,6 +332,17 @@ class _Body:
                 "Bitcast", out.f32, out.op("FunctionCall", out.u32, self._shader.emit(_EXACT[name])[0], *words)
             )
         return self._arithmetic.translate(one, operands)
+
+    def _emit_index(self, name: str, axis: int | None = None) -> int:
+        """The host may run a grid in slices, so it passes the grid's size and the slice's first block."""
+        if axis is None:
+            return self._shader.threads if name == "vk_threads" else self._shader.built_in(name)
+        if name == "vk_blocks":
+            return self.memories.header_word(BLOCKS_AT + 4 * axis)
+        found = self._shader.built_in(name, axis)
+        if name == "vk_block":
+            return self._out.op("IAdd", self._out.u32, found, self.memories.header_word(FIRST_BLOCK_AT + 4 * axis))
+        return found
 
     def _are_offsets_alike(self, values: Sequence[Value]) -> bool:
         a, b = (value.name for value in values)

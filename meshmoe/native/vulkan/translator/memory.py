@@ -13,8 +13,11 @@ from meshmoe.native.vulkan.translator.llvm import UNDEFINED, Function, Instructi
 from meshmoe.native.vulkan.translator.pointers import ARGUMENTS, GLOBAL, NULL, SHARED, trace_pointers
 from meshmoe.native.vulkan.translator.spirv import Builder, Decoration, Scope, Storage
 
-ARGUMENT_BYTES, HEADER_BYTES = 2048, 16
-"""The size of the uniform buffer, and of the part before a kernel's arguments: see ``gpu_host/vulkan.h``."""
+ARGUMENT_BYTES, HEADER_BYTES = 2048, 48
+"""The size of the uniform buffer, and of the part before a kernel's arguments."""
+
+ZERO_AT, FIRST_BLOCK_AT, BLOCKS_AT = 8, 12, 24
+"""Offsets in that part, which is the ``VulkanHeader`` of ``gpu_host/vulkan_queue.h``."""
 
 _SIZES = (1, 2, 4, 8, 16)
 """Shared memory is one array of each element size. Specialization constants 1 to 5 are their lengths."""
@@ -76,6 +79,10 @@ class Memories:
         out = self._out
         words = self.load(Address(ARGUMENTS, out.constant(0), 0), 8, 8)
         return out.op("Bitcast", out.u64, out.op("CompositeConstruct", self._element(8), *words))
+
+    def header_word(self, offset: int) -> int:
+        """Load a word of the part before the arguments."""
+        return self.load(Address(ARGUMENTS, self._out.constant(0), offset), 4, 4)[0]
 
     def _place(self, name: str, memory: str, start: int) -> None:
         self._homes[name], self.starts[name] = memory, start
@@ -185,8 +192,7 @@ class Memories:
 
         Lavapipe reads from an address that all threads share even in a branch that none of them takes.
         """
-        (zero,) = self.load(Address(ARGUMENTS, self._out.constant(0), 8), 4, 4)
-        return self._out.op("BitwiseAnd", self._out.u32, zero, self._thread)
+        return self._out.op("BitwiseAnd", self._out.u32, self.header_word(ZERO_AT), self._thread)
 
     def _part_of_word(self, address: Address) -> tuple[int, int]:
         """Return a pointer to the word that contains an address, and the number of the address's first bit."""
