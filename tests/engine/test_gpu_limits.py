@@ -35,20 +35,23 @@ def smallest():
     return gpu
 
 
-@pytest.mark.parametrize("scheme", ["F32", "BF16", "FP8", "Q8_0", "Q6_K", "INT8", "AFFINE6", "AFFINE8"])
+@pytest.mark.parametrize("scheme", ["F32", "BF16", "FP8", "Q8_0", "INT8", "AFFINE8"])
 def test_the_largest_weight_formats_in_32_kib(scheme, smallest):
     check_products(scheme, 4, smallest, (1, 3, 20, 40))
 
 
 GEMMA = {"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_attention"]}
+HEADS = {"head_dim": 128, "global_head_dim": 512, "num_attention_heads": 2, "num_key_value_heads": 1}
+LATENT = {"kv_lora_rank": 512, "qk_rope_head_dim": 64, "num_hidden_layers": 2}
 MAMBA = {"num_hidden_layers": 1, "layer_types": ["mamba"], "mamba_expand": 48, "mamba_d_head": 384}
 
 
 @pytest.mark.parametrize(
     ("family", "sizes", "dtype"),
     [
-        pytest.param("qwen3_moe", {"hidden_size": 1444, "head_dim": 128}, torch.float32, id="router, fused attention"),
-        pytest.param("gemma4_text", GEMMA | {"hidden_size": 2816}, torch.bfloat16, id="two rows in a join"),
+        pytest.param("qwen3_moe", {"hidden_size": 1444, "head_dim": 16}, torch.float32, id="float32 router"),
+        pytest.param("gemma4_text", GEMMA | HEADS | {"hidden_size": 2816}, torch.bfloat16, id="large heads"),
+        pytest.param("glm4_moe_lite", LATENT, torch.bfloat16, id="published latents"),
         pytest.param("gemma4_text", GEMMA | {"hidden_size": 8192}, torch.bfloat16, id="spilled rows"),
         pytest.param("granitemoehybrid", MAMBA | {"mamba_d_state": 128}, torch.bfloat16, id="spilled recurrence"),
     ],
@@ -70,8 +73,7 @@ def test_float32_matrices_on_turing(turing, tmp_path):
 
 @pytest.mark.parametrize("how", [{"dtype": torch.bfloat16, "kv_cache_type": "q8_0"}, {"dtype": torch.float32}])
 def test_published_latents_on_turing(how, turing, tmp_path, monkeypatch):
-    sizes = {"kv_lora_rank": 512, "qk_rope_head_dim": 64, "num_hidden_layers": 2}
-    monkeypatch.setitem(tiny._FAMILIES, "glm4_moe_lite", tiny._FAMILIES["glm4_moe_lite"] | sizes)
+    monkeypatch.setitem(tiny._FAMILIES, "glm4_moe_lite", tiny._FAMILIES["glm4_moe_lite"] | LATENT)
     model, pool = loaded("glm4_moe_lite", tmp_path, **how)
     assert not different(model.native, pool, turing, ([1], [17], [1], [120], [120], [1]))
 

@@ -19,14 +19,13 @@ GPU_SHAPES = SHAPES | {
 }
 CASES = [
     ("groups", "bounds", Kind.BF16, 227),
-    ("odd sizes", "outliers", Kind.Q8_0, 48),
+    ("odd sizes", "outliers", Kind.Q8_0, 32),
     ("two tiles of columns", "outliers", Kind.BF16, 64),
     ("large group", "normal", Kind.BF16, 99),
     ("window and sinks", "normal", Kind.BF16, 99),
     ("chunked and capped", "normal", Kind.Q8_0, 99),
     ("factors", "normal", Kind.BF16, 99),
     ("latent", "outliers", Kind.BF16, 48),
-    ("published latent", "normal", Kind.BF16, 32),
     ("latent without RoPE", "bounds", Kind.Q8_0, 99),
 ]
 """The shape, the kind of inputs, the KV cache's type, and the KiB of shared memory."""

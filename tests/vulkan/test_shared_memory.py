@@ -2,12 +2,29 @@
 
 import pytest
 
+from meshmoe.native.gpu import source_of
+from meshmoe.native.library import Kind
 from meshmoe.native.vulkan import compiler
-from tests.native.launch_sizes import static_bytes
+from meshmoe.native.vulkan.matrices import GPU_SHAPES, with_matrices
+from tests.native.launch_sizes import RecordingGpu, Sketch, static_bytes
+
+pytestmark = pytest.mark.vulkan
 
 
-@pytest.mark.vulkan
 def test_no_kernel_has_more_static_shared_memory_than_is_counted():
-    for source in compiler.packaged_sources(shapes=()):
+    general = [source for source in compiler.packaged_sources(shapes=()) if "_KERNELS" in source]
+    for source in (*general, source_of(Kind.Q4_K), source_of(Kind.F32)):
         for name, kernel in compiler.compiled(source, "PORTABLE").items():
             assert kernel.shared_bytes <= static_bytes(name) <= compiler.SHARED_BYTES, name
+
+
+def test_the_scratch_space_of_cooperative_matrices_fits_beside_the_largest_stages():
+    gpu, kinds = RecordingGpu(compiler.SHARED_BYTES, multiprocessors=4), (Kind.Q8_0, Kind.INT8, Kind.AFFINE8)
+    for kind in kinds:
+        Sketch(2048, kind).attention(32, 4, 128).run(gpu, [(200, 0)])
+    attention = next(source for source in compiler.packaged_sources(shapes=()) if "PREFILL_KERNELS" in source)
+    versions = [with_matrices(source, shape) for source in (attention, *map(source_of, kinds)) for shape in GPU_SHAPES]
+    kernels = [one for source in filter(None, versions) for one in compiler.compiled(source, "PORTABLE").items()]
+    assert len(kernels) > 2
+    for name, kernel in kernels:
+        assert kernel.shared_bytes + gpu.most_bytes[name] <= compiler.SHARED_BYTES, name
