@@ -21,8 +21,8 @@ from meshmoe.native.library import (
 )
 
 STATIC_BYTES = {
-    **dict.fromkeys(("norm_row_", "join_row_", "norm_and_score_", "end_recurrence_"), 16),
-    **dict.fromkeys(("place_index_", "place_group_key_"), 16),
+    **dict.fromkeys(("norm_row_", "join_row_", "norm_and_score_", "end_recurrence_"), 32),
+    **dict.fromkeys(("place_index_", "place_group_key_"), 32),
     **dict.fromkeys(("route_", "tile_pairs_"), 4112),
     **dict.fromkeys(("pick_keys_", "pick_blocks_"), 9248),
     "merge_chunks_": 32,
