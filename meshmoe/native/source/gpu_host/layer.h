@@ -145,7 +145,8 @@ static GpuTiling tiling_of(Gpu *c, int at, int rows, int pairs, int experts) {
     const Layer *l = c->model->layers + at;
     const Expert *e = c->forms + at;
     const int top_k = c->model->top_k;
-    const int each = least_of_two(rows, divide_up(2 * pairs, experts)); /* few experts get more rows than this */
+    /* Few experts get more rows than this. */
+    const int each = must_take_large_tiles(c, rows) ? rows : least_of_two(rows, divide_up(2 * pairs, experts));
     const int64_t panels = (int64_t)experts * panels_of(e->down.outputs);
     const int up = tile_rows(c, &e->up, each, panels);
     const int down = tile_rows(c, &e->down, each, panels);

@@ -12,6 +12,9 @@ static int64_t smem_share(const Gpu *c, int64_t blocks, int most) {
     return (c->driver.shared_bytes + 1024) / (each < most ? each : most) - 1024;
 }
 static int has_little_smem(const Gpu *c) { return c->driver.shared_bytes <= COMPACT_SHARED_BYTES; }
+static int must_take_large_tiles(const Gpu *c, int rows) {
+    return c->driver.large_tiles_rows && rows >= c->driver.large_tiles_rows;
+}
 
 /* Return the rows per tile, which also selects the kernel, for matrices like `m` with `rows` rows each and `panels`
  * panels in total. */
@@ -20,9 +23,9 @@ static int tile_rows(const Gpu *c, const Matrix *m, int rows, int64_t panels) {
     if (is_float(m->kind)) {
         return rows == 1 ? 1 : rows > FEW_ROWS && m->kind != FP8 && m->inputs % 4 == 0 ? 32 : 16;
     }
-    if (rows > 16 && has_prefill_kernel(m->kind) &&
-        prefill_smem(m->kind, has_little_smem(c)) <= c->driver.shared_bytes &&
-        2 * panels * divide_up(rows, PREFILL_ROWS) >= PREFILL_PANELS * multiprocessors) {
+    const int fills_gpu = 2 * panels * divide_up(rows, PREFILL_ROWS) >= PREFILL_PANELS * multiprocessors;
+    if (rows > 16 && has_prefill_kernel(m->kind) && (fills_gpu || must_take_large_tiles(c, rows)) &&
+        prefill_smem(m->kind, has_little_smem(c)) <= c->driver.shared_bytes) {
         return PREFILL_ROWS;
     }
     /* Smaller tiles finish sooner, as long as multiprocessors are idle. */
