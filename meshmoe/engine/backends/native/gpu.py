@@ -129,18 +129,14 @@ def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_
     trunk_bytes, room_bytes = sum(sizes.trunk) + sizes.head, 0
     for count in range(1, min(len(devices), len(sizes.trunk)) + 1):
         chosen = sorted(largest[:count])
+        some = [devices[at] for at in chosen]
         left_bytes = sum(rooms[at] for at in chosen) - trunk_bytes
         share_bytes = int(min(KV_SHARE * left_bytes, KV_SHARE * memory().total_bytes))
-        if any(
-            devices[at].integrated for at in chosen
-        ):  # there, experts that the KV cache displaces have no RAM either
-            both_bytes = memory().available_bytes + _added_bytes([devices[at] for at in chosen]) - trunk_bytes
-            spare_bytes = max((both_bytes - sum(sizes.experts)) // 2, int(UNIFIED_KV_SHARE * both_bytes))
-            share_bytes = min(share_bytes, spare_bytes)
+        if any(device.integrated for device in some):
+            share_bytes = min(share_bytes, _unified_kv_bytes(some, trunk_bytes, sum(sizes.experts)))
         room_bytes = min(kv_most_bytes, max(KV_BYTES_MIN, share_bytes)) if kv_bytes is None else kv_bytes
         if left_bytes >= room_bytes + sum(sizes.experts):
             break
-    some = [devices[at] for at in chosen]
     if sizes.head > (allocation_bytes := allocation_bytes_max(some[-1])):  # no other matrix comes close
         raise GpuError(
             f"the driver of {some[-1].name} limits one allocation to {format_size(allocation_bytes)}, too little for "
@@ -179,6 +175,12 @@ def added_capacity_bytes(shares: GpuShares, spare_bytes: int) -> int:
 def own_bytes(device: Device) -> int:
     """Return the part of a GPU's memory that is not the machine's RAM."""
     return getattr(device, "own_memory_bytes", 0 if device.integrated else device.memory_bytes)
+
+
+def _unified_kv_bytes(devices: Sequence[Device], trunk_bytes: int, expert_bytes: int) -> int:
+    """Return the limit of the default KV cache in unified memory, where the experts that it displaces have no RAM."""
+    left_bytes = memory().available_bytes + _added_bytes(devices) - trunk_bytes
+    return max((left_bytes - expert_bytes) // 2, int(UNIFIED_KV_SHARE * left_bytes))
 
 
 def _added_bytes(devices: Sequence[Device]) -> int:
