@@ -20,7 +20,8 @@ MEMBERS = {
     ("_Properties", "PhysicalDeviceProperties2"): """
         api=properties.apiVersion vendor=properties.vendorID kind=properties.deviceType name=properties.deviceName
         shared_bytes=properties.limits.maxComputeSharedMemorySize blocks=properties.limits.maxComputeWorkGroupCount
-        threads=properties.limits.maxComputeWorkGroupInvocations""",
+        threads=properties.limits.maxComputeWorkGroupInvocations
+        allocations=properties.limits.maxMemoryAllocationCount product=properties.deviceID""",
     ("_Properties11", "PhysicalDeviceVulkan11Properties"): """
         uuid=deviceUUID operations=subgroupSupportedOperations allocation_bytes=maxMemoryAllocationSize""",
     ("_Properties12", "PhysicalDeviceVulkan12Properties"): """
@@ -49,6 +50,7 @@ def claims(header):
         yield f"sizeof(Vk{theirs}) <= {ctypes.sizeof(struct)}"
         for names in (member.split("=") for member in members.split()):
             yield f"offsetof(Vk{theirs}, {names[-1]}) == {getattr(struct, names[0]).offset}"
+    yield f"offsetof(VkPhysicalDeviceVulkan13Properties, maxBufferSize) == {api._Words.words.offset + 4 * 48}"
     numbers = dict(re.findall(r"VK_STRUCTURE_TYPE_PHYSICAL_DEVICE_(\w+) = (\d+)", header))
     structs = {int(numbers[type_]): f"VkPhysicalDevice{name}" for type_, name in FEATURE_STRUCTS.items()}
     for name, feature in api._FEATURES.items():

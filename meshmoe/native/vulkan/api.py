@@ -58,7 +58,9 @@ _Properties = _struct(
     product=c_uint32,
     kind=c_uint32,
     name=c_char * 256,
-    _1=c_uint32 * 59,
+    _0=c_uint32 * 14,
+    allocations=c_uint32,
+    _1=c_uint32 * 44,
     shared_bytes=c_uint32,
     blocks=c_uint32 * 3,
     threads=c_uint32,
@@ -205,7 +207,7 @@ class Adapter:
         floats: What it promises about floats of 16, 32 and 64 bits.
         features: The names of the required and optional features that it has.
         uuid: Equal for one GPU under two drivers.
-        allocation_bytes_max: The size limit of one allocation.
+        allocation_bytes_max: The size limit of one allocation, and of its buffer.
         compute_units: The number of its multiprocessors; 0 if the driver does not say.
     """
 
@@ -228,7 +230,8 @@ class Adapter:
         self.kind = kinds.get(self.properties.kind, "discrete")
         self.driver = b" ".join((self.floats.driver_name, self.floats.driver_info)).decode(errors="replace")
         self.uuid, self._operations = bytes(general.uuid), general.operations
-        self.allocation_bytes_max: int = general.allocation_bytes
+        buffer_bytes = self._subgroups.words[48] | self._subgroups.words[49] << 32  # Vulkan 1.3's maxBufferSize
+        self.allocation_bytes_max: int = min(general.allocation_bytes, buffer_bytes)
         self.compute_units: int = amd.words[0] * amd.words[1] * amd.words[2] or nvidia.words[0]
 
     def _find_features(self) -> set[str]:

@@ -13,7 +13,8 @@ from weakref import finalize
 import psutil
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.resources import memory
+from meshmoe.core.resources import unified_free_bytes
+from meshmoe.core.system import system
 from meshmoe.native.gpu import NO_GPU, DriverTable, GpuError, NoCompilerError
 from meshmoe.native.library import library
 from meshmoe.native.vulkan import api, matrices
@@ -57,7 +58,10 @@ class _SetupTable(Structure):
 
     _fields_ = (
         *((name, c_void_p) for name in ("device", "find_function")),
-        *((name, c_uint64) for name in ("allocation_bytes_max", "poll_ns", "timeout_ns", "work_max")),
+        *(
+            (name, c_uint64)
+            for name in ("allocation_bytes_max", "allocations_max", "poll_ns", "timeout_ns", "work_max")
+        ),
         ("multiprocessors", c_uint32),
         *((name, c_uint32) for name in ("queue_family", "subgroup_size", "shared_bytes_max", "shared_step_bytes")),
         ("blocks_max", c_uint32 * 3),
@@ -70,6 +74,7 @@ def create_setup(adapter: Adapter, shared_bytes: int) -> _SetupTable:
     is_software = adapter.kind == "software"
     device, queue_family = adapter.create_device()
     setup = _SetupTable(device, cast(api.loader().vkGetDeviceProcAddr, c_void_p), adapter.allocation_bytes_max)
+    setup.allocations_max = adapter.properties.allocations
     setup.queue_family, setup.subgroup_size = queue_family, adapter.subgroup_size
     setup.blocks_max, setup.multiprocessors = adapter.properties.blocks, adapter.compute_units or _UNKNOWN_UNITS
     setup.work_max = _UNIT_WORK_MAX * (adapter.compute_units or _SMALLEST_UNITS)
@@ -98,6 +103,12 @@ def _memory_types(adapter: Adapter) -> list[list[int]]:
     return [for_kernels, ranked(_MAPPED, HOST_CACHED, DEVICE_LOCAL), ranked(_MAPPED, DEVICE_LOCAL, HOST_CACHED)]
 
 
+def _carve_out_bytes(adapter: Adapter, memory_bytes: int) -> int:
+    """Return how much of an integrated GPU's memory the firmware has set aside for it. Its heaps do not show this."""
+    reported_bytes = system.gpu_carve_out_bytes(adapter.properties.vendor, adapter.properties.product)
+    return min(memory_bytes, reported_bytes) or max(0, memory_bytes - int(psutil.virtual_memory().total))
+
+
 def rules_of(adapter: Adapter) -> Iterable[package.Rule]:
     """Yield the promises about arithmetic and branches that a driver can make. The probe checks the rest."""
     floats, features = adapter.floats, adapter.features
@@ -119,6 +130,7 @@ class VulkanGpu:
         name: The product name and the API.
         memory_bytes: Total GPU memory; for an integrated GPU, the part of the RAM that it may use.
         integrated: Whether the GPU shares the machine's RAM (unified memory).
+        own_memory_bytes: The part of `memory_bytes` that is certainly not the system's RAM.
         allocation_bytes_max: The size limit of one allocation, which is 2 or 4 GiB on many drivers.
         variant: The kernels that it runs.
         matrix_shapes: The cooperative matrices that it uses, unless the self-test has turned them off in ``driver``.
@@ -131,6 +143,7 @@ class VulkanGpu:
         self.adapter, self.name = adapter, f"{adapter.name} (Vulkan)"
         self.integrated, self.allocation_bytes_max = adapter.kind != "discrete", adapter.allocation_bytes_max
         self.memory_bytes = sum(heap.size_bytes for heap in self._heaps())
+        self.own_memory_bytes = _carve_out_bytes(adapter, self.memory_bytes) if self.integrated else self.memory_bytes
         is_software = adapter.kind == "software"
         self.variant: Variant = "EMULATED_WARPS" if is_software else "PORTABLE"
         self.matrix_shapes = adapter.matrix_shapes() if matrices.are_wanted(is_software=is_software) else []
@@ -196,13 +209,8 @@ class VulkanGpu:
             free_bytes = sum((heap.budget_bytes or 0) - (heap.used_bytes or 0) for heap in heaps)
         if self.integrated:
             # What the firmware has set aside for the GPU is not part of the RAM that the system reports.
-            free_bytes = min(free_bytes, memory().available_bytes + max(0, self.own_memory_bytes - own_bytes))
+            free_bytes = min(free_bytes, unified_free_bytes() + max(0, self.own_memory_bytes - own_bytes))
         return max(0, free_bytes)
-
-    @property
-    def own_memory_bytes(self) -> int:
-        """The part of `memory_bytes` that is certainly not the system's RAM."""
-        return max(0, self.memory_bytes - psutil.virtual_memory().total) if self.integrated else self.memory_bytes
 
     def allocate(self, size_bytes: int) -> int:
         """See `Device`."""

@@ -40,6 +40,8 @@ static int create_buffer(Vulkan *v, VulkanBuffer *buffer, uint64_t bytes, int us
 }
 /* Append a new buffer to a list. */
 static int add_buffer(Vulkan *v, VulkanBuffers *all, uint64_t bytes, int use) {
+    enum { UNLISTED = 2 }; /* the buffers for staging and for uniforms */
+    MUST((uint64_t)(v->on_gpu.count + v->pinned.count + UNLISTED) < v->setup.allocations_max ? 0 : VULKAN_NO_MEMORY);
     VulkanBuffer *longer = realloc(all->of, sizeof *longer * (size_t)(all->count + 1));
     MUST(longer ? 0 : VULKAN_NO_MEMORY);
     all->of = longer;

@@ -24,6 +24,7 @@ typedef struct {
     VkHandle device;
     void *(*find_function)(VkHandle, const char *);
     uint64_t allocation_bytes_max;
+    uint64_t allocations_max;
     uint64_t poll_ns;    /* how long a wait polls before it sleeps */
     uint64_t timeout_ns; /* a GPU that finishes no batch for so long counts as lost */
     uint64_t work_max;   /* of one batch, in multiply-adds */
