@@ -44,22 +44,26 @@ GEMMA = {"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_atte
 HEADS = {"head_dim": 128, "global_head_dim": 512, "num_attention_heads": 2, "num_key_value_heads": 1}
 LATENT = {"kv_lora_rank": 512, "qk_rope_head_dim": 64, "num_hidden_layers": 2}
 MAMBA = {"num_hidden_layers": 1, "layer_types": ["mamba"], "mamba_expand": 48, "mamba_d_head": 384}
+WIDE_LAYERS = {
+    "float32 router": ("qwen3_moe", {"hidden_size": 1444, "head_dim": 16}, torch.float32),
+    "large heads": ("gemma4_text", GEMMA | HEADS | {"hidden_size": 2816}, torch.bfloat16),
+    "published latents": ("glm4_moe_lite", LATENT, torch.bfloat16),
+    "spilled rows": ("gemma4_text", GEMMA | {"hidden_size": 8192}, torch.bfloat16),
+    "spilled recurrence": ("granitemoehybrid", MAMBA | {"mamba_d_state": 128}, torch.bfloat16),
+}
+"""Tiny models whose layers take compact forms in 32 KiB."""
 
 
-@pytest.mark.parametrize(
-    ("family", "sizes", "dtype"),
-    [
-        pytest.param("qwen3_moe", {"hidden_size": 1444, "head_dim": 16}, torch.float32, id="float32 router"),
-        pytest.param("gemma4_text", GEMMA | HEADS | {"hidden_size": 2816}, torch.bfloat16, id="large heads"),
-        pytest.param("glm4_moe_lite", LATENT, torch.bfloat16, id="published latents"),
-        pytest.param("gemma4_text", GEMMA | {"hidden_size": 8192}, torch.bfloat16, id="spilled rows"),
-        pytest.param("granitemoehybrid", MAMBA | {"mamba_d_state": 128}, torch.bfloat16, id="spilled recurrence"),
-    ],
-)
-def test_wide_layers_in_32_kib(family, sizes, dtype, smallest, tmp_path):
-    checkpoint = make(tmp_path, family, sizes)
+def wide_model(name, directory):
+    family, sizes, dtype = WIDE_LAYERS[name]
+    checkpoint = make(directory, family, sizes)
     model = load_model(checkpoint, dtype, "lean")
-    assert not different(model.native, resident_pool(model, checkpoint), smallest, ([1], [2, 1], [9], [1, 1]))
+    return model.native, resident_pool(model, checkpoint)
+
+
+@pytest.mark.parametrize("name", WIDE_LAYERS)
+def test_wide_layers_in_32_kib(name, smallest, tmp_path):
+    assert not different(*wide_model(name, tmp_path), smallest, ([1], [2, 1], [9], [1, 1]))
 
 
 def test_fused_experts_and_mixed_formats_in_32_kib(smallest, tmp_path):

@@ -1,4 +1,4 @@
-"""The static shared memory of the packaged kernels is what ``tests/native/test_launch_sizes.py`` counts."""
+"""The packaged kernels fit in 32 KiB of shared memory, and their compact forms have no races."""
 
 import pytest
 
@@ -6,7 +6,11 @@ from meshmoe.native.gpu import source_of
 from meshmoe.native.library import Kind
 from meshmoe.native.vulkan import compiler
 from meshmoe.native.vulkan.matrices import GPU_SHAPES, with_matrices
+from tests.engine.test_gpu_kernels import different
+from tests.engine.test_gpu_limits import wide_model
 from tests.native.launch_sizes import RecordingGpu, Sketch, static_bytes
+from tests.vulkan.interpreter import build
+from tests.vulkan.test_interpreted import interpreted
 
 pytestmark = pytest.mark.vulkan
 
@@ -28,3 +32,10 @@ def test_the_scratch_space_of_cooperative_matrices_fits_beside_the_largest_stage
     assert len(kernels) > 2
     for name, kernel in kernels:
         assert kernel.shared_bytes + gpu.most_bytes[name] <= compiler.SHARED_BYTES, name
+
+
+def test_compact_forms_have_no_races(tmp_path):
+    interpreter = build(tmp_path)
+    for name in ("float32 router", "published latents", "spilled recurrence"):
+        with interpreted(interpreter) as gpu:
+            assert different(*wide_model(name, tmp_path / name), gpu, [[1], [2, 1, 2]]) == [], name
