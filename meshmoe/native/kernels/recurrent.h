@@ -145,12 +145,9 @@ struct __align__(16) RecurStep {
     float values[RECUR_COLUMNS]; /* for a logged step, the changes */
     float beta;
 };
-enum {
-    FITTING_STEPS = (SHARED_BYTES < 40 << 10 ? SHARED_BYTES : 40 << 10) / (2 * sizeof(RecurStep)),
-    RECUR_STEPS = FITTING_STEPS >= 16 ? 16
-    : FITTING_STEPS >= 8              ? 8
-                                      : 4 /* rows copied at once */
-};
+/* The rows that are copied at once. Two such stages take at most 40 KiB. */
+enum { FITTING_STEPS = (SHARED_BYTES < 40 << 10 ? SHARED_BYTES : 40 << 10) / (2 * sizeof(RecurStep)) };
+enum { RECUR_STEPS = FITTING_STEPS >= 16 ? 16 : FITTING_STEPS >= 8 ? 8 : 4 };
 
 struct StatePart {
     float s[4 * OWN_FOURS][2];
