@@ -196,7 +196,6 @@ INLINE_FN void add_block(const uint8_t *run, int b, const float *scales, const u
     constexpr int halves = scales_per_block(KIND);
     constexpr int whole = 0x4b400000; /* the float 12582912, to whose bits integers can be added exactly */
     const int g = warp_lane() / 4;
-    const int t = warp_lane() % 4;
     const uint8_t *block = run + Run<KIND, RUN_BLOCKS>::block_at(b);
     Bytes codes[4];
     load_fragment<KIND>(block, codes);
@@ -216,12 +215,13 @@ INLINE_FN void add_block(const uint8_t *run, int b, const float *scales, const u
             both[0] = two.x;
             both[2] = two.y;
         }
-        const uint2 x =
-            ((const uint2 *)(const void *)(inputs + (ROWS == 4 ? g / 2 : 8 * eight + g) * RUN_ROW_BYTES))[t];
-        const bool counts = halves == 1 || t / 2 == h;
-        const uint32_t in[2] = {counts ? x.x : 0, counts ? x.y : 0};
         int32_t dots[4];
-        mma_s8_from<true>(whole, dots, codes, in);
+        mma_s8_reading<true>(whole, dots, codes, [&](int lane) {
+            const int row = ROWS == 4 ? lane / 8 : 8 * eight + lane / 4;
+            const uint2 x = ((const uint2 *)(const void *)(inputs + row * RUN_ROW_BYTES))[lane % 4];
+            const bool counts = halves == 1 || lane % 4 / 2 == h;
+            return uint2{counts ? x.x : 0, counts ? x.y : 0};
+        });
         UNROLL
         for (int c = 0; c < (ROWS == 4 ? 1 : 2); c++) {
             const int r = 2 * eight + c;

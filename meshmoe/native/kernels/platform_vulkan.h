@@ -24,11 +24,11 @@
 
 PURE uint32_t vk_thread(int axis), vk_block(int axis), vk_blocks(int axis), vk_threads(void), vk_warp(void),
     vk_lane(void);
-PURE int vk_dot(uint32_t a, uint32_t b), vk_mixed_dot(uint32_t with_signs, uint32_t without_signs);
+PURE int vk_dot(uint32_t a, uint32_t b);
 PURE float vk_half(uint32_t pair, int which), vk_rough_divide(float a, float b), vk_rough_sqrt(float a);
 PURE uint32_t vk_pack_halves(float low, float high);
 PURE uint32_t vk_shuffle(uint32_t x, uint32_t lane), vk_shuffle_xor(uint32_t x, uint32_t mask), vk_first(uint32_t x);
-PURE uint32_t vk_ballot(bool yes), vk_max(uint32_t x), vk_sum(uint32_t x);
+PURE uint32_t vk_of_quad(uint32_t x, uint32_t k), vk_ballot(bool yes), vk_max(uint32_t x), vk_sum(uint32_t x);
 BUILT_IN void vk_sync_block(void), vk_sync_warp(void), vk_fence(void), vk_share_global(void), vk_arguments(int bytes);
 
 /* -- CUDA's types and built-in functions --------------------------------------------------------------------------- */
@@ -97,6 +97,7 @@ template <int WORDS> struct Offer {
     uint32_t own[WORDS];
     __device__ __forceinline__ void publish() {}
     __device__ __forceinline__ uint32_t of_lane(int word, uint32_t lane) const { return vk_shuffle(own[word], lane); }
+    __device__ __forceinline__ uint32_t of_quad(int word, uint32_t k) const { return vk_of_quad(own[word], k); }
     __device__ __forceinline__ uint32_t across(int word, uint32_t mask) const {
         return __builtin_constant_p(mask) && !mask ? own[word] : vk_shuffle_xor(own[word], mask);
     }
@@ -130,6 +131,9 @@ template <int WORDS> struct Offer {
     }
     __device__ __forceinline__ uint32_t of_lane(int word, uint32_t lane) const {
         return offered[turn][word][threadIdx.x / 32 * 32 + lane];
+    }
+    __device__ __forceinline__ uint32_t of_quad(int word, uint32_t k) const {
+        return offered[turn][word][threadIdx.x / 4 * 4 + k];
     }
     __device__ __forceinline__ uint32_t across(int word, uint32_t mask) const {
         return offered[turn][word][threadIdx.x ^ mask];
@@ -196,7 +200,15 @@ template <class T> PRIMITIVE T __shfl_sync(unsigned, T x, int lane) {
 /* -- the primitives of platform.h, which describes them ------------------------------------------------------------ */
 
 PRIMITIVE float half_to_float(uint16_t h) { return vk_half(h, 0); }
-PRIMITIVE uint32_t pack_halves(float low, float high) { return vk_pack_halves(low, high); }
+PRIMITIVE uint32_t pack_halves(float low, float high) {
+    /* RADV merges a product and its conversion into one instruction, and Vulkan does not promise that it then rounds
+     * twice. Copying the lowest bit to the next keeps them apart, and cannot change the float16 number. */
+    auto apart = [](float x) {
+        const uint32_t bits = __builtin_bit_cast(uint32_t, x);
+        return __builtin_bit_cast(float, bits | (bits & 1) << 1);
+    };
+    return vk_pack_halves(apart(low), apart(high));
+}
 PRIMITIVE uint32_t spread_signs(uint32_t a) { return (a >> 7 & 0x01010101u) * 255u; }
 PRIMITIVE uint32_t choose_bytes(uint32_t low, uint32_t high, uint32_t at) {
     return __byte_perm(low, high, __byte_perm(at | at >> 4, 0, 0x4420));
@@ -217,38 +229,49 @@ PRIMITIVE void launch_dependents(void) {}
 PRIMITIVE void grid_dependency_wait(void) {}
 PRIMITIVE void share_global_memory(void) { vk_share_global(); }
 
-/* Call add(i, word of A, word of B) for all pairs of words that belong to a thread's output i. The four threads of a
- * quad together hold two rows of A and one column of B. */
-template <class Add> PRIMITIVE void for_each_pair(const uint32_t *a, uint32_t b0, uint32_t b1, Add add) {
-    Offer<6> offer = {{a[0], a[1], a[2], a[3], b0, b1}};
+/* Like mma_s8_from(), where inputs_of(lane) returns the two words of B that a lane would supply. Reading those from
+ * shared memory is much cheaper than shuffling them. The four threads of a quad together hold two rows of A. */
+template <bool PLAIN, class Read>
+PRIMITIVE void mma_s8_reading(int32_t from, int32_t *c, const uint32_t *a, Read inputs_of) {
+    /* RDNA 2 cannot multiply unsigned by signed bytes. Clang sees that most formats' codes are below 128. Other codes
+     * are lowered by 128, and the products of that are taken off again. */
+    const uint32_t high = PLAIN ? (a[0] | a[1] | a[2] | a[3]) & 0x80808080u : 0;
+    uint32_t lowered = 0;
+    if (!__builtin_constant_p(high) || high) {
+        lowered = 0x80808080u;
+    }
+    Offer<4> offer = {{a[0] ^ lowered, a[1] ^ lowered, a[2] ^ lowered, a[3] ^ lowered}};
     offer.publish();
-    const uint32_t t = threadIdx.x % 4;
-    EACH_OF_QUAD
-    for (uint32_t k = 0; k < 4; k++) {
 #pragma unroll
-        for (int half = 0; half < 2; half++) {
-            const uint32_t rows[2] = {offer.across(2 * half, k), offer.across(2 * half + 1, k)};
-            const uint32_t columns[2] = {offer.of_lane(4 + half, 8 * t + (t ^ k)),
-                                         offer.of_lane(4 + half, 8 * t + 4 + (t ^ k))};
+    for (int column = 0; column < 2; column++) {
+        int32_t sums[2] = {from, from};
+        int32_t excess = 0;
+        EACH_OF_QUAD
+        for (int k = 0; k < 4; k++) {
+            const uint2 x = inputs_of((int)threadIdx.x % 4 * 8 + 4 * column + k);
 #pragma unroll
-            for (int i = 0; i < 4; i++) {
-                add(i, rows[i / 2], columns[i % 2]);
+            for (int row = 0; row < 2; row++) {
+                sums[row] = __dp4a(offer.of_quad(2 + row, k), x.y, __dp4a(offer.of_quad(row, k), x.x, sums[row]));
             }
+            excess = lowered ? __dp4a(lowered, x.y, __dp4a(lowered, x.x, excess)) : 0;
         }
+        c[column] = sums[0] - excess;
+        c[2 + column] = sums[1] - excess;
     }
 }
-template <bool PLAIN> PRIMITIVE void mma_s8(int32_t *c, const uint32_t *a, const uint32_t *b) {
-    for_each_pair(a, b[0], b[1],
-                  [&](int i, uint32_t w, uint32_t x) { c[i] += PLAIN ? vk_mixed_dot(x, w) : vk_dot(w, x); });
-}
 PRIMITIVE void mma_f16(float *c, const uint32_t *a, uint32_t b0, uint32_t b1) {
-    for_each_pair(a, b0, b1, [&](int i, uint32_t w, uint32_t x) {
-        c[i] = __builtin_fmaf(vk_half(w, 1), vk_half(x, 1), __builtin_fmaf(vk_half(w, 0), vk_half(x, 0), c[i]));
-    });
-}
-template <bool PLAIN> PRIMITIVE void mma_s8_from(int32_t from, int32_t *c, const uint32_t *a, const uint32_t *b) {
-    c[0] = c[1] = c[2] = c[3] = from;
-    mma_s8<PLAIN>(c, a, b);
+    Offer<6> offer = {{a[0], a[1], a[2], a[3], b0, b1}};
+    offer.publish();
+    EACH_OF_QUAD
+    for (int k = 0; k < 4; k++) {
+#pragma unroll
+        for (int i = 0; i < 8; i++) {
+            const uint32_t w = offer.of_quad(i / 2, k);
+            const uint32_t x = offer.of_lane(4 + i / 4, threadIdx.x % 4 * 8 + i % 2 * 4 + k);
+            float &sum = c[i % 4];
+            sum = __builtin_fmaf(vk_half(w, 1), vk_half(x, 1), __builtin_fmaf(vk_half(w, 0), vk_half(x, 0), sum));
+        }
+    }
 }
 
 /* -- division and square root, correctly rounded ------------------------------------------------------------------- */

@@ -173,8 +173,10 @@ INLINE_FN void add_scaled_products(const Bytes (*codes)[4], const float (*scale)
     const float *numbers = (const float *)(const void *)(inputs + PREFILL_ROWS * BLOCK) + 4 * (warp_lane() % 4);
     UNROLL
     for (int i = 0; i < T; i += 2) {
+#if !defined(VULKAN)
         const uint4 in = ((const uint4 *)(const void *)inputs)[16 * i + warp_lane()];
         const uint32_t both[2][2] = {{in.x, in.y}, {in.z, in.w}};
+#endif
         float scales[4];
         float sums[4];
         load_four(numbers + 8 * i, scales);
@@ -184,7 +186,14 @@ INLINE_FN void add_scaled_products(const Bytes (*codes)[4], const float (*scale)
             UNROLL
             for (int p = 0; p < P; p++) {
                 int32_t dots[4];
+#if defined(VULKAN)
+                mma_s8_reading<zero_point(KIND) == 0>(0, dots, codes[p], [&](int lane) {
+                    const uint4 in = ((const uint4 *)(const void *)inputs)[16 * i + lane];
+                    return k ? uint2{in.z, in.w} : uint2{in.x, in.y};
+                });
+#else
                 mma_s8_from<zero_point(KIND) == 0>(0, dots, codes[p], both[k]);
+#endif
                 UNROLL
                 for (int j = 0; j < 4; j++) {
                     float *to = &sum[p][i + k][j];

@@ -14,10 +14,11 @@ typedef struct {
 
 INLINE_FN void probe(const GpuProbe &p) {
     const int thread = (int)threadIdx.x;
-    int32_t with_sign[4] = {0, 0, 0, 0};
-    int32_t without_sign[4] = {0, 0, 0, 0};
-    mma_s8<false>(with_sign, p.bytes + 6 * thread, p.bytes + 6 * thread + 4);
-    mma_s8<true>(without_sign, p.bytes + 6 * thread, p.bytes + 6 * thread + 4);
+    int32_t with_sign[4];
+    int32_t without_sign[4];
+    auto inputs_of = [&](int lane) { return uint2{p.bytes[6 * lane + 4], p.bytes[6 * lane + 5]}; };
+    mma_s8_reading<false>(0, with_sign, p.bytes + 6 * thread, inputs_of);
+    mma_s8_reading<true>(0, without_sign, p.bytes + 6 * thread, inputs_of);
     for (int i = 0; i < 4; i++) {
         p.whole_results[8 * thread + i] = with_sign[i];
         p.whole_results[8 * thread + 4 + i] = without_sign[i];

@@ -35,6 +35,16 @@ template <int KIND, int BLOCKS> struct Run {
         }
     }
 };
+#if !defined(VULKAN)
+/* Like mma_s8_from(), where inputs_of(lane) returns the two words of inputs that a lane supplies. */
+template <bool PLAIN, class Read>
+INLINE_FN void mma_s8_reading(int32_t from, int32_t *c, const uint32_t *a, Read inputs_of) {
+    const uint2 x = inputs_of(warp_lane());
+    const uint32_t b[2] = {x.x, x.y};
+    mma_s8_from<PLAIN>(from, c, a, b);
+}
+#endif
+
 /* Load a block's codes as an mma_s8() fragment: thread 4 g + t gets inputs 8 t to 8 t + 7 of outputs 2 g and 2 g +
  * 1. */
 template <int KIND> INLINE_FN void load_fragment(const uint8_t *block, Bytes *fragment) {

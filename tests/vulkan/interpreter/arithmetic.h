@@ -41,10 +41,10 @@ static uint16_t half_word(float x) {
            }){(_Float16)x})
         .u;
 }
-static int dot(uint32_t a, uint32_t b, int is_b_signed) {
+static int dot(uint32_t a, uint32_t b) {
     int sum = 0;
     for (int at = 0; at < 32; at += 8) {
-        sum += (int8_t)(a >> at) * (is_b_signed ? (int8_t)(b >> at) : (uint8_t)(b >> at));
+        sum += (int8_t)(a >> at) * (int8_t)(b >> at);
     }
     return sum;
 }
@@ -82,8 +82,7 @@ static void compute(int op, uint64_t *restrict to, int count, int to_bits, const
     case OpSGreaterThanEqual: EACH(SIGNED(a) >= SIGNED(b));
     case OpUConvert: case OpConvertUToPtr: case OpBitcast: EACH(a);
     case OpSConvert: EACH(SIGNED(a));
-    case OpSDot: EACH(dot(a, b, 1));
-    case OpSUDot: EACH(dot(a, b, 0));
+    case OpSDot: EACH(dot(a, b));
     case GLSL(UMin): EACH(a < b ? a : b);
     case GLSL(UMax): EACH(a > b ? a : b);
     case GLSL(SMin): EACH(SIGNED(a) < SIGNED(b) ? a : b);

@@ -101,8 +101,9 @@ static void exchange(const Warp *warp, const uint32_t *w) {
         all = op == OpGroupNonUniformUMax && x[l] > all ? x[l] : all;
     }
     for (int l = 0; l < WARP; l++) {
-        const uint64_t from = op == OpGroupNonUniformShuffleXor ? l ^ last[l] : last[l];
-        const int shuffles = op == OpGroupNonUniformShuffle || op == OpGroupNonUniformShuffleXor;
+        const int in_quad = op == OpGroupNonUniformQuadBroadcast;
+        const uint64_t from = op == OpGroupNonUniformShuffleXor ? l ^ last[l] : last[l] + in_quad * (l & ~3);
+        const int shuffles = in_quad || op == OpGroupNonUniformShuffle || op == OpGroupNonUniformShuffleXor;
         value(warp, w[2])[0][l] = !shuffles ? all : from < WARP ? x[from] : (uint32_t)UNDEFINED;
     }
 }
@@ -169,7 +170,7 @@ static void reinterpret(const Warp *warp, const uint32_t *w) {
 static void calculate(const Warp *warp, const uint32_t *w) {
     const int is_extended = op_of(w) == OpExtInst;
     const uint32_t *in = w + (is_extended ? 5 : 3);
-    const int count = op_of(w) == OpSDot || op_of(w) == OpSUDot ? 2 : w + length_of(w) - in;
+    const int count = op_of(w) == OpSDot ? 2 : w + length_of(w) - in;
     compute(is_extended ? 1 << 16 | w[4] : op_of(w), *value(warp, w[2]), m->ids[w[2]].count, m->ids[w[2]].bits,
             *value(warp, in[0]), m->ids[in[0]].bits, *value(warp, in[count > 1]), *value(warp, in[count - 1]));
 }
@@ -264,7 +265,7 @@ static const uint32_t *run(Warp *warp) {
             memcpy(value(warp, w[2]), value(warp, w[4]), sizeof(Lanes) * m->ids[w[2]].count);
             memcpy(value(warp, w[2]) + w[5], value(warp, w[3]), sizeof(Lanes));
             break;
-        case OpGroupNonUniformBroadcastFirst ... OpGroupNonUniformUMax:
+        case OpGroupNonUniformBroadcastFirst ... OpGroupNonUniformQuadBroadcast:
             exchange(warp, w);
             break;
         case OpCooperativeMatrixLoadKHR:

@@ -21,6 +21,7 @@ _FLOAT |= {"llvm.rint": "RoundEven", "llvm.trunc": "Trunc", "vk_rough_divide": "
 _ORDERS = {"lt": "LessThan", "le": "LessThanEqual", "gt": "GreaterThan", "ge": "GreaterThanEqual"}
 _OPPOSITES = {"ne": "eq", "lt": "ge", "le": "gt", "gt": "le", "ge": "lt"}
 _SUBGROUP = {"vk_shuffle": "Shuffle", "vk_shuffle_xor": "ShuffleXor", "vk_first": "BroadcastFirst"}
+_SUBGROUP |= {"vk_of_quad": "QuadBroadcast"}
 _REDUCTIONS = {"vk_max": "UMax", "vk_sum": "IAdd"}
 _SIGN = 1 << 31
 
@@ -197,9 +198,6 @@ class Arithmetic:
 
     def _emit_vk_dot(self, _: Instruction, a: int, b: int) -> int:
         return self._out.op("SDot", self._out.u32, a, b, 0)
-
-    def _emit_vk_mixed_dot(self, _: Instruction, signed: int, unsigned: int) -> int:
-        return self._out.op("SUDot", self._out.u32, signed, unsigned, 0)
 
     # -- floats: signs are changed as bits, which keeps denormals and NaN on every driver ----------------------------
 

@@ -28,8 +28,8 @@ OPS = _numbered("""
     MemoryBarrier=225 AtomicExchange=229 AtomicIAdd=234 AtomicSMin=236 AtomicUMin=237 AtomicSMax=238 AtomicUMax=239
     AtomicAnd=240 AtomicOr=241 LoopMerge=246 SelectionMerge=247 Label=248 Branch=249 BranchConditional=250 Return=253
     ReturnValue=254 GroupNonUniformBroadcastFirst=338 GroupNonUniformBallot=339 GroupNonUniformShuffle=345
-    GroupNonUniformShuffleXor=346 GroupNonUniformIAdd=349 GroupNonUniformUMax=357 FmaKHR=4427 SDot=4450 SUDot=4452
-    TypeCooperativeMatrixKHR=4456 CooperativeMatrixLoadKHR=4457 CooperativeMatrixStoreKHR=4458
+    GroupNonUniformShuffleXor=346 GroupNonUniformIAdd=349 GroupNonUniformUMax=357 GroupNonUniformQuadBroadcast=365
+    FmaKHR=4427 SDot=4450 TypeCooperativeMatrixKHR=4456 CooperativeMatrixLoadKHR=4457 CooperativeMatrixStoreKHR=4458
     CooperativeMatrixMulAddKHR=4459
 """)
 """Opcodes by name, without the prefix ``Op``."""
@@ -42,7 +42,7 @@ GLSL = _numbered("""
 
 # Shader, Float16, Int64, Int16, Int8; subgroup arithmetic, ballot and shuffle; shared memory with an explicit layout;
 # 16-bit and 8-bit buffer access; the Vulkan memory model; buffer addresses; packed dot products.
-_CAPABILITIES = (1, 9, 11, 22, 39, 61, 63, 64, 65, 4428, 4429, 4430, 4433, 4448, 5345, 5347, 6018, 6019)
+_CAPABILITIES = (1, 9, 11, 22, 39, 61, 63, 64, 65, 68, 4428, 4429, 4430, 4433, 4448, 5345, 5347, 6018, 6019)
 _EXTENSIONS = ("SPV_KHR_workgroup_memory_explicit_layout", "SPV_KHR_integer_dot_product")
 _MAGIC, _VERSION = 0x07230203, 0x10500
 _PHYSICAL_ADDRESSING, _VULKAN_MEMORY_MODEL, _COMPUTE = 5348, 3, 5
