@@ -71,17 +71,27 @@ def _wants_vulkan() -> bool:
     """Return whether to compile the kernels for Vulkan: for a portable wheel, or where a GPU has no other API."""
     if target := _target():
         return split_target(target)[1] != "macos" and not os.environ.get("MESHMOE_PROCESSOR")
+    return bool(_vulkan_gpus())
+
+
+def _vulkan_gpus() -> list[api.Adapter]:
+    """Return this machine's GPUs that a node would use through Vulkan by default."""
     try:
-        adapters = [one for one in api.adapters() if one.kind != "software" and one.properties.vendor != api.NVIDIA]
+        adapters = [one for one in api.adapters() if api.is_worth_using(one) and one.properties.vendor != api.NVIDIA]
     except GpuError:
-        return False
-    return any(not adapter.lacks(compiler.SHARED_BYTES) for adapter in adapters)
+        return []
+    return [adapter for adapter in adapters if not adapter.lacks(compiler.SHARED_BYTES)]
 
 
 def _build_vulkan(libraries: Path) -> None:
-    if _wants_vulkan():
-        _report("compiling the GPU kernels for Vulkan; this takes a few minutes, once")
-        compiler.build_common(libraries / compiler.INSTALLED.name)
+    if not _wants_vulkan():
+        return
+    _report("compiling the GPU kernels for Vulkan; this takes a few minutes, once")
+    directory = libraries / compiler.INSTALLED.name
+    if _target():
+        compiler.build_common(directory)
+    else:
+        compiler.build_common(directory, sorted({shape for gpu in _vulkan_gpus() for shape in gpu.matrix_shapes()}))
 
 
 def _kinds(target: str | None) -> tuple[str, ...]:

@@ -32,7 +32,7 @@ from meshmoe.core.units import format_size
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.vulkan import api as vulkan_api
-from meshmoe.native.vulkan.device import VulkanGpu, is_worth_using
+from meshmoe.native.vulkan.device import VulkanGpu
 from meshmoe.node.cluster.addresses import InterfaceKind, everywhere, local_addresses
 from meshmoe.node.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads
 from meshmoe.node.status import NodeStatus, PeerStatus
@@ -272,7 +272,7 @@ def _gpu(gpu: CudaGpu | VulkanGpu) -> Finding:
         return Finding(_GPU, "note", words, problems[0])
     if isinstance(gpu, VulkanGpu) and gpu.integrated:
         words += ", shared with the CPU"
-        if not is_worth_using(gpu.adapter):
+        if not vulkan_api.is_worth_using(gpu.adapter):
             return Finding(
                 _GPU, "note", words, "it may be slower than the CPU, and is used only with `--device vulkan`"
             )

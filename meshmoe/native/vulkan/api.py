@@ -20,15 +20,24 @@ from meshmoe.native.vulkan.matrices import Factors, Shape, choose_shapes
 _T = TypeVar("_T", bound=Structure)
 
 WARP = 32
-AMD, NVIDIA = 0x1002, 0x10DE
+AMD, INTEL, NVIDIA = 0x1002, 0x8086, 0x10DE
 DEVICE_LOCAL, HOST_VISIBLE, HOST_COHERENT, HOST_CACHED = 1, 2, 4, 8
+
+INTEGRATED_UNITS_MIN = 12
+"""The compute units from which ``--device auto`` uses an integrated GPU. A desktop CPU's graphics has two."""
 
 _VERSION_1_3 = 1 << 22 | 3 << 12
 _INCOMPATIBLE_DRIVER = -9
 _GRAPHICS_QUEUE, _COMPUTE_QUEUE, _COMPUTE_STAGE = 1, 2, 0x20
-_SUBGROUP_OPERATIONS = 0x1 | 0x4 | 0x8 | 0x10  # basic, arithmetic, ballot, shuffle
+_SUBGROUP_OPERATIONS = 0x1 | 0x4 | 0x8 | 0x10 | 0x80  # basic, arithmetic, ballot, shuffle, quad
 _PORTABILITY_ENUMERATION, _PORTABILITY_SUBSET = "VK_KHR_portability_enumeration", "VK_KHR_portability_subset"
 _BUDGET = "VK_EXT_memory_budget"
+
+_KNOWN_UNITS = {(INTEL, 0x64A0): 14} | {(INTEL, product): 20 for product in range(0xB080, 0xB088)}
+"""The least compute units of Arc 130V and 140V, and of B370 and B390, by PCI id. Intel's drivers do not report a size.
+
+An Xe core has the arithmetic of two of AMD's units. Earlier integrated Arcs have half the registers, and are left out.
+"""
 
 
 def _struct(name: str, /, *, typed: bool = True, **members: Any) -> type[Any]:
@@ -208,7 +217,7 @@ class Adapter:
         features: The names of the required and optional features that it has.
         uuid: Equal for one GPU under two drivers.
         allocation_bytes_max: The size limit of one allocation, and of its buffer.
-        compute_units: The number of its multiprocessors; 0 if the driver does not say.
+        compute_units: The number of its multiprocessors; 0 if that is unknown.
     """
 
     def __init__(self, number: int, handle: c_void_p) -> None:
@@ -232,7 +241,8 @@ class Adapter:
         self.uuid, self._operations = bytes(general.uuid), general.operations
         buffer_bytes = self._subgroups.words[48] | self._subgroups.words[49] << 32  # Vulkan 1.3's maxBufferSize
         self.allocation_bytes_max: int = min(general.allocation_bytes, buffer_bytes)
-        self.compute_units: int = amd.words[0] * amd.words[1] * amd.words[2] or nvidia.words[0]
+        known_units = _KNOWN_UNITS.get((self.properties.vendor, self.properties.product), 0)
+        self.compute_units: int = amd.words[0] * amd.words[1] * amd.words[2] or nvidia.words[0] or known_units
 
     def _find_features(self) -> set[str]:
         known = {name: one for name, one in _FEATURES.items() if not one.extension or one.extension in self._extensions}
@@ -299,6 +309,13 @@ class Adapter:
         if error := vulkan.vkCreateDevice(self._handle, byref(info), None, byref(device)):
             raise GpuError(f"{self.name} cannot be opened through Vulkan (error {error})")
         return device.value or 0, queue.family
+
+
+def is_worth_using(adapter: Adapter) -> bool:
+    """Return whether a GPU can be expected to beat the CPU beside it."""
+    return adapter.kind == "discrete" or (
+        adapter.kind == "integrated" and adapter.compute_units >= INTEGRATED_UNITS_MIN
+    )
 
 
 @cache

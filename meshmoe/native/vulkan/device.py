@@ -27,9 +27,6 @@ _log = logging.getLogger(__name__)
 
 DEVICES_VARIABLE = "MESHMOE_VULKAN_DEVICES"
 
-INTEGRATED_UNITS_MIN = 12
-"""The compute units from which ``--device auto`` uses an integrated GPU. A desktop CPU's graphics has two."""
-
 _UNKNOWN_UNITS = 24
 """The multiprocessors assumed where the driver does not say, as Intel's does not. This only affects speed."""
 
@@ -234,13 +231,6 @@ class VulkanGpu:
             raise GpuError(f"{self.name} cannot {action}: {reason}", error)
 
 
-def is_worth_using(adapter: Adapter) -> bool:
-    """Return whether a GPU can be expected to beat the CPU beside it."""
-    return adapter.kind == "discrete" or (
-        adapter.kind == "integrated" and adapter.compute_units >= INTEGRATED_UNITS_MIN
-    )
-
-
 def _named_adapters(adapters: Sequence[Adapter]) -> list[Adapter]:
     """Return the GPUs that the user has selected, if any."""
     text = os.environ.get(DEVICES_VARIABLE, "").strip()
@@ -267,7 +257,7 @@ def choose_adapters(*, required: bool) -> list[Adapter]:
     named = _named_adapters(api.adapters())
     if named and (required or all(adapter.kind != "software" for adapter in named)):
         return named
-    offered = [adapter for adapter in api.adapters() if required or is_worth_using(adapter)]
+    offered = [adapter for adapter in api.adapters() if required or api.is_worth_using(adapter)]
     if not offered:
         raise GpuError(f"{api.adapters()[0].name} is used only with --device vulkan", NO_GPU)
     usable = [adapter for adapter in offered if not adapter.lacks(SHARED_BYTES)]
