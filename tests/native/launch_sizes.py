@@ -1,6 +1,7 @@
-"""Models with published shapes but no weights, and a GPU that only records the shared memory of its launches."""
+"""Models with published shapes but no weights, and a GPU that only records the sizes of its launches."""
 
 import mmap
+from collections import Counter
 from ctypes import CFUNCTYPE, POINTER, addressof, byref, c_int, c_size_t, c_uint, c_uint64, c_void_p, cast, memmove
 
 import numpy as np
@@ -43,14 +44,21 @@ ANYWHERE = _ZEROS.ctypes.data
 
 
 class RecordingGpu:
-    """Implements `Device`. ``most_bytes`` has the largest launch of each kernel, with its static shared memory."""
+    """Implements `Device`.
+
+    Attributes:
+        most_bytes: The largest launch of each kernel, with its static shared memory.
+        work: The multiply-adds that each kernel's launches have announced.
+    """
 
     name = "a recording GPU"
 
     def __init__(self, shared_bytes, compiled_bytes=0, multiprocessors=40):
         self.most_bytes, self._names, self._pinned = {}, [None], []
+        self.work, self._next_work = Counter(), []
         self._functions = dict.fromkeys(FUNCTIONS, CFUNCTYPE(c_int)(lambda: 0)) | {
             "launch": CFUNCTYPE(c_int, c_size_t, *[c_uint] * 7)(self._launch),
+            "expect_work": CFUNCTYPE(None, c_uint64)(self._next_work.append),
             "allocate": CFUNCTYPE(c_int, POINTER(c_uint64))(self._allocate),
             "pin": CFUNCTYPE(c_int, POINTER(c_uint64), c_size_t)(self._pin),
         }
@@ -64,6 +72,7 @@ class RecordingGpu:
 
     def _launch(self, kernel, *sizes):
         name = self._names[kernel]
+        self.work[name] += self._next_work.pop() if self._next_work else 0
         self.most_bytes[name] = max(self.most_bytes.get(name, 0), static_bytes(name) + sizes[-1])
         return 0
 

@@ -54,6 +54,27 @@ def test_every_weight_format(shared_kib, multiprocessors):
     assert too_large(gpu) == {}
 
 
+@pytest.mark.parametrize("rows", [1, 17, 200])
+def test_launches_announce_their_work(rows):
+    """Vulkan divides long work by these figures, because systems reset a GPU that is busy for 2 s."""
+    position = 100_000
+
+    def announced(model, prefixes, kind=Kind.Q4_K, kv_dtype=Kind.BF16):
+        gpu, sketch = RecordingGpu(64 << 10, 32 << 10), MODELS[model](kind)
+        sketch.model.kv_dtype = kv_dtype
+        sketch.run(gpu, [(rows, position)])
+        return sum(work for name, work in gpu.work.items() if name.startswith(prefixes)) / rows
+
+    assert 1 <= announced("Qwen3-30B-A3B", "attend_") / (position * 32 * 256) < 2
+    assert announced("Qwen3-30B-A3B", "attend_", kv_dtype=Kind.F32) >= position * 32 * 256
+    assert announced("DeepSeek-V3.2", "weigh_keys") >= position * 64 * 128
+    assert announced("MiniMax-M3", "weigh_block") >= position * 4 * 128
+    for kind in (Kind.Q4_K, Kind.BF16):
+        products = "matmul_", "tiles_", "plain_"
+        assert 1 <= announced("Mistral Large", products, kind) / (3 * 12288 * 28672) < 8
+        assert announced("Kimi-K2", products, kind) >= 9 * 3 * 7168 * 2048
+
+
 def test_the_largest_formats_in_one_launch():
     gpu, sketch = RecordingGpu(32 << 10), Sketch(2048, Kind.AFFINE8).attention(32, 4, 128)
     sketch.layer.k.kind = Kind.Q2_K

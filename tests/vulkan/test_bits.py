@@ -75,6 +75,7 @@ def test_the_validation_layer_finds_no_fault():
         "print(differences('qwen3_moe', *open_gpus(required=True))); gc.collect()"
     )
     layer = {"VK_INSTANCE_LAYERS": "VK_LAYER_KHRONOS_validation", "VK_LOADER_DEBUG": "layer"}
+    layer["VK_KHRONOS_VALIDATION_VALIDATE_SYNC"] = "true"
     done = subprocess.run([sys.executable, "-c", code], env=os.environ | layer, capture_output=True, text=True)
     assert "[]" in done.stdout.splitlines(), done.stderr
     assert 'Insert instance layer "VK_LAYER_KHRONOS_validation"' in done.stderr

@@ -8,9 +8,11 @@ from functools import partial
 import pytest
 import torch
 
+from meshmoe.engine.backends.native.gpu import GpuResidentExperts
+from meshmoe.lab.bench.gpu import equal_shares, fill
 from meshmoe.native.gpu import GpuError, GpuMemory
 from meshmoe.native.vulkan import device
-from tests.engine.test_gpu_kernels import different, small_model
+from tests.engine.test_gpu_kernels import different, outputs, small_model
 
 pytestmark = pytest.mark.vulkan
 
@@ -83,6 +85,16 @@ def test_long_work_is_divided_into_batches(model, monkeypatch):
     assert divided["vkCmdDispatch"] > whole["vkCmdDispatch"] + 20
     assert divided["vkAllocateCommandBuffers"] > whole["vkAllocateCommandBuffers"] + 10, "the graph is one batch"
     assert divided["vkQueueSubmit"] > whole["vkQueueSubmit"] + 10 * len(DECODE)
+
+
+def test_a_replayed_step_takes_two_submissions(model, monkeypatch):
+    submissions = []
+    gpu = open_with(monkeypatch, {"vkQueueSubmit": lambda real, *arguments: submissions.append(1) or real(*arguments)})
+    residents = GpuResidentExperts(*model, equal_shares(model[0], 4 << 30, gpu))
+    while fill(residents):
+        pass
+    so_far = [len(submissions) for _ in outputs(residents, DECODE)]
+    assert so_far[-1] - so_far[-2] == 2
 
 
 def test_graphs_are_recorded_again_after_their_memory_has_run_out(model, monkeypatch):

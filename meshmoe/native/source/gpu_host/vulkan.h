@@ -139,7 +139,7 @@ static int end_capture(Vulkan *v, void **recording) {
     return end_batch(v, graph);
 }
 static int repeat_graph(Vulkan *v, VulkanBatch *graph) {
-    MUST(graph->earlier ? repeat_graph(v, graph->earlier) : flush_batch(v));
+    MUST(graph->earlier ? repeat_graph(v, graph->earlier) : 0);
     MUST(wait_until(v, graph->done_at));
     return submit(v, graph);
 }

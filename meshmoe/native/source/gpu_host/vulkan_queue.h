@@ -165,26 +165,29 @@ static int end_batch(Vulkan *v, VulkanBatch *batch) {
     add_barrier(v, batch, VK_STAGE_HOST, VK_ACCESS_HOST_READ);
     return vital(v, v->f.vkEndCommandBuffer(batch->commands));
 }
-static int submit(Vulkan *v, VulkanBatch *batch) {
-    batch->done_at = v->submitted + 1;
-    const VkTimelineSemaphoreSubmitInfo values = {VK_TIMELINE_SEMAPHORE_SUBMIT_INFO, 0, 0, 0, 1, &batch->done_at};
-    const VkSubmitInfo info = {VK_SUBMIT_INFO, &values, 0, 0, 0, 1, &batch->commands, 1, &v->semaphore};
+/* Submit the commands recorded so far, and behind them a graph's batch unless that is null. Each submission is a system
+ * call, in which AMD's driver for Linux visits every allocation. */
+static int submit(Vulkan *v, VulkanBatch *graph) {
+    const uint64_t done_at = v->submitted + 1;
+    const VkTimelineSemaphoreSubmitInfo values = {VK_TIMELINE_SEMAPHORE_SUBMIT_INFO, 0, 0, 0, 1, &done_at};
+    VkHandle commands[2];
+    VkSubmitInfo info = {VK_SUBMIT_INFO, &values, 0, 0, 0, 0, commands, 1, &v->semaphore};
+    VulkanBatch *batch = v->batch;
+    if (batch->count) {
+        *batch = (VulkanBatch){.commands = batch->commands, .done_at = done_at};
+        v->batch = v->batches + (batch - v->batches + 1) % BATCHES;
+        MUST(end_batch(v, batch));
+        commands[info.commandBufferCount++] = batch->commands;
+    }
+    if (graph) {
+        graph->done_at = done_at;
+        commands[info.commandBufferCount++] = graph->commands;
+    }
     MUST(vital(v, v->f.vkQueueSubmit(v->queue, 1, &info, 0)));
-    v->submitted++;
+    v->submitted = done_at;
     return 0;
 }
-/* Submit the commands recorded so far. */
-static int flush_batch(Vulkan *v) {
-    VulkanBatch *batch = v->batch;
-    if (!batch->count) {
-        return 0;
-    }
-    batch->count = 0;
-    batch->work = 0;
-    v->batch = v->batches + (batch - v->batches + 1) % BATCHES;
-    MUST(end_batch(v, batch));
-    return submit(v, batch);
-}
+static int flush_batch(Vulkan *v) { return v->batch->count ? submit(v, 0) : 0; }
 /* Prepare for one more command in a batch. It follows all earlier ones. */
 static int add_command(Vulkan *v, VulkanBatch *batch, uint32_t stage) {
     if (batch == v->batch && !batch->count) {
