@@ -34,7 +34,7 @@ _UNIT_WORK_MAX = 1 << 32
 """The multiply-adds of one batch for each multiprocessor: 0.3 s at a tenth of an AMD compute unit's peak."""
 
 _SMALLEST_UNITS = 4
-"""The multiprocessors for which batches are sized where the driver does not say."""
+"""The multiprocessors for which an integrated GPU's batches are sized where the driver does not say."""
 
 _SHARED_BYTES_MAX = 64 << 10
 """The most shared memory that is used. With more, the host would not choose the kernels' compact forms."""
@@ -74,7 +74,8 @@ def create_setup(adapter: Adapter, shared_bytes: int) -> _SetupTable:
     setup.allocations_max = adapter.properties.allocations
     setup.queue_family, setup.subgroup_size = queue_family, adapter.subgroup_size
     setup.blocks_max, setup.multiprocessors = adapter.properties.blocks, adapter.compute_units or _UNKNOWN_UNITS
-    setup.work_max = _UNIT_WORK_MAX * (adapter.compute_units or _SMALLEST_UNITS)
+    may_be_tiny = not adapter.compute_units and adapter.kind != "discrete"
+    setup.work_max = _UNIT_WORK_MAX * (_SMALLEST_UNITS if may_be_tiny else setup.multiprocessors)
     # Lavapipe has more shared memory than it reports, compiles slowly, and does so while the host waits.
     setup.shared_bytes_max = shared_bytes + is_software * _EMULATED_WARP_BYTES
     setup.shared_step_bytes = setup.shared_bytes_max if is_software else 4 << 10
