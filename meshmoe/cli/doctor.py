@@ -270,14 +270,12 @@ def _gpu(gpu: CudaGpu | VulkanGpu) -> Finding:
         return Finding(_GPU, "note", f"{words}, not used", f"its bits differ from the CPU's in {', '.join(wrong)}")
     if problems := gpu_probe.known_problems(gpu):
         return Finding(_GPU, "note", words, problems[0])
-    if isinstance(gpu, VulkanGpu) and gpu.integrated:
+    if gpu.integrated:
         words += ", shared with the CPU"
-        if not vulkan_api.is_worth_using(gpu.adapter):
+        if isinstance(gpu, VulkanGpu) and not vulkan_api.is_worth_using(gpu.adapter):
             return Finding(
                 _GPU, "note", words, "it may be slower than the CPU, and is used only with `--device vulkan`"
             )
-    elif gpu.integrated:
-        return Finding(_GPU, "note", f"{words}, shared with the CPU", "it is used only with `--device cuda`")
     advice = f"its self-test is off ({gpu_probe.SELF_TEST_VARIABLE})" if gpu_probe.is_self_test_off() else ""
     return Finding(_GPU, "ok", words, advice)
 

@@ -338,10 +338,7 @@ def _open_gpus(device: torch.device | str) -> Sequence[Device]:
             return others
         if not found:
             raise
-    gpus = [gpu for gpu in found if not gpu.integrated]
-    if not gpus:
-        raise GpuError(f"{found[0].name} shares the machine's RAM and is used only with --device cuda")
-    return gpus
+    return [gpu for gpu in found if not gpu.integrated] or found
 
 
 def _gpus(device: Device | list[Device] | torch.device | str | None) -> tuple[tuple[Device, ...], bool]:

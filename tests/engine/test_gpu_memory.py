@@ -17,6 +17,7 @@ import trio
 
 from meshmoe.core import resources
 from meshmoe.core.system import Memory, system
+from meshmoe.engine import loaded_model
 from meshmoe.engine.backends.native import self_test
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuResidentExperts, LayerBytes, divide
@@ -212,3 +213,10 @@ def test_only_the_head_must_fit_in_one_allocation():
     assert divide([gpu], LayerBytes([GIB], [1], [GIB], GIB), 1 << 50, 20 * GIB).kv_bytes == 20 * GIB
     with pytest.raises(GpuError, match=r"limits one allocation to 2.00 GiB, .* head \(3.00 GiB\): use a quantized"):
         divide([gpu], LayerBytes([GIB], [1], [GIB], 3 * GIB), 1 << 50)
+
+
+def test_auto_uses_an_integrated_nvidia_gpu_unless_there_is_a_discrete_one(monkeypatch):
+    spark, discrete = fake_gpu(120), fake_gpu(24, integrated=False)
+    for found, used in (([spark], spark), ([spark, discrete], discrete)):
+        monkeypatch.setattr(loaded_model, "open_gpus", lambda _, found=found: found)
+        assert loaded_model._open_gpus("auto") == [used]
