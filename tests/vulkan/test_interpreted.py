@@ -4,10 +4,12 @@ from contextlib import contextmanager
 from ctypes import c_uint64, c_void_p, pointer
 
 import pytest
+import torch
 
 from meshmoe.lab.bench.gpu import differences
 from meshmoe.native import gpu_probe
 from meshmoe.native.vulkan.matrices import GPU_SHAPES
+from tests.engine.test_gpu_backend import loaded
 from tests.engine.test_gpu_kernels import different, small_model
 from tests.native.test_formats import SCHEMES
 from tests.native.test_gpu import check_products
@@ -73,6 +75,14 @@ def test_the_probe(interpreter):
 def test_a_family(family, interpreter):
     with interpreted(interpreter) as gpu:
         assert differences(family, gpu) == []
+
+
+@pytest.mark.parametrize("family", ["deepseek_v32", "minimax_m3_vl_text"])
+def test_an_indexer(family, interpreter, tmp_path):
+    """Their threads pass keys and selections through global memory."""
+    model, pool = loaded(family, tmp_path, dtype=torch.bfloat16)
+    with interpreted(interpreter) as gpu:
+        assert different(model.native, pool, gpu, [[70], [1]]) == []
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)

@@ -13,34 +13,16 @@
 #define SIGNED(a) ((int64_t)((a) << (64 - bits)) >> (64 - bits))
 #define GLSL(name) (1 << 16 | Glsl##name)
 
-static float real(uint64_t bits) {
-    return ((union {
-               uint32_t u;
-               float f;
-           }){(uint32_t)bits})
-        .f;
-}
-static uint32_t word(float x) {
-    return ((union {
-               float f;
-               uint32_t u;
-           }){x})
-        .u;
-}
-static float half(uint64_t bits) {
-    return ((union {
-               uint16_t u;
-               _Float16 f;
-           }){(uint16_t)bits})
-        .f;
-}
-static uint16_t half_word(float x) {
-    return ((union {
-               _Float16 f;
-               uint16_t u;
-           }){(_Float16)x})
-        .u;
-}
+typedef union {
+    uint32_t word;
+    float real;
+    uint16_t half_word;
+    _Float16 half;
+} Number;
+static float real(uint64_t bits) { return (Number){.word = bits}.real; }
+static uint32_t word(float x) { return (Number){.real = x}.word; }
+static float half(uint64_t bits) { return (Number){.half_word = bits}.half; }
+static uint16_t half_word(float x) { return (Number){.half = x}.half_word; }
 static int dot(uint32_t a, uint32_t b) {
     int sum = 0;
     for (int at = 0; at < 32; at += 8) {
