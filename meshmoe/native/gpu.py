@@ -138,6 +138,7 @@ class DriverTable(Structure):
         ("plain_sums", c_int64),
         ("cooperative_matrices", c_int64),
         ("large_tiles_rows", c_int64),
+        ("few_registers", c_int64),
     )
 
 

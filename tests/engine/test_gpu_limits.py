@@ -70,6 +70,18 @@ def test_fused_experts_and_mixed_formats_in_32_kib(smallest, tmp_path):
     assert not different(*small_model(tmp_path, "Q4_K_M", hidden=512), smallest, ([1], [2, 1, 7], [1] * 16, [70]))
 
 
+@pytest.mark.parametrize("family", ["deepseek_v32", "Q4_K_M"])
+def test_long_prompts_with_few_registers(family, smallest, tmp_path):
+    """As on Intel's GPUs, they take the kernels of short ones."""
+    smallest.driver.few_registers, smallest.driver.multiprocessors = True, 2
+    if family == "Q4_K_M":
+        native, pool = small_model(tmp_path, family)
+    else:
+        model, pool = loaded(family, tmp_path, dtype=torch.bfloat16)
+        native = model.native
+    assert not different(native, pool, smallest, ([70, 3], [100], [1]))
+
+
 def test_float32_matrices_on_turing(turing, tmp_path):
     model, pool = loaded("qwen3_moe", tmp_path, dtype=torch.float32)
     assert not different(model.native, pool, turing, ([1], [3], [1, 1], [40]))

@@ -75,6 +75,16 @@ def test_launches_announce_their_work(rows):
         assert announced("Kimi-K2", products, kind) >= 9 * 3 * 7168 * 2048
 
 
+@pytest.mark.parametrize("has_matrices", [False, True])
+def test_a_gpu_with_few_registers_avoids_the_kernels_that_would_spill(has_matrices):
+    gpu = RecordingGpu(48 << 10, 32 << 10)
+    gpu.driver.few_registers, gpu.driver.cooperative_matrices = True, has_matrices
+    MODELS["Qwen3-30B-A3B"](Kind.Q4_K).run(gpu, [(4096, 30_000)])
+    assert "attend_prefill_" not in gpu.most_bytes
+    assert ("tiles_prefill_9" in gpu.most_bytes) == has_matrices
+    assert too_large(gpu) == {}
+
+
 def test_the_largest_formats_in_one_launch():
     gpu, sketch = RecordingGpu(32 << 10), Sketch(2048, Kind.AFFINE8).attention(32, 4, 128)
     sketch.layer.k.kind = Kind.Q2_K

@@ -113,9 +113,9 @@ def test_radv_keeps_the_arithmetic_on_rdna_2(compile_for):
 
 
 def test_anv_compiles_kernels_and_keeps_the_arithmetic(compile_for):
-    """All kernels take ANV many minutes, so that needs ``ANV_COMPILES_ALL=1``. The last test compiles some more."""
-    sources = ALL if os.environ.get("ANV_COMPILES_ALL") else [PROBE_SOURCE]
-    reports = compile_for("Arc B580", *sources, "--matrices", PROBE_SOURCE, Q4_K)
+    """All kernels that Intel's GPUs may run take ANV many minutes, so that needs ``ANV_COMPILES_ALL=1``."""
+    wanted = [source for source in ALL if "PREFILL_KERNELS" not in source] if os.environ.get("ANV_COMPILES_ALL") else []
+    reports = compile_for("Arc B580", *(wanted or [PROBE_SOURCE]), "--matrices", *(wanted or [Q4_K]))
     code = {name: text.partition("Native code")[2] for name, text in reports}
     assert [name for name, text in code.items() if "SIMD32 shader" not in text] == []
     assert len(re.findall(r"^mad\(32\) +\S+F ", code["probe_"], re.M)) == 1

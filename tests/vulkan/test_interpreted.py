@@ -18,7 +18,7 @@ from tests.vulkan.interpreter import InterpretedGpu, build
 pytestmark = pytest.mark.vulkan
 
 FAMILIES = ("qwen3_moe", "qwen3_5_moe_text", "deepseek_v3", "gpt_oss", "gemma4_text")
-SHAPES = {"NVIDIA": (0, 3), "AMD": (1, 3), "Intel": (2, 4), "no matrices": ()}
+SHAPES = {"NVIDIA": (0, 3), "AMD": (1, 3), "Intel": (2,), "no matrices": ()}
 """Indices into `GPU_SHAPES`."""
 
 FAULTS = {

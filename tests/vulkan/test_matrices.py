@@ -22,10 +22,10 @@ def shapes(text):
     [
         ("float16 16x16x16, int8 16x16x16", {"float16 16x16x16", "int8 16x16x16"}),  # AMD
         ("float16 16x8x16, float16 16x16x16, int8 16x8x32, int8 16x16x32", {"float16 16x16x16", "int8 16x16x32"}),
-        ("float16 8x16x16, int8 8x16x32", {"float16 8x16x16", "int8 8x16x32"}),  # Arc B
+        ("float16 8x16x16, int8 8x16x32", {"int8 8x16x32"}),  # Arc B
         ("float16 8x8x16, int8 8x8x32", set()),  # Arc A
         ("float16 16x16x16, int8 16x16x16, int8 16x16x32", {"float16 16x16x16", "int8 16x16x32"}),
-        ("float16 8x16x16, int8 16x16x16", {"float16 8x16x16"}),
+        ("float16 8x16x16, int8 16x16x16", set()),
     ],
 )
 def test_the_shapes_that_are_chosen(offered, chosen):

@@ -154,6 +154,8 @@ class VulkanGpu:
         finalize(self, library().meshmoe_vulkan_close, self.driver.context).atexit = False
         self.driver.shared_bytes, self.driver.cooperative_matrices = shared_bytes, bool(self.matrix_shapes)
         self.driver.compiled_bytes = SHARED_BYTES
+        # Intel's threads have 32 or 64 registers, and its compiler takes minutes to spill the largest kernels.
+        self.driver.few_registers = adapter.properties.vendor == api.INTEL
         self.driver.multiprocessors = 4 if is_software else adapter.compute_units or _UNKNOWN_UNITS
 
     def _heaps(self) -> list[Heap]:

@@ -29,8 +29,7 @@ GPU_SHAPES = (
     Shape("int8", 16, 16, 32),  # NVIDIA
     Shape("int8", 16, 16, 16),  # AMD
     Shape("int8", 8, 16, 32),  # Intel, from Xe2 on
-    Shape("float16", 16, 16, 16),  # NVIDIA and AMD
-    Shape("float16", 8, 16, 16),  # Intel, from Xe2 on
+    Shape("float16", 16, 16, 16),  # NVIDIA and AMD; Intel's GPUs do not run the kernel that takes float16
 )
 """The shapes that packages have kernels for, in order of preference."""
 

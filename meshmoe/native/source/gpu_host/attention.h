@@ -138,7 +138,7 @@ static void attend_gpu(Gpu *c, const Workspace *b, GpuAttention *a, int last) {
     if (c->model->kv_dtype == F32) {
         expect_attention(c, a, (int64_t)a->heads * b->count * DECODE_HEADS, last); /* heads share no reads */
         launch_kernel(c, ATTEND_FLOATS, a->heads, b->count, 1, 256, 0, a);
-    } else if (b->count > FEW_ROWS) {
+    } else if (b->count > FEW_ROWS && !c->driver.few_registers) {
         attend_prefill_gpu(c, b, a, last);
     } else {
         attend_decode_gpu(c, a, last);

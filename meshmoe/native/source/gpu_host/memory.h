@@ -42,6 +42,7 @@ typedef struct {
     int64_t plain_sums;           /* whether attention must avoid tensor cores: see kernels/half_products.h */
     int64_t cooperative_matrices; /* whether prefill uses them: see kernels/matrix_units.h */
     int64_t large_tiles_rows;     /* unless 0, batches of this many rows take the kernels of long prompts */
+    int64_t few_registers;        /* whether to avoid the kernels that keep the most sums in registers */
 } Driver;
 enum { DRIVER_OUT_OF_MEMORY = 2 };
 

@@ -24,7 +24,8 @@ static int tile_rows(const Gpu *c, const Matrix *m, int rows, int64_t panels) {
         return rows == 1 ? 1 : rows > FEW_ROWS && m->kind != FP8 && m->inputs % 4 == 0 ? 32 : 16;
     }
     const int fills_gpu = 2 * panels * divide_up(rows, PREFILL_ROWS) >= PREFILL_PANELS * multiprocessors;
-    if (rows > 16 && has_prefill_kernel(m->kind) && (fills_gpu || must_take_large_tiles(c, rows)) &&
+    const int would_spill = c->driver.few_registers && !c->driver.cooperative_matrices;
+    if (rows > 16 && has_prefill_kernel(m->kind) && !would_spill && (fills_gpu || must_take_large_tiles(c, rows)) &&
         prefill_smem(m->kind, has_little_smem(c)) <= c->driver.shared_bytes) {
         return PREFILL_ROWS;
     }
