@@ -2,7 +2,8 @@
  * ../../kernels.
  *
  *     args.h      the kernels' argument structs, and the sizes that host and kernels share
- *     memory.h    the driver interface, the model's trunk in GPU memory, and working buffers
+ *     driver.h    the driver interface, and the kernels' indices
+ *     memory.h    the model's trunk in GPU memory, and working buffers
  *     products.h  launches matrix multiplications and norms
  *     attention.h launches the attention kernels
  *     mixers.h    launches the layers that have attention or a recurrent state

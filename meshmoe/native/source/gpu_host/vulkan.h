@@ -1,4 +1,4 @@
-/* The Driver of memory.h on Vulkan 1.3. meshmoe.native.vulkan creates the device, and this file does all that follows.
+/* The Driver of driver.h on Vulkan 1.3. meshmoe.native.vulkan creates the device, and this file does all that follows.
  * A graph is a chain of command buffers that are kept. Errors have CUDA's numbers. */
 #pragma once
 #include "gpu_host/vulkan_memory.h"
