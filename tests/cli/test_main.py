@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import os
-import resource
 import subprocess
 import sys
 from collections.abc import Callable
@@ -176,15 +175,10 @@ def test_join_names_a_wrong_flag_before_it_imports_torch(flags: tuple[str, ...],
 
 
 @pytest.mark.parametrize("arguments", [("--help",), ("status",)])
-def test_starts_in_less_than_trio_alone_is_imported_in(arguments: tuple[str, ...]) -> None:
-    """About 0.05 s and 0.08 s where importing trio takes 0.14; torch would be 1.4. Processor time, in turns."""
-
-    def used_s(*command: str) -> float:
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        environment = {**os.environ, "MESHMOE_SOCKET": "/nowhere/m.sock"}
-        subprocess.run([sys.executable, *command], env=environment, capture_output=True, check=False)
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-
-    turns = [(used_s("-m", "meshmoe.cli.main", *arguments), used_s("-c", "import trio, click")) for _ in range(3)]
-    assert min(own_s for own_s, _ in turns) < min(trio_s for _, trio_s in turns)
+def test_a_quick_command_runs_without_anything_heavy(arguments: tuple[str, ...]) -> None:
+    code = f"import sys; from meshmoe.cli.main import cli; sys.argv[1:] = {list(arguments)!r}\ntry: cli()\n"
+    code += f"finally: print([m for m in {HEAVY} if m in sys.modules])"
+    environment = {**os.environ, "MESHMOE_SOCKET": "/nowhere/m.sock"}
+    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
+    assert done.stdout.splitlines()[-1] == "[]"
+    assert "Usage:" in done.stdout or "/nowhere/m.sock" in done.stderr
