@@ -71,7 +71,7 @@ KV_SHARE = 0.25
 KV_BYTES_MIN = 64 << 20
 
 UNIFIED_KV_SHARE = 0.1
-"""The share of unified memory that the KV cache may take even if the experts then no longer fit."""
+"""The share of unified memory that the KV cache may take even if that leaves too little for the experts."""
 
 
 class LayerBytes(NamedTuple):

@@ -67,7 +67,7 @@ CONSTEXPR_FN int query_bytes(int key_dim, int latent_dim) {
 enum { QUERY_TILE = 128, VALUE_TILE = 256, STEPS_BYTES = 8 * CODE_CHUNK };
 CONSTEXPR_FN int prefill_stage_pieces(int shared_bytes) {
     const int fit = (shared_bytes - 2 * STEPS_BYTES) / (2 * piece_bytes(shared_bytes));
-    return shared_bytes <= COMPACT_SHARED_BYTES ? 1 : fit >= 4 ? 4 : fit >= 2 ? 2 : 1;
+    return fit >= 4 ? 4 : fit >= 2 ? 2 : 1;
 }
 
 /* For kernels/decode_attention.h. */
