@@ -90,6 +90,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
         positions: int32 ``[3, n]`` RoPE positions, or None if each token's position is its index in the prompt.
         sampling: The sampling parameters.
         progress: Whether to report prefill progress with `PromptProgressEvent`.
+        cache_salt: Requests share a cached prefix only if their salts are equal, on any node and on disk.
     """
 
     prompt_ids: tuple[int, ...]
@@ -97,6 +98,7 @@ class GenerationRequest(msgspec.Struct, frozen=True, kw_only=True):
     positions: NDArray[np.int32] | None = None
     sampling: SamplingParams = SamplingParams()
     progress: bool = False
+    cache_salt: str = ""
 
     @property
     def images(self) -> tuple[PromptImage, ...]:

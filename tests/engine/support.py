@@ -111,10 +111,10 @@ def called(steps: Iterable[Routed], *, decode: bool) -> list[Counter[int]]:
     return [Counter(np.concatenate([sets[:, at].ravel() for sets in kind]).tolist()) for at in range(kind[0].shape[1])]
 
 
-async def complete(engine: Engine, prompt: str | tuple[int, ...], **sampling: object) -> Result:
+async def complete(engine: Engine, prompt: str | tuple[int, ...], cache_salt: str = "", **sampling: object) -> Result:
     """Generate to the end."""
     ids = prompt if isinstance(prompt, tuple) else tuple(engine.model.tokenizer(prompt).input_ids)
-    request = GenerationRequest(prompt_ids=ids, sampling=SamplingParams(**sampling))  # type: ignore[arg-type]
+    request = GenerationRequest(prompt_ids=ids, sampling=SamplingParams(**sampling), cache_salt=cache_salt)
     result: list[TokenEvent] = []
     async with engine.generate(request) as events:
         async for event in events:

@@ -26,7 +26,7 @@ def shorter(monkeypatch):
     monkeypatch.setattr(disk_module, "LONG_BLOCKS", 8)
 
 
-def live(directory, *prompts, model=None, bytes_max=1 << 30, weights="m", files=None):
+def live(directory, *prompts, model=None, bytes_max=1 << 30, weights="m", files=None, salt=""):
     """One life of an engine; returns tokens, and how many of the prompt had been read, of each answer."""
     loaded, pool = model or (edge()[1], edge_pool())
 
@@ -34,7 +34,7 @@ def live(directory, *prompts, model=None, bytes_max=1 << 30, weights="m", files=
         disk = KvDisk(directory, weights, bytes_max) if directory is not None else None
         with trio.fail_after(120):
             async with open_engine(loaded, pool, limits=EngineLimits(kv_disk=disk)) as engine:
-                found = [await complete(engine, ids, max_tokens=12) for ids in prompts]
+                found = [await complete(engine, ids, salt, max_tokens=12) for ids in prompts]
                 before = None
                 while files is not None and ((now := written(directory)) != before or len(now) < files):
                     before = now
@@ -67,6 +67,11 @@ def test_a_restart_goes_on_with_the_same_tokens(tmp_path, family):
 def test_other_weights_begin_anew(tmp_path):
     live(tmp_path, IDS, files=12)
     assert live(tmp_path, IDS, weights="others")[0][1] == 0
+
+
+def test_saved_blocks_are_found_only_with_their_cache_salt(tmp_path):
+    live(tmp_path, IDS, files=12, salt="alice")
+    assert [live(tmp_path, IDS, salt=salt)[0][1] for salt in ("bob", "", "alice")] == [0, 0, 384]
 
 
 def test_short_texts_are_not_kept(tmp_path):

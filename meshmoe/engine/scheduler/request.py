@@ -207,7 +207,8 @@ class Request:
         """Return the longest prefix that the request could start from, on the best route."""
         ids = self.writer.ids
         # The last token is always computed, because its logits are needed.
-        digests = block_digests(ids, self._digests)[: 0 if self._alone else (len(ids) - 1) // BLOCK_TOKENS]
+        usable = 0 if self._alone else (len(ids) - 1) // BLOCK_TOKENS
+        digests = block_digests(ids, self._digests, self._asked.cache_salt)[:usable]
         wanted = Context(Prefix(self._switch is not None and len(ids) > self._switch, digests), self.best_route())
         if self.repair is not None:
             return wanted._replace(layers=self.repair.mask).first(self.repair.tokens.stop // BLOCK_TOKENS)
@@ -261,7 +262,7 @@ class Request:
         """Add the newly filled blocks to the prefix cache, where a restart or another node finds them."""
         sequence, self.gathered = self.sequence, None
         self.computed = max(self.computed, sequence.length)
-        block_digests(self.writer.ids, self._digests)
+        block_digests(self.writer.ids, self._digests, self._asked.cache_salt)
         sequence.publish_new()
         if self.context is None or len(self.context.prefix.digests) != sequence.published:
             prefix = Prefix(sequence.long, self._digests[: sequence.published])
@@ -549,7 +550,7 @@ def ids_with_image_digests(asked: GenerationRequest) -> list[int]:
     return ids
 
 
-def block_digests(ids: Sequence[int], known: list[bytes]) -> list[bytes]:
+def block_digests(ids: Sequence[int], known: list[bytes], salt: str = "") -> list[bytes]:
     """Append the missing digests of a sequence's full blocks to ``known``, and return it.
 
     Each digest covers all tokens up to the end of its block, so it identifies a prefix in the prefix cache.
@@ -557,8 +558,11 @@ def block_digests(ids: Sequence[int], known: list[bytes]) -> list[bytes]:
     Args:
         ids: The sequence's token ids.
         known: The digests of its first blocks.
+        salt: See `GenerationRequest.cache_salt`.
     """
     for at in range(len(known), len(ids) // BLOCK_TOKENS):
         tokens = np.array(ids[at * BLOCK_TOKENS : (at + 1) * BLOCK_TOKENS], np.int64)
-        known.append(hashlib.blake2b((known[-1] if known else b"") + tokens.tobytes(), digest_size=16).digest())
+        key = hashlib.sha256(salt.encode()).digest() if salt and not known else b""
+        chained = (known[-1] if known else b"") + tokens.tobytes()
+        known.append(hashlib.blake2b(chained, digest_size=16, key=key).digest())
     return known

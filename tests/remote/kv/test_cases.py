@@ -263,3 +263,16 @@ def test_queued_requests_reuse_a_common_prefix_that_the_first_one_prefills(tmp_p
             assert max(shared) >= full_blocks(SHORT) // 2
 
     run_mesh(tmp_path, model, case)
+
+
+def test_peers_share_blocks_only_with_requests_of_the_same_cache_salt(tmp_path, model):
+    async def case(mesh, a, b):
+        turns = ((a, "alice"), (b, "bob"), (b, ""), (b, "alice"))
+        answers = [
+            await ask(node, GenerationRequest(prompt_ids=SHORT, sampling=SEEDED, cache_salt=salt))
+            for node, salt in turns
+        ]
+        assert [answer.stats.shared_tokens for answer in answers] == [0, 0, 0, full_blocks(SHORT)]
+        assert all(answer.tokens == answers[0].tokens for answer in answers)
+
+    run_mesh(tmp_path, model, case)
