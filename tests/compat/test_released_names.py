@@ -7,6 +7,7 @@ import subprocess
 import sys
 from functools import cache, reduce
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -15,10 +16,10 @@ from click.testing import CliRunner
 from meshmoe.compat.renamed import MODULES
 from meshmoe.core.config import parse_profile
 from meshmoe.core.errors import ConfigError
+from tests.compat.record_names import public_names
 
-RELEASED = {
-    module: names for module, *names in map(str.split, Path(__file__).with_name("8900a2f.txt").read_text().splitlines())
-}
+RELEASES = sorted(Path(__file__).parent.glob("*.txt"))
+"""The public names of each release, as ``record_names.py`` lists them."""
 
 
 @cache
@@ -50,19 +51,27 @@ def is_kept(module, entry):
     function = getattr(owner, last)
     released_of = {new: old for old, new in getattr(function, "released_keywords", {}).items()}
     wanted = parameters.split(",")
-    accepted = [released_of.get(one, one) for one in inspect.signature(function).parameters]
+    accepted = [one if one in wanted else released_of.get(one) for one in inspect.signature(function).parameters]
     return [one for one in accepted if one in wanted] == wanted
 
 
-def test_every_released_module_name_and_parameter_is_kept():
-    assert sum(map(len, RELEASED.values())) > 5000
-    lost = [
-        f"{module}: {entry}"
-        for module, entries in RELEASED.items()
-        for loaded in [import_module(module)]
-        for entry in entries
-        if not is_kept(loaded, entry)
-    ]
+def lost_names(module, entries):
+    try:
+        loaded = import_module(module)
+    except (AssertionError, ImportError):
+        if not module.startswith("meshmoe.core.system."):
+            raise
+        # The module of another operating system cannot be imported, so only the names in its source are compared.
+        names = {name.partition("(")[0] for name in public_names(Path(find_spec(module).origin).read_text())}
+        return [entry for entry in entries if entry.partition("(")[0] not in names]
+    return [entry for entry in entries if not is_kept(loaded, entry)]
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.stem)
+def test_every_released_module_name_and_parameter_is_kept(release):
+    released = {module: names for module, *names in map(str.split, release.read_text().splitlines())}
+    assert sum(map(len, released.values())) > 5000
+    lost = [f"{module}: {entry}" for module, entries in released.items() for entry in lost_names(module, entries)]
     assert not lost, "add renamed names to meshmoe/compat/renamed.py:\n" + "\n".join(lost)
 
 
