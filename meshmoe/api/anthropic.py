@@ -15,7 +15,7 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.errors import THREAD_UNSUPPORTED, JsonResponse, anthropic_error, wrong
+from meshmoe.api.errors import THREAD_UNSUPPORTED, JsonResponse, wrong
 from meshmoe.api.models import use_model
 from meshmoe.api.openai.chat import arguments_object, ask, call_id
 from meshmoe.api.prompt.chat_body import (
@@ -254,6 +254,8 @@ class MessagesDialect(Dialect):
         prompt_tokens: The number of prompt tokens.
     """
 
+    route = "/v1/messages"
+
     def __init__(self, model: str, body: MessagesBody, reader: MessageReader, prompt_tokens: int) -> None:
         self._stop_sequences = body.stop_sequences or ()
         self._tokens_max = tokens_max(body)
@@ -285,10 +287,6 @@ class MessagesDialect(Dialect):
                 usage = self._usage(event.stats)
                 events += [_event("message_delta", delta=self._end(event), usage=usage), _event("message_stop")]
         return events
-
-    def stream_failure(self, error: BaseException) -> bytes:
-        """Return an error event, which Anthropic's clients raise as an exception."""
-        return _event(**anthropic_error(error))
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Json:
         """Build the non-streaming response."""

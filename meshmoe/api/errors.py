@@ -91,7 +91,7 @@ def anthropic_error(error: BaseException) -> dict[str, Any]:
     return {"type": "error", "error": {"type": kind, "message": message, **details}}
 
 
-def _shaped(error: BaseException, path: str) -> Any:
+def error_body(error: BaseException, path: str) -> Any:
     """Format ``error`` for the API that ``path`` belongs to."""
     if path.startswith("/v1/messages"):
         return anthropic_error(error)
@@ -104,4 +104,4 @@ def error_response(error: BaseException, path: str, headers: dict[str, str] | No
     headers = dict(headers or {})
     if status in RETRY_AFTER_S:
         headers["retry-after"] = str(RETRY_AFTER_S[status])
-    return JsonResponse(_shaped(error, path), status_code=status, headers=headers)
+    return JsonResponse(error_body(error, path), status_code=status, headers=headers)

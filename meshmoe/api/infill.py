@@ -10,7 +10,7 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.errors import error_answer, unsupported
+from meshmoe.api.errors import unsupported
 from meshmoe.api.models import use_model
 from meshmoe.api.prompt.infill import ContextFile, infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
@@ -91,10 +91,6 @@ class InfillDialect(Dialect):
         chunks = [{"content": text, "stop": False}] if text else []
         chunks += [self._end(self._wanted(event.text), event) for _, event in ready if isinstance(event, FinishEvent)]
         return list(map(encode_event, chunks))
-
-    def stream_failure(self, error: BaseException) -> bytes:
-        """Return an error chunk."""
-        return encode_event(error_answer(error))
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> dict[str, Any]:
         """Build the non-streaming response."""

@@ -17,7 +17,7 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.types import ASGIApp
 
-from meshmoe.api.errors import JsonResponse, error_answer, unsupported
+from meshmoe.api.errors import JsonResponse, unsupported
 from meshmoe.api.models import load_selected, registry_of, selection_of, use_model
 from meshmoe.api.ollama_models import NEVER as NEVER
 from meshmoe.api.ollama_models import VERSION as VERSION
@@ -279,6 +279,7 @@ class OllamaDialect(Dialect):
     """
 
     media_type = b"application/x-ndjson"
+    route = "/api/chat"
 
     def __init__(
         self, service: ServedModel, body: OllamaBody, reader: MessageReader | None, prompt_ids: Sequence[int] = ()
@@ -307,10 +308,6 @@ class OllamaDialect(Dialect):
             pieces[0] |= self._logprobs(tokens)
         lines = [encode_line({**piece, "done": False}) + b"\n" for piece in pieces]
         return lines + [encode_line(self._end([], event)) + b"\n" for event in finishes]
-
-    def stream_failure(self, error: BaseException) -> bytes:
-        """Return an error line, which Ollama's clients raise as an exception."""
-        return encode_line({"error": error_answer(error).error.message}) + b"\n"
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> dict[str, Any]:
         """Build the non-streaming response."""

@@ -16,7 +16,7 @@ import trio
 from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from meshmoe.api.errors import ClientGoneError, JsonResponse
+from meshmoe.api.errors import ClientGoneError, JsonResponse, error_answer, error_body
 from meshmoe.api.response_types import GenerationReport
 from meshmoe.core.errors import NotReadyError, cause
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
@@ -48,9 +48,11 @@ class Dialect(ABC):
 
     Attributes:
         media_type: The content type of a stream.
+        route: One of the API's routes, which selects the format of errors.
     """
 
     media_type = b"text/event-stream; charset=utf-8"
+    route = "/v1/completions"
 
     def still(self) -> bytes:
         """Return a keep-alive message, by default a comment."""
@@ -64,9 +66,9 @@ class Dialect(ABC):
         """Return the end-of-stream marker. It is empty by default, for APIs whose last event marks the end."""
         return b""
 
-    @abstractmethod
     def stream_failure(self, error: BaseException) -> bytes:
         """Return the event that ends a failed stream."""
+        return stream_error(error, self.route)
 
     @abstractmethod
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Any:
@@ -264,6 +266,18 @@ def encode_line(content: Any) -> bytes:
 def encode_event(content: Any, name: str = "") -> bytes:
     """Encode a server-sent event, with an event name if ``name`` is given."""
     return (b"event: " + name.encode() + b"\n" if name else b"") + b"data: " + encode_line(content) + b"\n\n"
+
+
+def stream_error(error: BaseException, path: str, events_sent: int = 0) -> bytes:
+    """Return the event that ends a failed stream of the route ``path``. The API's clients raise it as an exception."""
+    if path.startswith("/api/"):
+        return encode_line(error_body(error, path)) + b"\n"
+    if not path.startswith("/v1/responses"):
+        return encode_event(error_body(error, path), "error" if path.startswith("/v1/messages") else "")
+    what = error_answer(error).error
+    fields = {"message": what.message, "code": what.code or what.type, "param": what.param}
+    event = {"type": "error", "sequence_number": events_sent, **fields, "error": {**fields, "type": what.type}}
+    return encode_event(event, "error")
 
 
 def report(choices: Sequence[GenerationStats]) -> GenerationReport:

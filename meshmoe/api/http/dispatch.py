@@ -18,10 +18,10 @@ from starlette.requests import Request
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from meshmoe.api.errors import ClientGoneError, anthropic_error, error_answer, error_response
+from meshmoe.api.errors import ClientGoneError, error_response
 from meshmoe.api.models import Lease, registry_of
 from meshmoe.api.prompt.request_body import decode_json
-from meshmoe.api.streaming import encode_event, encode_line, watching
+from meshmoe.api.streaming import stream_error, watching
 from meshmoe.core.errors import CapacityError, MeshmoeError, PeerError, RequestError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.local.forwarding import Output, Write
@@ -117,6 +117,7 @@ class _Relay:
         self._request, self._send, self._peer = request, send, peer
         self.head: ResponseHead | None = None
         self.ended = False
+        self._events_sent = 0
 
     async def run(self, model: str, *, is_last: bool) -> bool:
         """Forward the request. Returns False, having sent nothing, if the peer is unavailable and is not the last."""
@@ -141,21 +142,14 @@ class _Relay:
     async def fail(self, error: MeshmoeError) -> None:
         """End a stream with its API's error event. Any other response is cut off, which the client notices."""
         assert self.head is not None
-        path = self._request.url.path
         if not dict(self.head.headers).get("content-type", "").startswith(_STREAM_TYPES):
             self._request.scope["state"]["connection"].abort()
-        elif path.startswith("/api/"):
-            await self._write(encode_line({"error": str(error)}) + b"\n", more=False)
-        elif path.startswith("/v1/messages"):
-            await self._write(encode_event(anthropic_error(error), "error"), more=False)
-        elif path.startswith("/v1/responses"):
-            event = {"type": "error", "message": str(error), "error": error_answer(error).error}
-            await self._write(encode_event(event, "error"), more=False)
         else:
-            await self._write(encode_event(error_answer(error)), more=False)
+            await self._write(stream_error(error, self._request.url.path, self._events_sent), more=False)
 
     async def _write(self, data: bytes, *, more: bool) -> None:
         self.ended = not more
+        self._events_sent += data.count(b"\ndata: ")
         await self._send_whole({"type": "http.response.body", "body": data, "more_body": more})
 
     async def _send_whole(self, message: Message) -> None:

@@ -22,7 +22,7 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from meshmoe.api.errors import error_answer, unsupported, wrong
+from meshmoe.api.errors import unsupported, wrong
 from meshmoe.api.models import use_model
 from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
@@ -351,10 +351,6 @@ class ChoicesDialect(Dialect):
     def stream_end(self) -> bytes:
         """Return OpenAI's end-of-stream marker."""
         return b"data: [DONE]\n\n"
-
-    def stream_failure(self, error: BaseException) -> bytes:
-        """Return an error chunk, which OpenAI's clients raise as an exception."""
-        return encode_event(error_answer(error))
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Envelope:
         """Build the non-streaming response, with all choices, the usage and the ``meshmoe`` object."""

@@ -10,12 +10,11 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from meshmoe.api.errors import error_answer
 from meshmoe.api.openai.chat import arguments_object, call_id, custom_input
 from meshmoe.api.openai.response_input import Item, OfferedTool, ResponsesBody, functions
 from meshmoe.api.openai.response_store import ResponseStore
 from meshmoe.api.prompt.client_tools import openai_call
-from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report
+from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, stream_error
 from meshmoe.api.tools.model_formats import MessageReader, Part, ToolCall
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationStats, TokenEvent
 
@@ -83,9 +82,7 @@ class ResponsesDialect(Dialect):
 
     def stream_failure(self, error: BaseException) -> bytes:
         """Return an error event, which OpenAI's clients raise as an exception."""
-        what = error_answer(error).error
-        told = {"message": what.message, "code": what.code or what.type, "param": what.param}
-        return self._event("error", **told, error={**told, "type": what.type})
+        return stream_error(error, "/v1/responses", self._events)
 
     def whole(self, tokens: Sequence[list[TokenEvent]], finishes: Sequence[FinishEvent]) -> Json:
         """Build the non-streaming response."""

@@ -1,0 +1,47 @@
+"""A stream that breaks off at a peer ends with the same error event as one that fails on this node."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from meshmoe.api.http.dispatch import _Relay
+from meshmoe.core.errors import RequestError
+from meshmoe.transport.messages import ResponseHead
+
+MESSAGES = [{"role": "user", "content": "Hi"}]
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v1/chat/completions", {"messages": MESSAGES}),
+        ("/v1/responses", {"input": "Hi"}),
+        ("/v1/messages", {"messages": MESSAGES}),
+        ("/api/chat", {"messages": MESSAGES}),
+    ],
+)
+def test_a_forwarded_stream_ends_like_a_local_one(path, body, served, service):
+    error = RequestError("it broke", param="input", code="invalid_value")
+    service.fail_after, service.delay_s = (3, error), 0.01
+    with served.client() as client:
+        local = client.post(path, json={**body, "stream": True})
+    end = b"\n" if path.startswith("/api/") else b"\n\n"
+    before = local.content.removesuffix(end).rpartition(end)[0] + end
+    sent = []
+
+    async def send(message):
+        sent.append(message["body"])
+
+    async def forward():
+        relay = _Relay(SimpleNamespace(url=SimpleNamespace(path=path)), send, "peer")
+        relay.head = ResponseHead(200, [("content-type", local.headers["content-type"])])
+        await relay._write(before, more=True)
+        await relay.fail(error)
+
+    trio.run(forward)
+    assert b"".join(sent) == local.content and b"it broke" in sent[-1]
+    if path == "/v1/responses":
+        event = json.loads(sent[-1].partition(b"data: ")[2])
+        assert (event["code"], event["param"]) == ("invalid_value", "input")
