@@ -31,8 +31,9 @@ from meshmoe.api.prompt.chat_body import (
 from meshmoe.api.prompt.chat_template import has_assistant_prefill
 from meshmoe.api.prompt.client_tools import anthropic_tool
 from meshmoe.api.prompt.content import Content, ContentPart, attachments_of, images_in, with_attached
+from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.reasoning import ON
-from meshmoe.api.prompt.request_body import GenerationFields, JsonSchemaFormat, encoder_of, read_request, tokens_max
+from meshmoe.api.prompt.request_body import GenerationFields, JsonSchemaFormat, read_request, tokens_max
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
 from meshmoe.api.tools.model_formats import MessageReader, Part
 from meshmoe.core.errors import RequestError

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from meshmoe.api.errors import JsonResponse, unsupported, wrong
 from meshmoe.api.models import selection_of, use_embedder
-from meshmoe.api.prompt.request_body import decode_json
+from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import watching
 from meshmoe.core.errors import cause
 from meshmoe.engine.embedding.inputs import Limit

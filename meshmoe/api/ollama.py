@@ -30,13 +30,13 @@ from meshmoe.api.openai.chat import arguments_object, ask, call_id, content_logp
 from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, Tool
 from meshmoe.api.prompt.chat_template import has_assistant_prefill
 from meshmoe.api.prompt.content import attachments_of, without_billing_line
+from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.reasoning import ON
 from meshmoe.api.prompt.request_body import (
     TOP_LOGPROBS_MAX,
     GenerationFields,
     JsonObjectFormat,
-    encoder_of,
     read_request,
     sampling_params,
     schema_of,

@@ -11,7 +11,7 @@ from starlette.requests import Request
 from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import local_models, registry_of, selection_of
 from meshmoe.api.prompt.infill import can_infill
-from meshmoe.api.prompt.request_body import decode_json
+from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import model_of
 from meshmoe.api.tools.model_formats import tool_format_of
 from meshmoe.node.local.loading import ModelCard

@@ -15,7 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from meshmoe.api.errors import ClientGoneError, JsonResponse, error_answer
 from meshmoe.api.models import registry_of
 from meshmoe.api.ollama_models import NamedModel
-from meshmoe.api.prompt.request_body import decode_json
+from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, watching
 from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.model.hub.names import HubName

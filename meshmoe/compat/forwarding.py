@@ -14,7 +14,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
 
-from meshmoe.compat.renamed import MEMBERS, MODULES, NAMES
+from meshmoe.compat.renamed import MEMBERS, MODULES, NAMES, SPLIT
 
 _COROUTINE_FLAG = 0x80  # inspect.CO_COROUTINE; importing inspect would slow down every command
 
@@ -91,9 +91,10 @@ class _ForwardingModule(ModuleType):
         super().__setattr__(name, value)
 
 
-def _successor(module: ModuleType) -> ModuleType:
-    """Return the module with the contents of this one: itself, unless a package has taken over a released name."""
-    return import_module(MODULES[module.__name__]) if module.__name__ in MODULES else module
+def _homes(module: ModuleType) -> list[ModuleType]:
+    """Return the modules with this one's contents: itself, unless a package has taken its name, and its split parts."""
+    home = import_module(MODULES[module.__name__]) if module.__name__ in MODULES else module
+    return [home, *map(import_module, SPLIT.get(home.__name__, ()))]
 
 
 def _locate(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
@@ -102,14 +103,13 @@ def _locate(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
         return None
     if module.__name__ in MODULES and PathFinder.find_spec(name, module.__path__) is not None:
         return None  # a submodule that is about to be imported
-    home = _successor(module)
     candidates = [*(current for current, released in NAMES.items() if released == name), name]
-    return next(((home, candidate) for candidate in candidates if candidate in vars(home)), None)
+    return next(((home, one) for home in _homes(module) for one in candidates if one in vars(home)), None)
 
 
 def _exported(module: ModuleType) -> list[str]:
     """Return the names that ``from module import *`` binds."""
-    names = [name for name in vars(_successor(module)) if not name.startswith("_")]
+    names = [name for home in _homes(module) for name in vars(home) if not name.startswith("_")]
     return names + [NAMES[name] for name in names if name in NAMES]
 
 

@@ -119,6 +119,11 @@ MODULES: dict[str, str] = {
 }
 """Released module name to current module name."""
 
+SPLIT: dict[str, tuple[str, ...]] = {
+    "meshmoe.api.prompt.request_body": ("meshmoe.api.prompt.encoder", "meshmoe.api.prompt.json_body"),
+}
+"""Current module name to the modules that have taken over some of its released names."""
+
 NAMES: dict[str, str] = {
     "Announcement": "Places",
     "AnthropicMessage": "Said",

@@ -14,9 +14,8 @@ from transformers import AddedToken
 
 from meshmoe.api.prompt.chat_template import FunctionTool
 from meshmoe.api.prompt.grammar import grammar
-from meshmoe.api.prompt.request_body import closed
 from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
-from meshmoe.api.tools.schemas import typed, without_annotations
+from meshmoe.api.tools.schemas import closed, typed, without_annotations
 from meshmoe.lab.models.tiny import byte_tokenizer
 from tests.api.test_model_formats import MARKS, together
 

@@ -20,7 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshmoe.api.errors import ClientGoneError, error_response
 from meshmoe.api.models import Lease, registry_of
-from meshmoe.api.prompt.request_body import decode_json
+from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import stream_error, watching
 from meshmoe.core.errors import CapacityError, MeshmoeError, PeerError, RequestError, cause
 from meshmoe.core.ids import NodeId

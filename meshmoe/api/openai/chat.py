@@ -25,15 +25,9 @@ from meshmoe.api.prompt.chat_encoder import ANSWER_SHARE as ANSWER_SHARE
 from meshmoe.api.prompt.chat_encoder import IMAGES_MAX as IMAGES_MAX
 from meshmoe.api.prompt.chat_encoder import encode_chat
 from meshmoe.api.prompt.control_tokens import without_escapes
+from meshmoe.api.prompt.encoder import PromptEncoder, encoder_of
 from meshmoe.api.prompt.grammar import grammar
-from meshmoe.api.prompt.request_body import (
-    PromptEncoder,
-    encoder_of,
-    read_request,
-    sampling_params,
-    schema_of,
-    tokens_max,
-)
+from meshmoe.api.prompt.request_body import read_request, sampling_params, schema_of, tokens_max
 from meshmoe.api.response_types import (
     AssistantMessage,
     ChatChoice,

@@ -24,12 +24,12 @@ from transformers.convert_slow_tokenizer import bytes_to_unicode
 
 from meshmoe.api.errors import unsupported, wrong
 from meshmoe.api.models import use_model
+from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.request_body import (
     CHOICES_MAX,
     TOP_LOGPROBS_MAX,
     GenerationFields,
-    encoder_of,
     read_request,
     sampling_params,
     schema_of,

@@ -15,7 +15,8 @@ from meshmoe.api.openai.chat import ask
 from meshmoe.api.openai.response_dialect import ResponsesDialect
 from meshmoe.api.openai.response_input import Item, ResponsesBody, as_chat, conversation, found_tools
 from meshmoe.api.openai.response_store import ResponseStore
-from meshmoe.api.prompt.request_body import encoder_of, read_request
+from meshmoe.api.prompt.encoder import encoder_of
+from meshmoe.api.prompt.request_body import read_request
 from meshmoe.api.streaming import model_of, respond
 from meshmoe.api.tools.model_formats import MessageReader
 from meshmoe.engine.generation import GenerationRequest

@@ -11,8 +11,8 @@ from meshmoe.api.errors import wrong
 from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
 from meshmoe.api.prompt.chat_template import ChatImages, Prompt, last_user_message, render_chat
 from meshmoe.api.prompt.content import ContentPart, images_in
+from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.api.prompt.image_files import image_file
-from meshmoe.api.prompt.request_body import PromptEncoder
 from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.model.vision.encoder import BLIND, PreparedImage
 from meshmoe.node.instance.vision import VisionService

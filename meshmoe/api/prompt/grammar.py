@@ -14,9 +14,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from meshmoe.api.prompt.chat_body import FunctionTool
-from meshmoe.api.prompt.request_body import closed
 from meshmoe.api.tools.model_formats import ToolCallFormat
-from meshmoe.api.tools.schemas import simple_schemas, text_patterns, values_of, without_annotations
+from meshmoe.api.tools.schemas import closed, simple_schemas, text_patterns, values_of, without_annotations
 
 _SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 _ANY_OBJECT: dict[str, Any] = {"type": "object"}

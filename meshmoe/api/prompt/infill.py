@@ -13,7 +13,8 @@ import msgspec
 from transformers.utils.chat_template_utils import mark_control_tokens
 
 from meshmoe.api.errors import unsupported
-from meshmoe.api.prompt.request_body import Body, PromptEncoder
+from meshmoe.api.prompt.encoder import PromptEncoder
+from meshmoe.api.prompt.request_body import Body
 from meshmoe.node.local.interface import ServedModel
 
 

@@ -168,3 +168,46 @@ def text_patterns(simple: dict[str, Any]) -> list[str]:
 @lru_cache(maxsize=256)
 def _is_regex(pattern: str) -> bool:
     return not LLMatcher.validate_grammar(LLMatcher.grammar_from_lark(f"start: /{pattern}/"))
+
+
+_OPEN = {"additionalProperties", "unevaluatedProperties", "patternProperties", "anyOf", "oneOf", "if", "$ref"}
+"""Keywords that may allow an object more properties than it lists."""
+
+
+def closed(schema: dict[str, Any]) -> dict[str, Any]:
+    """Forbid additional properties in objects that list their properties and do not mention others.
+
+    This keeps the model from inventing properties. A schema that combines objects with ``allOf`` is left unchanged,
+    because each of those objects lists only some of the properties.
+    """
+    return schema if _joins_objects(schema) else dict(_closed(schema))
+
+
+def _joins_objects(schema: Any) -> bool:
+    """Return whether a schema has an ``allOf`` that combines objects, as opposed to one that annotates a reference."""
+    if isinstance(schema, list):
+        return any(map(_joins_objects, schema))
+    if not isinstance(schema, dict):
+        return False
+    if isinstance(parts := schema.get("allOf"), list):
+        beside = {name: value for name, value in schema.items() if name != "allOf"}
+        if sum('"properties"' in part or '"$ref"' in part for part in map(json.dumps, [beside, *parts])) > 1:
+            return True
+    return any(map(_joins_objects, schema.values()))
+
+
+def _closed(schema: Any) -> Any:
+    if not isinstance(schema, dict):
+        return schema
+    found = dict(schema)
+    for name in ("properties", "$defs", "definitions"):
+        if isinstance(found.get(name), dict):
+            found[name] = {key: _closed(value) for key, value in found[name].items()}
+    for name in ("prefixItems",) if "properties" in found else ("prefixItems", "anyOf", "oneOf"):
+        if isinstance(found.get(name), list):
+            found[name] = [_closed(each) for each in found[name]]
+    if "items" in found:
+        found["items"] = _closed(found["items"])
+    if found.get("properties") and not found.keys() & _OPEN:
+        found["additionalProperties"] = False
+    return found

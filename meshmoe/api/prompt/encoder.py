@@ -1,0 +1,141 @@
+"""Tokenizes prompts without blocking the event loop, and checks that they fit into the model's context."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import trio
+from starlette.requests import Request
+
+from meshmoe.api.errors import wrong
+from meshmoe.api.prompt.content import Refusals
+from meshmoe.api.prompt.control_tokens import encode_escaped
+from meshmoe.core.errors import RequestError
+from meshmoe.node.local.interface import ServedModel
+
+TEXT_INLINE_CHARS_MAX = 4_000
+"""Shorter prompts are tokenized on the event loop, which takes a millisecond. Longer ones use a thread, because the
+loop also answers this node's peers."""
+
+
+@dataclass(slots=True)
+class TokenizerState:
+    """What the requests to one model share. It must not refer to the model, which would then never be freed.
+
+    Attributes:
+        refusals: The message parts that were refused recently.
+        one_at_a_time: transformers' tokenizers change their truncation state while encoding, so two threads must not
+            share one.
+        token_chars_max: The length of the longest token; None until it is needed.
+    """
+
+    refusals: Refusals = field(default_factory=Refusals)
+    one_at_a_time: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
+    token_chars_max: int | None = None
+
+
+def encoder_of(request: Request, model: ServedModel) -> PromptEncoder:
+    """Return an encoder for a request's prompts. Raises `MeshmoeError` if the model is not loaded."""
+    states: WeakKeyDictionary[Any, TokenizerState] = request.app.state.tokenizers
+    encoder = PromptEncoder(model, states.setdefault(model.tokenizer, TokenizerState()))
+    encoder.follows_urls = "forwarded_model" not in request.scope
+    return encoder
+
+
+class PromptEncoder:
+    """Tokenizes the prompts of one model, one at a time.
+
+    Attributes:
+        refusals: The message parts that were refused recently.
+        follows_urls: Whether images may be loaded from the places of ``--images-from``. Those are meant for this node's
+            own clients, and not for those of a peer that forwards a request.
+    """
+
+    follows_urls = True
+
+    def __init__(self, service: ServedModel, shared: TokenizerState | None = None) -> None:
+        self._service, self._shared = service, shared or TokenizerState()
+        self.refusals, self._one_at_a_time = self._shared.refusals, self._shared.one_at_a_time
+
+    async def encode(self, text: str, *, special_tokens: bool, param: str) -> tuple[int, ...]:
+        """Return the token ids of ``text``.
+
+        Args:
+            text: The prompt.
+            special_tokens: Whether the tokenizer adds its special tokens, such as BOS. Chat templates spell them out,
+                and plain prompts do not.
+            param: The request field to name in an error.
+
+        Raises:
+            RequestError: The prompt does not fit into the context.
+        """
+        tokenizer, is_long = self._service.tokenizer, len(text) > TEXT_INLINE_CHARS_MAX
+
+        def encode() -> tuple[int, ...]:
+            if is_long:
+                self._require_plausible(tokenizer, len(text), param)
+            return tuple(encode_escaped(tokenizer, text, special_tokens=special_tokens))
+
+        if is_long:
+            # Abandoned on cancellation so that a stopping node need not wait. The limiter stays held until it ends.
+            ids = await trio.to_thread.run_sync(encode, abandon_on_cancel=True, limiter=self._one_at_a_time)
+        else:
+            async with self._one_at_a_time:
+                ids = encode()
+        ids = self._not_empty(ids)
+        self._require_fit(ids, param)
+        return ids
+
+    def _require_plausible(self, tokenizer: Any, length_chars: int, param: str) -> None:
+        """Refuse a prompt that cannot fit however it is tokenized. Tokenizing it could take half a minute."""
+        if self._shared.token_chars_max is None:
+            self._shared.token_chars_max = max(map(len, tokenizer.get_vocab()))
+        context, token_chars_max = self._service.context_tokens, self._shared.token_chars_max
+        if length_chars > context * token_chars_max:
+            raise RequestError(
+                f"this model's maximum context length is {context} tokens, each of at most {token_chars_max} "
+                f"characters; the {param} has {length_chars} characters",
+                param=param,
+                code="context_length_exceeded",
+            )
+
+    def check_ids(self, token_ids: list[int]) -> tuple[int, ...]:
+        """Validate token ids that a client sent as ``prompt``.
+
+        Raises:
+            RequestError: One of them is outside the vocabulary, or they do not fit into the context.
+        """
+        self._require_fit(token_ids, "prompt")
+        vocabulary = self._service.vocabulary_size
+        for token_id in (min(token_ids), max(token_ids)) if token_ids else ():
+            if not 0 <= token_id < vocabulary:
+                raise wrong("prompt", f"token id {token_id} is outside of the vocabulary of {vocabulary} tokens")
+        return self._not_empty(tuple(token_ids))
+
+    def _require_fit(self, token_ids: Sequence[int], param: str) -> None:
+        """Refuse a prompt that leaves no space in the context for one generated token.
+
+        Raises:
+            RequestError: It is too long; the message says by how much.
+        """
+        context, length = self._service.context_tokens, len(token_ids)
+        if length >= context:
+            raise RequestError(
+                f"this model's maximum context length is {context} tokens, of which at least 1 is for the answer; "
+                f"the {param} has {length} tokens: shorten it by at least {length - context + 1}",
+                param=param,
+                code="context_length_exceeded",
+            )
+
+    def _not_empty(self, token_ids: tuple[int, ...]) -> tuple[int, ...]:
+        """Replace an empty prompt with the BOS token, or with EOS if the model has no BOS."""
+        if token_ids:
+            return token_ids
+        tokenizer: Any = self._service.tokenizer
+        start = tokenizer.bos_token_id if tokenizer.bos_token_id is not None else tokenizer.eos_token_id
+        if start is None:
+            raise RequestError("the prompt is empty, and this model has no token to begin with", param="prompt")
+        return (int(start),)
