@@ -1,17 +1,22 @@
 """Speculative decoding: draft several tokens cheaply, then verify them in one forward pass.
 
-Drafts come from prompt lookup (Saxena 2023; Yang et al. 2023, "Inference with Reference") or from the model's
-multi-token prediction (MTP) layer, `meshmoe.engine.backends.native.mtp`. Prompt lookup proposes whatever followed the
-previous occurrence of the last few tokens. It costs nothing, and helps with repetitive text: code, summaries, tables.
+Drafts come from prompt lookup (Saxena 2023; Yang et al. 2023, "Inference with Reference"), from the model's
+multi-token prediction (MTP) layer, or from a small draft model. Prompt lookup proposes whatever followed the previous
+occurrence of the last few tokens. It costs nothing, and helps with repetitive text: code, summaries, tables.
 
 Verification is not free: in an MoE model each extra row loads its own experts, so drafts must usually be right.
-`DraftLengths` therefore picks the source and the draft length from the measured acceptance rate, drafting time and
-cost per row.
+`DraftLengths` therefore measures acceptance rates, drafting times and the cost per row. From those,
+`meshmoe.engine.scheduler.drafter` picks the source of each draft token and the length of the draft.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
+from itertools import compress
+from operator import ne
+from statistics import median
 from typing import TYPE_CHECKING, Literal, Protocol
 
 import msgspec
@@ -30,14 +35,26 @@ CONTEXTS = (5, 3, 2)
 MTP = 1
 """Identifies the MTP layer wherever a draft source is given as a matched n-gram length."""
 
+DRAFT_MODEL = -1
+"""Identifies the draft model likewise."""
+
+SOURCE_NAMES = {**dict.fromkeys(CONTEXTS, "lookup"), MTP: "mtp", DRAFT_MODEL: "model"}
+"""The draft sources as the status and the metrics name them."""
+
 MTP_DEPTH_MAX = 4
 """Maximum number of draft tokens from the MTP layer, which was trained to predict just one."""
 
-_PRIOR = {5: 0.6, 3: 0.4, 2: 0.3, MTP: 0.8}
+_PRIOR = {5: 0.6, 3: 0.4, 2: 0.3, MTP: 0.8, DRAFT_MODEL: 0.8}
 """The assumed acceptance rate of each draft source, before any measurement."""
 
-_MTP_TIME_PRIOR = 0.1
-"""The assumed time for the MTP layer to draft one token, as a fraction of a step, before any measurement."""
+_CONFIDENCE_PRIOR = (0.3, 0.45, 0.65, 0.8, 0.95)
+"""The assumed acceptance rate of a token to which its model gives a probability below 0.2, below 0.4, and so on."""
+
+_TIME_PRIOR = 0.1
+"""The assumed time for a model to draft one token, as a fraction of a step, before any measurement."""
+
+_RETRY_FACTOR = 100
+"""An unused model is tried again once decoding has taken this many times as long as its latest drafts did."""
 
 _PRIOR_WEIGHT = 3.0
 
@@ -100,10 +117,14 @@ class PromptLookup:
                     ends[tuple(self._ids[at - n :])] = at
             self._ids.append(ids[at])
 
-    def draft(self, count: int) -> tuple[list[int], int]:
-        """Return up to ``count`` draft tokens and the length of the matched n-gram, or ``([], 0)`` without a match."""
+    def draft(self, count: int, ahead: Sequence[int] = ()) -> tuple[list[int], int]:
+        """Return up to ``count`` draft tokens and the length of the matched n-gram, or ``([], 0)`` without a match.
+
+        ``ahead`` holds unverified tokens after the sequence, which the draft continues.
+        """
+        last = (*self._ids[-CONTEXTS[0] :], *ahead)
         for n in CONTEXTS:
-            end = self._ends[n].get(tuple(self._ids[-n:])) if len(self._ids) >= n else None
+            end = self._ends[n].get(last[-n:])
             if end is not None:
                 break
         else:
@@ -116,76 +137,161 @@ class PromptLookup:
         return drafted, n
 
 
+class _Rate:
+    """A moving average of hits and misses, which starts at a prior."""
+
+    def __init__(self, prior: float) -> None:
+        self.value, self._weight = prior, _PRIOR_WEIGHT
+
+    def add(self, *, hit: bool) -> None:
+        self._weight = self._weight * _DECAY + 1.0
+        self.value += (hit - self.value) / self._weight
+
+
+class _Source:
+    """The measurements of one draft source.
+
+    Attributes:
+        rate: The acceptance rate of all its tokens.
+        by_confidence: The same for each range of probabilities that a model gives to its own tokens.
+        times_s: The durations of its latest draft tokens.
+        spent_s: A decayed sum of all time that it has taken, prefill included.
+        idle_s: The duration of the decode steps since it last ran.
+    """
+
+    def __init__(self, prior: float) -> None:
+        self.rate = _Rate(prior)
+        self.by_confidence = [_Rate(one) for one in _CONFIDENCE_PRIOR]
+        self.times_s: deque[float] = deque(maxlen=9)
+        self.spent_s = self.idle_s = 0.0
+
+    def rate_at(self, confidence: float) -> _Rate:
+        return self.by_confidence[min(int(confidence * len(_CONFIDENCE_PRIOR)), len(_CONFIDENCE_PRIOR) - 1)]
+
+
 class DraftLengths:
-    """Chooses draft lengths from acceptance rates and timings measured on this node. It reads no clock itself."""
+    """Chooses draft lengths from acceptance rates and timings measured on this node. It reads no clock itself.
+
+    A source is `MTP`, `DRAFT_MODEL`, or for prompt lookup the length of the matched n-gram.
+
+    Attributes:
+        proposed: For each of `SOURCE_NAMES`, how many of its tokens were compared with the model's. Tokens after a
+            wrong one are not.
+        accepted: How many of those were right.
+    """
 
     def __init__(self) -> None:
-        self._right = {n: _PRIOR_WEIGHT * acceptance for n, acceptance in _PRIOR.items()}
-        self._tried = dict.fromkeys(_PRIOR, _PRIOR_WEIGHT)
+        self.proposed, self.accepted = Counter[str](), Counter[str]()
+        self._sources = {source: _Source(prior) for source, prior in _PRIOR.items()}
         self._sums = [0.0] * 5
-        self._mtp_s: float | None = None
-        """Seconds that the MTP layer takes per draft token; None until measured."""
+        self._row_share = 1.0
+        """The time per row relative to the fixed time per step, when it was last measurable."""
+
+    def acceptance(self, source: int, confidence: float | None = None) -> float:
+        """Return the probability that a source's token is right if the tokens before it are.
+
+        ``confidence`` is the probability that the source's model gave to that token, once it has been drafted.
+        """
+        measured = self._sources[source]
+        return (measured.rate if confidence is None else measured.rate_at(confidence)).value
+
+    def draft_s(self, source: int) -> float:
+        """Return the seconds that a source takes per draft token."""
+        if source in CONTEXTS:
+            return 0.0
+        times_s = self._sources[source].times_s
+        # The median, because a model's first token after a pause includes the prefill of what it has missed.
+        return median(times_s) if len(times_s) >= 3 else _TIME_PRIOR * sum(self.step_times())
 
     def promise(self, context: int, beside: int, most: int) -> tuple[float, int]:
-        """Return the expected speedup for one request, and the draft length that achieves it.
+        """Return the expected gain in a step's throughput from one request's draft, and the best draft length.
 
         Args:
-            context: The length of the matched n-gram, or `MTP`; 0 for no match.
+            context: The source; 0 for none.
             beside: Number of rows that other requests have in the step.
             most: The longest draft to consider.
         """
         if not context or not most:
             return 1.0, 0
-        acceptance = self._right[context] / self._tried[context]
-        step_s, row_s = self._times()
-        alone = step_s + (beside + 1) * row_s
-        draft_s = 0.0 if context != MTP else _MTP_TIME_PRIOR * alone if self._mtp_s is None else self._mtp_s
-        tokens, alive, best, length = 1.0, 1.0, GAIN_MIN, 0
+        acceptance, draft_s = self.acceptance(context), self.draft_s(context)
+        step_s, row_s = self.step_times()
+        plain_s = step_s + (beside + 1) * row_s
+        tokens, alive, best, length = beside + 1.0, 1.0, GAIN_MIN, 0
         for depth in range(1, most + 1):
             alive *= acceptance
             tokens += alive
-            gain = tokens * alone / (alone + depth * (row_s + draft_s))
+            gain = tokens / (beside + 1) * plain_s / (plain_s + depth * (row_s + draft_s))
             if gain > best:
                 best, length = gain, depth
         return (best, length) if length else (1.0, 0)
 
-    def guessed(self, count: int, seconds: float) -> None:
-        """Record that the MTP layer took ``seconds`` to draft ``count`` tokens."""
-        new_s = seconds / count
-        self._mtp_s = new_s if self._mtp_s is None else self._mtp_s + (new_s - self._mtp_s) / 8
+    def guessed(self, count: int, seconds: float, source: int = MTP) -> None:
+        """Record that a model took ``seconds`` to draft ``count`` tokens, which is 0 if it only prefilled."""
+        measured = self._sources[source]
+        measured.spent_s, measured.idle_s = measured.spent_s * _DECAY + seconds, 0.0
+        if count:
+            measured.times_s.append(seconds / count)
 
-    def checked(self, context: int, drafted: int, right: int) -> None:
-        """Record that the first ``right`` of ``drafted`` draft tokens were accepted."""
-        for hit in [1.0] * right + [0.0] * (right < drafted):
-            self._tried[context] = self._tried[context] * _DECAY + 1.0
-            self._right[context] = self._right[context] * _DECAY + hit
+    def checked(self, context: int, drafted: int, right: int, confidence: float | None = None) -> None:
+        """Record that the first ``right`` of a source's ``drafted`` tokens were accepted."""
+        measured, name = self._sources[context], SOURCE_NAMES[context]
+        for hit in [True] * right + [False] * (right < drafted):
+            measured.rate.add(hit=hit)
+            if confidence is not None:
+                measured.rate_at(confidence).add(hit=hit)
+            self.proposed[name] += 1
+            self.accepted[name] += hit
 
     def took(self, rows: int, seconds: float) -> None:
         """Record the duration of a decode step with ``rows`` rows."""
         new = (1.0, rows, rows * rows, seconds, seconds * rows)
         self._sums = [_DECAY * old + value for old, value in zip(self._sums, new, strict=True)]
+        for source in (MTP, DRAFT_MODEL):
+            measured = self._sources[source]
+            measured.idle_s += seconds
+            if measured.idle_s - seconds > _RETRY_FACTOR * measured.spent_s > 0:  # Text and load may have changed.
+                measured.rate, measured.spent_s = _Rate(_PRIOR[source]), 0.0
+                measured.times_s.clear()
 
-    def _times(self) -> tuple[float, float]:
+    def step_times(self) -> tuple[float, float]:
         """Return the fixed seconds per step and the seconds per row, from a linear fit of the measurements."""
         n, x, xx, y, xy = self._sums
-        if not n:
-            return 1.0, 0.5
-        spread, mean = xx / n - (x / n) ** 2, y / n
-        if spread < 0.05:  # All steps had the same size, so assume that half of the time depends on the rows.
-            return mean / 2, mean / 2 / max(1.0, x / n)
-        row_s = min(max((xy / n - x / n * mean) / spread, 0.02 * mean), mean / (x / n))
-        return max(0.0, mean - row_s * x / n), row_s
+        if not y:
+            return 0.5, 0.5
+        rows, mean_s = max(1.0, x / n), y / n
+        spread = xx / n - rows**2
+        if spread < 0.05:  # All steps had the same size, so assume that at most half of the time depends on the rows.
+            row_s = mean_s / (rows + max(rows, 1 / self._row_share))
+        else:
+            row_s = min(max((xy / n - rows * mean_s) / spread, 0.02 * mean_s), 0.99 * mean_s / rows)
+            self._row_share = row_s / (mean_s - row_s * rows)
+        return mean_s - row_s * rows, row_s
 
 
-class DraftSequence(Protocol):
+class DraftSequence(ABC):
     """One request's state in a draft model."""
 
-    def note(self, begin: int, hidden: Tensor) -> None:
+    def note(self, begin: int, hidden: Tensor) -> None:  # noqa: B027 - a separate model needs only the tokens
         """Record the hidden states, ``[n, H]``, of the tokens from position ``begin`` on."""
 
-    def guess(self, ids: Sequence[int], choose: Callable[[Tensor, Sequence[int]], int], count: int) -> list[int]:
-        """Draft ``count`` tokens that follow ``ids``, or none."""
+    @abstractmethod
+    def logits(self, ids: Sequence[int], ahead: Sequence[int]) -> Tensor | None:
+        """Predict the token after the verified tokens ``ids`` and the unverified tokens ``ahead``.
 
+        The sequence keeps its KV cache between calls, and rolls it back to the tokens that are still the same.
+
+        Returns:
+            ``[vocabulary]`` float32, valid until the next call for any request. None if it cannot predict now.
+        """
+
+    def guess(self, ids: Sequence[int], choose: Callable[[Tensor, Sequence[int]], int], count: int) -> list[int]:
+        """Draft up to ``count`` tokens that follow ``ids``. ``choose`` samples one, given the draft before it."""
+        found: list[int] = []
+        while len(found) < count and (logits := self.logits(ids, found)) is not None:
+            found.append(choose(logits, found))
+        return found
+
+    @abstractmethod
     def close(self) -> None:
         """Free the sequence's KV cache."""
 
@@ -195,3 +301,8 @@ class DraftModel(Protocol):
 
     def sequence(self) -> DraftSequence:
         """Begin drafting for one request."""
+
+
+def common_length(one: Sequence[int], other: Sequence[int]) -> int:
+    """Return the length of the common prefix of two lists of tokens."""
+    return next(compress(range(len(one)), map(ne, one, other)), min(len(one), len(other)))

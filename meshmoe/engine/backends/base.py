@@ -41,7 +41,7 @@ from meshmoe.engine.kvcache.layout import ALL_LAYERS
 from meshmoe.engine.kvcache.remote import RemoteCache, local_layers
 from meshmoe.engine.remote_interface import LayerOutput, Pipeline, PipelineError, RemoteExperts, RemoteLayers, StepRows
 from meshmoe.engine.runtime.job import Job, Wakeup
-from meshmoe.engine.speculative import DraftMode, DraftModel
+from meshmoe.engine.speculative import DraftLengths, DraftMode, DraftModel
 from meshmoe.native.gpu import GpuUse
 from meshmoe.native.library import ThreadPool
 from meshmoe.placement.demand import RoutingLog
@@ -443,6 +443,8 @@ class Backend(ABC):
         threads: The C library's thread pool.
         drafts: The speculative decoding mode of requests that do not choose one.
         mtp: The model's multi-token prediction layer, if it has one.
+        draft_model: The small model that drafts for it, if the node has one.
+        draft_lengths: The measurements that decide which tokens are drafted.
         remote_layers: Runs layer ranges on peers. None if all layers run on this node.
         remote_cache: Copies KV blocks between nodes. None without peers, or without prefix caching.
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
@@ -467,6 +469,8 @@ class Backend(ABC):
         self.sizes, self.blocks, self.remote, self.routing = sizes, blocks, remote, RoutingLog()
         self.threads, self.drafts = threads, drafts
         self.mtp: DraftModel | None = None
+        self.draft_model: DraftModel | None = None
+        self.draft_lengths = DraftLengths()
         self.remote_layers: RemoteLayers | None = None
         self.remote_cache: RemoteCache | None = None
         self.relay: StepRelay | None = None

@@ -165,6 +165,11 @@ class Sampler:
         """
         return self._winner(logits.to(torch.float32), ahead)
 
+    def draft(self, logits: Tensor, ahead: Sequence[int]) -> tuple[int, float]:
+        """Like `guess` for contiguous float32 logits, but also return the probability that they give to the token."""
+        token_id = self._winner(logits, ahead)
+        return token_id, math.exp(_with_logprobs(token_id, logits, 0).logprob or 0.0)
+
     def _winner(self, logits: Tensor, ahead: Sequence[int]) -> int:
         _scores = self._enter(logits, ahead)
         return _checked(locked_library().meshmoe_sample(addressof(self._table)))

@@ -6,7 +6,7 @@ import hashlib
 import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import repeat, takewhile
+from itertools import repeat
 from time import perf_counter
 
 import numpy as np
@@ -31,8 +31,9 @@ from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.engine.sampling.detokenizer import StoppingText, token_text
 from meshmoe.engine.sampling.grammar import Constraint
 from meshmoe.engine.sampling.sampler import Choice, Sampler
+from meshmoe.engine.scheduler.drafter import Drafter
 from meshmoe.engine.scheduler.repair import Repair
-from meshmoe.engine.speculative import MTP, MTP_DEPTH_MAX, DraftLengths, PromptLookup
+from meshmoe.engine.speculative import DraftLengths
 from meshmoe.native.library import ThreadPool
 
 PIPELINE_FAILURES_MAX = 8
@@ -71,7 +72,8 @@ class Request:
         done: Set when the request has ended, for whatever reason.
         failure: The error that stopped it.
         pipeline_failures: The number of pipeline failures since its last token.
-        drafts: The draft tokens that its step verifies, and their source: the matched n-gram length, or `MTP`.
+        drafter: Proposes its draft tokens.
+        drafts: The draft tokens that its step verifies, and the source of the first one.
         mtp: Its state in the multi-token prediction layer. None if that layer is not used.
     """
 
@@ -121,9 +123,8 @@ class Request:
         self._backend, self._asked = backend, asked
         self._switch = model.cache.switch_tokens
         self._mode = (asked.sampling.drafts if backend.steady else None) or backend.drafts
-        by_layer = backend.mtp is not None and self._mode.kind in ("auto", "fixed") and not asked.images
-        self.mtp = backend.mtp.sequence() if backend.mtp is not None and by_layer else None
-        self._lookup = PromptLookup()
+        self.drafter = Drafter(backend, self._mode, self.writer.sampler, has_images=bool(asked.images))
+        self.mtp = self.drafter.mtp
         self._image_rows = {
             place: row
             for one in asked.images
@@ -248,8 +249,7 @@ class Request:
         """Release the KV blocks. The full ones stay in the prefix cache."""
         if not self.cancelled and self.failure is None:
             self.sequence.archive()
-        if self.mtp is not None:
-            self.mtp.close()
+        self.drafter.close()
         self._end_sequence()
 
     def _end_sequence(self) -> None:
@@ -301,35 +301,11 @@ class Request:
         return rows
 
     def _draft(self, lengths: DraftLengths, beside: int, most: int) -> tuple[list[int], int]:
-        writer, mode = self.writer, self._mode
+        writer = self.writer
         room = min(writer.room, self.events.room // EVENTS_A_TOKEN_MAX) - 1
         if self._switch is not None and not self.sequence.long:
             room = min(room, self._switch - len(writer.ids))  # Past the switch, other RoPE frequencies apply.
-        most = min(most, mode.length, room)
-        if most <= 0:
-            return [], 0
-        if mode.kind == "fixed" and self.mtp is not None:
-            return self._draft_with_mtp(lengths, most), MTP
-        self._lookup.catch_up(writer.ids)
-        found, context = self._lookup.draft(most)
-        found = list(takewhile(lambda token: token >= 0, found))  # Image rows cannot be generated.
-        if mode.kind != "auto":
-            return found, context
-        gain, length = lengths.promise(context, beside, most)
-        if self.mtp is not None and not beside:
-            own_gain, own_length = lengths.promise(MTP, beside, min(most, MTP_DEPTH_MAX))
-            if own_gain > gain and (drafted := self._draft_with_mtp(lengths, own_length)):
-                return drafted, MTP
-        return found[:length], context
-
-    def _draft_with_mtp(self, lengths: DraftLengths, count: int) -> list[int]:
-        """Draft tokens with the multi-token prediction layer, and record how long that took."""
-        assert self.mtp is not None
-        began = perf_counter()
-        found = self.mtp.guess(self.writer.ids, self.writer.sampler.guess, count)
-        if found:
-            lengths.guessed(len(found), perf_counter() - began)
-        return found
+        return self.drafter.draft(writer.ids, lengths, beside, min(most, room))
 
     # -- the output of a step ----------------------------------------------------------------------------------------
 
@@ -363,9 +339,9 @@ class Request:
         Args:
             logits: A ``[vocabulary]`` tensor for each of the n rows.
             hidden: ``[n, H]``, their final hidden states, or None.
-            lengths: Records how many draft tokens were accepted.
+            lengths: Unused; the drafter records which of its tokens were right.
         """
-        (drafts, context), length, stats = self.drafts, self.sequence.length, self.stats
+        drafts, length, stats = self.drafts[0], self.sequence.length, self.stats
         chosen: list[Choice] = []
         for at, row in enumerate(logits):
             chosen.append(self.writer.sampler.choose(row))
@@ -377,11 +353,8 @@ class Request:
             self._note_hidden(hidden[: len(chosen)])
         stats.decode_steps += 1
         stats.decode_tokens += len(chosen)
-        if drafts:
-            right = len(chosen) - 1
-            lengths.checked(context, len(drafts), right)
-            stats.drafted_tokens += len(drafts)
-            stats.accepted_tokens += right
+        stats.drafted_tokens += len(drafts)
+        stats.accepted_tokens += len(chosen) - 1
         self.pipeline_failures = 0
         return self._write(chosen)
 

@@ -52,7 +52,6 @@ from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
 from meshmoe.engine.sampling.sampler import Choice, Sampler
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import EventQueue, Request
-from meshmoe.engine.speculative import DraftLengths
 
 WORKERS = 4
 """The number of workers, and therefore of steps that can wait for peers at the same time."""
@@ -162,7 +161,7 @@ class Scheduler:
         self._serving = self._turns = 0
         self._decode_s = CHUNK_BESIDE_S
         self._chunk_rows = ChunkRows()
-        self._draft_lengths = DraftLengths()
+        self._draft_lengths = backend.draft_lengths
         self._transfers = KvTransfers(backend, compute, nursery, self.look)
 
     # -- on the compute thread ---------------------------------------------------------------------------------------

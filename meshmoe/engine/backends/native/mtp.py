@@ -28,6 +28,7 @@ from meshmoe.engine.backends.expert_pool import Expert, expert_bytes
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.weights import norm_offset, require
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, BlockPool, KvSequence, NoBlocksError
+from meshmoe.engine.speculative import DraftSequence, common_length
 from meshmoe.model.architecture import find_experts_modules
 from meshmoe.model.experts import expert_shapes, load_expert_matrices
 from meshmoe.model.formats.tensors import aligned_buffer
@@ -158,7 +159,7 @@ def _in_memory(_name: str, _size_bytes: int, make: Callable[[], Mapping[str, Mat
     return make()
 
 
-class MtpSequence:
+class MtpSequence(DraftSequence):
     """One sequence's KV cache in the MTP layer, and the hidden states that the layer has not processed yet."""
 
     def __init__(self, drafts: MtpDrafts) -> None:
@@ -167,6 +168,10 @@ class MtpSequence:
         self._begin = self._end = 0
         """The range of positions whose hidden states are buffered."""
         self._hidden: list[Tensor] = []
+        self._ahead: list[int] = []
+        """The unverified tokens at the end of the KV cache."""
+        self._outputs: list[tuple[Tensor, Floats]] = []
+        """The results of `MtpDrafts.read` for the last verified token, and for each of those."""
 
     def note(self, begin: int, hidden: Tensor) -> None:
         """Buffer the hidden states ``[n, H]`` of the tokens from position `begin` on."""
@@ -176,31 +181,31 @@ class MtpSequence:
         self._hidden.append(hidden)
         self._end = begin + len(hidden)
 
-    def guess(self, ids: Sequence[int], choose: Callable[[Tensor, Sequence[int]], int], count: int) -> list[int]:
-        """Draft up to `count` tokens to follow `ids`. The model must have processed all of `ids` but the last."""
-        if not self._hidden or self._end != len(ids) - 1:
-            return []
-        hidden = self._drafts.model.told(torch.cat(self._hidden).float().numpy())
-        tokens, found = list(ids[self._begin + 1 : self._end + 1]), list[int]()
+    def logits(self, ids: Sequence[int], ahead: Sequence[int]) -> Tensor | None:
+        """See `DraftSequence.logits`. The model must have processed all of `ids` but the last."""
+        if self._end != len(ids) - 1 or not (self._hidden or self._outputs):
+            return None
+        same = 0 if self._hidden else common_length(self._ahead, ahead)
+        self._sequence.truncate(self._sequence.length - len(self._ahead) + same)
+        del self._ahead[same:], self._outputs[same + 1 :]
         try:
-            while True:
-                logits, hidden = self._drafts.read(self._sequence, tokens, hidden)
-                if not found:
-                    self._hidden, self._begin, length = [], self._end, self._sequence.length
-                found.append(choose(logits, found))
-                if len(found) == count:
-                    break
-                tokens = found[-1:]
+            if self._hidden:
+                hidden = self._drafts.model.told(torch.cat(self._hidden).float().numpy())
+                self._outputs = [self._drafts.read(self._sequence, ids[self._begin + 1 :], hidden)]
+                self._hidden, self._begin = [], self._end
+            for token in ahead[same:]:
+                self._outputs.append(self._drafts.read(self._sequence, [token], self._outputs[-1][1]))
+                self._ahead.append(token)
         except (NoBlocksError, MemoryError):  # generation continues without drafts
             self.close()
-            return found
-        self._sequence.truncate(length)
-        return found
+            return None
+        return self._outputs[-1][0]
 
     def close(self) -> None:
         """Free the KV cache and the buffered hidden states."""
         self._sequence.close()
         self._hidden, self._begin = [], self._end
+        self._ahead, self._outputs = [], []
 
 
 class MtpDrafts:

@@ -1,0 +1,200 @@
+"""Drafts a request's tokens one at a time, each from the source that promises the most.
+
+A draft token is worth the probability that it and all drafts before it are right. It costs the time to draft it, and
+one more row in a step. A draft ends where a token costs more than it is worth, so it is long in predictable text and
+short elsewhere. A model's confidence in its own token tells the two apart.
+
+Every proposal is later compared with the generated token, even if no step verified it. So the acceptance rates stay
+current for kinds of tokens that are not worth a row at present.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import prod
+from time import perf_counter
+from typing import NamedTuple
+
+from meshmoe.core.errors import MeshmoeError
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.sampling.sampler import Sampler
+from meshmoe.engine.speculative import (
+    CONTEXTS,
+    DRAFT_MODEL,
+    MTP,
+    MTP_DEPTH_MAX,
+    DraftLengths,
+    DraftMode,
+    PromptLookup,
+    common_length,
+)
+
+_HIT_TOKENS = 2.0
+"""What a right draft token is worth when sources are compared: itself, and the drafts that can then follow it."""
+
+
+class Draft(NamedTuple):
+    """A draft token.
+
+    Attributes:
+        token: Its id.
+        source: Where it came from; see `DraftLengths`.
+        confidence: The probability that its model gave to it. None for prompt lookup.
+        acceptance: The estimated probability that it is right, if the drafts before it are.
+    """
+
+    token: int
+    source: int
+    confidence: float | None
+    acceptance: float
+
+
+class Drafter:
+    """One request's draft sources. It must be closed.
+
+    Attributes:
+        mtp: The request's state in the multi-token prediction layer. None if that layer is not used.
+        models: Its state in each model that drafts for it, by source.
+        chain: The latest proposals that follow the verified tokens. It may be longer than what `extend` returned.
+    """
+
+    def __init__(self, backend: Backend, mode: DraftMode, sampler: Sampler, *, has_images: bool = False) -> None:
+        offered = {DRAFT_MODEL: backend.draft_model, MTP: None if has_images else backend.mtp}
+        usable = offered if mode.kind in ("auto", "fixed") else {}
+        self.models = {source: model.sequence() for source, model in usable.items() if model is not None}
+        self.mtp = self.models.get(MTP)
+        self.chain: list[Draft] = []
+        self._mode, self._sampler = mode, sampler
+        self._lookup = PromptLookup()
+        self._verified = 0
+        """The position of the first token of ``chain``."""
+
+    def draft(self, ids: Sequence[int], lengths: DraftLengths, beside: int, most: int) -> tuple[list[int], int]:
+        """Draft the tokens for a step that starts with the last verified token.
+
+        Args:
+            ids: The verified tokens.
+            lengths: The node's measurements.
+            beside: Number of rows that other requests have in the step.
+            most: The longest draft allowed.
+
+        Returns:
+            The tokens, and the source of the first one, or 0.
+        """
+        most = min(most, self._mode.length)
+        if most <= 0:
+            return [], 0
+        row_tokens = tokens_per_s = 0.0
+        if self._mode.kind == "auto":
+            self._catch_up(ids, lengths)
+            match = self._look_up((), lengths)
+            sources = [*self.models, *([] if match is None else [match.source])]
+            gain = max((lengths.promise(source, beside, most)[0] for source in sources), default=1.0)
+            if gain == 1.0:
+                self.chain = self.chain or ([] if match is None else [match])
+                return [], 0
+            step_s, row_s = lengths.step_times()
+            tokens_per_s = gain * (beside + 1) / (step_s + (beside + 1) * row_s)
+            row_tokens = tokens_per_s * row_s
+        found = self.extend(ids, (), most, lengths, row_tokens, tokens_per_s)
+        return [one.token for one in found], found[0].source if found else 0
+
+    def extend(
+        self,
+        ids: Sequence[int],
+        ahead: Sequence[int],
+        most: int,
+        lengths: DraftLengths,
+        row_tokens: float = 0.0,
+        tokens_per_s: float = 0.0,
+    ) -> list[Draft]:
+        """Continue a draft for as long as its tokens are worth their cost.
+
+        Args:
+            ids: The verified tokens. The sampler must have chosen exactly these.
+            ahead: The unverified tokens after them, which earlier calls returned.
+            most: The most tokens to add.
+            lengths: The node's measurements, which this also updates.
+            row_tokens: The cost of verifying a token, in generated tokens. A token is returned only if it and all
+                drafts before it are right with a greater probability.
+            tokens_per_s: The cost of a second of drafting, in generated tokens.
+        """
+        self._catch_up(ids, lengths)
+        chain, tokens = self.chain, list(ahead)
+        if common_length([one.token for one in chain], tokens) < len(tokens):
+            return []  # One of them was wrong.
+        alive, models = prod(one.acceptance for one in chain[: len(tokens)]), list(self.models)
+        while len(tokens) < len(ahead) + most:
+            if len(chain) == len(tokens):
+                proposal = self._propose(ids, tokens, lengths, models, row_tokens / alive, tokens_per_s / alive)
+                if proposal is None:
+                    break
+                chain.append(proposal)
+            alive *= chain[len(tokens)].acceptance
+            if alive <= row_tokens:
+                break
+            tokens.append(chain[len(tokens)].token)
+        return chain[len(ahead) : len(tokens)]
+
+    def close(self) -> None:
+        """Free the KV caches of the models."""
+        for sequence in self.models.values():
+            sequence.close()
+
+    def _catch_up(self, ids: Sequence[int], lengths: DraftLengths) -> None:
+        """Compare the proposals with the tokens that have been generated since."""
+        self._lookup.catch_up(ids)
+        while self.chain and self._verified < len(ids):
+            first = self.chain.pop(0)
+            is_right = first.token == ids[self._verified]
+            lengths.checked(first.source, 1, is_right, first.confidence)
+            self._verified += 1
+            if not is_right:
+                self.chain.clear()
+        self._verified = len(ids)
+
+    def _look_up(self, ahead: Sequence[int], lengths: DraftLengths) -> Draft | None:
+        found, source = self._lookup.draft(1, ahead)
+        if not found or found[0] < 0:  # Image rows cannot be generated.
+            return None
+        return Draft(found[0], source, None, lengths.acceptance(source))
+
+    def _propose(
+        self,
+        ids: Sequence[int],
+        ahead: Sequence[int],
+        lengths: DraftLengths,
+        models: list[int],
+        row_tokens: float,
+        tokens_per_s: float,
+    ) -> Draft | None:
+        """Get one token from the best source. A model that cannot draft now is removed from ``models``."""
+        match = self._look_up(ahead, lengths)
+        if self._mode.kind != "auto":
+            return self._predict(models[0], ids, ahead, lengths) if models else match
+        if MTP in models and len(ahead) >= MTP_DEPTH_MAX:
+            models.remove(MTP)
+
+        def worth(source: int, hit_tokens: float = _HIT_TOKENS) -> float:
+            return hit_tokens * lengths.acceptance(source) - tokens_per_s * lengths.draft_s(source)
+
+        sources = [source for source in models if worth(source, 1.0) > row_tokens]
+        for source in sorted(sources if match is None else [match.source, *sources], key=worth, reverse=True):
+            if source in CONTEXTS:
+                break
+            if (found := self._predict(source, ids, ahead, lengths)) is not None:
+                return found
+            models.remove(source)
+        return match
+
+    def _predict(self, source: int, ids: Sequence[int], ahead: Sequence[int], lengths: DraftLengths) -> Draft | None:
+        began_s, found = perf_counter(), None
+        logits = self.models[source].logits(ids, ahead)
+        if logits is not None:
+            try:
+                token, confidence = self._sampler.draft(logits, ahead)
+                found = Draft(token, source, confidence, lengths.acceptance(source, confidence))
+            except MeshmoeError:  # A damaged drafter must not fail the request.
+                lengths.checked(source, 1, 0)
+        lengths.guessed(found is not None, perf_counter() - began_s, source)
+        return found
