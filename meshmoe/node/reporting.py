@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 
 import trio
 from msgspec.structs import asdict, replace
@@ -54,6 +55,7 @@ def model_status(source: ModelSource, worker: Worker | None) -> ModelStatus:
         trunk_bytes=weights.trunk_bytes,
         context_tokens=weights.context_length,
         dense=weights.architecture.dense,
+        path=str(Path(weights.origin).absolute()),
     )
 
 
@@ -182,7 +184,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
     differ, checks = [str(node) for node in others], worker.client.checks
     return replace(
         status,
-        coverage=worker.coverage.status(machine.missing_bytes),
+        coverage=worker.coverage.status(worker.missing_bytes()),
         serving=worker.serving.status(problem, worker.server.rows_served, worker.client),
         experts_wanted=len(custody.wanted),
         migrations=_migrations(network, worker),

@@ -125,6 +125,7 @@ class ModelStatus(msgspec.Struct, kw_only=True):
         context_tokens: Maximum sequence length.
         dense: Whether it has no routed experts. The fields about experts then describe slices of its layers, all of
             which every token uses.
+        path: Its directory or GGUF file on this node's machine.
     """
 
     name: str
@@ -137,6 +138,7 @@ class ModelStatus(msgspec.Struct, kw_only=True):
     trunk_bytes: int
     context_tokens: int
     dense: bool = False
+    path: str = ""
 
 
 class SwitchStatus(msgspec.Struct, kw_only=True):
@@ -239,6 +241,7 @@ class ServingStatus(msgspec.Struct, kw_only=True):
         cancelled: Requests whose client disconnected.
         completion_tokens: Tokens generated.
         tokens_per_s: Speed of a single request, prefill time included, over the last 64 finished requests.
+        decode_tokens_per_s: The same without prefill, as each response reports it.
         hit_ratio: Fraction of expert calls computed locally; None before the first call.
         rounds_per_token: Network round trips per decoded token; None before the first token.
         tokens_per_pass: Tokens produced per decode pass, above 1 if drafts were accepted; None before the first pass.
@@ -263,6 +266,7 @@ class ServingStatus(msgspec.Struct, kw_only=True):
     cancelled: int = 0
     completion_tokens: int = 0
     tokens_per_s: float = 0.0
+    decode_tokens_per_s: float = 0.0
     hit_ratio: float | None = None
     rounds_per_token: float | None = None
     tokens_per_pass: float | None = None

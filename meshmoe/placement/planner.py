@@ -391,7 +391,12 @@ def in_order_of_succession(held: Mapping[NodeId, Mask]) -> dict[ExpertId, tuple[
 
 
 def _saved_s(mesh: MeshCosts, today: Mask, then: Mask) -> float:
-    """Return the seconds per token that a plan saves. This is negative when nodes shed experts beyond capacity."""
+    """Return the seconds per token that a plan saves. This is negative when nodes shed experts beyond capacity.
+
+    It is 0 if the plan gives an expert its first holder, because today's time then includes a penalty.
+    """
+    if (then.any(axis=0) & ~today.any(axis=0)).any():
+        return 0.0
     return token_times(mesh, today).mean_s(mesh) - token_times(mesh, then).mean_s(mesh)
 
 

@@ -17,6 +17,7 @@ import trio
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
+from meshmoe.core.units import format_duration
 from meshmoe.custody.rule import NodeRun
 from meshmoe.membership.events import Send
 from meshmoe.node.cluster.network import Network
@@ -184,12 +185,12 @@ class PlacementDriver:
         rate = self._rate(change.proposer) if change.proposer is not None else RATE_UNKNOWN_BYTES_PER_S
         logger.log(
             logging.INFO if change.proposer is not None or change.gain_s else logging.DEBUG,
-            "plan %d%s: this node adds %d experts and drops %d, saving %.3g ms/token",
+            "plan %d%s: this node adds %d experts and drops %d%s",
             change.version,
             f" by {change.proposer}" if change.proposer is not None else "",
             len(change.adds),
             len(change.drops),
-            1e3 * change.gain_s,
+            f", saving {format_duration(change.gain_s)}/token" if change.gain_s > 0 else "",
         )
         self.changes.append(
             ExchangeStatus(

@@ -207,7 +207,8 @@ class Serving:
         decoded = sum(s.decode_tokens for s in recent)
         drafted = sum(s.drafted_tokens for s in recent)
         passes = sum(s.decode_steps for s in recent)
-        busy_s = sum(s.prefill_s + s.decode_s for s in recent)
+        decode_s = sum(s.decode_s for s in recent)
+        busy_s = decode_s + sum(s.prefill_s for s in recent)
         stats = self._engine.stats()
         times = client.latency.since(trio.current_time() - CALLS_RECENT_S)
         return ServingStatus(
@@ -220,6 +221,7 @@ class Serving:
             cancelled=self.cancelled,
             completion_tokens=self.completion_tokens,
             tokens_per_s=sum(s.completion_tokens for s in recent) / busy_s if busy_s > 0 else 0.0,
+            decode_tokens_per_s=decoded / decode_s if decode_s > 0 else 0.0,
             hit_ratio=sum(s.expert_calls_local for s in recent) / calls if calls else None,
             rounds_per_token=sum(s.decode_rounds for s in recent) / decoded if decoded else None,
             tokens_per_pass=decoded / passes if passes else None,

@@ -122,7 +122,11 @@ class Worker:
 
     def problem(self) -> MeshmoeError | None:
         """Return the reason why the mesh cannot serve a request, or None if it can."""
-        return self.coverage.problem(lambda: self.custody.machine.missing_bytes)
+        return self.coverage.problem(self.missing_bytes)
+
+    def missing_bytes(self) -> int:
+        """Return the capacity that the mesh lacks in order to serve: none if this node can page experts from disk."""
+        return 0 if self.maps_experts else self.custody.machine.missing_bytes
 
     @property
     def shares_layers(self) -> bool:
