@@ -24,6 +24,7 @@ from rich.console import Console
 from meshmoe import __version__
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
+from meshmoe.cli.status_summary import paging_note
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import check_length, user_dir
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
@@ -384,6 +385,8 @@ def _coverage(status: NodeStatus) -> Iterator[Finding]:
     if coverage.missing_bytes:
         advice = f"the mesh lacks {format_size(coverage.missing_bytes)}: add a machine, or raise --capacity"
         yield Finding("experts", "fail", words, advice)
+    elif paging := paging_note(status):
+        yield Finding("experts", "note", f"{words}; {paging}", "add a machine, or raise --capacity")
     else:
         yield Finding("experts", "ok" if coverage.covered == coverage.total else "note", words)
 

@@ -70,8 +70,8 @@ Join it, with the token that the first node or `meshmoe token new` prints:
 @click.option(
     "--model",
     metavar="NAME|DIR",
-    help="The model to serve: a local path, or OWNER/NAME[:TAG] on Hugging Face, which is downloaded if needed. "
-    "A member follows its mesh if that has switched away from this model.",
+    help="The model to serve: OWNER/NAME[:TAG] on Hugging Face, which is downloaded if needed, a local path, or a name "
+    "from `meshmoe model list`. A member follows its mesh if that has switched away from this model.",
 )
 @click.option(
     "--new-mesh",
@@ -171,7 +171,7 @@ Join it, with the token that the first node or `meshmoe token new` prints:
 @click.option(
     "--profile",
     metavar="FILE",
-    help="Take defaults for capacity and threads from a machine profile: a file, or the name of one in nodes/.",
+    help="Take the capacity and threads from a machine profile: a file, or one that `meshmoe model info` lists.",
 )
 @click.option(
     "--device",

@@ -46,6 +46,17 @@ _COMMANDS = {
     "sim": _Lazy("meshmoe.lab.commands", "sim", "Simulate meshes with faults and check their invariants."),
 }
 
+_OLLAMA_COMMANDS = {
+    "serve": "`meshmoe join --http 127.0.0.1:11434` starts a node, and --model OWNER/NAME chooses its model",
+    "pull": "`meshmoe model fetch OWNER/NAME` downloads a model from Hugging Face",
+    "list": "`meshmoe model list` lists the models on this machine",
+    "ls": "`meshmoe model list` lists the models on this machine",
+    "ps": "`meshmoe status` shows the nodes and the models that are loaded",
+    "stop": "`meshmoe leave` stops the node, and `meshmoe model use NAME` replaces its model",
+    "rm": "`meshmoe model rm NAME` deletes a model",
+    "show": "`meshmoe model info NAME` describes a model",
+}
+
 _HELP = """Run an LLM that is too large for one machine on several of them.
 
 Each machine runs one node, and the nodes form a mesh without a head node. Mixture-of-Experts and dense models work.
@@ -56,12 +67,12 @@ Each machine runs one node, and the nodes form a mesh without a head node. Mixtu
   meshmoe join --peer mm1-kZKt...        add a machine, with a join token
   meshmoe run "telescope: an"            complete a prompt
   meshmoe run --chat "What is a mesh?"   ask a chat model one question
-  meshmoe run --chat                     chat interactively
+  meshmoe run                            chat interactively
   meshmoe status                         show health, nodes and speed
   meshmoe leave                          hand the weights over and stop
 
 Every node serves OpenAI-, Anthropic- and Ollama-compatible APIs on a Unix socket, and on a TCP port with
-`meshmoe join --http`. See docs/api.md.
+`meshmoe join --http`. GET /openapi.json describes them.
 """
 
 
@@ -80,6 +91,14 @@ class LazyGroup(click.Group):
         command = getattr(importlib.import_module(lazy.module), lazy.attribute)
         assert isinstance(command, click.Command)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the subcommand. For one of Ollama's, the error names the equivalent."""
+        if args[0] in _OLLAMA_COMMANDS and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. {_OLLAMA_COMMANDS[args[0]]}")
+        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the list of subcommands without importing any of them."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import os
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,13 +15,19 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
+from meshmoe.cli.client import NodeClient
 from meshmoe.cli.model_admin import remove, use
 from meshmoe.cli.model_fetch import fetch
-from meshmoe.cli.options import MODEL, PATH
+from meshmoe.cli.options import MODEL, PATH, socket_option
 from meshmoe.core.config import Profile, parse_profile
+from meshmoe.core.errors import NoNodeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.node.local.names import is_among
+from meshmoe.node.local.short_names import DIGEST_CHARS, is_short_name, name_in_mesh
 from meshmoe.node.paths import PACKED, cache_dir, data_dir, model_name, read_data_file, shipped_names, state_dir
+from meshmoe.node.status import NodeStatus
 
 if TYPE_CHECKING:
     from meshmoe.model.store.source import WeightSource
@@ -46,10 +54,10 @@ class Folder(msgspec.Struct):
 def show_list(as_json: bool) -> None:
     """List the models on this machine and their disk usage.
 
-    fetched: downloaded from a hub; `meshmoe join --model` accepts its name. peers: weights that a node received from
-    its mesh. packed: a copy in the layout that the kernels use, which a node rebuilds when needed.
+    fetched: downloaded from a hub. peers: weights that a node received from its mesh. packed: a copy in the layout that
+    the kernels use, which a node rebuilds when needed.
 
-    `meshmoe model rm` deletes a model from all of them.
+    Commands that take a model accept these names. `meshmoe model rm` deletes a model from all three places.
     """
     found = sorted(_folders(), key=lambda folder: (folder.kind, folder.model))
     if as_json:
@@ -67,7 +75,7 @@ def _folders() -> Iterator[Folder]:
         if any(path.rglob("*.safetensors")) or any(path.rglob("*.gguf")) or (path / "manifest.msgpack").exists():
             yield _folder(path.name, "fetched", path)
     for path in _directories(state_dir(NodeId("*")).parent, "*/models/*"):
-        yield _folder(path.name[:16], "peers", path)
+        yield _folder(path.name[:DIGEST_CHARS], "peers", path)
     for path in _directories(cache_dir() / PACKED, "*"):
         yield _folder(path.name.rsplit("-", 3)[0], "packed", path)
 
@@ -137,27 +145,28 @@ def model() -> None:
 
 
 @model.command()
-@click.argument("directory", type=MODEL, required=False, metavar="[DIR|ORG/NAME]")
+@click.argument("directory", required=False, metavar="[MODEL]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def info(directory: Path | None, as_json: bool) -> None:
+@socket_option
+def info(directory: str | None, as_json: bool, socket_path: Path | None = None) -> None:
     """Show a model's format and size, and how many machines of each profile it needs.
 
-    DIR is a Hugging Face checkpoint, a GGUF file, or a partial download from `meshmoe model fetch --part`. The default
-    is the bundled model. Only headers are read.
+    MODEL is a model's name, a Hugging Face checkpoint, a GGUF file, or a partial download from `meshmoe model fetch
+    --part`. The default is the model that this machine's node serves, or else the bundled one. Only headers are read.
 
     \b
       meshmoe model info
       meshmoe model info ~/models/Qwen3-30B-A3B
       meshmoe model info ~/models/Qwen3-30B-A3B-Q4_K_M.gguf
     """
+    path = _named_or_served(directory, socket_path)
     import meshmoe.model.quick_imports  # noqa: F401 - must precede the imports that it speeds up
-    from meshmoe.model.bundled import bundled_model_dir
     from meshmoe.model.store.partial import PartialStore, open_model
     from meshmoe.model.tokenizer import load_tokenizer
 
-    if directory is not None and _show_embedding_model(directory, as_json=as_json):
+    if _show_embedding_model(path, as_json=as_json):
         return
-    source = open_model(directory or bundled_model_dir(), cache_dir())
+    source = open_model(path, cache_dir())
     if not isinstance(source, PartialStore) or not source.missing():
         load_tokenizer(source.directory)  # a node would refuse a model without one, too
     found = describe(source)
@@ -165,6 +174,17 @@ def info(directory: Path | None, as_json: bool) -> None:
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
     else:
         _show(found)
+
+
+def _named_or_served(text: str | None, socket_path: Path | None) -> Path:
+    """Resolve a model argument. Without one, return the model that the node serves, or else the bundled one."""
+    served = None
+    if socket_path is not None and (text is None or is_short_name(text)):
+        with suppress(NoNodeError):
+            served = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus).model
+    if served is not None and (text is None or is_among(text, [served.name])):
+        text = served.path if os.path.lexists(served.path) else served.name  # the node may be in a container
+    return bundled_model_dir() if text is None else MODEL.convert(text, None, None)
 
 
 def _show_embedding_model(path: Path, *, as_json: bool) -> bool:
@@ -189,22 +209,23 @@ def _show_embedding_model(path: Path, *, as_json: bool) -> bool:
 
 
 @model.command()
-@click.argument("directory", type=MODEL, required=False, metavar="[DIR|ORG/NAME]")
+@click.argument("directory", required=False, metavar="[MODEL]")
 @click.option("--to", "target", type=PATH, metavar="FILE", help="File to write.  [default: only print the digest]")
-def manifest(directory: Path | None, target: Path | None) -> None:
+@socket_option
+def manifest(directory: str | None, target: Path | None, socket_path: Path | None = None) -> None:
     """Print a model's digest, and write its manifest for `meshmoe model fetch --manifest`.
 
-    The manifest holds the digests of all parts of the model. DIR is a checkpoint, which is read in full unless its
-    digests are cached, or a partial download from `meshmoe model fetch --part`.
+    The manifest holds the digests of all parts of the model. MODEL is as for `meshmoe model info`. A checkpoint is
+    read in full unless its digests are cached.
 
     \b
       meshmoe model manifest ~/models/Qwen3-30B-A3B --to qwen3.manifest
     """
+    path = _named_or_served(directory, socket_path)
     from meshmoe.core.files import write_whole
-    from meshmoe.model.bundled import bundled_model_dir
     from meshmoe.model.store.partial import PartialStore, open_model
 
-    source = open_model(directory or bundled_model_dir(), cache_dir())
+    source = open_model(path, cache_dir())
     found = source.manifest if isinstance(source, PartialStore) else source.manifest(cache_dir=cache_dir())
     if target is not None:
         write_whole(target, found.encode())
@@ -272,7 +293,8 @@ def _show(found: ModelInfo) -> None:
     each = " or ".join(map(str, experts))
     sizes = " or ".join(format_size(size) for size in sorted(set(found.expert_bytes)))
     stored = f"{' and '.join(found.formats[:3])}, {found.weight_bits:.1f} bits/weight"
-    console.print(f"[bold]{model_name(Path(found.directory))}[/]  {found.family} in {stored}")
+    path = Path(found.directory)
+    console.print(f"[bold]{name_in_mesh(path) or model_name(path)}[/]  {found.family} in {stored}")
     console.print(f"context  {found.context_tokens} tokens")
     part = "slice" if found.dense else "expert"
     chosen = "all" if found.dense else found.top_k

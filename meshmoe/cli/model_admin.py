@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -12,13 +11,10 @@ from rich.console import Console
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.model_fetch import ProgressBars, fetched
 from meshmoe.cli.options import MODEL_OR_NAME, PATH, socket_option
-from meshmoe.cli.progress import BUNDLED
 from meshmoe.cli.status_summary import switch_step
 from meshmoe.core.errors import CheckpointError, MeshmoeError, NoNodeError, RequestError, raise_if_error
-from meshmoe.core.files import at_home
 from meshmoe.core.units import format_size
-from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.node.paths import MODELS, data_dir
+from meshmoe.node.local.short_names import find_named, is_short_name
 from meshmoe.node.status import SwitchStatus
 from meshmoe.switching.machine import FILES_MISSING
 
@@ -30,9 +26,10 @@ from meshmoe.switching.machine import FILES_MISSING
 def use(name: str, socket_path: Path, force: bool) -> None:
     """Switch the whole mesh to another model.
 
-    NAME is a local path, OWNER/NAME[:TAG] on Hugging Face, or a model that the mesh has served before. It is downloaded
-    to this machine if no node has it, and the other nodes copy it from here. The old model serves until the new one is
-    ready, and stays if the new one does not load or fit. Members, keys and tokens do not change.
+    NAME is a local path, OWNER/NAME[:TAG] on Hugging Face, a name from `meshmoe model list`, or a model that the mesh
+    has served before. It is downloaded to this machine if no node has it, and the other nodes copy it from here. The
+    old model serves until the new one is ready, and stays if the new one does not load or fit. Members, keys and tokens
+    do not change.
 
     Ctrl-C does not stop a switch that the nodes are preparing. To cancel it, use the current model again.
 
@@ -44,9 +41,14 @@ def use(name: str, socket_path: Path, force: bool) -> None:
     client.get("/mesh/status")  # fail before a download if there is no node
     name, unusable = name.strip(), None
     try:
-        model = MODEL_OR_NAME.convert(_listed_path(name) or name, None, None)
+        model = MODEL_OR_NAME.convert(name, None, None)
     except CheckpointError as error:
+        if not name:
+            raise
         model, unusable = name, error
+    if unusable is None and is_short_name(name) and (found := find_named(name)) is not None and found.is_from_peers:
+        _switch(client, {"name": found.name, "force": force}, console)  # other nodes have the rest of its weights
+        return
     if not isinstance(model, Path):
         try:
             _switch(client, {"name": name, "force": force}, console)
@@ -61,17 +63,6 @@ def use(name: str, socket_path: Path, force: bool) -> None:
     path = fetched(model, console)
     assert path is not None
     _switch(client, {"path": str(path.absolute()), "force": force}, console)
-
-
-def _listed_path(name: str) -> Path | None:
-    """Return the directory of a model by its name in `meshmoe model list`, or of the bundled one."""
-    if not name:
-        raise CheckpointError("the model's name is empty: give a path, or OWNER/NAME on Hugging Face")
-    with suppress(OSError, ValueError):
-        if not at_home(name).exists():
-            listed = [path for path in (data_dir() / MODELS).glob("*") if path.name.lower() == name.lower()]
-            return bundled_model_dir() if name.lower() == BUNDLED else next(iter(listed), None)
-    return None
 
 
 def _switch(client: NodeClient, body: dict[str, object], console: Console) -> None:

@@ -26,11 +26,13 @@ from rich.progress import (
 )
 
 from meshmoe.cli.options import PATH
+from meshmoe.cli.progress import ANSWERS
 from meshmoe.core.config import Capacity, parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, WireError
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.units import format_size
 from meshmoe.model.hub.names import AmbiguousModelError
+from meshmoe.node.local.short_names import find_named, is_short_name
 from meshmoe.node.paths import (
     fetched_into,
     is_unfinished,
@@ -104,6 +106,13 @@ def fetch(
       meshmoe model fetch Qwen/Qwen3-30B-A3B --part 2/3 --manifest qwen3.manifest
     """
     choose = _choice(part, capacity, profile, trunk_only, node)
+    if is_short_name(name := name.strip()):  # updates a model that was downloaded before
+        found = find_named(name)
+        if found is None or "/" not in found.name:
+            raise CheckpointError(
+                f"{name!r} is not the name of a model on Hugging Face: write OWNER/NAME, such as {ANSWERS[0]}"
+            )
+        name = found.name
     name = repository_of(name)
     directory = target or place_for(name)
     console = Console(stderr=True, highlight=False, soft_wrap=True)

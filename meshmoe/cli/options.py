@@ -33,13 +33,13 @@ def hidden_alias(command: click.Command, name: str) -> click.Command:
 
 
 class _Model(click.ParamType[Path]):
-    """A model on this machine, given by its path or by the name under which it was downloaded."""
+    """A model on this machine, given by its path, by the name under which it was downloaded, or by a short name."""
 
     name = "model"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
-        """Resolve the value with `find_model`, and refuse obvious mistakes before torch is imported."""
-        path = value if isinstance(value, Path) else find_model(value)
+        """Resolve the value, and refuse obvious mistakes before torch is imported."""
+        path = value if isinstance(value, Path) else _path_of(value)
         if not path.exists():
             raise CheckpointError(
                 f"{path} is not a directory: give the directory of a Hugging Face checkpoint, or a GGUF file"
@@ -52,6 +52,22 @@ class _Model(click.ParamType[Path]):
             raise CheckpointError(f"{path} has no config.json: give the directory of a Hugging Face checkpoint")
         _require_weights(path)
         return path
+
+
+def _path_of(text: str) -> Path:
+    from meshmoe.node.local.short_names import (  # slow for commands without a model
+        find_named,
+        is_short_name,
+        unknown_name,
+    )
+
+    if not text.strip():
+        raise CheckpointError("the model's name is empty: give a path, or OWNER/NAME on Hugging Face")
+    if not is_short_name(text):
+        return find_model(text)
+    if (found := find_named(text)) is None:
+        raise unknown_name(text)
+    return found.path
 
 
 def _require_weights(path: Path) -> None:

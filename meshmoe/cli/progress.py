@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 from rich.console import Console
 
+from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.node.cluster.addresses import is_here_only
 from meshmoe.node.status import NodeStatus
 
 if TYPE_CHECKING:
     from meshmoe.node.node import Node
+    from meshmoe.node.settings import NodeSettings
 
 _PHASES = {
     "starting": "starting",
@@ -114,18 +117,34 @@ async def wait_until_served(node: Node, console: Console) -> None:
         if not printed and status.coverage is not None and status.coverage.missing_bytes:
             printed = True
             console.print(f"not serving yet: {status.serving.reason}", markup=False, soft_wrap=True)
-            print_join_command(console, status)
+            print_join_command(console, status, node.settings)
         await trio.sleep(0.25)
 
 
-def print_join_command(console: Console, status: NodeStatus) -> None:
-    """Print the command that joins another node, on a line of its own so that it is easy to copy."""
+def print_join_command(console: Console, status: NodeStatus, settings: NodeSettings | None = None) -> None:
+    """Print the command that joins another node, on a line of its own so that it is easy to copy.
+
+    With ``settings``, it includes the options that all nodes must share. If only this machine can reach the node, it
+    also gives the new node its own name, socket and ports.
+    """
     own = next((peer.address for peer in status.peers if peer.is_self), "")
-    if is_here_only(own.rpartition(":")[0].strip("[]")):
-        console.print(f"  join from this machine (others cannot reach {own}):", markup=False)
-    else:
-        console.print("  join from another machine:")
-    console.print(f"    {status.join_command}", style="bold", markup=False, soft_wrap=True)
+    host = own.rpartition(":")[0]
+    is_local = is_here_only(host.strip("[]"))
+    options = []
+    if settings is not None:
+        shared: dict[str, str] = {"weights": settings.weights, "kv-cache-type": settings.kv_cache_type}
+        shared |= {"dtype": settings.dtype, "decode": settings.decode}
+        options = [f"--{flag} {value}" for flag, value in shared.items() if value not in ("auto", "published")]
+    if settings is not None and is_local:
+        taken, sockets = {peer.node for peer in status.peers}, settings.socket_path.absolute().parent
+        names = (f"node{number}" for number in itertools.count(2))
+        name = next(name for name in names if name not in taken and not (sockets / f"{name}.sock").exists())
+        options += [f"--name {name}", f"--socket {system.shell_word(str(sockets / f'{name}.sock'))}"]
+        options.append(f"--listen {system.shell_word(f'{host}:0')}")
+    where = f"this machine (others cannot reach {own})" if is_local else "another machine"
+    console.print(f"  join from {where}:", markup=False)
+    command = status.join_command.replace("--peer", " ".join([*options, "--peer"]), 1)
+    console.print(f"    {command}", style="bold", markup=False, soft_wrap=True)
 
 
 def better_model(model: str) -> str | None:

@@ -22,10 +22,11 @@ import msgspec
 
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import FILE, sampling_options, socket_option
-from meshmoe.core.errors import ConfigError, MeshmoeError
+from meshmoe.core.errors import ConfigError, MeshmoeError, NotReadyError, RequestError
 from meshmoe.core.files import decode_text, text_lines
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
+from meshmoe.node.local.names import is_default
 
 MAX_TOKENS_DEFAULT = 256
 """The default limit for a completion, which has no natural end. Chat replies end by themselves and get no limit."""
@@ -37,7 +38,7 @@ _CHAT_HELP = """\
 Ctrl-C stops a reply."""
 
 
-@click.command(epilog="docs/api.md explains the fields that --json prints.")
+@click.command(context_settings={"allow_extra_args": True})
 @click.argument("prompt", required=False)
 @click.option(
     "--chat",
@@ -80,9 +81,21 @@ def run(
     If PROMPT is `-`, it is read from standard input unchanged. Otherwise, piped input is placed before PROMPT, unless
     a shell loop is reading that input line by line.
 
-    In an interactive chat, /clear forgets the conversation, /bye exits and /? lists these commands.
+    In a terminal, `meshmoe run` alone starts an interactive chat, and `meshmoe run MODEL` starts one with that model.
+    There, /clear forgets the conversation, /bye exits and /? lists these commands.
     """
-    chat = chat or file is not None or bool(images)
+    if extra := click.get_current_context().args:
+        raise click.UsageError(
+            f"Got unexpected extra argument {extra[0]!r}. Quote the prompt, and name a model with --model, as in "
+            '`meshmoe run --chat --model NAME "Hello there"`'
+        )
+    client = NodeClient(socket_path)
+    is_interactive = all(stream.isatty() for stream in (sys.stdin, sys.stdout)) and not images
+    if model:
+        model = _available_name(client, model) or model
+    elif is_interactive and not as_json and prompt and (model := _chosen_model(client, prompt)):
+        prompt = None
+    chat = chat or file is not None or bool(images) or (is_interactive and prompt is None)
     if prompt is None and (images or not chat):
         raise click.UsageError("Missing argument 'PROMPT'")
     if prompt == "-":
@@ -95,27 +108,88 @@ def run(
     asked |= {"stream": True, "stream_options": {"include_usage": True}, "meshmoe": {"token_ids": True}}
     asked |= {"model": model} if model else {}
     asked["return_progress"] = sys.stderr.isatty()
-    client = NodeClient(socket_path)
     if chat:
         talk = _Conversation(client, asked, file, as_json=as_json)
         if prompt is None:
+            if is_interactive:
+                _introduce(_describe(client, model))
             talk.chat()
         else:
             talk.answer([*map(_image, images), {"type": "text", "text": prompt}] if images else prompt)
         return
-    asked = {"max_tokens": MAX_TOKENS_DEFAULT, **_greedy_if_base(client, model), **asked, "prompt": prompt}
-    _Output(show=not as_json).consume(client.post_events("/v1/completions", asked))
+    about = _describe(client, model)
+    details = about.get("meshmoe", {"chat_template": True})
+    may_chat = bool(details.keys() & {"chat_template", "kind"})  # local models have a kind, and no further details
+    if sys.stderr.isatty() and may_chat:
+        _hint("This continues your text. To get an answer to it, add --chat.")
+    elif sys.stderr.isatty() and str(prompt).rstrip().endswith("?"):
+        _hint_at_base_model(about["id"])
+    # Greedy decoding suits a base model whose authors recommend no sampling parameters.
+    defaults = {"max_tokens": MAX_TOKENS_DEFAULT} | ({} if may_chat or "sampling" in details else {"temperature": 0})
+    _Output(show=not as_json).consume(client.post_events("/v1/completions", {**defaults, **asked, "prompt": prompt}))
 
 
-def _greedy_if_base(client: NodeClient, name: str | None) -> dict[str, int]:
-    """Return greedy sampling for a base model whose authors recommend no sampling parameters, and otherwise nothing."""
-    if name:
-        model = msgspec.json.decode(client.get(f"/v1/models/{quote(name)}"))
-    else:
-        (model, *_) = msgspec.json.decode(client.get("/v1/models"))["data"]
-    about = model.get("meshmoe", {"chat_template": True})
-    # Local models, which have a kind, are listed without these details.
-    return {} if about.keys() & {"sampling", "chat_template", "kind"} else {"temperature": 0}
+def _describe(client: NodeClient, name: str | None) -> dict[str, Any]:
+    """Return a model's entry in ``/v1/models``, by default that of the mesh's model."""
+    found: dict[str, Any] = msgspec.json.decode(client.get(f"/v1/models/{quote(name)}" if name else "/v1/models"))
+    return found if name else dict(found["data"][0])
+
+
+def _available_name(client: NodeClient, text: str) -> str | None:
+    """Return the name to request a model by, which for one from `meshmoe model list` may differ. None if it is unknown.
+
+    Raises:
+        MeshmoeError: There is no node, or the name fits several models.
+    """
+    try:
+        _describe(client, text)
+    except RequestError:
+        from meshmoe.node.local.short_names import find_named
+
+        found = find_named(text)
+        return _available_name(client, found.name) if found is not None and found.name != text else None
+    except NotReadyError:  # the request itself waits for the node, or reports why it cannot
+        pass
+    return text
+
+
+def _chosen_model(client: NodeClient, prompt: str) -> str | None:
+    """Return the available model that a prompt is the name of, as in ``ollama run NAME``, or else None.
+
+    Raises:
+        ConfigError: The model is on this machine, but the node does not offer it.
+    """
+    if not re.fullmatch(r"\w[\w./:@-]{0,199}", prompt) or is_default(prompt):
+        return None
+    if (name := _available_name(client, prompt)) is not None:
+        return name
+    from meshmoe.node.local.short_names import find_named
+
+    if find_named(prompt) is not None:
+        raise ConfigError(f"the mesh does not serve {prompt}: switch to it with `meshmoe model use {prompt}`")
+    _hint(f"No model is named {prompt}, so this is a prompt. `meshmoe model fetch OWNER/NAME` downloads a model.")
+    return None
+
+
+def _introduce(about: dict[str, Any]) -> None:
+    """Name the model of an interactive chat. Raises `ConfigError` if it generates no text."""
+    details = about.get("meshmoe", {"chat_template": True})
+    if details.get("kind", "generate") != "generate":
+        raise ConfigError(f"{about['id']} is an embedding or reranking model, and cannot chat: use it through the API")
+    _hint(f"Chatting with {about['id']}.")
+    if not details.keys() & {"chat_template", "kind"}:
+        _hint_at_base_model(about["id"])
+
+
+def _hint_at_base_model(name: str) -> None:
+    from meshmoe.cli.progress import better_model
+
+    better = better_model(name)
+    _hint(f"{name} was trained to continue text, not to answer{f'; {better}' if better else '.'}")
+
+
+def _hint(text: str) -> None:
+    click.secho(text, dim=True, err=True)
 
 
 FIRST_PIPED_S = 3.0

@@ -26,6 +26,7 @@ from meshmoe.cli.progress import (
     wait_until_served,
     waiting,
 )
+from meshmoe.cli.status_summary import paging_note
 from meshmoe.core.errors import ConfigError, JoinError, NotReadyError
 from meshmoe.core.files import default_socket_path
 from meshmoe.core.messages import Endpoints
@@ -176,6 +177,9 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         await wait_until_served(node, console)
         nursery.cancel_scope.cancel()
     _freeze_gc()
+    status = node.status()
+    if status.model is None:  # the mesh has switched again
+        return
     me = status.peers[0]
     console.print(
         f"[bold]{status.node}[/] serves [bold]{status.model.name}[/] on {node.settings.socket_path}", soft_wrap=True
@@ -189,9 +193,11 @@ async def _announce(node: Node, http: tuple[str, int] | None, console: Console, 
         f"  capacity for {status.part}s: {format_size(me.capacity_bytes)} of "
         f"{format_size(status.model.expert_bytes_total)}"
     )
+    if paging := paging_note(status):
+        console.print(f"  {paging}: add a machine, or raise --capacity", style="yellow", markup=False, soft_wrap=True)
     if status.gpu is not None:
         console.print(f"  GPU: {status.gpu.name}, {format_size(status.gpu.memory_bytes)}", markup=False)
-    print_join_command(console, status)
+    print_join_command(console, status, node.settings)
     socket = node.settings.socket_path
     where = "" if socket == default_socket_path() else f" --socket {system.shell_word(str(socket))}"
     try:

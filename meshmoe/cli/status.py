@@ -33,7 +33,7 @@ that a program reads from a pipe has one, in `join_command`.
 @click.option("--watch", is_flag=True, help="Update the status every second. In a pipe, print one line per second.")
 @click.option("--experts", is_flag=True, help="Show which node holds each expert, layer by layer.")
 @click.option("--graph", type=FILE, metavar="FILE", help="Draw the mesh into a .svg, .png or .dot file.")
-@click.option("--json", "as_json", is_flag=True, help="Print the full status as JSON (see docs/monitoring.md).")
+@click.option("--json", "as_json", is_flag=True, help="Print the full status as JSON.")
 @socket_option
 def status(verbose: bool, watch: bool, experts: bool, graph: Path | None, as_json: bool, socket_path: Path) -> None:
     """Run ``meshmoe status``."""

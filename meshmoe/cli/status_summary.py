@@ -122,9 +122,21 @@ def _health(status: NodeStatus) -> tuple[str, str]:
         problems.append(f"{_names(names)} {'is' if len(names) == 1 else 'are'} down")
     if names := [peer.node for peer in members if peer.state == "suspect"]:
         problems.append(f"{_names(names)} {'is' if len(names) == 1 else 'are'} not responding")
+    if paging := paging_note(status):
+        problems.append(paging)
     if problems:
         return f"degraded but serving: {nodes}; {'; '.join(problems)}", style
     return f"healthy: {nodes}, the whole model is loaded", "green"
+
+
+def paging_note(status: NodeStatus) -> str:
+    """Say how much memory is missing if nodes hold more than their capacity. Returns an empty string otherwise."""
+    over = [peer for peer in status.peers if peer.state == "alive" and peer.held_bytes > peer.capacity_bytes]
+    if not over:
+        return ""
+    missing = format_size(sum(peer.held_bytes - peer.capacity_bytes for peer in over))
+    where = _names([peer.node for peer in over])
+    return f"{missing} of memory is missing, so {status.part}s are paged from disk on {where}, which is slower"
 
 
 def _model(model: ModelStatus | None) -> str:
@@ -153,10 +165,14 @@ def switch_step(switch: SwitchStatus, *, amounts: bool = True) -> str:
 
 def _local_models(models: Sequence[LocalModelStatus]) -> str:
     """Name the local models, loaded ones first, with the nodes that have them."""
-    places: dict[str, list[str]] = {}
+    places: dict[str, dict[str, list[str]]] = {}
     for model in sorted(models, key=lambda model: not model.memory_bytes):
-        places.setdefault(model.name, []).append(f"loaded on {model.node}" if model.memory_bytes else model.node)
-    shown = [f"{name} ({', '.join(nodes)})" for name, nodes in places.items()][:_MODELS_SHOWN_MAX]
+        state = "loaded" if model.memory_bytes else "stored"
+        places.setdefault(model.name, {}).setdefault(state, []).append(model.node)
+    shown = [
+        f"{name} ({'; '.join(f'{state} on {_names(nodes)}' for state, nodes in states.items())})"
+        for name, states in places.items()
+    ][:_MODELS_SHOWN_MAX]
     return ", ".join(shown) + (f" and {len(places) - len(shown)} more" if len(places) > len(shown) else "")
 
 

@@ -190,7 +190,7 @@ def _plan(placement: PlacementStatus) -> Iterator[_Detail]:
     state = "no better placement found" if placement.quiet else "looking for a better placement"
     yield "Plan", f"version {placement.plan_version}, {state}", ""
     if placement.expected_ms:
-        yield "Plan", f"predicts {placement.expected_ms:.3g} ms/token for this node's requests", ""
+        yield "Plan", f"predicts {format_duration(placement.expected_ms / 1000)}/token for this node's requests", ""
 
 
 def _tables(status: NodeStatus) -> Iterator[list[Row]]:
@@ -203,7 +203,7 @@ def _tables(status: NodeStatus) -> Iterator[list[Row]]:
             "CAPACITY": cell(peer.capacity_bytes and format_size(peer.capacity_bytes)),
             "LAYERS": cell(layers),
             "PLANNED": cell(peer.layers),
-            "BENEFIT": cell(format_placement_reason(peer)),
+            "BENEFIT": cell(format_placement_reason(peer, status)),
         }
         for peer, layers in zip(peers, held_layers(status), strict=True)
     ]
@@ -260,16 +260,18 @@ def exchange_lines(exchanges: list[ExchangeStatus], part: str) -> Iterator[Text]
             f"{format_long_duration(max(0.0, time.time() - each.at_s))} ago: ",
             f"plan {each.plan_version}{f' with {each.partner}' if each.partner else ''} ",
             f"adds {plural(len(each.adds), part)} here and drops {len(each.drops)}",
-            f", saves {each.gain_ms_per_token:.3g} ms/token" if each.gain_ms_per_token > 0 else "",
+            f", saves {format_duration(each.gain_ms_per_token / 1000)}/token" if each.gain_ms_per_token > 0 else "",
             f", moves {format_size(each.cost_bytes)} in {format_duration(each.cost_s)}" if each.cost_bytes else "",
         )
 
 
-def format_placement_reason(peer: PeerStatus) -> str:
-    """Describe what the mesh gains from a node; empty while the node has no plan."""
-    if not peer.layers:
-        return ""
-    return "has the only copies" if peer.saves_ms is None else f"saves {peer.saves_ms:.3g} ms/token"
+def format_placement_reason(peer: PeerStatus, status: NodeStatus | None = None) -> str:
+    """Describe what the mesh gains from one of the ``status``'s nodes; empty while that is unknown."""
+    if status is not None and status.coverage is not None:
+        alone = [status.peers.index(peer)]
+        if count := sum(experts.count(alone) for experts in status.coverage.holders_by_layer):
+            return f"only holder of {plural(count, status.part)}"
+    return f"saves {format_duration(peer.saves_ms / 1000)}/token" if peer.saves_ms and peer.saves_ms > 0 else ""
 
 
 def format_long_duration(duration_s: float) -> str:
@@ -408,7 +410,7 @@ def status_graph(status: NodeStatus) -> nx.Graph[str]:
         gone = peer.state in ("dead", "left")
         held = f"{peer.experts_held} {part}s" if not experts else f"{peer.experts_held / experts:.0%} of the {part}s"
         if peer.layers and not gone:
-            held = f"layers {peer.layers}: {format_placement_reason(peer)}"
+            held = ": ".join(filter(None, [f"layers {peer.layers}", format_placement_reason(peer, status)]))
         graph.add_node(
             peer.node,
             label=peer.node,

@@ -20,7 +20,7 @@ from meshmoe.lab.chaos.plan import KINDS
     default="three-rooms",
     show_default=True,
     metavar="FILE",
-    help="The nodes and links: a topology file, or the name of one in topology/.",
+    help="The nodes and links: a topology file, or a name such as three-rooms.",
 )
 @click.option(
     "--model",
@@ -58,7 +58,7 @@ def demo(model: Path | str | None, **options: Any) -> None:
 def plan(**options: Any) -> None:
     """Predict the placement that a mesh would choose, and compare it with other policies.
 
-    TOPOLOGY is a topology file, or the name of one in topology/. Only the sizes of the model's weights are read. Plans
+    TOPOLOGY is a topology file, or a name such as three-rooms. Only the sizes of the model's weights are read. Plans
     are fitted to one half of the recorded routing and evaluated on the other half.
     """
     from meshmoe.lab.placement.prediction import run_plan

@@ -163,7 +163,9 @@ async def _show_holdings(console: Console, node: LocalNode) -> None:
     for i, name in sorted(enumerate(names), key=lambda item: item[1]):
         counts = [sum(i in holders for holders in layer) for layer in layers]
         saves_ms, planned = status["peers"][i]["saves_ms"], status["peers"][i]["layers"]
-        why = "has the only copies" if planned and saves_ms is None else f"saves {saves_ms or 0:.1f} ms/token"
+        why = f"saves {saves_ms:.1f} ms/token" if saves_ms else ""
+        if alone := sum(layer.count([i]) for layer in layers):
+            why = f"only holder of {alone}"
         table.add_row(name, *([planned] if narrow else map(str, counts)), str(sum(counts)), why)
     console.print(table)
 

@@ -30,8 +30,9 @@ def served(service: ScriptedService, tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.fixture
-def invoke(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
-    """Run a command in this process."""
+def invoke(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., Result]:
+    """Run a command in this process. It never finds a node that the developer is running."""
+    monkeypatch.setenv("MESHMOE_SOCKET", str(tmp_path / "m.sock"))
     monkeypatch.delenv("MESHMOE_DEBUG", raising=False)
 
     def run(*arguments: str, **options: Any) -> Result:

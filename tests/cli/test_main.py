@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -16,6 +17,8 @@ from click.testing import Result
 import meshmoe.cli
 from meshmoe import __version__
 from meshmoe.cli import failures
+from meshmoe.cli.main import cli
+from meshmoe.cli.setup import manual_page
 from meshmoe.core.errors import CapacityError, ConfigError
 from tests.cli.conftest import start
 
@@ -37,6 +40,10 @@ def test_every_command_has_help(invoke: Invoke, command: str) -> None:
     assert "--socket" in result.output
 
 
+def test_help_cites_no_file_of_the_checkout() -> None:
+    assert not re.findall(r"\b(?:docs|tests|nodes|topology)\/\S*", manual_page(cli))
+
+
 def test_version(invoke: Invoke) -> None:
     assert invoke("--version").output == f"meshmoe {__version__}\n"
 
@@ -45,7 +52,15 @@ def test_version(invoke: Invoke) -> None:
     ("arguments", "words"),
     [
         (("frobnicate",), "No such command"),
+        (("serve",), "`meshmoe join --http"),
+        (("pull", "llama3.2"), "`meshmoe model fetch OWNER/NAME`"),
+        (("list",), "`meshmoe model list`"),
+        (("ps",), "`meshmoe status`"),
+        (("stop", "llama3.2"), "`meshmoe leave`"),
+        (("rm", "llama3.2"), "`meshmoe model rm NAME`"),
+        (("show", "llama3.2"), "`meshmoe model info NAME`"),
         (("run",), "Missing argument"),
+        (("run", "llama3.2", "Hello"), "--model NAME"),
         (("run", "x", "--temperature", "9"), "temperature"),
         (("run", "x", "--max-tokens", "none"), "max-tokens"),
         (("status", "--frob"), "--frob"),

@@ -3,6 +3,7 @@
 import io
 import re
 import shlex
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +12,9 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from meshmoe.cli import serve
-from meshmoe.cli.progress import first_request
+from meshmoe.cli.join import join
+from meshmoe.cli.progress import first_request, print_join_command
+from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status import CoverageStatus, ServingStatus
 from tests.api.engine_service import engine_service
 from tests.api.scripted import ScriptedService
@@ -36,7 +39,7 @@ def test_it_serves_when_a_request_would_be_and_says_before_what_it_waits_for():
         ready.set()
         node = SimpleNamespace(
             ready=ready,
-            settings=SimpleNamespace(tls=None, socket_path="/s"),
+            settings=NodeSettings(node="a", socket_path=Path("/s"), state_dir=Path(), cache_dir=Path()),
             tokenizer=service.tokenizer,
             status=lambda: waits,
         )
@@ -54,6 +57,23 @@ def test_it_serves_when_a_request_would_be_and_says_before_what_it_waits_for():
     trio.run(main)
     assert "a serves edge-12m on /s\n" in said.getvalue()
     assert re.search(r"page: http://(?!0\.0\.0\.0)[0-9.]+:8080/", said.getvalue())
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "[::1]", "192.0.2.7"])
+def test_the_join_command_has_all_that_a_second_node_needs(host, tmp_path):
+    status = replace(ScriptedService().status(), join_command="meshmoe join --peer mm1-x")
+    status.peers[0].address, status.peers[1].node = f"{host}:7337", "node2"
+    socket = tmp_path / "my nodes" / "a.sock"
+    settings = NodeSettings(node="a", socket_path=socket, state_dir=Path(), cache_dir=Path(), weights="8bit")
+    said = io.StringIO()
+    print_join_command(Console(file=said), status, settings)
+    given = join.make_context("join", shlex.split(said.getvalue().splitlines()[-1])[2:]).params
+    assert (given["peers"], given["weights"], given["kv_cache_type"]) == (("mm1-x",), "8bit", "auto")
+    if host == "192.0.2.7":
+        assert (given["name"], given["listen"]) == (None, None)
+    else:
+        assert (given["name"], given["listen"]) == ("node3", f"{host}:0")
+        assert given["socket_path"] == socket.with_name("node3.sock")
 
 
 def test_what_is_to_be_tried_first_writes_good_text(invoke, tmp_path, monkeypatch):

@@ -355,6 +355,35 @@ def test_a_conversation_at_a_terminal(served: Served) -> None:
     assert "again" not in prompts(served)[2]
 
 
+@pytest.mark.parametrize("arguments", [(), ("EDGE-12m:latest",)])
+def test_a_terminal_chats_without_a_prompt_or_with_a_models_name(served: Served, arguments: tuple[str, ...]) -> None:
+    terminal = Terminal("run", *arguments, "--max-tokens", "2")
+    terminal.until(b"Chatting with edge-12m")
+    terminal.until(b"> ")
+    terminal.type(b"hello\n")
+    terminal.until(b"tokens/s")
+    terminal.until(b"> ")
+    terminal.type(b"\x04")
+    assert terminal.end() == 0
+    assert prompts(served) == ["User: hello\nAssistant:"]
+
+
+def test_a_script_still_completes_a_models_name(served: Served, invoke: Invoke) -> None:
+    result = invoke("run", "edge-12m", "--max-tokens", "2")
+    assert (result.stdout, result.stderr, prompts(served)) == (text_of(2) + "\n", "", ["edge-12m"])
+
+
+def test_only_a_terminal_is_told_about_chat(tmp_path: Path, invoke: Invoke) -> None:
+    arguments = "run", "What is it?", "--max-tokens", "2", "--socket", str(tmp_path / "m.sock")
+    with Served(ChattingService("A net."), tmp_path / "m.sock") as served:
+        assert invoke(*arguments).stderr == ""
+        terminal = Terminal(*arguments)
+        assert terminal.end() == 0
+        assert b"add --chat" in terminal.shown
+        first, second = served.service.requests
+        assert first.prompt_ids == second.prompt_ids
+
+
 def test_what_is_piped_beside_a_prompt_comes_before_it(served: Served, tmp_path: Path) -> None:
     (tmp_path / "lines").write_text("1\n2\n")
     with (tmp_path / "lines").open() as lines:

@@ -14,9 +14,18 @@ from rich.console import Console
 
 from meshmoe.cli import status_view
 from meshmoe.cli.client import NodeClient
+from meshmoe.cli.status_summary import summary_lines
 from meshmoe.cli.status_view import format_long_duration, show_status
 from meshmoe.core.ids import in_runs
-from meshmoe.node.status import AgreementStatus, ExchangeStatus, NodeStatus, PlacementStatus, ServingStatus, WaitStatus
+from meshmoe.node.status import (
+    AgreementStatus,
+    ExchangeStatus,
+    LocalModelStatus,
+    NodeStatus,
+    PlacementStatus,
+    ServingStatus,
+    WaitStatus,
+)
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
 
@@ -225,3 +234,33 @@ def test_ranges() -> None:
 )
 def test_uptime(uptime_s: float, text: str) -> None:
     assert format_long_duration(uptime_s) == text
+
+
+def summary_of(status: NodeStatus) -> str:
+    return " ".join(" ".join(line.plain for line in summary_lines(status, 80)).split())
+
+
+def test_paging_from_disk_is_not_healthy() -> None:
+    status = replace(ScriptedService().status(), custody=None)
+    status.peers = [replace(status.peers[0], capacity_bytes=91 << 20, held_bytes=152 << 20)]
+    assert summary_of(status).startswith(
+        "Mesh degraded but serving: 1 of 1 node up; 61.0 MiB of memory is missing, so experts are paged from disk on a"
+    )
+    status.peers[0].capacity_bytes = 152 << 20
+    assert summary_of(status).startswith("Mesh healthy")
+
+
+def test_a_local_model_is_loaded_only_where_it_is() -> None:
+    stored = LocalModelStatus(name="Org/Small", node="b", kind="generate", size_bytes=1, modified_s=0, stamp="")
+    status = replace(ScriptedService().status(), local_models=[stored, replace(stored, node="a", memory_bytes=1)])
+    assert "Org/Small (loaded on a; stored on b)" in summary_of(status)
+
+
+def test_an_only_holder_is_one_that_no_other_node_replicates() -> None:
+    status = ScriptedService().status()
+    assert status.coverage is not None
+    status.coverage.holders_by_layer = [[[0], [0, 1], [0]], [[0, 1], []]]
+    reasons = [status_view.format_placement_reason(peer, status) for peer in status.peers]
+    assert reasons == ["only holder of 2 experts", ""]
+    status.peers[1].saves_ms = 37_000.0
+    assert status_view.format_placement_reason(status.peers[1], status) == "saves 37 s/token"

@@ -23,7 +23,7 @@ _JOIN = "Extra `meshmoe join` flags for the nodes."
 _MODEL = "Use this model instead of the bundled one."
 _TURNS = "Number of repetitions. The median is reported."
 _MAX_TOKENS = "Tokens to generate per request."
-_TOPOLOGY = "The nodes and links: a topology file, or the name of one in topology/."
+_TOPOLOGY = "The nodes and links: a topology file, or a name such as three-rooms."
 
 
 def _contest_options(command: Command) -> Command:

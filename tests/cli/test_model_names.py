@@ -1,0 +1,86 @@
+"""Every command that takes a model resolves its name in the same way."""
+
+import json
+import shutil
+
+import pytest
+from huggingface_hub import constants
+
+from meshmoe.cli.options import MODEL, MODEL_OR_NAME
+from meshmoe.core.errors import RequestError
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.node.paths import data_dir, remember, state_dir
+
+
+def checkpoint(path):
+    path.mkdir(parents=True)
+    for file in bundled_model_dir().iterdir():
+        (path / file.name).symlink_to(file)
+    return path
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path, monkeypatch):
+    for kind in ("DATA", "STATE", "CACHE"):
+        monkeypatch.setenv(f"XDG_{kind}_HOME", str(tmp_path / kind))
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
+    monkeypatch.chdir(tmp_path)
+
+
+def fetched(name, directory):
+    path = checkpoint(data_dir() / "models" / directory)
+    remember(name, path)
+    return path
+
+
+def test_the_names_that_model_list_prints_work_everywhere(invoke):
+    path = fetched("Org/Small-Chat", "Org-Small-Chat")
+    (folder,) = json.loads(invoke("model", "list", "--json").stdout)
+    for name in (folder["model"], "small-chat", "Small-Chat:latest", "org/small-chat"):
+        assert MODEL.convert(name, None, None) == MODEL_OR_NAME.convert(name, None, None) == path
+    assert json.loads(invoke("model", "info", folder["model"], "--json").stdout)["directory"] == str(path)
+
+
+def test_the_bundled_model_and_the_hubs_cache_have_names(tmp_path):
+    snapshot = checkpoint(tmp_path / "hub/models--Org--Cached/snapshots/0123456789")
+    assert MODEL_OR_NAME.convert("cached", None, None) == snapshot
+    assert MODEL_OR_NAME.convert("Edge-12M", None, None) == bundled_model_dir()
+
+
+def test_weights_from_peers_come_last(invoke):
+    store = state_dir("a") / "models" / ("0123456789" * 4)
+    store.mkdir(parents=True)
+    (store / "manifest.msgpack").touch()
+    (store / "name").write_text("Small-Chat")
+    (folder,) = json.loads(invoke("model", "list", "--json").stdout)
+    assert MODEL.convert(folder["model"], None, None) == MODEL.convert("small-chat", None, None) == store
+    path = fetched("Org/Small-Chat", "Small-Chat")
+    assert MODEL.convert("small-chat", None, None) == path
+
+
+def test_a_path_comes_first_and_two_models_of_one_name_are_refused(tmp_path):
+    fetched("One/Chat", "One-Chat")
+    fetched("Two/Chat", "Two-Chat")
+    with pytest.raises(RequestError, match="use one of One/Chat, Two/Chat"):
+        MODEL.convert("chat", None, None)
+    own = checkpoint(tmp_path / "chat")
+    assert MODEL.convert("chat", None, None).resolve() == own
+
+
+@pytest.mark.parametrize("command", [("join", "--model"), ("model", "info"), ("model", "fetch")])
+@pytest.mark.parametrize("name", ["llama3.2", "qwen3:30b"])
+def test_a_name_from_ollamas_library_is_answered_with_the_hubs_form(invoke, command, name):
+    result = invoke(*command, name)
+    assert result.exit_code == 3
+    assert repr(name) in result.stderr
+    assert "OWNER/NAME" in result.stderr
+
+
+def test_info_describes_the_model_that_the_node_serves(served, invoke, tmp_path, monkeypatch):
+    status = served.service.status()
+    status.model.name, status.model.path = "mine", str(checkpoint(tmp_path / "models" / "mine"))
+    monkeypatch.setattr(served.service, "status", lambda: status)
+    for arguments in ((), ("MINE",)):
+        assert json.loads(invoke("model", "info", "--json", *arguments).stdout)["directory"] == status.model.path
+    shutil.rmtree(status.model.path)
+    assert "no model named 'mine'" in invoke("model", "info").stderr
