@@ -187,6 +187,12 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     "number of draft tokens per pass.",
 )
 @click.option(
+    "--draft-model",
+    metavar="NAME|DIR",
+    help="A small model of the same family that drafts tokens for the requests that this node receives. It is "
+    "downloaded if needed.",
+)
+@click.option(
     "--weights",
     type=click.Choice(["published", "8bit", "4bit"]),
     default="published",
@@ -315,6 +321,7 @@ def join(  # noqa: D103 - the help text stands above
     images_from: tuple[str, ...],
     profile: str | None,
     drafts: str,
+    draft_model: str | None,
     threads: int | None,
     kv_cache: str | None,
     kv_cache_disk: str,
@@ -347,6 +354,9 @@ def join(  # noqa: D103 - the help text stands above
     history = read_history(state)
     is_outdated = model is not None and not new_mesh and history.is_outdated(model)
     named = None if model is None or is_outdated else MODEL_OR_NAME.convert(model, None, None)
+    if draft_model is not None and parse_draft_mode(drafts).kind in ("off", "lookup"):
+        raise ConfigError(f"--drafts {drafts} does not use a --draft-model: give only one of them")
+    drafting = None if draft_model is None else MODEL_OR_NAME.convert(draft_model, None, None)
     if socket_path == private_dir() / SOCKET_NAME and not is_usable(socket_path.parent):
         socket_path = state / SOCKET_NAME
     elsewhere = settle(state)
@@ -404,6 +414,7 @@ def join(  # noqa: D103 - the help text stands above
             else:
                 log_following(model, history.ledger.model)
         settings = dataclasses.replace(settings, model=fetched(named, log.console()))
+        settings = dataclasses.replace(settings, draft_model=fetched(drafting, log.console()))
         if new_mesh and (aside := set_mesh_aside(state)) is not None:
             logging.getLogger("meshmoe").warning("starting a new mesh; to return to the old one, use --state %s", aside)
         seeks_mesh = model is None and not new_mesh

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_size
-from meshmoe.node.status import LocalModelStatus, ModelStatus, NodeStatus, PeerStatus, SwitchStatus
+from meshmoe.node.status import LocalModelStatus, ModelStatus, NodeStatus, PeerStatus, ServingStatus, SwitchStatus
 
 WIDTH_CHARS = 80
 """Width of the summary in a pipe, which has no width of its own."""
@@ -87,12 +87,26 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         yield "Waiting", f"{wait.waited_s:.0f} s for {wait.what}{peers}{others}", "yellow"
     if standby := _standby(status):
         yield "KV cache", *standby
+    if status.serving.draft_warning:
+        yield "Warning", status.serving.draft_warning, "yellow"
+    elif drafts := _drafts(status.serving):
+        yield "Drafts", drafts, ""
     if status.gpu_warning:
         yield "Warning", status.gpu_warning, "yellow"
     if not status.secured:
         yield "Warning", "traffic is not encrypted and any node can join (--insecure)", "yellow"
     if status.spot_checks is not None and status.spot_checks.disagreements:
         yield "Warning", f"{plural(status.spot_checks.disagreements, 'spot check')} failed; see the log", "red"
+
+
+def _drafts(serving: ServingStatus) -> str:
+    """Return the acceptance rate of each draft source, if there is more than prompt lookup."""
+    names = {"lookup": "prompt lookup", "mtp": "MTP layer", "model": serving.draft_model}
+    rates = [
+        f"{names.get(one.source, one.source)} {'unused' if one.acceptance is None else f'{one.acceptance:.0%} right'}"
+        for one in reversed(serving.draft_sources)
+    ]
+    return ", ".join(rates) if len(rates) > 1 else ""
 
 
 def _standby(status: NodeStatus) -> tuple[str, str] | None:

@@ -401,6 +401,8 @@ async def open_engine(
         # Compiling GPU kernels and allocating GPU memory takes seconds, during which trio must keep answering peers.
         backend = await trio.to_thread.run_sync(_open_backend, model, pool, remote, limits, compute.threads)
         backend.remote_layers = remote_layers
+        if model.draft_model is not None:
+            backend.draft_model = model.draft_model.open(compute.threads, compute.hub.flush)
         if limits.kv_disk is not None and model.modules is None:  # The transformers backend has no prefix caching.
             files = KvFiles(limits.kv_disk, f"{__version__} {ARITHMETIC} {model.numbers}", backend.blocks, compute)
             backend.blocks.files = files

@@ -18,6 +18,7 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
+from meshmoe.engine.backends.native.draft_model import DraftWeights
 from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.mtp import MtpModel
@@ -92,6 +93,9 @@ class LoadedModel:
         sampling: The fields of `SamplingParams` that the model's authors recommend.
         never: The tokens that must never be generated, and those that must not be generated first.
         source: The weights that it was loaded from.
+        draft_model: The small model that drafts for it, if any; see `meshmoe.engine.draft_loading`.
+        draft_name: The name of what ``--draft-model`` gave, if it is loaded.
+        draft_warning: Why it is not loaded; empty if it is, or if none was given.
     """
 
     trunk: nn.Module
@@ -116,6 +120,9 @@ class LoadedModel:
     sampling: dict[str, float]
     never: tuple[tuple[int, ...], tuple[int, ...]]
     source: WeightSource | None = None
+    draft_model: DraftWeights | None = None
+    draft_name: str = ""
+    draft_warning: str = ""
 
     def load_expert(self, source: WeightSource, expert: ExpertId) -> Expert:
         """Load an expert, ready to compute; on any thread.

@@ -12,9 +12,10 @@ from pathlib import Path
 import torch
 import trio
 
-from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError, PeerError
+from meshmoe.core.errors import CapacityError, CheckpointError, JoinError, MeshmoeError, PeerError
 from meshmoe.core.files import lock_directory, write_whole
 from meshmoe.core.ids import NodeId
+from meshmoe.engine.draft_loading import with_draft_model
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
@@ -25,6 +26,7 @@ from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
 from meshmoe.model.vision.encoder_unit import ENCODER, expect_digest, expected_digest
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.cluster.network import Network
+from meshmoe.node.model_history import read_history
 from meshmoe.node.paths import MODELS, PACKED, model_name
 from meshmoe.node.removal import mark_in_use
 from meshmoe.node.settings import NodeSettings
@@ -129,7 +131,7 @@ def load_for_node(settings: NodeSettings, source: ModelSource, *, trial: bool = 
         MeshmoeError: See `load_model`.
     """
     files = partial(PackedFiles, settings.cache_dir / PACKED, source.name, source.manifest.model_digest)
-    return load_model(
+    model = load_model(
         source.source,
         None if settings.dtype == "auto" else DTYPES[settings.dtype],
         settings.decode,
@@ -139,6 +141,18 @@ def load_for_node(settings: NodeSettings, source: ModelSource, *, trial: bool = 
         not trial and settings.drafts.kind in ("auto", "fixed"),
         settings.kv_cache_type,
     )
+    if trial or settings.draft_model is None:
+        return model
+    name = model_name(settings.draft_model)
+    try:
+        return replace(with_draft_model(model, settings.draft_model, settings.cache_dir), draft_name=name)
+    except (CheckpointError, CapacityError) as error:
+        problem = f"{name} cannot draft for {source.name}: {error}"
+        # After a switch the flag is out of date, which must not keep the node from following or from restarting.
+        if read_history(settings.state_dir).ledger.decided is None:
+            raise type(error)(f"--draft-model: {problem}; name a small model of the same family") from error
+        logger.warning("%s", problem)
+        return replace(model, draft_warning=problem)
 
 
 NAME_FILE = "name"

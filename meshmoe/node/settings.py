@@ -46,6 +46,7 @@ class NodeSettings:
         kv_sharing: Whether the node offers its KV blocks to peers, receives theirs, or does both (``on``).
         decode: The backend (`load_model`): ``auto``, ``lean`` (native) or ``generic`` (transformers).
         drafts: The mode of speculative decoding.
+        draft_model: The path of a model that drafts tokens for the mesh's model.
         weights: The format that unquantized weights are rounded to (`load_model`).
         kv_cache_type: The format that the KV cache is rounded to (`load_model`).
         device: Where to compute (`load_model`): ``auto``, ``cpu``, ``cuda``, ``vulkan`` or an opened GPU.
@@ -93,6 +94,7 @@ class NodeSettings:
     weights: Literal["published", "8bit", "4bit"] = "published"
     kv_cache_type: Literal["auto", "q8_0"] = "auto"
     drafts: DraftMode = AUTO
+    draft_model: Path | None = None
     device: Device | str = "cpu"
     dtype: str = "auto"
     socket_path: Path

@@ -228,6 +228,15 @@ class LatencyStatus(msgspec.Struct, kw_only=True):
     token_ms_p99: float | None = None
 
 
+class DraftSourceStatus(msgspec.Struct, kw_only=True):
+    """How many tokens a source (``lookup``, ``mtp``, ``model``) has ``proposed`` and how many were ``accepted``."""
+
+    source: str
+    proposed: int
+    accepted: int
+    acceptance: float | None
+
+
 class ServingStatus(msgspec.Struct, kw_only=True):
     """Statistics of this node's own requests, counted since it started unless stated otherwise.
 
@@ -247,6 +256,9 @@ class ServingStatus(msgspec.Struct, kw_only=True):
         tokens_per_pass: Tokens produced per decode pass, above 1 if drafts were accepted; None before the first pass.
         drafted_per_pass: Mean number of draft tokens per decode pass; None before the first pass.
         acceptance: Fraction of draft tokens that were accepted; None if there were none.
+        draft_sources: The sources of draft tokens that this node has.
+        draft_model: The name of its ``--draft-model``, if that is loaded.
+        draft_warning: Why a source is turned off; empty if none is.
         expert_calls_served: Number of (token, expert) pairs computed here for other nodes.
         calls_recent: Decode calls that peers answered in the last 10 s.
         call_p50_ms: Median time from sending one of these calls to its reply; 0 if there were none.
@@ -272,6 +284,9 @@ class ServingStatus(msgspec.Struct, kw_only=True):
     tokens_per_pass: float | None = None
     drafted_per_pass: float | None = None
     acceptance: float | None = None
+    draft_sources: list[DraftSourceStatus] = []
+    draft_model: str = ""
+    draft_warning: str = ""
     expert_calls_served: int = 0
     calls_recent: int = 0
     call_p50_ms: float = 0.0

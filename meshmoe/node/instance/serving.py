@@ -22,7 +22,7 @@ from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRe
 from meshmoe.gossip.messages import unpack_bitmap
 from meshmoe.node.cluster.peers import Peers
 from meshmoe.node.instance.vision import VisionService
-from meshmoe.node.status import CoverageStatus, LatencyStatus, ServingStatus
+from meshmoe.node.status import CoverageStatus, DraftSourceStatus, LatencyStatus, ServingStatus
 from meshmoe.remote.client import Client
 
 BUCKETS_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
@@ -227,6 +227,9 @@ class Serving:
             tokens_per_pass=decoded / passes if passes else None,
             drafted_per_pass=drafted / passes if passes else None,
             acceptance=sum(s.accepted_tokens for s in recent) / drafted if drafted else None,
+            draft_sources=self._draft_sources(),
+            draft_model=self._engine.model.draft_name,
+            draft_warning=self._engine.model.draft_warning,
             expert_calls_served=calls_served,
             calls_recent=times.calls,
             call_p50_ms=round(1000 * times.p50_s, 3),
@@ -235,6 +238,15 @@ class Serving:
             busy=round(stats.busy, 3),
             latency=self._latency(),
         )
+
+    def _draft_sources(self) -> list[DraftSourceStatus]:
+        backend, found = self._engine.backend, list[DraftSourceStatus]()
+        for source, present in {"lookup": backend.steady, "mtp": backend.mtp, "model": backend.draft_model}.items():
+            proposed, accepted = backend.draft_lengths.proposed[source], backend.draft_lengths.accepted[source]
+            if present:
+                rate = accepted / proposed if proposed else None
+                found.append(DraftSourceStatus(source=source, proposed=proposed, accepted=accepted, acceptance=rate))
+        return found
 
     def _latency(self) -> LatencyStatus:
         first = self.meters.first_token.percentiles_s(0.5, 0.99)

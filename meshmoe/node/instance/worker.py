@@ -249,7 +249,8 @@ def make_pool(
         capacity_bytes = settings.capacity.resolve(sum(sizes))
     else:
         trunk_bytes = source.source.trunk_bytes - source.source.table_bytes
-        capacity_bytes = auto_capacity_bytes(trunk_bytes + (settings.local_memory_bytes or 0))
+        draft_bytes = 0 if model.draft_model is None else model.draft_model.kv_bytes  # its weights are in memory
+        capacity_bytes = auto_capacity_bytes(trunk_bytes + draft_bytes + (settings.local_memory_bytes or 0))
         if model.gpus:
             with contextlib.suppress(GpuError):  # the engine will then run without the GPU, or stop the node
                 spare_bytes = int((1 - MEMORY_SHARE) * memory().available_bytes)
