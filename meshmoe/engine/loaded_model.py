@@ -19,7 +19,7 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
 from meshmoe.engine.backends.native.draft_model import DraftWeights
-from meshmoe.engine.backends.native.families import FAMILIES
+from meshmoe.engine.backends.native.families import FAMILIES, limit_of
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.mtp import MtpModel
 from meshmoe.engine.backends.native.self_test import random_expert
@@ -145,7 +145,7 @@ class LoadedModel:
             name, size_bytes = f"{expert.layer:03}-{expert.index:03}", self.expert_bytes[expert.layer]
             found = self.files.load(name, size_bytes, lambda: packed().matrices)
             loaded = Expert(found.get("gate"), found["up"], found["down"])
-        loaded.table.up.limit = getattr(self.layers[expert.layer].module, "limit", 0.0)
+        loaded.table.up.limit = limit_of(self.layers[expert.layer].module)
         return loaded
 
     def stand_in_pool(self) -> ExpertPool:
@@ -167,7 +167,7 @@ class LoadedModel:
             if weights is None:
                 dtype = _kept_in(source, [source.layout.layer_of(experts[0])], self.dtype)
                 weights = Expert.of(random_expert(expert_shapes(source, experts[0].layer, dtype)), self.rounded)
-                weights.table.up.limit = getattr(self.layers[experts[0].layer].module, "limit", 0.0)
+                weights.table.up.limit = limit_of(self.layers[experts[0].layer].module)
             for expert in experts:
                 pool.add(expert, weights)
         return pool

@@ -356,17 +356,17 @@ def _with_head(base: Any) -> Any:
         self: Any,
         input_ids: Tensor,
         position_ids: Tensor | None = None,
-        past_key_values: Any = None,
+        cache: Any = None,
         use_cache: bool | None = None,
         logits_to_keep: int = 0,
     ) -> CausalLMOutputWithPast:
-        options = {"position_ids": position_ids, "past_key_values": past_key_values, "use_cache": use_cache}
+        options = {"position_ids": position_ids, "cache": cache, "use_cache": use_cache}
         found = self.model(input_ids=input_ids, **options)
         logits = self.lm_head(found.last_hidden_state[:, -logits_to_keep:])
         if self.config.model_type == "muse_glimmer_text":
             cap = self.config.final_logit_softcapping
             logits = torch.tanh(logits * self.config.output_multiplier / cap) * cap
-        return CausalLMOutputWithPast(logits=logits, past_key_values=found.past_key_values)
+        return CausalLMOutputWithPast(logits=logits, cache=found.cache)
 
     members = {
         "__init__": init,

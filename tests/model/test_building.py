@@ -32,3 +32,7 @@ def test_loading_never_changes_the_default_dtype_of_the_process(tiny, monkeypatc
     trunk = load_trunk(Checkpoint.open(directory))
     assert changes == []
     assert {parameter.dtype for parameter in trunk.module.parameters()} == {torch.bfloat16}
+
+
+def test_transformers_downloads_no_kernels(tiny):
+    assert not load_trunk(Checkpoint.open(tiny("qwen3_next"))).module.use_kernels

@@ -16,9 +16,6 @@ from meshmoe.model.experts import piece_places
 from meshmoe.model.formats.tensors import TensorSpec
 from meshmoe.model.layout import plan_layout
 
-IGNORED_BYTES = {"longcat_flash": 2 * 2 * 48 * 64 * 4}
-"""longcat's zero experts compute nothing, but its files have gate and up rows for them."""
-
 
 @pytest.mark.parametrize("family", TINY_FAMILIES)
 def test_trunk_and_experts_are_everything(tiny, family):
@@ -31,8 +28,8 @@ def test_trunk_and_experts_are_everything(tiny, family):
     expert_bytes = sum(checkpoint.expert_bytes(expert) for expert in checkpoint.experts())
     total_bytes = sum(tensor.nbytes for tensor in stored.values())
     assert expert_bytes > 0.2 * total_bytes
-    assert checkpoint.trunk_bytes + expert_bytes + IGNORED_BYTES.get(family, 0) == total_bytes
-    assert len(checkpoint.layout.ignored) == (4 if family in IGNORED_BYTES else 0)
+    assert checkpoint.trunk_bytes + expert_bytes == total_bytes
+    assert not checkpoint.layout.ignored
     assert checkpoint.context_length == 512
     assert [layer.ordinal for layer in checkpoint.layers] == list(range(len(checkpoint.layers)))
 

@@ -483,7 +483,7 @@ _VARIANTS: dict[str, tuple[str, dict[str, Any]]] = {
             "dense_intermediate_size": 96,
             "shared_intermediate_size": 40,
             "swiglu_limit": 0.5,
-            "layer_types": ["full_attention", "minimax_m3_sparse", "minimax_m3_sparse"],
+            "layer_types": ["full_attention", "indexed_attention", "indexed_attention"],
             "mlp_layer_types": ["dense", "sparse", "sparse"],
             "index_n_heads": 2,
             "index_head_dim": 16,

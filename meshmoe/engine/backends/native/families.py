@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import inf
 from typing import Any
+
+import torch
 
 from meshmoe.native.library import Activation, ModelTable, Router
 
@@ -41,6 +44,8 @@ class NativeFamily:
         parallel: Whether attention and the feed-forward block both read the layer's normalized input.
         scaled_embedding: Whether embeddings are multiplied by the square root of the hidden size.
         logit_scale: Factor of the logits, before soft-capping.
+        rounded: The ends of the names of parameters that are rounded to the compute dtype even if transformers loads
+            them in float32. Its versions differ in that, and the bits of a model must not.
     """
 
     router: Router
@@ -62,6 +67,7 @@ class NativeFamily:
     parallel: bool = False
     scaled_embedding: bool | str = False
     logit_scale: float | str = 1.0
+    rounded: tuple[str, ...] = (".gate.weight",)
 
 
 def _deepseek(**changes: Any) -> NativeFamily:
@@ -109,7 +115,7 @@ FAMILIES = {
     "qwen3_next": NativeFamily(Router.SOFTMAX, "norm_topk_prob"),
     "qwen3_5_moe_text": NativeFamily(Router.SOFTMAX, True),
     "qwen4_exp_text": NativeFamily(Router.SOFTMAX, "norm_topk_prob"),
-    "kimi_linear": _deepseek(),
+    "kimi_linear": _deepseek(rounded=(".gate.weight", ".dt_bias", ".e_score_correction_bias")),
     "nemotron_h": _deepseek(),
     "gemma4_text": NativeFamily(Router.SOFTMAX, True),
     "qwen3_vl_moe_text": NativeFamily(Router.SOFTMAX, True),
@@ -117,7 +123,7 @@ FAMILIES = {
     "glm4v_moe_text": _deepseek(),
     "mistral4": _deepseek(router=Router.SOFTMAX, interleaved="rope_interleave"),
     "exaone_moe": _deepseek(near_rotated=True),
-    "ernie4_5_moe": NativeFamily(Router.SOFTMAX, True, interleaved=True),
+    "ernie4_5_moe": NativeFamily(Router.SOFTMAX, True, interleaved=True, rounded=()),
     "lfm2_moe": _deepseek(total_added=1e-6),
     "mimo_v2_flash": _deepseek(),
     "llama4_text": NativeFamily(Router.SIGMOID_OF_INPUT, interleaved=True),
@@ -148,9 +154,25 @@ def activation_of(config: Any) -> Activation | None:
     return _ACTIVATIONS.get(next((value for value in named if value), "silu"))
 
 
+def round_parameters(family: NativeFamily, trunk: Any, dtype: torch.dtype) -> None:
+    """Convert the parameters and buffers that `NativeFamily.rounded` names to the compute dtype."""
+    names = family.rounded
+    if trunk.config.model_type == "afmoe" and dtype == torch.bfloat16:
+        names += (".expert_bias",)
+    for name, tensor in trunk.state_dict(keep_vars=True).items():
+        if name.endswith(names):
+            tensor.data = tensor.data.to(dtype)
+
+
 def value_of(config: Any, setting: Any) -> Any:
     """Resolve a setting. A string is looked up in the configuration, where a missing entry counts as 0."""
     return (getattr(config, setting, None) or 0) if isinstance(setting, str) else setting
+
+
+def limit_of(block: Any) -> float:
+    """Return the bound to which a feed-forward block or its experts clamp activations, or 0 if the module has none."""
+    limit = getattr(block, "limit", 0.0)
+    return inf if limit is None else limit
 
 
 def expert_share(config: Any) -> float:

@@ -93,7 +93,7 @@ def read_indexer(row: LayerTable, weights: TrunkWeights, module: Any) -> None:
     table = BlocksTable(
         *(weights.matrix(module.index_qk_proj, rows) for rows in (queries, key)),
         *map(weights.norm, (module.q_layernorm, module.k_layernorm)),
-        *(rate, module.block_topk),
+        *(rate, module.token_budget // rate),
     )
     row.blocks = weights.hold(table)
 

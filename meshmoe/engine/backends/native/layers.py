@@ -18,6 +18,7 @@ from meshmoe.engine.backends.native.compressed import (
 from meshmoe.engine.backends.native.families import (
     NativeFamily,
     expert_share,
+    limit_of,
     value_of,
 )
 from meshmoe.engine.backends.native.gated import read_gated, read_groups, read_indexer
@@ -401,4 +402,4 @@ class LayerReader:
             dense = part(module, "shared_expert", "shared_experts", "shared_mlp") or beside
         if dense is not None:
             row.dense = self._dense(dense, 1.0 if experts is None else expert_share(self._config))
-            row.dense.up.limit = getattr(dense, "limit", 0.0)
+            row.dense.up.limit = limit_of(dense)

@@ -24,6 +24,7 @@ from meshmoe.engine.backends.native.families import (
     FAMILIES,
     activation_of,
     describe,
+    round_parameters,
     value_of,
 )
 from meshmoe.engine.backends.native.gated import index_numbers
@@ -124,6 +125,7 @@ class NativeModel:
         if activation is None:
             raise UnsupportedModelError(f"the activation {config.hidden_act}")
         require(max(layer.n_experts for layer in experts) <= EXPERTS_MAX, f"layers of more than {EXPERTS_MAX} experts")
+        round_parameters(family, trunk, dtype)
         self.dtype, self.positions = dtype, RopeTables(config, part(model, "rotary_emb", "pos_emb"), dtype)
         table = self.table = ModelTable(dtype=NUMBERS[dtype], activation=activation)
         table.kv_dtype = NUMBERS[dtype] if kv_dtype is None else kv_dtype

@@ -231,15 +231,10 @@ ROTATED = 256
 
 _KNOWN = ("default", "linear", "llama3", "yarn", "longrope", "proportional")
 
-_HALVES = (
-    "GptOssRotaryEmbedding",
-    "DeepseekV2RotaryEmbedding",
-    "DeepseekV4RotaryEmbedding",
-    "Llama4TextRotaryEmbedding",
-)
+_HALVES = ("GptOssRotaryEmbedding", "DeepseekV2RotaryEmbedding", "Llama4TextRotaryEmbedding")
 """These modules return one half of each table, which applies to both halves of a head."""
 
-_INTERLEAVED = ("Cohere2MoeRotaryEmbedding",)
+_INTERLEAVED = ("Cohere2MoeRotaryEmbedding", "DeepseekV4RotaryEmbedding")
 """These modules return each number twice in a row."""
 
 

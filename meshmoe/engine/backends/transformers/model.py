@@ -92,9 +92,9 @@ class TransformersModel:
             options["logits_to_keep"] = 1 if one else torch.tensor(rows)
         if self._takes_positions:
             options["position_ids"] = torch.arange(position, position + len(ids)).unsqueeze(0)
-        out = self._trunk(input_ids=torch.tensor([list(ids)]), past_key_values=cache, use_cache=True, **options)
+        out = self._trunk(input_ids=torch.tensor([list(ids)]), cache=cache, use_cache=True, **options)
         logits = out.logits[0]
-        return (logits if len(logits) == len(rows) else logits[rows]), out.past_key_values
+        return (logits if len(logits) == len(rows) else logits[rows]), out.cache
 
     def _try(self, probe: _Probe, tokens: Sequence[int]) -> None:
         """Run the model up to its head, with a probe as the runner."""
@@ -343,12 +343,12 @@ def probe_cache(trunk: Any, config: Any) -> CacheTraits:
             sizes = []
             for length in (2, 4):
                 out = trunk(input_ids=torch.zeros(1, length, dtype=torch.int64), use_cache=True)
-                sizes.append(cache_bytes(out.past_key_values))
+                sizes.append(cache_bytes(out.cache))
     finally:
         current_runner.reset(token)
     token_bytes = (sizes[1] - sizes[0]) // 2
-    stock = type(out.past_key_values) is DynamicCache
-    recurrent = any(isinstance(layer, LinearAttentionCacheLayerMixin) for layer in out.past_key_values.layers)
+    stock = type(out.cache) is DynamicCache
+    recurrent = any(isinstance(layer, LinearAttentionCacheLayerMixin) for layer in out.cache.layers)
     return CacheTraits(
         stock=stock,
         chunks=stock and not recurrent,
