@@ -17,8 +17,9 @@ from meshmoe.api.streaming import watching
 from meshmoe.core.errors import ConfigError, RequestError, cause
 from meshmoe.core.units import parse_keep_alive_s
 from meshmoe.engine.embedding import Embedder
-from meshmoe.node.local.interface import ModelKind, ServedModel
+from meshmoe.model.embedding.description import ModelKind
 from meshmoe.node.local.registry import ModelRegistry, Selection
+from meshmoe.node.served_model import ServedModel
 from meshmoe.node.status import LocalModelStatus
 
 _PURPOSE = {"generate": "text generation", "embed": "embeddings", "rerank": "reranking"}

@@ -45,7 +45,7 @@ from meshmoe.api.pulling import pull as pull
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_line, model_of, respond
 from meshmoe.api.tools.model_formats import MessageReader, Part
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
-from meshmoe.node.local.interface import ServedModel
+from meshmoe.node.served_model import ServedModel
 
 NANOSECONDS = 1_000_000_000
 REPEAT_LAST_N_DEFAULT = 64

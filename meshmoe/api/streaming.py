@@ -20,7 +20,7 @@ from meshmoe.api.errors import ClientGoneError, JsonResponse, error_answer, erro
 from meshmoe.api.response_types import GenerationReport
 from meshmoe.core.errors import NotReadyError, cause
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
-from meshmoe.node.local.interface import ServedModel
+from meshmoe.node.served_model import ServedModel
 
 HEADERS_S_MAX = 1.0
 """A stream's headers are sent with its first event, or after this time. That is long enough for a refusal (full queue,

@@ -104,7 +104,9 @@ MODULES: dict[str, str] = {
     "meshmoe.node.hub_units": "meshmoe.node.weights.hub_units",
     "meshmoe.node.joining": "meshmoe.node.handshake",
     "meshmoe.node.knocking": "meshmoe.node.cluster.reachability",
+    "meshmoe.node.local.interface": "meshmoe.node.served_model",
     "meshmoe.node.membership_driver": "meshmoe.node.cluster.membership_driver",
+    "meshmoe.node.mesh_model": "meshmoe.node.served_model",
     "meshmoe.node.network": "meshmoe.node.cluster.network",
     "meshmoe.node.peers": "meshmoe.node.cluster.peers",
     "meshmoe.node.pipeline_routes": "meshmoe.node.instance.pipeline_routes",
@@ -121,6 +123,9 @@ MODULES: dict[str, str] = {
 
 SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.api.prompt.request_body": ("meshmoe.api.prompt.encoder", "meshmoe.api.prompt.json_body"),
+    "meshmoe.node.local.loading": ("meshmoe.node.served_model",),
+    "meshmoe.node.node": ("meshmoe.node.arrival", "meshmoe.node.model_source"),
+    "meshmoe.node.served_model": ("meshmoe.model.embedding.description",),
 }
 """Current module name to the modules that have taken over some of its released names."""
 
@@ -156,6 +161,7 @@ NAMES: dict[str, str] = {
     "GpuTrial": "CardTrial",
     "GpuUse": "CardUse",
     "GuestRateLimiter": "GuestBook",
+    "Host": "MeshModel",
     "HostMemory": "BoxMemory",
     "IMAGE": "PICTURE",
     "IMAGES_MAX": "PICTURES_MAX",
@@ -186,6 +192,7 @@ NAMES: dict[str, str] = {
     "RopeTables": "Positions",
     "SequenceCache": "TextCache",
     "SequencePass": "Reading",
+    "ServedModel": "LocalModel",
     "StreamedResponse": "Pieces",
     "TokenEmitter": "Writer",
     "ToolCallFormat": "Form",
@@ -207,6 +214,7 @@ NAMES: dict[str, str] = {
     "choose_route": "choose_way",
     "decode_burst": "read_on",
     "descriptor_limit": "descriptors_to_be_had",
+    "described": "welcome",
     "disable_hub": "leave_hub",
     "enable_hub": "look_at_hub",
     "encode_escaped": "encode_said",
@@ -325,6 +333,7 @@ MEMBERS: dict[str, dict[str, str]] = {
     "meshmoe.node.instance.calibration": {"ExpertTimes": "gpu_byte_s", "ExpertTimes.__new__()": "gpu_byte_s"},
     "meshmoe.node.instance.serving": {"Serving.__init__()": "vision", "Serving": "vision"},
     "meshmoe.node.instance.vision": {"VisionService": "unsupported_reason", "VisionService.read()": "images"},
+    "meshmoe.node.model_source": {"fetch_model()": "described"},
     "meshmoe.node.node": {"Node": "vision join_token"},
     "meshmoe.node.settings": {"NodeSettings": "images_from", "NodeSettings.__init__()": "images_from"},
     "meshmoe.node.weights.transfer": {"UnitClient": "enable_hub disable_hub fetch_encoder_piece"},

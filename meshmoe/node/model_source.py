@@ -31,6 +31,7 @@ from meshmoe.node.paths import MODELS, PACKED, model_name
 from meshmoe.node.removal import mark_in_use
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.weights.transfer import UnitClient
+from meshmoe.switching.records import ModelRef
 from meshmoe.transport.messages import Welcome
 
 logger = logging.getLogger(__name__)
@@ -211,7 +212,7 @@ async def model_of_mesh(
         with suppress(CheckpointError):
             own = await open_checkpoint(bundled_model_dir(), settings.cache_dir, lambda *_: None)
     if own is not None and own.manifest.model_digest == welcome.model_digest:
-        own = _with_encoder_digest(own, welcome)
+        own = _with_encoder_digest(own, welcome.encoder_digest)
         return own if welcome.model_digest.startswith(welcome.model_name) else replace(own, name=welcome.model_name)
     first = NodeId(welcome.node)
 
@@ -224,7 +225,7 @@ async def model_of_mesh(
 
 
 async def fetch_model(
-    welcome: Welcome,
+    described: Welcome | ModelRef,
     store_dir: Path,
     unit_client: UnitClient,
     peers: Callable[[], Sequence[NodeId]],
@@ -233,7 +234,7 @@ async def fetch_model(
     """Fetch the configuration, tokenizer and trunk of the mesh's model, resuming any earlier transfer.
 
     Args:
-        welcome: Gives the model's digest, its name and the size of its manifest.
+        described: The model. One that a switch proposes is fetched from peers only, and never from the hub.
         store_dir: The parent directory of this node's stores.
         unit_client: Performs the transfers.
         peers: Returns the nodes to try, best first.
@@ -243,11 +244,14 @@ async def fetch_model(
         JoinError: No peer could supply the files.
         CheckpointError: The store on disk has damage that fetching cannot repair.
     """
-    model_digest = welcome.model_digest
+    if isinstance(described, ModelRef):
+        model_digest, name, origin = described.digest, described.name, ""
+    else:
+        model_digest, name, origin = described.model_digest, described.model_name, described.model_origin
     directory = store_dir / model_digest
     try:
         if not (directory / MANIFEST_NAME).exists():
-            manifest = await _fetch_manifest(model_digest, welcome.manifest_bytes, unit_client, peers)
+            manifest = await _fetch_manifest(model_digest, described.manifest_bytes, unit_client, peers)
             store = await trio.to_thread.run_sync(PartialStore, directory, manifest)
         else:
             store = await trio.to_thread.run_sync(PartialStore.open, directory, model_digest)
@@ -255,7 +259,7 @@ async def fetch_model(
         await _verify_trunk(store)
         for unit in store.missing():
             if unit.kind == "trunk":  # the configuration has arrived, so the hub's files can be compared with it
-                nursery.start_soon(unit_client.enable_hub, store, welcome.model_origin)
+                nursery.start_soon(unit_client.enable_hub, store, origin)
             await unit_client.fetch(store, unit, peers)
     except PeerError as error:
         raise JoinError(f"cannot get the model of the mesh: {error}; start this node again to resume") from error
@@ -266,28 +270,27 @@ async def fetch_model(
         ) from error
     await trio.to_thread.run_sync(lambda: store.layout)  # takes seconds for thousands of experts, once
     with suppress(MeshmoeError):  # not essential: the mesh sends the name again at the next join
-        write_whole(directory / NAME_FILE, welcome.model_name.encode())
-    source = ModelSource(store, store.manifest, welcome.model_name, whole=False, origin=welcome.model_origin)
-    return _with_encoder_digest(source, welcome)
+        write_whole(directory / NAME_FILE, name.encode())
+    source = ModelSource(store, store.manifest, name, whole=False, origin=origin)
+    return _with_encoder_digest(source, described.encoder_digest)
 
 
-def _with_encoder_digest(model: ModelSource, welcome: Welcome) -> ModelSource:
+def _with_encoder_digest(model: ModelSource, digest: str | None) -> ModelSource:
     """Store the mesh's encoder digest, so that an encoder from a peer is checked against it, also after a restart.
 
     A node with the model's own files keeps using the encoder in them.
     """
     if not isinstance(model.source, PartialStore):
-        if model.encoder_digest and welcome.encoder_digest not in (None, model.encoder_digest):
+        if model.encoder_digest and digest not in (None, model.encoder_digest):
             logger.warning(
-                "the vision encoder in %s differs from that of %s, so the two nodes answer differently about images: "
-                "give both the same revision of the model",
+                "the vision encoder in %s differs from that of the mesh, so nodes answer differently about images: "
+                "give all of them the same revision of the model",
                 model.source.origin,
-                welcome.node,
             )
         return model
     place = model.source.directory / ENCODER
-    if welcome.encoder_digest is not None:
-        expect_digest(place, welcome.encoder_digest)
+    if digest is not None:
+        expect_digest(place, digest)
     return replace(model, encoder_digest=expected_digest(place))
 
 

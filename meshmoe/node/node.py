@@ -3,8 +3,15 @@
 The steps are ordered so that likely failures (ports, socket, peers, model files) come before gigabytes are read. The
 network starts before the model, so that a new node takes part in membership while it is still loading.
 
-When the mesh switches its model, the node ends its *run* and goes through these steps again with a new generation. The
-`Node` object, its keys, its ports, its API and its local models last through all runs.
+When the mesh switches its model, the node ends its `Run` and goes through these steps again. What exists when:
+
+    in every phase          `Node`: settings, security, models, switcher, and the API
+    between two switches    `Run`: generation, arrival
+    joining, fetching       `Joining`: network, greeter, nursery
+    loading                 `Loading`: these, and model_source, unit_server
+    serving, leaving        `Running`: these, and worker
+
+A run has no stage before it listens, while it opens the files of its model. That phase is also called ``loading``.
 """
 
 from __future__ import annotations
@@ -14,9 +21,11 @@ import logging
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from random import Random
+from typing import Any
 
 import numpy as np
 import trio
@@ -28,33 +37,25 @@ from meshmoe.core.errors import JoinError, MeshmoeError, NotReadyError, RequestE
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.token import Contact
-from meshmoe.core.units import format_size
 from meshmoe.custody.records import next_generation
 from meshmoe.custody.rule import NodeRun
-from meshmoe.engine.generation import GenerationEvent, GenerationRequest
-from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.engine.runtime.thread import ComputeError
-from meshmoe.node.arrival import COME_BACK_EVERY_S as COME_BACK_EVERY_S  # released under this module
 from meshmoe.node.arrival import Arrival, TryAgainError
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
 from meshmoe.node.cluster.compatibility import ModelFingerprint, arithmetic_of
 from meshmoe.node.cluster.network import Network, open_listening
 from meshmoe.node.cluster.returning import is_returning
 from meshmoe.node.cluster.security import Security
-from meshmoe.node.handshake import (
-    JoinClient,
-    JoinServer,
-    keep_reconnecting,
-)
+from meshmoe.node.handshake import JoinClient, JoinServer, keep_reconnecting
 from meshmoe.node.instance.announcing import State, announce
 from meshmoe.node.instance.custody_driver import CustodyFile
 from meshmoe.node.instance.serving import HistorySample, Meters
 from meshmoe.node.instance.worker import Worker, open_worker
 from meshmoe.node.local.registry import ModelRegistry
-from meshmoe.node.mesh_model import MeshModel, PinnedModel, switching_error
-from meshmoe.node.model_source import DTYPES as DTYPES  # released under this module
 from meshmoe.node.model_source import ModelSource, load_for_node
 from meshmoe.node.reporting import model_status, with_network, with_worker
+from meshmoe.node.served_model import Host, PinnedModel, switching_error
 from meshmoe.node.settings import NodeSettings, rss_bytes
 from meshmoe.node.status import LeaveProgress, NodeStatus, ServingStatus, TransferStatus
 from meshmoe.node.switch.driver import SwitchDriver
@@ -83,20 +84,74 @@ FAILED_RUN_S = 2.0
 """How long a run that has failed stays connected before the next one begins, so that gossip can spread the reason."""
 
 
-class Node(MeshModel):
-    """One node of a mesh; `run` is its main task. Clients use it through the API. All methods need the trio thread.
+@dataclass
+class Joining:
+    """A run that listens. ``nursery`` holds the tasks that end with the run."""
+
+    network: Network
+    greeter: JoinClient
+    nursery: trio.Nursery
+
+
+@dataclass
+class Loading(Joining):
+    """A run that has its model's trunk on disk, and sends weights to peers."""
+
+    model_source: ModelSource
+    unit_server: UnitServer
+
+
+@dataclass
+class Running(Loading):
+    """A run whose model is loaded. ``worker`` has the engine, custody and placement."""
+
+    worker: Worker
+
+
+@dataclass
+class Run:
+    """A node's membership of its mesh with one generation and one model.
+
+    Attributes:
+        generation: Distinguishes it from the node's other runs.
+        arrival: Chooses its model and finds the mesh.
+        stage: The parts that it has so far; None until it listens.
+        reading: The progress of computing its model's digest.
+        over: Set when it is to end.
+        starting: Cancelled if it is to end before it serves.
+    """
+
+    generation: int
+    arrival: Arrival
+    stage: Joining | None = None
+    reading: list[TransferStatus] = field(default_factory=list)
+    over: trio.Event = field(default_factory=trio.Event)
+    starting: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+def _of_stage(name: str) -> Any:
+    """Return a property of `Node` that is a part of its run's stage, or None while the run does not have that part."""
+    return property(lambda node: getattr(node._run.stage, name, None))
+
+
+class Node(Host):
+    """One node of a mesh; `run` is its main task. All methods need the trio thread.
+
+    As a `ServedModel` it is the mesh's model, and follows every switch.
 
     Attributes:
         started_s: Its start time, in seconds since 1970.
         phase: ``starting``, ``joining``, ``fetching``, ``loading``, ``serving`` or ``leaving``.
         ready: Set once it serves. It is replaced by a new event when the mesh switches its model.
+        security: Its keys and the member list; None before it runs, and in an insecure mesh.
         switcher: Takes part in switching the mesh's model.
-        network: Its connection to the mesh; None until it listens.
-        model_source: The source of its weights; None until the model is known.
-        unit_server: Sends weights to peers; None until the model is known.
-        worker: The engine, custody and placement; None until the model is loaded.
         models: Finds the model that a request names, and runs the local ones.
     """
+
+    network: Network | None = _of_stage("network")
+    model_source: ModelSource | None = _of_stage("model_source")
+    unit_server: UnitServer | None = _of_stage("unit_server")
+    worker: Worker | None = _of_stage("worker")
 
     def __init__(
         self,
@@ -112,27 +167,35 @@ class Node(MeshModel):
             heard: Returns the nodes that discovery has found, with their names.
             before_stop: Shuts down the node's users, such as the API.
         """
+        super().__init__("")
         self.settings, self._heard, self._before_stop = settings, heard, before_stop
+        self.model_aliases = settings.served_model_names
+        rounded = [word for word in (settings.weights, settings.kv_cache_type) if word not in ("published", "auto")]
+        self.fingerprint = "-".join([FINGERPRINT, *rounded])
         self.custody_file = CustodyFile(settings.state_dir)
-        self.generation = next_generation(self.custody_file.state, time.time_ns() // 1_000_000)
         self.phase = "starting"
         self.ready = trio.Event()
         self.security: Security | None = None
-        self.network: Network | None = None
-        self.model_source: ModelSource | None = None
-        self.unit_server: UnitServer | None = None
-        self.worker: Worker | None = None
         self.models = ModelRegistry(mesh=self, host=self)
-        self._emulated: EmulatedTransport | None = None
+        self.switcher = SwitchDriver(settings, self._end_run, self)
         self.started_s, self._began_s = int(time.time()), time.monotonic()
-        self._reading: TransferStatus | None = None
+        generation = next_generation(self.custody_file.state, time.time_ns() // 1_000_000)
+        self._run = Run(generation, Arrival(settings, self.switcher))
+        self._emulated: EmulatedTransport | None = None
         self._listened: Endpoints | None = None
         """The ports of the previous run."""
-        self._run_over, self._starting = trio.Event(), trio.CancelScope()
-        self.switcher = SwitchDriver(settings, self._end_run)
-        self._arrival = Arrival(settings, self.switcher)
         self._stop = trio.Event()
         self._failure: MeshmoeError | None = None
+
+    @property
+    def generation(self) -> int:
+        """The current run's generation."""
+        return self._run.generation
+
+    @property
+    def model_name(self) -> str:
+        """The name under which the model is listed; empty until the model is known."""
+        return self.model_source.name if self.model_source is not None else ""
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
 
@@ -152,7 +215,7 @@ class Node(MeshModel):
             if not settings.peers:
                 self.security.begin()
         self.phase, last = "loading", self.custody_file.state
-        await self._arrival.open_first_model(
+        await self._run.arrival.open_first_model(
             last.model_digest if last is not None else None,
             self._note_reading,
             is_member=is_member,
@@ -162,7 +225,7 @@ class Node(MeshModel):
             await nursery.start(self.models.run)
             nursery.start_soon(self.switcher.run)
             while not self._stop.is_set():
-                await self._run_once(rng)
+                await self._run_once(self._run, rng)
                 if not self._stop.is_set():
                     await self._begin_next_run()
             await self.switcher.save()
@@ -170,17 +233,34 @@ class Node(MeshModel):
         if self._failure is not None:
             raise self._failure
 
-    async def _run_once(self, rng: Random) -> None:
-        """Take part in the mesh with one generation and one model, until the node stops or the model changes."""
+    async def _run_once(self, run: Run, rng: Random) -> None:
+        """Take a run through its stages, until the node stops or the model changes."""
+        async with self._listen(run, rng) as joining:
+            with run.starting:
+                try:
+                    loading, welcome = await self._join(run, joining)
+                    async with self._load(run, loading, welcome) as running:
+                        await self._serve(run, running)
+                except Exception as group:
+                    if not self._survives(cause(group)):
+                        raise
+                    await self.switcher.gate.interrupt()
+                    with trio.move_on_after(FAILED_RUN_S):
+                        await run.over.wait()
+
+    @asynccontextmanager
+    async def _listen(self, run: Run, rng: Random) -> AsyncIterator[Joining]:
+        """Keep the ports open and take part in membership for the duration of the block."""
         settings, keyring = self.settings, self.security.keyring if self.security is not None else None
         is_first = self._listened is None
-        listening = open_listening(settings, self.generation, keyring, rng.getrandbits(32), self._listened)
+        listening = open_listening(settings, run.generation, keyring, rng.getrandbits(32), self._listened)
         async with listening as (transport, self._emulated), trio.open_nursery() as nursery:
             self._listened = transport.endpoints
-            network = Network(settings, self.generation, transport, self.security, rng, self.stop)
-            self.network, network.on_other_model = network, self._adopt_peer_model
+            network = Network(settings, run.generation, transport, self.security, rng, self.stop)
+            network.on_other_model = partial(self._adopt_peer_model, network)
             greeter = JoinClient(network.messenger, network.admission, self.switcher.receive)
             JoinServer(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
+            run.stage = Joining(network, greeter, nursery)
             self.models.connect(network, nursery)
             if not is_first:  # free the previous model now, while no peer minds the pause
                 gc.unfreeze()
@@ -188,32 +268,34 @@ class Node(MeshModel):
             nursery.start_soon(network.run)
             nursery.start_soon(self._announce_regularly, network)
             nursery.start_soon(self.switcher.follow, network)
-            with self._starting:
-                try:
-                    await self._join_and_serve(greeter, network, nursery)
-                except Exception as group:
-                    self.worker = self.switcher.worker = None
-                    if not self._survives(cause(group)):
-                        raise
-                    await self.switcher.gate.interrupt()
-                    with trio.move_on_after(FAILED_RUN_S):
-                        await self._run_over.wait()
+            yield run.stage
             if not self._stop.is_set():
                 await network.membership.leave()
             nursery.cancel_scope.cancel()
 
-    async def _join_and_serve(self, greeter: JoinClient, network: Network, nursery: trio.Nursery) -> None:
-        settings = self.settings
+    async def _join(self, run: Run, joining: Joining) -> tuple[Loading, Welcome | None]:
+        """Find the mesh and get its model's trunk. The welcome is None if the node starts alone."""
+        network, nursery = joining.network, joining.nursery
         self.phase = "joining"
-        welcome = await self._arrival.greet(greeter, network, partial(self._hello, network))
+        welcome = await run.arrival.greet(joining.greeter, network, partial(self._hello, network))
         self.phase = "fetching"
-        self.model_source = source = await self._arrival.model(welcome, network, nursery)
-        self.unit_server = UnitServer(network.messenger, source.source)
-        nursery.start_soon(self.unit_server.run)
+        source = await run.arrival.model(welcome, network, nursery)
+        server = UnitServer(network.messenger, source.source)
+        run.stage = loading = Loading(network, joining.greeter, nursery, source, server)
+        nursery.start_soon(server.run)
         nursery.start_soon(network.unit_client.enable_hub, source.source, source.origin)
         await self.switcher.remember(source)
-        nursery.start_soon(self.switcher.serve, network, self.unit_server, source)
-        model = await self._load_trunk(source)
+        nursery.start_soon(self.switcher.serve, network, server, source)
+        return loading, welcome
+
+    @asynccontextmanager
+    async def _load(self, run: Run, loading: Loading, welcome: Welcome | None) -> AsyncIterator[Running]:
+        """Load the model, and keep its engine running for the duration of the block."""
+        settings, network, source = self.settings, loading.network, loading.model_source
+        self.phase = "loading"
+        if self.switcher.ledger.model is not None:
+            await trio.to_thread.run_sync(self.custody_file.turn_to, source.manifest.model_digest)
+        model = await trio.to_thread.run_sync(load_for_node, settings, source)
         network.basis = ModelFingerprint(source.manifest.model_digest, arithmetic_of(settings, model))
         network.calls.basis = network.basis.digest
         if welcome is not None and welcome.arithmetic not in ("", network.basis.arithmetic):
@@ -222,58 +304,62 @@ class Node(MeshModel):
                 "run the same release on all nodes, with the same --weights, --dtype, --kv-cache-type and --decode"
             )
         await self.switcher.remember(source, model)
-        life = NodeRun(settings.node, self.generation)
-        async with open_worker(settings, network, source, model, self.custody_file, life, nursery) as worker:
-            self.worker = self.switcher.worker = worker
-            self.phase = "serving"
-            self._announce(network)
-            self.ready.set()
-            async with trio.open_nursery() as working:
-                working.start_soon(worker.run)
-                working.start_soon(self._stop_on_compute_failure, worker)
-                hello = partial(self._hello, network, source)
-                reconnect = partial(keep_reconnecting, at_once=self.switcher.ledger.model is not None)
-                working.start_soon(reconnect, network, greeter, self._arrival.peers, hello, self._heard)
-                await self._run_over.wait()
-                if self._stop.is_set():
-                    await self._before_stop()  # notify the clients of open streams before the engine stops
-                else:
-                    self.worker = self.switcher.worker = None
-                    self.phase, self.ready = "loading", trio.Event()
-                    await self.switcher.gate.interrupt()
-                working.cancel_scope.cancel()
+        life = NodeRun(settings.node, run.generation)
+        async with open_worker(settings, network, source, model, self.custody_file, life, loading.nursery) as worker:
+            yield Running(network, loading.greeter, loading.nursery, source, loading.unit_server, worker)
+
+    async def _serve(self, run: Run, running: Running) -> None:
+        """Serve until the run is over."""
+        network, worker, loading = running.network, running.worker, run.stage
+        run.stage, self.phase = running, "serving"
+        self._parts, self._gate = (worker.engine, worker.serving), self.switcher.gate
+        self._announce(network)
+        self.ready.set()
+        async with trio.open_nursery() as working:
+            working.start_soon(worker.run)
+            working.start_soon(self._stop_on_compute_failure, worker)
+            hello = partial(self._hello, network, running.model_source)
+            reconnect = partial(keep_reconnecting, at_once=self.switcher.ledger.model is not None)
+            working.start_soon(reconnect, network, running.greeter, run.arrival.peers, hello, self._heard)
+            try:
+                await run.over.wait()
+            finally:
+                if not self._stop.is_set():  # a node that stops keeps its last status
+                    run.stage, self._parts, self.phase, self.ready = loading, None, "loading", trio.Event()
+            if self._stop.is_set():
+                await self._before_stop()  # notify the clients of open streams before the engine stops
+            else:
+                await self.switcher.gate.interrupt()
+            working.cancel_scope.cancel()
 
     def _survives(self, error: BaseException) -> bool:
         """Revert a switch whose model has caused an error. Returns whether another run may succeed."""
         if isinstance(error, TryAgainError):
             logger.info("%s: trying again", error)
             return True
-        loading = self.switcher.ledger.loading if self._arrival.is_member else None  # a newcomer has no say yet
+        loading = self.switcher.ledger.loading if self._run.arrival.is_member else None  # a newcomer has no say yet
         if loading is not None and self.model_source is not None and self.switcher.gate.accepting:
             self.switcher.feed(failure(loading, self.settings.node, error))
         return not self.switcher.gate.accepting
 
     def _end_run(self) -> None:
         """End the current run: in order if it serves, and otherwise by cancelling its start."""
-        self._run_over.set()
-        if self.worker is None:
-            self._starting.cancel()
+        self._run.over.set()
+        if not isinstance(self._run.stage, Running):
+            self._run.starting.cancel()
 
     async def _begin_next_run(self) -> None:
         """Let go of the run that has ended, and open the model that the ledger names."""
         assert self.network is not None
-        self._arrival = self._arrival.after(self.network)
-        self.phase, self._reading = "loading", None
-        self.network = self.model_source = self.unit_server = None
-        self._run_over, self._starting = trio.Event(), trio.CancelScope()
-        self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
+        generation = max(time.time_ns() // 1_000_000, self.generation + 1)
+        self.phase, self._run = "loading", Run(generation, self._run.arrival.after(self.network))
         self.switcher.end_run()
         await self.switcher.save()
         if self.security is not None:
             self.security.keyring.forget_listeners()
             await trio.to_thread.run_sync(self.security.write)
         self.custody_file = await trio.to_thread.run_sync(CustodyFile, self.settings.state_dir)
-        await self._arrival.open_next_model()
+        await self._run.arrival.open_next_model()
 
     def stop(self, failure: MeshmoeError | None = None) -> None:
         """Stop the node at once, without handing over its experts."""
@@ -285,12 +371,6 @@ class Node(MeshModel):
     def is_stopping(self) -> bool:
         """Whether the node is about to stop, for any reason."""
         return self._stop.is_set()
-
-    async def _load_trunk(self, source: ModelSource) -> LoadedModel:
-        self.phase = "loading"
-        if self.switcher.ledger.model is not None:
-            await trio.to_thread.run_sync(self.custody_file.turn_to, source.manifest.model_digest)
-        return await trio.to_thread.run_sync(load_for_node, self.settings, source)
 
     async def _stop_on_compute_failure(self, worker: Worker) -> None:
         """Stop the node if its compute thread fails, so that other nodes take over its experts."""
@@ -306,40 +386,22 @@ class Node(MeshModel):
     async def _leave(self) -> AsyncIterator[LeaveProgress]:
         self.phase = "leaving"
         self.switcher.pause()
-        network, worker = (None, None) if self._run_over.is_set() else (self.network, self.worker)
-        if network is not None and worker is not None:
+        stage = None if self._run.over.is_set() else self._run.stage
+        if isinstance(stage, Running):
+            network, worker = stage.network, stage.worker
             if network.membership.present():
                 self._announce(network)
-                async for step in self._hand_over(network, worker):
+                async for step in worker.custody.hand_over(HANDOVER_TIMEOUT_S, self.status().part):
                     yield step
             await worker.serving.drain(timeout_s=DRAIN_TIMEOUT_S)
             await self.models.drain(timeout_s=DRAIN_TIMEOUT_S)
             if worker.kv is not None:
                 async for step in worker.kv.hand_over():
                     yield step
-        if network is not None:
-            await network.membership.leave()
+        if stage is not None:
+            await stage.network.membership.leave()
         yield LeaveProgress(0, 0, "left")
         self.stop()
-
-    async def _hand_over(self, network: Network, worker: Worker) -> AsyncIterator[LeaveProgress]:
-        """Give every expert in custody to another node. Ends when that is done, or when no node accepts any more."""
-        custody = worker.custody
-        custody.leave()
-        deadline_s = trio.current_time() + HANDOVER_TIMEOUT_S
-        while custody.leave_finished is None:
-            with trio.move_on_at(deadline_s) as scope:  # no yield in here: a scope must not outlive its task's step
-                await custody.wait_leave_news()
-            if scope.cancelled_caught:
-                return
-            step = custody.leave_progress
-            yield LeaveProgress(step.total - step.done, step.total, "others take over what this node keeps")
-        kept = custody.leave_finished.kept
-        if kept:
-            (expert, reason), short_bytes = kept[0], custody.machine.missing_bytes if network.peers.serving() else 0
-            why = f"the others lack {format_size(short_bytes)} of capacity" if short_bytes else f"{expert}: {reason}"
-            text = f"{len(kept)} {self.status().part}s could not be handed over ({why})"
-            yield LeaveProgress(len(kept), custody.leave_progress.total, text)
 
     # -- messages to other nodes -------------------------------------------------------------------------------------
 
@@ -362,7 +424,7 @@ class Node(MeshModel):
         """Build the reply to a join request. Returns None while this node has no model."""
         if member:
             self.switcher.receive(hello.ledger)
-        source, own, wanted = self.model_source, self._arrival.own, self.switcher.ledger.model
+        source, own, wanted = self.model_source, self._run.arrival.own, self.switcher.ledger.model
         if source is None and own is not None and hello.model_digest == own.manifest.model_digest:
             source = own  # both come back at once
         if source is None or self.network is None or self.phase == "leaving":
@@ -373,7 +435,7 @@ class Node(MeshModel):
         if member and hello.model_digest not in (None, manifest.model_digest):
             if self.network.admission is not None:
                 self.network.admission.met(NodeId(hello.node), hello.endpoints)
-            if self._adopt_peer_model(NodeId(hello.node)):
+            if self._adopt_peer_model(self.network, NodeId(hello.node)):
                 return None
         return Welcome(
             node=self.settings.node,
@@ -390,17 +452,16 @@ class Node(MeshModel):
             ledger=self._ledger(),
         )
 
-    def _adopt_peer_model(self, node: NodeId) -> bool:
+    def _adopt_peer_model(self, network: Network, node: NodeId) -> bool:
         """Restart to adopt another member's model, and return whether that happens. It does if this node was not given
         ``--model``, no other peer serves, and the mesh holds too little of the current model to answer a request."""
-        assert self.network is not None
-        others = [view for view in self.network.peers.serving().values() if view.info and view.info.state == "serving"]
+        others = [view for view in network.peers.serving().values() if view.info and view.info.state == "serving"]
         gives_way = (
             self.settings.model is None
             and self.switcher.ledger.latest is None
             and self.worker is not None
             and not others
-            and len(self.network.gossip.view.holder_map()) < len(self.worker.model.experts)
+            and len(network.gossip.view.holder_map()) < len(self.worker.model.experts)
         )
         if gives_way:
             if self.security is not None:
@@ -422,7 +483,7 @@ class Node(MeshModel):
         return self.network is not None and self.network.messenger.transport.connected(peer, Lane.CONTROL)
 
     def _note_reading(self, what: str, done_bytes: int, total_bytes: int) -> None:
-        self._reading = TransferStatus(what=what, source="disk", done_bytes=done_bytes, total_bytes=total_bytes)
+        self._run.reading = [TransferStatus(what=what, source="disk", done_bytes=done_bytes, total_bytes=total_bytes)]
 
     def reshape_links(self, links: Mapping[NodeId, LinkShape]) -> None:
         """Change the shapes of the emulated links. A link that is missing from ``links`` is blocked."""
@@ -455,27 +516,12 @@ class Node(MeshModel):
         if self.phase == "leaving":
             return NotReadyError(f"node {self.settings.node} is leaving the mesh: ask another node")
         if self.worker is None:
-            waits = f", and waits for {self._arrival.waits_for}" if self._arrival.waits_for else ""
+            waits = f", and waits for {self._run.arrival.waits_for}" if self._run.arrival.waits_for else ""
             return NotReadyError(f"node {self.settings.node} is {self.phase}{waits}: try again in a moment")
         problem = self.worker.problem()
         if problem is None and not self.worker.warm and self.worker.engine.backend.gpu is not None:
             return NotReadyError(f"node {self.settings.node} is preparing its GPU: try again in a moment")
         return problem
-
-    def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[AsyncIterator[GenerationEvent]]:
-        """Run a generation; leaving the context early cancels it everywhere. Raises what `require_ready` does."""
-        self.require_ready()
-        return self._generate(request, self.worker)
-
-    @asynccontextmanager
-    async def _generate(
-        self, request: GenerationRequest, worker: Worker | None
-    ) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
-        with self.pinned() as model:
-            if model.worker is not worker:
-                raise switching_error()
-            async with model.generate(request) as events:
-                yield events
 
     def status(self) -> NodeStatus:
         """Return a snapshot of the node's status."""
@@ -492,7 +538,7 @@ class Node(MeshModel):
             peers=[],
             coverage=None,
             serving=ServingStatus(ready=False, reason=str(problem or "")),
-            transfers=[self._reading] if self._reading is not None and self.phase == "loading" else [],
+            transfers=self._run.reading if self.phase == "loading" else [],
             experts_wanted=0,
             faults={},
             join_command=f"meshmoe join {'--insecure ' * self.settings.insecure}--peer {word}" if word else "",

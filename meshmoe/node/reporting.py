@@ -18,6 +18,7 @@ from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.custody_driver import now_s
 from meshmoe.node.instance.worker import Worker
 from meshmoe.node.model_source import ModelSource
+from meshmoe.node.served_model import usable_context
 from meshmoe.node.status import (
     AgreementStatus,
     CustodyStatus,
@@ -53,7 +54,7 @@ def model_status(source: ModelSource, worker: Worker | None) -> ModelStatus:
         experts=sum(layer.n_experts for layer in weights.layers),
         expert_bytes_total=source.manifest.expert_bytes_total,
         trunk_bytes=weights.trunk_bytes,
-        context_tokens=weights.context_length,
+        context_tokens=usable_context(worker.engine) if worker is not None else weights.context_length,
         dense=weights.architecture.dense,
         path=str(Path(weights.origin).absolute()),
     )

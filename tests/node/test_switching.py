@@ -13,8 +13,17 @@ import pytest
 import torch
 import trio
 
+from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.core.config import Capacity
-from meshmoe.core.errors import CapacityError, CheckpointError, JoinError, MeshmoeError, NotReadyError, cause
+from meshmoe.core.errors import (
+    CapacityError,
+    CheckpointError,
+    JoinError,
+    MeshmoeError,
+    NotReadyError,
+    RequestError,
+    cause,
+)
 from meshmoe.core.token import parse_peer
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -71,6 +80,22 @@ def test_memory_that_is_reserved_for_local_models_does_not_count_for_the_new_mod
     assert capacity_for(model, plain, None) == 1
     with pytest.raises(CapacityError):
         capacity_for(model, dataclasses.replace(plain, local_memory_bytes=1 << 50), None)
+
+
+def test_a_node_reports_no_more_context_than_its_kv_cache_holds(tmp_path: Path, models: dict[str, Path]) -> None:
+    async def main() -> None:
+        async with open_test_mesh(tmp_path) as mesh:
+            a = await mesh.add("a", models["m1"], 1.0, kv_cache_bytes=96 << 10)
+            await mesh.settle()
+            tokens = a.context_tokens
+            assert tokens < a.worker.model.context_length
+            with a.pinned() as pinned:
+                assert pinned.context_tokens == a.status().model.context_tokens == tokens
+            assert len(await written(a, (5,) * (tokens - 1), GREEDY)) == 1
+            with pytest.raises(RequestError, match="by at least 1, or give the node a larger --kv-cache"):
+                PromptEncoder(a).check_ids([5] * tokens)
+
+    trio.run(main)
 
 
 def test_a_mesh_switches_and_frees_the_old_model(tmp_path: Path, models: dict[str, Path]) -> None:

@@ -45,7 +45,7 @@ from meshmoe.api.tools.model_formats import MessageReader, Part, ToolCall, struc
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, TokenEvent
 from meshmoe.engine.sampling.detokenizer import special_tokens, token_text
-from meshmoe.node.local.interface import ServedModel
+from meshmoe.node.served_model import ServedModel
 
 _ID_CHARS = string.ascii_letters + string.digits
 

@@ -53,7 +53,7 @@ from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, report, re
 from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, PromptProgressEvent, TokenEvent
 from meshmoe.engine.sampling.detokenizer import REPLACEMENT, token_text
-from meshmoe.node.local.interface import ServedModel
+from meshmoe.node.served_model import ServedModel
 
 MAX_TOKENS_DEFAULT = 16
 """OpenAI's default for this endpoint."""

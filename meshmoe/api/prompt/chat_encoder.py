@@ -16,7 +16,7 @@ from meshmoe.api.prompt.image_files import image_file
 from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.model.vision.encoder import BLIND, PreparedImage
 from meshmoe.node.instance.vision import VisionService
-from meshmoe.node.local.interface import ServedModel
+from meshmoe.node.served_model import ServedModel
 
 ANSWER_SHARE = 0.25
 """The share of the context that truncation leaves free for the answer."""

@@ -14,7 +14,7 @@ from meshmoe.api.errors import wrong
 from meshmoe.api.prompt.content import Refusals
 from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.core.errors import RequestError
-from meshmoe.node.local.interface import ServedModel
+from meshmoe.node.served_model import ServedModel
 
 TEXT_INLINE_CHARS_MAX = 4_000
 """Shorter prompts are tokenized on the event loop, which takes a millisecond. Longer ones use a thread, because the
@@ -123,9 +123,11 @@ class PromptEncoder:
         """
         context, length = self._service.context_tokens, len(token_ids)
         if length >= context:
+            is_limited = getattr(self._service, "context_is_limited", False)
+            advice = ", or give the node a larger --kv-cache (for a local model, more memory)" if is_limited else ""
             raise RequestError(
                 f"this model's maximum context length is {context} tokens, of which at least 1 is for the answer; "
-                f"the {param} has {length} tokens: shorten it by at least {length - context + 1}",
+                f"the {param} has {length} tokens: shorten it by at least {length - context + 1}{advice}",
                 param=param,
                 code="context_length_exceeded",
             )

@@ -15,7 +15,7 @@ from transformers.utils.chat_template_utils import mark_control_tokens
 from meshmoe.api.errors import unsupported
 from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.api.prompt.request_body import Body
-from meshmoe.node.local.interface import ServedModel
+from meshmoe.node.served_model import ServedModel
 
 
 class ContextFile(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from meshmoe.core.files import write_whole
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.system import system
+from meshmoe.core.units import format_size
 from meshmoe.custody.context import DEFAULT as CUSTODY
 from meshmoe.custody.events import (
     AbandonUnit,
@@ -60,6 +61,7 @@ from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.peers import Changes
 from meshmoe.node.model_source import ModelSource
 from meshmoe.node.paths import CUSTODY_FILE, EARLIER_CUSTODY
+from meshmoe.node.status import LeaveProgress
 from meshmoe.node.weights.transfer import UnitIntake
 from meshmoe.placement.planner import Follow
 from meshmoe.transport.base import Parcel, next_beat
@@ -171,6 +173,23 @@ class CustodyDriver:
     def leave(self) -> None:
         """Start handing all experts over. `leave_progress` and `leave_finished` report the progress."""
         self.feed(HandOver())
+
+    async def hand_over(self, timeout_s: float, part: str) -> AsyncIterator[LeaveProgress]:
+        """Give every expert (or other ``part``) to another node. Ends when that is done or no node accepts more."""
+        self.leave()
+        deadline_s = trio.current_time() + timeout_s
+        while self.leave_finished is None:
+            with trio.move_on_at(deadline_s) as scope:  # no yield in here: a scope must not outlive its task's step
+                await self.wait_leave_news()
+            if scope.cancelled_caught:
+                return
+            step = self.leave_progress
+            yield LeaveProgress(step.total - step.done, step.total, "others take over what this node keeps")
+        if kept := self.leave_finished.kept:
+            (expert, reason), short_bytes = kept[0], self.machine.missing_bytes if self._peers.serving() else 0
+            why = f"the others lack {format_size(short_bytes)} of capacity" if short_bytes else f"{expert}: {reason}"
+            text = f"{len(kept)} {part}s could not be handed over ({why})"
+            yield LeaveProgress(len(kept), self.leave_progress.total, text)
 
     async def wait_leave_news(self) -> None:
         """Wait until the handover has made progress or ended."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -10,12 +10,11 @@ from typing import Any, NamedTuple, Protocol
 
 import trio
 
-from meshmoe.core.errors import CheckpointError, NotReadyError
+from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.embedding import Embedder, memory_needed
 from meshmoe.engine.engine import STATES_MIN, Engine, EngineLimits, open_engine
-from meshmoe.engine.generation import GenerationEvent, GenerationRequest
-from meshmoe.engine.loaded_model import FINGERPRINT, LoadedModel, load_model
+from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.files import open_embedding_model
@@ -29,6 +28,7 @@ from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.model_source import open_checkpoint
 from meshmoe.node.paths import PACKED
 from meshmoe.node.removal import mark_in_use, note_custody
+from meshmoe.node.served_model import ServedModel
 from meshmoe.node.settings import NodeSettings
 
 OVERHEAD_BYTES = 64 << 20
@@ -85,55 +85,9 @@ class Reserve(Protocol):
         """
 
 
-class LocalModel:
-    """A `ServedModel` that this node runs alone. It refers to no weights once it is closed."""
-
-    model_aliases: Sequence[str] = ()
-    fingerprint = FINGERPRINT
-
-    def __init__(self, name: str, engine: Engine, serving: Serving) -> None:
-        self.model_name = name
-        self.vocabulary_size = engine.model.vocabulary_size
-        self.context_tokens = min(engine.model.context_length, engine.backend.tokens_max)
-        self.sampling: Mapping[str, float] = engine.model.sampling
-        self._parts: tuple[Engine, Serving] | None = engine, serving
-
-    @property
-    def tokenizer(self) -> Any:
-        """The transformers tokenizer."""
-        return self._open()[0].model.tokenizer
-
-    @property
-    def vision(self) -> VisionService:
-        """The service that encodes images."""
-        return self._open()[1].vision
-
-    @property
-    def unused_bytes(self) -> int:
-        """The memory that its KV cache has reserved but not yet taken from the operating system."""
-        return 0 if self._parts is None else unused_kv_bytes(self._parts[0])
-
-    def require_ready(self) -> None:
-        """Raise `NotReadyError` if the model has been unloaded."""
-        self._open()
-
-    def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[AsyncIterator[GenerationEvent]]:
-        """Run a generation; see `Engine.generate`."""
-        return self._open()[1].generate(request)
-
-    def close(self) -> None:
-        """Release the weights, even if a finished request still refers to this object."""
-        self._parts = None
-
-    def _open(self) -> tuple[Engine, Serving]:
-        if self._parts is None:
-            raise NotReadyError(f"{self.model_name} has been unloaded: try again")
-        return self._parts
-
-
 def open_local_model(
     entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
-) -> AbstractAsyncContextManager[LocalModel | Embedder]:
+) -> AbstractAsyncContextManager[ServedModel | Embedder]:
     """Load a model of any kind, and keep it loaded for the duration of the block.
 
     The mesh's rounding options do not apply, so every node that has the model gives the same answer.
@@ -174,7 +128,7 @@ class _InUse:
 @asynccontextmanager
 async def _open_generator(
     entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
-) -> AsyncIterator[LocalModel]:
+) -> AsyncIterator[ServedModel]:
     spare_bytes = await reserve(entry.size_bytes + OVERHEAD_BYTES)
     source = await open_checkpoint(entry.path, settings.cache_dir, lambda *_: None)
     # From this note, `meshmoe model rm` learns which packed copy to delete with the model.
@@ -196,18 +150,13 @@ async def _open_generator(
     async with open_engine(model, pool, limits=limits) as engine, trio.open_nursery() as nursery:
         serving = Serving(engine, VisionService(source.source, model, _never_fetched, None, settings.images_from))
         serving.meters = meters
-        local = LocalModel(entry.name, engine, serving)
+        local = ServedModel(entry.name, engine, serving)
         nursery.start_soon(_raise_on_failure, engine)
         try:
             yield local
         finally:
             local.close()
         nursery.cancel_scope.cancel()
-
-
-def unused_kv_bytes(engine: Engine) -> int:
-    """Return the RAM that an engine's KV cache may still take."""
-    return 0 if engine.backend.gpu is not None else engine.backend.blocks.free_bytes
 
 
 def _kv_cache_bytes(model: LoadedModel, spare_bytes: int) -> int:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -14,18 +14,16 @@ from meshmoe.core.errors import NotReadyError
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import LocalModelInfo, LocalModels
 from meshmoe.gossip.store import NodeView
+from meshmoe.model.embedding.description import ModelKind
 from meshmoe.model.hub.names import HubName, parse_hub_name
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.serving import Meters
-from meshmoe.node.instance.worker import Worker
 from meshmoe.node.local.catalog import Catalog, CatalogEntry, cached_repository
 from meshmoe.node.local.forwarding import Forwarding, Handler, Write
-from meshmoe.node.local.interface import ModelKind, ServedModel
-from meshmoe.node.local.loading import ModelCard, Reserve, open_local_model, read_card, unused_kv_bytes
+from meshmoe.node.local.loading import ModelCard, Reserve, open_local_model, read_card
 from meshmoe.node.local.names import DEFAULT_NAME, best_match, is_among, is_default, not_found
 from meshmoe.node.local.residency import Residency
-from meshmoe.node.model_source import ModelSource
-from meshmoe.node.settings import NodeSettings
+from meshmoe.node.served_model import Host, ServedModel, unused_kv_bytes
 from meshmoe.node.status import LocalModelStatus
 from meshmoe.transport.base import next_beat
 from meshmoe.transport.messages import RequestHead
@@ -35,19 +33,6 @@ SCAN_INTERVAL_S = 5.0
 
 REMEMBERED_S = 300.0
 """How long the models of a peer that has become unavailable get a retryable error, and not "no such model"."""
-
-
-class Host(Protocol):
-    """The node, as its registry sees it."""
-
-    settings: NodeSettings
-    phase: str
-    network: Network | None
-    model_source: ModelSource | None
-    worker: Worker | None
-
-    def pinned(self) -> AbstractContextManager[ServedModel]:
-        """Hold the mesh's current model for one request."""
 
 
 class Selection(NamedTuple):

@@ -18,10 +18,10 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.worker import Worker
-from meshmoe.node.mesh_model import RequestGate
 from meshmoe.node.model_history import HISTORY_FILE, ModelHistory, read_history, write_history
 from meshmoe.node.model_source import ModelSource, open_last_model, open_model
 from meshmoe.node.removal import note_custody
+from meshmoe.node.served_model import Host, RequestGate
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status import SwitchStatus
 from meshmoe.node.switch.preparing import Candidate, Preparer, describe, failure, try_model
@@ -59,21 +59,17 @@ class SwitchDriver:
 
     Attributes:
         machine: The state machine that makes the decisions.
-        gate: Counts the running requests, and stops new ones before a run ends.
-        worker: The current run's worker, which the node sets once the model is loaded.
+        gate: Counts the current run's requests, and stops new ones before it ends.
     """
 
-    def __init__(self, settings: NodeSettings, restart: Callable[[], None]) -> None:
+    def __init__(self, settings: NodeSettings, restart: Callable[[], None], host: Host | None = None) -> None:
         """Read the history of earlier processes. ``restart`` ends the current run so that the next one can begin."""
-        self._settings, self._restart = settings, restart
+        self._settings, self._restart, self._host = settings, restart, host or Host("")
         self._history = read_history(settings.state_dir)
         self._written: ModelHistory | None = self._history
         self._has_file = (settings.state_dir / HISTORY_FILE).exists()
         self.machine = SwitchMachine(DEFAULT, settings.node, self._history.ledger)
         self.gate = RequestGate()
-        self.worker: Worker | None = None
-        self._network: Network | None = None
-        self._source: ModelSource | None = None
         self._candidate: Candidate | None = None
         self._preparer: Preparer | None = None
         self._proposal: Switch | None = None
@@ -88,6 +84,11 @@ class SwitchDriver:
     def ledger(self) -> Ledger:
         """This node's copy of the mesh's ledger."""
         return self.machine.ledger
+
+    @property
+    def worker(self) -> Worker | None:
+        """The current run's worker; None until the model is loaded."""
+        return self._host.worker
 
     @property
     def history(self) -> ModelHistory:
@@ -120,14 +121,11 @@ class SwitchDriver:
         match effect:
             case Share(ledger, report):
                 self._note(ledger)
-                if self._network is not None and ledger.latest is not None:
-                    self._network.gossip.publish(ledger, report)
+                if self._host.network is not None and ledger.latest is not None:
+                    self._host.network.gossip.publish(ledger, report)
                 self._changed.set()
             case Prepare(switch):
-                if self._preparer is not None:
-                    self._candidate = self._preparer.candidate or self._candidate
-                self._proposal, self._preparer = switch, None
-                self._preparing.cancel()
+                self._prepare_for(switch)
             case Fetch(experts):
                 if self._preparer is not None:
                     self._preparer.fetch(experts)
@@ -135,6 +133,13 @@ class SwitchDriver:
                 self.gate.accepting = requests
             case Restart():
                 self._restart()
+
+    def _prepare_for(self, switch: Switch | None) -> None:
+        """Abandon the current preparation, but keep the weights that it has found."""
+        if self._preparer is not None:
+            self._candidate = self._preparer.candidate or self._candidate
+        self._proposal, self._preparer = switch, None
+        self._preparing.cancel()
 
     def _note(self, ledger: Ledger) -> None:
         """Log a switch's new stage, and learn the names of the mesh's models."""
@@ -168,12 +173,12 @@ class SwitchDriver:
                 self._candidate = None  # lets `meshmoe model rm` delete it
 
     def _coverage(self) -> Coverage:
-        network, worker = self._network, self.worker
+        network, worker = self._host.network, self.worker
         if network is None:
             return Coverage(None)
         fetched_bytes = sum(one.done_bytes for one in network.unit_client.transfers.values())
         if worker is None:
-            return Coverage((self._source is not None, fetched_bytes))
+            return Coverage((self._host.model_source is not None, fetched_bytes))
         lacking, obstacle = worker.coverage.lacking(), ""
         views = [view for node, view in network.gossip.view.nodes.items() if node != self._settings.node]
         if lacking and all(view.info is not None and view.info.state != "starting" for view in views):
@@ -205,8 +210,8 @@ class SwitchDriver:
         """Drop the ledger of a mesh that this node is not going back to. The file is kept until `joined`."""
         self.machine = SwitchMachine(DEFAULT, self._settings.node, Ledger())
         self._history = self._written = msgspec.structs.replace(self._history, ledger=Ledger())
-        if self._network is not None:
-            self._network.gossip.publish(self.ledger, self.machine.report)
+        if self._host.network is not None:
+            self._host.network.gossip.publish(self.ledger, self.machine.report)
 
     async def joined(self) -> None:
         """Write the ledger of the mesh that this node is now in, replacing that of any other."""
@@ -220,7 +225,6 @@ class SwitchDriver:
 
     async def follow(self, network: Network) -> None:
         """Exchange ledgers and reports over a run's network, until cancelled."""
-        self._network = network
         if self.ledger.latest is not None:
             network.gossip.publish(self.ledger, self.machine.report)
         while True:
@@ -236,7 +240,7 @@ class SwitchDriver:
 
     async def serve(self, network: Network, server: UnitServer, source: ModelSource) -> None:
         """Prepare for each proposal while a run has this model, until cancelled."""
-        self._source, self._candidate = source, None
+        self._candidate = None
         self.feed(ModelChosen(source.manifest.model_digest))
         while True:
             with trio.CancelScope() as self._preparing:
@@ -257,10 +261,9 @@ class SwitchDriver:
 
     def end_run(self) -> None:
         """Let go of a run that has ended, and reset the machine for the next."""
-        if self._preparer is not None:
-            self._candidate = self._preparer.candidate or self._candidate
-        self._network = self._source = self.worker = self._preparer = self._proposal = None
-        self.gate.accepting = True
+        self._prepare_for(None)
+        self.gate.accepting = False  # for good, because requests may still have the old model pinned
+        self.gate = RequestGate()
         self.feed(RunStarted())
 
     # -- models on this node -------------------------------------------------------------------------------------------
@@ -333,7 +336,8 @@ class SwitchDriver:
 
     def _require_run(self) -> ModelRef:
         """Return the current run's model, or refuse a command that comes while there is none."""
-        known = self._history.of_digest(self._source.manifest.model_digest) if self._source is not None else None
+        source = self._host.model_source
+        known = self._history.of_digest(source.manifest.model_digest) if source is not None else None
         if known is None or self._paused:
             what = "leaving the mesh: use another node" if self._paused else "starting: try again in a moment"
             raise NotReadyError(f"node {self._settings.node} is {what}")
@@ -351,7 +355,7 @@ class SwitchDriver:
 
         self._checking = checking
         try:
-            if self._source is not None and isinstance(self._source.source, PartialStore) and self._source.path == path:
+            if (source := self._host.model_source) and isinstance(source.source, PartialStore) and source.path == path:
                 return previous  # this process has the store locked
             source = await open_model(path, self._settings.cache_dir, progress)
             if source.manifest.model_digest == previous.digest:

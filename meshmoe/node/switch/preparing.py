@@ -27,7 +27,6 @@ from meshmoe.node.settings import MEMORY_SHARE, NodeSettings
 from meshmoe.node.weights.transfer import UnitClient, UnitServer
 from meshmoe.switching.machine import Failed, Prepared, SwitchEvent, SwitchMachine
 from meshmoe.switching.records import NAME_CHARS_MAX, TEXT_CHARS_MAX, ModelRef, Preparation, Switch
-from meshmoe.transport.messages import Welcome
 
 logger = logging.getLogger(__name__)
 
@@ -234,24 +233,14 @@ class Preparer:
 
     async def _fetch_trunk(self, nursery: trio.Nursery) -> ModelSource:
         """Fetch the manifest, the small files and the trunk. The machine ends the attempts if no peer has them."""
-        model, network = self._switch.model, self._network
-        described = Welcome(
-            node=self._switch.by,
-            generation=0,
-            endpoints=network.endpoints,
-            software="",
-            model_digest=model.digest,
-            model_name=model.name,
-            manifest_bytes=model.manifest_bytes,
-            encoder_digest=model.encoder_digest,
-        )
+        model, store_dir = self._switch.model, self._settings.state_dir / MODELS
 
         def peers() -> list[NodeId]:
             return self._peers_with(lambda one: one.has_trunk)
 
         while True:
             try:
-                source = await fetch_model(described, self._settings.state_dir / MODELS, self._client, peers, nursery)
+                source = await fetch_model(model, store_dir, self._client, peers, nursery)
             except JoinError as error:
                 logger.debug("fetching %s: %s", model.name, error)
                 await trio.sleep(REPORT_S)
