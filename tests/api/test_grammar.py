@@ -31,6 +31,13 @@ SPECIAL = {
     "granite": ["<|tool_call|>"],
     "cohere": ["<|START_ACTION|>", "<|END_ACTION|>", "<|START_THINKING|>", "<|END_THINKING|>"],
     "hunyuan 3": ["<tool_calls:opensource>", "<think:opensource>", "</think:opensource>"],
+    "muse": ["<|start|>", "<|message|>", "<|eom|>", "<|eot|>"],
+    "olmo": ["<function_calls>", "</function_calls>", "<think>", "</think>"],
+    **dict.fromkeys(
+        ("inkling", "inkling 2"),
+        [f"<|{name}|>" for name in ("message_model", "end_message", "content_thinking", "content_text")]
+        + ["<|content_invoke_tool_json|>"],
+    ),
     "seed": ["<seed:tool_call>", "</seed:tool_call>", "<seed:think>", "</seed:think>"],
 }
 ADDED = ["<think>", "</think>", "<tool_call>", "</tool_call>", "<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"]
@@ -127,8 +134,26 @@ CALLS |= {
     "seed": CALLS["qwen-coder"].replace("tool_call>", "seed:tool_call>"),
     "minicpm": '<function name="get_weather"><param name="city">Oslo, N</param><param name="days">3</param>'
     '<param name="unit">C</param><param name="near">["a"]</param></function>',
+    "muse": " to=get_weather<|message|>"
+    + CALLS["minimax"]
+    .replace("minimax:tool_call", "function_calls")
+    .replace("<", "<atem:")
+    .replace("<atem:/", "</atem:"),
+    "inkling": f'get_weather<|content_invoke_tool_json|>{{"name":"get_weather","args":{ARGUMENTS}}}<|end_message|>',
+    "olmo": '<function_calls>get_weather(city="Oslo, N", days=3, unit="C", near=["a"])</function_calls>',
+    "deepseek 4.1": CALLS["deepseek, markup"].replace("function_", "").replace("DSML｜", "DSML｜ "),
+}
+CALLS["inkling 2"] = "<|message_model|>" + CALLS["inkling"]
+ANSWERS = {
+    "harmony": "<|channel|>final<|message|>",
+    "muse": " to=user<|message|>",
+    "inkling": "<|content_text|>",
+    "inkling 2": "<|message_model|><|content_text|>",
 }
 THOUGHTS = {
+    "muse": " to=self<|message|>a {b}\n<|eom|><|start|>assistant",
+    "inkling": "<|content_thinking|>a {b}\n<|end_message|><|message_model|>",
+    "inkling 2": "<|message_model|><|content_thinking|>a {b}\n<|end_message|>",
     "minimax, tagged": "<mm:think>a {b}\n</mm:think>",
     "harmony": "<|channel|>analysis<|message|>a {b}\n<|end|><|start|>assistant",
     "gemma": "<|channel>thought\na {b}\n<channel|>",
@@ -161,23 +186,38 @@ def test_a_required_call(name: str) -> None:
     assert (called, json.loads(arguments)) == ("get_weather", json.loads(ARGUMENTS)), "it is read as it was meant"
 
 
-UNMARKED = ("deepseek, markup", "llama", "llama, python", "hunyuan", "minimax, text", "nemotron 2", "minicpm")
+@pytest.mark.parametrize("tool", ["search", "user_info", "selfie"])
+def test_a_tool_may_begin_like_another_recipient(tool: str) -> None:
+    call = CALLS["muse"].replace("get_weather", tool)
+    assert follows("muse", call, tools=[msgspec.structs.replace(WEATHER, name=tool)]) == (call, True)
+
+
+UNMARKED = (
+    "deepseek, markup",
+    "deepseek 4.1",
+    "llama",
+    "llama, python",
+    "hunyuan",
+    "minimax, text",
+    "nemotron 2",
+    "minicpm",
+)
 """Here calls begin with ordinary tokens."""
 
 
 @pytest.mark.parametrize("name", [name for name in CALLS if name not in UNMARKED])
 def test_a_strict_tool_leaves_other_text_alone(name: str) -> None:
-    said = "<|channel|>final<|message|>No {need}." if name == "harmony" else "No <|im_end|> {need}. "
+    said = ANSWERS[name] + "No {need}." if name in ANSWERS else "No <|im_end|> {need}. "
     assert follows(name, said) == (said, True)
-    before = "" if name == "harmony" else said
+    before = "" if name in ANSWERS else said
     assert follows(name, before + CALLS[name])[1]
     wrong = before + CALLS[name].replace("days", "past")
     assert follows(name, wrong)[0] == wrong[: wrong.index("past")]
 
 
-@pytest.mark.parametrize("name", ["hermes", "gemma", "harmony", "mistral"])
+@pytest.mark.parametrize("name", ["hermes", "gemma", "mistral", *ANSWERS])
 def test_a_document_after_reasoning(name: str) -> None:
-    begin = "<|channel|>final<|message|>" if name == "harmony" else ""
+    begin = ANSWERS.get(name, "")
     for thoughts in (THOUGHTS.get(name, "<think>a {b}\n</think>\n\n"), ""):
         text = thoughts + begin + ARGUMENTS
         assert follows(name, text, schema=SCHEMA, tools=[]) == (text, True)

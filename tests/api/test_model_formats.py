@@ -185,9 +185,27 @@ Oslo
     + """<function name="get_weather"><param name="city">Oslo</param><param name="days">3</param></function>""" * 2,
     "ernie": f"<think>\n{THOUGHT}\n</think>\n\n<response>\n{SAID}\n</response>"
     + f"""\n<tool_call>\n{{"name": "get_weather", "arguments": {ARGUMENTS}}}\n</tool_call>""" * 2,
+    "muse": f" to=self<|message|>{THOUGHT}<|eom|><|start|>assistant to=user<|message|>{SAID}"
+    + """<|eom|><|start|>assistant to=get_weather<|message|><atem:function_calls>
+<atem:invoke name="get_weather">
+<atem:parameter name="city">Oslo</atem:parameter>
+<atem:parameter name="days">3</atem:parameter>
+</atem:invoke>
+</atem:function_calls>"""
+    * 2,
+    "inkling": f"<|content_thinking|>{THOUGHT}<|end_message|><|message_model|><|content_text|>{SAID}<|end_message|>"
+    + (
+        "<|message_model|>get_weather<|content_invoke_tool_json|>"
+        f'{{"name":"get_weather","args":{ARGUMENTS}}}<|end_message|>'
+    )
+    * 2,
+    "olmo": f"<think>{THOUGHT}</think>{SAID}<function_calls>"
+    'get_weather(city="Oslo", days=3)\nget_weather(city="Oslo", days=3)</function_calls>',
     "granite": f"<think>{THOUGHT}</think><response>{SAID}</response><|tool_call|>"
     f'[{{"name": "get_weather", "arguments": {ARGUMENTS}}}, {{"name": "get_weather", "arguments": {ARGUMENTS}}}]',
 }
+TEXTS["hunyuan 4"] = TEXTS["hunyuan 3"].replace("<tool_sep:opensource>", "").replace("opensource", "6124c78e")
+TEXTS["deepseek 4.1"] = TEXTS["deepseek, markup"].replace("function_", "").replace("DSML｜", "DSML｜ ")
 
 MARKS = {  # what the chat templates of these models have in them
     "hermes": '<tool_call>\n{"name": "',
@@ -210,7 +228,13 @@ MARKS = {  # what the chat templates of these models have in them
     "llama, python": "[func_name1(param1=value1, param2=value2), func_name2(...)]",
     "cohere": "<|START_ACTION|>[",
     "hunyuan": '<tool_calls>[{"name": "func_name1"',
-    "hunyuan 3": "'<tool_sep{}>'.format(HYTK)",
+    "hunyuan 3": "{% set HYTK = ':opensource' %}'<tool_sep{}><arg_key{}>'.format(HYTK)",
+    "hunyuan 4": "{% set HYTK = ':6124c78e' %}'<arg_key{}>'.format(HYTK)",
+    "deepseek 4.1": "'｜DSML｜' ' calls>'",
+    "muse": "to=self <atem:invoke",
+    "inkling": "<|content_invoke_tool_json|> add_generation_prompt",
+    "inkling 2": "<|content_invoke_tool_json|>",
+    "olmo": "<functions> <function_calls>",
     "minimax, text": "'<tool_calls>'",
     "nemotron 2": "<TOOLCALL>[",
     "seed": "<seed:tool_call> <function= <parameter=",
@@ -310,6 +334,19 @@ def test_calls_as_in_python(written: str, value: Any) -> None:
     text = f"<|tool_call_start|>[Calendar.add-event(x={written}, y=1), g()]<|tool_call_end|>"
     (name, arguments), other = read("lfm", *text)[2]
     assert (name, json.loads(arguments), other) == ("Calendar.add-event", {"x": value, "y": 1}, ("g", "{}"))
+
+
+@pytest.mark.parametrize(
+    ("city", "near", "wanted"),
+    [
+        ("<![CDATA[a < b\n]]>", "['x', None]", {"city": "a < b\n", "near": ["x", None]}),
+        ("['x']", "no list", {"city": "['x']", "near": "no list"}),
+        ("a[b[0]]>", "[]", {"city": "a[b[0]]>", "near": []}),
+    ],
+)
+def test_unquoted_values_in_cdata_or_pythons_syntax(city: str, near: str, wanted: Any) -> None:
+    text = f'<function name="get_weather"><param name="city">{city}</param><param name="near">{near}</param></function>'
+    assert json.loads(read("minicpm", *text)[2][0][1]) == wanted
 
 
 def test_kimi_calls_in_the_middle_of_a_thought() -> None:

@@ -15,8 +15,10 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import itertools
 import json
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from meshmoe.api.errors import unsupported, wrong
@@ -178,10 +180,14 @@ def _written(
     form = tool_format_of(tokenizer)
     if tools and "tools" not in template:
         messages = _with_tools(messages, tools, form)
-    if form is not None and form.calls_tools and "tool_calls" not in template:
+    if form is not None and form.calls_tools and not _calls_rendered(tokenizer, template):
         messages = [_with_calls(message, form) for message in messages]
     if "length 9" in template:
         messages = [_with_short_ids(message) for message in messages]
+    if "<|tool_call_argument_begin|>" in template:
+        messages = _with_numbered_ids(messages)
+    if _calls_rendered(tokenizer, template) == 1:
+        messages = _one_call_each(messages)
     options = {"tokenize": False, "tools": tools or None, **_variables(tokenizer, template, body)}
     if going_on:
         text = _apply(tokenizer, messages, {**options, "continue_final_message": True}, mark)
@@ -218,6 +224,44 @@ def _with_short_ids(message: dict[str, Any]) -> dict[str, Any]:
     return {**message, "tool_call_id": short(message["tool_call_id"])} if "tool_call_id" in message else message
 
 
+def _with_numbered_ids(messages: Messages) -> Messages:
+    """Give calls the ids that Kimi generates. Its template shows the id instead of the name, and it imitates them."""
+    numbers, new_ids, renamed = itertools.count(), dict[str | None, str](), Messages()
+    for message in messages:
+        calls = []
+        for call in message.get("tool_calls", ()):
+            new_ids[call["id"]] = f"functions.{call['function']['name']}:{next(numbers)}"
+            calls.append({**call, "id": new_ids[call["id"]]})
+        if message["role"] == "tool":
+            message = {**message, "tool_call_id": new_ids.get(message["tool_call_id"], message["tool_call_id"])}
+        renamed.append({**message, "tool_calls": calls} if calls else message)
+    return renamed
+
+
+@per_tokenizer
+def _calls_rendered(tokenizer: Any, template: str) -> int:
+    """Return how many of two parallel calls a template renders. gpt-oss's drops one, and DeepSeek-R1's both."""
+    if "tool_calls" not in template:
+        return 0
+    names = ("probe0001", "probe0002")
+    for arguments in (dict[str, Any](), "{}"):
+        calls = [{"id": "", "type": "function", "function": {"name": one, "arguments": arguments}} for one in names]
+        chat = [{"role": "user", "content": "?"}, {"role": "assistant", "content": "", "tool_calls": calls}]
+        with suppress(Exception):
+            text = tokenizer.apply_chat_template(chat, tokenize=False)
+            return sum(name in text for name in names)
+    return len(names)  # A template that refuses them gets other variants of the chat from `_versions`.
+
+
+def _with_typed_content(message: dict[str, Any], tokenizer: Any) -> dict[str, Any]:
+    """Convert a message's content to a list of parts, if the template would otherwise lose some of the message."""
+    template = template_of(tokenizer)
+    if "reasoning_content" in message and "block['thinking']" in template:  # Mistral's
+        thinking = {"type": "thinking", "thinking": message["reasoning_content"]}
+        return {**message, "content": [thinking, *_in_parts(message)["content"]], "reasoning_content": None}
+    return _in_parts(message) if IMAGE in message["content"] or _takes_parts_only(tokenizer, template) else message
+
+
 def _with_calls(message: dict[str, Any], form: ToolCallFormat) -> dict[str, Any]:
     """Render a message's calls into its text, for templates that use only the role and the content."""
     if message["role"] == "tool":
@@ -252,11 +296,10 @@ def _apply(tokenizer: Any, messages: Messages, options: dict[str, Any], mark: st
     """Render the first variant of the chat that the template accepts and renders completely."""
     refusal: Exception | None = None
     incomplete: str | None = None
-    parts_only = _takes_parts_only(tokenizer, template_of(tokenizer))
     for version in _versions(messages):
         # A template is arbitrary code, and any exception from it means that it cannot represent this variant.
         try:
-            given = [_in_parts(one) if parts_only or IMAGE in one["content"] else one for one in version]
+            given = [_with_typed_content(one, tokenizer) for one in version]
             text = str(tokenizer.apply_chat_template(given, **options))
         except Exception as error:
             refusal = refusal or error
@@ -281,13 +324,21 @@ def _versions(messages: Messages) -> Iterator[Messages]:
     """
     seen: list[Messages] = []
     moved = _images_from_user(messages)
-    for chat in (messages, _one_call_each(messages), moved, _one_call_each(moved)):
+    reasoned = list(map(_text_as_reasoning, messages))
+    for chat in (messages, reasoned, _one_call_each(messages), moved, _one_call_each(moved)):
         for arranged in (chat, _system_first(chat), _merged(_system_first(chat)), _merged(chat, "system")):
             for arguments in (None, _as_text, _as_object):
                 version = arranged if arguments is None else [_with_arguments(each, arguments) for each in arranged]
                 if version not in seen:
                     seen.append(version)
                     yield version
+
+
+def _text_as_reasoning(message: dict[str, Any]) -> dict[str, Any]:
+    """Append the text before a message's calls to its reasoning. gpt-oss's template refuses a call that has both."""
+    if not (message["content"] and {"tool_calls", "reasoning_content"} <= message.keys()):
+        return message
+    return {**message, "content": "", "reasoning_content": f"{message['reasoning_content']}\n\n{message['content']}"}
 
 
 def _images_from_user(messages: Messages) -> Messages:
@@ -320,9 +371,8 @@ def _one_call_each(messages: Messages) -> Messages:
             apart.append(waiting.pop(message["tool_call_id"]))
         calls = {call["id"]: call for call in message.get("tool_calls", [])}
         if len(calls) > 1:
-            contents = [message["content"], *[""] * len(calls)]
-            both = zip(calls.items(), contents, strict=False)
-            waiting = {name: {**message, "content": said, "tool_calls": [call]} for (name, call), said in both}
+            both = zip(calls.items(), [message, *[{"role": "assistant", "content": ""}] * len(calls)], strict=False)
+            waiting = {name: {**said, "tool_calls": [call]} for (name, call), said in both}
         else:
             apart.append(message)
     return [*apart, *waiting.values()]

@@ -117,7 +117,8 @@ class _Lark:
         return " ".join([*optional[0], *[json.dumps(text, ensure_ascii=False)] * bool(text), *optional[1]])
 
     def _parts(self, text: str) -> list[str]:
-        return [part for part in self._split.split(text) if part]
+        # The lexer never backtracks, so "to=self" as one literal would rule out a call of the tool "search".
+        return [each for part in self._split.split(text) for each in re.split("(?<= to=)", part) if each]
 
     def up_to(self, end: str, allowed: Sequence[str] = ()) -> str:
         """Match any text up to and including ``end``.
@@ -156,7 +157,7 @@ class _Lark:
     def calls(self, tools: Sequence[FunctionTool], *, one_call: bool) -> str:
         """Match one or more calls of these tools."""
         first, between, last = self._form.around
-        begin, rest = self._form.call[0].split("NAME")
+        begin, rest = self._form.call[0].split("NAME", 1)
         any_call = self._rule(" | ".join(self._call(tool, rest) for tool in tools))
         # The separator and the start of a call form one literal. Otherwise the lexer confuses it with the closing text.
         more = "" if one_call or self._form.answer else f"({self.text(between + begin)} {any_call})*"
@@ -169,7 +170,7 @@ class _Lark:
 
     def _call(self, tool: FunctionTool, rest: str) -> str:
         name = json.dumps(tool.name, ensure_ascii=False)
-        return f"{name} {self.text(rest)} {self._arguments(tool)} {self.text(self._form.call[1])}"
+        return f"{name} {self.text(rest, NAME=tool.name)} {self._arguments(tool)} {self.text(self._form.call[1])}"
 
     def _arguments(self, tool: FunctionTool) -> str:
         schema: dict[str, Any] = tool.parameters or _ANY_OBJECT

@@ -65,9 +65,10 @@ def _nearest(known: frozenset[str], effort: str, *, switched: bool) -> str | Non
 
 @lru_cache(maxsize=16)
 def _known_levels(template: str, name: str) -> frozenset[str]:
-    """Return the levels that a template compares against, plus the usual ones unless it rejects other levels."""
+    """Return the levels that a template compares or looks up, plus the usual ones unless it rejects other levels."""
     tree = _compile_jinja_template(template).environment.parse(template)
-    found: set[str] = set()
+    keys = (pair.key.value for pair in tree.find_all(nodes.Pair) if isinstance(pair.key, nodes.Const))
+    found: set[str] = {key for key in keys if key in _LEVELS}
     for compared in tree.find_all(nodes.Compare):
         sides = [compared.expr, *compared.expr.find_all(nodes.Name)]
         if not any(isinstance(each, nodes.Name) and each.name == name for each in sides):

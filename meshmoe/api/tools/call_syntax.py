@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any
 
-from meshmoe.api.tools.schemas import read_value, simple_schemas, types_of
+from meshmoe.api.tools.schemas import json_type, read_value, simple_schemas, types_of
 
 
 @dataclass(frozen=True)
@@ -199,18 +199,27 @@ def calls_in(
     function = value.get("function", value)
     if isinstance(function, str):
         return _calls_in_text(function)
-    arguments = function.get("arguments", function.get("parameters"))
+    arguments = function.get("arguments", function.get("parameters", function.get("args")))
     arguments = {} if arguments is None else arguments
     name = str(function["tool_name"] if "tool_name" in function else function["name"])
     if isinstance(arguments, str):
         return [(name, form.to_json(arguments, schemas.get(name, {})) if form else arguments)]
+    if isinstance(arguments, dict) and name in schemas:
+        arguments = {key: _with_containers(each, key, schemas[name]) for key, each in arguments.items()}
     return [(name, json.dumps(arguments, ensure_ascii=False))]
+
+
+def _with_containers(value: Any, key: str, schema: dict[str, Any]) -> Any:
+    """Parse an argument that must be a list or an object and is in Python's syntax, as some templates teach it."""
+    types = types_of(schema.get("properties", {}).get(key), schema)
+    parsed = _python_value(value) if isinstance(value, str) and types and "string" not in types else None
+    return parsed if isinstance(parsed, list | dict) and json_type(parsed) in types else value
 
 
 _JSON = json.JSONDecoder(strict=False)  # models put unescaped newlines into strings
 _NAME_INSIDE = re.compile(
     r'\[?\s*\{\s*(?:"(?:type|tool_call_id)"\s*:\s*"[^"]*"\s*,\s*)?"(?:tool_)?name"\s*:\s*"(?P<name>[^"]+)"\s*'
-    r'(?:,\s*"(?:arguments|parameters)"\s*:\s*(?P<arguments>.*))?',
+    r'(?:,\s*"(?:arguments|parameters|args)"\s*:\s*(?P<arguments>.*))?',
     re.DOTALL,
 )
 _NAME_BEFORE = re.compile(

@@ -14,6 +14,7 @@ import json
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 from meshmoe.api.tools.call_syntax import MINIMAX_TAG, ToolCallFormat, gemma_json, minimax_json, without_fence
@@ -95,6 +96,54 @@ _HARMONY = ToolCallFormat(
     after_thoughts="<|start|>assistant",
     answer="<|channel|>final<|message|>",
 )
+_MUSE = ToolCallFormat(
+    marks=("<atem:invoke", "to=self"),
+    template=_template(
+        _xml_call(
+            r'(?:\s*to=[\w.-]+<\|message\|>\s*<atem:function_calls>\s*)?<atem:invoke name="(?P<name>[^"]+)">',
+            "</atem:invoke>",
+            r'<atem:parameter name="(?P<key>[^"]+)">',
+            "</atem:parameter>",
+            after="<atem:invoke |</atem:function_calls>",
+        ),
+        ["<|start|>assistant", "<|eom|>", "<|eot|>", "<atem:function_calls>", "</atem:function_calls>"],
+        reasoning_content={"open_pattern": r"\s*to=self<\|message\|>", "close": "<|eom|>", **_TEXT},
+        content={"open_pattern": r"(?:\s*to=user)?<\|message\|>", "close": ["<|eom|>", "<|eot|>"], **_TEXT},
+        text=_TEXT,
+    ),
+    call=(
+        ' to=NAME<|message|><atem:function_calls>\n<atem:invoke name="NAME">\n',
+        "</atem:invoke>\n</atem:function_calls>",
+    ),
+    around=("", "<|eom|><|start|>assistant", ""),
+    parameter=('<atem:parameter name="KEY">', "</atem:parameter>\n"),
+    thoughts=(" to=self<|message|>", "<|eom|>"),
+    after_thoughts="<|start|>assistant",
+    answer=" to=user<|message|>",
+)
+_INKLING = ToolCallFormat(
+    marks=("<|content_invoke_tool_json|>", "add_generation_prompt"),
+    template=_template(
+        {"open_pattern": r"[\w.-]*<\|content_invoke_tool_json\|>", "close": "<|end_message|>"},
+        ["<|message_model|>"],
+        ("<|content_thinking|>", "<|end_message|>"),
+        content={"open": "<|content_text|>", "close": "<|end_message|>", **_TEXT},
+        text=_TEXT,
+    ),
+    call=('NAME<|content_invoke_tool_json|>{"name":"NAME","args":', "}<|end_message|>"),
+    around=("", "<|message_model|>", ""),
+    thoughts=("<|content_thinking|>", "<|end_message|>"),
+    after_thoughts="<|message_model|>",
+    answer="<|content_text|>",
+)
+_INKLING_2 = replace(  # Its template has no generation prompt, so the model begins its first block itself.
+    _INKLING,
+    marks=("<|content_invoke_tool_json|>",),
+    around=("<|message_model|>", "<|message_model|>", ""),
+    thoughts=("<|message_model|><|content_thinking|>", "<|end_message|>"),
+    after_thoughts="",
+    answer="<|message_model|><|content_text|>",
+)
 _GEMMA = ToolCallFormat(
     marks=("<|tool_call>call:",),
     template=_template(
@@ -148,11 +197,14 @@ _DEEPSEEK_MARKUP = ToolCallFormat(
     marks=("｜DSML｜",),
     template=_template(
         {
-            "open_pattern": r'<｜DSML｜invoke name="(?P<name>[^"]+)">',
-            "close": "</｜DSML｜invoke>",
-            **_parameters(r'<｜DSML｜parameter name="(?P<key>[^"]+)"[^>]*>(?P<value>.*?)(?:</｜DSML｜parameter>|\Z)'),
+            "open_pattern": r'<｜DSML｜ ?invoke name="(?P<name>[^"]+)">',
+            "close": ["</｜DSML｜invoke>", "</｜DSML｜ invoke>"],
+            **_parameters(
+                r'<｜DSML｜ ?parameter name="(?P<key>[^"]+)"[^>]*>(?P<value>.*?)(?:</｜DSML｜ ?parameter>|\Z)'
+            ),
         },
-        [f"<{end}｜DSML｜{name}>" for end in ("", "/") for name in ("function_calls", "tool_calls")] + ["</think>"],
+        [f"<{end}｜DSML｜{name}>" for end in ("", "/") for name in ("function_calls", "tool_calls", " calls")]
+        + ["</think>"],
     ),
     call=('<｜DSML｜invoke name="NAME">\n', "</｜DSML｜invoke>"),
     around=("<｜DSML｜function_calls>\n", "\n", "\n</｜DSML｜function_calls>"),
@@ -162,6 +214,13 @@ _DEEPSEEK_V4 = replace(
     _DEEPSEEK_MARKUP,
     marks=("｜DSML｜", "tool_calls>"),
     around=("<｜DSML｜tool_calls>\n", "\n", "\n</｜DSML｜tool_calls>"),
+)
+_DEEPSEEK_V41 = replace(
+    _DEEPSEEK_MARKUP,
+    marks=("｜DSML｜", " calls>"),
+    call=('<｜DSML｜ invoke name="NAME">\n', "</｜DSML｜ invoke>"),
+    around=("<｜DSML｜ calls>\n", "\n", "\n</｜DSML｜ calls>"),
+    parameter=('<｜DSML｜ parameter name="KEY" string="IS_STRING">', "</｜DSML｜ parameter>\n"),
 )
 _DEEPSEEK = ToolCallFormat(
     marks=("<｜tool▁calls▁begin｜>",),
@@ -319,27 +378,11 @@ _HUNYUAN = ToolCallFormat(
     around=("<tool_calls>[", ", ", "]</tool_calls>"),
 )
 _MINIMAX_TEXT = replace(_HUNYUAN, marks=("<tool_calls>",), around=("<tool_calls>\n", "\n", "\n</tool_calls>"))
-_HUNYUAN_3 = ToolCallFormat(
-    marks=("<tool_sep{}>",),
-    template=_template(
-        {
-            "open_pattern": r"<tool_call:opensource>\s*(?P<name>[^\s<]+)<tool_sep:opensource>",
-            "close": "</tool_call:opensource>",
-            **_parameters(
-                r"<arg_key:opensource>\s*(?P<key>.*?)\s*</arg_key:opensource>\s*"
-                r"<arg_value:opensource>(?P<value>.*?)(?:</arg_value:opensource>|\Z)"
-            ),
-        },
-        ["<tool_calls:opensource>", "</tool_calls:opensource>", "</think:opensource>"],
-        ("<think:opensource>", "</think:opensource>"),
-    ),
-    call=("<tool_call:opensource>NAME<tool_sep:opensource>\n", "</tool_call:opensource>"),
-    around=("<tool_calls:opensource>\n", "\n", "\n</tool_calls:opensource>"),
-    parameter=(
-        "<arg_key:opensource>KEY</arg_key:opensource>\n<arg_value:opensource>",
-        "</arg_value:opensource>\n",
-    ),
-    thoughts=("<think:opensource>", "</think:opensource>"),
+_OLMO = replace(
+    _LFM,
+    marks=("<function_calls>", "<functions>"),
+    template=_template({"open": "<function_calls>", "close": "</function_calls>"}, ["</think>"]),
+    around=("<function_calls>", "\n", "</function_calls>"),
 )
 _NEMOTRON_2 = ToolCallFormat(
     marks=("<TOOLCALL>",),
@@ -365,9 +408,10 @@ _MINICPM = ToolCallFormat(
         _xml_call(
             r'<function name="(?P<name>[^"]+)">',
             "</function>",
-            r'<param name="(?P<key>[^"]+)">',
+            r'<param name="(?P<key>[^"]+)">(?:<!\[CDATA\[)?',
             "</param>",
             after="<function ",
+            trim=r"(?:(?<=<!\[CDATA\[.*)\]\]>)?",
         ),
         ["</think>"],
     ),
@@ -404,11 +448,36 @@ _LLAMA_PYTHON = replace(
 )
 _THOUGHTS_ONLY = ToolCallFormat(marks=("</think>",), template=_template({"open": "\0"}, ["</think>"]), call=("", ""))
 
+
+@cache
+def _hunyuan_3(suffix: str, *, separated: bool) -> ToolCallFormat:
+    """Build the format of Hy3 and Hy4, whose tags end in a release's own suffix. Hy3 has a tag after a call's name."""
+    call, calls, key, value, think = (
+        (f"<{name}{suffix}>", f"</{name}{suffix}>")
+        for name in ("tool_call", "tool_calls", "arg_key", "arg_value", "think")
+    )
+    separator = f"<tool_sep{suffix}>" * separated
+    opening, argument = rf"{call[0]}\s*(?P<name>[^\s<]+){separator}", rf"{key[0]}\s*(?P<key>.*?)\s*{key[1]}\s*"
+    region = _xml_call(opening, call[1], argument + value[0], value[1], after=f"{call[0]}|{calls[1]}")
+    return ToolCallFormat(
+        marks=(),
+        template=_template(region, [*calls, think[1]], think),
+        call=(f"{call[0]}NAME{separator}\n", call[1]),
+        around=(f"{calls[0]}\n", "\n", f"\n{calls[1]}"),
+        parameter=(f"{key[0]}KEY{key[1]}\n{value[0]}", f"{value[1]}\n"),
+        thoughts=think,
+    )
+
+
 _FORMS = (
     _HARMONY,
+    _MUSE,
+    _INKLING,
+    _INKLING_2,
     _GEMMA,
     _MINIMAX_TAGGED,
     _MINIMAX,
+    _DEEPSEEK_V41,
     _DEEPSEEK_V4,
     _DEEPSEEK_MARKUP,
     _DEEPSEEK_FENCED,
@@ -424,7 +493,7 @@ _FORMS = (
     _GIGACHAT_ROLE,
     _COHERE,
     _HUNYUAN,
-    _HUNYUAN_3,
+    _OLMO,
     _MINIMAX_TEXT,
     _NEMOTRON_2,
     _SEED,
@@ -448,6 +517,9 @@ def template_of(tokenizer: Any) -> str:
 def tool_format_of(tokenizer: Any) -> ToolCallFormat | None:
     """Detect a model's output format from its chat template. Returns None if there is no match."""
     template = template_of(tokenizer)
+    if "<arg_key{}>" in template or ("<tool_sep" in template and "<arg_key" in template):
+        suffix = re.search(r"""(?:HYTK = ['"]|<tool_sep)(:\w+)""", template)
+        return _hunyuan_3(suffix[1] if suffix else "", separated="<tool_sep" in template)
     found = next((form for form in _FORMS if all(mark in template for mark in form.marks)), None)
     if found is None and "</think>" in tokenizer.added_tokens_encoder:
         return _THOUGHTS_ONLY

@@ -228,7 +228,7 @@ def _answer_template(form: ToolCallFormat) -> dict[str, Any] | None:
     Returns None for formats with channels, in which reasoning may follow an answer.
     """
     begin, end = form.thoughts
-    if "think" not in begin.lower():
+    if form.answer or "think" not in begin.lower():
         return None
     fields = {name: field for name, field in form.template["fields"].items() if name not in REASONING}
     hidden = [marker for marker in fields["unseen"]["open"] if marker != end]

@@ -1,0 +1,70 @@
+"""Earlier tool calls and reasoning reach the model, whatever form its template needs.
+
+Each template here has one peculiarity of a published one.
+"""
+
+import pytest
+
+from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage
+from meshmoe.api.prompt.chat_template import render_chat
+from meshmoe.api.prompt.reasoning import reasoning_variables
+from meshmoe.lab.models.tiny import byte_tokenizer
+
+CHAT = [
+    ChatMessage("user", "Hi"),
+    ChatMessage(
+        "assistant",
+        "SAID",
+        [CalledTool(CalledFunction(name, {}), f"id-{name}") for name in "fg"],
+        reasoning_content="THOUGHT",
+    ),
+    *(ChatMessage("tool", name.upper(), tool_call_id=f"id-{name}") for name in "fg"),
+]
+
+TEMPLATES = {
+    "gpt-oss": (
+        (
+            "{% if m.content and m.thinking %}{{ raise_exception('both') }}{% endif %}"
+            "{{ m.thinking }}{{ m.content }}[{{ m.tool_calls[0].function.name }}]"
+        ),
+        "(Hi)THOUGHT\n\nSAID[f](id-fF)[g](id-gG)",
+    ),
+    "DeepSeek-R1": (
+        (
+            "{% if m.content is none %}{% for c in m.tool_calls %}[TOOL_CALLS]{{ c.function.name }}[ARGS]"
+            "{% endfor %}{% else %}{{ m.content }}{% endif %}"
+        ),
+        "(Hi)SAID[TOOL_CALLS]f[ARGS]{}[TOOL_CALLS]g[ARGS]{}(id-fF)(id-gG)",
+    ),
+    "Kimi": (
+        "{% for c in m.tool_calls %}{{ c.id }}<|tool_call_argument_begin|>{% endfor %}",
+        (
+            "(Hi)functions.f:0<|tool_call_argument_begin|>functions.g:1<|tool_call_argument_begin|>"
+            "(functions.f:0F)(functions.g:1G)"
+        ),
+    ),
+    "Ministral": (
+        (
+            "{% for block in m.content %}{{ block['thinking'] }}{{ block['text'] }}{% endfor %}"
+            "{% for c in m.tool_calls %}[{{ c.function.name }}]{% endfor %}"
+        ),
+        "(Hi)THOUGHTSAID[f][g](id-fF)(id-gG)",
+    ),
+}
+
+
+@pytest.mark.parametrize("family", TEMPLATES)
+def test_a_turn_with_reasoning_text_and_two_calls(family):
+    turn, wanted = TEMPLATES[family]
+    tokenizer = byte_tokenizer()
+    tokenizer.chat_template = (
+        "{% for m in messages %}{% if m.role == 'assistant' %}" + turn + "{% else %}"
+        "({{ m.tool_call_id }}{{ m.content }}){% endif %}{% endfor %}"
+    )
+    assert render_chat(tokenizer, ChatBody(messages=CHAT)).text == wanted
+
+
+def test_effort_levels_that_a_template_looks_up():
+    template = '{{ {"none": 0, "low": 0.2, "max": 1}[reasoning_effort] }}'
+    for effort in ("none", "max"):
+        assert reasoning_variables(template, effort) == {"reasoning_effort": effort}
