@@ -179,7 +179,10 @@ def test_nothing_heavy_is_imported(module: str) -> None:
     assert done.stdout == "[]\n"
 
 
-@pytest.mark.parametrize("flags", [("--model", "/nowhere"), ("--capacity", "much"), ("--links", "/nowhere.toml")])
+@pytest.mark.parametrize(
+    "flags",
+    [("--model", "/nowhere"), ("--draft-model", "/nowhere"), ("--capacity", "much"), ("--links", "/nowhere.toml")],
+)
 def test_join_names_a_wrong_flag_before_it_imports_torch(flags: tuple[str, ...], tmp_path: Path) -> None:
     code = f"import sys; from meshmoe.cli.main import cli; sys.argv[1:] = {['join', *flags]!r}\ntry: cli()\n"
     code += "finally: print([m for m in ('torch', 'trio') if m in sys.modules])"

@@ -33,6 +33,8 @@ from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.placement.mesh import Mask, ModelBytes
 
+HOLDING = "meshmoe.lab.placement.holding"
+
 ROUTES_S = 15.0
 """How long nodes may take to find a route through each other's layers."""
 
@@ -68,7 +70,7 @@ def run_chain(
     counts, path = sorted({1, *(nodes or (2, 3))}), model or bundled_model_dir()
     checkpoint = Checkpoint.open(path, cache_dir=cache_dir())
     sizes = model_of(checkpoint)
-    chains = [_parts(sizes, count, split) for count in counts]
+    chains = [chain_parts(sizes, count, split) for count in counts]
     checkpoint.manifest(cache_dir=cache_dir())  # cached here so that each chain's first node need not compute it
     flags = ["--model", str(path), "--drafts", "off", "--kv-cache-disk", "off", *shlex.split(join)]
     flags += ["--no-spans"] if split == "experts" else []
@@ -79,7 +81,7 @@ def run_chain(
         click.echo(f"{chain_table(figures)}\n\nload of this machine: {', '.join(f'{one:.1f}' for one in load)}")
 
 
-def _parts(sizes: ModelBytes, count: int, split: str) -> list[Mask]:
+def chain_parts(sizes: ModelBytes, count: int, split: str) -> list[Mask]:
     """Return the holdings of ``count`` nodes: a range of ``layers`` each, or some ``experts`` of every layer."""
     axis = ("layers", "experts").index(split)
     length = sizes.exists.shape[axis]
@@ -105,10 +107,10 @@ async def _measure(
         tell(f"starting {sum(counts)} nodes")
         async with trio.open_nursery() as nursery:
             for parts in chains:
-                nursery.start_soon(_start, meshes[len(parts)], sizes, parts, flags, tell)
+                nursery.start_soon(start_chain, meshes[len(parts)], sizes, parts, flags, tell)
         asked = {(count, at): [*meshes[count].nodes.values()][at - 1] for count in counts for at in (1, count)}
         for node in asked.values():
-            await _warm_up(node, 0.0 if "--no-spans" in flags else ROUTES_S)
+            await warm_up(node, 0.0 if "--no-spans" in flags else ROUTES_S)
         found: dict[tuple[int, int], list[StreamedAnswer]] = {key: [] for key in asked}
         for turn in range(turns):
             for key, node in asked.items():
@@ -118,8 +120,10 @@ async def _measure(
     return [_figure(*key, answers, found[1, 1]) for key, answers in found.items()]
 
 
-async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: Sequence[str], tell: Progress) -> None:
-    """Start a chain with a fixed placement, so that every run measures the same split."""
+async def start_chain(
+    mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: Sequence[str], tell: Progress, module: str = HOLDING
+) -> None:
+    """Start a chain with a fixed placement, so that every run measures the same split. ``module`` runs a node."""
     count = len(parts)
     held: dict[str, Any] = {f"node-{at}": own for at, own in enumerate(parts, 1)}
     np.savez(mesh.directory / "held.npz", **held)
@@ -127,7 +131,7 @@ async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: S
         percent = min(100, math.ceil(100 * sizes.expert_bytes[own].sum() / sizes.expert_bytes.sum()) + 1)
         peer = ["--peer", await mesh.join_token("node-1")] if mesh.nodes else []
         node = mesh.add(name, "--no-discovery", "--capacity", f"{percent}%", *flags)
-        node.prefix = [sys.executable, "-m", "meshmoe.lab.placement.holding", str(mesh.directory / "held.npz")]
+        node.prefix = [sys.executable, "-m", module, str(mesh.directory / "held.npz")]
         node.start(*peer)
     tell(f"started the chain of {count}")
     await mesh.wait_serving()
@@ -137,7 +141,7 @@ async def _start(mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: S
         tell(f"node {at} of {count} serves with {status['peers'][0]['experts_held']} experts{on_gpu}")
 
 
-async def _warm_up(node: LocalNode, most_s: float) -> None:
+async def warm_up(node: LocalNode, most_s: float) -> None:
     """Generate on a node until each token passes through the chain exactly once."""
     until_s = trio.current_time() + most_s
     while (await _write(node, 0, 8)).report["rounds_per_token"] > 1 and trio.current_time() < until_s:  # noqa: ASYNC110

@@ -245,6 +245,43 @@ def chain(**options: Any) -> None:
     run_chain(**options)
 
 
+@bench.command("draft-model")
+@click.option("--model", type=MODEL, metavar="DIR", required=True, help="The served model.")
+@click.option("--draft-model", type=MODEL, metavar="DIR", help="The draft model.")
+@click.option(
+    "--replay",
+    "replay_share",
+    type=click.FloatRange(0, 1),
+    metavar="SHARE",
+    help="For random weights: instead of a draft model, replay the recorded hits of SmolLM2-135M for SmolLM2-1.7B, "
+    "at this share of a token's time per draft. That pair takes 0.08.",
+)
+@click.option("--nodes", type=click.IntRange(1, 16), default=1, show_default=True, help="Nodes in the pipeline.")
+@click.option("--link", metavar="PRESET", help="Emulate lan, edge, wifi or wan between them.  [default: loopback]")
+@click.option("--join", default="", metavar="FLAGS", help=_JOIN)
+@click.option("--compare", multiple=True, metavar="FLAGS", help="Also measure a pipeline with these further flags.")
+@click.option(
+    "--drafts",
+    "modes",
+    multiple=True,
+    default=("auto",),
+    show_default=True,
+    help="A speculative decoding mode to measure. Can be repeated.",
+)
+@click.option("--streams", type=click.IntRange(1, 24), default=1, show_default=True, help="Concurrent requests.")
+@click.option("--max-tokens", type=click.IntRange(8, 128), default=128, show_default=True, help=_MAX_TOKENS)
+@click.option("--turns", type=click.IntRange(1), default=1, show_default=True, help="Number of repetitions.")
+def draft_model(**options: Any) -> None:
+    """Compare decoding with a draft model against one node without drafts.
+
+    The nodes run on this machine with one thread each. They answer two prompts for code and two for prose, in
+    alternation, and their tokens are compared with the single node's.
+    """
+    from meshmoe.lab.bench.draft_model import Trial, run_draft_model
+
+    run_draft_model(Trial(**options))
+
+
 @bench.command()
 @_contest_options
 @click.option("--rate", type=click.FloatRange(0.001), default=4.0, show_default=True, help="Requests per second.")

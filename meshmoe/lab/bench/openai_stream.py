@@ -41,6 +41,7 @@ class ServerAddress(msgspec.Struct, frozen=True):
         model: The model to request.
         drafts: The speculative decoding mode to request from a meshmoe node. Empty omits it.
         network: The network namespace of its port. Empty means this process's own.
+        temperature: The temperature to request. Above 0, the seed is fixed.
     """
 
     name: str
@@ -51,6 +52,7 @@ class ServerAddress(msgspec.Struct, frozen=True):
     model: str = "default"
     drafts: str = ""
     network: str = ""
+    temperature: float = 0
 
 
 @dataclass(slots=True)
@@ -145,7 +147,8 @@ async def ask(
         "model": server.model,
         "prompt": prompt,
         "max_tokens": max_tokens,
-        "temperature": 0,
+        "temperature": server.temperature,
+        **({"seed": 1} if server.temperature else {}),
         "ignore_eos": True,
         "stream": True,
         "stream_options": {"include_usage": True},

@@ -33,3 +33,15 @@ def test_a_mode_that_makes_no_sense(tmp_path):
     done = CliRunner().invoke(bench, ["drafts", "--model", str(tmp_path / "tiny"), "--drafts", "many", "--turns", "1"])
     assert done.exit_code != 0
     assert "use auto, off, lookup" in str(done.exception)
+
+
+@pytest.mark.slow
+def test_a_replay_on_two_nodes_follows_the_recorded_hits(tmp_path):
+    model = make_tiny_checkpoint("qwen3_moe", tmp_path / "tiny")
+    options = ["--replay", "0.08", "--nodes", "2", "--link", "lan", "--drafts", "1", "--max-tokens", "11"]
+    done = CliRunner().invoke(bench, ["draft-model", "--model", str(model), *options])
+    assert done.exit_code == 0, done.output
+    rows = [line.strip("| ").split(" | ") for line in done.stdout.splitlines() if line.startswith("| 2 nodes")]
+    assert [(row[2], row[7]) for row in rows] == [("code", "the same"), ("prose", "the same")]
+    code, prose = (int(row[6].split()[0]) / int(row[6].split()[2]) for row in rows)
+    assert 1 > code > prose > 0
