@@ -13,6 +13,7 @@ from typing import Any
 import httpx
 import pytest
 from axe_playwright_python.sync_playwright import Axe
+from msgspec.structs import replace
 from playwright.sync_api import Page, expect
 
 from meshmoe.api.prompt.content import IMAGE
@@ -108,7 +109,7 @@ def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
     expect(page.locator("#legend")).to_contain_text("1 missing")
     expect(page.locator("#figure-p99")).to_have_text("9.5 ms")
     expect(page.locator("#figure-pass")).to_have_text("2.50")
-    expect(page.locator("#figure-drafts")).to_have_text("40 % of 3.8 drafts accepted")
+    expect(page.locator("#figure-drafts")).to_have_text("40 % of drafts accepted")
     expect(page.locator("#moving")).to_contain_text("expert 1/2 from b-with-a-longer-name, fetching")
     expect(page.locator("#moved")).to_contain_text("expert 1/1 taken from b-with-a-longer-name")
     expect(page.locator("#moved")).to_contain_text(
@@ -444,5 +445,50 @@ def test_a_phone_begins_with_the_chat_and_nothing_is_cut_off(url: str, opened: O
     assert mesh is not None
     assert send["y"] + send["height"] < min(780, mesh["y"]), "it can be used without scrolling"
     assert page.evaluate("document.documentElement.scrollWidth") == 390
-    table = page.locator(".scroll").first
-    assert table.evaluate("box => box.scrollWidth - box.clientWidth") == 0
+    assert page.locator(".scroll").evaluate_all(OVERFLOW) == [0, 0]
+    labels = page.locator(".mesh td").evaluate_all(
+        "cells => cells.map((td) => getComputedStyle(td, ':before').content)"
+    )
+    assert {'"round trip"', '"capacity used"', '"in memory"'} < set(labels)
+
+
+OVERFLOW = "boxes => boxes.map((box) => box.scrollWidth - box.clientWidth)"
+
+
+def test_figures_tables_and_map_of_a_deep_model(url: str, opened: Opened, service: ThreeNodes) -> None:
+    status = service.status()
+    assert status.coverage is not None
+    status.coverage.holders_by_layer = [[[0], [0, 1], [1, 2]]] * 30
+    status.coverage.paged_bytes = 61 << 20
+    status.serving.decode_tokens_per_s, status.serving.tokens_per_s_now = 34.2, 0.676
+    for peer in status.peers:
+        peer.layers, peer.saves_ms = "0-3, 5-11, 14-29 (67% of each)", None
+    service.status = lambda: status  # type: ignore[method-assign]
+    page = opened(url, viewport={"width": 1440, "height": 900})
+    expect(page.locator("#figure-speed")).to_have_text("34.2")
+    expect(page.locator("#state")).to_have_text("serving from disk, 3 of 3 nodes")
+    expect(page.locator("#paging")).to_contain_text("61 MiB of memory is missing")
+    expect(page.locator("#nodes td:nth-child(3) .detail")).to_have_text(["only holder of 30", "", ""])
+    assert page.locator("#heat").evaluate("map => map.clientHeight") == 320
+    for width in (1440, 1200, 1000, 700):
+        page.set_viewport_size({"width": width, "height": 900})
+        assert page.locator(".scroll").evaluate_all(OVERFLOW) == [0, 0], width
+
+
+def test_the_chat_asks_the_chosen_model(url: str, opened: Opened, service: ThreeNodes) -> None:
+    status = service.status()
+    status.local_models.append(replace(status.local_models[0], name="Org/Small", kind="generate"))
+    service.status = lambda: status  # type: ignore[method-assign]
+    page = opened(url)
+    expect(page.locator("#model option")).to_have_text(["edge-12m", "Org/Small"])
+    card = {"template": "{{ messages }}", "capabilities": ["completion"], "parameters": ""}
+    page.route("**/api/show", lambda route: route.fulfill(json=card))
+    page.route("**/v1/chat/completions", lambda route: route.fulfill(body="data: [DONE]\n\n"))
+    page.locator("#model").select_option("Org/Small")
+    expect(page.locator("#mode")).to_have_value("chat")
+    with page.expect_request("**/v1/chat/completions") as asked:
+        send(page, "hello")
+    assert (asked.value.post_data_json or {})["model"] == "Org/Small"
+    page.reload()
+    expect(page.locator("#model")).to_have_value("Org/Small")
+    expect(page.locator(".theirs .who")).to_have_text("Org/Small")

@@ -1,8 +1,8 @@
 // The chat panel: a conversation or a plain completion, with the output streamed as it is generated.
 //
-// An exchange is one request and its output: {mode, text, images, answer, reasoning, note, failed, cut}. `cut` is true if
-// the output can be continued, and images are data URLs. Exchanges are stored in the tab's sessionStorage, so a
-// conversation survives a page reload and a restart of the node.
+// An exchange is one request and its output: {model, mode, text, images, answer, reasoning, note, failed, cut}. `model` is
+// empty for the mesh's model, `cut` is true if the output can be continued, and images are data URLs. Exchanges are stored
+// in the tab's sessionStorage, so a conversation survives a page reload and a restart of the node.
 
 import { ask, events } from "./feed.js";
 import { element, percent } from "./format.js";
@@ -16,6 +16,7 @@ export class Chat {
     const find = (id) => root.getElementById(id);
     this.form = find("chat-form");
     this.prompt = find("prompt");
+    this.model = find("model");
     this.mode = find("mode");
     this.maxTokens = find("max-tokens");
     this.messages = find("messages");
@@ -60,6 +61,10 @@ export class Chat {
       this.modeChosen = true;
       this.showMode();
     });
+    this.model.addEventListener("change", () => {
+      this.modeChosen = false;
+      this.suit(true).catch(() => {});
+    });
     this.stop.addEventListener("click", () => this.running?.abort());
     this.fresh.addEventListener("click", () => this.clear());
     this.larger.addEventListener("click", () => {
@@ -75,13 +80,25 @@ export class Chat {
     this.showState();
   }
 
+  /** Offer the mesh's model and the local models that generate text. A chosen model stays, even if its node is down. */
+  showModels(status) {
+    const chosen = this.model.options.length ? this.model.value : this.exchanges.at(-1)?.model ?? "";
+    const local = status.local_models.filter(({ kind }) => kind === "generate").map(({ name }) => name);
+    const names = [status.model?.name ?? "the mesh's model", ...new Set([...local, chosen].filter(Boolean).sort())];
+    if (names.join("\n") === this.offered) return;
+    this.offered = names.join("\n");
+    this.model.replaceChildren(...names.map((name, i) => new Option(name, i ? name : "")));
+    this.model.value = chosen;
+  }
+
   /** Adapt to the model. Unless the user has chosen a mode, use chat if it has a chat template and completion if not. */
-  async suit() {
-    const { data } = await (await ask("v1/models")).json();
-    const { chat_template: chats, images, sampling } = data[0]?.meshmoe ?? {};
+  async suit(isChosen = false) {
+    const model = this.model.value;
+    const { chat_template: chats, images, sampling } = await abilities(model);
+    if (model !== this.model.value) return;
     this.addImage.hidden = !images;
     this.greedy = !chats && !sampling; // greedy decoding suits a base model without recommended sampling settings
-    if (this.modeChosen || this.exchanges.length) return;
+    if (this.modeChosen || (this.exchanges.length && !isChosen)) return;
     this.mode.value = chats ? "chat" : "continue";
     this.showMode();
   }
@@ -135,7 +152,7 @@ export class Chat {
   }
 
   begin(mode, text, images = []) {
-    this.exchanges.push({ mode, text, images, answer: "", reasoning: "" });
+    this.exchanges.push({ model: this.model.value, mode, text, images, answer: "", reasoning: "" });
     this.views.push(this.view(this.exchanges.at(-1)));
     this.write();
   }
@@ -180,7 +197,7 @@ export class Chat {
       signal,
       body: JSON.stringify({
         ...(chatting ? this.said() : { prompt: exchange.text + exchange.answer, temperature: this.greedy ? 0 : undefined }),
-        max_tokens: limit, stream: true, stream_options: { include_usage: true }, return_progress: true,
+        model: exchange.model || undefined, max_tokens: limit, stream: true, stream_options: { include_usage: true }, return_progress: true,
       }),
     });
     for await (const { data } of events(response)) {
@@ -273,7 +290,7 @@ class Exchange {
             ? [element("div", { className: "images", children: exchange.images.map(imageOf) })] : []),
           exchange.text,
         ] }),
-        element("div", { className: "message theirs", children: [who("the mesh"), this.fold, this.answer, foot] }),
+        element("div", { className: "message theirs", children: [who(exchange.model || "the mesh"), this.fold, this.answer, foot] }),
       ]
       : [element("div", {
         className: "message theirs text",
@@ -340,6 +357,14 @@ class Exchange {
   remove() {
     for (const part of this.parts) part.remove();
   }
+}
+
+/** Describe a local model, or the mesh's if the name is empty. /v1/models lists local models without their abilities. */
+async function abilities(model) {
+  if (!model) return (await (await ask("v1/models")).json()).data[0]?.meshmoe ?? {};
+  const request = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify({ model }) };
+  const { template, capabilities, parameters } = await (await ask("api/show", request)).json();
+  return { chat_template: template !== "{{ .Prompt }}", images: capabilities.includes("vision"), sampling: parameters };
 }
 
 function imageOf(url) {

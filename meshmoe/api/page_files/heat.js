@@ -3,6 +3,8 @@
 
 import { colour, element, nodeColour, partWord } from "./format.js";
 
+const HEIGHT_MAX = 320; // exceeded only if rows would become too thin to see
+
 export class HeatMap {
   constructor(canvas, legend, reading) {
     Object.assign(this, { canvas, legend, reading, layers: [], peers: [], picked: null, at: null, drawn: "" });
@@ -49,7 +51,7 @@ export class HeatMap {
     const columns = this.columns(), width = this.canvas.clientWidth, scale = devicePixelRatio || 1;
     this.left = 28;
     this.cell = (width - this.left) / columns;
-    this.rowHeight = Math.max(6, Math.min(32, this.cell * 1.5));
+    this.rowHeight = Math.max(4, Math.min(32, this.cell * 1.5, HEIGHT_MAX / this.layers.length));
     const height = Math.max(24, this.rowHeight * this.layers.length);
     this.canvas.style.height = `${height}px`;
     this.canvas.width = Math.round(width * scale);
@@ -73,14 +75,15 @@ export class HeatMap {
   }
 
   drawCell(pen, row, column, holders) {
-    const gap = this.cell > 7 ? 1.5 : 0.5;
+    const gap = Math.min(this.cell, this.rowHeight) > 7 ? 1.5 : 0.5;
     const x = this.left + column * this.cell, y = row * this.rowHeight;
     const width = this.cell - gap, height = this.rowHeight - gap;
     const shown = this.picked < 0 || holders.includes(this.picked);
     pen.globalAlpha = shown ? 1 : 0.16;
     holders.forEach((holder, i) => {
       pen.fillStyle = this.colours[holder] ?? "gray";
-      pen.fillRect(x, y + (i * height) / holders.length, width, height / holders.length);
+      if (width > 2 * height) pen.fillRect(x + (i * width) / holders.length, y, width / holders.length, height);
+      else pen.fillRect(x, y + (i * height) / holders.length, width, height / holders.length);
     });
     pen.globalAlpha = 1;
     if (!holders.length) {

@@ -3,7 +3,7 @@
 import { Charts } from "./charts.js";
 import { Chat } from "./chat.js";
 import { ask, follow, setKey } from "./feed.js";
-import { duration, partWord, percent, three } from "./format.js";
+import { duration, partWord, percent, size, three } from "./format.js";
 import { Graph } from "./graph.js";
 import { HeatMap } from "./heat.js";
 import { showAgreement, showLocalModels, showMoves, showNodes } from "./tables.js";
@@ -35,22 +35,25 @@ function show(status) {
     const words = `${partWord(status)}s${heading.dataset.of}`;
     heading.textContent = heading.tagName === "H2" ? words[0].toUpperCase() + words.slice(1) : words;
   }
+  chat.showModels(status);
   if (status.serving.ready && served !== (model?.digest ?? "")) {
     served = model?.digest ?? "";
     chat.suit().catch(() => {});
   }
   const alive = status.peers.filter((peer) => peer.state === "alive").length;
   const serving = status.serving;
-  setState(
-    serving.ready ? `serving, ${alive} of ${status.peers.length} nodes` : serving.reason || status.phase,
-    serving.ready ? "good" : "bad",
-  );
-  find("figure-speed").textContent = three(serving.tokens_per_s_now);
+  const paged = status.coverage?.paged_bytes ?? 0;
+  find("paging").hidden = !paged;
+  find("paging").textContent = `${size(paged)} of memory is missing, so ${partWord(status)}s are paged from disk, which is slower.`;
+  if (!serving.ready) setState(serving.reason || status.phase, "bad");
+  else setState(`serving${paged ? " from disk" : ""}, ${alive} of ${status.peers.length} nodes`, paged ? "warn" : "good");
+  find("figure-speed").textContent = serving.decode_tokens_per_s ? serving.decode_tokens_per_s.toFixed(1) : "–";
+  find("figure-total").textContent = serving.active > 1 ? `${three(serving.tokens_per_s_now)} in total now` : "recent average";
   find("figure-rounds").textContent = serving.rounds_per_token === null ? "–" : serving.rounds_per_token.toFixed(2);
   find("figure-pass").textContent = serving.tokens_per_pass === null ? "–" : serving.tokens_per_pass.toFixed(2);
-  find("figure-drafts").textContent = serving.acceptance === null || serving.drafted_per_pass === null
+  find("figure-drafts").textContent = serving.acceptance === null
     ? "no drafts"
-    : `${percent(serving.acceptance)} of ${serving.drafted_per_pass.toFixed(1)} drafts accepted`;
+    : `${percent(serving.acceptance)} of drafts accepted`;
   find("figure-hit").textContent = serving.hit_ratio === null ? "–" : percent(serving.hit_ratio);
   const p99 = serving.latency.token_ms_p99;
   find("figure-p99").textContent = p99 === null ? "–" : duration(p99 / 1000);
@@ -61,8 +64,8 @@ function show(status) {
   showAgreement(find("agreement"), status);
   showMoves(find("moving"), find("moved"), status);
   const own = status.peers.find((peer) => peer.is_self);
-  const where = own && /^(127\.|\[::1\])/.test(own.address) ? "this" : "another";
-  find("join").textContent = status.join_command ? `Join from ${where} machine: ${status.join_command}` : "";
+  const isReachable = own && !/^(127\.|\[::1\])/.test(own.address);
+  find("join").textContent = isReachable ? "To add a machine, run “meshmoe token new” on this one." : "";
 }
 
 function setState(text, kind) {

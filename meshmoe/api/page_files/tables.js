@@ -7,7 +7,14 @@ const WORDS = { alive: "word-good", suspect: "word-warn", joining: "word-warn", 
 export function showNodes(body, status, picked, onPick) {
   const focused = document.activeElement?.dataset?.node;
   body.replaceChildren(...status.peers.map((peer, i) => nodeRow(status, peer, i, picked, onPick)));
+  labelCells(body);
   if (focused) body.querySelector(`[data-node="${CSS.escape(focused)}"]`)?.focus();
+}
+
+/** Copy each column's heading to its cells, which show it where the table is too narrow for columns. */
+function labelCells(body) {
+  const headings = body.parentElement.tHead.rows[0].cells;
+  for (const cell of body.querySelectorAll("td")) cell.dataset.label = headings[cell.cellIndex].textContent;
 }
 
 function nodeRow(status, peer, index, picked, onPick) {
@@ -23,10 +30,13 @@ function nodeRow(status, peer, index, picked, onPick) {
   const used = peer.capacity_bytes ? peer.held_bytes / peer.capacity_bytes : 0;
   const figures = peer.capacity_bytes ? `${size(peer.held_bytes)} of ${size(peer.capacity_bytes)}` : "–";
   const cells = [
-    element("td", { children: [swatch, pick, peer.is_self ? element("span", { text: " this node", className: "muted" }) : ""] }),
+    element("td", { children: [swatch, pick, peer.is_self ? element("span", { text: " this node", className: "muted detail" }) : ""] }),
     element("td", { text: peer.state, className: WORDS[peer.state] ?? "" }),
-    element("td", { children: [String(peer.experts_held), element("span", { text: whyWords(peer), className: "muted" })] }),
-    element("td", { children: [bar(used, `${peer.node}: capacity used`), figures] }),
+    element("td", { children: [
+      `${peer.experts_held}${peer.layers && ` in layers ${peer.layers}`}`,
+      element("span", { text: benefit(status, peer, index), className: "muted detail" }),
+    ] }),
+    element("td", { children: [figures, bar(used, `${peer.node}: capacity used`)] }),
     element("td", { text: peer.rtt_ms === null ? "–" : duration(peer.rtt_ms / 1000), className: "number" }),
     element("td", { text: peer.rate_bytes_per_s === null ? "–" : rate(peer.rate_bytes_per_s), className: "number" }),
   ];
@@ -45,13 +55,15 @@ export function showLocalModels(region, models) {
     element("td", { text: size(model.size_bytes), className: "number" }),
     element("td", { text: model.memory_bytes ? size(model.memory_bytes) : "–", className: "number" }),
   ] })));
+  labelCells(region.querySelector("tbody"));
 }
 
-/** Describe which layers the plan assigns to a node, and how much time that saves. */
-function whyWords(peer) {
-  if (!peer.layers) return "";
-  const why = peer.saves_ms === null ? "has the only copies" : `saves ${duration(peer.saves_ms / 1000)}/token`;
-  return ` in layers ${peer.layers}: ${why}`;
+/** Describe what the mesh gains from a node: experts that no other node holds, or else time. Empty if it is unknown. */
+function benefit(status, peer, index) {
+  const layers = status.coverage?.holders_by_layer ?? [];
+  const alone = layers.flat().filter((holders) => holders.length === 1 && holders[0] === index).length;
+  if (alone) return `only holder of ${alone}`;
+  return peer.saves_ms > 0 ? `saves ${duration(peer.saves_ms / 1000)}/token` : "";
 }
 
 function bar(share, name) {
@@ -93,13 +105,13 @@ export function showMoves(moving, moved, status) {
 /** Describe a change of the plan: the time that it saves, and the transfers that it costs. */
 function exchangeLine(exchange, part) {
   const partner = exchange.partner ? `with ${exchange.partner}` : "alone";
-  const costs = exchange.cost_bytes ? `, ${size(exchange.cost_bytes)} to move in ${duration(exchange.cost_s)}` : "";
+  const saves = exchange.gain_ms_per_token > 0 ? `, saves ${duration(exchange.gain_ms_per_token / 1000)}/token` : "";
+  const takes = exchange.partner ? ` in ${duration(exchange.cost_s)}` : ""; // the estimate is for a link to the partner
+  const costs = exchange.cost_bytes ? `, ${size(exchange.cost_bytes)} to load${takes}` : "";
   return element("li", { children: [
     element("time", { text: ago(Math.max(0, Date.now() / 1000 - exchange.at_s)) }),
     `plan ${exchange.plan_version} ${partner}: this node adds ${exchange.adds.length} ${part}s and drops ${exchange.drops.length}`,
-    element("span", {
-      text: `, saves ${Number(exchange.gain_ms_per_token.toPrecision(3))} ms/token${costs}`, className: "muted",
-    }),
+    element("span", { text: saves + costs, className: "muted" }),
   ] });
 }
 
