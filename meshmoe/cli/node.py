@@ -11,10 +11,11 @@ from urllib.parse import quote
 import click
 import msgspec
 
+from meshmoe.admission.status import TokenStatus
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
 from meshmoe.core.errors import ConfigError, NoNodeError, raise_if_error
-from meshmoe.node.status import LeaveProgress, TokenStatus
+from meshmoe.node.status import LeaveProgress
 
 _UNITS_S = {"m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
@@ -27,23 +28,23 @@ def leave(socket_path: Path) -> None:
     from rich.progress import BarColumn, Progress, TextColumn
 
     console = Console()
-    columns = (TextColumn("{task.description}", markup=False), BarColumn(), TextColumn("{task.completed}/{task.total}"))
+    columns = (BarColumn(), TextColumn("{task.description}", markup=False))
     with (
         Progress(*columns, console=console, disable=not console.is_terminal, transient=True) as bar,
         NodeClient(socket_path).post("/mesh/leave") as lines,
     ):
-        task = bar.add_task("leaving", total=None)
+        task, shown = bar.add_task("leaving", total=None), ""
         for line in lines:
             step = msgspec.json.decode(line)
             raise_if_error(step)
             if "done" in step:
                 break
             progress = msgspec.convert(step, LeaveProgress)
-            bar.update(
-                task, description=progress.text, total=progress.total, completed=progress.total - progress.remaining
-            )
-            if not console.is_terminal:
-                click.echo(f"{progress.total - progress.remaining}/{progress.total} {progress.text}")
+            done = progress.total - progress.remaining
+            bar.update(task, description=str(progress), total=progress.total, completed=done)
+            if (progress.is_warning or not console.is_terminal) and str(progress) != shown:
+                shown = str(progress)
+                console.print(shown, markup=False, highlight=False, soft_wrap=True)
         else:
             raise NoNodeError("the node went away before it had handed everything over")
     click.echo("this node has left the mesh")

@@ -244,11 +244,12 @@ async def _handle_signals(node: Node, console: Console, nursery: trio.Nursery) -
             console.print("leaving the mesh (press Ctrl-C again to stop at once) ...")
 
             async def leave() -> None:
-                part = node.status().part
+                shown = ""
                 async with node.leave() as steps:
                     async for step in steps:
-                        if step.remaining:
-                            console.print(f"  {step.text}: {step.remaining} of {step.total} {part}s to go")
+                        if str(step) != shown:
+                            shown = str(step)
+                            console.print(f"  {shown}", markup=False, soft_wrap=True)
 
             nursery.start_soon(leave)
 

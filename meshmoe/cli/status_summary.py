@@ -144,13 +144,11 @@ def _health(status: NodeStatus) -> tuple[str, str]:
 
 
 def paging_note(status: NodeStatus) -> str:
-    """Say how much memory is missing if nodes hold more than their capacity. Returns an empty string otherwise."""
-    over = [peer for peer in status.peers if peer.state == "alive" and peer.held_bytes > peer.capacity_bytes]
-    if not over:
+    """Say how much memory is missing if nodes page experts from disk. Returns an empty string if none does."""
+    if status.coverage is None or not status.coverage.paged_bytes:
         return ""
-    missing = format_size(sum(peer.held_bytes - peer.capacity_bytes for peer in over))
-    where = _names([peer.node for peer in over])
-    return f"{missing} of memory is missing, so {status.part}s are paged from disk on {where}, which is slower"
+    missing = format_size(status.coverage.paged_bytes)
+    return f"{missing} of memory is missing, so {status.part}s are paged from disk, which is slower"
 
 
 def _model(model: ModelStatus | None) -> str:

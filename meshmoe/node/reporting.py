@@ -185,7 +185,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
     differ, checks = [str(node) for node in others], worker.client.checks
     return replace(
         status,
-        coverage=worker.coverage.status(worker.missing_bytes()),
+        coverage=replace(worker.coverage.status(worker.missing_bytes()), paged_bytes=_paged_bytes(status, worker)),
         serving=worker.serving.status(problem, worker.server.rows_served, worker.client),
         experts_wanted=len(custody.wanted),
         migrations=_migrations(network, worker),
@@ -219,6 +219,14 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             made=checks.made, differing_bits=checks.differing_bits, disagreements=checks.disagreements
         ),
     )
+
+
+def _paged_bytes(status: NodeStatus, worker: Worker) -> int:
+    """Return the memory that the mesh lacks if nodes make up for it by holding more than their capacity."""
+    alive = [peer for peer in status.peers if peer.state == "alive"]
+    if not any(peer.held_bytes > peer.capacity_bytes for peer in alive):
+        return 0
+    return max(0, worker.placement.model.total_bytes - sum(peer.capacity_bytes for peer in alive))
 
 
 def _migrations(network: Network, worker: Worker) -> list[MigrationStatus]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from meshmoe.admission.status import TokenStatus as TokenStatus  # released under this module
 from meshmoe.core.token import PREFIX
 from meshmoe.remote.kv.status import KvCacheStatus
 
@@ -200,6 +201,7 @@ class CoverageStatus(msgspec.Struct, kw_only=True):
         total: Number of experts in the model.
         replicas_mean: Mean number of holders per covered expert.
         missing_bytes: Additional capacity that the mesh needs to hold every expert once; 0 if it has enough.
+        paged_bytes: The memory that is missing while nodes page experts from disk instead; otherwise 0.
         holder_map_digest: Digest of this node's view of the holders; equal on all nodes when they agree.
         holders_by_layer: For each MoE layer and each expert, its holders as indices into ``peers``.
     """
@@ -210,6 +212,7 @@ class CoverageStatus(msgspec.Struct, kw_only=True):
     missing_bytes: int
     holder_map_digest: str
     holders_by_layer: list[list[list[int]]] = []
+    paged_bytes: int = 0
 
 
 class LatencyStatus(msgspec.Struct, kw_only=True):
@@ -565,31 +568,16 @@ class LeaveProgress(msgspec.Struct, frozen=True):
         remaining: Experts in this node's custody that still need another custodian, or recent requests whose KV cache
             is still to be handed over.
         total: Their number at the start.
-        text: A description of the current step.
+        text: What is being counted, such as ``experts handed over``, or a sentence if nothing is or if it is a warning.
+        is_warning: Whether the step has ended with some remaining.
     """
 
     remaining: int
     total: int
     text: str
+    is_warning: bool = False
 
-
-class TokenStatus(msgspec.Struct, kw_only=True):
-    """A join token that was issued.
-
-    Attributes:
-        id: Identifies it in listings and for revocation.
-        label: The description that its creator gave it.
-        by: The node that issued it.
-        issued_s: Unix time at which it was issued.
-        expires_s: Unix time at which it expires; 0 if it never does.
-        revoked: Whether it was revoked.
-        word: The secret token itself, present only in the reply that creates it.
-    """
-
-    id: str
-    label: str
-    by: str
-    issued_s: int
-    expires_s: int
-    revoked: bool
-    word: str | None = None
+    def __str__(self) -> str:
+        """Return the line that commands print."""
+        is_count = self.total and not self.is_warning
+        return f"{self.total - self.remaining}/{self.total} {self.text}" if is_count else self.text

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from click.testing import Result
 
 from meshmoe.core.errors import CapacityError
+from meshmoe.node.status import LeaveProgress
 from tests.api.serving import Served
 from tests.cli.conftest import start
 
@@ -48,3 +49,9 @@ def test_the_node_dies(served: Served) -> None:
         _, err = process.communicate(timeout=60)
     assert process.returncode == 1
     assert b"went away" in err
+
+
+def test_counts_are_printed_only_with_what_they_count() -> None:
+    assert str(LeaveProgress(88, 90, "slices handed over")) == "2/90 slices handed over"
+    assert str(LeaveProgress(88, 90, "88 slices stay here", is_warning=True)) == "88 slices stay here"
+    assert str(LeaveProgress(0, 0, "left")) == "left"

@@ -242,11 +242,12 @@ def summary_of(status: NodeStatus) -> str:
 
 def test_paging_from_disk_is_not_healthy() -> None:
     status = replace(ScriptedService().status(), custody=None)
-    status.peers = [replace(status.peers[0], capacity_bytes=91 << 20, held_bytes=152 << 20)]
+    assert status.coverage is not None
+    status.peers, status.coverage.paged_bytes = status.peers[:1], 61 << 20
     assert summary_of(status).startswith(
-        "Mesh degraded but serving: 1 of 1 node up; 61.0 MiB of memory is missing, so experts are paged from disk on a"
+        "Mesh degraded but serving: 1 of 1 node up; 61.0 MiB of memory is missing, so experts are paged from disk"
     )
-    status.peers[0].capacity_bytes = 152 << 20
+    status.coverage.paged_bytes = 0
     assert summary_of(status).startswith("Mesh healthy")
 
 

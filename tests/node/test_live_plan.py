@@ -93,7 +93,10 @@ def test_a_node_with_too_little_memory_serves_from_its_disk_until_another_one_co
             first = await mesh.add("first", bundled_model_dir(), 0.4)
             await mesh.settle()
             texts, held = [await written(first, PROMPT, GREEDY)], [len(first.worker.pool.experts())]
+            coverage = first.status().coverage
+            assert (coverage.missing_bytes, coverage.paged_bytes) == (0, round(0.6 * 256 * 73728))
             second = await mesh.add("second", bundled_model_dir(), 0.8)
+            assert second.status().coverage.paged_bytes == 0
             with trio.fail_after(60):
                 while first.worker.pool.used_bytes > first.worker.custody.memory_bytes:
                     await trio.sleep(0.2)

@@ -21,6 +21,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp
 
 from meshmoe import __version__
+from meshmoe.admission.status import TokenStatus
 from meshmoe.api import ollama, ollama_models, pulling
 from meshmoe.api.admin.mesh import (
     ExpelBody,
@@ -58,7 +59,7 @@ from meshmoe.core.errors import RequestError, cause
 from meshmoe.node.instance.serving import HistorySample
 from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.node import Node
-from meshmoe.node.status import NodeStatus, TokenStatus
+from meshmoe.node.status import NodeStatus
 
 
 def build_app(

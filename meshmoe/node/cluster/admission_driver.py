@@ -20,6 +20,7 @@ from meshmoe.admission.member_list import (
     TokenNote,
     ticket_of,
 )
+from meshmoe.admission.status import TokenStatus
 from meshmoe.core.errors import JoinError, MeshmoeError, RequestError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
@@ -27,7 +28,6 @@ from meshmoe.core.token import JoinToken, Ticket
 from meshmoe.membership.events import Doubted
 from meshmoe.node.cluster.membership_driver import MembershipDriver
 from meshmoe.node.cluster.security import Security
-from meshmoe.node.status import TokenStatus
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.messages import Hello, Refusal, Welcome

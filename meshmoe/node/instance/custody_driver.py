@@ -184,12 +184,12 @@ class CustodyDriver:
             if scope.cancelled_caught:
                 return
             step = self.leave_progress
-            yield LeaveProgress(step.total - step.done, step.total, "others take over what this node keeps")
+            yield LeaveProgress(step.total - step.done, step.total, f"{part}s handed over to other nodes")
         if kept := self.leave_finished.kept:
             (expert, reason), short_bytes = kept[0], self.machine.missing_bytes if self._peers.serving() else 0
             why = f"the others lack {format_size(short_bytes)} of capacity" if short_bytes else f"{expert}: {reason}"
             text = f"{len(kept)} {part}s could not be handed over ({why})"
-            yield LeaveProgress(len(kept), self.leave_progress.total, text)
+            yield LeaveProgress(len(kept), self.leave_progress.total, text, is_warning=True)
 
     async def wait_leave_news(self) -> None:
         """Wait until the handover has made progress or ended."""

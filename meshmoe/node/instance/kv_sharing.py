@@ -89,7 +89,7 @@ class KvSharing:
         """Wait for peers' requests to move to other routes, then give the recent conversations to other nodes."""
         deadline_s, engine = trio.current_time() + HANDOVER_TIMEOUT_S, self._engine
         if engine.serves_sequences:
-            yield LeaveProgress(1, 1, "running requests move to other nodes")
+            yield LeaveProgress(0, 0, "waiting for running requests to move to other nodes")
         with trio.move_on_at(deadline_s):
             while engine.serves_sequences and self.keepers():  # noqa: ASYNC110 - it changes on the compute thread
                 await trio.sleep(_LOOK_S)
@@ -100,12 +100,12 @@ class KvSharing:
             return
         left = len(prefixes)
         for at, prefix in enumerate(prefixes if self.keepers() else ()):
-            yield LeaveProgress(len(prefixes) - at, len(prefixes), "others take over the KV cache")
+            yield LeaveProgress(len(prefixes) - at, len(prefixes), "cached prefixes handed over to other nodes")
             with trio.move_on_at(deadline_s):
                 left -= await self.exchange.hand_over(prefix)
         if left and self.keepers():
             text = f"the KV cache of {left} recent requests could not be handed over, and will be recomputed if needed"
-            yield LeaveProgress(left, len(prefixes), text)
+            yield LeaveProgress(left, len(prefixes), text, is_warning=True)
 
     def status(self) -> KvCacheStatus:
         """Return the traffic so far, and the standby copies of this node's long requests."""

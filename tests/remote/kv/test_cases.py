@@ -112,14 +112,14 @@ def test_a_leaving_node_hands_over_running_requests_and_recent_conversations(tmp
             async with b.leave() as progress:
                 async for step in progress:
                     steps.append(step.text)
-                    if step.text == "running requests move to other nodes":
+                    if step.text == "waiting for running requests to move to other nodes":
                         run_pipelines(a, at(c))
             await mesh.remove(b)
 
         answer = await ask(a, LONG, ENDLESS, leave)
         assert answer.tokens == await expected(model, LONG, ENDLESS)
         assert not answer.stats.retries and answer.stats.recomputed_tokens <= tail_tokens(a)
-        assert steps[-2:] == ["others take over the KV cache", "left"]
+        assert steps[-2:] == ["cached prefixes handed over to other nodes", "left"]
         async with a.leave() as progress:  # Whoever has taken the conversation over passes it on.
             assert [step.text async for step in progress][-1] == "left"
         await mesh.remove(a)

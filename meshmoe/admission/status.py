@@ -1,0 +1,27 @@
+"""A join token as the API reports it."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class TokenStatus(msgspec.Struct, kw_only=True):
+    """A join token that was issued.
+
+    Attributes:
+        id: Identifies it in listings and for revocation.
+        label: The description that its creator gave it.
+        by: The node that issued it.
+        issued_s: Unix time at which it was issued.
+        expires_s: Unix time at which it expires; 0 if it never does.
+        revoked: Whether it was revoked.
+        word: The secret token itself, present only in the reply that creates it.
+    """
+
+    id: str
+    label: str
+    by: str
+    issued_s: int
+    expires_s: int
+    revoked: bool
+    word: str | None = None
