@@ -12,6 +12,7 @@ import msgspec
 
 from meshmoe.cli.options import MODEL, RenamedOption, hidden_alias
 from meshmoe.lab.bench.engine import calls, cuda, decode, draft_cells, drafts, gpu, kernels, llama, make_model
+from meshmoe.lab.gpu_report.command import gpu_report, gpu_serve
 
 if TYPE_CHECKING:
     from meshmoe.lab.placement.compare import Gap, Score
@@ -92,7 +93,7 @@ def placement(quick: bool, as_json: bool, optimum: bool) -> None:
         click.echo("\n" + gap_table(distances))
 
 
-for command in (calls, gpu, cuda, decode, draft_cells, drafts, kernels, llama, make_model):
+for command in (calls, gpu, gpu_report, gpu_serve, cuda, decode, draft_cells, drafts, kernels, llama, make_model):
     bench.add_command(command)
 bench.add_command(hidden_alias(gpu, "card"))
 

@@ -224,10 +224,10 @@ def llama(
 )
 @click.option(
     "--shape",
-    type=click.Choice(["qwen3-30b", "qwen3.6-35b", "gpt-oss-20b"]),
+    type=click.Choice(["qwen3-30b", "qwen3.6-35b", "gpt-oss-20b", "none"]),
     default="qwen3-30b",
     show_default=True,
-    help="The architecture of the random models.",
+    help="The architecture of the random models, or `none` to use none.",
 )
 @click.option(
     "--type",
@@ -305,7 +305,7 @@ def gpu(
     timed with all experts on the GPU, over the API, and with half of the experts on the GPU. The exit code is 1 if any
     bits differ.
     """
-    from meshmoe.lab.bench.gpu import GPU_FAMILIES, GpuTrial, parse_row, try_gpus
+    from meshmoe.lab.bench.gpu import GpuTrial, chosen_families, parse_row, try_gpus
     from meshmoe.lab.bench.gpu_llama import llama_directory
     from meshmoe.lab.models.random_gguf import GGUF_SHAPES
     from meshmoe.native.cuda import open_gpus
@@ -313,13 +313,12 @@ def gpu(
     from meshmoe.native.vulkan import device as vulkan
     from meshmoe.node.settings import auto_threads
 
-    chosen = () if families == ("none",) else families or GPU_FAMILIES
-    if unknown := sorted(set(chosen) - set(GPU_FAMILIES)):
-        raise ConfigError(f"--family: GPUs do not support {unknown[0]}: give one of {', '.join(GPU_FAMILIES)}")
-    known = GGUF_SHAPES[shape].kinds
-    if unknown := sorted(set(kinds) - set(known)):
-        raise ConfigError(f"--type: {shape} is not available in {unknown[0]}: give {' or '.join(known)}")
-    random = None if models else replace(GGUF_SHAPES[shape], kinds=kinds or known)
+    chosen, random = chosen_families(families), None
+    if shape != "none":
+        known = GGUF_SHAPES[shape].kinds
+        if unknown := sorted(set(kinds) - set(known)):
+            raise ConfigError(f"--type: {shape} is not available in {unknown[0]}: give {' or '.join(known)}")
+        random = None if models else replace(GGUF_SHAPES[shape], kinds=kinds or known)
     directory = None if program is None else llama_directory(program)
     only = [parse_row(row) for row in rows]
     trial = GpuTrial(chosen, models, random, layers or 0, threads or auto_threads(), turns, directory, skip, only)

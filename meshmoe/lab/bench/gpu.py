@@ -117,6 +117,14 @@ class GpuTrial:
     rows: Sequence[RowName] = ()
 
 
+def chosen_families(names: Sequence[str]) -> Sequence[str]:
+    """Return the families that the values of ``--family`` select. Raises `ConfigError` for an unknown one."""
+    chosen = () if list(names) == ["none"] else names or GPU_FAMILIES
+    if unknown := sorted(set(chosen) - set(GPU_FAMILIES)):
+        raise ConfigError(f"--family: GPUs do not support {unknown[0]}: give one of {', '.join(GPU_FAMILIES)}")
+    return chosen
+
+
 def parse_row(text: str) -> RowName:
     """Parse a case such as ``prefill:4096`` or ``decode:16x64``. Raises `ConfigError`."""
     found = re.fullmatch(r"(prefill|decode|sampled|top-p):(?:([1-9][0-9]?)x)?([1-9][0-9]{0,6})", text)
