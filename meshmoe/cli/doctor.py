@@ -29,6 +29,7 @@ from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import check_length, user_dir
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
 from meshmoe.core.system import UserDir, system
+from meshmoe.core.tcp import has_listener
 from meshmoe.core.units import format_size
 from meshmoe.native.cuda import CudaGpu
 from meshmoe.native.gpu import GpuError
@@ -357,7 +358,10 @@ def _own_ports() -> Finding:
         with socket.socket() as probe:
             system.prepare_listener(probe)
             try:
-                probe.bind(("0.0.0.0", port))
+                if has_listener("0.0.0.0", port):
+                    taken.append(str(port))
+                else:
+                    probe.bind(("0.0.0.0", port))
             except OSError:
                 taken.append(str(port))
     span = f"{DEFAULT_PORT} to {DEFAULT_PORT + 2}"
@@ -400,6 +404,7 @@ def _peer(peer: PeerStatus, status: NodeStatus, *, ports: bool) -> Finding:
         closed = closed_ports(peer.address)
         if closed:
             advice = "open them on that machine; every machine must reach the three ports of every other"
+            advice += f"; {system.no_route_advice}" if system.no_route_advice else ""
             return Finding(peer.node, "fail", f"{words}; cannot reach port {', '.join(map(str, closed))}", advice)
         if loses_large_packets(peer.address):
             advice = "set the right MTU for the tunnel or VPN on both machines, or let ICMP through the firewalls"

@@ -91,6 +91,9 @@ def _report(error: BaseException) -> int:
     if isinstance(error, MeshmoeError):
         _print_error(str(error))
         return error.exit_code
+    if advice := system.library_advice(error):  # torch's and other packages' libraries
+        _print_error(f"{str(error).rstrip('.')}. {advice}")
+        return MeshmoeError.exit_code
     _print_error(f"internal error: {type(error).__name__}: {error} (MESHMOE_DEBUG=1 shows where)")
     return EXIT_INTERNAL
 

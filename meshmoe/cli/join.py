@@ -169,6 +169,12 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     "and `ollama rm` do.",
 )
 @click.option(
+    "--allow-sleep",
+    is_flag=True,
+    help="Let this machine sleep when it is idle. By default it stays awake while it holds experts for other nodes and "
+    "is on mains power.",
+)
+@click.option(
     "--profile",
     metavar="FILE",
     help="Take the capacity and threads from a machine profile: a file, or one that `meshmoe model info` lists.",

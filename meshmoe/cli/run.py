@@ -368,6 +368,7 @@ class _Output:
     def __init__(self, *, show: bool) -> None:
         self._show = show
         self._terminal = sys.stdout.isatty()
+        self._styled = system.enable_escape_codes(1)
         self._model = ""
         self._text: list[str] = []
         self._reasoning: list[str] = []
@@ -408,7 +409,8 @@ class _Output:
             if reasoning := delta.get("reasoning_content"):
                 self._reasoning.append(reasoning)
                 if self._terminal:  # a pipe gets only the answer
-                    self._print(click.style(_sanitized(reasoning), dim=True))
+                    plain = _sanitized(reasoning)
+                    self._print(click.style(plain, dim=True) if self._styled else plain)
             if text := delta.get("text") or delta.get("content"):
                 if self._reasoning and not self._text and self._terminal:
                     self._print("\n\n")
@@ -422,7 +424,7 @@ class _Output:
 
     def _show_progress(self, words: str) -> None:
         """Replace the progress line with ``words``. An empty string clears it."""
-        if words or self._progress_shown:
+        if (words or self._progress_shown) and system.enable_escape_codes(2):
             click.echo(f"\r\x1b[K{words}", nl=False, err=True)
         self._progress_shown = bool(words)
 

@@ -37,6 +37,7 @@ from meshmoe.node.cluster.addresses import WILDCARDS, endpoints_now, has_network
 from meshmoe.node.cluster.discovery import Beacon, open_beacon, places_now
 from meshmoe.node.cluster.reachability import check_peers, name_taken
 from meshmoe.node.cluster.returning import is_returning
+from meshmoe.node.cluster.stay_awake import stay_awake
 from meshmoe.node.paths import was_member
 from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
 
@@ -126,6 +127,8 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
         if settings.links_file is not None and system.hangup_signal is not None:
             nursery.start_soon(_reload_links_on_hangup, node, settings.links_file, system.hangup_signal)
         nursery.start_soon(_announce_each_run, node, addresses.http, log, beacon)
+        if not settings.allow_sleep:
+            nursery.start_soon(stay_awake, lambda: node.status().peers)
         await node.run()
         nursery.cancel_scope.cancel()
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import socket
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import httpx
 
 from meshmoe.client.answer import CONNECT_S_MAX, NO_TLS, Endpoint
-from meshmoe.core.local_socket import LOOPBACK, TOKEN_BYTES, Handshake, find_port, uses_port
+from meshmoe.core.local_socket import LOOPBACK, TOKEN_BYTES, Handshake, find_port, uses_port, wait_readable
 
 _CONNECTED = "connection.connect_tcp.complete"
 """httpcore's trace event for a new connection, which comes before the request is sent."""
@@ -61,6 +63,7 @@ class _PortTransport(httpx.HTTPTransport):
             except Exception:
                 stream.close()
                 raise
+            stream.read = partial(_read_interruptibly, stream.get_extra_info("socket"), stream.read)
 
         request.extensions["trace"] = trace
         return super().handle_request(request)
@@ -90,6 +93,14 @@ class _AsyncPortTransport(httpx.AsyncHTTPTransport):
 
         request.extensions["trace"] = trace
         return await super().handle_async_request(request)
+
+
+def _read_interruptibly(
+    connection: socket.socket, read: Callable[[int, float | None], bytes], max_bytes: int, timeout: float | None = None
+) -> bytes:
+    if not wait_readable(connection, timeout):
+        raise httpx.ReadTimeout("timed out")
+    return read(max_bytes, timeout)
 
 
 def _redirect(request: httpx.Request, path: Path) -> bytes:

@@ -15,12 +15,15 @@ from __future__ import annotations
 
 import errno
 import hmac
+import math
 import os
 import re
 import secrets
+import selectors
 import socket
+import time
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from meshmoe.core.system import system
 
@@ -31,6 +34,8 @@ TOKEN_BYTES = 32
 
 _FILE = re.compile(rb"meshmoe socket\nport (\d{1,5})\npid (\d+)\nkey ([0-9a-f]{64})\n")
 _FILE_BYTES_MAX = 256
+
+_STEP_S = 0.1
 
 
 class LocalPort(NamedTuple):
@@ -106,13 +111,33 @@ class Handshake:
         return hmac.digest(self._key, side + challenge, "sha256")
 
 
+def wait_readable(connection: socket.socket, timeout_s: float | None) -> bool:
+    """Wait for data in short steps, because Ctrl-C interrupts no socket call on Windows. Returns False on timeout."""
+    deadline_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+    with selectors.DefaultSelector() as selector:
+        selector.register(connection, selectors.EVENT_READ)
+        while not selector.select(min(_STEP_S, deadline_s - time.monotonic())):
+            if time.monotonic() >= deadline_s:
+                return False
+    return True
+
+
+class _InterruptibleSocket(socket.socket):
+    """A TCP socket whose reads through `makefile` let Python handle signals while they wait."""
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        if not wait_readable(self, self.gettimeout()):
+            raise TimeoutError("timed out")
+        return super().recv_into(buffer, nbytes, flags)
+
+
 def connect(path: Path, timeout_s: float) -> socket.socket:
     """Connect to the node at a socket path. The result is ready for HTTP, and keeps the timeout.
 
     Raises:
         OSError: No node of this user answers there.
     """
-    connection = socket.socket(socket.AF_INET if uses_port() else socket.AF_UNIX)
+    connection = _InterruptibleSocket() if uses_port() else socket.socket(socket.AF_UNIX)
     try:
         connection.settimeout(timeout_s)
         if uses_port():

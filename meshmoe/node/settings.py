@@ -66,6 +66,7 @@ class NodeSettings:
             them off.
         keep_alive_s: How long an idle local model stays loaded; may be infinite.
         allow_pull: Whether clients on loopback may download and delete models without an API key.
+        allow_sleep: Whether the machine may fall asleep while the node holds experts for its peers.
         state_dir: Directory for data that must survive a restart.
         cache_dir: Directory for data that can be recomputed.
         membership: Preset of the failure detector: ``lan`` or ``wan``.
@@ -110,6 +111,7 @@ class NodeSettings:
     local_memory_bytes: int | None = None
     keep_alive_s: float = 300.0
     allow_pull: bool = False
+    allow_sleep: bool = False
     state_dir: Path
     cache_dir: Path
     membership: str = "lan"

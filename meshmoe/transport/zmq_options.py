@@ -18,6 +18,7 @@ import zmq
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.system import system
+from meshmoe.core.tcp import has_listener
 from meshmoe.transport.base import LANE_LIMITS, UnreachableError
 from meshmoe.transport.codec import ENVELOPE_BYTES_MAX
 from meshmoe.transport.keyring import KeyPair, Keyring, zap_domain
@@ -154,6 +155,7 @@ packets are lost forever: a node joins, but no request is served. On other netwo
 # Names, IPv4 and IPv6 addresses (with a zone). ZeroMQ gives meaning to other characters, such as ``;`` for the source
 # address, and hosts come from the network.
 _HOST = re.compile(r"[0-9A-Za-z._:-]+(%[0-9A-Za-z._-]+)?\Z")
+_IPV4 = re.compile(r"[0-9.]+\Z")
 
 
 def zmq_address(host: str, port: int | str) -> str:
@@ -198,7 +200,11 @@ def bind_lanes(
 
 def _bind(raw: zmq.Socket[bytes], host: str, port: int, lane: Lane) -> None:
     channel = f"inproc://listening-{secrets.token_hex(8)}"
+    if _IPV4.match(host):  # macOS lets any number of IPv6 sockets bind one port of ::ffff:0.0.0.0
+        raw.set(zmq.IPV6, 0)
     try:
+        if has_listener(host, port):
+            raise zmq.ZMQError(zmq.EADDRINUSE)
         raw.monitor(channel, zmq.EVENT_LISTENING)
         with raw.context.socket(zmq.PAIR) as monitor:
             monitor.connect(channel)

@@ -1,5 +1,6 @@
 """Commands whose work depends on the system."""
 
+import ctypes
 import json
 import os
 import pkgutil
@@ -13,8 +14,10 @@ import pytest
 from click.testing import CliRunner
 
 import meshmoe
+from meshmoe.cli import failures
 from meshmoe.cli.main import cli
 from meshmoe.core.system import system
+from meshmoe.native import library
 from meshmoe.node import paths
 from tests.system.test_boundary import LINUX_ONLY
 
@@ -96,3 +99,18 @@ def test_a_log_that_nobody_reads_does_not_block():
     statement = "[failures.make_nonblocking(), [print('x' * 999, file=sys.stderr) for _ in range(300)]]"
     with guarded(statement) as process:
         assert process.wait(60) == 0
+
+
+@pytest.mark.skipif(system.name != "Windows", reason="it is about Windows")
+@pytest.mark.parametrize("loader", ["ours", "torch", "import"])
+def test_a_blocked_library_gets_advice_about_smart_app_control(loader, monkeypatch, capsys):
+    def load(*_):
+        if loader == "import":
+            raise ImportError(f"DLL load failed while importing _C: {ctypes.FormatError(4551)}")
+        raise ctypes.WinError(4551)
+
+    monkeypatch.setattr(library, "_path", Path)
+    monkeypatch.setattr(ctypes, "CDLL", load)
+    assert failures.guarded(library.library.__wrapped__ if loader == "ours" else load) == 1
+    line = capsys.readouterr().err
+    assert "Smart App Control" in line and "noexec" not in line and "internal error" not in line

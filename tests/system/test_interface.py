@@ -1,5 +1,6 @@
 """What `meshmoe.core.system` promises on every system."""
 
+import ctypes
 import mmap
 import os
 import signal
@@ -296,16 +297,78 @@ def test_a_program_restarts_with_its_arguments_and_streams(place):
 
 
 @on_windows
-def test_closing_the_console_raises_a_stop_signal_and_waits():
+@pytest.mark.parametrize("event", ["console", "logoff"])
+def test_the_end_of_a_session_raises_one_stop_signal_and_waits(event, monkeypatch):
     import trio
 
-    from meshmoe.core.system import win32, windows
+    from meshmoe.core.system import win32, windows, windows_session
+
+    def close_console():
+        watcher._on_console_event(win32.CTRL_CLOSE_EVENT)
+
+    def log_off():
+        user32 = ctypes.WinDLL("user32")
+        while not (window := user32.FindWindowW("STATIC", "meshmoe")):
+            time.sleep(0.01)
+        assert user32.SendMessageW(window, windows_session.WM_QUERYENDSESSION, 0, 0)
+        user32.SendMessageW(window, windows_session.WM_ENDSESSION, 0, 0)  # another program has canceled it
+        assert not watcher._ending.locked()
+        user32.SendMessageW(window, windows_session.WM_ENDSESSION, 1, 0)
 
     async def main():
         with trio.open_signal_receiver(*system.stop_signals()) as signals, trio.fail_after(60):
-            closing = threading.Thread(target=windows._on_console_event, args=[win32.CTRL_CLOSE_EVENT], daemon=True)
-            closing.start()
+            ending = threading.Thread(target=close_console if event == "console" else log_off, daemon=True)
+            ending.start()
             assert await anext(signals) == signal.SIGTERM
-            assert closing.is_alive(), "Windows ends the process when the handler returns"
+            threading.Thread(target=close_console, daemon=True).start()
+            with trio.move_on_after(0.3):
+                pytest.fail(f"a second signal would stop a node at once: {await anext(signals)}")
+            assert ending.is_alive(), "Windows ends the process when the handler returns"
 
+    watcher = windows._session_watcher()
+    monkeypatch.setattr(watcher, "_ending", threading.Lock())
     trio.run(main)
+
+
+@on_windows
+def test_windows_is_asked_to_stay_awake():
+    from meshmoe.core.system import win32
+
+    awake = win32.ES_CONTINUOUS | win32.ES_SYSTEM_REQUIRED
+    with system.prevent_idle_sleep():
+        assert win32.SetThreadExecutionState(awake) == awake  # it returns the previous state
+    assert win32.SetThreadExecutionState(win32.ES_CONTINUOUS) == win32.ES_CONTINUOUS
+    assert system.is_on_battery() in (False, True)
+
+
+@pytest.mark.skipif(system.name == "Windows", reason="it needs no other process")
+def test_the_process_that_prevents_sleep_ends_with_the_block(monkeypatch):
+    monkeypatch.setattr(system, "_sleep_inhibitor", ("env",))
+    before = set(psutil.Process().children())
+    with system.prevent_idle_sleep():
+        (inhibitor,) = set(psutil.Process().children()) - before
+        assert inhibitor.status() != psutil.STATUS_ZOMBIE
+    assert not inhibitor.is_running()
+
+
+@pytest.mark.skipif(system.name != "Linux", reason="it is about Linux")
+def test_the_battery_of_a_mouse_is_not_the_machines(tmp_path, monkeypatch):
+    monkeypatch.setattr("meshmoe.core.system.linux._POWER_SUPPLIES", tmp_path)
+    for name, text in {"mouse/scope": "Device", "mouse/status": "Discharging", "BAT0/status": "Full"}.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert not system.is_on_battery()
+    (tmp_path / "BAT0/status").write_text("Discharging\n")
+    assert system.is_on_battery()
+
+
+@on_windows
+def test_a_console_interprets_escape_codes():
+    code = (
+        "import ctypes, msvcrt, os; from meshmoe.core.system import system, win32;"
+        "console, mode = os.open('CONOUT$', os.O_RDWR), ctypes.c_uint32(); handle = msvcrt.get_osfhandle(console);"
+        "win32.SetConsoleMode(handle, 3); print(system.enable_escape_codes(console), system.enable_escape_codes(1));"
+        "win32.GetConsoleMode(handle, ctypes.byref(mode)); print(mode.value)"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, creationflags=subprocess.CREATE_NO_WINDOW)
+    assert done.stdout.split() == [b"True", b"False", b"7"], done.stderr

@@ -1,7 +1,9 @@
 """The loopback port that stands for the Unix socket on Windows. On other systems, these tests switch to it."""
 
+import signal
 import socket
 import threading
+import time
 from contextlib import contextmanager
 
 import httpx
@@ -14,7 +16,7 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.client.transport import async_socket_transport, socket_transport
 from meshmoe.core.errors import ConfigError, NoNodeError
 from meshmoe.core.files import write_whole
-from meshmoe.core.local_socket import LOOPBACK, TOKEN_BYTES, LocalPort, find_port
+from meshmoe.core.local_socket import LOOPBACK, TOKEN_BYTES, Handshake, LocalPort, find_port
 from meshmoe.core.system import system
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
@@ -115,3 +117,40 @@ def test_the_file_is_taken_from_a_dead_node_only(path):
     with pytest.raises(ConfigError, match="exists and is not a socket"), listening_unix_socket(path):
         pass
     assert path.read_bytes() == b"notes"
+
+
+@pytest.mark.parametrize("client", ["command", "python"])
+def test_ctrl_c_interrupts_a_client_that_waits_and_so_does_its_timeout(path, client, monkeypatch):
+    """The signal arrives on another thread, as on Windows, so it does not interrupt a system call."""
+    monkeypatch.setattr("meshmoe.cli.client.STATUS_S_MAX", 0.2)
+    key, connections = bytes(TOKEN_BYTES), []
+
+    def stay_silent(interrupts):
+        connection, handshake = listener.accept()[0], Handshake(key)
+        connections.append(connection)
+        connection.sendall(handshake.answer_client(connection.recv(TOKEN_BYTES)))
+        received = b""
+        while b"\r\n\r\n" not in received:
+            received += connection.recv(4096)
+        if interrupts:
+            time.sleep(0.2)
+            signal.raise_signal(signal.SIGINT)
+
+    def ask(*, forever):
+        threading.Thread(target=stay_silent, args=[forever]).start()
+        if client == "python":
+            with httpx.Client(transport=socket_transport(path), timeout=None if forever else 0.2) as http:
+                http.get("http://node/")
+        elif forever:
+            list(NodeClient(path).post_events("/", None))
+        else:
+            NodeClient(path).get("/")
+
+    with socket.create_server((LOOPBACK, 0)) as listener:
+        write_whole(path, LocalPort(listener.getsockname()[1], 1, key).encode(), 0o600)
+        with pytest.raises(KeyboardInterrupt):
+            ask(forever=True)
+        with pytest.raises((NoNodeError, httpx.ReadTimeout), match=r"does not answer|timed out"):
+            ask(forever=False)
+    for connection in connections:
+        connection.close()

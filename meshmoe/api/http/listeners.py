@@ -26,6 +26,7 @@ from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import check_length, decode_text, prepare_directory
 from meshmoe.core.local_socket import uses_port
 from meshmoe.core.system import system
+from meshmoe.core.tcp import has_listener
 
 LOCK_WAIT_S_MAX = 3.0
 PROBE_S_MAX = 1.0
@@ -198,6 +199,8 @@ def listen_http(host: str, port: int, *, keyed: bool = False) -> socket.socket:
     host, port = parse_http_address(f"[{host}]:{port}", keyed=keyed)
     listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
     try:
+        if has_listener(host, port):
+            raise OSError(errno.EADDRINUSE, "in use")
         system.prepare_listener(listener)
         listener.bind((host, port))
         listener.listen(BACKLOG)

@@ -11,6 +11,7 @@ import socket
 import subprocess
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from enum import IntEnum
 from pathlib import Path
 from typing import IO, Literal, NamedTuple, NoReturn
@@ -67,6 +68,7 @@ class System(ABC):
         vulkan_loaders: The names of the Vulkan library.
         nvrtc_pattern: A glob pattern for the file name of NVIDIA's runtime compiler.
         nvrtc_names: Its names for the system's library search.
+        no_route_advice: What to do if the system itself may be withholding the route to a local machine, or None.
     """
 
     name: Literal["Linux", "macOS", "Windows"]
@@ -79,6 +81,7 @@ class System(ABC):
     vulkan_loaders: tuple[str, ...] = ("libvulkan.so.1",)
     nvrtc_pattern: str = "libnvrtc.so.*"
     nvrtc_names: tuple[str, ...] = ()
+    no_route_advice: str | None = None
 
     # -- files ---------------------------------------------------------------------------------------------------------
 
@@ -285,6 +288,17 @@ class System(ABC):
         """Return whether NTP keeps the wall clock right, or None if the system does not report it."""
         return None
 
+    def is_on_battery(self) -> bool:
+        """Return whether the machine is known to run without mains power."""
+        import psutil
+
+        battery = psutil.sensors_battery()
+        return battery is not None and battery.power_plugged is False
+
+    @abstractmethod
+    def prevent_idle_sleep(self) -> AbstractContextManager[object]:
+        """Keep the machine from sleeping for lack of user input, until the block ends or the process dies."""
+
     def cuda_driver_description(self) -> str:
         """Return the text in which NVIDIA's kernel driver states its version. Empty if there is none."""
         return ""
@@ -296,6 +310,10 @@ class System(ABC):
     def load_with_companions(self, path: Path, companions: str) -> ctypes.CDLL:
         """Load a library that later loads others from its own directory. ``companions`` is a glob pattern for those."""
         return ctypes.CDLL(str(path))
+
+    def library_advice(self, error: BaseException) -> str | None:
+        """Return what to do if an error means that a policy of the system forbids loading a library, or else None."""
+        return None
 
     # -- the network ---------------------------------------------------------------------------------------------------
 
@@ -309,7 +327,10 @@ class System(ABC):
 
     @abstractmethod
     def prepare_listener(self, listener: socket.socket) -> None:
-        """Let a TCP socket bind a port that was in use a moment ago, but never share it with a running program."""
+        """Let a TCP socket bind a port that was in use a moment ago, but not one that a program listens on.
+
+        Only Linux also refuses a wildcard beside a specific address; see `meshmoe.core.tcp.has_listener`.
+        """
 
     def limit_segment_size(self, listener: int, size_bytes: int) -> bool:
         """Have a listening socket, given by its number, announce a small TCP segment size. False if it cannot."""
@@ -351,7 +372,7 @@ class System(ABC):
 
     @abstractmethod
     def stop_signals(self) -> set[signal.Signals]:
-        """Return the signals that ask a program to exit, other than `hangup_signal`. Closing a console raises one."""
+        """Return the signals that ask a program to exit, other than `hangup_signal`. Logging off raises one too."""
 
     @abstractmethod
     def restart(self) -> NoReturn:
@@ -392,6 +413,10 @@ class System(ABC):
     @abstractmethod
     def is_broken_pipe(self, descriptor: int) -> bool:
         """Return whether a descriptor is a pipe that its reader has closed."""
+
+    def enable_escape_codes(self, descriptor: int) -> bool:
+        """Have a terminal interpret ANSI escape codes. Returns False if it would print them as text."""
+        return True
 
     def is_input_read_by_shell_loop(self) -> bool:
         """Detect ``... | while read line; do PROGRAM; done``, where the pipe holds the loop's remaining lines."""

@@ -11,13 +11,14 @@ import ctypes
 import fcntl
 import mmap
 import os
+import shutil
 import signal
 import socket
 import struct
 import termios
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from meshmoe.core.system.base import Memory
@@ -26,6 +27,7 @@ from meshmoe.core.system.posix import TIME_ERROR, Posix
 _PROC = Path("/proc/self")
 _INTERFACES = Path("/sys/class/net")
 _PCI_DEVICES = Path("/sys/bus/pci/devices")
+_POWER_SUPPLIES = Path("/sys/class/power_supply")
 
 _PR_SET_PDEATHSIG = 1
 
@@ -41,6 +43,7 @@ class Linux(Posix):
     huge_page_bytes = 2 << 20
     cuda_drivers = ("libcuda.so.1",)
     nvrtc_names = ("libnvrtc.so", "libnvrtc.so.13", "libnvrtc.so.12")
+    _sleep_inhibitor = ("systemd-inhibit", "--what=idle", "--who=meshmoe", "--why=Other machines use this node")
 
     def __init__(self) -> None:
         self._libc = ctypes.CDLL(None, use_errno=True)
@@ -99,6 +102,17 @@ class Linux(Posix):
     def is_clock_synchronized(self) -> bool | None:
         state = self._libc.adjtimex(ctypes.create_string_buffer(256))
         return None if state < 0 else state != TIME_ERROR
+
+    def is_on_battery(self) -> bool:
+        # psutil would take the battery of a wireless mouse, whose scope is Device, for the machine's.
+        own = (supply for supply in _POWER_SUPPLIES.glob("*") if _text(supply / "scope") != "Device")
+        return any(_text(supply / "status") == "Discharging" for supply in own)
+
+    @contextmanager
+    def prevent_idle_sleep(self) -> Iterator[None]:
+        # Containers and small systems have no logind, and nothing that puts them to sleep.
+        with super().prevent_idle_sleep() if shutil.which(self._sleep_inhibitor[0]) else nullcontext():
+            yield
 
     def cuda_driver_description(self) -> str:
         return _text(_PROC.parent / "driver/nvidia/version")

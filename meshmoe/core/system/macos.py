@@ -39,6 +39,12 @@ class MacOS(Posix):
     name = "macOS"
     vulkan_loaders = ("libvulkan.1.dylib",)
     socket_path_bytes_max = 103  # bsd/sys/un.h: 104 bytes, including the terminating zero
+    no_route_advice = (  # Apple's technote TN3179
+        "from macOS 15 on, this also happens without Local Network access: start the node in Apple's Terminal or over "
+        "SSH, which need none, or allow it under System Settings > Privacy & Security > Local Network, where a node "
+        "that starts at login is Python and any other is the app that started it"
+    )
+    _sleep_inhibitor = ("/usr/bin/caffeinate", "-i")
 
     def __init__(self) -> None:
         self._libc = ctypes.CDLL(None, use_errno=True)
@@ -88,8 +94,8 @@ class MacOS(Posix):
 
     def firewall_advice(self, ports: range) -> str | None:
         return (
-            "in System Settings, allow your terminal under Privacy & Security > Local Network (macOS 15 and later), "
-            "and allow incoming connections for Python under Network > Firewall if that is on"
+            "in System Settings, allow incoming connections for Python under Network > Firewall if that is on. If the "
+            f"node finds no route to other machines: {self.no_route_advice}"
         )
 
     def unacknowledged_bytes(self, connection: socket.socket) -> int | None:
@@ -123,7 +129,8 @@ class MacOS(Posix):
         }
         advice = (
             f"start it now with `launchctl bootstrap gui/{os.getuid()} {self.shell_word(str(path))}`. Options go into "
-            '~/.config/meshmoe.env as MESHMOE_FLAGS="..."'
+            '~/.config/meshmoe.env as MESHMOE_FLAGS="...". From macOS 15 on, that node needs its own Local Network '
+            "access, even if a node in Terminal works: allow Python under System Settings > Privacy & Security"
         )
         return LoginItem(path, plistlib.dumps(agent), advice)
 

@@ -13,8 +13,8 @@ import socket
 import stat
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, NoReturn
 
@@ -32,6 +32,9 @@ class Posix(System):
     hangup_signal = signal.SIGHUP
     kill_signal = signal.SIGKILL
     can_poll_streams = True
+
+    _sleep_inhibitor: tuple[str, ...]
+    """A program that prevents idle sleep while the command in its last arguments runs."""
 
     def open_to_read(self, path: Path) -> int:
         return os.open(path, os.O_RDONLY)
@@ -116,6 +119,19 @@ class Posix(System):
     def advise(self, mapping: mmap.mmap, advice: Advice) -> None:
         with suppress(OSError):
             mapping.madvise(getattr(mmap, f"MADV_{advice.upper()}"))
+
+    @contextmanager
+    def prevent_idle_sleep(self) -> Iterator[None]:
+        # cat ends when its input closes, and that also happens if this process is killed.
+        quiet = subprocess.DEVNULL
+        command = [*self._sleep_inhibitor, "cat"]
+        with subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True
+        ) as one:
+            try:
+                yield
+            finally:
+                one.kill()
 
     def interface_kind(self, name: str, flags: Sequence[str], hardware_address: str) -> InterfaceKind | None:
         if "loopback" in flags:

@@ -31,6 +31,9 @@ CTRL_CLOSE_EVENT = 2
 JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 9, 0x2000
 PROCESS_TERMINATE, PROCESS_SET_QUOTA = 1, 0x100
 TCP_MAXRT = 5
+ENABLE_PROCESSED_OUTPUT, ENABLE_VIRTUAL_TERMINAL_PROCESSING = 1, 4
+ES_SYSTEM_REQUIRED, ES_CONTINUOUS = 1, 0x8000_0000
+ERROR_ACCESS_DISABLED_BY_POLICY, ERROR_SYSTEM_INTEGRITY_POLICY_VIOLATION = 1260, 4551
 THREAD_PRIORITY_BELOW_NORMAL = -1
 
 FILETIME_OF_1970 = 116_444_736_000_000_000
@@ -66,9 +69,9 @@ class JobLimits(ctypes.Structure):
 ConsoleHandler = ctypes.WINFUNCTYPE(BOOL, DWORD)
 
 
-def _library(name: str) -> Callable[..., Any]:
+def library(name: str) -> Callable[..., Any]:
     """Return a factory for a DLL's functions. By default, they raise `OSError` if they return zero or no handle."""
-    library = ctypes.WinDLL(name, use_last_error=True)
+    loaded = ctypes.WinDLL(name, use_last_error=True)
 
     def check(result: int | None, *_: object) -> int:
         if not result or result == _INVALID_HANDLE:
@@ -76,7 +79,7 @@ def _library(name: str) -> Callable[..., Any]:
         return result
 
     def declare(function_name: str, *arguments: Any, result: Any = BOOL, checked: bool = True) -> Any:
-        function = getattr(library, function_name)
+        function = getattr(loaded, function_name)
         function.argtypes, function.restype = arguments, result
         if checked:
             function.errcheck = check
@@ -85,7 +88,7 @@ def _library(name: str) -> Callable[..., Any]:
     return declare
 
 
-_kernel, _security, _sockets = _library("kernel32"), _library("advapi32"), _library("ws2_32")
+_kernel, _security, _sockets = library("kernel32"), library("advapi32"), library("ws2_32")
 
 AssignProcessToJobObject = _kernel("AssignProcessToJobObject", HANDLE, HANDLE)
 CloseHandle = _kernel("CloseHandle", HANDLE)
@@ -93,6 +96,7 @@ CreateDirectory = _kernel("CreateDirectoryW", LPCWSTR, c_void_p)
 CreateFile = _kernel("CreateFileW", LPCWSTR, DWORD, DWORD, c_void_p, DWORD, DWORD, HANDLE, result=HANDLE)
 CreateJobObject = _kernel("CreateJobObjectW", c_void_p, LPCWSTR, result=HANDLE)
 DeviceIoControl = _kernel("DeviceIoControl", HANDLE, DWORD, c_void_p, DWORD, c_void_p, DWORD, c_void_p, c_void_p)
+GetConsoleMode = _kernel("GetConsoleMode", HANDLE, c_void_p)
 GetCurrentProcess = _kernel("GetCurrentProcess", result=HANDLE, checked=False)
 GetCurrentThread = _kernel("GetCurrentThread", result=HANDLE, checked=False)
 GetFileInformationByHandleEx = _kernel("GetFileInformationByHandleEx", HANDLE, c_int, c_void_p, DWORD)
@@ -104,9 +108,11 @@ OpenProcess = _kernel("OpenProcess", DWORD, BOOL, DWORD, result=HANDLE)
 PeekNamedPipe = _kernel("PeekNamedPipe", HANDLE, c_void_p, DWORD, c_void_p, c_void_p, c_void_p)
 ReadFile = _kernel("ReadFile", HANDLE, c_void_p, DWORD, c_void_p, c_void_p)
 SetConsoleCtrlHandler = _kernel("SetConsoleCtrlHandler", ConsoleHandler, BOOL)
+SetConsoleMode = _kernel("SetConsoleMode", HANDLE, DWORD)
 SetFileInformationByHandle = _kernel("SetFileInformationByHandle", HANDLE, c_int, c_void_p, DWORD)
 SetFileTime = _kernel("SetFileTime", HANDLE, c_void_p, c_void_p, c_void_p)
 SetInformationJobObject = _kernel("SetInformationJobObject", HANDLE, c_int, c_void_p, DWORD)
+SetThreadExecutionState = _kernel("SetThreadExecutionState", DWORD, result=DWORD)
 SetThreadPriority = _kernel("SetThreadPriority", HANDLE, c_int, checked=False)
 VirtualUnlock = _kernel("VirtualUnlock", c_void_p, c_size_t, checked=False)
 WriteFile = _kernel("WriteFile", HANDLE, c_void_p, DWORD, c_void_p, c_void_p)

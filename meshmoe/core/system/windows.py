@@ -41,7 +41,7 @@ BUSY_S_MAX = 2.0
 """How long to wait for a file that a virus scanner or the search indexer has opened."""
 
 CLOSE_S_MAX = 30.0
-"""How long a closing console is held back. Windows itself ends the process after 5 s by default."""
+"""How long logoff and shutdown are held back. After the console has closed, Windows itself allows only 5 s."""
 
 _BUSY = (win32.ERROR_ACCESS_DENIED, win32.ERROR_SHARING_VIOLATION, win32.ERROR_USER_MAPPED_FILE)
 _PIPE_CLOSED = (win32.ERROR_BROKEN_PIPE, win32.ERROR_NO_DATA, win32.ERROR_PIPE_NOT_CONNECTED)
@@ -265,6 +265,24 @@ class Windows(System):
         # QueryPerformanceCounter includes sleep. Before Python 3.13, time.monotonic() advances in steps of 16 ms.
         return time.perf_counter()
 
+    @contextmanager
+    def prevent_idle_sleep(self) -> Iterator[None]:
+        win32.SetThreadExecutionState(win32.ES_CONTINUOUS | win32.ES_SYSTEM_REQUIRED)
+        try:
+            yield
+        finally:
+            win32.SetThreadExecutionState(win32.ES_CONTINUOUS)
+
+    def library_advice(self, error: BaseException) -> str | None:
+        for code in (win32.ERROR_SYSTEM_INTEGRITY_POLICY_VIOLATION, win32.ERROR_ACCESS_DISABLED_BY_POLICY):
+            # A failed import has no code, only its text in the user's language.
+            if getattr(error, "winerror", None) == code or ctypes.FormatError(code).rstrip(".") in str(error):
+                return (
+                    "Windows blocks libraries that are not signed: turn off Smart App Control under Windows Security > "
+                    "App & browser control, ask your administrator to allow the file, or run meshmoe in WSL2"
+                )
+        return None
+
     def load_library(self, name: str) -> ctypes.CDLL:
         # Python does not search PATH, which is where toolkits register their directories.
         try:
@@ -337,7 +355,7 @@ class Windows(System):
         """Do nothing, because the limit is fixed."""
 
     def stop_signals(self) -> set[signal.Signals]:
-        _watch_console()
+        _session_watcher()
         return {signal.SIGINT, signal.SIGTERM, signal.SIGBREAK}
 
     def restart(self) -> NoReturn:
@@ -390,6 +408,15 @@ class Windows(System):
 
     def wait_writable(self, descriptor: int, timeout_s: float) -> int:
         return TRANSFER_BYTES_MAX
+
+    def enable_escape_codes(self, descriptor: int) -> bool:
+        with suppress(OSError):  # it is no console, or one in legacy mode
+            handle, mode = msvcrt.get_osfhandle(descriptor), DWORD()
+            win32.GetConsoleMode(handle, byref(mode))
+            wanted = win32.ENABLE_PROCESSED_OUTPUT | win32.ENABLE_VIRTUAL_TERMINAL_PROCESSING
+            win32.SetConsoleMode(handle, mode.value | wanted)
+            return True
+        return False
 
     def is_broken_pipe(self, descriptor: int) -> bool:
         try:
@@ -535,16 +562,8 @@ def _job_of_children() -> int:
     return int(job)
 
 
-@win32.ConsoleHandler
-def _on_console_event(event: int) -> bool:
-    """Turn the closing of the console into SIGTERM. Windows calls this on a new thread, and exits when it returns."""
-    if event < win32.CTRL_CLOSE_EVENT:  # Ctrl-C and Ctrl-Break, for which the C runtime raises signals
-        return False
-    signal.raise_signal(signal.SIGTERM)
-    time.sleep(CLOSE_S_MAX)
-    return True
-
-
 @cache
-def _watch_console() -> None:
-    win32.SetConsoleCtrlHandler(_on_console_event, True)
+def _session_watcher() -> object:
+    from meshmoe.core.system.windows_session import SessionWatcher  # it loads user32.dll, which few commands need
+
+    return SessionWatcher(CLOSE_S_MAX)

@@ -18,6 +18,7 @@ import numpy as np
 import trio
 
 from meshmoe.core.errors import PeerError
+from meshmoe.core.tcp import connect_failure
 from meshmoe.core.token import parse_address
 from meshmoe.lab.placement.tables import table
 
@@ -107,7 +108,7 @@ async def measure_link(host: str, port: int) -> LinkFigures:
         out = await _connected(host, port, _push)
         back = await _connected(host, port, _pull)
     except (OSError, trio.TooSlowError, trio.BrokenResourceError) as error:
-        reason = str(error) or "no answer in time"
+        reason = str(connect_failure(error) if isinstance(error, OSError) else error) or "no answer in time"
         raise PeerError(
             f"cannot measure the link to {host}:{port} ({reason}): is `meshmoe bench links --listen` running there?"
         ) from None

@@ -16,6 +16,7 @@ import msgspec
 import trio
 
 from meshmoe.core.errors import ConfigError, MeshmoeError
+from meshmoe.core.tcp import connect_failure
 from meshmoe.lab.local_mesh import open_socket_stream
 from meshmoe.lab.wires.namespaces import inside
 
@@ -187,7 +188,10 @@ async def open_stream(server: ServerAddress) -> trio.SocketStream:
             socket.close()
             raise
         return trio.SocketStream(socket)
-    return await trio.open_tcp_stream(server.host, server.port)
+    try:
+        return await trio.open_tcp_stream(server.host, server.port)
+    except OSError as error:
+        raise connect_failure(error) from None
 
 
 async def _exchange(server: ServerAddress, body: bytes, answer: StreamedAnswer) -> None:

@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import errno
+import logging
 import socket
 from collections.abc import Sequence
+from functools import cache
 
 import trio
 
 from meshmoe.core.errors import JoinError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.resources import with_zone
+from meshmoe.core.system import system
+from meshmoe.core.tcp import connect_failure
 from meshmoe.core.token import Contact
 
+logger = logging.getLogger(__name__)
+
 CONNECT_TIMEOUT_S = 5.0
+
+_REASONS: dict[int | None, str] = {errno.EHOSTUNREACH: "No route to host", errno.ENETUNREACH: "Network is unreachable"}
 
 
 async def check_peers(node: NodeId, peers: Sequence[Contact], own: set[tuple[str, int]], *, member: bool) -> None:
@@ -82,8 +90,18 @@ async def _knock(host: str, port: int) -> str | None:
     except UnicodeError:
         return f"{host}:{port}: {host!r} cannot be a host name: check it, or give an IP address"
     except OSError as error:
-        # For a name with several addresses there is no errno, because trio has tried them all.
-        if error.errno in (errno.ECONNREFUSED, None):
+        cause = connect_failure(error)
+        if cause.errno == errno.ECONNREFUSED:
             return f"nothing listens on {host}:{port}: is `meshmoe join` running there?"
-        return f"no way to {host}:{port} ({error.strerror}): check the address and this machine's network"
+        reason = _REASONS.get(cause.errno) or cause.strerror or str(cause)
+        problem = f"no way to {host}:{port} ({reason}): check the address and this machine's network"
+        if cause.errno == errno.EHOSTUNREACH and system.no_route_advice is not None:
+            _warn_once(f"there is no route to another node; {system.no_route_advice}")
+        return problem
     return None
+
+
+@cache
+def _warn_once(text: str) -> None:
+    """Log a warning. A returning node reports no other problem with its peers, because they may be switched off."""
+    logger.warning("%s", text)

@@ -1,0 +1,49 @@
+"""Keeps an unattended machine from falling asleep while other nodes rely on its experts."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+
+import trio
+
+from meshmoe.core.system import system
+from meshmoe.node.status import PeerStatus
+
+logger = logging.getLogger(__name__)
+
+CHECK_S = 20.0
+"""Systems offer idle times of one minute and more."""
+
+GRACE_S = 600.0
+"""How long to stay awake afterwards. An idle machine sleeps at once, even if its only peer is merely restarting."""
+
+
+async def stay_awake(peers: Callable[[], Sequence[PeerStatus]]) -> None:
+    """Prevent idle sleep while this node holds or fetches experts, has a running peer and is on mains power.
+
+    Args:
+        peers: Returns the nodes of the mesh, including this one.
+    """
+    while True:
+        if _is_relied_on(peers()) and not system.is_on_battery():
+            try:
+                with system.prevent_idle_sleep():
+                    await _wait_until_dispensable(peers)
+            except OSError as error:
+                logger.warning("cannot keep this machine awake (%s): turn off its sleep, or use --allow-sleep", error)
+                await trio.sleep_forever()
+        await trio.sleep(CHECK_S)
+
+
+async def _wait_until_dispensable(peers: Callable[[], Sequence[PeerStatus]]) -> None:
+    with trio.move_on_after(GRACE_S) as grace:
+        while not system.is_on_battery():
+            if _is_relied_on(peers()):
+                grace.relative_deadline = GRACE_S
+            await trio.sleep(CHECK_S)
+
+
+def _is_relied_on(peers: Sequence[PeerStatus]) -> bool:
+    holds_experts = any(peer.is_self and (peer.experts_held or peer.state == "joining") for peer in peers)
+    return holds_experts and any(not peer.is_self and peer.state not in ("dead", "left") for peer in peers)
