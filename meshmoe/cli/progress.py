@@ -124,7 +124,7 @@ async def wait_until_served(node: Node, console: Console) -> None:
 def print_join_command(console: Console, status: NodeStatus, settings: NodeSettings | None = None) -> None:
     """Print the command that joins another node, on a line of its own so that it is easy to copy.
 
-    With ``settings``, it includes the options that all nodes must share. If only this machine can reach the node, it
+    With ``settings``, it includes the options that all nodes should share. If only this machine can reach the node, it
     also gives the new node its own name, socket and ports.
     """
     own = next((peer.address for peer in status.peers if peer.is_self), "")
@@ -133,8 +133,8 @@ def print_join_command(console: Console, status: NodeStatus, settings: NodeSetti
     options = []
     if settings is not None:
         shared: dict[str, str] = {"weights": settings.weights, "kv-cache-type": settings.kv_cache_type}
-        shared |= {"dtype": settings.dtype, "decode": settings.decode}
-        options = [f"--{flag} {value}" for flag, value in shared.items() if value not in ("auto", "published")]
+        shared |= {"dtype": settings.dtype, "decode": settings.decode, "membership": settings.membership}
+        options = [f"--{flag} {value}" for flag, value in shared.items() if value not in ("auto", "published", "lan")]
     if settings is not None and is_local:
         taken, sockets = {peer.node for peer in status.peers}, settings.socket_path.absolute().parent
         names = (f"node{number}" for number in itertools.count(2))

@@ -439,11 +439,11 @@ class _Output:
                 accepted = f"{report['acceptance']:.0%} of draft tokens accepted"
                 drafts = f", {report['tokens_per_pass']:.2f} tokens per pass ({accepted})"
             words = f"{report['completion_tokens']} tokens, {report['tokens_per_s']:.1f} tokens/s"
+            if report["sent_bytes"] or report["rounds_per_token"]:
+                words += f", {report['rounds_per_token']:.2f} round trips per token"
+                words += f", hit ratio {report['hit_ratio']:.0%}"
             if report["sent_bytes"]:
-                words += (
-                    f", {report['rounds_per_token']:.2f} round trips per token, hit ratio {report['hit_ratio']:.0%}, "
-                    f"{format_size(report['sent_bytes'])} sent"
-                )
+                words += f", {format_size(report['sent_bytes'])} sent"
             click.secho(words + drafts, dim=True, err=True)
 
     def _summary(self, total_s: float) -> dict[str, Any]:
