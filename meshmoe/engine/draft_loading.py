@@ -1,7 +1,8 @@
-"""Loads the model that ``--draft-model`` names, and checks that it suits the served model."""
+"""Loads what ``--draft-model`` names, checks that it suits the served model, and gives a backend its drafters."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -9,10 +10,16 @@ from typing import Any
 from meshmoe.core.errors import CapacityError, CheckpointError
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
+from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.expert_pool import ExpertPool
+from meshmoe.engine.backends.native.assistant import Assistant, AssistantDrafts
 from meshmoe.engine.backends.native.draft_model import WINDOW_TOKENS, DraftWeights
-from meshmoe.engine.loaded_model import LoadedModel, load_model
+from meshmoe.engine.backends.native.mtp import MEMORY_SHARE_MAX as MTP_SHARE_MAX
+from meshmoe.engine.backends.native.mtp import MtpDrafts, MtpModel
+from meshmoe.engine.kvcache.remote import local_layers
+from meshmoe.engine.loaded_model import LoadedModel, load_model, load_mtp
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.mtp_files import open_mtp_files
 from meshmoe.model.tokenizer import load_tokenizer
 
 DIFFERENT_SHARE_MAX = 0.03
@@ -30,15 +37,18 @@ def with_draft_model(model: LoadedModel, path: Path, cache_dir: Path | None = No
 
     Args:
         model: The served model.
-        path: The draft model's directory or GGUF file.
+        path: The directory or GGUF file of a small model, of an MTP layer, or of a Gemma 4 assistant.
         cache_dir: See `Checkpoint.open`.
 
     Raises:
         CheckpointError: It is damaged, or cannot draft for this model. The message gives the reason.
         CapacityError: There is too little memory for it.
     """
-    if model.native is None:
+    if model.native is None or model.source is None:
         raise CheckpointError("the served model runs on the transformers backend, which does not verify drafts")
+    if (found := open_mtp_files(path, model.source)) is not None:
+        layer = load_mtp(model.source, found, model.native, model.files)
+        return replace(model, assistant=layer) if isinstance(layer, Assistant) else replace(model, mtp=layer)
     source = Checkpoint.open(path, cache_dir=cache_dir)
     _check_vocabulary(model.tokenizer, load_tokenizer(source.directory))
     stored_bytes = source.trunk_bytes + sum(map(source.expert_bytes, source.experts()))
@@ -53,6 +63,40 @@ def with_draft_model(model: LoadedModel, path: Path, cache_dir: Path | None = No
         pool.add(expert, small.load_expert(source, expert))
     window_tokens = min(WINDOW_TOKENS, small.context_length, small.cache.switch_tokens or WINDOW_TOKENS)
     return replace(model, draft_model=DraftWeights(small.native, pool, window_tokens, model.native.logits))
+
+
+def attach_drafters(backend: Backend, model: LoadedModel, flush: Callable[[], None]) -> None:
+    """Give a new backend the model's draft model and assistant. ``flush`` delivers the tokens generated so far."""
+    if model.draft_model is not None:
+        backend.draft_model = model.draft_model.open(backend.threads, flush)
+    if model.assistant is not None:
+        attach_mtp(backend, model.assistant)
+
+
+def attach_mtp(backend: Backend, layer: MtpModel | Assistant) -> None:
+    """Let the requests that start from now on draft with an MTP layer or an assistant."""
+    if isinstance(layer, MtpModel):
+        backend.mtp = MtpDrafts(layer, backend.blocks.capacity * layer.native.block_bytes, backend.threads)
+    elif backend.gpu is None:
+        backend.mtp = AssistantDrafts(layer, backend.threads)
+    else:
+        backend.draft_warning = "the Gemma assistant is off, because the KV cache that it reads is on a GPU"
+
+
+def draft_warning(backend: Backend, model: LoadedModel) -> str:
+    """Return why a draft source is turned off at present, or nothing."""
+    if isinstance(backend.mtp, AssistantDrafts) and backend.mtp.model.layers_read & ~local_layers(backend.pipelines):
+        return "the Gemma assistant is off, because the KV cache that it reads is on another node"
+    return model.draft_warning or backend.draft_warning
+
+
+def has_memory_for_mtp(model: LoadedModel) -> bool:
+    """Return whether an MTP layer like the model's last one could be loaded, with its experts in 4 bits."""
+    if model.native is None or model.source is None:
+        return False
+    last = model.source.layers[-1]
+    size_bytes = last.expert_bytes * last.n_experts * min(1.0, 4.5 / model.source.weight_bits)
+    return size_bytes <= MTP_SHARE_MAX * memory().available_bytes
 
 
 def _check_vocabulary(served: Any, drafting: Any) -> None:

@@ -31,6 +31,7 @@ from meshmoe.engine.backends.native.gpu import GpuShare, GpuShares, LayerBytes, 
 from meshmoe.engine.backends.native.self_test import Subject, verify
 from meshmoe.engine.backends.transformers.backend import TransformersBackend
 from meshmoe.engine.backends.transformers.experts import CALL_ROWS_MAX
+from meshmoe.engine.draft_loading import attach_drafters
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
 from meshmoe.engine.kvcache.disk import KvDisk, KvFiles
 from meshmoe.engine.loaded_model import ARITHMETIC, LoadedModel
@@ -401,8 +402,7 @@ async def open_engine(
         # Compiling GPU kernels and allocating GPU memory takes seconds, during which trio must keep answering peers.
         backend = await trio.to_thread.run_sync(_open_backend, model, pool, remote, limits, compute.threads)
         backend.remote_layers = remote_layers
-        if model.draft_model is not None:
-            backend.draft_model = model.draft_model.open(compute.threads, compute.hub.flush)
+        attach_drafters(backend, model, compute.hub.flush)
         if limits.kv_disk is not None and model.modules is None:  # The transformers backend has no prefix caching.
             files = KvFiles(limits.kv_disk, f"{__version__} {ARITHMETIC} {model.numbers}", backend.blocks, compute)
             backend.blocks.files = files

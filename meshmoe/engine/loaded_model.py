@@ -18,6 +18,7 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.system import system
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool, expert_bytes
+from meshmoe.engine.backends.native.assistant import Assistant
 from meshmoe.engine.backends.native.draft_model import DraftWeights
 from meshmoe.engine.backends.native.families import FAMILIES, limit_of
 from meshmoe.engine.backends.native.model import NativeModel
@@ -27,11 +28,11 @@ from meshmoe.engine.backends.native.weights import UnsupportedModelError
 from meshmoe.engine.backends.transformers.experts import bind_experts
 from meshmoe.engine.backends.transformers.model import CacheTraits, TransformersModel
 from meshmoe.model.architecture import ExpertsModule
-from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.config_file import brief
 from meshmoe.model.experts import expert_shapes, load_expert_matrices
 from meshmoe.model.layout import MoeLayer
 from meshmoe.model.mtp import open_mtp
+from meshmoe.model.mtp_files import MtpFiles, find_mtp
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import Trunk, load_trunk
@@ -93,6 +94,7 @@ class LoadedModel:
         sampling: The fields of `SamplingParams` that the model's authors recommend.
         never: The tokens that must never be generated, and those that must not be generated first.
         source: The weights that it was loaded from.
+        assistant: Gemma 4's counterpart of ``mtp``.
         draft_model: The small model that drafts for it, if any; see `meshmoe.engine.draft_loading`.
         draft_name: The name of what ``--draft-model`` gave, if it is loaded.
         draft_warning: Why it is not loaded; empty if it is, or if none was given.
@@ -120,6 +122,7 @@ class LoadedModel:
     sampling: dict[str, float]
     never: tuple[tuple[int, ...], tuple[int, ...]]
     source: WeightSource | None = None
+    assistant: Assistant | None = None
     draft_model: DraftWeights | None = None
     draft_name: str = ""
     draft_warning: str = ""
@@ -256,6 +259,7 @@ def load_model(
     if is_unified:
         system.release_free_memory()
     wishes = {name: getattr(module.generation_config, name, None) for name in SAMPLING_FIELDS}
+    drafter = _own_mtp(source, native, place) if mtp and native is not None else None
     return LoadedModel(
         trunk=module,
         tokenizer=tokenizer,
@@ -274,9 +278,8 @@ def load_model(
         gpu_wanted=gpu_wanted,
         rounded=rounded,
         files=place,
-        mtp=_mtp_model(source, native, place)
-        if mtp and native is not None and isinstance(source, Checkpoint)
-        else None,
+        mtp=drafter if isinstance(drafter, MtpModel) else None,
+        assistant=drafter if isinstance(drafter, Assistant) else None,
         sizes=own,
         sampling={name: wish for name, wish in wishes.items() if isinstance(wish, int | float) and wish >= 0},
         never=(_tokens(module, "suppress_tokens"), _tokens(module, "begin_suppress_tokens")),
@@ -319,12 +322,30 @@ def _native_model(
         return None
 
 
-def _mtp_model(source: Checkpoint, native: NativeModel, files: PackedFiles | None) -> MtpModel | None:
-    """Load the multi-token prediction layer, if possible. The model generates the same tokens without it."""
+def load_mtp(
+    source: WeightSource, found: MtpFiles, native: NativeModel, files: PackedFiles | None
+) -> MtpModel | Assistant:
+    """Load a model's multi-token prediction layer or assistant.
+
+    Raises:
+        CheckpointError: It is damaged, belongs to another model, or cannot be run here.
+    """
     try:
-        layer = open_mtp(source)
-        return None if layer is None else MtpModel(layer, native, files)
-    except (CheckpointError, UnsupportedModelError, ValueError) as error:
+        if found.sliding:
+            return Assistant(found, native)
+        if (layer := open_mtp(source, found)) is None:
+            raise ValueError("it has no MTP layer for this model")
+        return MtpModel(layer, native, files)
+    except (UnsupportedModelError, ValueError) as error:
+        raise CheckpointError(f"{found.origin}: {error}") from error
+
+
+def _own_mtp(source: WeightSource, native: NativeModel, files: PackedFiles | None) -> MtpModel | Assistant | None:
+    """Load the layer that comes with a model, if possible. The model generates the same tokens without it."""
+    try:
+        found = find_mtp(source)
+        return None if found is None else load_mtp(source, found, native, files)
+    except CheckpointError as error:
         _log.info("the model's multi-token prediction layer is not used for drafts: %s", error)
         return None
 

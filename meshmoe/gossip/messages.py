@@ -90,6 +90,8 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     """The first few experts that are on its disk, do not fit in its memory, and have no other known source."""
     hardware: Hardware = Hardware()
     """Only for display. Older nodes omit this field and ignore it."""
+    mtp_digest: Digest | None = None
+    """The digest of the multi-token prediction layer or assistant that peers can fetch from it."""
 
 
 class Load(msgspec.Struct, frozen=True, array_like=True):

@@ -128,10 +128,14 @@ class Checkpoint(WeightSource):
             keys: Maps its tensor keys to this model's.
             tables: The same for embedding tables, of which it uses the first ``config.vocab_size`` rows.
         """
-        architecture = Architecture(config, self.origin)
-        architecture.quantization = self.architecture.quantization
-        files = Excerpt(self._files, keys, tables, config.vocab_size)
-        return Checkpoint(self.directory, architecture, files, self.origin)
+        return self.derived(self, config, Excerpt(self._files, keys, tables, config.vocab_size))
+
+    @classmethod
+    def derived(cls, source: WeightSource, config: Any, files: TensorFiles) -> Checkpoint:
+        """Return the model with this configuration and these tensors, which are quantized like those of ``source``."""
+        architecture = Architecture(config, source.origin)
+        architecture.quantization = source.architecture.quantization
+        return cls(source.directory, architecture, files, source.origin)
 
     @property
     def tensors(self) -> Mapping[str, TensorSpec]:

@@ -1,8 +1,7 @@
 """Open a checkpoint's multi-token prediction (MTP) layer as a separate one-layer model, for speculative decoding.
 
 Many checkpoints have such a layer after their last one. It is an ordinary layer that takes a token's final hidden state
-and the next token's embedding, and predicts the token after that (DeepSeek-V3, arXiv 2412.19437, section 2.2). The
-output does not depend on it, so it is not part of the model's digest and peers do not exchange it.
+and the next token's embedding, and predicts the token after that (DeepSeek-V3, arXiv 2412.19437, section 2.2).
 """
 
 from __future__ import annotations
@@ -14,35 +13,11 @@ from torch import Tensor
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.formats.quantization import WEIGHT, is_plain
+from meshmoe.model.formats.tensors import Excerpt
 from meshmoe.model.gguf.families import EMBEDDING
-from meshmoe.native.matrix import Scheme, StoredMatrix, plain_matrix
-
-_ROWS = 16
-"""The vocabulary size of the one-layer model. It must have an embedding, but that is never used."""
-
-
-class _Names(NamedTuple):
-    """The names of the layer's tensors in a checkpoint.
-
-    Attributes:
-        layer: The prefix of the tensors that every layer has.
-        joining: The matrix that projects an embedding and a hidden state to one hidden state.
-        embedding_norm: The norm applied to the embedding before that projection.
-        hidden_norm: The norm applied to the hidden state before that projection.
-        norm: The norm before the output head.
-    """
-
-    layer: str
-    joining: str
-    embedding_norm: str
-    hidden_norm: str
-    norm: str
-
-
-_QWEN = ("fc", "pre_fc_norm_embedding", "pre_fc_norm_hidden", "norm")
-_DEEPSEEK = ("eh_proj", "enorm", "hnorm", "shared_head.norm")
-_GGUF = ("nextn.eh_proj", "nextn.enorm", "nextn.hnorm", "nextn.shared_head_norm")
+from meshmoe.model.mtp_files import MtpFiles, find_mtp, mtp_names
+from meshmoe.model.store.source import WeightSource
+from meshmoe.native.matrix import StoredMatrix
 
 
 class MtpLayer(NamedTuple):
@@ -61,46 +36,30 @@ class MtpLayer(NamedTuple):
     hidden_norm: Tensor
 
 
-def open_mtp(checkpoint: Checkpoint) -> MtpLayer | None:
-    """Open a checkpoint's MTP layer. Returns None if it has none.
+def open_mtp(checkpoint: WeightSource, found: MtpFiles | None = None) -> MtpLayer | None:
+    """Open a model's MTP layer, from the given files or else from those that `find_mtp` finds. None if there is none.
 
     Raises:
-        CheckpointError: The layer is incomplete or stored in an unsupported format.
+        CheckpointError: The layer is incomplete, has other shapes than the model's, or is in an unsupported format.
     """
-    tensors, number = checkpoint.tensors, checkpoint.config.num_hidden_layers
-    known = [("mtp.layers.0.", "mtp.", _QWEN), ("model.mtp.layers.0.", "model.mtp.", _QWEN)]
-    known += [(at, at, _DEEPSEEK) for at in (f"model.layers.{number}.", f"model.language_model.layers.{number}.")]
-    known.append((f"blk.{number}.", f"blk.{number}.", _GGUF))
-    found = (_Names(layer, *(f"{rest}{name}.weight" for name in names)) for layer, rest, names in known)
-    names = next((names for names in found if names.joining in tensors), None)
-    if names is None:
+    found = found or find_mtp(checkpoint)
+    if found is None or (names := mtp_names(found.files, checkpoint.config.num_hidden_layers)) is None:
         return None
-    if missing := [key for key in names[1:] if key not in tensors]:
-        raise CheckpointError(f"{checkpoint.origin}: tensor {missing[0]} is missing")
-    gguf = checkpoint.layout.gguf
+    *norms, _ = map(found.tensor, (names.embedding_norm, names.hidden_norm, names.norm))
+    joining, hidden, gguf = found.matrix(names.joining), checkpoint.config.hidden_size, checkpoint.layout.gguf
+    if (joining.outputs, joining.inputs) != (hidden, 2 * hidden) or any(norm.shape != (hidden,) for norm in norms):
+        raise CheckpointError(f"{found.origin}: its MTP layer is not for a model with a hidden size of {hidden}")
     layer, norm, *tables = (
         ("model.layers.0.", "model.norm.weight", "model.embed_tokens.weight", "lm_head.weight")
         if gguf is None
         else ("blk.0.", "output_norm.weight", EMBEDDING, "output.weight")
     )
-    own = [key for key in tensors if key.startswith(names.layer) and key not in names and ".nextn." not in key]
-    keys = {layer + key.removeprefix(names.layer): key for key in own} | {norm: names.norm}
-    embedding = next(one for one in checkpoint.layout.trunk_weights if one.parameter == "model.embed_tokens.weight")
-    small = checkpoint.excerpt(_config(checkpoint.config), keys, dict.fromkeys(tables, embedding.parts[WEIGHT]))
-    norms = [checkpoint.read_trunk_tensor(key) for key in (names.embedding_norm, names.hidden_norm)]
+    keys = {layer + key.removeprefix(names.layer): key for key in found.files.tensors if key not in names}
+    # The one-layer model must have an embedding and a head, but they are never used. A norm's weights stand in.
+    files = Excerpt(found.files, keys | {norm: names.norm}, dict.fromkeys(tables, names.hidden_norm), 1)
     if gguf is not None:
         norms = [gguf.restore("model.norm.weight", stored) for stored in norms]
-    return MtpLayer(small, _matrix(checkpoint, names.joining), *norms)
-
-
-def _matrix(checkpoint: Checkpoint, key: str) -> StoredMatrix:
-    spec, stored = checkpoint.tensors[key], checkpoint.read_trunk_tensor(key)
-    if is_plain(spec):
-        return plain_matrix(stored)
-    if checkpoint.layout.gguf is None:
-        raise CheckpointError(f"{checkpoint.origin}: {key} is stored in {spec.dtype}, which is not supported for it")
-    outputs, inputs = spec.shape
-    return StoredMatrix(Scheme(spec.dtype), outputs, inputs, stored.reshape(outputs, -1))
+    return MtpLayer(Checkpoint.derived(checkpoint, _config(checkpoint.config), files), joining, *norms)
 
 
 def _config(config: Any) -> Any:
@@ -112,7 +71,7 @@ def _config(config: Any) -> Any:
         "mlp_layer_types": ["sparse"],
         "first_k_dense_replace": 0,
         "mlp_only_layers": [],
-        "vocab_size": _ROWS,
+        "vocab_size": 1,
         "tie_word_embeddings": False,
         "pad_token_id": None,
     }

@@ -50,6 +50,7 @@ from meshmoe.node.cluster.security import Security
 from meshmoe.node.handshake import JoinClient, JoinServer, keep_reconnecting
 from meshmoe.node.instance.announcing import State, announce
 from meshmoe.node.instance.custody_driver import CustodyFile
+from meshmoe.node.instance.mtp_sharing import share_mtp
 from meshmoe.node.instance.serving import HistorySample, Meters
 from meshmoe.node.instance.worker import Worker, open_worker
 from meshmoe.node.local.registry import ModelRegistry
@@ -317,6 +318,7 @@ class Node(Host):
         self.ready.set()
         async with trio.open_nursery() as working:
             working.start_soon(worker.run)
+            working.start_soon(share_mtp, network, running.model_source, worker, running.unit_server)
             working.start_soon(self._stop_on_compute_failure, worker)
             hello = partial(self._hello, network, running.model_source)
             reconnect = partial(keep_reconnecting, at_once=self.switcher.ledger.model is not None)

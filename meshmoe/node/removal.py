@@ -26,7 +26,14 @@ from meshmoe.core.system import system
 from meshmoe.custody.records import decode_state
 from meshmoe.model.hub import local
 from meshmoe.model.hub.names import INDEX_FILE, NO_MODEL, HubName, gguf_models, parse_hub_name
-from meshmoe.model.store.unit_names import MANIFEST_NAME, MODEL_FILES, ORIGIN_FILE, PROCESSOR_FILES, TRUNK_NAME
+from meshmoe.model.store.unit_names import (
+    MANIFEST_NAME,
+    MODEL_FILES,
+    MTP_NAME,
+    ORIGIN_FILE,
+    PROCESSOR_FILES,
+    TRUNK_NAME,
+)
 from meshmoe.node.cluster.security import member_keys
 from meshmoe.node.model_history import read_history
 from meshmoe.node.paths import CUSTODY_FILE, MODELS, data_dir, state_dir
@@ -41,7 +48,7 @@ _DIGEST_CHARS_MIN = 12
 _WORK_DIRECTORY = re.compile(r"\.hub(-[0-9a-f]+)?\Z")
 """Matches the directories that ``meshmoe model fetch --part`` works in."""
 
-_STORE_FILES = (TRUNK_NAME, "name", *MODEL_FILES, *PROCESSOR_FILES)
+_STORE_FILES = (TRUNK_NAME, MTP_NAME, "name", *MODEL_FILES, *PROCESSOR_FILES)
 
 
 class Removed(msgspec.Struct, frozen=True):

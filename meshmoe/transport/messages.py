@@ -243,10 +243,10 @@ class PipelineFailed(CallMessage, frozen=True, tag="unspanned"):
 
 
 class Unit(msgspec.Struct, array_like=True, frozen=True):
-    """Identifies the manifest, one of the model's small files, the trunk, an expert or the vision encoder."""
+    """Identifies the manifest, a small file, the trunk, an expert, the vision encoder or the MTP layer."""
 
-    kind: Literal["manifest", "file", "trunk", "expert", "tower"]
-    """``tower`` is the wire name of the vision encoder."""
+    kind: Literal["manifest", "file", "trunk", "expert", "tower", "mtp"]
+    """``tower`` is the wire name of the vision encoder. Only nodes that announce an ``mtp_digest`` know ``mtp``."""
     name: Annotated[str, Meta(max_length=64)] = ""
     layer: LayerIndex = 0
     index: ExpertIndex = 0

@@ -445,6 +445,7 @@ class Backend(ABC):
         mtp: The model's multi-token prediction layer, if it has one.
         draft_model: The small model that drafts for it, if the node has one.
         draft_lengths: The measurements that decide which tokens are drafted.
+        draft_warning: Why it cannot use a draft source that the node has; empty if it can.
         remote_layers: Runs layer ranges on peers. None if all layers run on this node.
         remote_cache: Copies KV blocks between nodes. None without peers, or without prefix caching.
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
@@ -471,6 +472,7 @@ class Backend(ABC):
         self.mtp: DraftModel | None = None
         self.draft_model: DraftModel | None = None
         self.draft_lengths = DraftLengths()
+        self.draft_warning = ""
         self.remote_layers: RemoteLayers | None = None
         self.remote_cache: RemoteCache | None = None
         self.relay: StepRelay | None = None

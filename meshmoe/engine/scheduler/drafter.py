@@ -15,8 +15,12 @@ from math import prod
 from time import perf_counter
 from typing import NamedTuple
 
+from torch import Tensor
+
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.backends.native.assistant import AssistantSequence
+from meshmoe.engine.kvcache.blocks import KvSequence
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.speculative import (
     CONTEXTS,
@@ -135,6 +139,13 @@ class Drafter:
                 break
             tokens.append(chain[len(tokens)].token)
         return chain[len(ahead) : len(tokens)]
+
+    def note(self, cache: KvSequence, begin: int, hidden: Tensor) -> None:
+        """Give `mtp` the hidden states ``[n, H]`` of the verified tokens from ``begin`` on, which are in ``cache``."""
+        if isinstance(self.mtp, AssistantSequence):
+            self.mtp.cache = cache
+        if self.mtp is not None:
+            self.mtp.note(begin, hidden)
 
     def close(self) -> None:
         """Free the KV caches of the models."""

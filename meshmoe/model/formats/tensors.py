@@ -355,14 +355,14 @@ class Excerpt(TensorFiles):
         Args:
             whole: The checkpoint's files.
             keys: Maps each new key to the tensor's key in ``whole``.
-            tables: The same, for tensors of which only the first rows are wanted.
+            tables: The same, for tensors of which only the first rows are wanted. A vector counts as one row.
             rows: The number of those rows.
         """
         self.paths, self._whole = whole.paths, whole  # the reference keeps the files open
         self._places = {key: whole.places[old] for key, old in keys.items()}
         for key, old in tables.items():
             place = whole.places[old]
-            self._places[key] = place._replace(spec=TensorSpec(place.spec.dtype, (rows, *place.spec.shape[1:])))
+            self._places[key] = place._replace(spec=TensorSpec(place.spec.dtype, (rows, place.spec.shape[-1])))
         self.tensors = {key: place.spec for key, place in self._places.items()}
 
 

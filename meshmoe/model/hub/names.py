@@ -10,6 +10,7 @@ import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -280,6 +281,18 @@ def base_name(file: str) -> tuple[str, ...]:
 def is_mmproj(file: str) -> bool:
     """Return whether a file is named like the vision encoder of a GGUF model."""
     return "mmproj" in PurePosixPath(file).name.lower()
+
+
+def choose_mtp(model: str, others: Sequence[str], files: Sequence[str]) -> str | None:
+    """Select a GGUF model's ``mtp-*.gguf`` among ``files``, as `choose_mmproj` does. None if it is not clear which."""
+    paths = (PurePosixPath(file) for file in files)
+    plain = {str(path.with_name(path.name[4:])): str(path) for path in paths if path.name.lower().startswith("mtp-")}
+    # Quantized files come first, because they are smaller and float weights would be quantized anyway.
+    for names in ([name for name in plain if not re.search("f(?:p?16|32)", name.lower())], list(plain)):
+        with suppress(AmbiguousModelError):
+            if (chosen := choose_mmproj(model, others, names)) is not None:
+                return plain[chosen]
+    return None
 
 
 def choose_mmproj(model: str, others: Iterable[str], mmprojs: Sequence[str], *, published: bool = False) -> str | None:

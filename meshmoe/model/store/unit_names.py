@@ -15,7 +15,7 @@ from meshmoe.core.ids import ExpertId
 
 DIGEST_BYTES = 20
 
-UnitKind = Literal["manifest", "file", "trunk", "expert", "tower"]
+UnitKind = Literal["manifest", "file", "trunk", "expert", "tower", "mtp"]
 
 MODEL_FILES = frozenset(
     {
@@ -46,6 +46,7 @@ ORIGIN_FILE = ".origin"
 MANIFEST_NAME = "manifest.msgpack"
 TRUNK_NAME = "trunk.bin"
 ENCODER_NAME = "tower.safetensors"
+MTP_NAME = "mtp.bin"
 
 LAYERS_MAX = 1024
 EXPERTS_MAX = 4096
@@ -63,7 +64,7 @@ def digest_of(data: bytes | bytearray | memoryview) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class UnitName:
-    """Names a unit: the manifest, a small file, the trunk, an expert, or the vision encoder (kind ``tower``).
+    """Names a unit: the manifest, a file, the trunk, an expert, the vision encoder (``tower``) or the MTP layer.
 
     The fields are those of `meshmoe.transport.messages.Unit`. They are validated on construction, so the ``path`` of a
     name from a peer always stays inside the store.
@@ -87,7 +88,7 @@ class UnitName:
         named = self.kind == "file"
         numbered = self.kind == "expert"
         valid = (
-            self.kind in ("manifest", "file", "trunk", "expert", "tower")
+            self.kind in ("manifest", "file", "trunk", "expert", "tower", "mtp")
             and isinstance(self.name, str)
             and type(self.layer) is int
             and type(self.index) is int
@@ -114,11 +115,12 @@ class UnitName:
         """The unit's path relative to a store, with forward slashes."""
         if self.kind == "expert":
             return f"experts/{self.layer:03d}-{self.index:03d}.bin"
-        return {"manifest": MANIFEST_NAME, "trunk": TRUNK_NAME, "tower": ENCODER_NAME, "file": self.name}[self.kind]
+        names = {"manifest": MANIFEST_NAME, "trunk": TRUNK_NAME, "tower": ENCODER_NAME, "mtp": MTP_NAME}
+        return names.get(self.kind, self.name)
 
     def __str__(self) -> str:
         if self.kind == "expert":
             return f"expert {self.layer}/{self.index}"
-        if self.kind == "tower":
-            return "the vision encoder"
+        if self.kind in ("tower", "mtp"):
+            return "the vision encoder" if self.kind == "tower" else "the MTP layer"
         return f"file {self.name}" if self.kind == "file" else f"the {self.kind}"

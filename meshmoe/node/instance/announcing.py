@@ -46,6 +46,7 @@ def announce(
         relays=worker is not None and worker.relay_links is not None,
         stranded=worker.custody.stranded if worker is not None else (),
         hardware=_hardware("", 0, 0) if gpu is None else _hardware(gpu.name, gpu.memory_bytes, gpu.unified_bytes),
+        mtp_digest=worker.mtp_digest if worker is not None else None,
     )
     network.gossip.publish(info)
     if worker is None:

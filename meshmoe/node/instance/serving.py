@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.units import format_size
+from meshmoe.engine.draft_loading import draft_warning
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
 from meshmoe.gossip.messages import unpack_bitmap
@@ -229,7 +230,7 @@ class Serving:
             acceptance=sum(s.accepted_tokens for s in recent) / drafted if drafted else None,
             draft_sources=self._draft_sources(),
             draft_model=self._engine.model.draft_name,
-            draft_warning=self._engine.model.draft_warning,
+            draft_warning=draft_warning(self._engine.backend, self._engine.model),
             expert_calls_served=calls_served,
             calls_recent=times.calls,
             call_p50_ms=round(1000 * times.p50_s, 3),

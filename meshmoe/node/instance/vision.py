@@ -6,6 +6,7 @@ import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from itertools import islice
 from pathlib import Path
@@ -27,7 +28,6 @@ from meshmoe.model.store.source import WeightSource
 from meshmoe.model.vision.encoder import PreparedImage, VisionEncoder, unsupported_reason
 from meshmoe.model.vision.encoder_unit import (
     ENCODER,
-    ENCODER_BYTES_MAX,
     EncoderUnit,
     expected_digest,
     processor_files,
@@ -36,7 +36,7 @@ from meshmoe.model.vision.encoder_unit import (
 )
 from meshmoe.model.vision.mmproj import Mmproj, encoder_directory, find_mmproj
 from meshmoe.node.cluster.network import Network
-from meshmoe.transport.messages import CHUNK_BYTES
+from meshmoe.node.weights.transfer import fetch_side_unit
 
 logger = logging.getLogger(__name__)
 
@@ -218,12 +218,7 @@ async def fetch_encoder(network: Network, file: Path) -> None:
     rejected = ""
     for peer in network.peers.nearest_first(network.peers.serving()):
         try:
-            with file.open("wb") as out:
-                for offset in range(0, ENCODER_BYTES_MAX, CHUNK_BYTES):
-                    piece = await network.unit_client.fetch_encoder_piece(peer, offset)
-                    await trio.to_thread.run_sync(out.write, piece)
-                    if len(piece) < CHUNK_BYTES:
-                        break
+            await fetch_side_unit(partial(network.unit_client.fetch_encoder_piece, peer), file)
             await trio.to_thread.run_sync(verify_encoder, file)
         except WireError as error:
             rejected = f" ({peer}: {error})"

@@ -73,6 +73,7 @@ class Worker:
         relay_links: The connections of the C relay; None if all calls go through Python.
         maps_experts: Whether experts are mapped from files, so that the node can hold more than fits in memory.
         times: How fast this machine computes; None until it is measured.
+        mtp_digest: The digest of the MTP layer that this node offers to peers, if any.
         warm: Whether the GPU warm-up has finished.
         kv: Exchanges KV blocks with peers; None on the transformers backend, which has no prefix caching.
     """
@@ -92,6 +93,7 @@ class Worker:
     times: ExpertTimes | None = None
     warm: bool = False
     kv: KvSharing | None = None
+    mtp_digest: str | None = None
 
     async def run(self) -> None:
         """Work until cancelled."""

@@ -14,6 +14,8 @@ import logging
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -32,6 +34,7 @@ from meshmoe.custody.events import (
 )
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
 from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.side_unit import SIDE_UNIT_BYTES_MAX, SideUnit
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.weights.hub_units import HubUnits, TransferTimes, open_hub_units
@@ -138,6 +141,10 @@ class UnitClient:
         """
         return await self._piece_of_peer(peer, UnitName("tower"), offset, None)
 
+    async def fetch_mtp_piece(self, peer: NodeId, offset: int) -> Frame:
+        """Like `fetch_encoder_piece`, for the MTP layer."""
+        return await self._piece_of_peer(peer, UnitName("mtp"), offset, None)
+
     async def fetch_piece(self, peer: NodeId, unit: UnitName, offset: int, total_bytes: int) -> Frame:
         """Fetch one piece of at most `CHUNK_BYTES` from a peer or the hub.
 
@@ -239,6 +246,16 @@ class UnitClient:
             self._observe_rate(peer, peer_bytes, peer_s)
 
 
+async def fetch_side_unit(fetch_piece: Callable[[int], Awaitable[Frame]], file: Path) -> None:
+    """Write a `SideUnit` to a file, given a function that fetches the piece at an offset. Raises what that does."""
+    with file.open("wb") as out:
+        for offset in range(0, SIDE_UNIT_BYTES_MAX, CHUNK_BYTES):
+            piece = await fetch_piece(offset)
+            await trio.to_thread.run_sync(out.write, piece)
+            if len(piece) < CHUNK_BYTES:
+                return
+
+
 def _check(answer: Decoded, peer: NodeId, unit: UnitName, at: int, total_bytes: int | None) -> Frame:
     """Return the piece in a reply, after checking that it is the requested one."""
     message = answer.message
@@ -256,7 +273,7 @@ def _check(answer: Decoded, peer: NodeId, unit: UnitName, at: int, total_bytes: 
 
 
 class UnitServer:
-    """Serves pieces of units."""
+    """Serves pieces of units. ``mtp`` is the served model's MTP layer, once this node has one."""
 
     def __init__(self, messenger: Messenger, source: WeightSource) -> None:
         self._messenger = messenger
@@ -265,6 +282,7 @@ class UnitServer:
         self._serving: Counter[NodeId] = Counter()
         self._nursery: trio.Nursery | None = None
         self.sent_bytes = 0
+        self.mtp: SideUnit | None = None
         messenger.on(UnitRequest, self._accept)
 
     def offer(self, digest: str, source: WeightSource) -> None:
@@ -290,7 +308,11 @@ class UnitServer:
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
             raise
         source = self._sources.get(request.model)
-        if self._nursery is None or source is None or not source.has_unit(unit):
+        if source is not None and unit.kind == "mtp":
+            is_here = request.model is None and self.mtp is not None
+        else:
+            is_here = source is not None and source.has_unit(unit)
+        if self._nursery is None or source is None or not is_here:
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
         elif self._serving.total() >= WAITING_MAX or 2 * self._serving[parcel.sender] >= WAITING_MAX:
             self._messenger.faults["bulk_busy"] += 1  # dropped: the requester retries after its timeout
@@ -301,8 +323,10 @@ class UnitServer:
     async def _serve(self, peer: NodeId, request: UnitRequest, source: WeightSource, unit: UnitName) -> None:
         try:
             async with self._turns:
-                total_bytes = source.unit_bytes(unit)
-                piece = await trio.to_thread.run_sync(source.read_unit, unit, request.offset, request.length)
+                mtp = self.mtp if unit.kind == "mtp" else None
+                total_bytes = source.unit_bytes(unit) if mtp is None else mtp.size_bytes
+                read = partial(source.read_unit, unit) if mtp is None else mtp.read
+                piece = await trio.to_thread.run_sync(read, request.offset, request.length)
                 chunk = UnitChunk(id=request.id, unit=request.unit, offset=request.offset, total_bytes=total_bytes)
                 with trio.fail_after(SEND_TIMEOUT_S):
                     self.sent_bytes += await self._messenger.send(peer, Lane.BULK, chunk, piece)

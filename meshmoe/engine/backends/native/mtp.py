@@ -31,8 +31,9 @@ from meshmoe.engine.kvcache.blocks import ROWS_MAX, BlockPool, KvSequence, NoBlo
 from meshmoe.engine.speculative import DraftSequence, common_length
 from meshmoe.model.architecture import find_experts_modules
 from meshmoe.model.experts import expert_shapes, load_expert_matrices
-from meshmoe.model.formats.tensors import aligned_buffer
+from meshmoe.model.formats.tensors import aligned_buffer, bytes_of
 from meshmoe.model.mtp import MtpLayer
+from meshmoe.model.store.unit_names import digest_of
 from meshmoe.model.trunk import load_trunk
 from meshmoe.native.library import (
     ROW,
@@ -97,6 +98,8 @@ class MtpModel:
         self._embedding_norm, self._hidden_norm = (
             (norm.float() + offset).numpy() for norm in (layer.embedding_norm, layer.hidden_norm)
         )
+        # The cache belongs to the model's digest, which does not tell one MTP file from another.
+        tag = digest_of(bytes_of(layer.joining.codes).tobytes() + str(layer.checkpoint.formats).encode()).hex()[:8]
         kept = _in_memory if files is None else files.load
 
         def expert(index: int) -> Expert:
@@ -104,7 +107,7 @@ class MtpModel:
                 stored = load_expert_matrices(layer.checkpoint, ExpertId(0, index), main.dtype)
                 return Expert.of(stored, kinds[1]).matrices
 
-            found = kept(f"mtp-{index:03}", each_bytes, packed)
+            found = kept(f"mtp-{tag}-{index:03}", each_bytes, packed)
             return Expert(found.get("gate"), found["up"], found["down"])
 
         self._experts = [expert(index) for index in range(count)]
@@ -122,24 +125,57 @@ class MtpModel:
 
     def join(self, tokens: Sequence[int], hidden: Floats, threads: int) -> Tensor:
         """Compute the layer's input ``[n, H]`` from tokens and the last hidden states of the tokens before them."""
-        embeddings = np.empty_like(hidden)
-        for row, token in zip(embeddings, tokens, strict=True):
-            library().meshmoe_unpack(byref(self.table.embedding), token, token + 1, row.ctypes.data)
-        parts = [self._normed(embeddings, self._embedding_norm), self._normed(hidden, self._hidden_norm)]
+        embeddings, eps = embeddings_of(self.table, tokens), self.table.norm_eps
+        parts = [_normed(embeddings, self._embedding_norm, eps), _normed(hidden, self._hidden_norm, eps)]
         return self._joining(torch.from_numpy(np.concatenate(parts, 1)), threads)
 
     def ended(self, hidden: Floats, table: ModelTable) -> Floats:
         """Apply the final norm of `table`, which is this layer's or the main model's, to hidden states."""
-        weight = np.ctypeslib.as_array(cast(table.norm, POINTER(c_float)), (self._main.hidden,))
-        return self._normed(hidden, weight)
+        return final_norm(table, hidden)
 
     def told(self, hidden: Floats) -> Floats:
         """Turn the output of the main model's last layer into the hidden states that `join` takes."""
         return self.ended(hidden, self._main.table)
 
-    def _normed(self, x: Floats, weight: Floats) -> Floats:
-        found: Floats = x / np.sqrt(np.square(x).mean(1, keepdims=True) + self.table.norm_eps) * weight
-        return found
+
+def _normed(x: Floats, weight: Floats, eps: float) -> Floats:
+    found: Floats = x / np.sqrt(np.square(x).mean(1, keepdims=True) + eps) * weight
+    return found
+
+
+def final_norm(table: ModelTable, hidden: Floats) -> Floats:
+    """Apply a model's last RMS norm to hidden states ``[n, H]``."""
+    return _normed(hidden, np.ctypeslib.as_array(cast(table.norm, POINTER(c_float)), (table.hidden,)), table.norm_eps)
+
+
+def embeddings_of(table: ModelTable, tokens: Sequence[int]) -> Floats:
+    """Return the rows ``[n, H]`` of a model's embedding for some tokens, without its scale."""
+    return np.concatenate([Matrix(table.embedding).unpack(token, token + 1) for token in tokens])
+
+
+def run_layers(
+    model: ModelTable, workspace: WorkspaceTable, threads: int, rows: Sequence[tuple[Any, ...]], x: Tensor, first: int
+) -> tuple[Tensor, Floats]:
+    """Run a model from layer ``first`` on, for `ROW` entries whose inputs are ``x``. The last one must want logits.
+
+    Returns:
+        Its logits, ``[vocabulary]``, and its normalized output, ``[1, H]``.
+
+    Raises:
+        MemoryError: The workspace cannot be allocated.
+    """
+    workspace.threads = threads
+    if not library().meshmoe_fit(byref(workspace), byref(model), len(rows), 1):
+        raise MemoryError
+    size = np.dtype(ROW).itemsize // 4
+    np.ctypeslib.as_array(cast(workspace.rows, POINTER(c_int32)), (len(rows) * size,)).view(ROW)[:] = rows
+    wide = -(-model.hidden // PANEL) * PANEL
+    states = np.ctypeslib.as_array(cast(workspace.x, POINTER(c_float)), (len(rows), wide))[:, : model.hidden]
+    states[:] = x.numpy()
+    if library().meshmoe_run(byref(model), byref(workspace), first, model.layer_count) != model.layer_count:
+        raise MemoryError
+    logits = np.ctypeslib.as_array(cast(workspace.logits, POINTER(c_float)), (int(model.head.outputs),))
+    return torch.from_numpy(logits.copy()), final_norm(model, states[-1:])
 
 
 def quantize_head(head: Matrix) -> Matrix:
@@ -235,23 +271,12 @@ class MtpDrafts:
             NoBlocksError: The KV cache is full.
             MemoryError: The workspace cannot be allocated.
         """
-        model, native, workspace, begin = self.model, self.model.native, self._workspace, sequence.length
+        model, threads, begin = self.model, self._threads.address, sequence.length
         sequence.reserve(len(tokens))
-        workspace.threads = self._threads.address
-        if not library().meshmoe_fit(byref(workspace), byref(model.table), len(tokens), 1):
-            raise MemoryError
-        size = np.dtype(ROW).itemsize // 4
-        table = np.ctypeslib.as_array(cast(workspace.rows, POINTER(c_int32)), (len(tokens) * size,)).view(ROW)
-        table[:] = [
-            (sequence.table_at, 0, 0, *native.positions.rotations(at, long=False), at, token, wanted, 1.0, 0, 0)
+        rows = [
+            (sequence.table_at, 0, 0, *model.native.positions.rotations(at, long=False), at, token, wanted, 1.0, 0, 0)
             for at, (token, wanted) in enumerate(zip(tokens, [0] * (len(tokens) - 1) + [1], strict=True), begin)
         ]
-        wide = -(-native.hidden // PANEL) * PANEL
-        x = np.ctypeslib.as_array(cast(workspace.x, POINTER(c_float)), (len(tokens), wide))[:, : native.hidden]
-        x[:] = model.join(tokens, hidden, self._threads.address).numpy()
-        if library().meshmoe_run(byref(model.table), byref(workspace), 1, 2) != 2:
-            raise MemoryError
+        found = run_layers(model.table, self._workspace, threads, rows, model.join(tokens, hidden, threads), 1)
         sequence.length = sequence.reading = begin + len(tokens)
-        count = int(model.table.head.outputs)
-        logits = np.ctypeslib.as_array(cast(workspace.logits, POINTER(c_float)), (count,))
-        return torch.from_numpy(logits.copy()), model.ended(x[-1:], model.table)
+        return found

@@ -1,0 +1,204 @@
+"""Drafts tokens for speculative decoding with the *assistant* of a Gemma 4 model.
+
+An assistant is a few narrow layers without keys and values of their own. Each attends to the KV cache of the model's
+last layer of the same kind, so it needs no prefill, but works only where that cache is in this node's RAM. Its input is
+a token's embedding and the hidden state of the token before, which for later draft tokens is its own previous output.
+All tokens of a draft have the position of the last verified one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from ctypes import addressof, byref
+from weakref import finalize
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.engine.backends.native.model import NativeModel
+from meshmoe.engine.backends.native.mtp import Floats, embeddings_of, final_norm, quantize_head, run_layers
+from meshmoe.engine.kvcache.blocks import KvSequence
+from meshmoe.engine.speculative import DraftSequence, common_length
+from meshmoe.model.mtp_files import MtpFiles
+from meshmoe.native.library import (
+    ExpertTable,
+    Kind,
+    LayerTable,
+    MatrixTable,
+    Mixer,
+    ModelTable,
+    ThreadPool,
+    WorkspaceTable,
+    library,
+)
+from meshmoe.native.matrix import Matrix, pack
+
+_KEYS = {
+    "pre": ("pre_projection.weight", "nextn.pre_projection.weight"),
+    "post": ("post_projection.weight", "nextn.post_projection.weight"),
+    "head": ("model.embed_tokens.weight", "token_embd.weight"),
+    "norm": ("model.norm.weight", "output_norm.weight"),
+    "in_norm": ("model.layers.{}.input_layernorm.weight", "blk.{}.attn_norm.weight"),
+    "q": ("model.layers.{}.self_attn.q_proj.weight", "blk.{}.attn_q.weight"),
+    "q_norm": ("model.layers.{}.self_attn.q_norm.weight", "blk.{}.attn_q_norm.weight"),
+    "o": ("model.layers.{}.self_attn.o_proj.weight", "blk.{}.attn_output.weight"),
+    "mixer_out_norm": ("model.layers.{}.post_attention_layernorm.weight", "blk.{}.post_attention_norm.weight"),
+    "post_norm": ("model.layers.{}.pre_feedforward_layernorm.weight", "blk.{}.ffn_norm.weight"),
+    "gate": ("model.layers.{}.mlp.gate_proj.weight", "blk.{}.ffn_gate.weight"),
+    "up": ("model.layers.{}.mlp.up_proj.weight", "blk.{}.ffn_up.weight"),
+    "down": ("model.layers.{}.mlp.down_proj.weight", "blk.{}.ffn_down.weight"),
+    "out_norm": ("model.layers.{}.post_feedforward_layernorm.weight", "blk.{}.post_ffw_norm.weight"),
+    "scale": ("model.layers.{}.layer_scalar", "blk.{}.layer_output_scale.weight"),
+}
+"""The key of each weight in a safetensors file and in a GGUF file."""
+
+_GEOMETRY = ("kv_heads", "head_dim", "value_dim", "rotary", "rotary_dim", "window", "key_factors")
+"""The fields of a layer that must be those of the layer whose KV cache it reads."""
+
+
+class Assistant:
+    """An assistant, packed for the C library. It is read-only, so several engines may share it.
+
+    Attributes:
+        main: The model that it drafts for.
+        table: Its description for the library. Two empty layers come first, and stand for the two that it attends to.
+        layers_read: The mask of those two among the model's layers.
+        pre: Projects its input to its own width.
+        post: Projects its output to the model's width.
+    """
+
+    def __init__(self, found: MtpFiles, main: NativeModel, *, rounded: bool = True) -> None:
+        """Pack an assistant. With ``rounded``, float weights are quantized to 8 bits, and the head to 4.
+
+        Raises:
+            CheckpointError: Tensors are missing, or do not fit the model.
+        """
+        self.main, self._kept = main, list[object]()
+        self._found, self._kind = found, Kind.Q8_0 if rounded else None
+        last = {layer.window > 0: at for at, layer in enumerate(main.layers) if not layer.kv_distance}
+        if len(last) < 2 or not all(layer.values_normed or layer.kv_distance for layer in main.layers):
+            raise CheckpointError(f"{found.origin} is an assistant for a Gemma 4 model, which this is not")
+        self.layers_read, self._width = 1 << last[False] | 1 << last[True], len(found.tensor(self._key("norm")))
+        self.pre = self._matrix("pre", 0, self._width, 2 * main.hidden)
+        self.post = self._matrix("post", 0, main.hidden, self._width)
+        read = main.layers[last[False]], main.layers[last[True]]
+        layers = [LayerTable(moe=-1, mixer=Mixer.NONE, scale=1.0, cache_at=one.cache_at) for one in read]
+        layers += [self._layer(at, read[slides], at + 2 - slides) for at, slides in enumerate(found.sliding)]
+        self._layers = (LayerTable * len(layers))(*layers)
+        table = self.table = ModelTable.from_buffer_copy(main.table)
+        table.layers, table.layer_count, table.hidden = addressof(self._layers), len(layers), self._width
+        table.norm, table.logit_cap, table.layer_embedding = self._norm("norm", 0, self._width), 0.0, MatrixTable()
+        head = self._matrix("head", 0, main.logits, self._width)
+        self._kept[-1] = head = quantize_head(head) if rounded else head
+        table.head = head.table
+
+    def _layer(self, at: int, read: LayerTable, distance: int) -> LayerTable:
+        layer = LayerTable(moe=-1, mixer=Mixer.ATTENTION, kv_distance=distance)
+        for name in _GEOMETRY:
+            setattr(layer, name, getattr(read, name))
+        for name in ("in_norm", "mixer_out_norm", "post_norm", "out_norm"):
+            setattr(layer, name, self._norm(name, at, self._width))
+        layer.q_norm, layer.q = self._norm("q_norm", at, read.head_dim), self._matrix("q", at, None, self._width).table
+        layer.heads = max(1, layer.q.outputs // (read.head_dim * read.kv_heads)) * read.kv_heads
+        self._require(layer.q.outputs == layer.heads * read.head_dim, "q", at)
+        layer.o = self._matrix("o", at, self._width, layer.q.outputs).table
+        gate = self._matrix("gate", at, None, self._width)
+        up, down = (
+            self._matrix("up", at, gate.outputs, self._width),
+            self._matrix("down", at, self._width, gate.outputs),
+        )
+        layer.dense = ExpertTable(gate.table, up.table, down.table)
+        layer.scale = float(self._found.tensor(self._key("scale", at)).flatten()[0])
+        return layer
+
+    def _key(self, name: str, at: int = 0) -> str:
+        return _KEYS[name]["output_norm.weight" in self._found.files.tensors].format(at)
+
+    def _require(self, fits: bool, name: str, at: int) -> None:
+        if not fits:
+            shape = list(self._found.files.tensors[self._key(name, at)].shape)
+            raise CheckpointError(
+                f"{self._found.origin} is another model's assistant: {self._key(name, at)} is {shape}"
+            )
+
+    def _matrix(self, name: str, at: int, outputs: int | None, inputs: int) -> Matrix:
+        stored = self._found.matrix(self._key(name, at))
+        self._require(stored.inputs == inputs and outputs in (None, stored.outputs), name, at)
+        self._kept.append(matrix := pack(stored, None, self._kind))
+        return matrix
+
+    def _norm(self, name: str, at: int, size: int) -> int:
+        self._kept.append(weight := self._found.tensor(self._key(name, at)).float())
+        self._require(weight.shape == (size,), name, at)
+        return weight.data_ptr()
+
+
+class AssistantDrafts:
+    """An assistant's working state in one engine. Only the compute thread may use it."""
+
+    def __init__(self, model: Assistant, threads: ThreadPool) -> None:
+        self.model, self._threads, self._workspace = model, threads, WorkspaceTable()
+        finalize(self, library().meshmoe_clear, byref(self._workspace))
+
+    def sequence(self) -> AssistantSequence:
+        """Begin drafting for one request."""
+        return AssistantSequence(self)
+
+    def read(self, cache: KvSequence, position: int, token: int, hidden: Floats) -> tuple[Tensor, Floats]:
+        """Run the assistant on a token at a position, which attends to the tokens in ``cache`` before that.
+
+        Returns:
+            The logits, ``[vocabulary]``, and the hidden state for the next call, ``[1, H]``.
+
+        Raises:
+            MemoryError: The workspace cannot be allocated.
+        """
+        model, main, threads = self.model, self.model.main, self._threads.address
+        embedding = embeddings_of(main.table, [token]) * main.table.embedding_scale
+        x = model.pre(torch.from_numpy(np.concatenate([embedding, hidden], 1)), threads)
+        row = cache.table_at, 0, 0, *main.positions.rotations(position, long=False), position - 1, token, 1, 1.0, 0, 0
+        logits, output = run_layers(model.table, self._workspace, threads, [row], x, 2)
+        return logits, model.post(torch.from_numpy(output), threads).numpy()
+
+
+class AssistantSequence(DraftSequence):
+    """One request's latest hidden state, and the assistant's outputs since.
+
+    Attributes:
+        cache: The request's KV cache in the model. It must be set before `logits` is called.
+    """
+
+    def __init__(self, drafts: AssistantDrafts) -> None:
+        self.cache: KvSequence | None = None
+        self._drafts, self._end, self._hidden = drafts, 0, torch.empty(0)
+        self._tokens: list[int] = []
+        self._outputs: list[tuple[Tensor, Floats]] = []
+        """The result of `AssistantDrafts.read` for each of those tokens."""
+
+    def note(self, begin: int, hidden: Tensor) -> None:
+        """Keep the last of the hidden states ``[n, H]`` of the tokens from position ``begin`` on."""
+        self._end, self._hidden, self._tokens = begin + len(hidden), hidden[-1:], []
+
+    def logits(self, ids: Sequence[int], ahead: Sequence[int]) -> Tensor | None:
+        """See `DraftSequence.logits`. It returns None if the KV cache that the assistant reads is on another node."""
+        cache, model, tokens = self.cache, self._drafts.model, [ids[-1], *ahead]
+        if cache is None or not 0 < self._end == len(ids) - 1 <= cache.length or model.layers_read & ~cache.layers:
+            return None
+        same = common_length(self._tokens, tokens)
+        del self._tokens[same:], self._outputs[same:]
+        for token in tokens[same:]:
+            hidden = (
+                self._outputs[-1][1] if self._outputs else final_norm(model.main.table, self._hidden.float().numpy())
+            )
+            try:
+                self._outputs.append(self._drafts.read(cache, self._end, token, hidden))
+            except MemoryError:  # generation continues without drafts
+                return None
+            self._tokens.append(token)
+        return self._outputs[-1][0]
+
+    def close(self) -> None:
+        """Let go of the request's KV cache."""
+        self.cache = None

@@ -1,0 +1,173 @@
+"""Finds the weights with which a model drafts its own tokens: its MTP layer, or the assistant of a Gemma 4 model.
+
+They are in the model's own files, in an ``mtp-*.gguf`` file beside a GGUF model, or in a store that has received them
+from a peer. The output does not depend on them, so they are not part of the model's digest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+from meshmoe.core.errors import CheckpointError, WireError
+from meshmoe.core.files import gguf_files
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.config_file import load_config
+from meshmoe.model.formats.quantization import is_plain
+from meshmoe.model.formats.tensors import BLOCKS, Excerpt, TensorFiles, aligned_buffer, bytes_of, view_as
+from meshmoe.model.gguf.files import GgufFiles, find_gguf
+from meshmoe.model.hub.local import has_safetensors
+from meshmoe.model.hub.names import NO_MODEL, choose_mtp
+from meshmoe.model.store.side_unit import SideUnit, open_side_unit, verify_side_unit
+from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.unit_names import MTP_NAME
+from meshmoe.native.matrix import Scheme, StoredMatrix, plain_matrix
+
+ASSISTANT_TYPES = ("gemma4_assistant", "gemma4_unified_assistant")
+
+_SLIDING = "sliding"
+
+
+class MtpNames(NamedTuple):
+    """The names of an MTP layer's tensors in a checkpoint.
+
+    Attributes:
+        layer: The prefix of the tensors that every layer has.
+        joining: The matrix that projects an embedding and a hidden state to one hidden state.
+        embedding_norm: The norm applied to the embedding before that projection.
+        hidden_norm: The norm applied to the hidden state before that projection.
+        norm: The norm before the output head.
+    """
+
+    layer: str
+    joining: str
+    embedding_norm: str
+    hidden_norm: str
+    norm: str
+
+
+_QWEN = ("fc", "pre_fc_norm_embedding", "pre_fc_norm_hidden", "norm")
+_DEEPSEEK = ("eh_proj", "enorm", "hnorm", "shared_head.norm")
+_GGUF = ("nextn.eh_proj", "nextn.enorm", "nextn.hnorm", "nextn.shared_head_norm")
+_COPIES = ("embed_tokens.", "shared_head.head.", "nextn.")
+"""Prefixes within the layer of the tensors that repeat the model's embedding and head, or that `MtpNames` lists."""
+
+
+class MtpFiles(NamedTuple):
+    """The tensors of an MTP layer or of an assistant.
+
+    Attributes:
+        files: The tensors, under their published keys.
+        origin: Where they are, for messages.
+        sliding: For an assistant, whether each of its layers has a sliding window. Empty for an MTP layer.
+    """
+
+    files: TensorFiles
+    origin: str
+    sliding: Sequence[bool] = ()
+
+    def unit(self) -> SideUnit:
+        """Return them in the form that peers receive."""
+        return SideUnit({_SLIDING: bytes(self.sliding)} if self.sliding else {}, self.files, self.files.tensors)
+
+    def tensor(self, key: str) -> torch.Tensor:
+        """Read a tensor as it is stored. Raises `CheckpointError` if it is missing or cannot be read."""
+        if key not in self.files.tensors:
+            raise CheckpointError(f"{self.origin}: tensor {key} is missing")
+        buffer = aligned_buffer(self.files.tensors[key].size_bytes)
+        self.files.read_into(key, 0, bytes_of(buffer))
+        return view_as(buffer, self.files.tensors[key])
+
+    def matrix(self, key: str) -> StoredMatrix:
+        """Read a matrix in a float or a GGUF format. Raises `CheckpointError` for any other."""
+        stored, spec = self.tensor(key), self.files.tensors[key]
+        if len(spec.shape) != 2 or not (is_plain(spec) or BLOCKS[spec.dtype][0] > 1):
+            raise CheckpointError(f"{self.origin}: {key} is {list(spec.shape)} {spec.dtype}, which is not supported")
+        outputs, inputs = spec.shape
+        return plain_matrix(stored) if is_plain(spec) else StoredMatrix(Scheme(spec.dtype), outputs, inputs, stored)
+
+
+def mtp_names(files: TensorFiles, layers: int) -> MtpNames | None:
+    """Return the names of the MTP layer that follows a model's ``layers`` layers, or None if the files have none."""
+    known = [("mtp.layers.0.", "mtp.", _QWEN), ("model.mtp.layers.0.", "model.mtp.", _QWEN)]
+    known += [(at, at, _DEEPSEEK) for at in (f"model.layers.{layers}.", f"model.language_model.layers.{layers}.")]
+    known.append((f"blk.{layers}.", f"blk.{layers}.", _GGUF))
+    found = (MtpNames(layer, *(f"{rest}{name}.weight" for name in names)) for layer, rest, names in known)
+    return next((names for names in found if names.joining in files.tensors), None)
+
+
+def find_mtp(source: WeightSource) -> MtpFiles | None:
+    """Find a model's MTP layer or assistant. Returns None if this node has none.
+
+    Raises:
+        CheckpointError: Its file is damaged or belongs to another model. A damaged file from a peer is deleted.
+    """
+    if not isinstance(source, Checkpoint):
+        return _received(source.directory / MTP_NAME)
+    found = _layer_in(source.files, source, source.origin)
+    if found is not None or not isinstance(source.files, GgufFiles):
+        return found
+    model = source.files.paths[0]
+    paths = {path.name: path for path in gguf_files(model.parent)}
+    name = choose_mtp(model.name, [name for name in paths if not NO_MODEL.search(name)], list(paths))
+    return None if name is None else open_mtp_files(paths[name], source)
+
+
+def open_mtp_files(path: Path, source: WeightSource) -> MtpFiles | None:
+    """Open an MTP layer or an assistant that is published apart from its model. Returns None for a whole model.
+
+    Raises:
+        CheckpointError: It is damaged, or belongs to another model.
+    """
+    if has_safetensors(path) or not (shards := find_gguf(path)):
+        config = load_config(path)
+        if config.model_type not in ASSISTANT_TYPES:
+            return None
+        sliding = [kind == "sliding_attention" for kind in config.get_text_config().layer_types]
+        return _assistant_in(TensorFiles(path), str(path), sliding)
+    files = GgufFiles(shards)
+    if files.metadata.get("general.architecture") == "gemma4-assistant":
+        pattern = files.metadata.get("gemma4-assistant.attention.sliding_window_pattern")
+        if not isinstance(pattern, list) or not pattern:
+            raise CheckpointError(f"{path} does not say which layers have a sliding window; download it again")
+        return _assistant_in(files, str(path), [bool(one) for one in pattern])
+    if any(key.startswith("blk.0.") for key in files.tensors):
+        return None
+    if source.layout.gguf is None:
+        raise CheckpointError(f"{path} is an MTP layer for a GGUF model, but {source.origin} is not one")
+    if (found := _layer_in(files, source, str(path))) is None:
+        raise CheckpointError(f"{path} has no MTP layer for a model of {source.config.num_hidden_layers} layers")
+    return found
+
+
+def _layer_in(files: TensorFiles, source: WeightSource, origin: str) -> MtpFiles | None:
+    names = mtp_names(files, source.config.num_hidden_layers)
+    if names is None:
+        return None
+    copies = tuple(names.layer + prefix for prefix in _COPIES)
+    keys = [
+        key for key in files.tensors if key in names or (key.startswith(names.layer) and not key.startswith(copies))
+    ]
+    return MtpFiles(Excerpt(files, {key: key for key in keys}, {}, 0), origin)
+
+
+def _assistant_in(files: TensorFiles, origin: str, sliding: Sequence[bool]) -> MtpFiles:
+    """Leave out the clusters of tokens with which some assistants approximate their head. We compute all of it."""
+    keys = {key: key for key in files.tensors if not key.startswith("masked_emb")}
+    return MtpFiles(Excerpt(files, keys, {}, 0), origin, sliding)
+
+
+def _received(file: Path) -> MtpFiles | None:
+    if not file.is_file():
+        return None
+    try:
+        verify_side_unit(file, "", "the MTP layer")
+    except WireError as error:
+        raise CheckpointError(str(error)) from error
+    whole = MtpFiles(open_side_unit(file), str(file))
+    sliding = [bool(one) for one in whole.tensor(_SLIDING)] if _SLIDING in whole.files.tensors else []
+    keys = {key: key for key in whole.files.tensors if key != _SLIDING}
+    return MtpFiles(Excerpt(whole.files, keys, {}, 0), whole.origin, sliding)

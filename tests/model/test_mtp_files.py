@@ -1,0 +1,87 @@
+"""Finding an MTP layer in a file of its own, and in what a peer has sent."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.engine.backends.native.mtp import MtpDrafts
+from meshmoe.engine.draft_loading import with_draft_model
+from meshmoe.engine.loaded_model import load_model, load_mtp
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.hub.names import choose_mtp
+from meshmoe.model.mtp_files import find_mtp, open_mtp_files
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.unit_names import MTP_NAME
+from meshmoe.native.library import ThreadPool
+from tests.model.mtp_layers import assistant_as_gguf, make_assistant, split_off_mtp
+
+FIXTURES = Path(__file__).parent / "gguf_fixtures"
+WHOLE = FIXTURES / "qwen35moe-Q4_0.gguf"
+
+
+def drafted(layer):
+    sequence = MtpDrafts(layer, 1 << 20, ThreadPool(1)).sequence()
+    sequence.note(0, torch.linspace(-1, 1, 5 * layer.native.hidden).sin().view(5, -1))
+    return sequence.logits([5, 9, 17, 4, 30, 8], [11]).tolist()
+
+
+def as_received(found, checkpoint, directory):
+    store, unit = PartialStore(directory, checkpoint.manifest()), found.unit()
+    (directory / MTP_NAME).write_bytes(unit.read(0, unit.size_bytes))
+    return store
+
+
+def test_the_layer_is_the_same_in_the_model_beside_it_and_from_a_peer(tmp_path):
+    whole = Checkpoint.open(WHOLE)
+    model = load_model(whole, mtp=True)
+    wanted = drafted(model.mtp)
+    path, sidecar = split_off_mtp(WHOLE, tmp_path / "split", whole.config.num_hidden_layers)
+    checkpoint = Checkpoint.open(path.parent)
+    assert drafted(load_model(checkpoint, mtp=True).mtp) == wanted
+
+    store = as_received(find_mtp(checkpoint), checkpoint, tmp_path / "store")
+    assert drafted(load_mtp(checkpoint, find_mtp(store), model.native, None)) == wanted
+    assert find_mtp(store).unit().digest == find_mtp(whole).unit().digest, "so a store can pass it on"
+
+    elsewhere = shutil.move(sidecar, tmp_path / "head.gguf")
+    alone = load_model(Checkpoint.open(path), mtp=True)
+    assert alone.mtp is None
+    assert drafted(with_draft_model(alone, elsewhere).mtp) == wanted
+    with pytest.raises(CheckpointError, match="is an MTP layer for a GGUF model"):
+        open_mtp_files(elsewhere, Checkpoint.open(make_tiny_checkpoint("qwen3_moe", tmp_path / "qwen")))
+    assert open_mtp_files(WHOLE, checkpoint) is None, "a whole model drafts as one"
+
+
+def test_an_assistant_travels_with_its_layer_types_and_a_damaged_copy_is_deleted(tmp_path):
+    checkpoint = Checkpoint.open(make_tiny_checkpoint("gemma4_text", tmp_path / "gemma"))
+    path = assistant_as_gguf(make_assistant(checkpoint.config, tmp_path / "assistant"), tmp_path / "mtp-gemma.gguf")
+    found = open_mtp_files(path, checkpoint)
+    store = as_received(found, checkpoint, tmp_path / "store")
+    assert (find_mtp(store).sliding, find_mtp(store).files.tensors) == ([True, True, False], found.files.tensors)
+    file = store.directory / MTP_NAME
+    file.write_bytes(file.read_bytes()[:-100] + bytes(100))
+    with pytest.raises(CheckpointError, match="is damaged, and was deleted"):
+        find_mtp(store)
+    assert find_mtp(store) is None
+
+
+@pytest.mark.parametrize(
+    ("files", "chosen"),
+    [
+        (
+            ["mtp-Qwen3.6-27B-Q8_0.gguf", "mtp-Qwen3.6-27B-BF16.gguf", "mtp-gemma-4-31B-it.gguf"],
+            "mtp-Qwen3.6-27B-Q8_0.gguf",
+        ),
+        (["MTP/mtp-qwen3.6-27b-BF16.gguf"], "MTP/mtp-qwen3.6-27b-BF16.gguf"),
+        (["mtp-gemma-4-31B-it.gguf", "mmproj-F16.gguf"], None),
+        ([], None),
+    ],
+)
+def test_the_file_is_chosen_by_its_name(files, chosen):
+    assert choose_mtp("Qwen3.6-27B-Q4_K_M.gguf", ["gemma-4-31B-it-Q4_0.gguf"], files) == chosen
