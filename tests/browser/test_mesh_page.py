@@ -1,6 +1,6 @@
 """The page of a real node: three processes, one of which dies while somebody watches and chats.
 
-With MESHMOE_SCREENSHOTS=DIR it saves the screenshots for docs/images there: the page in light and dark.
+With MESHMOE_SCREENSHOTS=DIR, `test_screenshots` saves the images for docs/images there. It may download 2.7 GB.
 """
 
 from __future__ import annotations
@@ -31,17 +31,16 @@ NAMES = ("attic", "desk", "shop")
 
 
 @pytest.fixture
-def mesh(tmp_path: Path) -> Iterator[LocalMesh]:
-    """Three serving nodes, each with a page."""
+def mesh(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalMesh]:
+    """Three serving nodes, each with a page. The parameter has further options for them."""
+    options = "--capacity", "70%", "--links", "three-rooms", "--threads", "1", "--http", "127.0.0.1:0"
     started, stop, running = threading.Event(), trio.Event(), dict[str, Any]()
 
     async def main() -> None:
         running["token"] = trio.lowlevel.current_trio_token()
         async with open_local_mesh(tmp_path) as nodes:
             for name in NAMES:
-                nodes.add(
-                    name, "--capacity", "70%", "--links", "three-rooms", "--threads", "1", "--http", "127.0.0.1:0"
-                )
+                nodes.add(name, *options, *getattr(request, "param", ()))
             nodes.nodes[NodeId("attic")].start()
             address = await nodes.join_token("attic")
             for name in NAMES[1:]:
@@ -70,9 +69,7 @@ def mesh(tmp_path: Path) -> Iterator[LocalMesh]:
 
 
 def test_a_real_mesh_loses_a_node(mesh: LocalMesh, opened: Callable[..., Page]) -> None:
-    url = re.search(r"page: (http\S+)", mesh.nodes[NodeId("attic")].log_path.read_text())
-    assert url is not None
-    page = opened(url[1])
+    page = opened(_url(mesh))
     expect(page.locator("#state")).to_have_text("serving, 3 of 3 nodes", timeout=15_000)
     expect(page.locator("#legend")).to_contain_text("shop")
     page.locator("#max-tokens").fill("48")
@@ -81,7 +78,6 @@ def test_a_real_mesh_loses_a_node(mesh: LocalMesh, opened: Callable[..., Page]) 
     # Each figure over time has had a sample with a finished request in it.
     expect(page.locator("#charts")).not_to_contain_text("no request has finished yet", timeout=15_000)
     _assert_accessible(page)
-    _image(page, "page-light.png")
     mesh.nodes[NodeId("shop")].send_signal(signal.SIGKILL)
     row = page.locator("#nodes tbody tr", has=page.locator("[data-node=shop]"))
     expect(row).to_contain_text("dead", timeout=30_000)
@@ -94,8 +90,37 @@ def test_a_real_mesh_loses_a_node(mesh: LocalMesh, opened: Callable[..., Page]) 
     assert texts[0] == texts[1]
     page.emulate_media(color_scheme="dark")
     _assert_accessible(page)
-    _image(page, "page-dark.png")
     assert "shop is down" in _printed_status(mesh)
+
+
+@pytest.mark.skipif("MESHMOE_SCREENSHOTS" not in os.environ, reason="it only takes the screenshots for the docs")
+@pytest.mark.parametrize("mesh", [("--model", "ibm-granite/granite-3.1-1b-a400m-instruct")], indirect=True)
+def test_screenshots(mesh: LocalMesh, opened: Callable[..., Page]) -> None:
+    page = opened(_url(mesh), viewport={"width": 1440, "height": 1000})
+
+    def ask(question: str) -> None:
+        page.locator("#prompt").fill(question)
+        page.locator("#send").click()
+        expect(page.locator(".after").last).to_contain_text("tokens/s", timeout=120_000)
+
+    expect(page.locator("#mode")).to_have_value("chat", timeout=15_000)
+    page.locator("#max-tokens").fill("100")
+    expect(page.locator("#agreement")).to_contain_text("no better plan found", timeout=120_000)
+    ask("What is the capital of France? Answer in one sentence.")
+    ask("Write a Python function that reverses a string. No explanation.")
+    _image(page, "page-light.png", until=".experts")
+    mesh.nodes[NodeId("shop")].send_signal(signal.SIGKILL)
+    expect(page.locator("#state")).to_have_text("serving, 2 of 3 nodes", timeout=60_000)
+    ask("Which planet is the largest? Answer in one short sentence.")
+    expect(page.locator("#nodes")).to_contain_text("dead", timeout=30_000)
+    page.emulate_media(color_scheme="dark")
+    _image(page, "page-dark.png", until="main")
+
+
+def _url(mesh: LocalMesh) -> str:
+    url = re.search(r"page: (http\S+)", mesh.nodes[NodeId("attic")].log_path.read_text())
+    assert url is not None
+    return url[1]
 
 
 def _assert_accessible(page: Page) -> None:
@@ -111,10 +136,10 @@ def _printed_status(mesh: LocalMesh) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
 
 
-def _image(page: Page, name: str) -> None:
-    """Leave a picture of the page, in 128 colours: small enough to be kept with the source."""
-    directory = os.environ.get("MESHMOE_SCREENSHOTS")
-    if directory is not None:
-        page.wait_for_timeout(1500)  # for the next status
-        taken = Image.open(io.BytesIO(page.screenshot(full_page=True)))
-        taken.convert("RGB").quantize(128).save(Path(directory) / name, optimize=True)
+def _image(page: Page, name: str, until: str) -> None:
+    """Save the page down to the end of an element, in 128 colors: small enough to be kept with the source."""
+    page.wait_for_timeout(1500)  # for the next status
+    bottom = page.locator(until).evaluate("box => box.getBoundingClientRect().bottom + scrollY")
+    taken = page.screenshot(full_page=True, clip={"x": 0, "y": 0, "width": 1440, "height": bottom + 18})
+    image = Image.open(io.BytesIO(taken)).convert("RGB").quantize(128)
+    image.save(Path(os.environ["MESHMOE_SCREENSHOTS"]) / name, optimize=True)

@@ -37,7 +37,7 @@ function nodeRow(status, peer, index, picked, onPick) {
       element("span", { text: benefit(status, peer, index), className: "muted detail" }),
     ] }),
     element("td", { children: [figures, bar(used, `${peer.node}: capacity used`)] }),
-    element("td", { text: peer.rtt_ms === null ? "–" : duration(peer.rtt_ms / 1000), className: "number" }),
+    element("td", { text: peer.rtt_ms === null || GONE.has(peer.state) ? "–" : duration(peer.rtt_ms / 1000), className: "number" }),
     element("td", { text: peer.rate_bytes_per_s === null ? "–" : rate(peer.rate_bytes_per_s), className: "number" }),
   ];
   return element("tr", { className: GONE.has(peer.state) ? "gone" : "", children: cells });
