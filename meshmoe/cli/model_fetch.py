@@ -196,7 +196,9 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
     with progress:
         found = fetch(wanted, directory, progress)
     remember(name, directory)
-    if isinstance(found, EmbeddingModel):
+    if found is None:
+        progress.say("complete: an assistant for `meshmoe join --draft-model`")
+    elif isinstance(found, EmbeddingModel):
         progress.say(f"complete: {KIND_NAMES[found.kind]} for up to {found.tokens_max} tokens")
     else:
         part = "slices" if found.architecture.dense else "experts"

@@ -47,6 +47,15 @@ from meshmoe.model.store.source import Progress, WeightSource
 from meshmoe.model.store.unit_names import DIGEST_BYTES, UnitName, digest_of
 from meshmoe.model.vision.encoder_unit import ENCODER_KEY, EncoderUnit, processor_files
 
+_ASSISTANTS = ("gemma4_assistant", "gemma4_unified_assistant")
+
+
+def is_assistant(directory: Path) -> bool:
+    """Return whether a directory has an *assistant*, which drafts tokens for a Gemma 4 model and cannot run alone."""
+    with suppress(CheckpointError):
+        return load_config(directory).model_type in _ASSISTANTS
+    return False
+
 
 class Checkpoint(WeightSource):
     """A complete model on this node's disk."""
@@ -88,7 +97,9 @@ class Checkpoint(WeightSource):
         for path in [*small_files(directory), directory / INDEX_FILE]:
             if path.is_file():
                 refuse_pointer(path)
-        architecture = Architecture(load_config(directory), str(directory))
+        if (config := load_config(directory)).model_type in _ASSISTANTS:
+            raise CheckpointError(f"{directory} only drafts tokens for a Gemma 4 model: name it with --draft-model")
+        architecture = Architecture(config, str(directory))
         check_old_gptq(directory, architecture.quantization.config)
         files = MlxFiles(directory)
         architecture.quantization.check_mlx(architecture.family, str(directory), turned=files.turned)

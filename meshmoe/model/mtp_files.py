@@ -14,7 +14,7 @@ import torch
 
 from meshmoe.core.errors import CheckpointError, WireError
 from meshmoe.core.files import gguf_files
-from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.checkpoint import Checkpoint, is_assistant
 from meshmoe.model.config_file import load_config
 from meshmoe.model.formats.quantization import is_plain
 from meshmoe.model.formats.tensors import BLOCKS, Excerpt, TensorFiles, aligned_buffer, bytes_of, view_as
@@ -25,8 +25,6 @@ from meshmoe.model.store.side_unit import SideUnit, open_side_unit, verify_side_
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import MTP_NAME
 from meshmoe.native.matrix import Scheme, StoredMatrix, plain_matrix
-
-ASSISTANT_TYPES = ("gemma4_assistant", "gemma4_unified_assistant")
 
 _SLIDING = "sliding"
 
@@ -123,10 +121,9 @@ def open_mtp_files(path: Path, source: WeightSource) -> MtpFiles | None:
         CheckpointError: It is damaged, or belongs to another model.
     """
     if has_safetensors(path) or not (shards := find_gguf(path)):
-        config = load_config(path)
-        if config.model_type not in ASSISTANT_TYPES:
+        if not is_assistant(path):
             return None
-        sliding = [kind == "sliding_attention" for kind in config.get_text_config().layer_types]
+        sliding = [kind == "sliding_attention" for kind in load_config(path).get_text_config().layer_types]
         return _assistant_in(TensorFiles(path), str(path), sliding)
     files = GgufFiles(shards)
     if files.metadata.get("general.architecture") == "gemma4-assistant":

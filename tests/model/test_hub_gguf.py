@@ -8,11 +8,14 @@ import numpy as np
 import pytest
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.hub.download import choose_gguf
+from meshmoe.model.mtp_files import find_mtp, open_mtp_files
 from meshmoe.model.store.partial import PartialStore
 from tests.model.gguf_support import plain_tensors, write_gguf
 from tests.model.hub_support import REPO, fetch, open_hub
+from tests.model.mtp_layers import make_assistant, split_off_mtp
 
 FILES = [
     "README.md",
@@ -51,6 +54,28 @@ def test_one_of_several_is_fetched_and_opened(tiny, tmp_path: Path) -> None:
         )
         assert len(list(Checkpoint.open(tmp_path / "model").experts())) == 24
         assert (tmp_path / "data/meshmoe/models" / f"{REPO}:Q8_0").resolve() == tmp_path / "model"
+
+
+@pytest.mark.slow
+def test_the_mtp_file_comes_with_its_model(tmp_path: Path) -> None:
+    whole = Path(__file__).parent / "gguf_fixtures" / "qwen35moe-Q4_0.gguf"
+    model, _ = split_off_mtp(whole, tmp_path / "repository", Checkpoint.open(whole).config.num_hidden_layers)
+    with open_hub(model.parent) as hub:
+        done = fetch(hub, tmp_path / "model", REPO)
+    assert done.returncode == 0, done.stderr
+    assert find_mtp(Checkpoint.open(tmp_path / "model")).origin == str(tmp_path / "model" / "mtp-tiny-Q8_0.gguf")
+
+
+@pytest.mark.slow
+def test_an_assistant_is_fetched_but_not_served(tmp_path: Path) -> None:
+    gemma = Checkpoint.open(make_tiny_checkpoint("gemma4_text", tmp_path / "gemma"))
+    make_assistant(gemma.config, tmp_path / "repository")
+    with open_hub(tmp_path / "repository") as hub:
+        done = fetch(hub, tmp_path / "model", REPO)
+    assert done.returncode == 0, done.stderr
+    assert open_mtp_files(tmp_path / "model", gemma).sliding == [True, True, False]
+    with pytest.raises(CheckpointError, match="name it with --draft-model"):
+        Checkpoint.open(tmp_path / "model")
 
 
 def test_a_part_of_one(tiny, tmp_path: Path) -> None:

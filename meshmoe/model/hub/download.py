@@ -30,7 +30,7 @@ from meshmoe.core.errors import CheckpointError, ConfigError
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.architecture import Architecture
-from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.checkpoint import Checkpoint, is_assistant
 from meshmoe.model.config_file import load_config
 from meshmoe.model.embedding.description import EmbeddingModel
 from meshmoe.model.embedding.directory import MODULES_FILE, check_settings, files_to_download, kind_of_directory
@@ -46,6 +46,7 @@ from meshmoe.model.hub.names import (
     HubName,
     choose_gguf,
     choose_mmproj,
+    choose_mtp,
     choose_safetensors,
     is_mmproj,
     parse_hub_name,
@@ -110,6 +111,7 @@ class HubModel:
         tag: Selects one of several GGUF models.
         mmproj: The vision encoder of a GGUF model.
         requested: The name that the user gave, in the form of `HubName`.
+        mtp: The multi-token prediction layer of a GGUF model, if that is a file of its own.
     """
 
     name: str
@@ -119,6 +121,7 @@ class HubModel:
     tag: str = ""
     mmproj: HubFile | None = None
     requested: str = ""
+    mtp: HubFile | None = None
 
     @property
     def origin(self) -> str:
@@ -127,8 +130,8 @@ class HubModel:
 
     @property
     def all_files(self) -> tuple[HubFile, ...]:
-        """The model's files and its vision encoder."""
-        return self.files if self.mmproj is None else (*self.files, self.mmproj)
+        """The model's files, its vision encoder and its multi-token prediction layer."""
+        return (*self.files, *filter(None, (self.mmproj, self.mtp)))
 
     @property
     def size_bytes(self) -> int:
@@ -183,7 +186,8 @@ def _safetensors_model(reader: RangeReader, files: dict[str, HubFile], work: Pat
     if steps:
         fetch_one(reader, files[MODULES_FILE], work)
     if kind_of_directory(work) == "generate":
-        Architecture(load_config(work), reader.name)  # raises for an unsupported model
+        if not is_assistant(work):
+            Architecture(load_config(work), reader.name)  # raises for an unsupported model
     else:
         check_settings(work, reader.name)
     files = files | {name: replace(files[name], saved_as=flat) for name, flat in steps.items()}
@@ -212,10 +216,11 @@ def _gguf_model(reader: RangeReader, files: dict[str, HubFile], tag: str) -> Hub
     except AmbiguousModelError as error:
         logger.warning("%s: no vision encoder is downloaded: %s", reader.name, error)
         mmproj = None
-    if mmproj is None:
-        return replace(_chosen(reader, files, shards), tag=tag)
-    found = _chosen(reader, files, [*shards, mmproj])
-    return replace(found, files=found.files[:-1], tag=tag, mmproj=found.files[-1])
+    mtp = choose_mtp(shards[0], [file for file in ggufs if not NO_MODEL.search(file)], sorted({*ggufs} - {*shards}))
+    found = _chosen(reader, files, [*shards, *filter(None, (mmproj, mtp))])
+    sized = {file.name: file for file in found.files}
+    own = found.files[: len(shards)]
+    return replace(found, files=own, tag=tag, mmproj=sized.get(mmproj or ""), mtp=sized.get(mtp or ""))
 
 
 def _chosen(reader: RangeReader, files: dict[str, HubFile], wanted: Sequence[str]) -> HubModel:
@@ -231,8 +236,11 @@ def _chosen(reader: RangeReader, files: dict[str, HubFile], wanted: Sequence[str
     return HubModel(reader.name, reader.commit, chosen, skipped_bytes)
 
 
-def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint | EmbeddingModel:
+def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint | EmbeddingModel | None:
     """Download the files that are missing, and replace any earlier revision in the directory.
+
+    Returns:
+        The model, or None for an assistant, which can be opened only with the model that it drafts for.
 
     Raises:
         CheckpointError: The disk is too small, the hub is unreachable, or the files are not a usable checkpoint.
@@ -261,7 +269,9 @@ def fetch(model: HubModel, directory: Path, progress: Progress) -> Checkpoint | 
     return _open(directory / names[0] if model.is_gguf else directory)
 
 
-def _open(path: Path) -> Checkpoint | EmbeddingModel:
+def _open(path: Path) -> Checkpoint | EmbeddingModel | None:
+    if is_assistant(path):
+        return None
     return Checkpoint.open(path) if kind_of(path) == "generate" else open_embedding_model(path)
 
 
@@ -307,14 +317,14 @@ def _download(model: HubModel, missing: list[HubFile], directory: Path, work: Pa
     require_disk_space(model.name, directory, missing_bytes, instead)
     reader = RangeReader(model.name, model.commit)
     small = [file for file in missing if file.name in _SMALL_FILES]
-    large = sorted((file for file in missing if file not in small), key=lambda file: file != model.mmproj)
+    large = sorted((file for file in missing if file not in small), key=lambda file: file in model.files)
     with summed("fetching", model.size_bytes, progress) as advance:
         advance(model.size_bytes - missing_bytes)
         for file in small:
             fetch_one(reader, file, work, advance)
         if model.is_gguf and any(file in missing for file in model.files):
             _check_gguf_heads(model, missing, reader, directory, work, advance)
-        elif large and not model.is_gguf:
+        elif large and not model.is_gguf and not is_assistant(work):
             _link_unchanged([file.local for file in model.files if file.name in _SMALL_FILES], directory, work)
             load_tokenizer(work)
         for file in large:

@@ -28,6 +28,7 @@ from meshmoe.model.hub.names import (
     choose_gguf,
     choose_safetensors,
     gguf_models,
+    is_optional,
     parse_hub_name,
     shards_of,
 )
@@ -118,7 +119,7 @@ def is_unfinished(directory: Path) -> bool:
     if _has_checkpoint(directory):
         return False
     names = {path.name for path in directory.glob("*") if path.suffix.lower() == ".gguf" and path.is_file()}
-    models = gguf_models({name for name in names if "mmproj" not in name.lower()})
+    models = gguf_models({name for name in names if not is_optional(name)})
     return not any(names.issuperset(shards) for shards in models.values())
 
 
@@ -240,7 +241,7 @@ def fetched_model(directory: Path, name: HubName) -> Path | None:
         str(name) if str(name) in record else next((one for one in record if one.lower() == str(name).lower()), "")
     )
     if files := record.get(spelled):
-        if not all((directory / file).is_file() for file in files if "mmproj" not in file.lower()):
+        if not all((directory / file).is_file() for file in files if not is_optional(file)):
             return None
         found = directory / files[0] if files[0].lower().endswith(".gguf") else directory
     elif (directory / MANIFEST_NAME).exists():
@@ -318,7 +319,7 @@ def commit(directory: Path, name: str, files: list[str], origin: str, stale: lis
     record = {
         other: theirs
         for other, theirs in read_record(directory).items()
-        if not any(file in changed and "mmproj" not in file.lower() for file in theirs)
+        if not any(file in changed and not is_optional(file) for file in theirs)
     }
     write_whole(staging / RECORD_FILE, msgspec.json.encode(record | {name: files}))
     write_whole(staging / ORIGIN_FILE, origin.encode())

@@ -283,10 +283,19 @@ def is_mmproj(file: str) -> bool:
     return "mmproj" in PurePosixPath(file).name.lower()
 
 
+def is_mtp(file: str) -> bool:
+    """Return whether a file is named like the multi-token prediction layer of a GGUF model."""
+    return PurePosixPath(file).name.lower().startswith("mtp-") and file.lower().endswith(".gguf")
+
+
+def is_optional(file: str) -> bool:
+    """Return whether a GGUF model is complete without this file, which is downloaded with it."""
+    return is_mmproj(file) or is_mtp(file)
+
+
 def choose_mtp(model: str, others: Sequence[str], files: Sequence[str]) -> str | None:
     """Select a GGUF model's ``mtp-*.gguf`` among ``files``, as `choose_mmproj` does. None if it is not clear which."""
-    paths = (PurePosixPath(file) for file in files)
-    plain = {str(path.with_name(path.name[4:])): str(path) for path in paths if path.name.lower().startswith("mtp-")}
+    plain = {re.sub("(?i)mtp-(?=[^/]*$)", "", file, count=1): file for file in filter(is_mtp, files)}
     # Quantized files come first, because they are smaller and float weights would be quantized anyway.
     for names in ([name for name in plain if not re.search("f(?:p?16|32)", name.lower())], list(plain)):
         with suppress(AmbiguousModelError):
