@@ -151,9 +151,9 @@ MEMORY_SHARE = 0.8
 other programs."""
 
 
-def auto_capacity_bytes(trunk_bytes: int) -> int:
-    """Return the memory that experts may use on this machine once the trunk is loaded."""
-    return max(0, int(memory().available_bytes * MEMORY_SHARE) - trunk_bytes)
+def auto_capacity_bytes(trunk_bytes: int, loaded_bytes: int = 0) -> int:
+    """Return the memory that experts may use beside the trunk, of which ``loaded_bytes`` are in memory already."""
+    return max(0, int((memory().available_bytes + loaded_bytes) * MEMORY_SHARE) - trunk_bytes)
 
 
 def auto_threads() -> int:

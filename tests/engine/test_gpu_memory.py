@@ -132,7 +132,8 @@ def plan(monkeypatch, gpu, ram_gib, experts_gib, kv_bytes=None, *, maps=True):
     monkeypatch.setattr(worker, "gpu_shares", lambda *_: shares)
     settings = SimpleNamespace(capacity=None, local_memory_bytes=0, cache_dir=Path("cache"))
     source = SimpleNamespace(source=SimpleNamespace(trunk_bytes=10 * GIB, table_bytes=0))
-    model = SimpleNamespace(gpus=[gpu], expert_bytes=[GIB], experts=[SimpleNamespace(layer=0)] * experts_gib)
+    experts = [SimpleNamespace(layer=0)] * experts_gib
+    model = SimpleNamespace(gpus=[gpu], draft_model=None, expert_bytes=[GIB], experts=experts)
     pool = worker.make_pool(settings, source, model, EngineLimits(), maps=maps)
     return round(pool.capacity_bytes / GIB), round(shares.kv_bytes / GIB)
 
@@ -145,11 +146,19 @@ def plan(monkeypatch, gpu, ram_gib, experts_gib, kv_bytes=None, *, maps=True):
         (fake_gpu(120), 120, 200, (86, 10)),
         (fake_gpu(60), 120, 200, (86, 10)),  # the driver may use only half of the RAM
         (fake_gpu(110, own_memory_bytes=96 * GIB), 40, 200, (105, 10)),
-        (fake_gpu(60, integrated=False), 120, 200, (119, 11)),
+        (fake_gpu(60, integrated=False), 120, 200, (127, 11)),
     ],
 )
 def test_unified_memory_counts_once(gpu, ram_gib, experts_gib, expected, monkeypatch):
     assert plan(monkeypatch, gpu, ram_gib, experts_gib) == expected
+
+
+def test_a_cpu_node_counts_its_loaded_trunk_once(monkeypatch):
+    monkeypatch.setattr(system, "memory", lambda: Memory(128 * GIB, 90 * GIB))  # 100 GiB before the trunk was loaded
+    settings = SimpleNamespace(capacity=None, local_memory_bytes=0)
+    source = SimpleNamespace(source=SimpleNamespace(trunk_bytes=10 * GIB, table_bytes=0))
+    model = SimpleNamespace(gpus=[], draft_model=None, expert_bytes=[GIB], experts=[SimpleNamespace(layer=0)] * 200)
+    assert worker.make_pool(settings, source, model, EngineLimits(), maps=True).capacity_bytes == 70 * GIB
 
 
 def test_a_large_kv_cache_takes_unified_memory_from_experts(monkeypatch):

@@ -252,7 +252,10 @@ def make_pool(
     else:
         trunk_bytes = source.source.trunk_bytes - source.source.table_bytes
         draft_bytes = 0 if model.draft_model is None else model.draft_model.kv_bytes  # its weights are in memory
-        capacity_bytes = auto_capacity_bytes(trunk_bytes + draft_bytes + (settings.local_memory_bytes or 0))
+        # An integrated GPU takes its copy of the trunk later. Otherwise the trunk is no longer in the available memory.
+        loaded_bytes = 0 if any(gpu.integrated for gpu in model.gpus) else trunk_bytes
+        reserved_bytes = trunk_bytes + draft_bytes + (settings.local_memory_bytes or 0)
+        capacity_bytes = auto_capacity_bytes(reserved_bytes, loaded_bytes)
         if model.gpus:
             with contextlib.suppress(GpuError):  # the engine will then run without the GPU, or stop the node
                 spare_bytes = int((1 - MEMORY_SHARE) * memory().available_bytes)
