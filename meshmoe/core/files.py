@@ -312,6 +312,14 @@ def require_whole(path: Path) -> bool:
     return True
 
 
+def model_path(path: Path) -> Path:
+    """Return a model's absolute path with links resolved, except that a link to a file is kept.
+
+    A GGUF file's other parts and its vision encoder are found by its name, and the hub's cache links names to blobs.
+    """
+    return path.resolve() if path.is_dir() else path.parent.resolve() / path.name
+
+
 def close_with(owner: object, descriptors: Iterable[int]) -> None:
     """Close file descriptors when their owner is garbage-collected. Errors are ignored, as no caller is left."""
 

@@ -1,7 +1,6 @@
 """The file ``models.msgpack`` in a node's state directory: the mesh's ledger of switches, and the models seen so far.
 
-A mesh that has never switched has no such file, like the state directories of the first release. This module does not
-import torch.
+A node has no such file until it is given a model's files or its mesh switches. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from meshmoe.core.files import at_home, write_whole
+from meshmoe.core.files import at_home, gguf_files, model_path, write_whole
 from meshmoe.model.hub.names import parse_hub_name
 from meshmoe.switching.records import Ledger, ModelRef
 
@@ -35,10 +34,17 @@ class KnownModel(msgspec.Struct, frozen=True):
     ref: ModelRef
     path: str = ""
 
+    def has_files(self) -> bool:
+        """Return whether there is still a model at its path."""
+        path = Path(self.path)
+        with suppress(OSError):
+            return bool(self.path) and (path.is_file() or (path / "config.json").exists() or bool(gguf_files(path)))
+        return False
+
     def is_called(self, text: str) -> bool:
         """Return whether a user's text is the model's path, its listed name or its name on the hub, in any case."""
         with suppress(OSError, ValueError):  # a URL may be longer than a file name can be
-            if self.path and at_home(text).resolve() == Path(self.path):
+            if self.path and at_home(text).resolve() == Path(self.path).resolve():
                 return True
             if at_home(text).exists():
                 return False
@@ -63,16 +69,22 @@ class ModelHistory(msgspec.Struct, frozen=True):
         return next((known for known in reversed(self.models) if known.is_called(text)), None)
 
     def is_outdated(self, text: str) -> bool:
-        """Return whether a ``--model`` names a model that the mesh has switched away from."""
+        """Return whether a ``--model`` can be ignored, because the mesh has switched away from it.
+
+        It cannot if it is still on disk while the new model's files are gone, as the node may have to return to it.
+        """
         wanted = self.ledger.model
-        named = {known.ref.digest for known in self.models if known.is_called(text)}
-        return wanted is not None and bool(named) and wanted.digest not in named
+        named = {known.ref.digest: known for known in self.models if known.is_called(text)}
+        if wanted is None or not named or wanted.digest in named:
+            return False
+        new = self.of_digest(wanted.digest)
+        return new is None or not new.path or new.has_files() or not any(map(KnownModel.has_files, named.values()))
 
     def with_model(self, ref: ModelRef, path: Path | None = None) -> ModelHistory:
         """Return the history with this model as the most recent one. A path or hub name that was known is kept."""
         before = self.of_digest(ref.digest) or KnownModel(ref)
         ref = msgspec.structs.replace(ref, hub_name=ref.hub_name or before.ref.hub_name)
-        known = KnownModel(ref, str(path.resolve()) if path is not None else before.path)
+        known = KnownModel(ref, str(model_path(path)) if path is not None else before.path)
         others = [other for other in self.models if other.ref.digest != ref.digest]
         return ModelHistory(self.ledger, (*others, known)[-MODELS_MAX:])
 

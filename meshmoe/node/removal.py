@@ -99,9 +99,10 @@ def note_custody(path: Path, node_state: Path, digest: str) -> None:
 
 
 def _users_of(path: Path) -> Path | None:
-    directory = path.resolve().parent if path.is_file() else path
-    is_fetched = (directory / ORIGIN_FILE).is_file() or _is_store(directory)
-    return directory / USERS if is_fetched else None
+    for directory in (path.parent, path.resolve().parent) if path.is_file() else (path,):
+        if (directory / ORIGIN_FILE).is_file() or _is_store(directory):
+            return directory / USERS
+    return None
 
 
 def _is_store(directory: Path) -> bool:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
-from meshmoe.core.files import gguf_files
+from meshmoe.core.files import gguf_files, model_path
 from meshmoe.model.embedding.description import ModelKind
 from meshmoe.model.embedding.files import kind_of
 from meshmoe.model.hub.local import has_safetensors
@@ -27,7 +27,7 @@ class CatalogEntry:
 
     Attributes:
         name: ``owner/name[:tag]`` for a downloaded model, and otherwise the name of its file or directory.
-        path: Its directory or first GGUF file, with links resolved.
+        path: Its directory or first GGUF file, as `model_path` returns it.
         kind: The requests that it answers.
         size_bytes: The size of its weight files.
         modified_s: The Unix time at which they were last written.
@@ -61,11 +61,11 @@ class Catalog:
         found: dict[str, CatalogEntry] = {}
         for name, path in [*fetched.items(), *((None, path) for path in self._own)]:
             try:
-                entry = self._entry(name or model_name(path), path.resolve())
+                entry = self._entry(name or model_name(path), model_path(path))
             except Exception as error:  # no file, however damaged, may stop the node
                 self._warn_once(f"{path} is not offered as a local model: {error}")
                 continue
-            if entry is None or (name is None and any(entry.path == other.path for other in found.values())):
+            if entry is None or (name is None and path.resolve() in (one.path.resolve() for one in found.values())):
                 continue
             if (other := found.setdefault(entry.name, entry)) is not entry:
                 self._warn_once(f"{path} is not offered as a local model, because {other.path} has its name: rename it")
@@ -83,7 +83,8 @@ class Catalog:
         stats = [file.stat() for file in _weight_files(path)]
         if not stats:
             return None
-        stamp = sha256(repr([name, *((stat.st_size, stat.st_mtime_ns) for stat in stats)]).encode()).hexdigest()[:16]
+        stamped = [*stats, *(file.stat() for file in _other_files(path))]
+        stamp = sha256(repr([name, *((stat.st_size, stat.st_mtime_ns) for stat in stamped)]).encode()).hexdigest()[:16]
         known = self._known.get(name)
         if known is not None and (known.stamp, known.path) == (stamp, path):
             return known
@@ -95,6 +96,13 @@ def _weight_files(path: Path) -> list[Path]:
     if path.is_file():
         return [path.with_name(name) for name in shards_of(path.name)]
     return sorted(path.glob("*.safetensors") if has_safetensors(path) else gguf_files(path))
+
+
+def _other_files(path: Path) -> list[Path]:
+    """List the files besides the weights that determine a model's answers, such as its tokenizer and chat template."""
+    patterns = "*.json", "*.jinja", "*.txt", "*.model", "*mmproj*.gguf", "additional_chat_templates/*", "[0-9]_*/*"
+    found = path.parent.glob("*mmproj*.gguf") if path.is_file() else (one for p in patterns for one in path.glob(p))
+    return sorted(file for file in found if file.is_file() and not file.name.startswith("."))
 
 
 def cached_repository(path: Path) -> str:
