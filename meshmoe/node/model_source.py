@@ -23,6 +23,7 @@ from meshmoe.model.store.manifest import MANIFEST_BYTES_MAX, Manifest, decode_ma
 from meshmoe.model.store.partial import PartialStore, is_store
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE, UnitName
+from meshmoe.model.tokenizer import template_problem
 from meshmoe.model.vision.encoder_unit import ENCODER, expect_digest, expected_digest
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.cluster.network import Network
@@ -142,6 +143,8 @@ def load_for_node(settings: NodeSettings, source: ModelSource, *, trial: bool = 
         not trial and settings.drafts.kind in ("auto", "fixed"),
         settings.kv_cache_type,
     )
+    if not trial and (problem := template_problem(model.tokenizer)):
+        logger.warning("%s cannot chat: %s", source.name, problem)
     if trial or settings.draft_model is None:
         return model
     name = model_name(settings.draft_model)
@@ -256,6 +259,8 @@ async def fetch_model(
         else:
             store = await trio.to_thread.run_sync(PartialStore.open, directory, model_digest)
         await trio.to_thread.run_sync(mark_in_use, directory, store)
+        with suppress(MeshmoeError):  # not essential: the mesh sends the name again at the next join
+            write_whole(directory / NAME_FILE, name.encode())
         await _verify_trunk(store)
         for unit in store.missing():
             if unit.kind == "trunk":  # the configuration has arrived, so the hub's files can be compared with it
@@ -269,8 +274,6 @@ async def fetch_model(
             f"cannot use {directory} for the model: {reason}: choose another directory with --state"
         ) from error
     await trio.to_thread.run_sync(lambda: store.layout)  # takes seconds for thousands of experts, once
-    with suppress(MeshmoeError):  # not essential: the mesh sends the name again at the next join
-        write_whole(directory / NAME_FILE, name.encode())
     source = ModelSource(store, store.manifest, name, whole=False, origin=origin)
     return _with_encoder_digest(source, described.encoder_digest)
 

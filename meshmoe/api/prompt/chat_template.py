@@ -48,8 +48,8 @@ from meshmoe.api.prompt.content import IMAGE, ContentPart, text_of, without_bill
 from meshmoe.api.prompt.control_tokens import said, with_images, without_escapes
 from meshmoe.api.prompt.reasoning import reasoning_variables
 from meshmoe.api.tools.model_formats import ToolCallFormat, template_of, tool_format_of
-from meshmoe.core.errors import RequestError
-from meshmoe.model.tokenizer import per_tokenizer
+from meshmoe.core.errors import CheckpointError, RequestError
+from meshmoe.model.tokenizer import per_tokenizer, template_problem
 from meshmoe.model.vision.encoder import BLIND, PreparedImage
 
 # The names from chat_body are part of this module's released interface.
@@ -142,6 +142,7 @@ def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: Ch
     Raises:
         RequestError: A message has a role or content that this server cannot represent, or that the model's template
             rejects (some require alternating roles, for example), or the template does not support a requested feature.
+        CheckpointError: The template is damaged.
     """
     names: dict[str, str] = {}
     new = None if told else last_user_message(body.messages)
@@ -155,7 +156,12 @@ def render_chat(tokenizer: Any, body: ChatBody, *, told: bool = False, sight: Ch
         raise unsupported("continue_final_message", "the last message is not the assistant's")
     messages = [{**said(tokenizer, message, message["role"]), "role": message["role"]} for message in messages]
     tools = said(tokenizer, offered(body))
-    prompt = _written(tokenizer, body, messages, tools, sight.mark, going_on=going_on)
+    try:
+        prompt = _written(tokenizer, body, messages, tools, sight.mark, going_on=going_on)
+    except Exception as error:
+        if problem := template_problem(tokenizer):
+            raise CheckpointError(f"this model cannot chat, because {problem}: correct its files") from error
+        raise
     if not images:
         return prompt
     text = with_images(prompt.text, sight.mark, [look.text for look in images])
