@@ -5,11 +5,13 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 import trio
 
-from meshmoe.core.errors import JoinError
+from meshmoe.core.errors import CheckpointError, JoinError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import Contact
 from meshmoe.membership.events import Learned
@@ -97,13 +99,42 @@ class Arrival:
             await switcher.remember(self.own)
             if wanted is None or wanted.digest == digest:
                 return
-            log_following(self.own.name, wanted)
+        named, is_alone = self.own, not has_company and not settings.peers
         if wanted is not None:
             self.own = await switcher.open_known(wanted)
         elif not settings.peers:
-            self.own = await open_last_model(settings, last_digest) if last_digest is not None else None
-            if self.own is None and not (has_company and last_digest is not None):
-                self.own = await open_model(bundled_model_dir(), settings.cache_dir, progress)
+            self.own = await self._open_last()
+        if self.own is None and (is_alone or (not settings.peers and wanted is None and last_digest is None)):
+            self.own = await self._open_replacement(named, progress)
+        elif named is not None and wanted is not None:
+            log_following(named.name, wanted)
+
+    async def _open_last(self) -> ModelSource | None:
+        """Open the model that this node served last, if it is still on this machine."""
+        if self._last_digest is None:
+            return None
+        if (known := self._switcher.history.of_digest(self._last_digest)) is not None and known.path:
+            return await self._switcher.open_known(known.ref)
+        return await open_last_model(self._settings, self._last_digest)
+
+    async def _open_replacement(self, named: ModelSource | None, progress: Progress) -> ModelSource:
+        """Open a model for a node whose last one is gone or has been updated, and that has no peer to get it from."""
+        history, switch, cache_dir = self._switcher.history, self._switcher.ledger.decided, self._settings.cache_dir
+        last = history.of_digest(self._wanted.digest if self._wanted is not None else self._last_digest or "")
+        source = None
+        if last is not None and last.has_files():
+            with suppress(CheckpointError):
+                source = await open_model(Path(last.path), cache_dir, progress)
+        if source is None:
+            source = named or (await self._switcher.open_known(switch.previous) if switch is not None else None)
+            source = source or await open_model(bundled_model_dir(), cache_dir, progress)
+            if last is not None or self._last_digest is not None:
+                what = last.ref.name if last is not None else "the last model"
+                logger.warning("the files of %s are gone or damaged: serving %s instead", what, source.name)
+        if switch is not None:
+            self._switcher.forget_ledger()
+            await self._switcher.joined()
+        return source
 
     def after(self, network: Network) -> Arrival:
         """Return the arrival of the run after the one with this network. `open_next_model` must follow."""
@@ -159,6 +190,8 @@ class Arrival:
         if welcome is not None:
             if wanted is not None:
                 source = source or await self._switcher.open_known(wanted)
+            elif (known := self._switcher.history.of_digest(welcome.model_digest)) is not None and known.path:
+                source = source or await self._switcher.open_known(known.ref)
             if wanted is not None and self.is_member:  # the mesh has downloaded this model from the hub already
                 welcome = msgspec.structs.replace(welcome, model_origin="")
             try:
@@ -194,8 +227,8 @@ class Arrival:
             if not self.is_member:
                 raise
             logger.warning("%s (this node has been a member, so it keeps trying)", error)
-            if self.own is None and self._last_digest is not None and self._wanted is None:
-                self.own = await open_last_model(self._settings, self._last_digest)
+            if self.own is None and self._wanted is None:
+                self.own = await self._open_last()
             return None
         await trio.to_thread.run_sync(remember_join, self._settings)
         return welcome

@@ -177,8 +177,8 @@ class Node(Host):
         self.phase = "starting"
         self.ready = trio.Event()
         self.security: Security | None = None
-        self.models = ModelRegistry(mesh=self, host=self)
         self.switcher = SwitchDriver(settings, self._end_run, self)
+        self.models = ModelRegistry(mesh=self, host=self, switcher=self.switcher)
         self.started_s, self._began_s = int(time.time()), time.monotonic()
         generation = next_generation(self.custody_file.state, time.time_ns() // 1_000_000)
         self._run = Run(generation, Arrival(settings, self.switcher))
@@ -294,8 +294,7 @@ class Node(Host):
         """Load the model, and keep its engine running for the duration of the block."""
         settings, network, source = self.settings, loading.network, loading.model_source
         self.phase = "loading"
-        if self.switcher.ledger.model is not None:
-            await trio.to_thread.run_sync(self.custody_file.turn_to, source.manifest.model_digest)
+        await trio.to_thread.run_sync(self.custody_file.turn_to, source.manifest.model_digest)
         model = await trio.to_thread.run_sync(load_for_node, settings, source)
         network.basis = ModelFingerprint(source.manifest.model_digest, arithmetic_of(settings, model))
         network.calls.basis = network.basis.digest

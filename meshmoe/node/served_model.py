@@ -33,7 +33,7 @@ class RequestGate:
 
     Attributes:
         accepting: Whether further requests may begin.
-        requests: The pinned requests that have begun and not ended.
+        requests: The pinned requests that were admitted and have not ended.
         generations: The cancel scopes of the running generations.
     """
 
@@ -192,6 +192,11 @@ class PinnedModel(ServedModel):
         self.settings, self.started_s = node.settings, node.started_s
         self.model_source, self.worker = node.model_source, node.worker
         self._gate, self._node_problem = gate, problem
+
+    def admit(self) -> None:
+        """Make a switch that begins from now on wait for this request, even before it generates."""
+        if self._gate.accepting:
+            self._gate.requests.add(self)
 
     def release(self) -> None:
         """End the request, so that a switch no longer waits for it."""

@@ -35,9 +35,9 @@ class SwitchConfig:
         refuse_s: How long memory or weights must be missing before a proposal is refused. With less, a node that has
             just restarted would refuse before it has seen the others.
         revert_s: How long the mesh must be unable to hold the new model before it returns to the old one. With more, a
-            node that crashed has longer to come back, but requests get 503 for longer.
+            node that crashed has longer to come back, but requests wait for longer.
         stall_s: How long a switch may make no visible progress. It must cover loading a large trunk on a slow machine.
-        drain_s: How long running requests may delay the switch. New requests get 503 meanwhile.
+        drain_s: How long running requests may delay the switch. New requests wait meanwhile.
     """
 
     refuse_s: float = 5.0

@@ -105,7 +105,7 @@ def test_a_mesh_switches_and_frees_the_old_model(tmp_path: Path, models: dict[st
             token = a.join_token()
             b = await mesh.add("b", None, 0.6)
             await mesh.settle()
-            assert not (tmp_path / "a" / HISTORY_FILE).exists()
+            assert not (tmp_path / "b" / HISTORY_FILE).exists()
             old, key = [weakref.ref(node.worker.model.trunk) for node in (a, b)], b.security.key
             request = GenerationRequest(prompt_ids=PROMPT, sampling=GREEDY)
             async with trio.open_nursery() as nursery:

@@ -67,7 +67,7 @@ class ModelRoute:
         if (forwarded := scope.get("forwarded_model")) is not None:
             selection = registry.select_own(forwarded)
         else:
-            selection = await registry.select(fields.model or older)
+            selection = await _select(request, fields.model or older)
         if selection.is_mesh_model or selection.entry is not None:
             async with AsyncExitStack() as stack:
                 scope["lease"] = Lease(selection, fields.keep_alive, stack)
@@ -82,6 +82,21 @@ class ModelRoute:
                     await response(scope, receive, send)
                     return
         await _forward(request, selection, send)
+
+
+async def _select(request: Request, name: str | None) -> Selection:
+    """Find the model that a request names, after waiting for a switch of the mesh's model to end."""
+    registry = registry_of(request)
+    while True:
+        if registry.must_wait(name):
+            try:
+                async with watching(request):
+                    await registry.wait(name)
+            except Exception as group:
+                raise cause(group) from None
+        selection = await registry.select(name)
+        if not registry.must_wait(name):
+            return selection
 
 
 async def _forward(request: Request, selection: Selection, send: Send) -> None:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import trio
 
-from meshmoe.core.errors import NotReadyError
+from meshmoe.core.errors import NotReadyError, RequestError
+from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import LocalModelInfo, LocalModels
 from meshmoe.gossip.store import NodeView
@@ -23,8 +24,10 @@ from meshmoe.node.local.forwarding import Forwarding, Handler, Write
 from meshmoe.node.local.loading import ModelCard, Reserve, open_local_model, read_card
 from meshmoe.node.local.names import DEFAULT_NAME, best_match, is_among, is_default, not_found
 from meshmoe.node.local.residency import Residency
-from meshmoe.node.served_model import Host, ServedModel, unused_kv_bytes
+from meshmoe.node.model_history import ModelHistory
+from meshmoe.node.served_model import Host, PinnedModel, ServedModel, unused_kv_bytes
 from meshmoe.node.status import LocalModelStatus
+from meshmoe.node.waiting import POLL_S, WaitQueue
 from meshmoe.transport.base import next_beat
 from meshmoe.transport.messages import RequestHead
 
@@ -33,6 +36,18 @@ SCAN_INTERVAL_S = 5.0
 
 REMEMBERED_S = 300.0
 """How long the models of a peer that has become unavailable get a retryable error, and not "no such model"."""
+
+
+class Switcher(Protocol):
+    """The switch driver, as the registry sees it."""
+
+    @property
+    def history(self) -> ModelHistory:
+        """The models that the node has seen."""
+
+    @property
+    def is_switching(self) -> bool:
+        """Whether requests should wait for the mesh's next model."""
 
 
 class Selection(NamedTuple):
@@ -62,6 +77,7 @@ class ModelRegistry:
     Args:
         mesh: The mesh's model.
         host: The node. Without one, there are no local models.
+        switcher: Its switch driver.
 
     Attributes:
         residency: The loaded local models; None until `run` has started.
@@ -69,8 +85,9 @@ class ModelRegistry:
         handler: Answers the requests that peers forward. The API sets it.
     """
 
-    def __init__(self, mesh: ServedModel, host: Host | None = None) -> None:
-        self.mesh, self.host = mesh, host
+    def __init__(self, mesh: ServedModel, host: Host | None = None, switcher: Switcher | None = None) -> None:
+        self.mesh, self.host, self._switcher = mesh, host, switcher
+        self._queue = WaitQueue()
         self.residency: Residency | None = None
         self.forwarding: Forwarding | None = None
         self.handler: Handler | None = None
@@ -88,7 +105,7 @@ class ModelRegistry:
         if settings.local_memory_bytes != 0:
             self._catalog = Catalog(settings.models_dir, settings.local_models)
         self.residency = Residency(self._open, settings.local_memory_bytes, settings.keep_alive_s, self._promised_bytes)
-        self.residency.on_change = self.announce
+        self.residency.on_change, self.residency.queue = self.announce, self._queue
         async with trio.open_nursery() as nursery:
             await nursery.start(self.residency.run)
             task_status.started()
@@ -124,7 +141,7 @@ class ModelRegistry:
         if (origin := parse_hub_name(source.origin)) is not None:
             names += [str(HubName(origin.repository, origin.tag)), source.origin]
         if self._resolved[0] != (path := source.source.origin):
-            self._resolved = path, Path(path).resolve()
+            self._resolved = path, model_path(Path(path))
         names += filter(None, [source.hub_name, cached_repository(Path(path))])
         return names + [name for name, entry in self._scanned.items() if _is_same_model(entry.path, self._resolved[1])]
 
@@ -154,6 +171,19 @@ class ModelRegistry:
         me, views = self._network.peers.node, self._network.gossip.view.nodes
         return {node: view for node, view in views.items() if node != me and view.info and view.info.state == "serving"}
 
+    def must_wait(self, name: str | None) -> bool:
+        """Return whether a request should `wait` before `select`. Only loaded local models answer during a switch."""
+        if self._switcher is None or not self._switcher.is_switching:
+            return False
+        loaded = filter(self._stays_loaded, self.residency.slots) if self.residency is not None else ()
+        return not is_among(name or DEFAULT_NAME, (entry.name for entry in loaded))
+
+    async def wait(self, name: str | None) -> None:
+        """Wait for the mesh to switch its model. Raises `NotReadyError` if the queue is full or that takes too long."""
+        with self._queue.waiting(lambda: "the mesh is switching its model"):
+            while self.must_wait(name):  # noqa: ASYNC110 - rare, and it depends on many things
+                await trio.sleep(POLL_S)
+
     async def select(self, name: str | None) -> Selection:
         """Find the model that a request names. This never starts a download.
 
@@ -172,7 +202,8 @@ class ModelRegistry:
             return Selection(self.mesh.model_name)
         own, theirs = self._own(), self._of_peers()
         away = self._unavailable()
-        match = best_match(name, [self.mesh_names(), own, {*theirs, *away}])
+        groups = [self.mesh_names(), own, {*theirs, *away}]
+        match = best_match(name, groups) or self._match_former(name, groups)
         if match is None:
             raise not_found(name, self.mesh.model_name, {*own, *theirs})
         group, found = match
@@ -183,6 +214,26 @@ class ModelRegistry:
         entry, holders = own.get(found), theirs.get(found, [])
         kind = holders[0][1].kind if entry is None else entry.kind
         return Selection(found, kind, entry, [node for node, model in holders if model.kind == kind])
+
+    def _match_former(self, name: str, groups: Sequence[Collection[str]]) -> tuple[int, str] | None:
+        """Find an earlier model of the mesh among the local ones, where it has its name on the hub.
+
+        Raises:
+            RequestError: The name is that of an earlier model, which no node offers.
+        """
+        for known in reversed(self._switcher.history.models) if self._switcher is not None else ():
+            if best_match(name, [[known.ref.name, known.ref.hub_name]]) is None:
+                continue
+            if known.ref.hub_name and (match := best_match(known.ref.hub_name, groups)) is not None:
+                return match
+            raise RequestError(
+                f"the mesh serves {self.mesh.model_name!r} now, not {known.ref.name!r}: ask for {DEFAULT_NAME!r} to "
+                "follow every switch, switch with `meshmoe model use`, or serve both with `join --local-model`",
+                param="model",
+                code="model_not_found",
+                http_status=404,
+            )
+        return None
 
     def select_own(self, name: str) -> Selection:
         """Find the local model that a peer has forwarded a request for, by the name that this node announced.
@@ -212,6 +263,8 @@ class ModelRegistry:
         """
         if selection.is_mesh_model:
             with nullcontext(self.mesh) if self.host is None else self.host.pinned() as pinned:
+                if isinstance(pinned, PinnedModel):
+                    pinned.admit()
                 yield pinned
             return
         assert selection.entry is not None
@@ -219,7 +272,7 @@ class ModelRegistry:
         # Until the mesh's model is loaded, it is not known how much memory that leaves.
         if self.residency is None or (self.host.phase != "serving" and not self._stays_loaded(selection.entry)):
             raise NotReadyError(f"node {self.host.settings.node} is {self.host.phase}: try again in a moment")
-        async with self.residency.use(selection.entry, keep_alive_s) as model:
+        async with self.residency.use(selection.entry, keep_alive_s, may_wait=not selection.peers) as model:
             yield model
 
     async def read_card(self, entry: CatalogEntry) -> ModelCard:
@@ -287,4 +340,4 @@ class ModelRegistry:
 
 def _is_same_model(entry: Path, mesh: Path) -> bool:
     """Compare paths. An entry is a directory if that holds one model, while the mesh's may be the GGUF file in it."""
-    return mesh == entry or (mesh.parent == entry and mesh.suffix.lower() == ".gguf")
+    return mesh.resolve() == entry.resolve() or (mesh.parent == entry and mesh.suffix.lower() == ".gguf")

@@ -1,7 +1,8 @@
 """Loads local models on first use, and unloads them when they are idle or their memory is needed.
 
 Each loaded model lives in a task of its own, so a request that is cancelled does not interrupt a load that others wait
-for, and an error ends that model and nothing else. Models load one at a time. A model in use is never unloaded.
+for, and an error ends that model and nothing else. Models load one at a time. A model in use is never unloaded:
+one that needs its memory waits, and further requests to the model in use queue up behind that one.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ import time
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import accumulate
 from typing import Any, Literal
 
 import trio
@@ -27,6 +29,7 @@ from meshmoe.core.units import format_size
 from meshmoe.node.instance.serving import Meters
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.loading import Reserve
+from meshmoe.node.waiting import POLL_S, WaitQueue
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +54,8 @@ class Slot:
         users: The number of requests that use it or wait for it.
         used_s: When it was last used, on trio's clock.
         expires_s: The Unix time at which it is unloaded if it stays idle, as of its last request; None for never.
+        may_wait: Whether it waits for memory that models in use hold.
+        waits_for: Those models, while it does.
     """
 
     entry: CatalogEntry
@@ -66,6 +71,8 @@ class Slot:
     gone: trio.Event = field(default_factory=trio.Event)
     life: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Its deadline is the time at which the model is unloaded."""
+    may_wait: bool = False
+    waits_for: Collection[Slot] = ()
 
 
 class Residency:
@@ -82,6 +89,7 @@ class Residency:
         meters: Request statistics by model name, which outlast unloading.
         counts: By model name, the number of ``requests``, ``loads`` and ``load_failures``.
         on_change: Called when a model has been loaded or unloaded.
+        queue: The requests that wait for a model.
     """
 
     def __init__(
@@ -93,6 +101,7 @@ class Residency:
         self.meters = defaultdict[str, Meters](Meters)
         self.counts = defaultdict[str, Counter[str]](Counter)
         self.on_change: Callable[[], None] = lambda: None
+        self.queue = WaitQueue()
         self._loading = trio.Lock()
         self._nursery: trio.Nursery | None = None
 
@@ -106,18 +115,25 @@ class Residency:
             self._nursery = None
 
     @asynccontextmanager
-    async def use(self, entry: CatalogEntry, keep_alive_s: float | None = None) -> AsyncIterator[Any]:
+    async def use(
+        self, entry: CatalogEntry, keep_alive_s: float | None = None, *, may_wait: bool = True
+    ) -> AsyncIterator[Any]:
         """Load a model unless it is loaded, and keep it for the duration of the block.
 
         Args:
             entry: The model.
             keep_alive_s: How long it stays loaded once it is idle; None keeps the previous time.
+            may_wait: Whether to wait for memory that models in use hold, or to raise `CapacityError` at once.
 
         Raises:
-            MeshmoeError: It does not fit or cannot be loaded.
+            MeshmoeError: It does not fit or cannot be loaded, or the request has waited too long.
         """
-        while (slot := self.slots.get(entry)) is not None and (slot.state == "unloading" or slot.life.cancel_called):
-            await slot.gone.wait()
+        if self._is_going(entry):
+            with self.queue.waiting(lambda: f"{entry.name} is being unloaded to free memory"):
+                while self._is_going(entry):
+                    with trio.move_on_after(POLL_S):
+                        await self.slots[entry].gone.wait()
+        slot = self.slots.get(entry)
         if slot is None:
             if self._nursery is None:
                 raise NotReadyError("this node is not running: ask another node")
@@ -127,15 +143,23 @@ class Residency:
             slot.keep_alive_s = keep_alive_s
         self.counts[entry.name]["requests"] += 1
         slot.users += 1
+        slot.may_wait |= may_wait
         self._note_use(slot)
         try:
-            await slot.opened.wait()
+            with self.queue.waiting(partial(_delay, slot)) if not slot.opened.is_set() else nullcontext():
+                await slot.opened.wait()
             if slot.model is None:
                 raise slot.error() if slot.error else NotReadyError(f"{entry.name} has been unloaded: try again")
             yield slot.model
         finally:
             slot.users -= 1
             self._note_use(slot)
+
+    def _is_going(self, entry: CatalogEntry) -> bool:
+        """Return whether a model takes no further requests until it has been unloaded."""
+        slot = self.slots.get(entry)
+        is_awaited = any(slot in other.waits_for for other in self.slots.values())
+        return slot is not None and (is_awaited or slot.state == "unloading" or slot.life.cancel_called)
 
     async def unload(self, name: str) -> bool:
         """Unload a model, and return whether it is gone. One that is loading or in use goes as soon as it is idle."""
@@ -210,12 +234,17 @@ class Residency:
             others = [other for other in self.slots.values() if other is not slot]
             spare_bytes, advice = self._spare_bytes(others, total_bytes, total_bytes - slot.memory_bytes)
             if spare_bytes >= 0:
-                slot.memory_bytes = total_bytes
+                slot.memory_bytes, slot.waits_for = total_bytes, ()
                 return spare_bytes
             idle = [other for other in others if other.state != "loading" and not other.users]
             missing_bytes = -spare_bytes - sum(other.memory_bytes for other in idle)
             if missing_bytes > 0:
-                busy = ", ".join(other.entry.name for other in others if other.users and other.memory_bytes)
+                in_use = [other for other in others if other.users and other.memory_bytes]
+                slot.waits_for = _enough_of(in_use, missing_bytes) if slot.may_wait and slot.users else ()
+                if slot.waits_for:
+                    await trio.sleep(POLL_S)
+                    continue
+                busy = ", ".join(other.entry.name for other in in_use)
                 raise CapacityError(
                     f"{slot.entry.name} needs at least {format_size(total_bytes)} of memory, of which "
                     f"{format_size(missing_bytes)} ({missing_bytes} bytes) are missing: {advice}"
@@ -234,6 +263,20 @@ class Residency:
             return free_bytes - self._promised_bytes(), advice
         left_bytes = self._budget_bytes - total_bytes - sum(other.memory_bytes for other in others)
         return min((free_bytes, "free some memory"), (left_bytes, "raise --local-memory"))
+
+
+def _enough_of(slots: list[Slot], wanted_bytes: int) -> list[Slot]:
+    """Return the fewest models that together hold this much memory, or none if all of them hold less."""
+    largest = sorted(slots, key=lambda slot: -slot.memory_bytes)
+    for count, total_bytes in enumerate(accumulate(slot.memory_bytes for slot in largest), 1):
+        if total_bytes >= wanted_bytes:
+            return largest[:count]
+    return []
+
+
+def _delay(slot: Slot) -> str:
+    busy = " and ".join(other.entry.name for other in slot.waits_for)
+    return f"{slot.entry.name} needs memory that requests to {busy} hold" if busy else f"{slot.entry.name} is loading"
 
 
 class _Cycle:

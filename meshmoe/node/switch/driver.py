@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import copy
+import gc
 import logging
 import math
+import shutil
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -15,6 +20,7 @@ import trio
 
 from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, NotReadyError, RequestError
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.worker import Worker
@@ -25,6 +31,7 @@ from meshmoe.node.served_model import Host, RequestGate
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status import SwitchStatus
 from meshmoe.node.switch.preparing import Candidate, Preparer, describe, failure, try_model
+from meshmoe.node.waiting import WAIT_S_MAX
 from meshmoe.node.weights.transfer import UnitServer
 from meshmoe.switching.machine import (
     DEFAULT,
@@ -79,6 +86,8 @@ class SwitchDriver:
         self._logged = self.ledger.latest
         self._checking: SwitchStatus | None = None
         self._paused = False
+        self._leftover: Path | None = None
+        self._loading_until_s = -math.inf
 
     @property
     def ledger(self) -> Ledger:
@@ -94,6 +103,11 @@ class SwitchDriver:
     def history(self) -> ModelHistory:
         """The ledger, and the models that this node has seen."""
         return msgspec.structs.replace(self._history, ledger=self.ledger)
+
+    @property
+    def is_switching(self) -> bool:
+        """Whether the old model takes no more requests and the new one is not ready yet, so that they should wait."""
+        return not self._paused and (not self.gate.accepting or trio.current_time() < self._loading_until_s)
 
     # -- the machine ---------------------------------------------------------------------------------------------------
 
@@ -138,6 +152,7 @@ class SwitchDriver:
         """Abandon the current preparation, but keep the weights that it has found."""
         if self._preparer is not None:
             self._candidate = self._preparer.candidate or self._candidate
+            self._leftover = self._preparer.leftover
         self._proposal, self._preparer = switch, None
         self._preparing.cancel()
 
@@ -164,8 +179,12 @@ class SwitchDriver:
 
     async def _poll(self) -> None:
         while True:
-            switching = self.ledger.preparing or self.ledger.loading or not self.gate.accepting
+            switching = self.ledger.preparing or self.ledger.loading or self.is_switching
             await trio.sleep(POLL_S if switching else 10 * POLL_S)
+            if self.is_switching:
+                with suppress(MeshmoeError):
+                    self._host.require_ready()
+                    self._loading_until_s = -math.inf
             if not self.gate.accepting and self.gate.is_idle:
                 self.feed(Drained())
             self.feed(self._coverage() if self.ledger.loading is not None else Wake())
@@ -193,10 +212,11 @@ class SwitchDriver:
         return Coverage((len(lacking), fetched_bytes, worker.pool.used_bytes), complete, obstacle)
 
     async def save(self) -> None:
-        """Write the history if it has changed. A mesh that has never switched gets no file."""
+        """Write the history if it has changed, unless there has been no switch and no model to find again."""
         async with self._writing:
             history = self.history
-            if history == self._written or not (self._has_file or history.ledger.latest is not None):
+            has_paths = any(known.path not in ("", str(bundled_model_dir())) for known in history.models)
+            if history == self._written or not (self._has_file or has_paths or history.ledger.latest is not None):
                 return
             try:
                 await trio.to_thread.run_sync(write_history, self._settings.state_dir, history)
@@ -247,6 +267,17 @@ class SwitchDriver:
                 if (switch := self._proposal) is not None and not self._paused:
                     await self._prepare(network, server, switch, source)
                 await trio.sleep_forever()
+            if switch is not None and switch.model.digest not in self.ledger.needed():
+                await self._abandon(switch.model)
+
+    async def _abandon(self, model: ModelRef) -> None:
+        """Let `meshmoe model rm` delete a model that was refused, or delete it if it has filled the disk."""
+        if self._candidate is not None and self._candidate.source.manifest.model_digest == model.digest:
+            self._candidate = None
+        gc.collect()  # its files stay locked while a cycle or a traceback refers to it
+        if (leftover := self._leftover) is not None:
+            self._leftover = None
+            await trio.to_thread.run_sync(partial(shutil.rmtree, leftover, ignore_errors=True))
 
     async def _prepare(self, network: Network, server: UnitServer, switch: Switch, current: ModelSource) -> None:
         in_service = switch.model.digest == current.manifest.model_digest
@@ -263,7 +294,8 @@ class SwitchDriver:
         """Let go of a run that has ended, and reset the machine for the next."""
         self._prepare_for(None)
         self.gate.accepting = False  # for good, because requests may still have the old model pinned
-        self.gate = RequestGate()
+        self.gate, self._leftover = RequestGate(), None
+        self._loading_until_s = trio.current_time() + WAIT_S_MAX
         self.feed(RunStarted())
 
     # -- models on this node -------------------------------------------------------------------------------------------
@@ -317,7 +349,15 @@ class SwitchDriver:
             MeshmoeError: The model cannot be used, or the switch has failed or was overtaken by another.
         """
         self._require_run()
-        ref = await self._check(model) if isinstance(model, Path) else model
+        ref: ModelRef | CheckpointError
+        try:
+            ref = await self._check(model) if isinstance(model, Path) else model
+        except CheckpointError as error:
+            ref = copy.copy(error)  # without the traceback, which would keep the files locked against `model rm`
+        if isinstance(ref, CheckpointError):
+            await trio.sleep(POLL_S)  # trio and its thread refer to the original for a moment
+            gc.collect()
+            raise ref
         previous = self.ledger.model or self._require_run()
         if ref.digest != previous.digest:
             self._require_run()

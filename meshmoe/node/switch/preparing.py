@@ -6,6 +6,7 @@ import gc
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import msgspec
 import trio
@@ -18,6 +19,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.gossip.messages import pack_bitmap
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
+from meshmoe.model.tokenizer import load_tokenizer, template_problem
 from meshmoe.node.cluster.compatibility import arithmetic_of
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.worker import Worker
@@ -80,6 +82,8 @@ def try_model(settings: NodeSettings, source: ModelSource) -> tuple[ModelRef, st
         CheckpointError: This node cannot run the model.
     """
     ref = describe(source)
+    if problem := template_problem(load_tokenizer(source.source.directory)):
+        raise CheckpointError(f"{source.name}: {problem}: correct it, or download the model again")
     if TRIAL_MEMORY_FACTOR * ref.trunk_bytes > memory().available_bytes:
         logger.info("there is too little free memory to load %s on trial", source.name)
         return ref, ""
@@ -132,6 +136,7 @@ class Preparer:
 
     Attributes:
         candidate: The proposed model on this node; None until it has the trunk.
+        leftover: The store that this preparation has created, if the disk turned out to be too small for it.
     """
 
     def __init__(
@@ -161,6 +166,7 @@ class Preparer:
         self._may_fetch = trio.Event()
         self._done_bytes = 0
         self.candidate: Candidate | None = None
+        self.leftover: Path | None = None
 
     def fetch(self, share: Sequence[int]) -> None:
         """Start fetching the trunk and these experts, now that the model is known to fit the mesh."""
@@ -175,6 +181,8 @@ class Preparer:
             worker: The current model, whose memory will be free.
             in_service: Whether the proposed model is the current one, whose store only custody may write to.
         """
+        store = self._settings.state_dir / MODELS / self._switch.model.digest
+        is_new = not store.exists()
         try:
             self._report(
                 capacity_bytes=capacity_for(self._switch.model, self._settings, worker), **self._has(candidate)
@@ -187,6 +195,8 @@ class Preparer:
             self._report(ready=True, done_bytes=self._state.total_bytes, **self._has(candidate))
             await trio.sleep_forever()
         except Exception as group:  # whatever is wrong with the new model, the old one must keep serving
+            if is_new and isinstance(cause(group), CapacityError):
+                self.leftover = store
             self._feed(failure(self._switch, self._settings.node, cause(group)))
         finally:
             self._server.withdraw(self._switch.model.digest)

@@ -11,7 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from meshmoe.core.errors import CapacityError, CheckpointError
+from meshmoe.core.errors import CapacityError, CheckpointError, NotReadyError
 from meshmoe.core.resources import Memory
 from meshmoe.node.local import residency
 from meshmoe.node.local.catalog import CatalogEntry
@@ -124,10 +124,37 @@ async def test_models_in_use_stay_and_are_named(machine):
     machine.nursery.start_soon(machine.ask, B, None, 100)
     await trio.sleep(10)
     with pytest.raises(CapacityError, match=r"\(50 bytes\) are missing.*requests to (a, b|b, a) to finish"):
-        await machine.ask(C)
+        async with machine.models.use(C, may_wait=False):
+            pass
     assert not await machine.models.unload("a")
     await trio.sleep(100)
     assert machine.log[2:] == ["-a"]
+
+
+@simulated
+async def test_a_model_waits_for_busy_ones_and_is_not_overtaken(machine):
+    machine.total_bytes = 150
+    async with trio.open_nursery() as requests:
+        for entry, takes_s in ((A, 100), (B, 1), (A, 1000)):
+            requests.start_soon(machine.ask, entry, None, takes_s)
+            await trio.sleep(10)
+    assert machine.log == ["+a", "-a", "+b", "-b", "+a"]
+
+
+@simulated
+async def test_the_wait_and_the_queue_are_bounded(machine, monkeypatch):
+    machine.total_bytes = 150
+    machine.nursery.start_soon(machine.ask, A, None, 1000)
+    await trio.sleep(10)
+    with pytest.raises(NotReadyError, match="b needs memory that requests to a hold, and this request has waited"):
+        await machine.ask(B)
+    await machine.ask(A)
+    assert (machine.log, machine.models.queue.length) == (["+a"], 0)
+    monkeypatch.setattr("meshmoe.node.waiting.WAITING_MAX", 1)
+    machine.nursery.start_soon(machine.ask, B)
+    await trio.sleep(1)
+    with pytest.raises(NotReadyError, match="1 requests are waiting already"):
+        await machine.ask(B)
 
 
 @simulated

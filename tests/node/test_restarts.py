@@ -1,0 +1,179 @@
+"""Which model a node starts with, and what a refused or earlier model leaves behind."""
+
+import os
+import shutil
+
+import pytest
+import trio
+
+from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
+from meshmoe.api.prompt.chat_template import render_chat
+from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, RequestError
+from meshmoe.core.system import system
+from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.tokenizer import load_tokenizer, template_problem
+from meshmoe.node.local.catalog import Catalog
+from meshmoe.node.model_history import ModelHistory, read_history
+from meshmoe.node.removal import USERS
+from meshmoe.node.switch import preparing
+from meshmoe.switching.records import ModelRef
+from tests.model.gguf_support import plain_tensors, write_gguf
+from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
+from tests.node.local.test_serving import until
+from tests.node.support import open_test_mesh
+
+BROKEN = "{% for m in messages %}{{ m.content }{% endfor %}"
+
+
+def is_unlocked(directory):
+    descriptor = system.open_to_write(directory / USERS / "lock")
+    try:
+        system.lock(descriptor, wait=False)
+    except BlockingIOError:
+        return False
+    finally:
+        os.close(descriptor)
+    return True
+
+
+@in_trio
+async def test_a_restart_remembers_the_model(tiny, tmp_path, caplog):
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 1.0)
+        await mesh.settle()
+        await mesh.remove(a)
+        a = await mesh.add("a", None, 1.0)
+        assert a.model_source.path == tiny().resolve()
+    assert "custody" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_named", [True, False])
+@in_trio
+async def test_a_lone_node_returns_to_the_earlier_model_if_the_new_one_is_deleted(tiny, tmp_path, caplog, is_named):
+    first, second = (shutil.copytree(tiny(seed=seed), tmp_path / f"m{seed}") for seed in (1, 2))
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", first, 1.0)
+        await a.switcher.use(second)
+        await mesh.remove(a)
+        assert read_history(tmp_path / "a").is_outdated(str(first))
+        shutil.rmtree(second)
+        assert not read_history(tmp_path / "a").is_outdated(str(first))
+        a = await mesh.add("a", first if is_named else None, 1.0)
+        await mesh.settle()
+        assert (a.model_name, read_history(tmp_path / "a").ledger.model) == ("m1", None)
+    assert "the files of m2 are gone or damaged: serving m1 instead" in caplog.text
+
+
+@pytest.mark.skipif(os.name == "nt", reason="links need a privilege")
+def test_a_split_gguf_model_keeps_the_names_of_its_links(tiny, tmp_path):
+    blobs, snapshot = tmp_path / "blobs", tmp_path / "snapshot"
+    blobs.mkdir()
+    snapshot.mkdir()
+    write_gguf(snapshot / "Tiny-Q8_0.gguf", plain_tensors(tiny()), split_max_tensors=20)
+    parts = sorted(snapshot.iterdir())
+    for number, part in enumerate(parts):
+        part.symlink_to(part.rename(blobs / str(number)))
+    history = ModelHistory().with_model(ModelRef("ab" * 20, "m", "", 1, None, 1, 1, 1, 1), parts[0])
+    assert history.called(str(parts[0])).path == str(parts[0])
+    (entry,) = Catalog(None, [parts[0]]).scan().values()
+    assert (entry.path, entry.size_bytes) == (parts[0], sum(part.stat().st_size for part in parts))
+
+
+@pytest.mark.parametrize("name", ["chat_template.jinja", "generation_config.json", "1_Pooling/config.json"])
+def test_an_update_of_a_small_file_makes_another_local_model(tiny, tmp_path, name):
+    file = shutil.copytree(tiny(), tmp_path / "m") / name
+    catalog = Catalog(None, [tmp_path / "m"])
+    before = catalog.scan()
+    assert catalog.scan() == before
+    file.parent.mkdir(exist_ok=True)
+    file.write_text("{}")
+    assert catalog.scan()["m"] != before["m"]
+
+
+@pytest.mark.parametrize(
+    ("template", "problem"),
+    [
+        (BROKEN, "not valid Jinja (line 1"),
+        ({"default": "{{ messages }}", "tool_use": BROKEN}, "not valid Jinja"),
+        ("{{ messages | no_such_filter }}", "not valid Jinja"),
+        ("{{ message.content }}", "fails on the simplest chat"),
+        ("{{ raise_exception('a system message is required') }}", ""),
+        ("{{ messages[0].content[0].text.upper() }}{% for tool in tools %}{% endfor %}", ""),
+        (None, ""),
+    ],
+)
+def test_a_damaged_chat_template_is_told_from_a_strict_one(tiny, template, problem):
+    tokenizer = load_tokenizer(tiny())
+    tokenizer.chat_template = template
+    assert problem in template_problem(tokenizer) if problem else not template_problem(tokenizer)
+    if problem and isinstance(template, str):
+        with pytest.raises(CheckpointError, match="this model cannot chat"):
+            render_chat(tokenizer, ChatBody(messages=[ChatMessage("user", "Hi")]))
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_refused_model_is_deleted_or_can_be(tiny, tmp_path, monkeypatch):
+    broken, new = (install(tiny(seed=1), tmp_path / "models", f"Org/{name}") for name in ("Broken", "New"))
+    (broken / "chat_template.jinja").write_text(BROKEN)
+    begin = PartialStore.begin
+
+    def disk_is_full(store, unit):
+        if unit.kind == "trunk":
+            raise CapacityError("the disk is full")
+        return begin(store, unit)
+
+    async def cannot_fetch(*_):
+        raise CheckpointError("no")
+
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", tiny(), 1.0)
+        await mesh.add("b", tiny(), 1.0)
+        await mesh.settle()
+        with pytest.raises(CheckpointError, match="chat template is not valid Jinja"):
+            await a.switcher.use(broken)
+        assert is_unlocked(broken)
+
+        with monkeypatch.context() as patch, pytest.raises(MeshmoeError, match="on b, the disk is full"):
+            patch.setattr(PartialStore, "begin", disk_is_full)
+            await a.switcher.use(new)
+        await until(lambda: not list((tmp_path / "b" / "models").iterdir()) and is_unlocked(new))
+
+        monkeypatch.setattr(preparing.Preparer, "_fetch_experts", cannot_fetch)
+        with pytest.raises(MeshmoeError, match="on b, no"):
+            await a.switcher.use(new)
+        (kept,) = (tmp_path / "b" / "models").iterdir()
+        await until(lambda: is_unlocked(kept))
+
+
+@pytest.mark.slow
+@in_trio
+async def test_requests_wait_for_a_switch_and_old_names_are_explained(tiny, tmp_path, monkeypatch):
+    first = install(tiny(seed=1), tmp_path / "models", "Org/First")
+    second = shutil.copytree(tiny(seed=2), tmp_path / "second")
+    monkeypatch.setattr("meshmoe.node.waiting.WAITING_MAX", 2)
+    answers = {}
+
+    async def ask(name):
+        answers[name] = await complete(client, name)
+
+    async with open_test_mesh(tmp_path) as mesh:
+        a = await mesh.add("a", first, 1.0, models_dir=tmp_path / "models")
+        client = await client_of(a, mesh)
+        await mesh.settle()
+        of_first = tokens_of(await complete(client, "Org-First"))
+        async with trio.open_nursery() as nursery, a.models.use(await a.models.select(None)):  # delays the switch
+            nursery.start_soon(a.switcher.use, second)
+            await until(lambda: a.switcher.is_switching)
+            nursery.start_soon(ask, "default")
+            nursery.start_soon(ask, "Org-First")
+            await until(lambda: a.models.residency.queue.length == 2)
+            full = await complete(client, "default")
+            assert (full.status_code, "2 requests are waiting" in full.text) == (503, True)
+            assert (await client.get("/health")).status_code == 503
+        assert (answers["default"].json()["model"], tokens_of(answers["Org-First"])) == ("second", of_first)
+
+        await a.switcher.use(first)
+        with pytest.raises(RequestError, match="serves 'Org-First' now, not 'second'"):
+            await a.models.select("second")
