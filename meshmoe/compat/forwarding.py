@@ -14,7 +14,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
 
-from meshmoe.compat.renamed import MEMBERS, MODULES, NAMES, SPLIT
+from meshmoe.compat.renamed import DELEGATED, MEMBERS, MODULES, NAMES, SPLIT
 
 _COROUTINE_FLAG = 0x80  # inspect.CO_COROUTINE; importing inspect would slow down every command
 
@@ -69,6 +69,9 @@ class _SourceLoader(SourceFileLoader):
                     setattr(owner, "_replace", _accepting(current_of, vars(owner)["_replace"]))  # noqa: B010
             else:
                 _alias_attributes(current_of, getattr(owner, last))
+        for name, paths in DELEGATED.get(self.name, {}).items():
+            for released, path in paths.items():
+                setattr(getattr(module, name), released, _Delegate(path))
 
 
 class _ForwardingModule(ModuleType):
@@ -147,6 +150,19 @@ class _Alias:
 
     def __set__(self, instance: object, value: Any) -> None:
         setattr(instance, self.current, value)
+
+
+class _Delegate:
+    """A descriptor that reads and writes an attribute of one of the object's parts, given as ``part.attribute``."""
+
+    def __init__(self, path: str) -> None:
+        self.part, self.attribute = path.split(".")
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return self if instance is None else getattr(getattr(instance, self.part), self.attribute)
+
+    def __set__(self, instance: object, value: Any) -> None:
+        setattr(getattr(instance, self.part), self.attribute, value)
 
 
 def _alias_attributes(current_of: Mapping[str, str], cls: Any) -> None:

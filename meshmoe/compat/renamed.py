@@ -189,6 +189,7 @@ NAMES: dict[str, str] = {
     "QUANTIZED": "FEW_BITS",
     "QuantizedWeights": "FewBitWeights",
     "ResidentExperts": "Residents",
+    "RelayKey": "TextKey",
     "RopeTables": "Positions",
     "SequenceCache": "TextCache",
     "SequencePass": "Reading",
@@ -288,6 +289,7 @@ NAMES: dict[str, str] = {
     "with_images": "with_pictures",
     "without_annotations": "without_notes",
     "without_escapes": "without_said",
+    "sequences": "texts",
 }
 """Current identifier to released identifier. Applies to the top level of every module, and to `MEMBERS`."""
 
@@ -312,7 +314,7 @@ MEMBERS: dict[str, dict[str, str]] = {
         "GpuResidentExperts": "gpus",
     },
     "meshmoe.engine.backends.native.model": {"NativeModel.__init__()": "quantized", "NativeModel": "gpu_unsupported"},
-    "meshmoe.engine.backends.native.relay": {"Relay": "wake_up reset_sequences"},
+    "meshmoe.engine.backends.native.relay": {"Relay": "wake_up reset_sequences", "Relay.ask_layers()": "sequences"},
     "meshmoe.engine.backends.native.weights": {"TrunkWeights.__init__()": "quantized"},
     "meshmoe.engine.loaded_model": {"LoadedModel": "gpus gpu_wanted", "LoadedModel.__init__()": "gpus gpu_wanted"},
     "meshmoe.engine.runtime.job": {"IdleTask": "wake_up"},
@@ -340,3 +342,16 @@ MEMBERS: dict[str, dict[str, str]] = {
     "meshmoe.placement.mesh": {"Machine": "gpu_bytes gpu_s", "Machine.__init__()": "gpu_bytes gpu_s"},
 }
 """By module: the renamed attributes of a ``Class`` and the renamed parameters of a ``function()``, by current name."""
+
+DELEGATED: dict[str, dict[str, dict[str, str]]] = {
+    "meshmoe.engine.scheduler.request": {
+        "Request": {
+            "context": "transfer.published",
+            "gathered": "transfer.fetched",
+            "gathering": "transfer.fetching",
+            "wants_prefix": "transfer.fetch_wanted",
+            **{name: f"transfer.{name}" for name in ("known_blocks", "moving", "repair", "routes_tried")},
+        }
+    },
+}
+"""By module and class: the released attributes that now belong to a part of the object."""

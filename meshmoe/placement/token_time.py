@@ -57,8 +57,8 @@ def token_times(mesh: MeshCosts, held: Mask) -> Times:
     here = at[:, :, None] == np.arange(len(mesh.nodes))  # [home, layer, node]
     asked_per_s = mesh.tokens_per_s * mesh.share
     busy_by = asked_per_s[:, None] * np.einsum("hln,nl->hn", here, mean_s)
-    texts = np.maximum(1.0, asked_per_s * (token_s + mesh.head_s))  # concurrent requests, by Little's law
-    busy = busy_by.sum(axis=0) - (busy_by / texts[:, None]).max(axis=0)
+    running = np.maximum(1.0, asked_per_s * (token_s + mesh.head_s))  # concurrent requests, by Little's law
+    busy = busy_by.sum(axis=0) - (busy_by / running[:, None]).max(axis=0)
     if busy.max() > 0.05:
         slower = 1 / (1 - np.minimum(BUSY_MAX, busy))
         layer_s = layer_s * slower[:, None, None]

@@ -1,4 +1,4 @@
-"""What comes from the network for a relay: whatever it is, only steps of texts that are known are computed."""
+"""What comes from the network for a relay: whatever it is, only steps of sequences that are known are computed."""
 
 from __future__ import annotations
 

@@ -402,7 +402,7 @@ class ModelSizes(Protocol):
         ...
 
 
-TextKey = tuple[NodeId, int, int, int]
+RelayKey = tuple[NodeId, int, int, int]
 """A peer's sequence: its home node, its id there, and the layers computed here as a half-open range."""
 
 
@@ -420,10 +420,10 @@ class StepRelay(Protocol):
     def traffic(self, peer: NodeId) -> tuple[int, int]:
         """Return the bytes sent to a peer and received from it."""
 
-    def prepare(self, key: TextKey, call: int, sequence: KvSequence) -> None:
+    def prepare(self, key: RelayKey, call: int, sequence: KvSequence) -> None:
         """Hand a peer's sequence to the relay for its next decode steps."""
 
-    def take_back(self, key: TextKey) -> None:
+    def take_back(self, key: RelayKey) -> None:
         """Take a sequence back from the relay, with the tokens that it has added."""
 
     def reset_sequences(self) -> None:

@@ -25,6 +25,7 @@ from meshmoe.engine.kvcache.state import SNAPSHOT_TOKENS
 from meshmoe.engine.runtime.thread import ComputeThread
 from meshmoe.engine.scheduler.repair import plan_repair
 from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
 from meshmoe.transport.base import next_beat
 
 LOOK_S = 0.2
@@ -80,17 +81,17 @@ class KvTransfers:
 
     def ready(self, request: Request) -> bool:
         """Return whether a request may start to prefill. If not, it is waiting for its prefix to be fetched."""
-        remote = self._backend.remote_cache
-        if request.gathered is not None and self._cached_blocks(request, request.known_blocks) > request.known_blocks:
-            request.gathered = None  # While it was queued, an earlier request has prefilled more of its prefix.
-        if remote is None or request.gathered is not None:
+        remote, state = self._backend.remote_cache, request.transfer
+        if state.phase is Phase.FETCHED and self._cached_blocks(request, state.known_blocks) > state.known_blocks:
+            state.discard_fetched()  # While it was queued, an earlier request has prefilled more of its prefix.
+        if remote is None or state.phase is Phase.FETCHED:
             return True
-        if request.gathering is None:
+        if state.phase is not Phase.FETCHING:
             wanted = request.wanted()
             if not remote.is_worth_asking(wanted, self.token_s):
                 return True
-            request.gathering = wanted
-            self._compute.hub.post(lambda: request.wants_prefix.set())
+            state.fetch(wanted)
+            self._compute.hub.post(lambda: state.fetch_wanted.set())
         return False
 
     def _cached_blocks(self, request: Request, first: int) -> int:
@@ -102,21 +103,23 @@ class KvTransfers:
 
     def restart(self, request: Request, *, forgotten: bool) -> None:
         """Start a request again after its pipeline has failed, or has ``forgotten`` its KV cache."""
-        remote, context = self._backend.remote_cache, request.context
-        has_standby = False
-        if remote and context and context.pipelines and _is_long(context) and request.repair is None:
+        remote, state = self._backend.remote_cache, request.transfer
+        context, has_standby = state.published, False
+        if remote and context and context.pipelines and _is_long(context) and state.repair is None:
             prefix = request.wanted().prefix
             has_standby = _missing_tokens(context, remote.cached_here(prefix)) <= TAIL_TOKENS
             if not has_standby:
                 layers = len(self._backend.sizes.moe)
-                request.repair = plan_repair(remote, prefix, request.sequence, context.pipelines, layers)
+                state.repair = plan_repair(remote, prefix, request.sequence, context.pipelines, layers)
         # Without a remote cache, nothing tells how much of a prefix the peers still have.
         request.restart(alone=forgotten and (remote is None or request.pipeline_failures > FORGOTTEN_MAX))
-        # With a standby copy here, the request continues at once, and moves to the next route while it runs.
-        request.gathered = request.wanted()._replace(pipelines=()) if has_standby else None
-        request.known_blocks = len(request.wanted().prefix.digests)
+        state.discard_fetched()
+        if has_standby:  # The request continues here at once, and moves to the next route while it runs.
+            wanted = request.wanted()
+            state.found(wanted._replace(pipelines=()), len(wanted.prefix.digests))
         if request.pipelines and not forgotten:  # Returning to a route that still fails would pause the stream again.
-            request.routes_tried[request.pipelines] = perf_counter() + RETRY_S_MAX, RETRY_S_MAX
+            avoided = {request.pipelines: (perf_counter() + RETRY_S_MAX, RETRY_S_MAX)}
+            self._compute.hub.post(state.routes_tried.update, avoided)
 
     # -- on the trio thread ------------------------------------------------------------------------------------------
 
@@ -128,42 +131,46 @@ class KvTransfers:
         return scope
 
     async def _attend(self, remote: RemoteCache, request: Request, scope: trio.CancelScope) -> None:
+        state = request.transfer
         with scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._follow_route, remote, request)
                 nursery.start_soon(self._protect_when_long, remote, request)
                 while True:
-                    await request.wants_prefix.wait()
-                    request.wants_prefix, wanted = trio.Event(), request.gathering
+                    await state.fetch_wanted.wait()
+                    state.fetch_wanted, wanted = trio.Event(), state.fetching
                     assert wanted is not None
                     blocks = await remote.gather(wanted, self.token_s)
                     self._compute.hub.tell(partial(self._gathered, request), wanted.first(blocks))
 
     def _gathered(self, request: Request, found: Context) -> None:
         """On the compute thread."""
-        request.gathering, request.gathered = None, found
-        request.known_blocks = self._cached_blocks(request, len(found.prefix.digests))
-        if request.repair is not None and len(found.prefix.digests) * BLOCK_TOKENS not in request.repair.tokens:
-            request.repair = request.gathered = None  # As a rule, another node had the lost layers after all.
+        state = request.transfer
+        state.found(found, self._cached_blocks(request, len(found.prefix.digests)))
+        if state.repair is not None and len(found.prefix.digests) * BLOCK_TOKENS not in state.repair.tokens:
+            state.cancel_repair()  # As a rule, another node had the lost layers after all.
         self._wake()
 
     async def _follow_route(self, remote: RemoteCache, request: Request) -> None:
+        state = request.transfer
         while True:
             await next_beat(LOOK_S)
-            route, context = request.best_route(), request.context
-            next_s, wait_s = request.routes_tried.get(route, (0.0, RETRY_S))
-            if context is None or route == context.pipelines or request.moving or perf_counter() < next_s:
+            route, context = request.best_route(), state.published
+            next_s, wait_s = state.routes_tried.get(route, (0.0, RETRY_S))
+            if context is None or route == context.pipelines or state.moving or perf_counter() < next_s:
                 continue
             if await self._copy_to(remote, request, route):
                 _log.info("a request moves to another route, with its KV cache")
-                request.moving = True
+                self._compute.hub.tell(TransferState.move, state)
                 self._wake()
-            request.routes_tried[route] = perf_counter() + wait_s, min(RETRY_S_MAX, 2 * wait_s)
+            state.routes_tried[route] = perf_counter() + wait_s, min(RETRY_S_MAX, 2 * wait_s)
 
     async def _copy_to(self, remote: RemoteCache, request: Request, route: Route) -> bool:
         """Copy a growing context to a route until only a short tail is missing. Returns whether that succeeded."""
         copied = -1
-        while (context := request.context) is not None and context.pipelines != route == request.best_route():
+        while (
+            context := request.transfer.published
+        ) is not None and context.pipelines != route == request.best_route():
             if copied >= 0 and _missing_tokens(context, copied) <= TAIL_TOKENS:
                 return True
             before, copied = copied, await remote.gather(context._replace(pipelines=route), None)
@@ -173,10 +180,10 @@ class KvTransfers:
 
     async def _protect_when_long(self, remote: RemoteCache, request: Request) -> None:
         try:
-            while not _is_long(request.context):
+            while not _is_long(request.transfer.published):
                 await next_beat(LOOK_S)
         finally:  # The copy outlives the request, because the conversation may continue.
-            if _is_long(request.context):
+            if _is_long(request.transfer.published):
                 self._nursery.start_soon(self._protect, remote, request)
 
     async def _protect(self, remote: RemoteCache, request: Request) -> None:
@@ -191,7 +198,7 @@ class KvTransfers:
         with scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(limit)
-                await remote.protect(lambda: request.context, request.done)
+                await remote.protect(lambda: request.transfer.published, request.done)
         if scope in self._finished:
             self._finished.remove(scope)
 

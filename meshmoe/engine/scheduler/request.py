@@ -32,7 +32,7 @@ from meshmoe.engine.sampling.detokenizer import StoppingText, token_text
 from meshmoe.engine.sampling.grammar import Constraint
 from meshmoe.engine.sampling.sampler import Choice, Sampler
 from meshmoe.engine.scheduler.drafter import Drafter
-from meshmoe.engine.scheduler.repair import Repair
+from meshmoe.engine.scheduler.transfer_state import TransferState
 from meshmoe.engine.speculative import DraftLengths
 from meshmoe.native.library import ThreadPool
 
@@ -46,7 +46,7 @@ _NEARLY_FULL = 4
 
 
 class Request:
-    """A running request. It belongs to the compute thread, except for `cancelled`, `moving`, `done` and `failure`.
+    """A running request. It belongs to the compute thread, except for `cancelled`, `done` and `failure`.
 
     Attributes:
         events: The queue of events for the client.
@@ -55,14 +55,7 @@ class Request:
         arrived_s: The ``perf_counter()`` time of admission.
         sequence: The request's KV cache.
         pipelines: The layer ranges that peers compute. They stay fixed until the request starts again.
-        context: Its published blocks and their route; None while it is not started. Any thread may read it.
-        gathering: The prefix that it is waiting for, if any; see `meshmoe.engine.scheduler.kv_transfers`.
-        wants_prefix: Set on the trio thread after ``gathering``.
-        gathered: The prefix that the nodes of its next route have, until it has started from it.
-        known_blocks: How many blocks of its prefix this node had when ``gathered`` was set.
-        repair: The lost layers that it is recomputing, if any.
-        moving: Whether it should start again on the best route, which has its KV cache by now.
-        routes_tried: For each route, the ``perf_counter()`` time from which it may move there, and the next wait.
+        transfer: Where it stands with fetching, repairing and moving its KV cache.
         computed: The most tokens that its KV cache has held.
         steps: The number of steps in flight that include this request. While there are any, nothing else may touch
             the sequence, except that the next prompt chunk may follow a step that waits for peers.
@@ -110,14 +103,8 @@ class Request:
         self.done = trio.Event()
         self.failure: Exception | None = None
         self.pipelines: tuple[Pipeline, ...] = ()
-        self.context: Context | None = None
-        self.gathering: Context | None = None
-        self.wants_prefix = trio.Event()
-        self.gathered: Context | None = None
-        self.repair: Repair | None = None
-        self.moving = False
-        self.routes_tried: dict[Route, tuple[float, float]] = {}
-        self.computed = self.pipeline_failures = self.known_blocks = 0
+        self.transfer = TransferState()
+        self.computed = self.pipeline_failures = 0
         self.drafts: tuple[list[int], int] = [], 0
         self.sequence = backend.sequence()
         self._backend, self._asked = backend, asked
@@ -151,12 +138,13 @@ class Request:
     @property
     def pending(self) -> int:
         """The number of tokens still to be scheduled before the next one can be sampled."""
-        return (len(self.writer.ids) if self.repair is None else self.repair.tokens.stop) - self.sequence.reading
+        repair = self.transfer.repair
+        return (len(self.writer.ids) if repair is None else repair.tokens.stop) - self.sequence.reading
 
     @property
     def layers(self) -> range | None:
         """The layers that its steps compute, or None for all."""
-        return None if self.repair is None else self.repair.layers
+        return None if self.transfer.repair is None else self.transfer.repair.layers
 
     @property
     def decoding(self) -> bool:
@@ -166,7 +154,7 @@ class Request:
     @property
     def follows(self) -> bool:
         """Whether another prompt chunk may be scheduled behind the ones in flight."""
-        interrupted = self.broken is not None or self.cancelled or self.moving
+        interrupted = self.broken is not None or self.cancelled or self.transfer.moving
         return bool(self.pipelines) and self.pending > 0 and not interrupted
 
     @property
@@ -201,7 +189,8 @@ class Request:
         """Return the pipelines that the request would use if it started now. Safe on any thread."""
         # If pipelines keep failing, fall back to remote calls for individual experts.
         failed = self.pipeline_failures > PIPELINE_FAILURES_MAX
-        route, repair = () if failed else tuple(filter(self._can_use, self._backend.pipelines)), self.repair
+        route = () if failed else tuple(filter(self._can_use, self._backend.pipelines))
+        repair = self.transfer.repair
         return route if repair is None else repair.within(route)
 
     def wanted(self) -> Context:
@@ -211,14 +200,14 @@ class Request:
         usable = 0 if self._alone else (len(ids) - 1) // BLOCK_TOKENS
         digests = block_digests(ids, self._digests, self._asked.cache_salt)[:usable]
         wanted = Context(Prefix(self._switch is not None and len(ids) > self._switch, digests), self.best_route())
-        if self.repair is not None:
-            return wanted._replace(layers=self.repair.mask).first(self.repair.tokens.stop // BLOCK_TOKENS)
+        if (repair := self.transfer.repair) is not None:
+            return wanted._replace(layers=repair.mask).first(repair.tokens.stop // BLOCK_TOKENS)
         return wanted
 
     def start(self) -> None:
         """Start or restart prefill, reusing any cached prefix."""
         self._end_sequence()
-        prefix, self.pipelines, self._layers = self.gathered or self.wanted()
+        prefix, self.pipelines, self._layers = self.transfer.fetched or self.wanted()
         self.sequence = self._backend.sequence(prefix.long, self.pipelines, self._layers)
         if self._asked.positions is not None:
             self.sequence.turn(0, self._asked.positions)
@@ -226,8 +215,9 @@ class Request:
         shared = self.sequence.share(prefix.digests)
         if not self.computed:
             self.stats.shared_tokens = shared
-        if self.repair is not None and shared not in self.repair.tokens:  # The cache has changed since it was planned.
-            self.repair = self.gathered = None
+        repair = self.transfer.repair
+        if repair is not None and shared not in repair.tokens:  # The cache has changed since it was planned.
+            self.transfer.cancel_repair()
             self.start()
 
     def _can_use(self, pipeline: Pipeline) -> bool:
@@ -243,7 +233,7 @@ class Request:
         """Release the KV cache so that prefill starts again. With ``alone``, it bypasses the prefix cache."""
         self._alone = self._alone or alone
         self._end_sequence()
-        self.context, self.moving = None, False
+        self.transfer.restart()
 
     def close(self) -> None:
         """Release the KV blocks. The full ones stay in the prefix cache."""
@@ -260,13 +250,14 @@ class Request:
 
     def _publish(self) -> None:
         """Add the newly filled blocks to the prefix cache, where a restart or another node finds them."""
-        sequence, self.gathered = self.sequence, None
+        sequence, context = self.sequence, self.transfer.published
         self.computed = max(self.computed, sequence.length)
         block_digests(self.writer.ids, self._digests, self._asked.cache_salt)
         sequence.publish_new()
-        if self.context is None or len(self.context.prefix.digests) != sequence.published:
+        if context is None or len(context.prefix.digests) != sequence.published:
             prefix = Prefix(sequence.long, self._digests[: sequence.published])
-            self.context = Context(prefix, self.pipelines, self._layers)
+            context = Context(prefix, self.pipelines, self._layers)
+        self.transfer.publish(context)
 
     # -- the input of a step -----------------------------------------------------------------------------------------
 
@@ -284,8 +275,8 @@ class Request:
                 rows[at - begin] = rows[at - begin]._replace(
                     token=max(ids[at], -1), seen=self._image_rows.get(at), ahead=ahead
                 )
-        if self.repair is not None and self.repair.inputs is not None:
-            inputs = self.repair.inputs[begin - self.repair.tokens.start :][:count]
+        if (repair := self.transfer.repair) is not None and repair.inputs is not None:
+            inputs = repair.inputs[begin - repair.tokens.start :][:count]
             rows = [row._replace(token=0, seen=hidden) for row, hidden in zip(rows, inputs, strict=True)]
         if end == len(ids):
             rows[-1] = rows[-1]._replace(logits=True)
@@ -317,9 +308,9 @@ class Request:
             hidden: ``[n, H]``, the final hidden states of the last n tokens, or None.
         """
         self._publish()
-        if self.repair is not None:
-            if self.sequence.length == self.repair.tokens.stop:
-                self.repair = None
+        if self.transfer.repair is not None:
+            if self.sequence.length == self.transfer.repair.tokens.stop:
+                self.transfer.repair = None
                 self.restart()
             return []
         if hidden is not None:
@@ -378,7 +369,7 @@ class Request:
             if self.writer.finished:
                 break
         if self._switch is not None and len(self.writer.ids) > self._switch and not self.sequence.long:
-            self.gathered = None
+            self.transfer.discard_fetched()
             self.restart()
         else:
             self._publish()

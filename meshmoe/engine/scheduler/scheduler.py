@@ -200,7 +200,7 @@ class Scheduler:
         if ended:
             self._compute.hub.flush()
         for request in self._requests:
-            if request.moving and not request.busy:
+            if request.transfer.moving and not request.busy:
                 request.restart()
 
     def _step(self, job: Job, worker: _Worker, batch: Batch) -> bool:

@@ -18,8 +18,8 @@ struct GpuState {
     float *keys;
     float *changes;
 };
-INLINE_FN GpuState state_of(const GpuRecurrence &c, uint8_t *text) {
-    uint8_t *t = text + c.state_at;
+INLINE_FN GpuState state_of(const GpuRecurrence &c, uint8_t *sequence) {
+    uint8_t *t = sequence + c.state_at;
     return {(int64_t *)(void *)t,
             (float *)(void *)(t + c.inputs_at),
             (float *)(void *)(t + c.s_at),
@@ -307,8 +307,8 @@ INLINE_FN void recur(const GpuRecurrence &c) {
         }
         __syncthreads();
     }
-    auto store = [&](uint8_t *text) {
-        float *to = state_of(c, text).s + at;
+    auto store = [&](uint8_t *sequence) {
+        float *to = state_of(c, sequence).s + at;
         UNROLL
         for (int i = 0; i < 4 * OWN_FOURS; i++) {
             if (inside && own.row_of(i) < STATE_DIM) {

@@ -9,7 +9,7 @@ the rest of the current 32-token page. The first step of a page, prefill, forks 
 (`meshmoe.engine.scheduler.layer_server`).
 
 A sequence belongs either to Python or to the library, never both: `Relay.take_back` undoes `Relay.prepare`. Both run on
-the compute thread, so no lock is needed. In names, a "text" is a sequence.
+the compute thread, so no lock is needed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshmoe.core.ids import NodeId
-from meshmoe.engine.backends.base import TextKey
+from meshmoe.engine.backends.base import RelayKey
 from meshmoe.engine.backends.native.backend import NativeBackend
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence
 from meshmoe.engine.remote_interface import Pipeline
@@ -40,10 +40,10 @@ from meshmoe.transport.messages import SequenceRows
 ROWS_MAX, NODES_MAX = 64, 64
 """The most rows in a relayed step, and the most nodes in its pipeline."""
 
-_TEXTS = 128
+_SEQUENCES = 128
 _MAGIC, _DONE = 0x31594C52, 1
 
-_TEXT = np.dtype(
+_PREPARED = np.dtype(
     [
         ("home", "S64"),
         *((name, "u8") for name in ("name", "call")),
@@ -51,13 +51,13 @@ _TEXT = np.dtype(
         ("rows", ROW, BLOCK_TOKENS),
     ]
 )
-"""The C struct ``PreparedText``."""
+"""The C struct ``PreparedSequence``."""
 
 _HEAD = struct.Struct("<Ii8xQ80x")
 """The C struct ``RelayHead``. Python reads only its magic, kind and call."""
 _HOP = struct.Struct("<64sii")
 _ROWS = struct.Struct("<Qii")
-"""The C struct ``RelayText``."""
+"""The C struct ``RelaySequence``."""
 
 _ZMQ = "msg_init", "msg_recv", "msg_data", "msg_size", "msg_more", "msg_gets", "msg_close", "send"
 """The functions of libzmq that the relay uses, in the order of the C struct ``Zmq``."""
@@ -70,7 +70,7 @@ class _Table(Structure):
     """The leading fields of the C struct ``Relay``, which Python reads and writes."""
 
     _fields_ = (
-        ("texts", c_char * (_TEXTS * _TEXT.itemsize)),
+        ("sequences", c_char * (_SEQUENCES * _PREPARED.itemsize)),
         ("steps_waiting", c_int32),
         ("answers_waiting", c_int32),
         ("steps", c_int64),
@@ -136,11 +136,11 @@ class Relay:
         self._address = int(address)
         finalize(self, self._lib.meshmoe_relay_free, self._address).atexit = False
         self._table = _Table.from_address(self._address)
-        table = (c_char * (_TEXTS * _TEXT.itemsize)).from_address(self._address)
-        self._texts: NDArray[np.void] = np.frombuffer(memoryview(table), _TEXT)
-        self._prepared: OrderedDict[TextKey, tuple[int, KvSequence]] = OrderedDict()
+        table = (c_char * (_SEQUENCES * _PREPARED.itemsize)).from_address(self._address)
+        self._slots: NDArray[np.void] = np.frombuffer(memoryview(table), _PREPARED)
+        self._prepared: OrderedDict[RelayKey, tuple[int, KvSequence]] = OrderedDict()
         """Least recently used first."""
-        self._free = list(range(_TEXTS))
+        self._free = list(range(_SEQUENCES))
         self._engine: NativeBackend | None = None
         self._bell = Wakeup()
         self._traffic = defaultdict[NodeId, "ctypes.Array[c_int64]"](c_int64 * 2)
@@ -261,7 +261,7 @@ class Relay:
         model, (function, of) = ctypes.addressof(engine.residents.model), engine.residents.run_by
         self._lib.meshmoe_relay_compute(self._address, model, function, of, engine.threads.address)
 
-    def prepare(self, key: TextKey, call: int, sequence: KvSequence) -> None:
+    def prepare(self, key: RelayKey, call: int, sequence: KvSequence) -> None:
         """Hand a sequence to the library until its current page is full, or until `take_back`.
 
         Args:
@@ -278,46 +278,49 @@ class Relay:
         if not self._free:
             self.take_back(next(iter(self._prepared)))
         place = self._free.pop()
-        text, rows, last = self._texts[place], self._texts["rows"][place], first + BLOCK_TOKENS
+        slot, rows, last = self._slots[place], self._slots["rows"][place], first + BLOCK_TOKENS
         engine.place_rows(rows, sequence, first, last)
         rows["snapshot"] = rows["wants_logits"] = 0
-        text["home"], text["name"], text["begin"], text["end"] = key[0].encode(), *key[1:]
-        text["call"], text["length"], text["first"] = call, sequence.length, first
-        text["least"] = -1 if sequence.state is None else sequence.state.firm
-        text["known"] = 1
+        slot["home"], slot["name"], slot["begin"], slot["end"] = key[0].encode(), *key[1:]
+        slot["call"], slot["length"], slot["first"] = call, sequence.length, first
+        slot["least"] = -1 if sequence.state is None else sequence.state.firm
+        slot["known"] = 1
         self._prepared[key] = place, sequence
 
-    def take_back(self, key: TextKey) -> None:
+    def take_back(self, key: RelayKey) -> None:
         """Take a sequence back from the library, including the tokens that the library has added to it."""
         found = self._prepared.pop(key, None)
         if found is None:
             return
         place, sequence = found
-        text = self._texts[place]
-        text["known"] = 0
+        slot = self._slots[place]
+        slot["known"] = 0
         self._free.append(place)
         if not sequence.lost:
-            sequence.length = sequence.reading = int(text["length"])
+            sequence.length = sequence.reading = int(slot["length"])
             if sequence.state is not None:
-                sequence.state.firm = int(text["least"])
+                sequence.state.firm = int(slot["least"])
 
     # -- asking peers ----------------------------------------------------------------------------------------------
 
-    def ask_layers(self, workspace: int, hops: bytes, texts: Sequence[SequenceRows], call: int) -> int:
+    def ask_layers(self, workspace: int, hops: bytes, sequences: Sequence[SequenceRows], call: int) -> int:
         """Send a batch's rows through a pipeline. The reply arrives as a `RelayAnswer`.
 
         Args:
             workspace: The address of the batch's workspace.
             hops: The pipeline, encoded by `pack_hops`.
-            texts: The sequences that the rows belong to.
+            sequences: The sequences that the rows belong to.
             call: The call's id.
 
         Returns:
             The bytes sent, or 0 if the connection did not accept them.
         """
-        packed, nodes = b"".join([_ROWS.pack(one.name, one.length, one.rows) for one in texts]), len(hops) // _HOP.size
+        packed, nodes = (
+            b"".join([_ROWS.pack(one.name, one.length, one.rows) for one in sequences]),
+            len(hops) // _HOP.size,
+        )
         return int(
-            self._brief.meshmoe_relay_ask_layers(self._address, workspace, hops, nodes, packed, len(texts), call)
+            self._brief.meshmoe_relay_ask_layers(self._address, workspace, hops, nodes, packed, len(sequences), call)
         )
 
     def take_layers(self, workspace: int, hops: bytes, content: bytes) -> list[int] | None:

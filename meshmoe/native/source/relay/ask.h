@@ -23,22 +23,22 @@ static int all_finite(int dtype, const uint8_t *from, int64_t n) {
 /* Send a batch's rows to the first node of a pipeline. Returns the bytes sent, or 0 if the connection did not accept
  * them. */
 int64_t meshmoe_relay_ask_layers(Relay *r, const Workspace *b, const RelayHop *hops, int hop_count,
-                                 const RelayText *texts, int text_count, uint64_t call) {
+                                 const RelaySequence *sequences, int sequence_count, uint64_t call) {
     const Model *m = r->model;
     const int width = width_of(m);
     const size_t row_bytes = hops->begin ? (size_t)width * float_bytes(m->dtype) : 4;
     const size_t hops_bytes = sizeof *hops * (size_t)hop_count;
-    const size_t texts_bytes = sizeof *texts * (size_t)text_count;
-    RelayHead *h = malloc(sizeof *h + hops_bytes + texts_bytes + row_bytes * (size_t)b->count);
+    const size_t sequences_bytes = sizeof *sequences * (size_t)sequence_count;
+    RelayHead *h = malloc(sizeof *h + hops_bytes + sequences_bytes + row_bytes * (size_t)b->count);
     if (!h) {
         return 0;
     }
-    *h = (RelayHead){RELAY_MAGIC, RELAY_STEP, r->version, call, b->count, text_count, hop_count, 0, {0}};
+    *h = (RelayHead){RELAY_MAGIC, RELAY_STEP, r->version, call, b->count, sequence_count, hop_count, 0, {0}};
     memcpy(h->home, r->node, NAME_BYTES);
     uint8_t *next = (uint8_t *)(h + 1);
     memcpy(next, hops, hops_bytes);
-    memcpy(next + hops_bytes, texts, texts_bytes);
-    next += hops_bytes + texts_bytes;
+    memcpy(next + hops_bytes, sequences, sequences_bytes);
+    next += hops_bytes + sequences_bytes;
     for (int i = 0; i < b->count; i++, next += row_bytes) {
         if (hops->begin) {
             put_numbers(m->dtype, next, between_layers(m, b, i), width);

@@ -26,10 +26,10 @@ typedef struct {
     RelayMessage *message;
     RelayHead head;
     const RelayHop *hops;
-    const RelayText *texts;
+    const RelaySequence *sequences;
     const uint8_t *rows;
     const uint8_t *chosen;
-    PreparedText *known[RELAY_ROWS];
+    PreparedSequence *known[RELAY_ROWS];
 } RelayStep;
 
 static int width_of(const Model *m) { /* floats per row between two layers */
@@ -55,24 +55,24 @@ static int read_step(const Relay *r, RelayMessage *message, RelayStep *s) {
     memcpy(&s->head, next, sizeof s->head);
     const RelayHead *h = &s->head;
     if (h->magic != RELAY_MAGIC || h->kind != RELAY_STEP || h->home[NAME_BYTES - 1] || h->rows < 1 ||
-        h->rows > RELAY_ROWS || h->texts < 1 || h->texts > h->rows || h->hops < 1 || h->hops > RELAY_NODES ||
+        h->rows > RELAY_ROWS || h->sequences < 1 || h->sequences > h->rows || h->hops < 1 || h->hops > RELAY_NODES ||
         h->moe_layers < 0 || h->moe_layers > 4096) {
         return 0;
     }
     s->message = message;
     s->hops = (const RelayHop *)(const void *)(next + sizeof *h);
-    s->texts = (const RelayText *)(const void *)(s->hops + h->hops);
-    s->rows = (const uint8_t *)(s->texts + h->texts);
+    s->sequences = (const RelaySequence *)(const void *)(s->hops + h->hops);
+    s->rows = (const uint8_t *)(s->sequences + h->sequences);
     const int64_t before = s->rows - next;
     if (before > size) {
         return 0;
     }
     int rows = 0;
-    for (int i = 0; i < h->texts; i++) {
-        if (s->texts[i].rows < 1 || s->texts[i].rows > h->rows) {
+    for (int i = 0; i < h->sequences; i++) {
+        if (s->sequences[i].rows < 1 || s->sequences[i].rows > h->rows) {
             return 0;
         }
-        rows += s->texts[i].rows;
+        rows += s->sequences[i].rows;
     }
     const int64_t row_bytes = s->hops->begin ? (int64_t)width_of(r->model) * (int64_t)float_bytes(r->model->dtype) : 4;
     s->chosen = s->rows + h->rows * row_bytes;
@@ -80,17 +80,17 @@ static int read_step(const Relay *r, RelayMessage *message, RelayStep *s) {
            !s->hops->node[NAME_BYTES - 1];
 }
 /* Look up a step's sequences. Returns 0 unless Python has prepared all of them for exactly these positions. */
-static int find_texts(Relay *r, RelayStep *s) {
-    for (int i = 0; i < s->head.texts; i++) {
-        const RelayText *t = s->texts + i;
+static int find_prepared(Relay *r, RelayStep *s) {
+    for (int i = 0; i < s->head.sequences; i++) {
+        const RelaySequence *t = s->sequences + i;
         s->known[i] = 0;
-        for (PreparedText *p = r->texts; p < r->texts + RELAY_TEXTS && !s->known[i]; p++) {
+        for (PreparedSequence *p = r->sequences; p < r->sequences + RELAY_SEQUENCES && !s->known[i]; p++) {
             if (p->known && p->name == t->name && p->begin == s->hops->begin && p->end == s->hops->end &&
                 !strcmp(p->home, s->head.home)) {
                 s->known[i] = p;
             }
         }
-        const PreparedText *p = s->known[i];
+        const PreparedSequence *p = s->known[i];
         if (!p || s->head.call <= p->call || t->length > p->length || t->length < p->first || t->length < p->least ||
             t->length + t->rows > p->first + PAGE || (p->least >= 0 && t->rows > TAKEN_BACK)) {
             return 0;
@@ -136,7 +136,7 @@ static void send_on(Relay *r, const RelayStep *s, int first) {
     const int64_t row_bytes = (int64_t)width * (int64_t)float_bytes(m->dtype);
     const int64_t picks_before = 2LL * s->head.moe_layers * rows * m->top_k;
     const int64_t most = (int64_t)sizeof(RelayHead) + s->head.hops * (int64_t)sizeof(RelayHop) +
-                         s->head.texts * (int64_t)sizeof(RelayText) + rows * row_bytes + picks_before +
+                         s->head.sequences * (int64_t)sizeof(RelaySequence) + rows * row_bytes + picks_before +
                          2LL * own * rows * m->top_k;
     uint8_t *made = malloc((size_t)most);
     uint8_t *next = made;
@@ -147,15 +147,15 @@ static void send_on(Relay *r, const RelayStep *s, int first) {
     RelayHead head = s->head;
     head.kind = last ? RELAY_DONE : RELAY_STEP;
     head.hops--;
-    head.texts = last ? 0 : head.texts;
+    head.sequences = last ? 0 : head.sequences;
     head.moe_layers += own;
     memcpy(next, &head, sizeof head);
     next += sizeof head;
     if (!last) {
         memcpy(next, s->hops + 1, sizeof(RelayHop) * (size_t)head.hops);
         next += sizeof(RelayHop) * (size_t)head.hops;
-        memcpy(next, s->texts, sizeof(RelayText) * (size_t)head.texts);
-        next += sizeof(RelayText) * (size_t)head.texts;
+        memcpy(next, s->sequences, sizeof(RelaySequence) * (size_t)head.sequences);
+        next += sizeof(RelaySequence) * (size_t)head.sequences;
     }
     for (int i = first; i < first + rows; i++, next += row_bytes) {
         put_numbers(m->dtype, next, between_layers(m, b, i), width);
@@ -188,10 +188,10 @@ static int compute_steps(Relay *r, RelayStep *steps, int count, int rows) {
     int at = 0;
     for (RelayStep *s = steps; s < steps + count; s++) {
         const uint8_t *given = s->rows;
-        for (int t = 0; t < s->head.texts; t++) {
-            const PreparedText *p = s->known[t];
-            for (int i = 0; i < s->texts[t].rows; i++, at++) {
-                b->rows[at] = p->rows[s->texts[t].length + i - p->first];
+        for (int t = 0; t < s->head.sequences; t++) {
+            const PreparedSequence *p = s->known[t];
+            for (int i = 0; i < s->sequences[t].rows; i++, at++) {
+                b->rows[at] = p->rows[s->sequences[t].length + i - p->first];
                 if (begin) {
                     take_row(m->dtype, given, width, between_layers(m, b, at));
                     given += (int64_t)width * (int64_t)float_bytes(m->dtype);
@@ -241,12 +241,12 @@ static int gather_steps(Relay *r, RelayStep *steps, int *rows) {
             continue;
         }
         if (s->head.version != r->version || strcmp(s->hops->node, r->node) || s->hops->begin < 0 ||
-            s->hops->end <= s->hops->begin || s->hops->end > r->model->layer_count || !find_texts(r, s)) {
+            s->hops->end <= s->hops->begin || s->hops->end > r->model->layer_count || !find_prepared(r, s)) {
             refuse(r, &s->head);
             free(m);
             continue;
         }
-        for (int i = 0; i < s->head.texts; i++) {
+        for (int i = 0; i < s->head.sequences; i++) {
             s->known[i]->call = s->head.call;
         }
         *rows += s->head.rows;
@@ -282,10 +282,10 @@ static int run_steps(Relay *r) {
     }
     for (int i = 0, first = 0; i < count; first += steps[i++].head.rows) {
         RelayStep *s = steps + i;
-        for (int t = 0; t < s->head.texts; t++) {
-            PreparedText *p = s->known[t];
-            p->length = s->texts[t].length + (done ? s->texts[t].rows : 0);
-            p->least = p->least < 0 ? p->least : s->texts[t].length;
+        for (int t = 0; t < s->head.sequences; t++) {
+            PreparedSequence *p = s->known[t];
+            p->length = s->sequences[t].length + (done ? s->sequences[t].rows : 0);
+            p->least = p->least < 0 ? p->least : s->sequences[t].length;
         }
         if (done) {
             send_on(r, s, first);

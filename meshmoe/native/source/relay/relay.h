@@ -6,7 +6,7 @@
  * refused. The request's home node then repeats the call through Python.
  *
  * Two threads are involved. The receiving thread (meshmoe_relay_receive) only queues messages, and the compute thread
- * does everything else. In names, a "text" is a sequence. */
+ * does everything else. */
 #pragma once
 #include "math/products.h"
 #include "system.h"
@@ -14,7 +14,7 @@
 
 enum {
     RELAY_MAGIC = 0x31594c52,
-    RELAY_TEXTS = 128,
+    RELAY_SEQUENCES = 128,
     RELAY_PEERS = 256,
     RELAY_ROWS = 64,      /* the most rows per step, and per batch of steps */
     RELAY_STEPS = 16,     /* the most steps per batch */
@@ -38,7 +38,7 @@ typedef struct { /* functions of the libzmq that pyzmq has loaded */
     int (*send)(void *socket, const void *from, size_t size, int flags);
 } Zmq;
 
-/* The header of a step. It is followed by a RelayHop for each remaining node, a RelayText for each sequence, the rows'
+/* The header of a step. It is followed by a RelayHop for each remaining node, a RelaySequence for each sequence, the rows'
  * hidden states (or int32 token ids, if the next layer is the first), and the experts selected so far as int16 [MoE
  * layers][rows][top k]. A reply is this header followed by the result. */
 typedef struct {
@@ -47,7 +47,7 @@ typedef struct {
     uint64_t version; /* digest of the weights and arithmetic; both ends must match */
     uint64_t call;    /* the home node's call id, which increases within a sequence */
     int32_t rows;
-    int32_t texts;
+    int32_t sequences;
     int32_t hops;
     int32_t moe_layers;
     char home[NAME_BYTES];
@@ -61,7 +61,7 @@ typedef struct {
     uint64_t name;
     int32_t length; /* tokens before these rows */
     int32_t rows;
-} RelayText;
+} RelaySequence;
 
 /* The header of an expert call. It is followed by the expert indices, int32 [experts]; the start of each expert's
  * pairs, int32 [experts + 1]; each pair's row, int32 [pairs]; and the rows' hidden states. The reply has the compute
@@ -90,7 +90,7 @@ typedef struct {
     int32_t first;  /* position of rows[0] */
     int32_t least;  /* the smallest length that its recurrent state can be rolled back to */
     Row rows[PAGE];
-} PreparedText;
+} PreparedSequence;
 
 typedef struct RelayMessage {
     struct RelayMessage *next;
@@ -116,7 +116,7 @@ typedef int (*RunLayers)(const void *of, Workspace *b, int begin, int end);
 typedef int (*ServeExperts)(const void *of, Workspace *b, int at, const Expert *const *experts, const int32_t *starts,
                             int count, const int32_t *from, const float *x, float *y);
 typedef struct {
-    PreparedText texts[RELAY_TEXTS];
+    PreparedSequence sequences[RELAY_SEQUENCES];
     volatile int32_t steps_waiting;
     volatile int32_t answers_waiting; /* replies, and other messages that Python must handle */
     int64_t steps;                    /* steps computed for peers */
@@ -364,7 +364,7 @@ static int64_t relay_send(Relay *r, const char *node, const void *from, int64_t 
 static void refuse(Relay *r, const RelayHead *h) {
     RelayHead answer = *h;
     answer.kind = RELAY_REFUSED;
-    answer.rows = answer.texts = answer.hops = answer.moe_layers = 0;
+    answer.rows = answer.sequences = answer.hops = answer.moe_layers = 0;
     r->refused++;
     relay_send(r, answer.home, &answer,
                sizeof answer); /* if this is lost, the home node times out as it would for a dead node */

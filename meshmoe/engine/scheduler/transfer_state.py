@@ -1,0 +1,106 @@
+"""Where one request stands with its KV cache. `meshmoe.engine.scheduler.kv_transfers` drives it.
+
+::
+
+    NEW --fetch--> FETCHING --found--> FETCHED --publish--> RUNNING --move--> MOVING
+
+A request that needs nothing from other nodes goes from NEW straight to RUNNING. A restart leads from RUNNING or MOVING
+back to NEW.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+import trio
+
+from meshmoe.engine.kvcache.remote import Context, Route
+from meshmoe.engine.scheduler.repair import Repair
+
+
+class Phase(Enum):
+    """The states of a `TransferState`."""
+
+    NEW = auto()
+    """The request has no KV cache, and nobody is fetching one."""
+    FETCHING = auto()
+    """It waits while the nodes of its next route fetch its prefix."""
+    FETCHED = auto()
+    """Those nodes have a prefix, from which it starts."""
+    RUNNING = auto()
+    """It has completed a step on its route."""
+    MOVING = auto()
+    """A better route has its KV cache. It starts again there once no step is in flight."""
+
+
+class TransferState:
+    """One request's KV transfers. Only the compute thread changes it, except for the last two attributes.
+
+    Attributes:
+        phase: Its state.
+        published: Its blocks in the prefix cache, and their route; None until it runs. Any thread may read it.
+        known_blocks: How many blocks of its prefix this node had when it became FETCHED.
+        repair: The lost layers that it is recomputing, if any. A repair passes through the same states.
+        fetch_wanted: Set when it becomes FETCHING. It belongs to the trio thread.
+        routes_tried: For each route, the ``perf_counter()`` time from which it may move there, and the next wait. It
+            belongs to the trio thread.
+    """
+
+    def __init__(self) -> None:
+        self.phase = Phase.NEW
+        self.published: Context | None = None
+        self.known_blocks = 0
+        self.repair: Repair | None = None
+        self.fetch_wanted = trio.Event()
+        self.routes_tried: dict[Route, tuple[float, float]] = {}
+        self._prefix: Context | None = None
+
+    @property
+    def fetching(self) -> Context | None:
+        """The prefix that it waits for, if it is FETCHING."""
+        return self._prefix if self.phase is Phase.FETCHING else None
+
+    @property
+    def fetched(self) -> Context | None:
+        """The prefix that it starts from, if it is FETCHED."""
+        return self._prefix if self.phase is Phase.FETCHED else None
+
+    @property
+    def moving(self) -> bool:
+        """Whether it is MOVING."""
+        return self.phase is Phase.MOVING
+
+    def fetch(self, wanted: Context) -> None:
+        """Wait for the nodes of a route to fetch a prefix."""
+        self.phase, self._prefix = Phase.FETCHING, wanted
+
+    def found(self, prefix: Context, known_blocks: int) -> None:
+        """Record the prefix that the nodes of the next route have."""
+        self.phase, self._prefix, self.known_blocks = Phase.FETCHED, prefix, known_blocks
+
+    def publish(self, context: Context) -> None:
+        """Record the request's blocks after a step."""
+        self.published = context
+        if not self.moving:
+            self.phase = Phase.RUNNING
+
+    def move(self) -> None:
+        """Record that a better route has the KV cache. A request that has restarted meanwhile is there already."""
+        if self.phase is Phase.RUNNING:
+            self.phase = Phase.MOVING
+
+    def restart(self) -> None:
+        """Record that the KV cache was released. A fetched prefix stays valid, because the nodes still have it."""
+        self.published = None
+        if self.phase in (Phase.RUNNING, Phase.MOVING):
+            self.phase = Phase.NEW
+
+    def discard_fetched(self) -> None:
+        """Look for a prefix again, because the fetched one is of no use."""
+        if self.phase is Phase.FETCHED:
+            self.phase = Phase.NEW
+
+    def cancel_repair(self) -> None:
+        """Give up the repair and the prefix that was fetched for it."""
+        self.repair = None
+        self.discard_fetched()
