@@ -272,6 +272,14 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     "node calls remote experts at every layer instead.",
 )
 @click.option(
+    "--groups",
+    type=click.Choice(["auto", "off", "always"]),
+    default="auto",
+    show_default=True,
+    help="Tensor parallelism: wired CPU nodes compute the same layers together where that is faster. With 'always' on "
+    "all nodes, they do so even where it is slower.",
+)
+@click.option(
     "--discovery/--no-discovery",
     default=None,
     help="Look for a mesh, and announce this node, by multicast DNS.  [default: on, unless --listen is loopback]",

@@ -122,6 +122,7 @@ MODULES: dict[str, str] = {
 """Released module name to current module name."""
 
 SPLIT: dict[str, tuple[str, ...]] = {
+    "meshmoe.lab.emulation.links": ("meshmoe.lab.emulation.link_model",),
     "meshmoe.api.prompt.request_body": ("meshmoe.api.prompt.encoder", "meshmoe.api.prompt.json_body"),
     "meshmoe.node.local.loading": ("meshmoe.node.served_model",),
     "meshmoe.node.node": ("meshmoe.node.arrival", "meshmoe.node.model_source"),

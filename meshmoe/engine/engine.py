@@ -21,16 +21,16 @@ import trio
 from torch import Tensor
 
 from meshmoe import __version__
-from meshmoe.core.errors import OverloadedError, RequestError
+from meshmoe.core.errors import OverloadedError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.resources import memory
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.backends.native.backend import NativeBackend, ResidentExperts
 from meshmoe.engine.backends.native.gpu import GpuShare, GpuShares, LayerBytes, ModelNeeds, divide, on_gpus
+from meshmoe.engine.backends.native.group import Leader
 from meshmoe.engine.backends.native.self_test import Subject, verify
 from meshmoe.engine.backends.transformers.backend import TransformersBackend
-from meshmoe.engine.backends.transformers.experts import CALL_ROWS_MAX
 from meshmoe.engine.draft_loading import attach_drafters
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats
 from meshmoe.engine.kvcache.disk import KvDisk, KvFiles
@@ -39,16 +39,17 @@ from meshmoe.engine.remote_interface import LayerCall, PeerStep, RemoteExperts, 
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeThread, open_compute
 from meshmoe.engine.sampling.grammar import Grammars
-from meshmoe.engine.sampling.sampler import check_params
+from meshmoe.engine.scheduler.follower import Follower
 from meshmoe.engine.scheduler.layer_server import LayerServer
 from meshmoe.engine.scheduler.request import EventQueue, Request
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.speculative import AUTO, DraftMode
+from meshmoe.engine.validation import check_call, check_request
+from meshmoe.native.exchange import Exchange
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import Matrix
 from meshmoe.transport.base import open_service_nursery
-from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
 
 KV_CACHE_BYTES_MIN = 64 << 20
 """The smallest default KV cache, however little memory is free."""
@@ -298,6 +299,21 @@ class Engine:
         assert self._layer_server is not None
         self._layer_server.submit(step)
 
+    def lead(self, leader: Leader | None) -> None:
+        """Compute with a group from now on, or with None without one. The previous group is closed."""
+        backend = self.backend
+        assert isinstance(backend, NativeBackend)
+        before, backend.group = backend.group, leader
+        if before is not None:  # The compute thread may be in the middle of a run, which is allowed to finish.
+            self.compute.hub.tell(Exchange.close, before.exchange)
+
+    async def follow(self, exchange: Exchange) -> None:
+        """Replay the passes of a group's leader until the group ends. Raises like `Follower.follow`."""
+        assert isinstance(self.backend, NativeBackend)
+        assert self._layer_server is not None
+        follower = Follower(self.backend, self.model, self._layer_server, exchange)
+        await self.compute.run(Priority.PEER_DECODE, follower.follow, nursery=self._nursery)
+
     def release_layers(self, home: NodeId, sequence: int | None) -> None:
         """Close a peer's sequence that has ended or moved, or with None all of its sequences. Safe on any thread."""
         if (server := self._layer_server) is not None:
@@ -448,80 +464,6 @@ def _open_backend(
     assert model.native is not None
     experts = ResidentExperts(model.native, pool)
     return with_warnings(NativeBackend(experts, remote, kv_bytes, threads, limits.drafts, model.mtp))
-
-
-def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: int) -> int:
-    """Validate a request, and return the maximum number of tokens that it may generate.
-
-    Args:
-        request: The request to validate.
-        model: The model that would serve it.
-        room_tokens: The KV cache's capacity in tokens, for a single request.
-
-    Raises:
-        RequestError: The request is invalid for this model.
-    """
-    check_params(request.sampling, model.vocabulary_size)
-    prompt, context = request.prompt_ids, model.context_length
-    if not prompt:
-        raise RequestError("the prompt is empty; send at least one token", param="prompt")
-    if len(prompt) >= context:
-        raise RequestError(
-            f"this prompt has {len(prompt)} tokens; the model's context is {context} tokens, including at least one "
-            "for the answer; shorten the prompt",
-            param="prompt",
-            code="context_length_exceeded",
-        )
-    if not 0 <= min(prompt) <= max(prompt) < model.vocabulary_size:
-        raise RequestError(
-            f"the prompt has token ids outside of the model's vocabulary of {model.vocabulary_size}; was it "
-            "made with another model's tokenizer?",
-            param="prompt",
-        )
-    room = min(context, room_tokens) - len(prompt)
-    if room < 1:
-        raise RequestError(
-            f"this prompt has {len(prompt)} tokens; the node's KV cache holds {room_tokens} tokens, including at "
-            "least one for the answer; shorten the prompt, or start the node with a larger --kv-cache",
-            param="prompt",
-            code="context_length_exceeded",
-        )
-    asked = request.sampling.max_tokens
-    return room if asked is None else min(asked, room)
-
-
-def check_call(
-    layer: int, rows_by_expert: Sequence[tuple[int, Sequence[int]]], hidden: Tensor, model: LoadedModel
-) -> list[list[int]]:
-    """Validate the arguments of `Engine.compute_experts`, and return each expert's explicit list of rows.
-
-    Raises:
-        RequestError: The call does not match the model.
-    """
-    if not 0 <= layer < len(model.layers):
-        raise RequestError(f"there is no MoE layer {layer}; the model has {len(model.layers)}")
-    width = int(getattr(model.config, "moe_latent_size", None) or model.config.hidden_size)
-    if (
-        hidden.dim() != 2
-        or hidden.dtype != model.dtype
-        or not 0 < len(hidden) <= CALL_ROWS_MAX
-        or hidden.shape[1] != width
-    ):
-        raise RequestError(
-            f"hidden states are {list(hidden.shape)} {hidden.dtype}; expected 1 to {CALL_ROWS_MAX} rows of {width} "
-            f"{model.dtype}"
-        )
-    count, n_experts = len(hidden), model.layers[layer].n_experts
-    row_bytes = hidden.shape[1] * hidden.element_size()
-    if sum(len(numbers) or count for _, numbers in rows_by_expert) * row_bytes > PARCEL_BYTES_MAX - HEADER_BYTES_MAX:
-        # Every expert may ask for every row, so a small call could otherwise have a reply of gigabytes.
-        raise RequestError(f"an expert call asks for more than the {PARCEL_BYTES_MAX >> 20} MiB that a reply can hold")
-    rows = [list(numbers) or list(range(count)) for _, numbers in rows_by_expert]
-    if not rows or any(not 0 <= index < n_experts for index, _ in rows_by_expert):
-        raise RequestError(f"an expert call for layer {layer} must name experts from 0 to {n_experts - 1}")
-    if any(not 0 <= min(numbers) <= max(numbers) < count for numbers in rows):
-        raise RequestError(f"an expert call names rows outside of its {count} hidden states")
-    return rows
 
 
 class Admission:

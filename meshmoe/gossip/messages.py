@@ -218,7 +218,41 @@ class LocalModels(msgspec.Struct, frozen=True, array_like=True):
         return cls(tuple(kept))
 
 
-Value = NodeInfo | Load | Links | Agreement | Holdings | Claims | Demand | Plan | LocalModels | Ledger | SwitchReport
+class ExchangeLink(msgspec.Struct, frozen=True, array_like=True):
+    """The measured time of an exchange with a peer in a group, and of each further 1,000 bytes."""
+
+    peer: NodeName
+    latency_ns: Micros
+    kilobyte_ns: Micros
+
+
+class Grouping(msgspec.Struct, frozen=True, array_like=True):
+    """A node's part in tensor parallelism. Its key is ``group``. A node that can be in no group does not publish it."""
+
+    links: Annotated[tuple[ExchangeLink, ...], Meta(max_length=LINKS_MAX)]
+    """The peers with which it would be in a group. A link counts only if both ends list it."""
+    kv_bytes: ByteCount
+    """The size of its KV cache."""
+    members: Annotated[tuple[NodeName, ...], Meta(max_length=8)] = ()
+    """The group that it leads, beginning with itself, which computes the layers from ``begin`` up to ``end``."""
+    begin: LayerIndex = 0
+    end: LayerIndex = 0
+
+
+Value = (
+    NodeInfo
+    | Load
+    | Links
+    | Agreement
+    | Holdings
+    | Claims
+    | Demand
+    | Plan
+    | LocalModels
+    | Ledger
+    | SwitchReport
+    | Grouping
+)
 
 _SINGLE: dict[str, type[Value]] = {
     "node": NodeInfo,
@@ -228,6 +262,7 @@ _SINGLE: dict[str, type[Value]] = {
     "plan": Plan,
     "models": LocalModels,
     "ledger": Ledger,
+    "group": Grouping,
     "switch": SwitchReport,
 }
 _LAYERED: dict[str, type[Holdings | Claims | Demand]] = {

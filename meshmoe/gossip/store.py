@@ -28,6 +28,7 @@ from meshmoe.gossip.messages import (
     Claims,
     Demand,
     Entry,
+    Grouping,
     Holdings,
     Link,
     Links,
@@ -343,6 +344,7 @@ class NodeView(msgspec.Struct, frozen=True):
         models: The models that it runs by itself.
         ledger: Its copy of the mesh's model switches; None if there has been none.
         switch: Its part in a switch.
+        group: Its links for tensor parallelism, and the group that it leads; None if it can be in none.
     """
 
     node: NodeId
@@ -359,6 +361,7 @@ class NodeView(msgspec.Struct, frozen=True):
     models: tuple[LocalModelInfo, ...] = ()
     ledger: Ledger | None = None
     switch: SwitchReport | None = None
+    group: Grouping | None = None
 
 
 class View:
@@ -476,6 +479,8 @@ class View:
                 changed = msgspec.structs.replace(shown, ledger=value)
             case SwitchReport():
                 changed = msgspec.structs.replace(shown, switch=value)
+            case Grouping():
+                changed = msgspec.structs.replace(shown, group=value)
             case LocalModels():
                 changed = msgspec.structs.replace(shown, models=value.models)
             case Holdings() | None if name == "holdings":
@@ -516,6 +521,7 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "models": {"models": ()},
     "ledger": {"ledger": None},
     "switch": {"switch": None},
+    "group": {"group": None},
 }
 """By key, the value that a `NodeView` field gets when its entry is removed."""
 

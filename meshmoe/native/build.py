@@ -156,7 +156,8 @@ def _compile(wanted: Mapping[Path, list[str]], target: str | None) -> None:
     # Compile elsewhere, so that no process loads a half-written library, and the linker's side products are dropped.
     with tempfile.TemporaryDirectory(prefix=".build-", dir=next(iter(wanted)).parent) as work:
         parts = {path: Path(work) / path.name for path in wanted}
-        _run_all([*command, "-o", str(parts[path]), *arguments, "-lm"] for path, arguments in wanted.items())
+        linked = ["-lm", "-lws2_32"] if split_target(target)[1] == "windows" else ["-lm"]
+        _run_all([*command, "-o", str(parts[path]), *arguments, *linked] for path, arguments in wanted.items())
         for path, part in parts.items():
             system.replace(part, path)
 

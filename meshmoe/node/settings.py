@@ -74,6 +74,7 @@ class NodeSettings:
         emulate: Creates the emulated links; required if there are any.
         links_file: The topology file that the links came from, which is reread on SIGHUP.
         spans: Whether to use pipeline parallelism, both sending layer ranges to peers and computing theirs.
+        groups: Whether to use tensor parallelism where it is faster (``auto``), never, or ``always``.
         insecure: Whether to send without encryption and trust every node that connects.
         demand_half_life_s: Half-life of the node's expert usage counts. A shorter one adapts to a new workload sooner,
             but moves weights more often.
@@ -119,6 +120,7 @@ class NodeSettings:
     emulate: Emulation | None = None
     links_file: str | None = None
     spans: bool = True
+    groups: Literal["auto", "off", "always"] = "auto"
     insecure: bool = False
     demand_half_life_s: float = 600.0
     spot_check: float = 0.0

@@ -10,6 +10,7 @@ import msgspec
 
 from meshmoe.admission.status import TokenStatus as TokenStatus  # released under this module
 from meshmoe.core.token import PREFIX
+from meshmoe.node.group_status import GroupsStatus
 from meshmoe.remote.kv.status import KvCacheStatus
 
 SCHEMA = 1
@@ -352,6 +353,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         local_models: The models that single nodes run beside the mesh's, this node's first.
         switch: The change of model that is in progress, or else the last one; None if there has been none.
         kv_cache: KV blocks exchanged with peers, and standby copies; None unless the native backend is running.
+        groups: Tensor parallelism; None until the model is loaded.
         shadows: Always None; kept for programs that read it.
     """
 
@@ -386,6 +388,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     local_models: list[LocalModelStatus] = []
     switch: SwitchStatus | None = None
     kv_cache: KvCacheStatus | None = None
+    groups: GroupsStatus | None = None
     shadows: None = None
     schema: int = SCHEMA
     card: GpuStatus | None = None  # the released spelling of gpu

@@ -1,7 +1,8 @@
 """The inputs of the planner: a model's sizes, each machine's speed and memory, the links, and the workload.
 
 Machines and links form a networkx graph, in which a node has a `Machine` and an edge has ``rtt_s`` and
-``rate_bytes_per_s``. Two machines without a direct link use the fastest path through others. `mesh_of` turns a graph
+``rate_bytes_per_s``. An edge between two machines that can be in a group also has ``exchange``, the seconds per
+exchange and per byte. Two machines without a direct link use the fastest path through others. `mesh_of` turns a graph
 into the arrays that the cost model uses. `planner_view_of` builds one node's graph from gossip and its own
 measurements.
 """
@@ -14,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
+from typing import NamedTuple
 
 import networkx as nx
 import numpy as np
@@ -72,6 +74,7 @@ class ModelBytes:
         top_k: The number of experts that a token calls per layer.
         head_bytes: The bytes that the home node reads once per token.
         streams: The number of hidden states that a token has between layers (hyper-connections).
+        vocabulary: The number of logits per token.
     """
 
     expert_bytes: Ints
@@ -80,12 +83,18 @@ class ModelBytes:
     top_k: int
     head_bytes: int = 0
     streams: int = 1
+    vocabulary: int = 0
 
     @property
     def exists(self) -> Mask:
         """A ``[layers, experts]`` mask of the experts that exist."""
         present: Mask = self.expert_bytes > 0
         return present
+
+    @property
+    def layer_bytes(self) -> float:
+        """The bytes that a token reads in one layer."""
+        return self.trunk_bytes + self.top_k * float(self.expert_bytes[self.exists].mean())
 
     @property
     def total_bytes(self) -> int:
@@ -120,6 +129,26 @@ class Machine:
     context_bytes: int = 0
 
 
+class Wires(NamedTuple):
+    """What the cost model of groups needs (`meshmoe.placement.groups`).
+
+    Attributes:
+        exchange_s: ``[from, to]``, the time of a small exchange; infinite if the two nodes cannot be in a group.
+        byte_s: ``[from, to]``, the time of each further byte.
+        row_share: Each node's `Machine.row_share`.
+        prompt_rows: The prefill rows per token that the mesh's times include.
+    """
+
+    exchange_s: Floats
+    byte_s: Floats
+    row_share: Floats
+    prompt_rows: float
+
+    def part(self, at: Ints) -> Wires:
+        """Return the same for a subset of the nodes."""
+        return Wires(self.exchange_s[np.ix_(at, at)], self.byte_s[np.ix_(at, at)], self.row_share[at], self.prompt_rows)
+
+
 @dataclass(frozen=True)
 class MeshCosts:
     """The planner's inputs as arrays, indexed by a node's position in ``nodes``.
@@ -138,6 +167,7 @@ class MeshCosts:
         tokens_per_s: The token rate of all requests.
         calls: ``[tokens, layers, k]``, a sample of the experts that tokens called, with -1 for none.
         context_bytes: The KV cache of all requests. A layer's share of it moves with that layer.
+        wires: The links on which groups can form; None if there are none.
     """
 
     model: ModelBytes
@@ -153,6 +183,7 @@ class MeshCosts:
     tokens_per_s: float
     calls: NDArray[np.int16]
     context_bytes: float = 0.0
+    wires: Wires | None = None
 
     @cached_property
     def together(self) -> NDArray[np.float32]:
@@ -182,6 +213,7 @@ class MeshCosts:
             share=share / share.sum(),
             tokens_per_s=self.tokens_per_s * float(share.sum()),
             context_bytes=self.context_bytes * float(share.sum()),
+            wires=self.wires and self.wires.part(at),
         )
 
 
@@ -241,7 +273,20 @@ def mesh_of(
         tokens_per_s=float(tokens_per_s.sum()),
         calls=sample,
         context_bytes=sum(machine.context_bytes for machine in machines),
+        wires=_wires(graph, row_share, prompt_rows),
     )
+
+
+def _wires(graph: nx.Graph[NodeId], row_share: Floats, prompt_rows: float) -> Wires | None:
+    wired = nx.get_edge_attributes(graph, "exchange")
+    if not wired:
+        return None
+    place, alone = {name: at for at, name in enumerate(graph)}, np.eye(len(graph), dtype=bool)
+    exchange_s, byte_s = np.where(alone, 0.0, np.inf), np.zeros(alone.shape)
+    for (a, b), times_s in wired.items():
+        pair = [place[a], place[b]], [place[b], place[a]]
+        exchange_s[pair], byte_s[pair] = times_s
+    return Wires(exchange_s, byte_s, row_share, prompt_rows)
 
 
 def rooms(model: ModelBytes, memory_bytes: Ints, from_disk: Mask) -> tuple[Ints, Floats]:
@@ -394,9 +439,25 @@ def planner_view_of(
         for other in names[:at]:
             rtt_s, rate = _between(me, own, serving, one, other)
             graph.add_edge(one, other, rtt_s=rtt_s, rate_bytes_per_s=rate)
+    _add_exchanges(graph, serving)
     plans = {name: view.plan for name, view in serving.items() if view.plan is not None}
     whole = all(view.info is not None for view in views.values()) and None not in measured.values()
     return PlannerView(graph, plans, demand, use, whole)
+
+
+def _add_exchanges(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) -> None:
+    """Mark the links that both ends offer for groups. A member keeps the KV cache of all requests, so it must fit."""
+    context_bytes = sum(view.load.context_bytes for view in views.values() if view.load is not None)
+    offered = {
+        (name, NodeId(link.peer)): link
+        for name, view in views.items()
+        if view.group is not None and view.group.kv_bytes >= context_bytes
+        for link in view.group.links
+    }
+    for (one, other), link in offered.items():
+        if one < other and (back := offered.get((other, one))) is not None:
+            latency_ns, kilobyte_ns = max(link.latency_ns, back.latency_ns), max(link.kilobyte_ns, back.kilobyte_ns)
+            graph.edges[one, other]["exchange"] = latency_ns / 1e9, kilobyte_ns / 1e12
 
 
 def _machine(model: ModelBytes, info: NodeInfo, usual: float, tokens_per_s: float) -> Machine:

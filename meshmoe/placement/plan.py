@@ -2,7 +2,7 @@
 
 A node holds as many consecutive layers as fit in its memory (pipeline parallelism), or forms a *team* with neighbors.
 A team holds a longer range, and each member holds a part of every layer's experts, so that they are computed in
-parallel (expert parallelism).
+parallel (expert parallelism). If its members are wired CPUs, they also divide the trunk, as a group.
 
 The search simulates best responses. The teams take turns, and each picks the range that minimizes the mean time per
 token given the others' ranges, until none moves. The outcome depends on the teams and their order, so many random
@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from meshmoe.placement.groups import divided_s, wired_team
 from meshmoe.placement.mesh import LARGE, Floats, Ints, Mask, MeshCosts, count_calls
 from meshmoe.placement.token_time import LACK_S, token_times
 
@@ -152,6 +153,10 @@ def _teams(mesh: MeshCosts, rng: np.random.Generator, least: int, most: int) -> 
         node = next(iter(free))
         near = sorted(free, key=lambda other: round(float(mesh.ask_s[node, other]), 4))
         size = int(rng.integers(least, most + 1)) if mesh.room_bytes[node] < mesh.model.total_bytes else 1
+        wired = wired_team(mesh, [node, *(other for other in near if other != node)])
+        if len(wired) > 1 and rng.random() < 0.5:
+            size = len(wired) if rng.random() < 0.5 else int(rng.integers(2, len(wired) + 1))
+            near = list(dict.fromkeys([*wired, *near]))
         while size < len(near) and mesh.room_bytes[near[:size]].sum() < layer_bytes:
             size += 1
         teams.append(tuple(sorted(near[:size])))
@@ -231,16 +236,15 @@ class _Search:
         held = np.zeros((len(today), layers))
         np.add.at(held.T, here, (today * mesh.model.expert_bytes).sum(axis=2).T)
         held /= np.diff(self._until)
-        known: dict[Team, tuple[int, float]] = {}
+        known: dict[Team, tuple[int, float, float]] = {}
         for number, start in enumerate(starts):
             self._begin[number, : len(start.begins)] = start.begins
             for at, team in enumerate(start.teams):
                 if team not in known:
                     known[team] = self._leader(team)
-                leader[number, at], self._read_s[number, at] = known[team]
+                leader[number, at], self._trunk_s[number, at], self._read_s[number, at] = known[team]
                 some = list(team)
                 self._room[number, at] = min(self._until[-1], mesh.room_bytes[some].sum())
-                self._trunk_s[number, at] = mesh.trunk_s[leader[number, at]]
                 self._home_s[number, :, at] = np.where(
                     np.isin(self._homes, some), 0.0, mesh.hop_s[self._homes, leader[number, at]]
                 )
@@ -261,8 +265,8 @@ class _Search:
         self._fixed: Floats | None = None
         self._single_s = DEATHS * float(np.median(self._trunk_s[there] + self._read_s[there]))
 
-    def _leader(self, team: Team) -> tuple[int, float]:
-        """Return the member that computes a team's trunk, and the time of a layer's experts on the slowest member."""
+    def _leader(self, team: Team) -> tuple[int, float, float]:
+        """Return the member that leads a team, and a layer's times: the trunk's, and the slowest member's experts'."""
         mesh, some = self._mesh, np.array(team)
         parts = np.cumsum(mesh.room_bytes[some]) / max(1, mesh.room_bytes[some].sum())
         who = np.searchsorted(parts[:-1], np.random.default_rng(0).random((64, mesh.model.top_k)))
@@ -270,7 +274,12 @@ class _Search:
         asked_s = mesh.ask_s[np.ix_(some, some)][:, None] + count * mesh.expert_s[some]
         read_s = np.where(count > 0, asked_s, 0.0).max(axis=2).mean(axis=1)
         best = int((mesh.trunk_s[some] + read_s).argmin())
-        return int(some[best]), float(read_s[best])
+        found = int(some[best]), float(mesh.trunk_s[some[best]]), float(read_s[best])
+        if len(team) > 1 and len(wired_team(mesh, team)) == len(team):
+            trunk_s, expert_s = divided_s(mesh, team)
+            experts_s = float((count * expert_s).max(axis=1).mean())
+            found = min(found, (int(some[mesh.share[some].argmax()]), trunk_s, experts_s), key=lambda one: sum(one[1:]))
+        return found
 
     def settle(self, rng: np.random.Generator) -> list[End]:
         """Let teams choose in turn until nobody moves."""

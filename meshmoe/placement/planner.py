@@ -19,6 +19,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+import networkx as nx
 import numpy as np
 
 from meshmoe.core.ids import ExpertId, NodeId
@@ -238,7 +239,11 @@ class Planner:
             links = {peer: float(link["rtt_s"]) for peer, link in sight.graph[self._node].items()}
             if any(_is_other(self._links.get(peer), rtt_s) for peer, rtt_s in links.items()):
                 self._links = links
-        cause = machines, plans, self.version, sight.use.turn, sight.whole, self._links
+        wired = {
+            frozenset(pair): [round(math.log2(max(seconds, 1e-12))) for seconds in times_s]
+            for pair, times_s in nx.get_edge_attributes(sight.graph, "exchange").items()
+        }
+        cause = machines, plans, self.version, sight.use.turn, sight.whole, self._links, wired
         if self._node not in machines:  # it is leaving
             self._cause, self._replan_s = (), np.inf
         elif cause != self._cause:

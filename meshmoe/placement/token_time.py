@@ -5,6 +5,8 @@ The holders of the called experts read those in parallel, and the slowest one co
 can compute any layer, but it waits one round trip for experts that it lacks. Alternatively, the hidden states move to
 another node for the cost of one hop. A token takes the fastest route, plus the output head on the home node.
 
+Where wired nodes would form a group, its layers take the group's time on its leader (`meshmoe.placement.groups`).
+
 Requests queue at a busy node: if others keep it busy half of the time, a layer there takes twice as long. A single
 request never waits for itself.
 """
@@ -18,6 +20,7 @@ from typing import NamedTuple
 import numpy as np
 
 from meshmoe.core.ids import in_runs
+from meshmoe.placement.groups import Group, groups_of, speed_up
 from meshmoe.placement.mesh import CALLS, LARGE, Floats, Ints, Mask, MeshCosts, count_calls
 
 LACK_S = 1.0
@@ -33,11 +36,13 @@ class Times(NamedTuple):
         token_s: ``[homes]``, the seconds per token of each node's own requests.
         at: ``[homes, layers]``, the node that computes each layer for those requests.
         layer_s: ``[nodes, layers, tokens]``, the time of a layer on a node, for each sampled token.
+        groups: The groups that would form.
     """
 
     token_s: Floats
     at: Ints
     layer_s: Floats
+    groups: Sequence[Group] = ()
 
     def mean_s(self, mesh: MeshCosts) -> float:
         """Return the mean seconds per token, weighted by each node's share of the tokens."""
@@ -52,19 +57,21 @@ def token_times(mesh: MeshCosts, held: Mask) -> Times:
         held: ``[nodes, layers, experts]``, the placement.
     """
     layer_s = layer_times(mesh, held)
+    groups = groups_of(mesh, held, layer_s.mean(axis=2))
+    layer_s, head_s = speed_up(mesh, held, layer_s, groups)
     mean_s = layer_s.mean(axis=2)
     at, token_s = fastest_routes(mesh.hop_s, mean_s)
     here = at[:, :, None] == np.arange(len(mesh.nodes))  # [home, layer, node]
     asked_per_s = mesh.tokens_per_s * mesh.share
     busy_by = asked_per_s[:, None] * np.einsum("hln,nl->hn", here, mean_s)
-    running = np.maximum(1.0, asked_per_s * (token_s + mesh.head_s))  # concurrent requests, by Little's law
+    running = np.maximum(1.0, asked_per_s * (token_s + head_s))  # concurrent requests, by Little's law
     busy = busy_by.sum(axis=0) - (busy_by / running[:, None]).max(axis=0)
     if busy.max() > 0.05:
         slower = 1 / (1 - np.minimum(BUSY_MAX, busy))
         layer_s = layer_s * slower[:, None, None]
         mean_s = layer_s.mean(axis=2)
     at, token_s = fastest_routes(mesh.hop_s, mean_s)
-    return Times(token_s + mesh.head_s, at, layer_s)
+    return Times(token_s + head_s, at, layer_s, groups)
 
 
 def layer_times(mesh: MeshCosts, held: Mask) -> Floats:

@@ -23,9 +23,10 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.engine.backends.expert_pool import NotResidentError
 from meshmoe.engine.engine import Engine
-from meshmoe.engine.kvcache.blocks import ROWS_MAX, NoBlocksError
+from meshmoe.engine.kvcache.blocks import NoBlocksError
 from meshmoe.engine.remote_interface import LayerOutput, PeerStep, PipelineError, StepRows
 from meshmoe.engine.runtime.job import Job
+from meshmoe.engine.scheduler.layer_server import check_sequences
 from meshmoe.remote.calls import MeshKnowledge, is_of, pack_tensor, unpack_tensor
 from meshmoe.remote.progress import ProgressReporter
 from meshmoe.transport.base import Parcel, QueueFullError, start_unless_closed
@@ -302,20 +303,9 @@ class Server:
         tied = engine.model.native.tied if engine.model.native else ()
         if here.node != self._mesh.node or not 0 <= here.begin < here.end <= len(sizes.moe) or here.begin in tied:
             raise WireError(f"layers {here.begin} to {here.end} for {here.node}, which this node does not compute")
-        if count > ROWS_MAX or len({one.name for one in rows.sequences}) != len(rows.sequences):
-            raise WireError("a step of too many rows, or that names a sequence twice")
-        if any(one.length + one.rows > engine.model.context_length for one in rows.sequences):
-            raise WireError("a step of too long a sequence")
-        if any(
-            len(one.turned) not in (0, 3, 3 * one.rows) or max(one.turned, default=0) >= engine.model.context_length
-            for one in rows.sequences
-        ):
-            raise WireError("a step with invalid rotary positions")
-        if (
-            len(call.tokens) != (count if here.begin == 0 else 0)
-            or max(call.tokens, default=0) >= engine.model.vocabulary_size
-        ):
-            raise WireError("a step with the wrong number of tokens, or a token id out of range")
+        check_sequences(rows.sequences, call.tokens, engine.model)
+        if len(call.tokens) != (count if here.begin == 0 else 0):
+            raise WireError("a step with the wrong number of tokens")
         if call.wanted != sorted(set(call.wanted)) or max(call.wanted, default=0) >= count:
             raise WireError("a step that wants rows which it does not have")
         told = count if here.begin > 0 else call.tokens.count(-1)

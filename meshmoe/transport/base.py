@@ -194,6 +194,10 @@ class EmulatedTransport(Transport, Protocol):
         """Change the link to ``peer``, or begin to emulate one."""
         ...
 
+    def shape(self, peer: NodeId) -> LinkShape | None:
+        """Return the emulated link to ``peer``, if any. A blocked one has an infinite round trip."""
+        ...
+
     def block(self, peer: NodeId) -> None:
         """Stop all traffic to ``peer``."""
         ...

@@ -31,6 +31,7 @@ from meshmoe.custody.messages import CUSTODY_MESSAGES
 from meshmoe.gossip.messages import GOSSIP_MESSAGES
 from meshmoe.membership.messages import MEMBERSHIP_MESSAGES
 from meshmoe.placement.messages import PLAN_MESSAGES
+from meshmoe.transport.group_messages import GROUP_MESSAGES
 from meshmoe.transport.kv_messages import KV_MESSAGES
 from meshmoe.transport.messages import PROTOCOL_VERSION, ROWS_MAX, RUNTIME_MESSAGES
 
@@ -256,6 +257,7 @@ CODEC = Codec(
     (
         *RUNTIME_MESSAGES,
         *KV_MESSAGES,
+        *GROUP_MESSAGES,
         *ADMISSION_MESSAGES,
         *MEMBERSHIP_MESSAGES,
         *GOSSIP_MESSAGES,

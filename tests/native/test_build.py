@@ -14,6 +14,7 @@ import pytest
 from meshmoe.engine.backends.native.compressed import CompressedTable, StreamsTable
 from meshmoe.native import build, library
 from meshmoe.native.build import NativeError, usable_kinds
+from meshmoe.native.exchange import GroupTable
 from meshmoe.native.library import ROW, LayerTable, ModelTable, WorkspaceTable
 
 AVX2 = {"ssse3", "avx2", "fma", "f16c"}
@@ -26,7 +27,7 @@ def _own_choice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_tables_have_the_sizes_that_the_library_takes_them_for() -> None:
-    tables = (LayerTable, ModelTable, WorkspaceTable, None, CompressedTable, StreamsTable)
+    tables = (LayerTable, ModelTable, WorkspaceTable, None, CompressedTable, StreamsTable, GroupTable)
     ours = [np.dtype(ROW).itemsize if table is None else sizeof(table) for table in tables]
     assert [library.library().meshmoe_table_bytes(which) for which in range(len(ours))] == ours
 

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import accumulate, groupby
 from typing import NamedTuple, Protocol
@@ -38,14 +38,14 @@ from meshmoe.engine.backends.peer_calls import BatchAbandonedError, DirectCaller
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, ROWS_MAX, BlockPool, KvSequence, Progress, Row
 from meshmoe.engine.kvcache.layout import ALL_LAYERS
-from meshmoe.engine.kvcache.remote import RemoteCache, local_layers
+from meshmoe.engine.kvcache.remote import RemoteCache, local_layers, within
 from meshmoe.engine.remote_interface import LayerOutput, Pipeline, PipelineError, RemoteExperts, RemoteLayers, StepRows
 from meshmoe.engine.runtime.job import Job, Wakeup
 from meshmoe.engine.speculative import DraftLengths, DraftMode, DraftModel
 from meshmoe.native.gpu import GpuUse
 from meshmoe.native.library import ThreadPool
 from meshmoe.placement.demand import RoutingLog
-from meshmoe.transport.messages import SequenceRows
+from meshmoe.transport.messages import LayerRange, SequenceRows
 
 STEPS_KEPT = 64
 
@@ -302,17 +302,11 @@ class Batch(ABC):
         peers, begin, end = self._backend.remote_layers, pipeline[0].begin, pipeline[-1].end
         assert peers is not None
         counts = Counter(row.sequence for row in self._rows)
-        sequences = [
-            SequenceRows(
-                one.name,
-                length - counts[one],
-                counts[one],
-                one.long,
-                *one.news(length - counts[one] if self._decode else length),  # Draft tokens may be taken back.
-                _encode_positions(one.turned(length - counts[one], length), length - counts[one]),
-            )
-            for one, length in lengths.items()
-        ]
+        sequences = []
+        for one, length in lengths.items():
+            position = length - counts[one]
+            news = one.news(position if self._decode else length)  # Draft tokens may be taken back.
+            sequences.append(sequence_rows(one, one.name, position, counts[one], *news))
         # After the last layer, only the rows that need logits are sent back.
         wanted = [at for at, row in enumerate(self._rows) if row.logits or end < len(self._backend.sizes.moe)]
         tokens = [row.token for row in self._rows] if begin == 0 else []
@@ -320,7 +314,9 @@ class Batch(ABC):
         self._wait_for_previous_chunks(end)
         moe, direct = self._moe(begin, end), self._backend.direct
         self._away.update(range(moe.start, moe.stop))
-        if direct is not None and direct.layers(self.peers, pipeline, asked):
+        # The relay bypasses a leader's group.
+        relayed = self._backend.peer_groups.keys().isdisjoint(layers.node for layers in pipeline)
+        if direct is not None and relayed and direct.layers(self.peers, pipeline, asked):
             return
         hidden = self._seen() if begin == 0 else self._hidden()
         if keeps and begin and hidden is not None and not self._decode and self._backend.remote_cache is not None:
@@ -365,12 +361,16 @@ class Batch(ABC):
         self._backend.routing.add(chosen.transpose(1, 0, 2), decode=self._decode)
 
 
-def _encode_positions(positions: int | NDArray[np.int32], begin: int) -> list[int]:
-    """Encode RoPE positions for `SequenceRows`. ``begin`` is the first row's index in its sequence."""
+def sequence_rows(
+    sequence: KvSequence, name: int, position: int, rows: int, first: int, digests: list[bytes]
+) -> SequenceRows:
+    """Describe a sequence's rows from ``position`` on to a peer, with the digests of its blocks from ``first`` on."""
+    positions = sequence.turned(position, position + rows)
     if isinstance(positions, int):
-        return [] if positions == begin else [positions] * 3
-    found: list[int] = positions.ravel().tolist()
-    return found
+        turned = [] if positions == position else [positions] * 3
+    else:
+        turned = positions.ravel().tolist()
+    return SequenceRows(name, position, rows, sequence.long, first, digests, turned)
 
 
 class ModelSizes(Protocol):
@@ -448,6 +448,7 @@ class Backend(ABC):
         draft_warning: Why it cannot use a draft source that the node has; empty if it can.
         remote_layers: Runs layer ranges on peers. None if all layers run on this node.
         remote_cache: Copies KV blocks between nodes. None without peers, or without prefix caching.
+        peer_groups: For each peer that leads a group, its followers with the group's layers. Set on the trio thread.
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
         relay: Forwards decode steps between nodes without Python, if available.
         direct: Calls peers through the relay. None without a relay.
@@ -477,6 +478,7 @@ class Backend(ABC):
         self.remote_cache: RemoteCache | None = None
         self.relay: StepRelay | None = None
         self.direct: DirectCaller | None = None
+        self.peer_groups: Mapping[NodeId, tuple[LayerRange, ...]] = {}
         self.pauses = 1
         self.gpu_warning = ""
         self.steps_s: deque[float] = deque(maxlen=STEPS_KEPT)
@@ -513,6 +515,14 @@ class Backend(ABC):
     def pipelines(self) -> tuple[Pipeline, ...]:
         """The pipelines that new sequences use."""
         return () if self.remote_layers is None else tuple(self.remote_layers.pipelines)
+
+    def followers(self, route: Sequence[Pipeline], sequence: KvSequence | None = None) -> tuple[LayerRange, ...]:
+        """Return the followers of the groups on a route, each with the layers whose KV cache it needs.
+
+        With ``sequence``, this node's own group counts only if none of its members was left out. Safe on any thread.
+        """
+        stages = (layers for pipeline in route for layers in pipeline)
+        return tuple(part for one in stages for part in within(self.peer_groups.get(one.node, ()), one.begin, one.end))
 
     def sequence(self, long: bool = False, pipelines: Sequence[Pipeline] = (), layers: int = ALL_LAYERS) -> KvSequence:
         """Create an empty sequence.

@@ -16,12 +16,14 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from meshmoe.core.ids import NodeId
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, BLOCK_TOKENS, LONG_BLOCKS, Prefix, block_name
 from meshmoe.engine.kvcache.pool import BlockPool, HostMemory, Memory
@@ -41,6 +43,7 @@ __all__ = [
     "Memory",
     "NoBlocksError",
     "Progress",
+    "Replica",
     "Row",
     "State",
     "Table",
@@ -55,6 +58,22 @@ GPU_ROWS_MAX = 4096
 """Maximum number of rows in a prefill step on a GPU."""
 
 
+@dataclass(slots=True)
+class Replica:
+    """The copies that a group's followers have of some layers of a sequence.
+
+    Attributes:
+        group: The group.
+        followers: The mask of the ranks that have taken part in every pass since the group first saw the sequence. One
+            that has missed a pass never returns, because it might still hold rows that were taken back.
+        digests_sent: The number of block digests that they have been sent.
+    """
+
+    group: object
+    followers: int
+    digests_sent: int = 0
+
+
 class KvSequence:
     """The KV cache of one sequence. It must be closed.
 
@@ -66,6 +85,8 @@ class KvSequence:
         layers: The mask of the layers that this node computes for it.
         published: The number of its blocks that are in the prefix cache.
         name: The sequence's id on peers. It is random, because anyone who knows it can alter a peer's KV cache for it.
+        origin: For a peer's sequence, its home node and its name there.
+        replicas: Its copies in the group that this node leads, by their first layer and one past their last.
         digests: The digests of its first blocks; see `meshmoe.engine.scheduler.request.block_digests`.
         table: The block table: the int64 address of each block, for the C library.
         table_at: The address of ``table``, cached because asking numpy costs more than the rest of a row's setup.
@@ -81,6 +102,8 @@ class KvSequence:
         self.published = self.sent_from = self._sent_until = 0
         self.sent: list[torch.Tensor] = []
         self.name = random.getrandbits(62)
+        self.origin: tuple[NodeId, int] | None = None
+        self.replicas: dict[tuple[int, int], Replica] = {}
         self.digests: list[bytes] = []
         self._digests_sent = 0
         self.table = np.zeros(8, np.int64)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 import trio
@@ -19,6 +19,12 @@ def local_layers(pipelines: Sequence[Sequence[LayerRange]]) -> int:
     return ~sum(layer_mask(pipeline[0].begin, pipeline[-1].end) for pipeline in pipelines)
 
 
+def within(ranges: Iterable[LayerRange], begin: int, end: int) -> tuple[LayerRange, ...]:
+    """Return the parts of layer ranges that lie from ``begin`` up to ``end``."""
+    cut = (LayerRange(one.node, max(begin, one.begin), min(end, one.end)) for one in ranges)
+    return tuple(one for one in cut if one.begin < one.end)
+
+
 class Context(NamedTuple):
     """The first blocks of a request, and the route whose nodes have or need them.
 
@@ -26,11 +32,13 @@ class Context(NamedTuple):
         prefix: The blocks.
         pipelines: The route.
         layers: The mask of the layers that are meant: all, except while lost layers are being recomputed.
+        followers: The members of the route's groups that do not lead, each with the layers that it needs too.
     """
 
     prefix: Prefix
     pipelines: Route
     layers: int = ALL_LAYERS
+    followers: tuple[LayerRange, ...] = ()
 
     def first(self, blocks: int) -> Context:
         """Return a copy with at most this many blocks."""

@@ -3,7 +3,8 @@
 - Before a request prefills, the nodes of its route fetch the longest prefix that exists in the mesh. The request waits
   for that, and other requests do not. The same happens when it starts again after a failure.
 - When the route changes, the new nodes fetch the request's blocks while it keeps running on the old route. It then
-  switches, and recomputes only the tokens after the last full block or snapshot.
+  switches, and recomputes only the tokens after the last full block or snapshot. A follower that has joined a
+  group on the route, or has lost the request's KV cache, is filled in the same way.
 - A long request is copied to standby nodes in the background. If its pipeline fails before that, only the lost layers
   are recomputed (`meshmoe.engine.scheduler.repair`).
 """
@@ -96,7 +97,7 @@ class KvTransfers:
 
     def _cached_blocks(self, request: Request, first: int) -> int:
         """Return where a request's prefix ends in this node's memory, counting on from block ``first``."""
-        (long, digests), pipelines, layers = request.wanted()
+        (long, digests), pipelines, layers, _ = request.wanted()
         pool, own = self._backend.blocks, layers & local_layers(pipelines)
         lacking = (at for at in range(first, len(digests)) if not pool.knows(block_name(long, digests[at]), own))
         return next(lacking, len(digests))
@@ -116,7 +117,7 @@ class KvTransfers:
         state.discard_fetched()
         if has_standby:  # The request continues here at once, and moves to the next route while it runs.
             wanted = request.wanted()
-            state.found(wanted._replace(pipelines=()), len(wanted.prefix.digests))
+            state.found(wanted._replace(pipelines=(), followers=()), len(wanted.prefix.digests))
         if request.pipelines and not forgotten:  # Returning to a route that still fails would pause the stream again.
             avoided = {request.pipelines: (perf_counter() + RETRY_S_MAX, RETRY_S_MAX)}
             self._compute.hub.post(state.routes_tried.update, avoided)
@@ -141,6 +142,9 @@ class KvTransfers:
                     state.fetch_wanted, wanted = trio.Event(), state.fetching
                     assert wanted is not None
                     blocks = await remote.gather(wanted, self.token_s)
+                    here = remote.cached_here(wanted.prefix) if wanted.followers and not wanted.pipelines else 0
+                    if (here - blocks) * BLOCK_TOKENS > TAIL_TOKENS:  # Leaving a follower out beats recomputing.
+                        wanted, blocks = wanted._replace(followers=()), here
                     self._compute.hub.tell(partial(self._gathered, request), wanted.first(blocks))
 
     def _gathered(self, request: Request, found: Context) -> None:
@@ -157,7 +161,7 @@ class KvTransfers:
             await next_beat(LOOK_S)
             route, context = request.best_route(), state.published
             next_s, wait_s = state.routes_tried.get(route, (0.0, RETRY_S))
-            if context is None or route == context.pipelines or state.moving or perf_counter() < next_s:
+            if context is None or _is_on(request, context, route) or state.moving or perf_counter() < next_s:
                 continue
             if await self._copy_to(remote, request, route):
                 _log.info("a request moves to another route, with its KV cache")
@@ -168,12 +172,13 @@ class KvTransfers:
     async def _copy_to(self, remote: RemoteCache, request: Request, route: Route) -> bool:
         """Copy a growing context to a route until only a short tail is missing. Returns whether that succeeded."""
         copied = -1
-        while (
-            context := request.transfer.published
-        ) is not None and context.pipelines != route == request.best_route():
+        while (context := request.transfer.published) is not None and route == request.best_route():
+            if _is_on(request, context, route):
+                break
             if copied >= 0 and _missing_tokens(context, copied) <= TAIL_TOKENS:
                 return True
-            before, copied = copied, await remote.gather(context._replace(pipelines=route), None)
+            wanted = context._replace(pipelines=route, followers=request.followers_on(route))
+            before, copied = copied, await remote.gather(wanted, None)
             if copied <= before:
                 break
         return False
@@ -201,6 +206,11 @@ class KvTransfers:
                 await remote.protect(lambda: request.transfer.published, request.done)
         if scope in self._finished:
             self._finished.remove(scope)
+
+
+def _is_on(request: Request, context: Context, route: Route) -> bool:
+    """Return whether all nodes of a route, including the followers of its groups, take part in a request."""
+    return context.pipelines == route and set(context.followers) >= set(request.followers_on(route))
 
 
 def _is_long(context: Context | None) -> bool:

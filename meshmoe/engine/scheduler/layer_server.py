@@ -9,18 +9,21 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict, deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from time import perf_counter
 from typing import NamedTuple
 
 import numpy as np
 import trio
 
-from meshmoe.core.errors import OverloadedError
+from meshmoe.core.errors import OverloadedError, WireError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend, Batch, StepRelay
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import ROWS_MAX, BlockPool, KvSequence, Row
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, layer_mask
+from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import LayerOutput, PeerStep, PipelineError
 from meshmoe.engine.runtime.job import Job, JobCancelled, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
@@ -45,11 +48,12 @@ class LayerServer:
 
     Attributes:
         decode_steps: The number of decode steps that it has run.
+        sequences: The KV caches of peers' sequences.
     """
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._sequences = RemoteSequences(backend.blocks, backend.relay)
+        self.sequences = RemoteSequences(backend.blocks, backend.relay)
         self._steps: deque[PeerStep] = deque()
         self._busy: set[SequenceKey] = set()
         self._prefills: list[Batch] = []
@@ -65,11 +69,11 @@ class LayerServer:
         relay = self._backend.relay
         if relay is not None and relay.steps != self._relay_steps:  # It takes 31 of 32 decode steps.
             self._relay_steps, self._stepped_s = relay.steps, perf_counter()
-        return bool(self._busy) or (len(self._sequences) > 0 and perf_counter() < self._stepped_s + RUNNING_S)
+        return bool(self._busy) or (len(self.sequences) > 0 and perf_counter() < self._stepped_s + RUNNING_S)
 
     def release(self, home: NodeId, name: int | None) -> None:
         """Close a sequence, or with None all of a home node's. Their full blocks stay in the prefix cache."""
-        self._sequences.release(home, name)
+        self.sequences.release(home, name)
 
     async def run(self, compute: ComputeThread) -> None:
         """Serve until cancelled. Runs on the trio thread."""
@@ -156,7 +160,7 @@ class LayerServer:
             sequences: list[KvSequence] = []
             try:
                 for key, rows in zip(_keys(step), step.rows.sequences, strict=True):
-                    sequences.append(self._sequences.enter(key, rows))
+                    sequences.append(self.sequences.enter(key, rows))
             except PipelineError as error:
                 self._leave(step, sequences)
                 step.answer(error)
@@ -171,7 +175,7 @@ class LayerServer:
 
     def _leave(self, step: PeerStep, sequences: list[KvSequence]) -> None:
         for key, sequence in zip(_keys(step), sequences, strict=False):
-            self._sequences.leave(key, sequence, step.call)
+            self.sequences.leave(key, sequence, step.call)
 
     def _forward(self, batch: Batch, entered: list[tuple[PeerStep, list[KvSequence]]]) -> None:
         first, rows = entered[0][0], list[Row]()
@@ -213,6 +217,20 @@ def _keys(step: PeerStep) -> list[SequenceKey]:
     return [SequenceKey(step.home, sequence.name, step.begin, step.end) for sequence in step.rows.sequences]
 
 
+def check_sequences(sequences: Sequence[SequenceRows], tokens: Sequence[int], model: LoadedModel) -> int:
+    """Validate the rows of a peer's step against the model, and return their number. Raises `WireError`."""
+    count, context = sum(one.rows for one in sequences), model.context_length
+    if count > ROWS_MAX or len({one.name for one in sequences}) != len(sequences):
+        raise WireError("a step of too many rows, or that names a sequence twice")
+    if any(one.length + one.rows > context for one in sequences):
+        raise WireError("a step of too long a sequence")
+    if any(len(one.turned) not in (0, 3, 3 * one.rows) or max(one.turned, default=0) >= context for one in sequences):
+        raise WireError("a step with invalid rotary positions")
+    if max(tokens, default=0) >= model.vocabulary_size:
+        raise WireError("a step with a token id out of range")
+    return count
+
+
 class RemoteSequences:
     """The KV caches of peers' sequences, for the layers that this node computes.
 
@@ -240,6 +258,7 @@ class RemoteSequences:
             sequence = self._check_out(key)
         else:
             sequence = KvSequence(self._pool, rows.long, layer_mask(key.begin, key.end))
+            sequence.origin = key.home, key.name
             if rows.length and not rows.first:
                 sequence.share(rows.digests[: rows.length // BLOCK_TOKENS])
         if sequence.length >= rows.length:
@@ -253,15 +272,33 @@ class RemoteSequences:
         sequence.publish_new()
         return sequence
 
-    def leave(self, key: SequenceKey, sequence: KvSequence, call: int = 0) -> None:
-        """Return a sequence after the step of ``call``, keeping its KV cache."""
+    def leave(self, key: SequenceKey, sequence: KvSequence, call: int = 0, *, relays: bool = True) -> None:
+        """Return a sequence after the step of ``call``, keeping its KV cache. If it ``relays``, the relay gets it."""
         sequence.publish_new()
         self._idle[key] = sequence
-        if self._relay is not None:
+        # The relay would compute the next steps without the group that has a copy.
+        if self._relay is not None and relays and not any(one.followers for one in sequence.replicas.values()):
             self._relay.prepare(key, call, sequence)
         sequence.lend(1)
         if len(self._idle) > SEQUENCES_MAX:
             self.reclaim()
+
+    @contextmanager
+    def followed(self, key: SequenceKey, rows: SequenceRows, *, is_new: bool) -> Iterator[KvSequence]:
+        """Check a sequence out for a pass of a group's leader. Raises like `enter`.
+
+        A sequence that has missed a pass, or a part of one, may differ from the leader's. So it is closed if the block
+        raises, and an earlier one is closed if it ``is_new`` to the group.
+        """
+        if is_new and key in self._idle:
+            self._close(key)
+        sequence = self.enter(key, rows)
+        try:
+            yield sequence
+        except BaseException:
+            sequence.close()
+            raise
+        self.leave(key, sequence, relays=False)
 
     def reclaim(self) -> bool:
         """Evict the least recently used idle sequence. Returns False if there is none."""

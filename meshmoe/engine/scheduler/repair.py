@@ -14,8 +14,7 @@ from torch import Tensor
 
 from meshmoe.engine.kvcache.blocks import KvSequence
 from meshmoe.engine.kvcache.layout import BLOCK_TOKENS, Prefix, layer_mask
-from meshmoe.engine.kvcache.remote import RemoteCache, Route
-from meshmoe.transport.messages import LayerRange
+from meshmoe.engine.kvcache.remote import RemoteCache, Route, within
 
 
 class Repair(NamedTuple):
@@ -38,9 +37,7 @@ class Repair(NamedTuple):
 
     def within(self, route: Route) -> Route:
         """Return the part of a route that computes these layers."""
-        first, last = self.layers.start, self.layers.stop
-        cut = [[LayerRange(one.node, max(first, one.begin), min(last, one.end)) for one in own] for own in route]
-        return tuple(filter(None, (tuple(one for one in own if one.begin < one.end) for own in cut)))
+        return tuple(filter(None, (within(own, self.layers.start, self.layers.stop) for own in route)))
 
 
 def plan_repair(remote: RemoteCache, prefix: Prefix, sequence: KvSequence, route: Route, layers: int) -> Repair | None:

@@ -35,6 +35,7 @@ from meshmoe.engine.scheduler.drafter import Drafter
 from meshmoe.engine.scheduler.transfer_state import TransferState
 from meshmoe.engine.speculative import DraftLengths
 from meshmoe.native.library import ThreadPool
+from meshmoe.transport.messages import LayerRange
 
 PIPELINE_FAILURES_MAX = 8
 """After this many pipeline failures with no token in between, a sequence stops using pipelines."""
@@ -55,6 +56,7 @@ class Request:
         arrived_s: The ``perf_counter()`` time of admission.
         sequence: The request's KV cache.
         pipelines: The layer ranges that peers compute. They stay fixed until the request starts again.
+        followers: The followers of the groups on its route, as long as all of them have its KV cache.
         transfer: Where it stands with fetching, repairing and moving its KV cache.
         computed: The most tokens that its KV cache has held.
         steps: The number of steps in flight that include this request. While there are any, nothing else may touch
@@ -103,6 +105,7 @@ class Request:
         self.done = trio.Event()
         self.failure: Exception | None = None
         self.pipelines: tuple[Pipeline, ...] = ()
+        self.followers: tuple[LayerRange, ...] = ()
         self.transfer = TransferState()
         self.computed = self.pipeline_failures = 0
         self.drafts: tuple[list[int], int] = [], 0
@@ -126,7 +129,9 @@ class Request:
         """Whether to bypass the prefix cache, because a peer keeps evicting its part of the prefix."""
         self._layers = ALL_LAYERS
         self._sent = False
-        """Whether peers know the current sequence."""
+        """Whether the current sequence has been in a step."""
+        self._followed: set[LayerRange] = set()
+        """All followers that may know the current sequence."""
 
     # -- scheduling --------------------------------------------------------------------------------------------------
 
@@ -140,6 +145,11 @@ class Request:
         """The number of tokens still to be scheduled before the next one can be sampled."""
         repair = self.transfer.repair
         return (len(self.writer.ids) if repair is None else repair.tokens.stop) - self.sequence.reading
+
+    @property
+    def nodes(self) -> object:
+        """Is equal for requests that the same nodes compute, which can therefore share a step."""
+        return self.pipelines, self.followers, self.layers
 
     @property
     def layers(self) -> range | None:
@@ -193,6 +203,10 @@ class Request:
         repair = self.transfer.repair
         return route if repair is None else repair.within(route)
 
+    def followers_on(self, route: Route) -> tuple[LayerRange, ...]:
+        """Return the followers that would need its KV cache on a route. Safe on any thread."""
+        return () if self._whole or self.transfer.repair is not None else self._backend.followers(route)
+
     def wanted(self) -> Context:
         """Return the longest prefix that the request could start from, on the best route."""
         ids = self.writer.ids
@@ -202,12 +216,12 @@ class Request:
         wanted = Context(Prefix(self._switch is not None and len(ids) > self._switch, digests), self.best_route())
         if (repair := self.transfer.repair) is not None:
             return wanted._replace(layers=repair.mask).first(repair.tokens.stop // BLOCK_TOKENS)
-        return wanted
+        return wanted._replace(followers=self.followers_on(wanted.pipelines))
 
     def start(self) -> None:
         """Start or restart prefill, reusing any cached prefix."""
         self._end_sequence()
-        prefix, self.pipelines, self._layers = self.transfer.fetched or self.wanted()
+        prefix, self.pipelines, self._layers, self.followers = self.transfer.fetched or self.wanted()
         self.sequence = self._backend.sequence(prefix.long, self.pipelines, self._layers)
         if self._asked.positions is not None:
             self.sequence.turn(0, self._asked.positions)
@@ -244,8 +258,8 @@ class Request:
 
     def _end_sequence(self) -> None:
         if self._sent and self._backend.remote_cache is not None:
-            self._backend.remote_cache.release(self.sequence.name, self.pipelines)
-        self._sent = False
+            self._backend.remote_cache.release(self.sequence.name, (*self.pipelines, tuple(self._followed)))
+        self._sent, self._followed = False, set()
         self.sequence.close()
 
     def _publish(self) -> None:
@@ -254,9 +268,13 @@ class Request:
         self.computed = max(self.computed, sequence.length)
         block_digests(self.writer.ids, self._digests, self._asked.cache_salt)
         sequence.publish_new()
-        if context is None or len(context.prefix.digests) != sequence.published:
+        followers = self._backend.followers(self.pipelines, sequence)
+        self._followed.update(self.followers, followers)
+        if followers != self.followers:
+            self.followers = ()
+        if context is None or (len(context.prefix.digests), context.followers) != (sequence.published, self.followers):
             prefix = Prefix(sequence.long, self._digests[: sequence.published])
-            context = Context(prefix, self.pipelines, self._layers)
+            context = Context(prefix, self.pipelines, self._layers, self.followers)
         self.transfer.publish(context)
 
     # -- the input of a step -----------------------------------------------------------------------------------------
@@ -264,7 +282,7 @@ class Request:
     def prefill_rows(self, count: int) -> list[Row]:
         """Return the rows for the next ``count`` prompt tokens."""
         ids, begin = self.writer.ids, self.sequence.reading
-        self._sent = bool(self.pipelines)
+        self._sent = True
         self.stats.recomputed_tokens += max(0, min(count, self.computed - begin))
         end, alike = begin + count, map(repeat, (self.stats, False, False, None, 0))
         # Avoids a Python call per row, because the GPU waits while thousands of them are built.
@@ -284,7 +302,7 @@ class Request:
 
     def decode_rows(self, lengths: DraftLengths, beside: int, most: int) -> list[Row]:
         """Return the rows for the last token and the draft tokens that follow it."""
-        self._sent = bool(self.pipelines)  # After a restart, all earlier tokens may have been cached.
+        self._sent = True  # After a restart, all earlier tokens may have been cached.
         rows = [Row(self.sequence, self.writer.ids[-1], self.stats)]
         if self._mode.length:
             self.drafts = self._draft(lengths, beside, most)

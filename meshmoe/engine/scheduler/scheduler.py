@@ -250,7 +250,7 @@ class Scheduler:
                     continue
                 request.start()
             first = next(iter(chunks), request)
-            if (request.pipelines, request.layers) != (first.pipelines, first.layers):
+            if request.nodes != first.nodes:
                 continue
             if request.pipelines:  # Peers refuse chunks as large as a GPU's.
                 left = min(left, ROWS_MAX)
@@ -285,7 +285,8 @@ class Scheduler:
     def _next_decode(self, decoding: Sequence[Request]) -> Step | None:
         """Batch the decoding requests that are not busy, preempting the youngest if KV blocks run out."""
         ready = [request for request in decoding if not request.busy and request.has_event_capacity]
-        ready = [request for request in ready if request.pipelines == ready[0].pipelines][:ROWS_MAX]
+        nodes_next = min(ready, key=lambda request: request.turn).nodes if ready else None
+        ready = [request for request in ready if request.nodes == nodes_next][:ROWS_MAX]
         if not self._backend.steady:  # Without batch invariance, requests take turns.
             ready = sorted(ready, key=lambda request: request.turn)[:1]
         if ready and ready[0].pipelines:  # One micro-batch per node keeps all of them busy.

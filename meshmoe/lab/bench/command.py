@@ -225,11 +225,24 @@ def prefill(**options: Any) -> None:
 )
 @click.option(
     "--split",
-    type=click.Choice(["layers", "experts"]),
+    type=click.Choice(["layers", "experts", "tensors"]),
     default="layers",
     show_default=True,
-    help="How to split the model. With experts, each node holds part of every layer, and all nodes compute at once.",
+    help="How to split the model. With experts, each node holds part of every layer, and all nodes compute at once. "
+    "With tensors, one-thread nodes place the experts by themselves, and may form a group.",
 )
+@click.option(
+    "--link",
+    "links",
+    type=click.Choice(["loopback", "gbe", "lan", "edge", "wifi"]),
+    multiple=True,
+    help="With tensors: the link between the nodes; gbe is 1 Gbit/s, 50 µs each way. Can be repeated.",
+)
+@click.option("--context", type=click.IntRange(0), default=0, help="With tensors: the length of the prompt.")
+@click.option("--prefill", is_flag=True, help="With tensors: use a new prompt in each turn, and time its prefill too.")
+@click.option("--streams", type=click.IntRange(1, 24), default=1, help="With tensors: concurrent requests.")
+@click.option("--against-pipeline", is_flag=True, help="With tensors: compare with --groups off, not with one node.")
+@click.option("--slow-member", is_flag=True, help="With tensors: give the last node the slowest CPU kernels.")
 @click.option("--join", default="", metavar="FLAGS", help=_JOIN)
 @click.option("--max-tokens", type=click.IntRange(2), default=128, show_default=True, help=_MAX_TOKENS)
 @click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help=_TURNS)
@@ -242,8 +255,19 @@ def chain(**options: Any) -> None:
     their tokens are compared with the single node's.
     """
     from meshmoe.lab.bench.chain import run_chain
+    from meshmoe.lab.bench.meshes.tensors import Trial, run_tensors
+    from meshmoe.model.bundled import bundled_model_dir
 
-    run_chain(**options)
+    own = {name: options.pop(name) for name in ("context", "prefill", "streams", "against_pipeline", "slow_member")}
+    links = options.pop("links")
+    if options["split"] == "tensors":
+        meshes = options["model"] or bundled_model_dir(), options["nodes"] or (2,), links or ("loopback",)
+        trial = Trial(*meshes, options["join"], options["max_tokens"], options["turns"], **own)
+        run_tensors(trial, as_json=options["as_json"])
+    elif links or own.pop("streams") > 1 or any(own.values()):
+        raise click.UsageError("these options need --split tensors")
+    else:
+        run_chain(**options)
 
 
 @bench.command("draft-model")
@@ -278,7 +302,7 @@ def draft_model(**options: Any) -> None:
     The nodes run on this machine with one thread each. They answer two prompts for code and two for prose, in
     alternation, and their tokens are compared with the single node's.
     """
-    from meshmoe.lab.bench.draft_model import Trial, run_draft_model
+    from meshmoe.lab.bench.meshes.draft_model import Trial, run_draft_model
 
     run_draft_model(Trial(**options))
 

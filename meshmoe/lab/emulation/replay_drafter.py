@@ -50,7 +50,7 @@ HITS = {
     ),
 }
 """Where SmolLM2-135M-Instruct predicted SmolLM2-1.7B-Instruct's next token, in 8 bits at temperature 0, for the prompts
-of `meshmoe.lab.bench.draft_model`."""
+of `meshmoe.lab.bench.meshes.draft_model`."""
 
 _BUSY_WORK = bytes(64 << 10)
 """Hashing this much releases the GIL, as the C library does."""

@@ -1,6 +1,8 @@
-/* What the C library needs from the operating system beyond standard C: aligned memory, a clock and threads. */
+/* What the C library needs from the operating system beyond standard C: aligned memory, a clock, threads and
+ * sockets. */
 #pragma once
 #include <pthread.h>
+#include <sched.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
@@ -12,7 +14,10 @@ enum {
 };
 
 /* new_zeroed returns zeroed memory that is aligned to 64 bytes, or 0; free_zeroed releases it.
- * now_ns reads the clock of Python's time.perf_counter(), because the relay passes its times to Python. */
+ * now_ns reads the clock of Python's time.perf_counter(), because the relay passes its times to Python.
+ *
+ * Sockets are non-blocking. socket_send and socket_receive return the bytes moved, which may be 0, or -1 if the
+ * connection has ended. sleep_on_sockets returns whether one of them is ready. */
 #if defined(_WIN32)
 
 #include <malloc.h>
@@ -34,7 +39,57 @@ static int64_t now_ns(void) {
     return count / per_s * 1000000000 + count % per_s * 1000000000 / per_s;
 }
 
+typedef struct { /* WSAPOLLFD */
+    uintptr_t socket;
+    short events;
+    short ready;
+} SocketWait;
+__declspec(dllimport) int __stdcall send(uintptr_t socket, const char *from, int bytes, int flags);
+__declspec(dllimport) int __stdcall recv(uintptr_t socket, char *to, int bytes, int flags);
+__declspec(dllimport) int __stdcall WSAPoll(SocketWait *waits, unsigned long count, int timeout_ms);
+__declspec(dllimport) int __stdcall WSAGetLastError(void);
+enum { WOULD_BLOCK = 10035, POLL_READ = 0x100, POLL_WRITE = 0x10 };
+
+static int64_t socket_send(int64_t socket, const uint8_t *from, int64_t bytes) {
+    const int sent = send((uintptr_t)socket, (const char *)from, (int)bytes, 0);
+    return sent >= 0 ? sent : WSAGetLastError() == WOULD_BLOCK ? 0 : -1;
+}
+static int64_t socket_receive(int64_t socket, uint8_t *to, int64_t bytes) {
+    const int got = recv((uintptr_t)socket, (char *)to, (int)bytes, 0);
+    return got > 0 ? got : got && WSAGetLastError() == WOULD_BLOCK ? 0 : -1;
+}
+static SocketWait socket_wait(int64_t socket, int to_send) {
+    return (SocketWait){(uintptr_t)socket, to_send ? POLL_WRITE : POLL_READ, 0};
+}
+static int sleep_on_sockets(SocketWait *waits, int count, int timeout_ms) {
+    return WSAPoll(waits, (unsigned long)count, timeout_ms) > 0;
+}
+
 #else
+
+#include <errno.h>
+#include <poll.h>
+#include <sys/socket.h>
+
+#ifndef MSG_NOSIGNAL /* older macOS; Python ignores SIGPIPE unless a program has changed that */
+#define MSG_NOSIGNAL 0
+#endif
+typedef struct pollfd SocketWait;
+
+static int64_t socket_send(int64_t socket, const uint8_t *from, int64_t bytes) {
+    const int64_t sent = send((int)socket, from, (size_t)bytes, MSG_NOSIGNAL);
+    return sent >= 0 ? sent : errno == EAGAIN || errno == EINTR || errno == ENOBUFS ? 0 : -1;
+}
+static int64_t socket_receive(int64_t socket, uint8_t *to, int64_t bytes) {
+    const int64_t got = recv((int)socket, to, (size_t)bytes, 0);
+    return got > 0 ? got : got && (errno == EAGAIN || errno == EINTR) ? 0 : -1;
+}
+static SocketWait socket_wait(int64_t socket, int to_send) {
+    return (SocketWait){(int)socket, to_send ? POLLOUT : POLLIN, 0};
+}
+static int sleep_on_sockets(SocketWait *waits, int count, int timeout_ms) {
+    return poll(waits, (nfds_t)count, timeout_ms) > 0;
+}
 
 static void *new_zeroed(size_t bytes) {
     void *found = 0;

@@ -1,5 +1,6 @@
 /* The working memory of one batch: its buffers, and the sizes that each layer needs. */
 #pragma once
+#include "group/exchange.h"
 #include "model.h"
 #include "system.h"
 
@@ -44,6 +45,7 @@ typedef struct {
     int32_t picks_known; /* whether an indexer has run in this batch */
     int32_t room;        /* padding */
     int64_t sizes[32];   /* bytes of each buffer, in the order of BUFFERS */
+    Group *group;        /* set by Python while this node computes the layers together with others */
 } Workspace;
 
 /* clang-format off */
@@ -60,6 +62,37 @@ enum { BUFFERS(NAMED) BUFFER_COUNT };
 static int64_t padded(int64_t outputs) { return (outputs + PANEL - 1) / PANEL * PANEL; }
 static int64_t blocks_of(int n) { return (n + BLOCK - 1) / BLOCK; }
 static void update_max(int64_t *most, int64_t size) { *most = size > *most ? size : *most; }
+
+/* Round floats to a dtype and store them in it. */
+static void put_numbers(int dtype, uint8_t *to, const float *x, int n) {
+    if (dtype == BF16) { /* a constant dtype lets the compiler vectorize the usual case */
+        for (int i = 0; i < n; i++) {
+            put_number(BF16, to, i, rounded(BF16, x[i]));
+        }
+        return;
+    }
+    for (int i = 0; i < n; i++) {
+        put_number(dtype, to, i, rounded(dtype, x[i]));
+    }
+}
+/* Undo put_numbers. */
+static void take_numbers(int dtype, const uint8_t *from, int n, float *to) {
+    const uint16_t *half = (const uint16_t *)(const void *)from;
+    if (dtype == F32) {
+        memcpy(to, from, 4 * (size_t)n);
+    }
+    for (int i = 0; i < n && dtype == BF16; i++) {
+        to[i] = float_of((uint32_t)half[i] << 16);
+    }
+    for (int i = 0; i < n && dtype == F16; i++) {
+        const uint32_t exponent = half[i] >> 10 & 31;
+        const uint32_t sign = (uint32_t)(half[i] >> 15) << 31;
+        const uint32_t rest = half[i] & 1023;
+        to[i] =
+            float_of(sign | (exponent ? exponent == 31 ? 0x7f800000u | rest << 13 : (exponent + 112) << 23 | rest << 13
+                                      : bits_of((float)rest * 0x1p-24f)));
+    }
+}
 
 /* Grow a buffer to at least `bytes`, discarding its contents if it grows. Returns 0 if memory runs out. */
 static int reserve(Workspace *b, int buffer, void **place, int64_t bytes) {

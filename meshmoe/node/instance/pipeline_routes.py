@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from itertools import groupby
 from statistics import median
 
 import numpy as np
 import trio
 
-from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.ids import NodeId
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.remote_interface import Pipeline
+from meshmoe.gossip.messages import Grouping
 from meshmoe.node.instance.placement_driver import PlacementDriver
-from meshmoe.placement.mesh import Floats, Ints, PlannerView
+from meshmoe.placement.groups import Group, speed_up
+from meshmoe.placement.mesh import Floats, Ints, Mask, MeshCosts
 from meshmoe.placement.token_time import best_route, layer_times, time_of
 from meshmoe.remote.client import Client
 from meshmoe.transport.messages import LayerRange
@@ -86,49 +88,43 @@ class PipelineRoutes:
         peers = [name for name, view in self._peers.serving().items() if not view.suspect]
         # Gossip changes constantly but rarely affects the route, and computing a route takes milliseconds.
         far = [(name, round(2 * math.log2(max(self._peers.rtt_s(name), 1e-6)))) for name in sorted(peers)]
-        cause, now_s = (self._peers.view.holders_version, far), trio.current_time()
+        groups = [view.group for view in self._peers.view.nodes.values() if view.group and view.group.members]
+        cause, now_s = (self._peers.view.holders_version, far, groups), trio.current_time()
         if cause == self._cause and now_s < self._updated_s + LOOK_ANYHOW_S:
             return
         self._cause, self._updated_s = cause, now_s
-        sight, holders, own = self._placement.sight(), self._peers.view.holder_map(), self._engine.pool.weights()
         present = self._present
-        await trio.to_thread.run_sync(self._replan, sight, {*peers, self._peers.node}, holders, own)
+        if self._placement.serves:
+            known, held = await self._placement.present({*peers, self._peers.node}, prompt_rows=0.0)
+            await trio.to_thread.run_sync(self._replan, known, held, groups)
         if self._present != present:
             pipelines = self._pipelines(self._present)
             if pipelines or present:
                 logger.info("layers computed elsewhere: %s", _described(pipelines) or "none")
             self._client.take_pipelines(pipelines)
 
-    def _replan(
-        self,
-        sight: PlannerView,
-        trusted: Collection[NodeId],
-        holders: dict[ExpertId, tuple[NodeId, ...]],
-        own: Collection[ExpertId],
-    ) -> None:
+    def _replan(self, known: MeshCosts, held: Mask, published: Sequence[Grouping]) -> None:
         """Look for a better route. Runs in a thread."""
-        if self._peers.node not in sight.graph:
-            return
-        known = sight.mesh(self._placement.model, prompt_rows=0.0)
-        known = known.part([at for at, name in enumerate(known.nodes) if name in trusted])
-        place = {name: at for at, name in enumerate(known.nodes)}
-        home, held = place[self._peers.node], np.zeros((len(place), *self._placement.model.expert_bytes.shape), bool)
-        for expert, names in holders.items():
-            for name in names:
-                if name in place:
-                    held[place[name], expert.layer, expert.index] = True
-        held[home] = False
-        for expert in own:
-            held[home, expert.layer, expert.index] = True
+        place = {str(name): at for at, name in enumerate(known.nodes)}
+        home, groups = place[self._peers.node], list[Group]()
+        for one in published if known.wires is not None else ():
+            layers = [at for at in self._layers[one.begin : one.end].tolist() if at >= 0]
+            if layers and place.keys() >= set(one.members):
+                groups.append(Group(tuple(place[name] for name in one.members), range(layers[0], layers[-1] + 1)))
+        times_s, head_s = speed_up(known, held, layer_times(known, held), groups)
         lacks = (known.calls >= 0) & ~held[:, np.arange(held.shape[1])[:, None], known.calls]  # [node, token, layer, k]
+        for members, together in groups:
+            lacks[members[0], :, together] = False
+            if home in members[1:]:  # Computing alone would also hold up the group.
+                lacks[home, :, together] = True
         moe = self._layers >= 0
-        layer_s = np.where(moe, layer_times(known, held).mean(axis=2)[:, self._layers], known.trunk_s[:, None])
+        layer_s = np.where(moe, times_s.mean(axis=2)[:, self._layers], known.trunk_s[:, None])
         asks = moe * lacks.any(axis=3).mean(axis=1)[:, self._layers]
         own_share = 1 - moe * lacks[home].mean(axis=(0, 2))[self._layers]
 
         def estimate(route: Ints) -> tuple[float, int]:
             """Return the seconds per token on a route, and the number of nodes that it visits."""
-            return float(known.head_s[home]) + time_of(route, home, known.hop_s, layer_s), len({home, *route.tolist()})
+            return float(head_s[home]) + time_of(route, home, known.hop_s, layer_s), len({home, *route.tolist()})
 
         now = np.array([place.get(name, -1) for name in self._present], np.int64)
         usable = len(now) and now.min() >= 0

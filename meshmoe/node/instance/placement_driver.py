@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 
 import numpy as np
@@ -19,13 +19,14 @@ from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.core.units import format_duration
 from meshmoe.custody.rule import NodeRun
+from meshmoe.gossip.messages import unpack_bitmap
 from meshmoe.membership.events import Send
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status import ExchangeStatus
 from meshmoe.placement.demand import DemandKeeper, Routed
-from meshmoe.placement.mesh import Link, ModelBytes, PlannerView, planner_view_of
+from meshmoe.placement.mesh import Link, Mask, MeshCosts, ModelBytes, PlannerView, planner_view_of
 from meshmoe.placement.messages import PLAN_MESSAGES
 from meshmoe.placement.planner import Changed, Follow, MessageReceived, Planner, PlannerEvent, PublishPlan, Wake
 from meshmoe.transport.base import Parcel, next_beat
@@ -107,6 +108,30 @@ class PlacementDriver:
         views = dict(self._gossip.view.nodes)
         return planner_view_of(self.peers.node, self.model, views, self._link, self.keeper.use(time.monotonic()))
 
+    async def present(self, nodes: Collection[NodeId], prompt_rows: float | None = None) -> tuple[MeshCosts, Mask]:
+        """Return the costs of those of some nodes that serve, and the experts that they hold now.
+
+        ``nodes`` must include this node, which must serve. ``prompt_rows`` is as for `PlannerView.mesh`.
+        """
+        sight, views = self.sight(), dict(self._gossip.view.nodes)
+
+        def compute() -> tuple[MeshCosts, Mask]:
+            mesh = sight.mesh(self.model, prompt_rows=prompt_rows)
+            mesh = mesh.part([at for at, name in enumerate(mesh.nodes) if name in nodes])
+            held = np.zeros((len(mesh.nodes), *self.model.expert_bytes.shape), bool)
+            for own, name in zip(held, mesh.nodes, strict=True):
+                for layer, bitmap in views[name].holdings.items():
+                    own[layer, list(unpack_bitmap(bitmap))] = True
+            return mesh, held
+
+        return await trio.to_thread.run_sync(compute)
+
+    @property
+    def serves(self) -> bool:
+        """Whether this node has published that it serves, and is not leaving."""
+        own = self._gossip.view.nodes[self.peers.node].info
+        return own is not None and own.state == "serving"
+
     def _link(self, peer: NodeId) -> Link | None:
         rtt_s = self.peers.link_s(peer)
         return None if rtt_s is None else (rtt_s, self._rate(peer))
@@ -148,7 +173,7 @@ class PlacementDriver:
     def _news(self) -> list[PlannerView]:
         """Return a new snapshot if the mesh has changed. Checking for a change is much cheaper than a snapshot."""
         seen = [
-            (name, view.generation, view.info, view.plan and view.plan.version)
+            (name, view.generation, view.info, view.plan and view.plan.version, view.group and view.group.links)
             for name, view in self._gossip.view.nodes.items()
         ]
         now_s = time.monotonic()

@@ -33,6 +33,7 @@ from meshmoe.native.packed_files import SIZE_BYTES_MIN, TRUNK_PREFIX
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.calibration import ExpertTimes, measurements
 from meshmoe.node.instance.custody_driver import CustodyDriver, CustodyFile
+from meshmoe.node.instance.group_driver import GroupDriver
 from meshmoe.node.instance.kv_sharing import KvSharing
 from meshmoe.node.instance.pipeline_routes import PipelineRoutes
 from meshmoe.node.instance.placement_driver import PlacementDriver
@@ -76,6 +77,7 @@ class Worker:
         mtp_digest: The digest of the MTP layer that this node offers to peers, if any.
         warm: Whether the GPU warm-up has finished.
         kv: Exchanges KV blocks with peers; None on the transformers backend, which has no prefix caching.
+        groups: Forms and dissolves this node's group.
     """
 
     model: LoadedModel
@@ -94,12 +96,13 @@ class Worker:
     warm: bool = False
     kv: KvSharing | None = None
     mtp_digest: str | None = None
+    groups: GroupDriver | None = None
 
     async def run(self) -> None:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
-            for part in parts:
+            for part in (*parts, self.groups):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self.serving.keep_history)
@@ -140,8 +143,7 @@ class Worker:
         """The rate at which this node reads weights when decoding, on its GPU if it has one; 0 until measured."""
         if self.times is None:
             return 0
-        model = self.placement.model
-        layer_bytes = model.trunk_bytes + model.top_k * float(model.expert_bytes[model.exists].mean())
+        layer_bytes = self.placement.model.layer_bytes
         return round(max(1 / self.times.byte_s, 1 / self.times.gpu_byte_s, layer_bytes / self.times.layer_s))
 
     @property
@@ -228,6 +230,7 @@ async def open_worker(
             relay_links=open_relay(network, engine, client),
             maps_experts=maps,
             kv=KvSharing(network, engine, settings.kv_sharing) if model.modules is None else None,
+            groups=GroupDriver(settings, network, engine, placement),
         )
 
 
@@ -303,4 +306,6 @@ def model_bytes(model: LoadedModel, source: WeightSource) -> ModelBytes:
     row_bytes = int(model.config.hidden_size) * model.dtype.itemsize
     top_k = max(layer.top_k or 1 for layer in model.layers)
     streams = 1 if model.native is None else model.native.hidden // int(model.config.hidden_size)
-    return ModelBytes(sizes, source.layer_trunk_bytes, row_bytes, top_k, source.head_bytes, streams)
+    return ModelBytes(
+        sizes, source.layer_trunk_bytes, row_bytes, top_k, source.head_bytes, streams, model.vocabulary_size
+    )

@@ -22,6 +22,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 import trio
@@ -232,7 +233,7 @@ class KvExchange:
     def _shares(self, context: Context) -> dict[NodeId, int]:
         """Return the layers that each node of a route computes, starting with this node."""
         shares = {self._node: self._all_layers & context.layers & local_layers(context.pipelines)}
-        for layers in (layers for pipeline in context.pipelines for layers in pipeline):
+        for layers in chain(*context.pipelines, context.followers):
             shares[layers.node] = shares.get(layers.node, 0) | layer_mask(layers.begin, layers.end)
         return shares
 
@@ -245,7 +246,7 @@ class KvExchange:
     def is_worth_asking(self, wanted: Context, token_s: float) -> bool:
         """See `RemoteCache.is_worth_asking`."""
         count = len(wanted.prefix.digests)
-        if wanted.pipelines:  # Even a local prefix is of use only if the route's other nodes have their part.
+        if wanted.pipelines or wanted.followers:  # A local prefix is of use only if the other nodes have their part.
             return count > 0
         if self.link.peers.alone or not self._receives or not is_worth_copying(count, token_s):
             return False
@@ -285,7 +286,9 @@ class KvExchange:
             messenger.on_trio(self._send_release, node, sequence)
 
     def _send_release(self, node: NodeId, sequence: int) -> None:
-        if self.link.messenger.transport.reachable(node, Lane.DATA):
+        if node == self._node:  # It follows the leader that computed its request.
+            self._released(node, sequence)
+        elif self.link.messenger.transport.reachable(node, Lane.DATA):
             self.link.messenger.try_post(node, Lane.DATA, KvRelease(sequence))
 
     # -- standby copies ----------------------------------------------------------------------------------------------

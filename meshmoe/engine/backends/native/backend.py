@@ -6,6 +6,7 @@ import logging
 import struct
 from array import array
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from ctypes import POINTER, addressof, byref, c_char, c_float, c_void_p, cast
 from functools import partial
 from itertools import accumulate, chain
@@ -19,9 +20,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from meshmoe.core.errors import WireError
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.base import Backend, Batch, Run
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
+from meshmoe.engine.backends.native.group import Leader, SharedPass
 from meshmoe.engine.backends.native.model import NativeModel
 from meshmoe.engine.backends.native.mtp import MtpDrafts, MtpModel
 from meshmoe.engine.kvcache.blocks import (
@@ -35,12 +38,14 @@ from meshmoe.engine.kvcache.blocks import (
     Row,
 )
 from meshmoe.engine.kvcache.layout import BlockLayout
-from meshmoe.engine.remote_interface import PipelineError, RemoteExperts
+from meshmoe.engine.kvcache.remote import within
+from meshmoe.engine.remote_interface import Pipeline, PipelineError, RemoteExperts
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import AUTO, DraftMode
 from meshmoe.native.gpu import GpuError, GpuUse
 from meshmoe.native.library import ROW, LayerTable, ModelTable, ThreadPool, WorkspaceTable, library, locked_library
 from meshmoe.native.matrix import PANEL
+from meshmoe.transport.messages import LayerRange
 
 _log = logging.getLogger(__name__)
 
@@ -58,6 +63,7 @@ class NativeBackend(Backend):
     Attributes:
         model: The packed trunk.
         residents: The experts that the library may use.
+        group: The group that this node leads, if any.
     """
 
     def __init__(
@@ -84,6 +90,7 @@ class NativeBackend(Backend):
         self.mtp = None if mtp is None else MtpDrafts(mtp, mtp_bytes, threads)
         self.model, self.pauses = model, len(model.layers)
         self.residents = residents
+        self.group: Leader | None = None
         self._workspace = WorkspaceTable()
         self._spare = WorkspaceTable()
         finalize(self, library().meshmoe_clear, byref(self._spare)).atexit = False
@@ -102,6 +109,15 @@ class NativeBackend(Backend):
     def placed(self) -> Collection[ExpertId]:
         """See `Backend.placed`."""
         return self.residents.placed
+
+    def followers(self, route: Sequence[Pipeline], sequence: KvSequence | None = None) -> tuple[LayerRange, ...]:
+        """See `Backend.followers`."""
+        found, group = super().followers(route), self.group
+        if group is None or (sequence is not None and group.lacks(sequence)):
+            return found
+        own = [LayerRange(member, group.layers.start, group.layers.stop) for member in group.members[1:]]
+        edges = [0, *(edge for one in route for edge in (one[0].begin, one[-1].end)), len(self.model.layers)]
+        return found + tuple(chain.from_iterable(map(partial(within, own), edges[::2], edges[1::2])))
 
     def refresh(self) -> None:
         """Call `ResidentExperts.refresh` between passes. If a GPU fails during it, continue without that GPU."""
@@ -207,6 +223,24 @@ class NativeBatch(Batch):
         self._table = memoryview(b"")
         self._chosen_view = np.zeros((0, 0, 0), np.int32)
         self._logit_rows: tuple[int, Sequence[Tensor]] = 0, ()
+        self._runs: Sequence[Run] = ()
+        self._shared: SharedPass | None = None
+
+    @property
+    def workspace(self) -> WorkspaceTable:
+        """The C library's buffers for the current pass."""
+        return self._workspace
+
+    def reserved(self, rows: Sequence[Row]) -> AbstractContextManager[object]:
+        """Prepare a pass that the caller runs on `workspace`. The sequences are extended unless the block raises."""
+        return self._reserved_rows(rows)
+
+    def put_bytes(self, hidden: bytes) -> None:
+        """Set the input of the next layer from float32 values. Raises `WireError` if their number is wrong."""
+        between = self._between()
+        if len(hidden) != between.nbytes:
+            raise WireError("hidden states of the wrong size")
+        between[:] = np.frombuffer(hidden, np.float32).reshape(between.shape)
 
     def close(self) -> None:
         """Free the workspace."""
@@ -257,7 +291,7 @@ class NativeBatch(Batch):
         _ROW.pack_into(self._table, at * _ROW.size, *addresses, place, token, logits, scale, ahead, 0)
 
     def _open(self, rows: Sequence[Row], lengths: dict[KvSequence, int], runs: Sequence[Run]) -> None:
-        columns = self._columns
+        columns, self._runs = self._columns, runs
         self._fit(len(rows), sum(columns.logits))
         self._memory, self._lacked = self._engine.blocks.memory, False
         for one, first, last, begin in runs:
@@ -297,6 +331,16 @@ class NativeBatch(Batch):
             self._chosen_view = np.ndarray(shape, np.int32, _view(workspace.chosen, 4 * prod(shape)))
         self._fitted = rows, logits
 
+    def _compute_with_images(self, begin: int, end: int) -> None:
+        if (group := self._engine.group) is not None:
+            self._shared = group.open(self._columns, self._runs, begin, end)
+        try:
+            super()._compute_with_images(begin, end)
+        finally:
+            if self._shared is not None:
+                self._shared.close()
+                self._shared = None
+
     def _compute(self, begin: int, end: int) -> None:
         at = begin
         while True:
@@ -307,7 +351,10 @@ class NativeBatch(Batch):
             try:
                 residents.refresh()
                 began = perf_counter()
-                found = residents.run(self._workspace, at, end)
+                if self._shared is None:
+                    found = residents.run(self._workspace, at, end)
+                else:
+                    found = self._shared.run(residents, self._workspace, at, end, self._between)
             except GpuError as error:
                 self._engine.recover(error)
             self.computed_s += perf_counter() - began
@@ -361,11 +408,15 @@ class NativeBatch(Batch):
         outputs[places[:, 0] * self._model.top_k + places[:, 1]] = found
 
     def _put(self, hidden: Tensor, rows: slice | list[int]) -> None:
-        self._floats(self._model.between, len(self._rows), self._model.hidden)[rows] = hidden.float().numpy()
+        self._between()[rows] = hidden.float().numpy()
+        if self._shared is not None:
+            self._shared.known_layer = -1
 
     def _hidden(self) -> Tensor:
-        x = torch.from_numpy(self._floats(self._model.between, len(self._rows), self._model.hidden))
-        return x.to(self._model.dtype, copy=True)
+        return torch.from_numpy(self._between()).to(self._model.dtype, copy=True)
+
+    def _between(self) -> NDArray[np.float32]:
+        return self._floats(self._model.between, len(self._rows), self._model.hidden)
 
     def _logits(self) -> Sequence[Tensor]:
         (address, rows), wanted = self._logit_rows, self._fitted[1]

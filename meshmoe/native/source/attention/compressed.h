@@ -49,11 +49,6 @@ static uint8_t *entry_at(const Model *m, const Layer *l, const Row *row, int64_t
     return (uint8_t *)row->pages[last / PAGE] + l->cache_at + PAGE * bytes +
            (index ? each * bytes + slot * index_dim(l) * float_bytes(m->dtype) : slot * bytes);
 }
-static void put_numbers(int dtype, uint8_t *to, const float *x, int n) {
-    for (int i = 0; i < n; i++) {
-        put_number(dtype, to, i, rounded(dtype, x[i]));
-    }
-}
 
 /* Normalize queries and keys, apply RoPE to each head's trailing dimensions, and store each token's vector in its
  * page. */

@@ -78,7 +78,7 @@ int meshmoe_relay_take_layers(const Relay *r, Workspace *b, const RelayHop *hops
         }
     }
     for (int i = 0; i < b->count; i++) {
-        take_row(m->dtype, answer + i * row_bytes, width, between_layers(m, b, i));
+        take_numbers(m->dtype, answer + i * row_bytes, width, between_layers(m, b, i));
     }
     return 1;
 }
@@ -168,7 +168,7 @@ int64_t meshmoe_relay_take_experts(const Relay *r, Workspace *b, int moe, const 
         return -1;
     }
     for (int i = 0; i < p.count; i++) {
-        take_row(m->dtype, answer + 8 + i * row_bytes, n, b->outputs + p.places[i] * padded(n));
+        take_numbers(m->dtype, answer + 8 + i * row_bytes, n, b->outputs + p.places[i] * padded(n));
     }
     int64_t took;
     memcpy(&took, answer, 8);

@@ -104,26 +104,6 @@ static int find_prepared(Relay *r, RelayStep *s) {
     return 1;
 }
 
-static void take_row(int dtype, const uint8_t *from, int n, float *to) {
-    const uint16_t *half = (const uint16_t *)(const void *)from;
-    if (dtype == F32) {
-        memcpy(to, from, 4 * (size_t)n);
-        return;
-    }
-    for (int i = 0; i < n; i++) {
-        if (dtype == BF16) {
-            to[i] = float_of((uint32_t)half[i] << 16);
-        } else {
-            const uint32_t exponent = half[i] >> 10 & 31;
-            const uint32_t sign = (uint32_t)(half[i] >> 15) << 31;
-            const uint32_t rest = half[i] & 1023;
-            to[i] = float_of(sign |
-                             (exponent ? exponent == 31 ? 0x7f800000u | rest << 13 : (exponent + 112) << 23 | rest << 13
-                                       : bits_of((float)rest * 0x1p-24f)));
-        }
-    }
-}
-
 /* Forward one step's results to the next node, or back to its home node. Its rows start at row `first` of the batch. */
 static void send_on(Relay *r, const RelayStep *s, int first) {
     const Model *m = r->model;
@@ -193,7 +173,7 @@ static int compute_steps(Relay *r, RelayStep *steps, int count, int rows) {
             for (int i = 0; i < s->sequences[t].rows; i++, at++) {
                 b->rows[at] = p->rows[s->sequences[t].length + i - p->first];
                 if (begin) {
-                    take_row(m->dtype, given, width, between_layers(m, b, at));
+                    take_numbers(m->dtype, given, width, between_layers(m, b, at));
                     given += (int64_t)width * (int64_t)float_bytes(m->dtype);
                 } else {
                     memcpy(&b->rows[at].token, given, 4);
@@ -348,7 +328,7 @@ static int serve_experts(Relay *r, const RelayMessage *message) {
     const int64_t began = now_ns();
     for (int i = 0; i < h->rows && here; i++) {
         float *x = r->b.normed + i * padded(n);
-        take_row(m->dtype, rows + i * row_bytes, n, x);
+        take_numbers(m->dtype, rows + i * row_bytes, n, x);
         memset(x + n, 0, 4 * (size_t)(padded(n) - n));
     }
     const int64_t size = (int64_t)sizeof(RelayHead) + 8 + h->pairs * row_bytes;

@@ -1,0 +1,88 @@
+"""Checks a client's request, and a peer's expert call, against the model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch import Tensor
+
+from meshmoe.core.errors import RequestError
+from meshmoe.engine.backends.transformers.experts import CALL_ROWS_MAX
+from meshmoe.engine.generation import GenerationRequest
+from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.engine.sampling.sampler import check_params
+from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
+
+
+def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: int) -> int:
+    """Validate a request, and return the maximum number of tokens that it may generate.
+
+    Args:
+        request: The request to validate.
+        model: The model that would serve it.
+        room_tokens: The KV cache's capacity in tokens, for a single request.
+
+    Raises:
+        RequestError: The request is invalid for this model.
+    """
+    check_params(request.sampling, model.vocabulary_size)
+    prompt, context = request.prompt_ids, model.context_length
+    if not prompt:
+        raise RequestError("the prompt is empty; send at least one token", param="prompt")
+    if len(prompt) >= context:
+        raise RequestError(
+            f"this prompt has {len(prompt)} tokens; the model's context is {context} tokens, including at least one "
+            "for the answer; shorten the prompt",
+            param="prompt",
+            code="context_length_exceeded",
+        )
+    if not 0 <= min(prompt) <= max(prompt) < model.vocabulary_size:
+        raise RequestError(
+            f"the prompt has token ids outside of the model's vocabulary of {model.vocabulary_size}; was it "
+            "made with another model's tokenizer?",
+            param="prompt",
+        )
+    room = min(context, room_tokens) - len(prompt)
+    if room < 1:
+        raise RequestError(
+            f"this prompt has {len(prompt)} tokens; the node's KV cache holds {room_tokens} tokens, including at "
+            "least one for the answer; shorten the prompt, or start the node with a larger --kv-cache",
+            param="prompt",
+            code="context_length_exceeded",
+        )
+    asked = request.sampling.max_tokens
+    return room if asked is None else min(asked, room)
+
+
+def check_call(
+    layer: int, rows_by_expert: Sequence[tuple[int, Sequence[int]]], hidden: Tensor, model: LoadedModel
+) -> list[list[int]]:
+    """Validate the arguments of `Engine.compute_experts`, and return each expert's explicit list of rows.
+
+    Raises:
+        RequestError: The call does not match the model.
+    """
+    if not 0 <= layer < len(model.layers):
+        raise RequestError(f"there is no MoE layer {layer}; the model has {len(model.layers)}")
+    width = int(getattr(model.config, "moe_latent_size", None) or model.config.hidden_size)
+    if (
+        hidden.dim() != 2
+        or hidden.dtype != model.dtype
+        or not 0 < len(hidden) <= CALL_ROWS_MAX
+        or hidden.shape[1] != width
+    ):
+        raise RequestError(
+            f"hidden states are {list(hidden.shape)} {hidden.dtype}; expected 1 to {CALL_ROWS_MAX} rows of {width} "
+            f"{model.dtype}"
+        )
+    count, n_experts = len(hidden), model.layers[layer].n_experts
+    row_bytes = hidden.shape[1] * hidden.element_size()
+    if sum(len(numbers) or count for _, numbers in rows_by_expert) * row_bytes > PARCEL_BYTES_MAX - HEADER_BYTES_MAX:
+        # Every expert may ask for every row, so a small call could otherwise have a reply of gigabytes.
+        raise RequestError(f"an expert call asks for more than the {PARCEL_BYTES_MAX >> 20} MiB that a reply can hold")
+    rows = [list(numbers) or list(range(count)) for _, numbers in rows_by_expert]
+    if not rows or any(not 0 <= index < n_experts for index, _ in rows_by_expert):
+        raise RequestError(f"an expert call for layer {layer} must name experts from 0 to {n_experts - 1}")
+    if any(not 0 <= min(numbers) <= max(numbers) < count for numbers in rows):
+        raise RequestError(f"an expert call names rows outside of its {count} hidden states")
+    return rows

@@ -1,0 +1,1 @@
+"""Benchmarks of how much faster several real nodes make one request."""

@@ -1,0 +1,262 @@
+/* The connections between the members of a group (see shares.h): one TCP connection per pair, with encrypted frames.
+ *
+ * A member `post`s one frame to some others, and `collect`s one frame from each of some others. While it waits it
+ * polls, because waking a thread takes longer than a frame needs on a wire. If a peer is late, it sleeps.
+ *
+ * Any error is final. It sets `failure`, and the connections are never read again, so a stream needs no
+ * resynchronization. Python opens and closes the sockets, and provides the keys and libsodium's ChaCha20-Poly1305. */
+#pragma once
+#include "system.h"
+
+enum { MEMBERS_MAX = 8, TAG_BYTES = 16, FRAME_BYTES_MAX = 256 << 20, ANY_SIZE = -1 };
+enum { NO_FAILURE, PEER_CLOSED, PEER_LATE, BAD_FRAME, GROUP_NO_MEMORY };
+enum { POLL_NS_MIN = 50000, POLL_NS_MAX = 1000000 }; /* how long a member polls before it sleeps */
+
+typedef int (*Encrypt)(uint8_t *to, void *size, const uint8_t *from, uint64_t bytes, const void *head,
+                       uint64_t head_bytes, const void *unused, const void *nonce, const uint8_t *key);
+typedef int (*Decrypt)(uint8_t *to, void *size, void *unused, const uint8_t *from, uint64_t bytes, const void *head,
+                       uint64_t head_bytes, const void *nonce, const uint8_t *key);
+
+/* It is followed by the encrypted content and a tag, which covers the head too. */
+typedef struct {
+    uint32_t bytes;    /* of the content */
+    uint32_t delay_us; /* on an emulated link, the receiver holds the frame back for this long after `sent_ns` */
+    int64_t sent_ns;
+} FrameHead;
+
+typedef struct {
+    uint8_t *data;
+    int64_t capacity;
+    int64_t bytes; /* of the whole frame; 0 while an incoming head is incomplete */
+    int64_t done;  /* bytes sent or received */
+    /* The number of earlier frames, which is the nonce. Every direction of every connection has a key of its own. */
+    uint64_t frames;
+    uint8_t key[32];
+} Direction;
+
+typedef struct {
+    int64_t socket;
+    int64_t latency_ns; /* emulated, one way */
+    double byte_ns;     /* emulated */
+    Direction out;
+    Direction in;
+    /* From the member's latest vote: the total work that it has done for the group, and how long that took. */
+    int64_t work;
+    int64_t work_ns;
+    uint8_t *held; /* a bitmap of its resident experts, [MoE layers][EXPERTS_MAX] */
+} Member;
+
+typedef struct {
+    Member members[MEMBERS_MAX];
+    Encrypt encrypt;
+    Decrypt decrypt;
+    int32_t rank; /* this member's index; the leader's is 0 */
+    int32_t size;
+    int32_t failure;
+    int32_t culprit;     /* the member whose connection has failed */
+    int64_t patience_ns; /* the least time that a peer is given */
+    /* The terms of the current run, which are the same on all members. Work is counted in bytes of weights read. */
+    int32_t shares[MEMBERS_MAX]; /* relative; 0 for a member that takes no part */
+    int64_t exchange_work;       /* the work that takes as long as an exchange of a few bytes */
+    int64_t byte_work;           /* the same for each further byte on the wire */
+    /* Totals. */
+    int64_t own_work;
+    int64_t own_ns;
+    int64_t all_work; /* of all members */
+    int64_t waited_ns;
+    int64_t sent_bytes;
+    /* Python does not read the remaining fields. */
+    int64_t collected_ns; /* when the last exchange ended */
+    int64_t poll_ns;
+    int64_t wire_free_ns; /* when the emulated network card has sent everything */
+    uint8_t *content;     /* the next frame's, before encryption */
+    int64_t content_capacity;
+} Group;
+
+#define EACH_MEMBER(member, mask)                                                                                      \
+    for (int member = 0; member < MEMBERS_MAX; member++)                                                               \
+        if ((mask) >> member & 1)
+
+static int fail_group(Group *g, int failure, int member) {
+    if (!g->failure) {
+        g->failure = failure;
+        g->culprit = member;
+    }
+    return 0;
+}
+/* Grow a buffer, keeping its contents. Returns 0 if the group has failed. */
+static int grow_buffer(Group *g, uint8_t **data, int64_t *capacity, int64_t bytes) {
+    if (bytes > *capacity && !g->failure) {
+        uint8_t *larger = realloc(*data, (size_t)bytes);
+        if (!larger) {
+            return fail_group(g, GROUP_NO_MEMORY, g->rank);
+        }
+        *data = larger;
+        *capacity = bytes;
+    }
+    return !g->failure;
+}
+static int64_t frame_bytes(int64_t content_bytes) { return (int64_t)sizeof(FrameHead) + content_bytes + TAG_BYTES; }
+/* Return the content of the frame that was last collected from a member. */
+static uint8_t *content_from(const Group *g, int member) { return g->members[member].in.data + sizeof(FrameHead); }
+
+/* Send what the socket takes. Returns whether the frame is complete. */
+static int send_some(Group *g, int member) {
+    Direction *out = &g->members[member].out;
+    if (out->done < out->bytes) {
+        const int64_t sent = socket_send(g->members[member].socket, out->data + out->done, out->bytes - out->done);
+        if (sent < 0) {
+            return fail_group(g, PEER_CLOSED, member);
+        }
+        out->done += sent;
+    }
+    return out->done == out->bytes;
+}
+/* Receive what has arrived of a frame with `expected` bytes of content. Returns whether the frame is complete. */
+static int receive_some(Group *g, int member, int64_t expected) {
+    Direction *in = &g->members[member].in;
+    while (!in->bytes || in->done < in->bytes) {
+        const int64_t first = expected == ANY_SIZE ? (int64_t)sizeof(FrameHead) : frame_bytes(expected);
+        const int64_t wanted = in->bytes ? in->bytes : first;
+        if (!grow_buffer(g, &in->data, &in->capacity, wanted)) {
+            return 0;
+        }
+        const int64_t got = socket_receive(g->members[member].socket, in->data + in->done, wanted - in->done);
+        if (got <= 0) {
+            return got ? fail_group(g, PEER_CLOSED, member) : 0;
+        }
+        in->done += got;
+        if (!in->bytes && in->done >= (int64_t)sizeof(FrameHead)) {
+            const int64_t bytes = ((const FrameHead *)(const void *)in->data)->bytes;
+            if (bytes > FRAME_BYTES_MAX || (expected != ANY_SIZE && bytes != expected)) {
+                return fail_group(g, BAD_FRAME, member);
+            }
+            in->bytes = frame_bytes(bytes);
+        }
+    }
+    return 1;
+}
+/* Decrypt a complete frame in place, and return when it arrives on an emulated link. */
+static int64_t open_frame(Group *g, int member) {
+    Direction *in = &g->members[member].in;
+    const FrameHead head = *(const FrameHead *)(const void *)in->data;
+    const uint64_t nonce[2] = {in->frames++, 0};
+    uint8_t *content = content_from(g, member);
+    in->bytes = in->done = 0;
+    if (g->decrypt(content, 0, 0, content, (uint64_t)head.bytes + TAG_BYTES, &head, sizeof head, nonce, in->key)) {
+        return fail_group(g, BAD_FRAME, member);
+    }
+    /* On another machine, `sent_ns` is from another clock. */
+    const int64_t now = now_ns();
+    return (head.sent_ns < now ? head.sent_ns : now) + 1000LL * head.delay_us;
+}
+
+/* Finish sending, and receive one frame from each member in the mask `from`. `expected` has the size of each one's
+ * content, or is null if any size will do. Returns 0 if the group has failed. */
+static int collect(Group *g, uint32_t from, const int64_t *expected) {
+    const int64_t began = now_ns();
+    /* A peer's work takes about as long as this member's, however large the batch is. */
+    const int64_t deadline = began + g->patience_ns + (g->collected_ns ? 10 * (began - g->collected_ns) : 0);
+    uint32_t sending = (1u << g->size) - 1;
+    int64_t arrival = 0;
+    int64_t now = began;
+    while (!g->failure) {
+        SocketWait waits[2 * MEMBERS_MAX];
+        int count = 0;
+        EACH_MEMBER(member, sending) {
+            if (send_some(g, member)) {
+                sending &= ~(1u << member);
+            } else {
+                waits[count++] = socket_wait(g->members[member].socket, 1);
+            }
+        }
+        EACH_MEMBER(member, from) {
+            if (receive_some(g, member, expected ? expected[member] : ANY_SIZE)) {
+                const int64_t arrives = open_frame(g, member);
+                arrival = arrives > arrival ? arrives : arrival;
+                g->culprit = g->failure || arrives < arrival ? g->culprit : member;
+                from &= ~(1u << member);
+            } else {
+                waits[count++] = socket_wait(g->members[member].socket, 0);
+            }
+        }
+        now = now_ns();
+        if (g->failure || (!count && now >= arrival)) {
+            break;
+        }
+        if (now > deadline) {
+            fail_group(g, PEER_LATE, count ? __builtin_ctz(from | sending) : g->culprit);
+        } else if (now - began > g->poll_ns) {
+            const int64_t until = count || arrival > deadline ? deadline + 1000000 : arrival;
+            sleep_on_sockets(waits, count, (int)((until - now) / 1000000));
+        }
+    }
+    /* Polling in vain may keep a peer on this machine, or another program, from the core. */
+    g->poll_ns = now - began > g->poll_ns ? g->poll_ns / 2 : g->poll_ns + (now - began) * 2;
+    g->poll_ns = g->poll_ns > POLL_NS_MAX ? POLL_NS_MAX : g->poll_ns < POLL_NS_MIN ? POLL_NS_MIN : g->poll_ns;
+    g->waited_ns += now - began;
+    g->collected_ns = now;
+    return !g->failure;
+}
+
+/* Start sending a frame to each member in the mask `to`. The previous frames must have been sent. */
+static void post(Group *g, uint32_t to, const uint8_t *content, int64_t bytes) {
+    const int64_t began = now_ns();
+    if (bytes > FRAME_BYTES_MAX) {
+        fail_group(g, GROUP_NO_MEMORY, g->rank);
+    }
+    EACH_MEMBER(member, to) {
+        Member *peer = g->members + member;
+        Direction *out = &peer->out;
+        if (!grow_buffer(g, &out->data, &out->capacity, frame_bytes(bytes))) {
+            return;
+        }
+        FrameHead head = {(uint32_t)bytes, 0, now_ns()};
+        if (peer->latency_ns || peer->byte_ns > 0) { /* all frames share one wire, and packet headers add 6% */
+            const int64_t start = g->wire_free_ns > head.sent_ns ? g->wire_free_ns : head.sent_ns;
+            g->wire_free_ns = start + (int64_t)(1.06 * peer->byte_ns * (double)frame_bytes(bytes));
+            head.delay_us = (uint32_t)((g->wire_free_ns - head.sent_ns + peer->latency_ns) / 1000);
+        }
+        const uint64_t nonce[2] = {out->frames++, 0};
+        memcpy(out->data, &head, sizeof head);
+        g->encrypt(out->data + sizeof head, 0, content, (uint64_t)bytes, &head, sizeof head, 0, nonce, out->key);
+        out->bytes = frame_bytes(bytes);
+        out->done = 0;
+        g->sent_bytes += out->bytes;
+        send_some(g, member);
+    }
+    g->waited_ns += now_ns() - began;
+}
+
+/* -- entry points -------------------------------------------------------------------------------------------------- */
+
+/* Send one frame to the members in the mask `to`, and receive one of any size from those in `from`. Returns 0 if the
+ * group has failed. */
+int meshmoe_group_trade(Group *g, uint32_t to, const uint8_t *content, int64_t bytes, uint32_t from) {
+    g->collected_ns = 0;
+    g->poll_ns = POLL_NS_MAX;
+    post(g, to, content, bytes);
+    return collect(g, from, 0);
+}
+/* Wait up to `wait_ns` for data from a member, but no longer once `*stop` is set. Returns whether there is any. */
+int meshmoe_group_ready(const Group *g, int member, int64_t wait_ns, const volatile int32_t *stop) {
+    const int64_t deadline = now_ns() + wait_ns;
+    SocketWait wait = socket_wait(g->members[member].socket, 0);
+    while (!sleep_on_sockets(&wait, 1, 0)) {
+        if (*stop || now_ns() > deadline) {
+            return 0;
+        }
+        sched_yield(); /* on a machine that the leader shares, it is sampling and sending a token meanwhile */
+    }
+    return 1;
+}
+void meshmoe_group_clear(Group *g) {
+    EACH_MEMBER(member, ~0u) {
+        free(g->members[member].out.data);
+        free(g->members[member].in.data);
+        free(g->members[member].held);
+    }
+    free(g->content);
+    memset(g, 0, sizeof *g);
+    g->failure = PEER_CLOSED;
+}

@@ -1,0 +1,155 @@
+/* How a group divides a layer's selected experts, and the vote with which its members agree on who holds which. */
+#pragma once
+#include "blocks/experts.h"
+
+enum { HELD_BYTES = EXPERTS_MAX / 8 }; /* per layer */
+
+static uint32_t holders_of(const Group *g, int moe, int expert) {
+    uint32_t mask = 0;
+    for (int member = 0; member < g->size; member++) {
+        if (g->shares[member]) {
+            mask |= (uint32_t)(g->members[member].held[moe * HELD_BYTES + expert / 8] >> expert % 8 & 1) << member;
+        }
+    }
+    return mask;
+}
+
+typedef struct {
+    const LayerContext *s;
+    const int32_t *chosen;
+    int8_t member_of[EXPERTS_MAX];
+    int64_t rows[MEMBERS_MAX]; /* each member's work, in rows; reading an expert counts as several */
+} Assignment;
+
+/* Give each selected expert to the holder that would finish it first, beginning with those that have the fewest
+ * holders. Returns 0 if no member holds one of them. */
+static int assign_experts(const Group *g, Assignment *a) {
+    const Layer *l = a->s->l;
+    int32_t rows[EXPERTS_MAX];
+    int16_t called[EXPERTS_MAX];
+    uint8_t holders[EXPERTS_MAX];
+    int count = 0;
+    memset(rows, 0, sizeof *rows * (size_t)l->expert_count);
+    for (int i = 0; i < a->s->b->count * a->s->m->top_k; i++) {
+        const int expert = a->chosen[i];
+        if (expert >= 0 && !rows[expert]++) {
+            holders[count] = (uint8_t)holders_of(g, l->moe, expert);
+            if (!holders[count]) {
+                return 0;
+            }
+            called[count++] = (int16_t)expert;
+        }
+    }
+    for (int copies = 1; copies <= g->size; copies++) {
+        for (int i = 0; i < count; i++) {
+            if (__builtin_popcount(holders[i]) != copies) {
+                continue;
+            }
+            const int64_t cost = ROWS_PER_READ - 1 + rows[called[i]];
+            int best = __builtin_ctz(holders[i]);
+            EACH_MEMBER(member, holders[i]) {
+                if ((a->rows[member] + cost) * g->shares[best] < (a->rows[best] + cost) * g->shares[member]) {
+                    best = member;
+                }
+            }
+            a->member_of[called[i]] = (int8_t)best;
+            a->rows[best] += cost;
+        }
+    }
+    return 1;
+}
+static void copy_expert_outputs(const void *what, int member, Cursor *cursor) {
+    const Assignment *a = what;
+    const Model *m = a->s->m;
+    const int n = expert_hidden(m, a->s->l);
+    for (int i = 0; i < a->s->b->count * m->top_k; i++) {
+        if (a->chosen[i] >= 0 && a->member_of[a->chosen[i]] == member) {
+            copy_rounded(cursor, m->dtype, a->s->b->outputs + i * padded(n), n);
+        }
+    }
+}
+/* Return the bytes of one of a layer's experts, or 0 if none is resident. */
+static int64_t bytes_per_expert(const Layer *l) {
+    for (int i = 0; i < l->expert_count; i++) {
+        if (l->experts[i]) {
+            return work_of(&l->experts[i]->gate, 1) + work_of(&l->experts[i]->up, 1) + work_of(&l->experts[i]->down, 1);
+        }
+    }
+    return 0;
+}
+
+/* Compute a layer's selected experts together. Returns 0 if no member holds one of them, or if the group has failed. */
+static int share_experts(const LayerContext *s) {
+    Group *g = s->b->group;
+    Assignment a = {s, s->b->chosen + (int64_t)s->l->moe * s->b->count * s->m->top_k};
+    if (!assign_experts(g, &a)) {
+        return 0;
+    }
+    const int64_t began = now_ns();
+    if (compute_experts(s->m, s->b, s->l, a.member_of, g->rank) < 0) {
+        return fail_group(g, GROUP_NO_MEMORY, g->rank);
+    }
+    const int64_t row_work = bytes_per_expert(s->l) / ROWS_PER_READ;
+    int64_t all = 0;
+    EACH_MEMBER(member, ~0u) { all += a.rows[member]; }
+    count_work(g, began, a.rows[g->rank] * row_work, all * row_work);
+    return all_gather(g, copy_expert_outputs, &a);
+}
+
+/* -- the vote ------------------------------------------------------------------------------------------------------ */
+
+typedef struct {
+    Group *g;
+    const Model *m;
+    int begin;
+    int end;
+} Vote;
+static void copy_vote(const void *what, int member, Cursor *cursor) {
+    const Vote *v = what;
+    Member *voter = v->g->members + member;
+    copy_bytes(cursor, v->g->shares + member, sizeof *v->g->shares);
+    copy_bytes(cursor, &voter->work, sizeof voter->work);
+    copy_bytes(cursor, &voter->work_ns, sizeof voter->work_ns);
+    for (const Layer *l = v->m->layers + v->begin; l < v->m->layers + v->end; l++) {
+        if (l->moe >= 0) {
+            copy_bytes(cursor, voter->held + l->moe * HELD_BYTES, (l->expert_count + 7) / 8);
+        }
+    }
+}
+
+/* Before a run of layers [begin, end), tell the other members which experts this one holds, and whether it takes part.
+ * A member that declines gets a share of 0. The experts must stay resident during the run. Returns 0 if the group has
+ * failed. */
+int meshmoe_group_vote(Group *g, const Model *m, int begin, int end, int takes_part) {
+    const uint32_t others = others_of(g);
+    Member *own = g->members + g->rank;
+    for (Member *member = g->members; member < g->members + g->size; member++) {
+        if (!member->held && !(member->held = calloc((size_t)m->layer_count, HELD_BYTES))) {
+            return fail_group(g, GROUP_NO_MEMORY, g->rank);
+        }
+    }
+    for (const Layer *l = m->layers + begin; l < m->layers + end; l++) {
+        if (l->moe >= 0) {
+            uint8_t *held = memset(own->held + l->moe * HELD_BYTES, 0, HELD_BYTES);
+            for (int i = 0; i < l->expert_count; i++) {
+                held[i / 8] |= (uint8_t)((l->experts[i] != 0) << i % 8);
+            }
+        }
+    }
+    int32_t offered[MEMBERS_MAX];
+    memcpy(offered, g->shares, sizeof offered);
+    g->shares[g->rank] *= takes_part != 0;
+    own->work = g->own_work;
+    own->work_ns = g->own_ns;
+    g->collected_ns = 0;
+    g->poll_ns = POLL_NS_MAX;
+    const Vote vote = {g, m, begin, end};
+    post_results(g, others, copy_vote, &vote);
+    collect_results(g, others, copy_vote, &vote);
+    EACH_MEMBER(member, others) {
+        if (g->shares[member] != offered[member] && (g->shares[member] || !member)) {
+            fail_group(g, BAD_FRAME, member);
+        }
+    }
+    return !g->failure;
+}

@@ -1,0 +1,31 @@
+"""The part of a node's status that describes groups (tensor parallelism)."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class GroupStatus(msgspec.Struct, frozen=True):
+    """Nodes that compute a range of layers in lockstep. Only the leader's status has the last two fields."""
+
+    members: list[str]
+    """The leader comes first."""
+    layers: str
+    shares: list[float] = []
+    """Each member's fraction of the work."""
+    speedup: float | None = None
+    """The measured decode speed relative to an estimate for the leader alone; null before five seconds of decoding."""
+
+
+class GroupsStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The mesh's groups, and this node's part in them."""
+
+    groups: list[GroupStatus] = []
+    waited_s: float = 0.0
+    """The total time that this node has spent sending and waiting in exchanges."""
+    failures: int = 0
+    """How many groups that this node led have ended because an exchange failed."""
+    disabled: str = ""
+    """Why this node can be in no group; empty if it can."""
+    reasons: dict[str, str] = {}
+    """Why this node is not in a group with each other peer."""

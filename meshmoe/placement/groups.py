@@ -1,0 +1,159 @@
+"""The cost model of groups (tensor parallelism), and the choice of their members.
+
+Groups follow from a placement: wired nodes that hold the same layers between them form one where that is faster. So a
+plan has to say only where the experts are, and `meshmoe.placement.token_time` counts the groups that would form.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+import numpy as np
+
+from meshmoe.placement.mesh import CALLS, Floats, Mask, MeshCosts
+
+MEMBERS_MAX = 8
+
+EXCHANGES = 4
+"""The exchanges per layer: after the projections, attention, the output projection and the experts."""
+
+TRUNK_ROWS = 5
+"""What the members exchange per row and layer besides the experts' outputs, in hidden states."""
+
+REPEATED = 0.1
+"""The fraction of the trunk's time that every member spends in full: norms, RoPE, routing and small matrices."""
+
+SPEEDUP_MIN = 1.1
+"""The predicted speedup that a new group must bring, and a change of its members or layers too."""
+
+
+class Group(NamedTuple):
+    """Nodes that compute some MoE layers together. They are given by their indices, the leader's first."""
+
+    members: tuple[int, ...]
+    layers: range
+
+
+def divided_s(mesh: MeshCosts, members: Sequence[int]) -> tuple[float, Floats]:
+    """Return a group's time per layer for the trunk and all exchanges, and each member's time per expert.
+
+    The first is infinite if two members have no wired link.
+    """
+    some, count = list(members), len(members)
+    assert mesh.wires is not None
+    grid = np.ix_(some, some)
+    # The mesh's times assume that all nodes of a pipeline prefill at once. Real pipelines reach about the square root
+    # of that, so by comparison a group has this many rows to prefill.
+    rows, row_share = mesh.wires.prompt_rows * count**0.5, mesh.wires.row_share[some]
+    more = (1 + row_share * rows) / (1 + row_share * mesh.wires.prompt_rows)
+    trunk_s = np.maximum(mesh.trunk_s[some] * more, 1e-12)
+    sent_bytes = (1 + rows) * mesh.model.row_bytes * (mesh.model.top_k + TRUNK_ROWS) * (count - 1) / count
+    wire_s = EXCHANGES * mesh.wires.exchange_s[grid].max() + sent_bytes * mesh.wires.byte_s[grid].max()
+    return float(REPEATED * trunk_s.max() + (1 - REPEATED) / (1 / trunk_s).sum() + wire_s), mesh.expert_s[some] * more
+
+
+def group_times(mesh: MeshCosts, held: Mask, members: Sequence[int]) -> Floats:
+    """Return a group's time for each layer, which is infinite where its members lack an expert.
+
+    As in the C library, the experts with the fewest holders go first, each to the holder that would finish it soonest.
+    """
+    trunk_s, expert_s = divided_s(mesh, members)
+    calls = mesh.calls[:: -(-len(mesh.calls) // CALLS)].transpose(1, 0, 2)  # [layer, token, k]
+    own = held[list(members)]
+    holds = own.transpose(1, 2, 0)[np.arange(len(calls))[:, None, None], calls]  # [layer, token, k, member]
+    cost_s = np.where(calls[..., None] < 0, 0.0, np.where(holds, expert_s, np.inf))
+    order = np.argsort(holds.sum(axis=3), axis=2, kind="stable")
+    busy_s = np.zeros((*calls.shape[:2], len(members)))
+    for one_s in np.take_along_axis(cost_s, order[..., None], axis=2).transpose(2, 0, 1, 3):
+        then_s = busy_s + one_s
+        busy_s = np.where(np.arange(len(members)) == then_s.argmin(axis=2)[..., None], then_s, busy_s)
+    covered = (own.any(axis=0) | ~mesh.model.exists).all(axis=1)
+    return np.where(covered, trunk_s + busy_s.max(axis=2).mean(axis=1), np.inf)
+
+
+def _head_s(mesh: MeshCosts, members: Sequence[int]) -> float:
+    """Return the time of the output head for the leader's own requests. The followers send it their logits."""
+    some = list(members)
+    assert mesh.wires is not None
+    sent_s = 4 * mesh.model.vocabulary * (1 - 1 / len(some)) * mesh.wires.byte_s[some[0], some].max()
+    shared_s = 1 / (1 / np.maximum(mesh.head_s[some], 1e-12)).sum() + mesh.wires.exchange_s[some[0], some].max()
+    return float(min(mesh.head_s[some[0]], shared_s + sent_s))
+
+
+def speed_up(mesh: MeshCosts, held: Mask, layer_s: Floats, groups: Sequence[Group]) -> tuple[Floats, Floats]:
+    """Return ``[nodes, layers, tokens]`` layer times and each node's time for the head, with these groups at work."""
+    layer_s, head_s = layer_s.copy(), mesh.head_s.copy()
+    for members, layers in groups:
+        times_s = group_times(mesh, held, members)[layers, None]
+        layer_s[members[0], layers] = np.where(np.isfinite(times_s), times_s, layer_s[members[0], layers])
+        if layers.stop == layer_s.shape[1]:
+            head_s[members[0]] = _head_s(mesh, members)
+    return layer_s, head_s
+
+
+def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int]) -> Floats:
+    """Return how many times as fast a group computes each layer as its members would without it.
+
+    Args:
+        mesh: The mesh's costs.
+        held: ``[nodes, layers, experts]``, the placement.
+        plain_s: ``[nodes, layers]``, the time of each layer without groups.
+        members: The group.
+    """
+    some = list(members)
+    alone_s = mesh.trunk_s[some] + mesh.model.top_k * mesh.expert_s[some]
+    # A placement for a group is bad for anything else, so the members could also divide the layers among them.
+    pipeline_s = np.average(alone_s, weights=1 + mesh.room_bytes[some])
+    found: Floats = np.minimum(pipeline_s, plain_s[some].min(axis=0)) / group_times(mesh, held, members)
+    return found
+
+
+def saving(speedup: Floats) -> float:
+    """Return the time that these speedups save, in layers."""
+    return float((1 - 1 / np.maximum(speedup, 1e-3)).sum())
+
+
+def groups_of(mesh: MeshCosts, held: Mask, plain_s: Floats, leaders: Collection[int] = ()) -> list[Group]:
+    """Choose the groups for a placement. The arguments are as for `speedups`.
+
+    The node with the most requests leads, because those then need no hop. The present ``leaders`` stay until another
+    node has twice as many.
+    """
+    if mesh.wires is None:
+        return []
+    share = [(2 if node in leaders else 1) * own for node, own in enumerate(mesh.share.tolist())]
+    free = sorted(range(len(share)), key=lambda node: (-share[node], mesh.nodes[node]))
+    groups = []
+    while free:
+        leader = free.pop(0)
+        best, best_saving = None, 0.0
+        for members in _candidates(mesh, held, leader, free):
+            speedup = speedups(mesh, held, plain_s, members)
+            runs = groupby(range(len(speedup)), key=(speedup >= SPEEDUP_MIN).__getitem__)
+            layers = max((list(run) for is_faster, run in runs if is_faster), key=len, default=[])
+            # A further member must bring more than noise, because it could also form another group.
+            if layers and saving(speedup[layers]) > 1.02 * best_saving:
+                best, best_saving = Group(members, range(layers[0], layers[-1] + 1)), saving(speedup[layers])
+        if best is not None:
+            groups.append(best)
+            free = [node for node in free if node not in best.members]
+    return groups
+
+
+def wired_team(mesh: MeshCosts, nodes: Sequence[int]) -> list[int]:
+    """Return the first of these nodes, and as many of the others as are all wired to each other."""
+    team = list(nodes[:1])
+    for node in nodes[1:]:
+        if mesh.wires is not None and len(team) < MEMBERS_MAX and np.isfinite(mesh.wires.exchange_s[node, team]).all():
+            team.append(node)
+    return team
+
+
+def _candidates(mesh: MeshCosts, held: Mask, leader: int, free: Sequence[int]) -> list[tuple[int, ...]]:
+    """Return groups of growing size. Nodes that are fast and hold many of the leader's layers come first."""
+    layers = held.sum(axis=2) > 0
+    common = (layers & layers[leader]).sum(axis=1) / np.maximum(mesh.expert_s, 1e-12)
+    team = wired_team(mesh, [leader, *sorted((node for node in free if common[node]), key=lambda one: -common[one])])
+    return [tuple(team[:size]) for size in range(2, len(team) + 1)]

@@ -1,0 +1,219 @@
+"""Groups of real nodes: they form by themselves, and give one node's tokens whatever happens to a member."""
+
+from __future__ import annotations
+
+import sys
+
+import msgspec
+import pytest
+import torch
+import trio
+
+from meshmoe.core.ids import NodeId
+from meshmoe.engine.generation import GenerationRequest, TokenEvent
+from meshmoe.engine.speculative import OFF, DraftMode
+from meshmoe.node.instance import group_driver
+from meshmoe.remote import group_links
+from meshmoe.transport.messages import LayerRange
+from tests.node.support import open_test_mesh
+from tests.remote.kv.conftest import patient  # noqa: F401
+from tests.remote.kv.support import ENDLESS, SHORT, ask, expected, full_blocks, long_model, until
+from tests.remote.test_pipelines import run_pipelines
+
+slow = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch):
+    monkeypatch.setattr(group_driver, "LOOK_S", 0.05)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return long_model("qwen3_moe", tmp_path_factory.mktemp("model"), torch.bfloat16)
+
+
+@pytest.fixture(scope="module", params=["qwen3_moe", "qwen3_next"])
+def either_model(request, tmp_path_factory):
+    return long_model(request.param, tmp_path_factory.mktemp("model"), torch.bfloat16)
+
+
+def run(directory, model, case, names="ab", share=1.0, **settings):
+    """Run ``case(mesh, *nodes)``. A setting named after a node is a dict of that node's own settings."""
+    own = {name: {"drafts": OFF, "groups": "always", **settings.pop(name, {})} for name in names}
+
+    async def main():
+        async with open_test_mesh(directory) as mesh:
+            nodes = [await mesh.add(name, model, share, **(own[name] | settings)) for name in names]
+            with trio.fail_after(120):
+                await mesh.settle()
+                await case(mesh, *nodes)
+
+    trio.run(main)
+
+
+def led(node):
+    return node.worker.engine.backend.group
+
+
+async def formed(leader, *others):
+    await until(lambda: led(leader) is not None and len(led(leader).members) == 1 + len(others))
+    await until(lambda: all(leader.settings.node in node.worker.engine.backend.peer_groups for node in others))
+
+
+def passes(node):
+    """The decode passes that a node has computed for others."""
+    return node.worker.engine._layer_server.decode_steps
+
+
+def kept(node):
+    return len(node.worker.engine._layer_server.sequences)
+
+
+def test_two_nodes_form_a_group_that_serves_both(tmp_path, model):
+    async def case(_, a, b):
+        await formed(a, b)
+        tokens = await expected(model, SHORT)
+        first = await ask(a, SHORT)
+        assert (first.tokens, first.stats.decode_rounds) == (tokens, 0)
+        await until(lambda: passes(b) == len(tokens) - 1 and not kept(b))
+        again = await ask(a, SHORT)
+        assert (again.tokens, again.stats.shared_tokens) == (tokens, full_blocks(SHORT))
+        await until(lambda: passes(b) == 2 * (len(tokens) - 1))
+        run_pipelines(b, ((LayerRange(NodeId("a"), 0, len(a.worker.model.sizes.moe)),),))
+        assert (await ask(b, SHORT[:70])).tokens == await expected(model, SHORT[:70])
+        await until(lambda: passes(b) > 2 * len(tokens) and not kept(b))
+        status = a.status().groups
+        assert [(sorted(group.members), group.layers) for group in status.groups] == [(["a", "b"], "0-2")]
+        assert (status.failures, status.reasons) == (0, {})
+        assert status.waited_s > 0
+
+    run(tmp_path, model, case)
+
+
+@slow
+def test_concurrent_requests_with_drafts_on_members_that_each_lack_experts(tmp_path, either_model):
+    async def case(_, *nodes):
+        await until(lambda: any(led(node) for node in nodes))
+        prompts = [(SHORT[at : at + 9] * 12)[: 30 + 11 * at] for at in range(6)]
+        wanted = [await expected(either_model, prompt, ENDLESS) for prompt in prompts]
+
+        async def one(at):
+            assert (await ask(nodes[at % 3], prompts[at], ENDLESS)).tokens == wanted[at]
+
+        async with trio.open_nursery() as nursery:
+            for at in range(6):
+                nursery.start_soon(one, at)
+        assert sum(node.status().groups.waited_s > 0 for node in nodes) >= 2
+
+    run(tmp_path, either_model, case, "abc", 0.6, drafts=DraftMode("lookup", 3))
+
+
+@slow
+@pytest.mark.parametrize(
+    ("how", "family"), [("stops", "qwen3_moe"), ("evicts", "qwen3_next"), ("is cut off", "qwen3_moe")]
+)
+def test_a_request_continues_when_a_follower(tmp_path, how, family):
+    model = long_model(family, tmp_path / "model", torch.bfloat16)
+    long = msgspec.structs.replace(ENDLESS, max_tokens=400)
+
+    async def case(mesh, a, b, c):
+        await formed(a, b, c)
+        follower, others = (b, 1) if how == "stops" else (c, 2)
+        found, stage = [], "in the group"
+        async with a.generate(GenerationRequest(prompt_ids=SHORT, sampling=long)) as events:
+            async for event in events:
+                if not isinstance(event, TokenEvent):
+                    break
+                found.append((event.token_id, event.logprob))
+                if len(found) == 4:
+                    (request,) = a.worker.engine._running
+                    await until(lambda: not (request.has_event_capacity or request.busy) and kept(c))  # noqa: B023
+                    sequence = request.sequence
+                    if how == "stops":
+                        await mesh.remove(c)
+                    elif how == "evicts":
+                        c.worker.engine.release_layers(NodeId("a"), None)
+                    else:
+                        led(a).exchange.interrupt()
+                    stage = "left out"
+                elif stage == "left out" and request.sequence is not sequence and len(request.followers) == others:
+                    stage, before = "refilled", passes(follower) - len(found)
+                elif stage == "left out":
+                    await trio.sleep(0.1)  # The request must not end before it has moved.
+        assert found == await expected(model, SHORT, long)
+        assert stage == "refilled"
+        assert passes(follower) > before + len(found) - 100
+        assert request.stats.recomputed_tokens < len(SHORT)
+
+    run(tmp_path, model, case, "abc")
+
+
+@slow
+def test_a_request_continues_from_a_follower_when_the_leader_stops(tmp_path, either_model):
+    async def case(mesh, a, b, c):
+        await formed(a, b)
+        await until(lambda: c.worker.engine.backend.peer_groups)
+        run_pipelines(c, ((LayerRange(NodeId("a"), 0, len(a.worker.model.sizes.moe)),),))
+        answer = await ask(c, SHORT, ENDLESS, lambda: mesh.remove(a))
+        assert answer.tokens == await expected(either_model, SHORT, ENDLESS)
+        assert answer.stats.retries >= 1
+        assert answer.stats.recomputed_tokens < 128
+
+    run(tmp_path, either_model, case, "abc", c={"groups": "off"})
+
+
+@slow
+def test_a_blocked_port_is_named_and_one_open_direction_is_enough(tmp_path, model, monkeypatch):
+    blocked, dial, attempts = {"all"}, trio.open_tcp_stream, []
+
+    async def through_firewall(host, port):
+        if "group_links" not in sys._getframe(1).f_code.co_filename:
+            return await dial(host, port)
+        attempts.append(port)
+        if blocked or len(attempts) % 2:
+            raise ConnectionRefusedError
+        return await dial(host, port)
+
+    monkeypatch.setattr(trio, "open_tcp_stream", through_firewall)
+    monkeypatch.setattr(group_links, "CONNECT_S", 1.0)
+    monkeypatch.setattr(group_driver, "PROBE_S", 0.5)
+    monkeypatch.setattr(group_driver, "LOOK_ANYHOW_S", 0.5)
+
+    async def case(_, a, b):
+        await until(lambda: "no connection to b: open TCP port" in a.status().groups.reasons["b"])
+        assert (await ask(a, SHORT)).tokens == await expected(model, SHORT)
+        blocked.clear()
+        await until(lambda: led(a) or led(b))
+
+    run(tmp_path, model, case)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [({"groups": "off"}, "--groups off"), ({"spans": False}, "--no-spans"), ({"spot_check": 0.5}, "--spot-check")],
+)
+def test_options_keep_a_node_out_of_groups(tmp_path, model, changes, reason):
+    async def case(_, a, b):
+        assert (await ask(a, SHORT)).tokens == await expected(model, SHORT)
+        assert b.status().groups.disabled == f"this node runs with {reason}"
+        assert "groups turned off" in a.status().groups.reasons["b"]
+        assert led(a) is None
+
+    run(tmp_path, model, case, b=changes)
+
+
+@slow
+def test_a_group_that_measures_slower_ends_and_stays_away(tmp_path, model):
+    async def case(_, a, b):
+        await formed(a, b)
+        a.worker.groups._always, led(a).speedup = False, 0.8
+        await ask(a, SHORT)
+        await until(lambda: led(a) is None and not b.status().groups.groups)
+        assert (
+            a.status().groups.reasons["b"].startswith("the group measured 0.80× the speed of one node; next try in 1")
+        )
+        await until(lambda: not b.worker.placement.sight().graph.edges["a", "b"].get("exchange"))
+
+    run(tmp_path, model, case)
