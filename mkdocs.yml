@@ -50,6 +50,7 @@ nav:
   - Understand:
       - Concepts: concepts.md
       - Placement: placement.md
+      - Groups: groups.md
       - KV cache: kv-cache.md
       - Profiles and topologies: topology.md
       - Benchmarks: benchmarks.md
