@@ -7,11 +7,12 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import transformers
+from huggingface_hub.errors import StrictDataclassError
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
 from meshmoe.core.errors import CheckpointError
@@ -64,7 +65,8 @@ def load_config(directory: Path) -> Any:
     # is part of the model's digest.
     for name in ("sliding_window", "final_logit_softcapping"):
         if content.get(name) == 0 and f"use_{name}" not in content:  # Qwen has a flag for it, and uses 0 itself
-            setattr(config, name, None)
+            with suppress(StrictDataclassError):  # Laguna's window must be a number, and only sliding layers read it
+                setattr(config, name, None)
     return config
 
 

@@ -41,7 +41,7 @@ VARIANTS = {
     "gemma4-e2b": ("gemma4_text-e2b", {"num_key_value_heads": 1, "global_head_dim": 32}),
     "muse_glimmer": ("muse_glimmer_text", {}),
     "laguna": ("laguna", {}),
-    "laguna-gate-per-value": ("laguna", {"gating": "per-element"}),
+    "laguna-m.1": ("laguna", {"gating": "per-element", "sliding_window": 0, "layer_types": ["full_attention"] * 3}),
     "cohere2_moe": ("cohere2_moe", {}),
     "cohere2_moe-softmax-average": ("cohere2_moe-shared", {}),
     "cohere2_moe-sigmoid-sum": (

@@ -9,6 +9,7 @@ import gguf
 import numpy as np
 
 _TYPES = {bool: "BOOL", int: "UINT32", float: "FLOAT32", str: "STRING", list: "ARRAY"}
+_WIDE = ("ple.layer_multipliers", "ple.head_offsets", "ple.head_vocab_sizes")
 
 
 def read_gguf(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -26,7 +27,8 @@ def rewrite_gguf(path: Path, metadata: dict[str, Any], tensors: dict[str, Any]) 
     writer = gguf.GGUFWriter(path, metadata["general.architecture"])
     for key, value in metadata.items():
         if key != "general.architecture":
-            writer.add_key_value(key, value, gguf.GGUFValueType[_TYPES[type(value)]])
+            inner = gguf.GGUFValueType.UINT64 if key.endswith(_WIDE) else None
+            writer.add_key_value(key, value, gguf.GGUFValueType[_TYPES[type(value)]], inner)
     for name, tensor in tensors.items():
         data, kind = tensor if isinstance(tensor, tuple) else (tensor, None)
         writer.add_tensor(name, data, raw_dtype=kind)

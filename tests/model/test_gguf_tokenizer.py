@@ -93,6 +93,30 @@ def test_what_ends_a_text(named, others, ordinary):
     assert [tokens[end] for end in end_tokens(data)] == [named, *others]
 
 
+@pytest.mark.parametrize(
+    ("kind", "eos", "template", "is_end"),
+    [
+        (1, 2, "", False),
+        (4, 2, "", False),
+        (3, 2, "", True),
+        (4, 1, "", True),
+        (1, None, "", True),
+        (1, 2, "</s>", True),
+    ],
+)
+def test_the_html_tag_s_ends_a_text_only_if_the_model_has_no_other_use_for_it(kind, eos, template, is_end):
+    data = metadata("gpt-2", "</s>", "<eos>", eos_token_id=eos)
+    data.entries["tokenizer.ggml.token_type"][1] = kind
+    data.entries["tokenizer.chat_template"] = template
+    assert (1 in end_tokens(data)) == is_end
+    assert (tokenizer_of(data, Path("x.gguf")).decode([1], skip_special_tokens=True) == "") == is_end
+
+
+def test_qwen_keeps_its_released_end_tokens():
+    data = metadata("qwen2", eos_token_id=0, tokens=["<|im_end|>", *["a"] * 128246, "</s>"], token_type=[1] * 128248)
+    assert end_tokens(data) == [0, 128247]
+
+
 def test_an_unknown_way_to_split():
     with pytest.raises(CheckpointError, match=r"pre-tokenizer \(viking\) is not supported"):
         tokenizer("viking")

@@ -410,15 +410,16 @@ def _llama4(data: Metadata) -> dict[str, Any]:
 
 
 def _laguna(data: Metadata) -> dict[str, Any]:
-    """Laguna XS has sliding-window layers with more heads, and one gate per head. Laguna M has neither."""
+    """Laguna XS has sliding-window layers with more heads, and one gate per head. Laguna M has neither.
+
+    As in llama.cpp, ``yarn_attn_factor`` is ignored: published files say 1 where the model uses YaRN's own factor.
+    """
     heads, window, size = data.get("attention.head_count"), data.get("attention.sliding_window"), head_dim(data)
     heads = heads[: data.layers] if isinstance(heads, list) else [heads] * data.layers
     rotated = data.get("rope.dimension_count", size)
     ropes = _two_ropes(data, rotated / size, data.get("rope.dimension_count_swa", rotated) / size)
     full = ropes["rope_parameters"]["full_attention"]
     full |= rope_scaling(data) or {}
-    if (factor := data.get("rope.scaling.yarn_attn_factor")) is not None:
-        full["attention_factor"] = factor
     windows = {"sliding_window": window, "layer_types": sliding(data, 4, full_first=True)} if window else {}
     return {
         "num_attention_heads": heads[0],

@@ -87,7 +87,7 @@ _DTYPES = {
 
 _BLOB = re.compile(r"sha256-[0-9a-f]+\Z")
 
-_FORMAT = 4
+_FORMAT = 5
 """The version of the generated configuration and tokenizer files. Raising it regenerates cached ones."""
 
 _FREQUENCIES = "rope_freqs.weight"

@@ -92,6 +92,14 @@ _PARTED = {
 }
 """Parameters that may be stored in parts."""
 
+_FUSED = {
+    "attn_qkv": ("attn_q", "attn_k", "attn_v"),
+    "attn_qkv_gate": ("attn_qkv", "attn_gate"),
+    "ssm_beta_alpha": ("ssm_beta", "ssm_alpha"),
+    **{f"hc_{part}_down_inject": (f"hc_{part}_down", f"hc_{part}_inject") for part in ("attn", "ffn")},
+}
+"""Tensors into which the converter may concatenate the rows of several others."""
+
 
 def _interleaved_rows(config: Any, name: str) -> Tensor:
     """Row order for query and key projections, in which the converter interleaves the two halves of each head."""
@@ -276,11 +284,12 @@ class GgufNames:
         return int(block[1]) >= first_sharing and part in ("attn_k", "attn_v", "attn_k_norm")
 
     def joint(self, name: str) -> list[str]:
-        """Return the query, key and value parameters that a fused ``attn_qkv`` tensor holds; else an empty list."""
-        block, _, leaf = name.partition(".attn_qkv.")
-        if not leaf or name in self._parameters:
+        """Return the parameters whose rows a fused tensor holds, in order. Most tensors have none."""
+        stem, _, leaf = name.rpartition(".")
+        block, _, own = stem.rpartition(".")
+        if name in self._parameters:
             return []
-        found = [self._parameters.get(f"{block}.attn_{part}.{leaf}") for part in "qkv"]
+        found = [self._parameters.get(f"{block}.{part}.{leaf}") for part in _FUSED.get(own, ())]
         return [one for one in found if one is not None]
 
     def restore(self, parameter: str, stored: Tensor) -> Tensor:

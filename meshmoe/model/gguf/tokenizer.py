@@ -132,7 +132,10 @@ _NO_ENDS = (
 )
 """If a vocabulary has all tokens of the set, the token beside it does not end generation."""
 
-_CONTROL, _USER_DEFINED = 3, 4
+_NORMAL, _CONTROL, _USER_DEFINED = 1, 3, 4
+
+_QWEN_UNUSED_TAG = 128247
+"""The id of ``</s>`` in Qwen's vocabularies. No text is split into it, so it stays an end, and the digests stay."""
 
 _PHI3_NAME = re.compile(r"phi[- ]?3", re.IGNORECASE)
 _PHI3_KEEPS_SPACE = ("<unk>", "<s>", "<|endoftext|>")
@@ -147,12 +150,22 @@ def end_tokens(data: Metadata) -> list[int]:
     """Return the end-of-generation tokens: those that the file names and those that llama.cpp recognizes by text."""
     tokens = data.entries.get("tokenizer.ggml.tokens", [])
     known = {token: number for number, token in enumerate(tokens) if token in _ENDS}
+    if "</s>" in known and _is_html_tag(data, known["</s>"]):
+        del known["</s>"]
     # The list is part of the model's digest, so its order and any harmless id outside the vocabulary must stay.
     turn_ends = (data.entries.get(f"tokenizer.ggml.{role}_token_id") for role in ("eot", "eom"))
     ends = [data.token_id("eos"), *turn_ends, *known.values()]
     ends += map(data.token_id, ("fim_pad", "fim_rep", "fim_sep"))
     ordinary = {known.get(token) for others, token in _NO_ENDS if others <= known.keys()}
     return [token for token in dict.fromkeys(ends) if token is not None and token not in ordinary]
+
+
+def _is_html_tag(data: Metadata, token: int) -> bool:
+    """Return whether ``</s>`` is text: the file marks it so, has another end, and does not end turns with it."""
+    kinds = data.entries.get("tokenizer.ggml.token_type") or ()
+    is_text = token < len(kinds) and kinds[token] in (_NORMAL, _USER_DEFINED) and token != _QWEN_UNUSED_TAG
+    ends_turns = "</s>" in data.entries.get("tokenizer.chat_template", "")
+    return is_text and not ends_turns and data.token_id("eos") is not None
 
 
 def tokenizer_of(data: Metadata, path: Path) -> Any:

@@ -14,15 +14,17 @@ from typing import Any
 import torch
 from known import FIXTURES, known_table, known_weight
 from published_form import as_published, as_written, with_mtp
-from settings import CONFIGS, JOINT, SMALL
+from settings import CONFIGS, SMALL
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoConfig, PreTrainedTokenizerFast
+from variants import VARIANTS
 
 from meshmoe.model.architecture import text_model
 
 _OTHERWISE = (
     "architectures",
     "dtype",
+    "full_attention_interval",
     "linear_attn_config",
     "mla_use_nope",
     "moe_router_activation_func",
@@ -53,22 +55,24 @@ def main(sources: str, quantize: str, *files: str) -> None:
     from conversion.base import ModelBase, TextModel
     from conversion.deepseek import DeepseekV32Model
     from conversion.gemma import Gemma4Model
+    from conversion.glm import Glm4Model, Glm4MoeLiteModel, Glm4MoeModel, GlmMoeDsaModel
+    from conversion.hunyuan import HunYuanMoEModel
     from conversion.muse_glimmer import MuseGlimmerModel
-    from conversion.phi import PhiMoeModel
+    from conversion.phi import Phi3MiniModel
 
     # It knows tokenizers by what they make of a text; ours is nobody's.
     TextModel.get_vocab_base_pre = lambda *_: "gpt-2"
     for own in ("_set_vocab_sentencepiece", "_set_vocab_glm"):
         setattr(TextModel, own, lambda model: model._set_vocab_gpt2())
-    for kind in (DeepseekV32Model, Gemma4Model, MuseGlimmerModel, PhiMoeModel):
+    glm = (Glm4Model, Glm4MoeLiteModel, Glm4MoeModel, GlmMoeDsaModel)
+    for kind in (DeepseekV32Model, Gemma4Model, HunYuanMoEModel, MuseGlimmerModel, Phi3MiniModel, *glm):
         kind.set_vocab = lambda model: model._set_vocab_gpt2()
     read = ModelBase.load_hparams
     ModelBase.load_hparams = staticmethod(lambda path, *_, **__: as_written(path) or read(path, False))
     for file, family in FIXTURES.items():
         if files and file not in files:
             continue
-        changes = JOINT if file.startswith("joint") else {}
-        settings = {**SMALL, **CONFIGS[family], **changes}
+        settings = {**SMALL, **CONFIGS.get(family, {}), **VARIANTS.get(file, {})}
         model_class, config = text_model(AutoConfig.for_model(family, **copy.deepcopy(settings)), family)
         configs = Path(__file__).with_name("configs.json")
         told = {name: value for name, value in config.to_diff_dict().items() if name not in _OTHERWISE}
@@ -86,11 +90,10 @@ def main(sources: str, quantize: str, *files: str) -> None:
             if family == "granitemoehybrid":  # the converter knows the published name
                 path = Path(directory) / "config.json"
                 path.write_text(path.read_text().replace('"full_attention"', '"attention"'))
-            if family == "qwen3_5_moe_text":
+            if file == "qwen35moe-Q4_0":
                 with_mtp(Path(directory), model.config)
-            options = (
-                ["--no-mtp"] if family in ("qwen3_next", "qwen4_exp_text") else []
-            )  # it has no layer that predicts ahead
+            lacks_mtp = family.startswith(("qwen3_next", "qwen4_exp", "qwen3_5")) and file != "qwen35moe-Q4_0"
+            options = ["--no-mtp"] if lacks_mtp else []
             options += ["--fuse-gate-up-exps", "--fuse-qkv"] if file.startswith("joint") else []
             kind = {"MXFP4": "MXFP4_MOE"}.get(file.rpartition("-")[2], file.rpartition("-")[2])
             target = Path(__file__).with_name(f"{file}.gguf")

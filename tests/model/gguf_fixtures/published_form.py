@@ -19,6 +19,9 @@ from meshmoe.lab.models.packers import mxfp4
 _PUBLISHED = {
     "qwen3_vl_text": "Qwen3VLForConditionalGeneration",
     "muse_glimmer_text": "MuseGlimmerForConditionalGeneration",
+    "qwen3_vl_moe_text": "Qwen3VLMoeForConditionalGeneration",
+    "gemma4_unified_text": "Gemma4UnifiedForConditionalGeneration",
+    "hunyuan_v1_moe": "HunYuanMoEV1ForCausalLM",
     "phimoe": "PhiMoEForCausalLM",
     "qwen4_exp_text": "Qwen4ExpForConditionalGeneration",
     "glm5_next_text": "Glm5NextForConditionalGeneration",
@@ -67,6 +70,8 @@ def as_published(family: str, directory: Path, config: dict[str, Any]) -> None:
         elif family in ("step3p5", "minimax_m3_vl_text") and "gate_up_proj" in name:
             for part, half in zip(("gate_proj", "up_proj"), tensor.chunk(2, tensor.dim() - 2), strict=True):
                 stored[name.replace("gate_up_proj", part)] = half.contiguous()
+        elif family == "qwen3_vl_moe_text" and ".experts." in name:
+            stored[name] = tensor.transpose(1, 2).contiguous()
         elif re.search(r"ffn\.experts\.\d+\.w\d", name):
             parts, _ = mxfp4(tensor)
             stored |= {name.removesuffix("weight") + part: one for part, one in parts.items()}
@@ -75,7 +80,10 @@ def as_published(family: str, directory: Path, config: dict[str, Any]) -> None:
     save_file(stored, directory / "model.safetensors", {"format": "pt"})
     if family in _PUBLISHED:
         path = directory / "config.json"
-        if family == "muse_glimmer_text":  # the converter reads entries that are left at their defaults
+        if family in (
+            "muse_glimmer_text",
+            "gemma4_unified_text",
+        ):  # the converter reads their defaults too
             config = {**json.loads(path.read_text()), **config}
         path.write_text(json.dumps({**config, "model_type": family, "architectures": [_PUBLISHED[family]]}))
 

@@ -57,7 +57,6 @@ _LATENT = {
     "qk_rope_head_dim": 16,
     "v_head_dim": 32,
 }
-JOINT = {"layer_types": ["full_attention"], "full_attention_interval": 1}
 CONFIGS: dict[str, dict[str, Any]] = {
     "qwen3_moe": {"hidden_size": 256, "moe_intermediate_size": 32, "num_experts": 2, "norm_topk_prob": True},
     "mixtral": {"hidden_size": 64, "intermediate_size": 32, "num_local_experts": 2},
@@ -392,7 +391,6 @@ CONFIGS |= {
                 "original_max_position_embeddings": 64,
                 "beta_fast": 64.0,
                 "beta_slow": 1.0,
-                "attention_factor": 1.0,
                 "partial_rotary_factor": 0.5,
             },
             "sliding_attention": {"rope_type": "default", "rope_theta": 1e4, "partial_rotary_factor": 1.0},

@@ -1,0 +1,167 @@
+"""Configurations by file, with the settings of a published model. They apply on top of those in `settings.py`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+_NARROW = {"hidden_size": 32, "intermediate_size": 32, "tie_word_embeddings": False}
+_DENSE = {**_NARROW, "num_experts_per_tok": None}
+_MOE = {**_NARROW, "moe_intermediate_size": 32, "num_experts_per_tok": 2}
+_GLM = {
+    **_MOE,
+    "n_routed_experts": 4,
+    "n_shared_experts": 1,
+    "first_k_dense_replace": 0,
+    "norm_topk_prob": True,
+    "routed_scaling_factor": 2.5,
+    "n_group": 1,
+    "topk_group": 1,
+    "num_nextn_predict_layers": 0,
+    "rms_norm_eps": 1e-5,
+}
+_LATENT = {
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+    "q_lora_rank": 32,
+    "kv_lora_rank": 32,
+    "qk_nope_head_dim": 32,
+    "qk_rope_head_dim": 16,
+    "v_head_dim": 32,
+}
+_HYBRID = {
+    **_NARROW,
+    "num_hidden_layers": 2,
+    "layer_types": ["linear_attention", "full_attention"],
+    "full_attention_interval": 2,
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 4,
+    "linear_key_head_dim": 16,
+    "linear_value_head_dim": 16,
+    "head_dim": 32,
+}
+_MROPE = {"rope_type": "default", "rope_theta": 1e7, "mrope_interleaved": True}
+_QWEN35 = {**_HYBRID, "rope_parameters": {**_MROPE, "mrope_section": [2, 1, 1], "partial_rotary_factor": 0.25}}
+_GEMMA4 = {
+    **_DENSE,
+    "tie_word_embeddings": True,
+    "vocab_size": 73,
+    "num_hidden_layers": 2,
+    "layer_types": ["sliding_attention", "full_attention"],
+    "sliding_window": 24,
+    "global_head_dim": 32,
+    "num_key_value_heads": 2,
+    "num_global_key_value_heads": 1,
+    "attention_k_eq_v": True,
+    "num_kv_shared_layers": 0,
+    "use_double_wide_mlp": False,
+    "final_logit_softcapping": 30.0,
+}
+
+VARIANTS: dict[str, dict[str, Any]] = {
+    "joint-Q8_0": {"layer_types": ["full_attention"], "full_attention_interval": 1},
+    "qwen2-57b-Q8_0": {**_MOE, "head_dim": 8, "num_experts": 4, "shared_expert_intermediate_size": 64},
+    "olmoe-Q8_0": {**_MOE, "head_dim": 8, "num_key_value_heads": 4, "num_experts": 4},
+    "glm-4.7-Q8_0": {**_GLM, "attention_bias": True, "use_qk_norm": True, "partial_rotary_factor": 0.5},
+    "glm-4.7-flash-Q8_0": {**_GLM, **_LATENT, "mlp_layer_types": ["sparse"], "rope_theta": 1e6},
+    "glm-5.2-Q8_0": {
+        **_GLM,
+        **_LATENT,
+        "num_hidden_layers": 2,
+        "first_k_dense_replace": 1,
+        "index_n_heads": 8,
+        "index_head_dim": 64,
+        "index_topk": 24,
+        "indexer_types": ["full", "shared"],
+        "rope_theta": 8e6,
+    },
+    "deepseek-v3.2-Q8_0": {**_GLM, **_LATENT, "index_n_heads": 8, "index_head_dim": 64, "scoring_func": "sigmoid"},
+    "dots.llm1-Q8_0": {**_GLM, "head_dim": 8, "num_key_value_heads": 4, "scoring_func": "sigmoid"},
+    "deepseek-v2-lite-Q8_0": {
+        **_GLM,
+        **_LATENT,
+        "n_shared_experts": 2,
+        "norm_topk_prob": False,
+        "routed_scaling_factor": 1.0,
+        "max_position_embeddings": 163840,
+        "rope_scaling": {
+            "type": "yarn",
+            "factor": 40.0,
+            "mscale": 0.707,
+            "mscale_all_dim": 0.707,
+            "beta_fast": 32.0,
+            "beta_slow": 1.0,
+            "original_max_position_embeddings": 4096,
+        },
+    },
+    "minimax-m2-Q8_0": {**_MOE, "num_local_experts": 4, "rotary_dim": 8, "rope_theta": 5e6, "scoring_func": "sigmoid"},
+    "hunyuan-a13b-Q8_0": {
+        **_NARROW,
+        "hidden_size": 128,
+        "num_attention_heads": 1,
+        "num_key_value_heads": 1,
+        "head_dim": 128,
+        "num_experts": 2,
+        "moe_topk": [2],
+        "moe_intermediate_size": [32],
+        "num_shared_expert": [1],
+        "max_position_embeddings": 32768,
+        "tie_word_embeddings": True,
+        "rope_scaling": {"type": "dynamic", "alpha": 1000.0, "factor": 1.0},
+        "rope_theta": 10000.0,
+    },
+    "llama4-scout-Q8_0": {
+        **_NARROW,
+        "num_hidden_layers": 4,
+        "intermediate_size_mlp": 32,
+        "num_local_experts": 2,
+        "num_attention_heads": 2,
+        "rope_scaling": {
+            "rope_type": "llama3",
+            "factor": 16.0,
+            "high_freq_factor": 1.0,
+            "low_freq_factor": 1.0,
+            "original_max_position_embeddings": 8192,
+        },
+        "rope_theta": 5e5,
+    },
+    "nemotron-3-super-Q8_0": {
+        **_GLM,
+        "num_hidden_layers": 3,
+        "layers_block_type": ["mamba", "moe", "attention"],
+        "moe_latent_size": 32,
+        "moe_shared_expert_intermediate_size": 64,
+        "routed_scaling_factor": 5.0,
+        "mamba_num_heads": 4,
+        "mamba_head_dim": 16,
+        "ssm_state_size": 16,
+        "n_groups": 2,
+    },
+    "qwen3-vl-moe-Q8_0": {**_MOE, "num_experts": 4, "rope_parameters": {**_MROPE, "mrope_section": [4, 2, 2]}},
+    "qwen3.5-Q8_0": {**_HYBRID, **_DENSE, "rope_theta": 1e7},
+    "qwen3.6-moe-Q8_0": {**_QWEN35, **_MOE, "num_experts": 4},
+    "qwen3-next-Q8_0": {**_HYBRID, **_MOE, "num_experts": 4, "partial_rotary_factor": 0.25, "rope_theta": 1e7},
+    "gemma4-26b-Q8_0": {
+        **_GEMMA4,
+        "hidden_size_per_layer_input": 0,
+        "enable_moe_block": True,
+        "num_experts": 4,
+        "top_k_experts": 2,
+        "num_experts_per_tok": 2,
+        "moe_intermediate_size": 32,
+    },
+    "gemma4-12b-Q8_0": _GEMMA4,
+    "phi4-mini-Q8_0": {
+        **_DENSE,
+        "hidden_size": 64,
+        "partial_rotary_factor": 0.75,
+        "max_position_embeddings": 131072,
+        "original_max_position_embeddings": 4096,
+        "sliding_window": 262144,
+        "rope_scaling": {
+            "type": "longrope",
+            "long_factor": [1.0, 2.0, 4.0, 8.0, 16.0, 32.0],
+            "short_factor": [1.0] * 6,
+        },
+    },
+    "glm4-0414-Q8_0": {**_DENSE, "attention_bias": True, "partial_rotary_factor": 0.5},
+}
