@@ -97,6 +97,11 @@ WHOLES = {
         }
     },
     "qwen4_exp": {"text_config": {**tiny_config("qwen4_exp_text").to_dict(), **rope(mrope_section=[4, 2, 2])}},
+    **{
+        name: {"text_config": {**tiny_config(f"{name}_text").to_dict(), **rope(mrope_section=[4, 2, 2])}}
+        for name in ("qwen4", "qwen4_moe")
+    },
+    "gemma4_unified": {"text_config": tiny_config("gemma4_unified_text").to_dict(), "audio_config": None},
     "minimax_m3_vl": {
         "text_config": {**tiny_config("minimax_m3_vl_text").to_dict(), **rope(partial_rotary_factor=0.5)}
     },

@@ -141,6 +141,25 @@ _DELTA_NET = {
     "linear_value_head_dim": 16,
     "num_hidden_layers": 4,
 }
+_QWEN4 = {
+    **_DELTA_NET,
+    "hc_count": 3,
+    "hc_lowrank": 24,
+    "indexer_n_heads": 12,
+    "indexer_kv_heads": 1,
+    "indexer_head_dim": 16,
+    "indexer_budget": 40,
+    "indexer_compress_ratio": 4,
+    "output_gate_type": "sigmoid",
+}
+_NGRAMS = {
+    "ple_layer_ids": [2],
+    "ple_embed_dim": 48,
+    "heads_per_ngram": 4,
+    "ngram_vocab_size_base": 50,
+    "make_ngram_vocab_size_divisible_by": 8,
+    "split_ngram_parts": 4,
+}
 
 _FAMILIES: dict[str, dict[str, Any]] = {
     "mixtral": _LOCAL,
@@ -172,25 +191,8 @@ _FAMILIES: dict[str, dict[str, Any]] = {
     },
     "qwen3_next": {**_NAMED, **_SHARED, **_DELTA_NET, "intermediate_size": 96},
     "qwen3_5_moe_text": {**_NAMED, **_SHARED, **_DELTA_NET},
-    "qwen4_exp_text": {
-        **_NAMED,
-        **_SHARED,
-        **_DELTA_NET,
-        "hc_count": 3,
-        "hc_lowrank": 24,
-        "ple_layer_ids": [2],
-        "ple_embed_dim": 48,
-        "heads_per_ngram": 4,
-        "ngram_vocab_size_base": 50,
-        "make_ngram_vocab_size_divisible_by": 8,
-        "split_ngram_parts": 4,
-        "indexer_n_heads": 12,
-        "indexer_kv_heads": 1,
-        "indexer_head_dim": 16,
-        "indexer_budget": 40,
-        "indexer_compress_ratio": 4,
-        "output_gate_type": "sigmoid",
-    },
+    "qwen4_exp_text": {**_NAMED, **_SHARED, **_QWEN4, **_NGRAMS},
+    "qwen4_moe_text": {**_NAMED, **_SHARED, **_QWEN4},
     "kimi_linear": {
         **_LATENT,
         **_GROUPED,
@@ -404,6 +406,7 @@ TINY_FAMILIES: tuple[str, ...] = (*_FAMILIES, "dbrx")
 
 _WIDE: dict[str, Any] = {"intermediate_size": 2048, "head_dim": 16}
 _SLIDING: dict[str, Any] = {**_WIDE, "sliding_window": 8, "layer_types": ["sliding_attention", "full_attention"] * 2}
+_GEMMA4 = {"num_hidden_layers": 4, "global_head_dim": 16, "num_global_key_value_heads": 1, "attention_k_eq_v": True}
 
 _DENSE: dict[str, dict[str, Any]] = {
     "llama": {**_WIDE, "mlp_bias": True, "attention_bias": True},
@@ -427,15 +430,7 @@ _DENSE: dict[str, dict[str, Any]] = {
     "gemma": _WIDE,
     "gemma2": {**_SLIDING, "num_hidden_layers": 4, "query_pre_attn_scalar": 24},
     "gemma3_text": {**_SLIDING, "num_hidden_layers": 4, "query_pre_attn_scalar": 24},
-    "gemma4_text-dense": {
-        **_SLIDING,
-        "num_hidden_layers": 4,
-        "global_head_dim": 16,
-        "num_global_key_value_heads": 1,
-        "attention_k_eq_v": True,
-        "hidden_size_per_layer_input": 0,
-        "num_kv_shared_layers": 0,
-    },
+    "gemma4_text-dense": {**_SLIDING, **_GEMMA4, "hidden_size_per_layer_input": 0, "num_kv_shared_layers": 0},
     "gemma4_text-e2b": {
         **_SLIDING,
         "num_hidden_layers": 4,
@@ -445,6 +440,8 @@ _DENSE: dict[str, dict[str, Any]] = {
         "num_kv_shared_layers": 2,
         "use_double_wide_mlp": True,
     },
+    "gemma4_unified_text": {**_SLIDING, **_GEMMA4},
+    "qwen4_text": {**_WIDE, **_QWEN4},
     "phi3": {"intermediate_size": 2048, "sliding_window": 8, "original_max_position_embeddings": 512},
     "phi": {"intermediate_size": 2048},
     "granite": {**_WIDE, "residual_multiplier": 0.22, "embedding_multiplier": 2.0, "logits_scaling": 2.0},

@@ -89,7 +89,7 @@ _DENSE = NativeFamily(Router.NONE)
 FAMILIES = {
     **dict.fromkeys(("llama", "qwen2", "qwen3", "qwen3_5_text", "lfm2", "ministral3", "smollm3", "granite"), _DENSE),
     **dict.fromkeys(("mistral", "phi3"), NativeFamily(Router.NONE, window="sliding_window")),
-    **dict.fromkeys(("gemma", "gemma2", "gemma3_text", "olmo"), _DENSE),
+    **dict.fromkeys(("gemma", "gemma2", "gemma3_text", "gemma4_unified_text", "olmo", "qwen4_text"), _DENSE),
     "glm4": NativeFamily(Router.NONE, interleaved=True),
     "qwen3_moe": NativeFamily(Router.SOFTMAX, "norm_topk_prob"),
     "qwen2_moe": NativeFamily(Router.SOFTMAX, "norm_topk_prob"),
@@ -114,7 +114,7 @@ FAMILIES = {
     "glm5_next_text": _deepseek(activation=Activation.CLAMPED_SILU),
     "qwen3_next": NativeFamily(Router.SOFTMAX, "norm_topk_prob"),
     "qwen3_5_moe_text": NativeFamily(Router.SOFTMAX, True),
-    "qwen4_exp_text": NativeFamily(Router.SOFTMAX, "norm_topk_prob"),
+    **dict.fromkeys(("qwen4_exp_text", "qwen4_moe_text"), NativeFamily(Router.SOFTMAX, "norm_topk_prob")),
     "kimi_linear": _deepseek(rounded=(".gate.weight", ".dt_bias", ".e_score_correction_bias")),
     "nemotron_h": _deepseek(),
     "gemma4_text": NativeFamily(Router.SOFTMAX, True),

@@ -58,7 +58,7 @@ def read_gated(weights: TrunkWeights, config: Any, block: Any, end: Any) -> int:
 
     parts = (block.attn_hyper_connection, block.mlp_hyper_connection, *([end] if end else []))
     table = StreamsTable(*map(connection, parts), count=count)
-    if block.ple is not None:
+    if getattr(block, "ple", None) is not None:
         table.ngrams = weights.hold(_ngrams(weights, block.ple))
     return weights.hold(table)
 
