@@ -17,11 +17,12 @@ from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import decode_text, encoding_of
+from meshmoe.model.formats import mimo
 from meshmoe.model.store.unit_names import LAYERS_MAX, MODEL_FILES
 
 _MESSAGE_CHARS = 300
 
-_RENAMED = {"kimi_k2": "deepseek_v3", "minimax_m3": "minimax_m3_vl_text"}
+_RENAMED = {"kimi_k2": "deepseek_v3", "mimo_v2": mimo.FAMILY, "minimax_m3": "minimax_m3_vl_text"}
 """Model types that are published under their own name, and the transformers type that each one is."""
 
 _RENAMED_TYPE = re.compile(rf'("model_type"\s*:\s*")({"|".join(_RENAMED)})"')
@@ -59,6 +60,10 @@ def load_config(directory: Path) -> Any:
     with in_utf8(directory) as clean:
         try:
             config = transformers.AutoConfig.from_pretrained(clean, local_files_only=True, trust_remote_code=False)
+            if family == mimo.FAMILY:
+                config = type(config)(**config.to_dict() | mimo.translate_config(content, str(path)))
+        except CheckpointError:
+            raise
         except Exception as error:  # configuration classes raise all sorts of exceptions for bad values
             raise CheckpointError(f"{path} cannot be used: {brief(error)}; fix it or download it again") from error
     # GGUF files turn these off with a 0, which transformers would take literally. The file stays as it is, because it

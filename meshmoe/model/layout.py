@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from transformers.core_model_loading import dot_natural_key
@@ -25,6 +26,7 @@ from transformers.core_model_loading import dot_natural_key
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture, ExpertsShape, bias_of
+from meshmoe.model.formats import mimo
 from meshmoe.model.formats.mlx import LATENT_HALF, LATENT_PARTS
 from meshmoe.model.formats.quantization import (
     CODES,
@@ -142,7 +144,7 @@ class TrunkWeight:
         parameter: The model's parameter that it becomes (part of).
         pattern: The converter's source pattern that it matches; None when it is used as it is.
         parts: The checkpoint's tensors, by part.
-        rows: Its first row and end row in a GGUF tensor that fuses several parameters, or None for all rows.
+        rows: Its first row and end row in a tensor that fuses several parameters, or None for all rows.
     """
 
     key: str
@@ -234,7 +236,7 @@ def plan_layout(architecture: Architecture, tensors: Mapping[str, TensorSpec], o
         scales = trunk.pop(weight)  # one for all parts of the table
         for part in (one for one in trunk if one.startswith(weight.removesuffix("weight"))):
             trunk[part].update(scales)
-    joint = _joint_weights(gguf, architecture, tensors) if gguf else []
+    joint = _joint_weights(gguf, architecture, tensors) if gguf else _mimo_weights(architecture, tensors, origin)
     used = uses.keys() | {key for weight in joint for key in weight.parts.values()}
     layers, ignored = [], [key for key in tensors if key not in used]
     # A GPTQ model's groups may be in any order unless its configuration rules that out.
@@ -275,14 +277,29 @@ def _joint_weights(
     names: GgufNames, architecture: Architecture, tensors: Mapping[str, TensorSpec]
 ) -> list[TrunkWeight]:
     """Return the weights that share a fused tensor."""
+    return [one for key in sorted(tensors) for one in _in_rows(architecture, names.joint(key), {WEIGHT: key})]
+
+
+def _mimo_weights(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin: str) -> list[TrunkWeight]:
+    """Return the weights that share MiMo's fused tensors (`meshmoe.model.formats.mimo`)."""
     found = []
-    for key in sorted(tensors):
-        begin = 0
-        for parameter in names.joint(key):
-            end = begin + architecture.parameters[parameter][0]
-            found.append(TrunkWeight(parameter, parameter, None, {WEIGHT: key}, (begin, end)))
-            begin = end
+    for key in sorted(tensors) if architecture.family == mimo.FAMILY else ():
+        parameters = [key.removesuffix(mimo.FUSED) + name for name in mimo.PROJECTIONS]
+        if not key.endswith(mimo.FUSED) or parameters[0] not in architecture.parameters:
+            continue
+        if architecture.quantization.method != "fp8" or f"{key}_scale_inv" not in tensors:
+            raise CheckpointError(
+                f"{origin}: {key} was converted from the published FP8, and such files do not record the order of its "
+                "rows; use the original checkpoint or a GGUF file"
+            )
+        found += _in_rows(architecture, parameters, {WEIGHT: key, "scales": f"{key}_scale_inv"})
     return found
+
+
+def _in_rows(architecture: Architecture, parameters: list[str], parts: Mapping[str, str]) -> list[TrunkWeight]:
+    """Return the weights whose rows follow each other in one tensor."""
+    bounds = pairwise([0, *accumulate(architecture.parameters[name][0] for name in parameters)])
+    return [TrunkWeight(name, name, None, parts, rows) for name, rows in zip(parameters, bounds, strict=True)]
 
 
 def _uses(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin: str) -> dict[str, _Use]:

@@ -17,6 +17,7 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.model.architecture import Architecture, find_experts_modules, quiet_transformers, strip_experts
 from meshmoe.model.building import building
 from meshmoe.model.config_file import brief, in_utf8
+from meshmoe.model.formats import mimo
 from meshmoe.model.formats.quantization import WEIGHT, count_weights, is_plain
 from meshmoe.model.formats.tensors import ALIGNMENT_BYTES, DTYPE_CODES, TensorSpec, aligned_views
 from meshmoe.model.gguf.names import joined
@@ -265,7 +266,11 @@ class _TrunkReader:
         else:
             try:
                 bits = count_weights(specs.items(), trunk_weight_count(source.architecture, weight))[1]
-                matrix = source.architecture.quantization.matrix(tensors, bits)
+                if weight.rows is None:
+                    matrix = source.architecture.quantization.matrix(tensors, bits)
+                else:
+                    shards = source.config.num_key_value_heads
+                    matrix = mimo.split_fused(source.architecture.quantization, tensors, shards, weight.rows)
             except CheckpointError as error:
                 raise CheckpointError(f"{source.origin}: {weight.key}: {error}") from None
         if weight.name != weight.parameter:
