@@ -18,6 +18,7 @@ from itertools import compress
 from operator import ne
 from statistics import median
 from typing import TYPE_CHECKING, Literal, Protocol
+from weakref import WeakSet
 
 import msgspec
 
@@ -178,10 +179,12 @@ class DraftLengths:
         proposed: For each of `SOURCE_NAMES`, how many of its tokens were compared with the model's. Tokens after a
             wrong one are not.
         accepted: How many of those were right.
+        drafters: The drafters of the running requests.
     """
 
     def __init__(self) -> None:
         self.proposed, self.accepted = Counter[str](), Counter[str]()
+        self.drafters = WeakSet[object]()
         self._sources = {source: _Source(prior) for source, prior in _PRIOR.items()}
         self._sums = [0.0] * 5
         self._row_share = 1.0

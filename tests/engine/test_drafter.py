@@ -11,7 +11,7 @@ import torch
 from meshmoe.engine.generation import SamplingParams
 from meshmoe.engine.sampling.sampler import Sampler
 from meshmoe.engine.scheduler import drafter as drafter_module
-from meshmoe.engine.scheduler.drafter import Drafter
+from meshmoe.engine.scheduler.drafter import MODEL_REQUESTS_MAX, Drafter
 from meshmoe.engine.speculative import AUTO, DRAFT_MODEL, DraftLengths, DraftSequence, common_length
 
 VOCABULARY = 1000
@@ -47,8 +47,9 @@ def clock(monkeypatch):
     return clock
 
 
-def drafter_of(model=None, mtp=None):
-    return Drafter(SimpleNamespace(draft_model=model, mtp=mtp), AUTO, Sampler(SamplingParams(temperature=0.0), ()))
+def drafter_of(model=None, mtp=None, lengths=None):
+    backend = SimpleNamespace(draft_model=model, mtp=mtp, draft_lengths=lengths or DraftLengths())
+    return Drafter(backend, AUTO, Sampler(SamplingParams(temperature=0.0), ()))
 
 
 def speedup(clock, drafter, lengths, beside=0, tokens=1000):
@@ -80,6 +81,14 @@ def test_a_good_model_gains_and_more_if_its_confidence_is_informative(clock):
 @pytest.mark.parametrize(("rate", "token_s", "beside"), [(0.0, 0.008, 0), (0.9, 0.15, 0), (0.6, 0.008, 7)])
 def test_a_model_that_does_not_pay_costs_at_most_three_percent(clock, rate, token_s, beside):
     assert speedup(clock, drafter_of(Scripted(clock, chance(rate), token_s)), DraftLengths(), beside) > 0.97
+
+
+def test_no_model_runs_while_many_requests_do(clock):
+    model, lengths = Scripted(clock, chance(1.0)), DraftLengths()
+    first, *others = (drafter_of(model, lengths=lengths) for _ in range(MODEL_REQUESTS_MAX + 1))
+    assert (first.draft(TEXT[:10], lengths, 0, 2), model.calls) == (([], 0), 0)
+    others[0].close()
+    assert first.draft(TEXT[:11], lengths, 0, 1) == (TEXT[11:12], DRAFT_MODEL)
 
 
 def test_a_model_is_tried_again_when_the_text_changes(clock):

@@ -29,9 +29,14 @@ from meshmoe.engine.speculative import (
     MTP_DEPTH_MAX,
     DraftLengths,
     DraftMode,
+    DraftSequence,
     PromptLookup,
     common_length,
 )
+
+MODEL_REQUESTS_MAX = 3
+"""With more running requests than this, ``auto`` uses only prompt lookup. Batching then gains more than a model's
+drafts, whose time would also delay the requests that are not in the step."""
 
 _HIT_TOKENS = 2.0
 """What a right draft token is worth when sources are compared: itself, and the drafts that can then follow it."""
@@ -58,20 +63,26 @@ class Drafter:
 
     Attributes:
         mtp: The request's state in the multi-token prediction layer. None if that layer is not used.
-        models: Its state in each model that drafts for it, by source.
         chain: The latest proposals that follow the verified tokens. It may be longer than what `extend` returned.
     """
 
     def __init__(self, backend: Backend, mode: DraftMode, sampler: Sampler, *, has_images: bool = False) -> None:
         offered = {DRAFT_MODEL: backend.draft_model, MTP: None if has_images else backend.mtp}
         usable = offered if mode.kind in ("auto", "fixed") else {}
-        self.models = {source: model.sequence() for source, model in usable.items() if model is not None}
-        self.mtp = self.models.get(MTP)
+        self._models = {source: model.sequence() for source, model in usable.items() if model is not None}
+        self.mtp = self._models.get(MTP)
+        self._running = backend.draft_lengths.drafters
+        self._running.add(self)
         self.chain: list[Draft] = []
         self._mode, self._sampler = mode, sampler
         self._lookup = PromptLookup()
         self._verified = 0
         """The position of the first token of ``chain``."""
+
+    @property
+    def models(self) -> dict[int, DraftSequence]:
+        """The request's state in each model that may draft for it now, by source."""
+        return {} if self._mode.kind == "auto" and len(self._running) > MODEL_REQUESTS_MAX else self._models
 
     def draft(self, ids: Sequence[int], lengths: DraftLengths, beside: int, most: int) -> tuple[list[int], int]:
         """Draft the tokens for a step that starts with the last verified token.
@@ -149,7 +160,8 @@ class Drafter:
 
     def close(self) -> None:
         """Free the KV caches of the models."""
-        for sequence in self.models.values():
+        self._running.discard(self)
+        for sequence in self._models.values():
             sequence.close()
 
     def _catch_up(self, ids: Sequence[int], lengths: DraftLengths) -> None:
@@ -200,7 +212,7 @@ class Drafter:
 
     def _predict(self, source: int, ids: Sequence[int], ahead: Sequence[int], lengths: DraftLengths) -> Draft | None:
         began_s, found = perf_counter(), None
-        logits = self.models[source].logits(ids, ahead)
+        logits = self._models[source].logits(ids, ahead)
         if logits is not None:
             try:
                 token, confidence = self._sampler.draft(logits, ahead)

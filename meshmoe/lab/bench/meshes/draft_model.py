@@ -64,23 +64,28 @@ class Trial:
 
 @dataclass(slots=True)
 class Entrant:
-    """A mesh in one mode of speculative decoding, with its answers and the seconds that they took, by kind of text."""
+    """A mesh in one mode of speculative decoding, with its answers and their timed part, by kind of text."""
 
     server: ServerAddress
     answers: dict[str, list[StreamedAnswer]] = field(default_factory=dict)
     seconds: dict[str, float] = field(default_factory=dict)
+    tokens: dict[str, int] = field(default_factory=dict)
 
     async def run(self, kind: str, prompts: Sequence[list[int]], max_tokens: int) -> None:
-        """Send prompts at once. A single request is timed without its prefill."""
-        answers, began_s = [StreamedAnswer(0.0) for _ in prompts], trio.current_time()
+        """Send prompts at once. Only decoding is timed, because prefills interleave by chance."""
+        answers = [StreamedAnswer(0.0) for _ in prompts]
         async with trio.open_nursery() as nursery:
             for prompt, answer in zip(prompts, answers, strict=True):
                 nursery.start_soon(ask, self.server, prompt, max_tokens, answer)
         if error := next((answer.error for answer in answers if answer.error), ""):
             raise ServerError(f"{self.server.name}: {error}")
-        took_s = answers[0].report["decode_s"] if len(answers) == 1 else trio.current_time() - began_s
+        if len(answers) == 1:  # the node's own figures, which no delay of this client distorts
+            tokens, took_s = answers[0].report["decode_tokens"], answers[0].report["decode_s"]
+        else:
+            tokens, took_s = _together(answers)
         self.answers.setdefault(kind, []).extend(answers)
         self.seconds[kind] = self.seconds.get(kind, 0.0) + took_s
+        self.tokens[kind] = self.tokens.get(kind, 0) + tokens
 
     def total(self, kind: str, name: str) -> int:
         """Return the sum of a counter over the answers of a kind."""
@@ -88,7 +93,15 @@ class Entrant:
 
     def tokens_per_s(self, kind: str) -> float:
         """Return the decode throughput for a kind of text."""
-        return self.total(kind, "decode_tokens") / self.seconds[kind]
+        return self.tokens[kind] / self.seconds[kind]
+
+
+def _together(answers: Sequence[StreamedAnswer]) -> tuple[int, float]:
+    """Return the tokens and the seconds of the period in which all requests decoded."""
+    began_s, ended_s = max(one.arrivals_s[0] for one in answers), min(one.arrivals_s[-1] for one in answers)
+    if ended_s <= began_s:
+        raise ServerError("one request ended before all had begun: raise --max-tokens")
+    return sum(began_s < at_s <= ended_s for one in answers for at_s in one.arrivals_s), ended_s - began_s
 
 
 def run_draft_model(trial: Trial) -> None:
