@@ -57,7 +57,7 @@ nav:
       - Comparison: comparison.md
   - Reference:
       - Protocol: protocol.md
-      - Messages: messages.md
+      - Message index: messages.md
   - Contribute:
       - Contributing: contributing.md
       - Adding a model family: adding-a-family.md

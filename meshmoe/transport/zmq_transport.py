@@ -3,7 +3,7 @@
 Sockets are one-way for three reasons. A DEALER that only sends needs no task to read from it. Its queue holds all of
 its traffic. And a reply uses the replier's own connection, whose state reflects the replier's view of this node. With
 one direction and one task per socket, ZeroMQ's edge-triggered descriptor (see `meshmoe.transport.zmq_socket`) is also
-much easier to handle. docs/decisions/transport-one-way-lanes.md has the measurements.
+much easier to handle. docs/decisions/transport-one-way-lanes.md has the reasons.
 """
 
 from __future__ import annotations
