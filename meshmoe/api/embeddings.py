@@ -6,7 +6,7 @@ import base64
 import math
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, Literal, TypeVar, cast
 
@@ -20,6 +20,7 @@ from torch import Tensor
 from meshmoe.api.errors import JsonResponse, unsupported, wrong
 from meshmoe.api.models import selection_of, use_embedder
 from meshmoe.api.prompt.json_body import decode_json
+from meshmoe.api.prompt.unsupported_fields import REFUSED_FOR_VECTORS, refuse_unsupported
 from meshmoe.api.streaming import watching
 from meshmoe.core.errors import cause
 from meshmoe.engine.embedding.inputs import Limit
@@ -31,10 +32,11 @@ INPUTS_MAX = 2048
 Positive = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
 T = TypeVar("T")
+Body = TypeVar("Body", bound=msgspec.Struct)
 
 
 class EmbeddingsBody(msgspec.Struct, kw_only=True):
-    """Body of ``POST /v1/embeddings``. ``truncate_prompt_tokens`` is vLLM's; -1 stands for the model's limit."""
+    """Body of ``POST /v1/embeddings``, with the extensions of vLLM, Voyage and Text Embeddings Inference."""
 
     model: str | None = None
     input: str | list[str | int | list[int]]
@@ -42,6 +44,9 @@ class EmbeddingsBody(msgspec.Struct, kw_only=True):
     encoding_format: Literal["float", "base64"] | None = None
     truncate_prompt_tokens: Annotated[int, Meta(ge=-1, lt=1 << 31)] | None = None
     add_special_tokens: bool | None = None
+    normalize: bool | None = None
+    input_type: str | None = None
+    prompt_name: str | None = None
 
 
 class OllamaOptions(msgspec.Struct):
@@ -68,7 +73,7 @@ class OllamaEmbedBody(msgspec.Struct, kw_only=True):
 
 
 class Document(msgspec.Struct):
-    """A document that is sent as an object."""
+    """A document that was sent as a string, in the form in which it is returned."""
 
     text: str
 
@@ -78,15 +83,18 @@ class RerankBody(msgspec.Struct, kw_only=True):
 
     model: str | None = None
     query: str
-    documents: Annotated[list[str | Document], Meta(max_length=INPUTS_MAX)]
+    documents: Annotated[list[str | dict[str, Any]], Meta(max_length=INPUTS_MAX)]
     top_n: Annotated[int, Meta(ge=0, lt=1 << 31)] | None = None
+    top_k: Annotated[int, Meta(ge=0, lt=1 << 31)] | None = None
+    rank_fields: list[str] | None = None
+    instruction: str | None = None
     return_documents: bool | None = None
     max_tokens_per_doc: Positive | None = None
 
 
 async def embeddings(request: Request) -> JsonResponse:
     """Answer ``POST /v1/embeddings``."""
-    body = decode_json(await request.body(), EmbeddingsBody)
+    body = await _read(request, EmbeddingsBody)
     if body.add_special_tokens is False:
         raise unsupported("add_special_tokens", "the model's special tokens are always added to a text")
     inputs = _inputs(body.input)
@@ -95,7 +103,11 @@ async def embeddings(request: Request) -> JsonResponse:
     else:
         limit = Limit(TOKENS_MAX, "split it into shorter texts, or send truncate_prompt_tokens: -1")
     embedder = await use_embedder(request, "embed")
-    vectors, tokens = await _while_wanted(request, partial(embedder.embed, inputs, limit, dimensions=body.dimensions))
+    prompt, raw = _prompt(body, embedder.prompts), body.normalize is False
+    embed = partial(
+        embedder.embed, inputs, limit, dimensions=body.dimensions, normalize=not raw, raw=raw, prompt=prompt
+    )
+    vectors, tokens = await _while_wanted(request, embed)
     encoded = await _encode(vectors, _as_base64 if body.encoding_format == "base64" else Tensor.tolist)
     return JsonResponse(
         {
@@ -139,14 +151,18 @@ async def ollama_embeddings(request: Request) -> JsonResponse:
 
 async def rerank(request: Request) -> JsonResponse:
     """Answer ``POST /v1/rerank`` with the documents in order of relevance, and scores from 0 to 1."""
-    body = decode_json(await request.body(), RerankBody)
-    texts = [one if isinstance(one, str) else one.text for one in body.documents]
+    body = await _read(request, RerankBody)
+    texts = [_text(one, body.rank_fields, index) for index, one in enumerate(body.documents)]
     embedder = await use_embedder(request, "rerank")
-    score = partial(embedder.rerank, body.query, texts, document_tokens_max=body.max_tokens_per_doc)
+    if body.instruction and not embedder.takes_instruction:
+        raise unsupported("instruction", "this model takes none: leave it out, or use Qwen3-Reranker")
+    options: dict[str, Any] = {"document_tokens_max": body.max_tokens_per_doc, "instruction": body.instruction}
+    score = partial(embedder.rerank, body.query, texts, **options)
     logits, tokens = await _while_wanted(request, score)
     results = []
-    for index in sorted(range(len(texts)), key=lambda index: -logits[index])[: body.top_n or None]:
-        document = {"document": {"text": texts[index]}} if body.return_documents else {}
+    for index in sorted(range(len(texts)), key=lambda index: -logits[index])[: body.top_n or body.top_k or None]:
+        sent = body.documents[index]
+        document = {"document": Document(sent) if isinstance(sent, str) else sent} if body.return_documents else {}
         results.append({"index": index, "relevance_score": _sigmoid(logits[index]), **document})
     return JsonResponse(
         {
@@ -157,6 +173,34 @@ async def rerank(request: Request) -> JsonResponse:
             "usage": {"prompt_tokens": tokens, "total_tokens": tokens},
         }
     )
+
+
+async def _read(request: Request, body_type: type[Body]) -> Body:
+    data = await request.body()
+    refuse_unsupported(decode_json(data, dict[str, msgspec.Raw]), body_type, REFUSED_FOR_VECTORS)
+    return decode_json(data, body_type)
+
+
+def _prompt(body: EmbeddingsBody, prompts: Mapping[str, str]) -> str | None:
+    """Return the prompt that a request selects. ``input_type`` selects none if the model treats all texts alike."""
+    if body.prompt_name is not None and body.prompt_name not in prompts:
+        raise wrong("prompt_name", f"this model's prompts are: {', '.join(prompts) or 'none'}")
+    kind = (body.input_type or "").removeprefix("search_")
+    names = (body.prompt_name, *(("document", "passage", "corpus") if kind in ("document", "passage") else (kind,)))
+    return next(
+        (prompts[name] for name in names if name and prompts.get(name)), "" if body.prompt_name or kind else None
+    )
+
+
+def _text(document: str | dict[str, Any], fields: list[str] | None, index: int) -> str:
+    """Return the text by which a document is ranked. Several fields become lines of the form ``name: value``."""
+    if isinstance(document, str):
+        return document
+    values = {name: document.get(name) for name in fields or ("text",)}
+    for name, value in values.items():
+        if not isinstance(value, str | int | float):
+            raise wrong(f"documents[{index}].{name}", "expected a string: add it, or name other fields in rank_fields")
+    return "\n".join(f"{name}: {value}" if len(values) > 1 else str(value) for name, value in values.items())
 
 
 def _sigmoid(logit: float) -> float:

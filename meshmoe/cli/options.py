@@ -76,7 +76,8 @@ def _require_weights(path: Path) -> None:
         if not is_gguf(path) and path.suffix.lower() != ".gguf":
             raise CheckpointError(f"{path} is not a GGUF file: give one, or the directory of a Hugging Face checkpoint")
         return
-    if (path / "manifest.msgpack").exists() or gguf_files(path):
+    is_pickled = (path / "pytorch_model.bin").exists() and (path / "modules.json").exists()
+    if (path / "manifest.msgpack").exists() or gguf_files(path) or is_pickled:
         return
     if not any(path.glob("*.safetensors*")):
         others = sorted(other.name for other in path.glob("*.bin"))

@@ -12,7 +12,7 @@ import torch
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.api.serving import Served
 from tests.engine.test_embedding import LONG, expected, unit
-from tests.model.embedding_models import TEXTS, TOKENS_MAX, VOCABULARY, logits, make_model
+from tests.model.embedding_models import TEXTS, TOKENS_MAX, VOCABULARY, logits, make_model, write_json
 from tests.node.support import open_test_mesh
 
 pytestmark = pytest.mark.xdist_group("embeddings")
@@ -21,7 +21,9 @@ pytestmark = pytest.mark.xdist_group("embeddings")
 @pytest.fixture(scope="module")
 def models(tmp_path_factory):
     root = tmp_path_factory.mktemp("models")
-    return make_model(root / "vectors", normalize=False), make_model(root / "scores", pooling="rerank")
+    vectors = make_model(root / "vectors", normalize=False)
+    write_json(vectors / "config_sentence_transformers.json", {"prompts": {"query": "node ", "passage": "token "}})
+    return vectors, make_model(root / "scores", pooling="rerank")
 
 
 @pytest.fixture(scope="module")
@@ -45,18 +47,41 @@ def close(found, wanted):
 
 def test_openai_client(url, models):
     create = openai.OpenAI(base_url=f"{url}/v1", api_key="any", max_retries=0).embeddings.create
-    wanted = expected(models[0], "mean", [*TEXTS, LONG])
+    wanted = unit(expected(models[0], "mean", [*TEXTS, LONG]))
     for options in ({}, {"encoding_format": "float"}):  # the client's default is base64
         answer = create(model="vectors", input=TEXTS, **options)
         close([one.embedding for one in answer.data], wanted[:-1])
     assert (answer.model, [one.index for one in answer.data]) == ("vectors", [0, 1, 2, 3])
     one = create(model="VECTORS", input=[2, 5, 6, VOCABULARY.index("."), 3], dimensions=4)
-    close(one.data[0].embedding, wanted[0, :4])
+    close(one.data[0].embedding, unit(wanted[:1, :4])[0])
     assert one.usage.prompt_tokens == 5
     with pytest.raises(openai.BadRequestError, match="truncate_prompt_tokens") as raised:
         create(model="vectors", input=LONG)
     assert raised.value.code == "context_length_exceeded"
     close(create(model="vectors", input=LONG, extra_body={"truncate_prompt_tokens": -1}).data[0].embedding, wanted[-1])
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [({}, "a"), ({"prompt_name": "query"}, "node a"), ({"input_type": "search_document"}, "token a")],
+)
+def test_prompts_and_raw_vectors(url, models, fields, text):
+    body = {"model": "vectors", "input": "a", "normalize": False, **fields}
+    (found,) = httpx.post(f"{url}/v1/embeddings", json=body, timeout=60).json()["data"]
+    close(found["embedding"], expected(models[0], "mean", [text])[0])
+
+
+def test_reranking_by_fields(url, models):
+    documents = [{"id": 1, "title": "mesh", "text": "a"}, {"id": 2, "title": "token", "text": "b"}]
+    for fields, texts in (
+        (["title"], ["mesh", "token"]),
+        (["text", "title"], ["text: a\ntitle: mesh", "text: b\ntitle: token"]),
+    ):
+        body = {"model": "scores", "query": "node", "documents": documents, "rank_fields": fields, "top_k": 1}
+        (best,) = httpx.post(f"{url}/rerank", json={**body, "return_documents": True}, timeout=60).json()["results"]
+        scores = torch.tensor(logits(models[1], "node", texts)).sigmoid()
+        assert best["document"] == documents[scores.argmax()]
+        assert best["relevance_score"] == pytest.approx(scores.max().item(), abs=1e-5)
 
 
 def test_ollama_client(url, models):
@@ -94,6 +119,11 @@ def test_reranking(url, models):
         ("/v1/embeddings", {"input": "a", "encoding_format": "int8"}, "encoding_format"),
         ("/v1/embeddings", {"input": "a", "model": "scores"}, "use vectors"),
         ("/v1/embeddings", {"input": "a", "model": None}, "use vectors"),
+        ("/v1/embeddings", {"input": "a", "output_dimension": 8}, "send dimensions"),
+        ("/v1/embeddings", {"input": "a", "prompt_name": "x"}, "prompts are: query, passage"),
+        ("/v1/rerank", {"query": "a", "documents": [{"title": "b"}]}, "documents[0].text"),
+        ("/v1/rerank", {"query": "a", "documents": ["b"], "raw_scores": True}, "raw_scores is not supported"),
+        ("/v1/rerank", {"model": "scores", "query": "a", "documents": ["b"], "instruction": "c"}, "takes none"),
         ("/api/embed", {"prompt": "a"}, "send input"),
         ("/api/embeddings", {"input": "a"}, "send prompt"),
         ("/v1/rerank", {"query": "a", "documents": ["b"]}, "use scores"),

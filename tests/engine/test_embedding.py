@@ -1,6 +1,7 @@
 """Embedding and reranking models compute what transformers does, from safetensors and GGUF files."""
 
 import json
+import shutil
 import threading
 from contextlib import closing
 from functools import partial
@@ -10,13 +11,27 @@ import pytest
 import torch
 import trio
 from safetensors.torch import load_file, save_file
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.engine.embedding import Embedder, embedder, kind_of, memory_needed
 from meshmoe.engine.embedding.inputs import Limit
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.checkpoint import Checkpoint
-from tests.model.embedding_models import TEXTS, TOKENS_MAX, hidden_states, logits, make_model, write_gguf, write_json
+from tests.model.embedding_models import (
+    NO,
+    PAIR,
+    TEXTS,
+    TOKENS_MAX,
+    YES,
+    as_pickle,
+    hidden_states,
+    logits,
+    make_language_reranker,
+    make_model,
+    write_gguf,
+    write_json,
+)
 
 TRUNCATE = Limit(10_000, None)
 REFUSE = Limit(10_000, "shorten it")
@@ -37,9 +52,9 @@ def embed(path, inputs, limit=TRUNCATE, **options):
         return trio.run(partial(model.embed, inputs, limit, **options))
 
 
-def rerank(path, query, documents):
+def rerank(path, query, documents, **options):
     with closing(Embedder.load(path, 1)) as model:
-        return trio.run(model.rerank, query, documents).logits
+        return trio.run(partial(model.rerank, query, documents, **options)).logits
 
 
 def expected(directory, pooling, texts=TEXTS):
@@ -109,7 +124,76 @@ def test_gguf_files_give_the_vectors_of_their_source(family, pooling, kind, tole
     number = gguf.PoolingType[pooling.removesuffix("token").upper()]
     path = write_gguf(source, tmp_path / "model.gguf", number, gguf.GGMLQuantizationType[kind])
     assert kind_of(path) == "embed"
-    torch.testing.assert_close(embed(path, TEXTS).vectors, unit(expected(source, pooling)), atol=tolerance, rtol=0)
+    found = embed(path, TEXTS).vectors
+    torch.testing.assert_close(unit(found), unit(expected(source, pooling)), atol=tolerance, rtol=0)
+    assert torch.allclose(found, unit(found)) == (family != "nomic_bert"), "as in Ollama's /api/embeddings"
+
+
+@pytest.mark.parametrize(
+    "dense", [("dense_2", "dense_3"), pytest.param(("dense.0", "dense.1"), marks=pytest.mark.slow)]
+)
+def test_embeddinggemma_in_gguf_attends_both_ways_and_is_projected(dense, tmp_path):
+    source = make_model(tmp_path / "model", "gemma3_text")
+    up, down = torch.randn(64, 32).half(), torch.randn(32, 64).half()
+
+    def add(writer):
+        for name, matrix in zip(dense, (up, down), strict=True):
+            writer.add_tensor(f"{name}.weight", matrix.numpy())
+
+    path = write_gguf(source, tmp_path / "m.gguf", gguf.PoolingType.MEAN, gguf.GGMLQuantizationType.F32, more=add)
+    wanted = unit(expected(source, "mean") @ up.float().T @ down.float().T)
+    torch.testing.assert_close(embed(path, TEXTS).vectors, wanted, atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize("tied", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_a_language_model_scores_yes_against_no(tied, tmp_path):
+    path = make_language_reranker(tmp_path / "model", tied=tied)
+    tokenizer, model = AutoTokenizer.from_pretrained(path), AutoModelForCausalLM.from_pretrained(path)
+    ids = partial(tokenizer.encode, add_special_tokens=False)
+
+    def score(instruction, document):
+        whole, ending = ids(PAIR.format(instruction, "mesh", document)), ids(PAIR.rpartition("{}")[2])
+        whole = whole if len(whole) <= TOKENS_MAX else whole[: TOKENS_MAX - len(ending)] + ending
+        last = model(torch.tensor([whole])).logits[0, -1]
+        return (last[YES] - last[NO]).item()
+
+    def add(writer):
+        writer.add_classifier_output_labels(["yes", "no"])
+        writer.add_chat_template([{"name": "rerank", "template": PAIR.format("Find", "{query}", "{document}")}])
+        writer.add_tensor("cls.output.weight", model.lm_head.weight.data[[YES, NO]].numpy())
+
+    file = write_gguf(path, tmp_path / "m.gguf", gguf.PoolingType.RANK, gguf.GGMLQuantizationType.F32, more=add)
+    documents = ["a", "{query}", LONG]
+    for each in (path, file):
+        for instruction in (None, "Sort"):
+            wanted = [score(instruction or "Find", one) for one in documents]
+            assert rerank(each, "mesh", documents, instruction=instruction) == pytest.approx(wanted, abs=1e-4)
+
+
+def test_pickled_weights_are_read_and_pickled_code_is_not_run(bert, tmp_path):
+    path = shutil.copytree(bert, tmp_path / "model")
+    as_pickle(path)
+    assert torch.equal(embed(path, TEXTS).vectors, embed(bert, TEXTS).vectors)
+
+    class Code:
+        def __reduce__(self):
+            return open, (str(tmp_path / "ran"), "w")
+
+    whole = (path / "pytorch_model.bin").read_bytes()
+    for spoil in (partial(torch.save, {"a": Code()}), lambda file: file.write_bytes(whole[:9000])):
+        spoil(path / "pytorch_model.bin")
+        with pytest.raises(CheckpointError, match="is damaged, older than torch"):
+            memory_needed(path)
+    assert not (tmp_path / "ran").exists()
+
+
+def test_a_chat_template_and_a_shorter_vector_come_from_the_files(bert, tmp_path):
+    path = shutil.copytree(bert, tmp_path / "model")
+    (path / "chat_template.jinja").write_text("[CLS] node {{ messages[0].content }} . [SEP]")
+    write_json(path / "sentence_roberta_config.json", {"max_seq_length": 6, "modality_config": {"message": {}}})
+    write_json(path / "config_sentence_transformers.json", {"truncate_dim": 5})
+    wanted = expected(bert, "mean", ["node a .", "node the mesh ."])[:, :5]
+    torch.testing.assert_close(embed(path, ["a", LONG], raw=True).vectors, wanted)
 
 
 @pytest.mark.parametrize("family", ["bert", pytest.param("xlm-roberta", marks=pytest.mark.slow)])
@@ -167,6 +251,10 @@ def test_a_query_does_not_wait_for_a_large_batch_and_cancelling_stops_the_batch(
     assert len(passes) < 1000
 
 
+def with_setting(name, path, **settings):
+    write_json(path / name, json.loads((path / name).read_text() if (path / name).exists() else "{}") | settings)
+
+
 def drop_tensor(path):
     tensors = load_file(path / "model.safetensors")
     del tensors["encoder.layer.1.output.dense.weight"]
@@ -188,6 +276,9 @@ def spoil_tensor(path):
         (lambda path: write_json(path / "modules.json", [{"type": "x", "path": "../y"}]), "modules.json cannot be"),
         (lambda path: (path / "1_Pooling" / "config.json").unlink(), "config.json is missing"),
         (lambda path: write_json(path / "1_Pooling" / "config.json", {"pooling_mode": "new"}), "cannot be used"),
+        (partial(with_setting, "sentence_bert_config.json", config_args={"is_causal": True}), "value of config_args"),
+        (partial(with_setting, "sentence_bert_config.json", query_length=8), "value of query_length"),
+        (partial(with_setting, "config.json", position_embedding_type="alibi"), "'alibi' is not supported"),
         (drop_tensor, "output.dense.weight are missing"),
         (spoil_tensor, "NaN"),
     ],

@@ -6,9 +6,16 @@ import string
 import gguf
 import torch
 from safetensors import safe_open
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from tokenizers import processors
-from transformers import AutoConfig, AutoModel, AutoModelForSequenceClassification, AutoTokenizer, BertTokenizer
+from transformers import (
+    AutoConfig,
+    AutoModel,
+    AutoModelForCausalLM,
+    AutoModelForSequenceClassification,
+    AutoTokenizer,
+    BertTokenizer,
+)
 
 from meshmoe.model.bundled import bundled_model_dir
 
@@ -28,6 +35,7 @@ def make_model(directory, family="bert", *, pooling="mean", normalize=True, dens
         end = (tokenizer.eos_token, tokenizer.eos_token_id)
         tokenizer.backend_tokenizer.post_processor = processors.TemplateProcessing(f"$A {end[0]}", None, [end])
         more = {"num_key_value_heads": 1, "head_dim": 16, "use_bidirectional_attention": True}
+        more |= {"sliding_window": 8, "query_pre_attn_scalar": 16} if family == "gemma3_text" else {}
     else:
         tokenizer = BertTokenizer(vocab={token: number for number, token in enumerate(VOCABULARY)})
         more = {"bos_token_id": 2, "eos_token_id": 3, "cls_token_id": 2, "sep_token_id": 3, "num_labels": 1}
@@ -86,10 +94,12 @@ def logits(directory, query, documents):
     return [model(**tokenizer(query, one, truncation=True, return_tensors="pt")).logits.item() for one in documents]
 
 
-def write_gguf(directory, path, pooling_type, quantization=gguf.GGMLQuantizationType.F16, without=()):
+def write_gguf(directory, path, pooling_type, quantization=gguf.GGMLQuantizationType.F16, without=(), more=None):
     """Convert a model as llama.cpp does, with the gguf library's tensor names."""
     config = AutoConfig.from_pretrained(directory)
-    architecture = {"bert": "BERT", "nomic_bert": "NOMIC_BERT", "qwen3": "QWEN3"}[config.model_type]
+    architecture = {"bert": "BERT", "nomic_bert": "NOMIC_BERT", "qwen3": "QWEN3", "gemma3_text": "GEMMA_EMBEDDING"}[
+        config.model_type
+    ]
     writer = gguf.GGUFWriter(path, gguf.MODEL_ARCH_NAMES[gguf.MODEL_ARCH[architecture]])
     writer.add_block_count(2)
     writer.add_context_length(TOKENS_MAX)
@@ -98,20 +108,28 @@ def write_gguf(directory, path, pooling_type, quantization=gguf.GGMLQuantization
     writer.add_head_count(2)
     if pooling_type is not None:
         writer.add_pooling_type(pooling_type)
-    if architecture != "BERT":
+    is_gemma = architecture == "GEMMA_EMBEDDING"
+    if is_gemma:
+        writer.add_sliding_window(json.loads((directory / "config.json").read_text())["sliding_window"])
+        writer.add_rope_freq_base(1e6)
+    elif architecture != "BERT":
         writer.add_rope_freq_base(config.rope_parameters["rope_theta"])
-    (_add_decoder_metadata if architecture == "QWEN3" else _add_encoder_metadata)(writer, directory, config)
+    (_add_decoder_metadata if "BERT" not in architecture else _add_encoder_metadata)(writer, directory, config)
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH[architecture], 2)
     with safe_open(directory / "model.safetensors", "np") as file:
         for key in file.offset_keys():
             name = {"bert.pooler.dense": "cls", "classifier": "cls.output"}.get(key.rpartition(".")[0])
+            if is_gemma:
+                name = names.get_name("model." + key.rpartition(".")[0])
             name = name or names.get_name(key.removeprefix("bert.").rpartition(".")[0])
             if name is None or name in without:
                 continue
-            numbers = file.get_tensor(key)
+            numbers = file.get_tensor(key) + (is_gemma and name.endswith("norm"))
             kind = quantization if numbers.ndim == 2 and len(numbers) > 2 else gguf.GGMLQuantizationType.F32
             stored = gguf.quantize(numbers.squeeze(0) if numbers.shape == (1, HIDDEN) else numbers, kind)
             writer.add_tensor(f"{name}.{key.rpartition('.')[2]}", stored, raw_dtype=kind)
+    if more is not None:
+        more(writer)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
@@ -141,3 +159,42 @@ def _add_decoder_metadata(writer, directory, config):
     writer.add_token_merges(list(map(" ".join, json.loads(tokenizer.backend_tokenizer.to_str())["model"]["merges"])))
     writer.add_eos_token_id(tokenizer.eos_token_id)
     writer.add_add_eos_token(True)
+
+
+PAIR = "<Instruct>: {}\n<Query>: {}\n<Document>: {}\nThe answer is\n\n"
+YES, NO = 7, 11
+
+
+def make_language_reranker(directory, *, tied):
+    """Save a language model that reranks, in the layout of Qwen3-Reranker."""
+    make_model(directory, "qwen3")
+    config = AutoConfig.from_pretrained(directory, tie_word_embeddings=tied, initializer_range=0.2)
+    torch.manual_seed(0)
+    AutoModelForCausalLM.from_config(config).save_pretrained(directory)
+    role = '{{{{ messages | selectattr("role", "eq", "{}") | map(attribute="content") | first }}}}'.format
+    (directory / "chat_template.jinja").write_text(PAIR.format(*map(role, ("system", "query", "document"))) + "\n")
+    steps = {"base.modules.Transformer": "", "cross_encoder.modules.LogitScore": "1_LogitScore"}
+    listed = [{"path": path, "type": f"sentence_transformers.{kind}"} for kind, path in steps.items()]
+    logits = {"method": "forward", "method_output_name": "logits"}
+    files = {
+        "modules.json": listed,
+        "1_LogitScore/config.json": {"true_token_id": YES, "false_token_id": NO},
+        "config_sentence_transformers.json": {"prompts": {"query": "Find"}, "default_prompt_name": "query"},
+        "sentence_bert_config.json": {
+            "transformer_task": "text-generation",
+            "modality_config": {"text": logits, "message": {**logits, "format": "flat"}},
+            "module_output_name": "causal_logits",
+        },
+    }
+    for name, content in files.items():
+        write_json(directory / name, content)
+    return directory
+
+
+def as_pickle(directory):
+    """Replace a model's safetensors with a pytorch_model.bin whose tensors are views of one storage."""
+    tensors = load_file(directory / "model.safetensors")
+    parts = torch.cat([one.flatten() for one in tensors.values()]).split([one.numel() for one in tensors.values()])
+    views = {key: part.view(one.shape) for (key, one), part in zip(tensors.items(), parts, strict=True)}
+    torch.save(views | {"embeddings.position_ids": torch.arange(64).expand(1, -1)}, directory / "pytorch_model.bin")
+    (directory / "model.safetensors").unlink()

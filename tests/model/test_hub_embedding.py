@@ -10,9 +10,10 @@ from click.testing import CliRunner
 
 from meshmoe.cli.model import info
 from meshmoe.core.errors import CheckpointError
+from meshmoe.node.local.catalog import Catalog
 from meshmoe.node.paths import find_model
 from tests.engine.test_embedding import embed, rerank
-from tests.model.embedding_models import TEXTS, make_model, write_gguf, write_json
+from tests.model.embedding_models import TEXTS, as_pickle, make_language_reranker, make_model, write_gguf, write_json
 from tests.model.hub_support import REPO
 from tests.model.test_hub_updates import hub as hub
 from tests.model.test_hub_updates import run
@@ -30,6 +31,21 @@ def test_the_steps_after_the_transformer_are_fetched_and_updated(hub, tmp_path):
     assert "an embedding model (bert, cls pooling" in CliRunner().invoke(info, [REPO]).output
     with pytest.raises(CheckpointError, match="is an embedding model"):
         run(REPO, "--trunk-only", "--to", tmp_path / "part")
+
+
+def test_pickled_weights_are_fetched_if_there_are_no_others(hub, tmp_path):
+    hub.directory = make_model(tmp_path / "source")
+    as_pickle(hub.directory)
+    run(REPO)
+    (entry,) = Catalog(find_model(REPO).parents[1]).scan().values()
+    assert torch.equal(embed(entry.path, TEXTS).vectors, embed(hub.directory, TEXTS).vectors)
+    assert "an embedding model" in CliRunner().invoke(info, [REPO]).output
+
+
+def test_a_language_model_is_fetched_as_a_reranker(hub, tmp_path):
+    hub.directory = make_language_reranker(tmp_path / "source", tied=True)
+    run(REPO)
+    assert rerank(find_model(REPO), "a", TEXTS) == rerank(hub.directory, "a", TEXTS)
 
 
 def test_a_gguf_file_is_fetched(hub, tmp_path):

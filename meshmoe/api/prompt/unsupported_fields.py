@@ -49,6 +49,7 @@ _HINTS = {
     "image_data multi_modal_data": "put images in a chat message",
     "extra_params": "send them beside the other fields",
     "n_cmpl": "send n",
+    "output_dimension": "send dimensions",
     "max_output_tokens n_predict": "send max_tokens",
     "n_probs top_logprobs": "send logprobs",
     "repeat_penalty": "send repetition_penalty",
@@ -59,21 +60,40 @@ _HINTS = {
     "tools": "they are for chats",
 }
 
-_REFUSED = {name: values for names, values in _OFF_VALUES.items() for name in names.split()}
+_OFF_VALUES_FOR_VECTORS: dict[str, tuple[Any, ...]] = {
+    "chat_template chat_template_kwargs instruction max_tokens_per_query output_dimension pooling_task task": (),
+    "activation normalize normalized truncation use_activation": (True,),
+    "late_chunking raw_scores": (False,),
+    "embed_dtype embedding_type output_dtype": ("float", "float32"),
+    "endianness": ("native", "little"),
+    "truncation_direction truncation_side": ("right", "Right"),
+    "embd_normalize": (2,),
+    "max_chunks_per_doc": (1,),
+    "truncate_prompt_tokens": (-1,),
+}
+"""The same for embedding and reranking requests."""
+
+_REFUSED, REFUSED_FOR_VECTORS = (
+    {name: values for names, values in table.items() for name in names.split()}
+    for table in (_OFF_VALUES, _OFF_VALUES_FOR_VECTORS)
+)
 
 
-def refuse_unsupported(fields: dict[str, msgspec.Raw], body_type: type[msgspec.Struct]) -> None:
+def refuse_unsupported(
+    fields: dict[str, msgspec.Raw], body_type: type[msgspec.Struct], refused: dict[str, tuple[Any, ...]] = _REFUSED
+) -> None:
     """Check that a request sets no field that would change the output but be ignored.
 
     Args:
         fields: All top-level fields of the body.
         body_type: The struct of the endpoint, whose own fields are supported.
+        refused: The fields to refuse, and their accepted values.
 
     Raises:
         RequestError: Such a field is set. The message names it.
     """
-    for name in fields.keys() & _REFUSED.keys() - set(body_type.__struct_fields__):
+    for name in fields.keys() & refused.keys() - set(body_type.__struct_fields__):
         value = msgspec.json.decode(fields[name])
-        if value is not None and value not in _REFUSED[name]:
+        if value is not None and value not in refused[name]:
             hint = next((f": {hint}" for names, hint in _HINTS.items() if name in names.split()), "")
             raise RequestError(f"{name} is not supported here{hint}", param=name, code="unsupported_parameter")

@@ -77,6 +77,8 @@ class Embedder:
         tokens_max: The longest input, including special tokens.
         memory_bytes: An estimate of the memory that it takes while it computes.
         dimensions: The length of its vectors.
+        prompts: The model's prompts by name.
+        takes_instruction: Whether it has a template with a place for an instruction.
     """
 
     def __init__(self, model: EmbeddingModel, threads: int) -> None:
@@ -84,6 +86,8 @@ class Embedder:
         self.kind, self.family, self.tokens_max = model.kind, str(model.config.model_type), model.tokens_max
         self.memory_bytes = _memory_bytes(model)
         self._origin, self._normalizes = model.origin, model.normalizes
+        self.prompts, self.takes_instruction = model.prompts, model.template is not None
+        self._prompt, self._dimensions_max = model.prompt, model.dimensions_max
         self._encoder = InputEncoder(model)
         self._turn = trio.CapacityLimiter(1)
         self._requests = 0
@@ -129,6 +133,8 @@ class Embedder:
         *,
         dimensions: int | None = None,
         normalize: bool = False,
+        raw: bool = False,
+        prompt: str | None = None,
     ) -> Embeddings:
         """Compute a vector for each input.
 
@@ -137,6 +143,8 @@ class Embedder:
             limit: What to do with long inputs. The model's own limit applies too.
             dimensions: How many of the leading dimensions to keep; None for all.
             normalize: Whether to scale the vectors to unit length even if the model's files do not ask for it.
+            raw: Whether to leave the vectors unscaled even if the model's files ask for unit length.
+            prompt: Replaces the model's default prompt.
 
         Raises:
             RequestError: An input is invalid or too long, or the model has fewer dimensions.
@@ -151,20 +159,33 @@ class Embedder:
         def tokenize(index: int) -> Tokens:
             one, where = inputs[index], f"input[{index}]" if len(inputs) > 1 else "the input"
             return (
-                self._encoder.text(one, limit, where)
+                self._encoder.text(one, limit, where, prompt)
                 if isinstance(one, str)
                 else self._encoder.token_ids(one, limit, where)
             )
 
         vectors, tokens = await self._compute(tokenize, len(inputs))
         vectors = vectors[:, :dimensions]
-        return Embeddings(torch.nn.functional.normalize(vectors) if normalize or self._normalizes else vectors, tokens)
+        normalize = normalize or (self._normalizes and not raw)
+        return Embeddings(torch.nn.functional.normalize(vectors) if normalize else vectors, tokens)
 
-    async def rerank(self, query: str, documents: Sequence[str], *, document_tokens_max: int | None = None) -> Scores:
+    async def rerank(
+        self,
+        query: str,
+        documents: Sequence[str],
+        *,
+        document_tokens_max: int | None = None,
+        instruction: str | None = None,
+    ) -> Scores:
         """Score at least one document for a query. A pair that is too long is truncated. Raises as `embed`."""
-        (query_ids, _) = await self._on_worker(partial(self._encoder.plain_ids, query, self.tokens_max))
+        prompt = instruction or self._prompt
+        (query_ids, _) = await self._on_worker(partial(self._encoder.plain_ids, prompt + query, self.tokens_max))
 
         def tokenize(index: int) -> Tokens:
+            if self.takes_instruction:
+                return self._encoder.templated_pair(
+                    prompt, query, documents[index], self.tokens_max, document_tokens_max
+                )
             (ids, _) = self._encoder.plain_ids(documents[index], self.tokens_max)
             return self._encoder.pair(query_ids, ids[:document_tokens_max], self.tokens_max)
 
@@ -216,7 +237,7 @@ class Embedder:
     def _forward(self, batch: Sequence[Tokens]) -> Tensor:
         assert self._network is not None
         try:
-            vectors = self._network.forward(batch)
+            vectors = self._network.forward(batch)[:, : self._dimensions_max]
         except (MemoryError, RuntimeError, IndexError) as error:
             if isinstance(error, MemoryError) or "allocate memory" in str(error):
                 raise CapacityError("there is no memory for this request: send shorter inputs, or retry") from None

@@ -48,6 +48,7 @@ class InputEncoder:
     def __init__(self, model: EmbeddingModel) -> None:
         """Find out where the model's tokenizer puts special tokens. Raises `CheckpointError` if that fails."""
         self._tokenizer, self._prompt, self._vocabulary = model.tokenizer, model.prompt, model.config.vocab_size
+        self._template, self._truncates_end = model.template, model.truncates_end
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
         sample: Encoding = self._tokenizer.encode("a", "a" if model.kind == "rerank" else None)
@@ -59,16 +60,38 @@ class InputEncoder:
         self._between = [sample.ids[at] for at in between]
         self._between_first_type = sum(sample.type_ids[at] == 0 for at in between)
         self._has_second_type = model.uses_token_types and 1 in sample.type_ids
+        if model.kind == "rerank" and model.pooling and model.template is None:
+            raise CheckpointError(f"{model.origin} has no template for a query and a document; download it again")
+        self._ending: list[int] = []
+        """The tokens that a template puts after the last text. The model's output depends on them, so they are kept."""
+        if model.template is not None:
+            self._before, self._between, self._after = [], [], []
+            self._ending = self.plain_ids(_template_ending(model), model.tokens_max)[0]
         self.special_count = len(self._before) + len(self._between) + len(self._after)
 
-    def text(self, text: str, limit: Limit, where: str) -> Tokens:
-        """Tokenize a text. ``where`` names it in errors.
+    def text(self, text: str, limit: Limit, where: str, prompt: str | None = None) -> Tokens:
+        """Tokenize a text. ``where`` names it in errors, and ``prompt`` replaces the model's default prompt.
 
         Raises:
             RequestError: It is empty and the model has no special tokens, or it is too long and may not be truncated.
         """
-        ids, is_whole = self.plain_ids(self._prompt + text, limit.tokens)
+        prompt = self._prompt if prompt is None else prompt
+        text = prompt + text if self._template is None else self._template(prompt, [text])
+        ids, is_whole = self.plain_ids(text, limit.tokens)
         return self._single(ids, limit, where, is_whole=is_whole)
+
+    def templated_pair(
+        self, prompt: str, query: str, document: str, tokens_max: int, document_max: int | None
+    ) -> Tokens:
+        """Format a pair with the model's template. If it is too long, the query may take half of the tokens."""
+        assert self._template is not None
+        texts = [self._cut(query, tokens_max // 2), self._cut(document, min(document_max or tokens_max, tokens_max))]
+        ids, is_whole = self.plain_ids(self._template(prompt, texts), tokens_max)
+        return self._single(ids, Limit(tokens_max, None), "a document", is_whole=is_whole)
+
+    def _cut(self, text: str, tokens_max: int) -> str:
+        ids, is_whole = self.plain_ids(text, tokens_max)
+        return text if is_whole and len(ids) <= tokens_max else self._tokenizer.decode(ids[:tokens_max], False)
 
     def token_ids(self, ids: Sequence[int], limit: Limit, where: str) -> Tokens:
         """Validate token ids that a client sent.
@@ -116,14 +139,29 @@ class InputEncoder:
 
     def _single(self, ids: list[int], limit: Limit, where: str, *, is_whole: bool) -> Tokens:
         length = len(ids) + self.special_count
-        if limit.advice is not None and (length > limit.tokens or not is_whole):
+        is_long = length > limit.tokens or not is_whole
+        if is_long and (limit.advice is not None or not self._truncates_end):
             has = f"{length} tokens" if is_whole else f"more than {limit.tokens * TOKEN_CHARS_MAX} characters"
             raise RequestError(
-                f"this model's maximum context length is {limit.tokens} tokens, and {where} has {has}: {limit.advice}",
+                f"this model's maximum context length is {limit.tokens} tokens, and {where} has {has}: "
+                + (limit.advice or "shorten it"),
                 param="input",
                 code="context_length_exceeded",
             )
         if length == 0:
             raise RequestError(f"{where} is empty", param="input", code="invalid_value")
+        if is_long:
+            ids = ids[: max(0, limit.tokens - len(self._ending))] + self._ending
         whole = [*self._before, *ids[: limit.tokens - self.special_count], *self._after]
         return Tokens(whole, len(whole))
+
+
+def _template_ending(model: EmbeddingModel) -> str:
+    """Return the text after the last input in a model's template. Raises `CheckpointError` if it omits an input."""
+    assert model.template is not None
+    texts = ("\ue000", "\ue001")[: 1 + (model.kind == "rerank")]
+    try:
+        formatted = model.template(model.prompt, texts)
+        return formatted[max(map(formatted.rindex, texts)) + 1 :]
+    except Exception as error:  # a template may raise anything
+        raise CheckpointError(f"{model.origin}: its chat template cannot format an input; download it again") from error

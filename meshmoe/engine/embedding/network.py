@@ -20,8 +20,9 @@ from meshmoe.model.architecture import quiet_transformers
 from meshmoe.model.building import building
 from meshmoe.model.config_file import brief
 from meshmoe.model.embedding.description import EmbeddingModel, Pooling, Projection, read_tensor
+from meshmoe.model.formats.tensors import DTYPES
 from meshmoe.native.library import ThreadPool
-from meshmoe.native.matrix import StoredMatrix, dequantize, pack, plain_matrix
+from meshmoe.native.matrix import Scheme, StoredMatrix, dequantize, pack, plain_matrix
 
 
 class _PackedLinear(nn.Module):
@@ -81,7 +82,7 @@ class Network:
             second_from = torch.tensor([tokens.second_from for tokens in batch])
             inputs["token_type_ids"] = ((positions >= second_from[:, None]) & mask).long()
         output: Tensor = self._module(**inputs)[0]
-        if self._model.kind == "rerank":
+        if not self._model.pooling:
             return output
         vectors = torch.cat([_pool(mode, output, mask) for mode in self._model.pooling], dim=-1)
         for project in self._projections:
@@ -104,9 +105,14 @@ def _pool(mode: Pooling, states: Tensor, mask: Tensor) -> Tensor:
 
 
 def _load_projection(projection: Projection) -> Callable[[Tensor], Tensor]:
-    files = projection.files
-    weight = read_tensor(files, "linear.weight").float()
-    bias = read_tensor(files, "linear.bias").float() if "linear.bias" in files.tensors else None
+    files, name = projection.files, projection.name
+    spec, stored = files.tensors[f"{name}.weight"], read_tensor(files, f"{name}.weight", projection.rows)
+    is_plain = spec.dtype in DTYPES
+    matrix = plain_matrix(stored) if is_plain else StoredMatrix(Scheme(spec.dtype), len(stored), spec.shape[1], stored)
+    weight = torch.from_numpy(dequantize(matrix))
+    if projection.rows:
+        weight = weight[:1] - weight[1:].sum(dim=0)
+    bias = read_tensor(files, f"{name}.bias").float() if f"{name}.bias" in files.tensors else None
 
     def project(x: Tensor) -> Tensor:
         y = nn.functional.linear(x, weight, bias)
@@ -153,7 +159,7 @@ def _load(model: EmbeddingModel, threads: ThreadPool) -> nn.Module:
 def _from_pretrained(model: EmbeddingModel, state: dict[str, Tensor], dtype: torch.dtype) -> Any:
     config = copy.deepcopy(model.config)
     config.use_cache = False
-    classes: Any = MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING if model.kind == "rerank" else MODEL_MAPPING
+    classes: Any = MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING if not model.pooling else MODEL_MAPPING
     with building(), quiet_transformers():
         try:
             module, info = classes[type(config)].from_pretrained(

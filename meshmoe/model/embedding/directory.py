@@ -7,9 +7,10 @@ meshmoe has no subdirectories, so it stores ``1_Pooling/config.json`` as ``1_Poo
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from tokenizers import Tokenizer, normalizers
@@ -19,13 +20,22 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import decode_text
 from meshmoe.model.config_file import brief, load_config
 from meshmoe.model.embedding.description import TOKENS_MAX, EmbeddingModel, ModelKind, Pooling, Projection, Weight
+from meshmoe.model.embedding.pickled import PickledFiles
 from meshmoe.model.formats.tensors import TensorFiles
+from meshmoe.model.hub.local import has_pickle
+from meshmoe.model.hub.names import PICKLE_FILE
 from meshmoe.model.tokenizer import load_tokenizer
 
 MODULES_FILE = "modules.json"
 
-_SETTINGS_FILES = (MODULES_FILE, "sentence_bert_config.json", "config_sentence_transformers.json")
-_STEP_FILE = re.compile(r"\d+_(Pooling|Dense)/(config\.json|model\.safetensors)\Z")
+_SETTINGS_FILE = re.compile(r"(modules|sentence_[\w-]+_config|config_sentence_transformers)\.json\Z")
+_STEP_FILE = re.compile(r"\d+_(Pooling|Dense|LogitScore)/(config\.json|model\.safetensors)\Z")
+
+_PLAIN_HEADS = ("qwen2", "qwen3", "llama", "mistral")
+"""Families of language models whose logits are a plain product with the head, without a scale or a cap."""
+
+_HARMLESS_ARGUMENTS = {"trust_remote_code", "add_pooling_layer", "attn_implementation", "dtype", "torch_dtype"}
+_HARMLESS_ARGUMENTS |= {"padding_side", "unpad_inputs", "use_memory_efficient_attention"}
 
 _OFFSET_POSITIONS = frozenset({"roberta", "xlm-roberta", "xlm-roberta-xl", "camembert", "mpnet"})
 """Families whose positions start after the padding token's id, which leaves two fewer for the input."""
@@ -48,14 +58,28 @@ class _Config(msgspec.Struct):
     architectures: list[str] | None = None
 
 
+class _Modality(msgspec.Struct):
+    method: Literal["forward"] = "forward"
+    method_output_name: Literal["last_hidden_state", "logits"] = "last_hidden_state"
+    format: Literal["flat", "structured"] = "flat"
+
+
 class _TransformerSettings(msgspec.Struct):
     max_seq_length: Annotated[int, msgspec.Meta(ge=4)] | None = None
     do_lower_case: bool = False
+    modality_config: dict[str, _Modality] = {}
+    processing_kwargs: dict[str, dict[str, Any]] | None = None
 
 
 class _PromptSettings(msgspec.Struct):
     prompts: dict[str, str | None] | None = None
     default_prompt_name: str | None = None
+    truncate_dim: Annotated[int, msgspec.Meta(ge=1)] | None = None
+
+
+class _ScoreSettings(msgspec.Struct):
+    true_token_id: int
+    false_token_id: int | None = None
 
 
 class _PoolingSettings(msgspec.Struct):
@@ -86,13 +110,14 @@ class _PoolingSettings(msgspec.Struct):
 class _DenseSettings(msgspec.Struct):
     activation_function: str = "torch.nn.modules.activation.Tanh"
     use_residual: bool = False
+    module_input_name: str = "sentence_embedding"
 
 
 def files_to_download(names: Collection[str]) -> dict[str, str]:
     """Select a repository's sentence-transformers files. Returns the local name of each."""
     if MODULES_FILE not in names:
         return {}
-    return {name: name.replace("/", ".") for name in names if name in _SETTINGS_FILES or _STEP_FILE.match(name)}
+    return {name: name.replace("/", ".") for name in names if _SETTINGS_FILE.match(name) or _STEP_FILE.match(name)}
 
 
 def kind_of_directory(directory: Path) -> ModelKind:
@@ -105,11 +130,13 @@ def kind_of_directory(directory: Path) -> ModelKind:
     if any(name.endswith("ForSequenceClassification") for name in classes):
         return "rerank"
     try:
-        pools = any(step.kind == "Pooling" for step in _read(directory / MODULES_FILE, list[_Step], []))
+        steps = [step.kind for step in _read(directory / MODULES_FILE, list[_Step], [])]
     except CheckpointError:
-        pools = True
+        return "embed"
+    if "LogitScore" in steps:
+        return "rerank"
     generates = any(name.endswith(("CausalLM", "LMHeadModel", "Generation")) for name in classes)
-    return "embed" if pools or (_is_encoder(config.model_type) and not generates) else "generate"
+    return "embed" if "Pooling" in steps or (_is_encoder(config.model_type) and not generates) else "generate"
 
 
 def check_settings(directory: Path, origin: str) -> Any:
@@ -126,10 +153,14 @@ def check_settings(directory: Path, origin: str) -> Any:
     if "AutoModel" in (getattr(config, "auto_map", None) or {}) and not _is_encoder(config.model_type):
         raise CheckpointError(f"{origin} needs its own code, which is never run: choose another model")
     steps = [step.kind for step in _read(directory / MODULES_FILE, list[_Step], [])]
+    has_table = config.model_type in (*_OFFSET_POSITIONS, "bert")
+    if has_table and (positions := getattr(config, "position_embedding_type", None)) not in (None, "absolute"):
+        raise CheckpointError(f"{origin}: position_embedding_type {positions!r} is not supported: choose another model")
     if kind_of_directory(directory) == "rerank":
-        if not _is_encoder(config.model_type) or config.num_labels != 1 or steps not in ([], ["Transformer"]):
+        is_cross_encoder = _is_encoder(config.model_type) and config.num_labels == 1 and steps in ([], ["Transformer"])
+        if not is_cross_encoder and (config.model_type not in _PLAIN_HEADS or steps != ["Transformer", "LogitScore"]):
             raise CheckpointError(
-                f"{origin} is not a cross-encoder with one score, the only supported kind of reranker"
+                f"{origin} is not a supported reranker: use a cross-encoder with one score, or Qwen3-Reranker"
             )
     elif not steps:
         raise CheckpointError(
@@ -147,18 +178,22 @@ def open_directory(directory: Path) -> EmbeddingModel:
         CheckpointError: It is damaged or not supported.
     """
     config = check_settings(directory, str(directory))
-    files = TensorFiles(directory)
-    settings = _read(directory / "sentence_bert_config.json", _TransformerSettings, _TransformerSettings())
+    files = PickledFiles(directory / PICKLE_FILE) if has_pickle(directory) else TensorFiles(directory)
+    settings = _transformer_settings(directory)
     prompts = _read(directory / "config_sentence_transformers.json", _PromptSettings, _PromptSettings())
-    prompt = (prompts.prompts or {}).get(prompts.default_prompt_name or "") or ""
+    named = {name: text or "" for name, text in (prompts.prompts or {}).items()}
+    prompt = named.get(prompts.default_prompt_name or "", "")
     steps = _read(directory / MODULES_FILE, list[_Step], [])
     pooling: tuple[Pooling, ...] = ()
+    projections = [_projection(directory, step) for step in steps if step.kind == "Dense"]
     for step in steps:
+        if step.kind == "LogitScore":
+            pooling, projections = ("lasttoken",), [_head(directory, step, files, config)]
         if step.kind == "Pooling":
             found = _read(_step_file(directory, step, "config.json"), _PoolingSettings)
             if prompt and not found.include_prompt:
                 raise CheckpointError(f"{directory}: a default prompt that is left out of the pooling is not supported")
-            pooling = found.modes
+            pooling, named = found.modes, named if found.include_prompt else {}
     wrapper = load_tokenizer(directory)
     if not hasattr(wrapper, "backend_tokenizer"):
         raise CheckpointError(
@@ -173,15 +208,57 @@ def open_directory(directory: Path) -> EmbeddingModel:
         kind=kind_of_directory(directory),
         config=config,
         files=files,
-        weights={key: Weight(key, spec.shape) for key, spec in files.tensors.items()},
+        weights={key: Weight(key, spec.shape) for key, spec in files.tensors.items() if key != "lm_head.weight"},
         tokenizer=tokenizer,
         tokens_max=min(settings.max_seq_length or int(wrapper.model_max_length), positions, TOKENS_MAX),
         uses_token_types="token_type_ids" in wrapper.model_input_names,
         pooling=pooling,
-        projections=tuple(_projection(directory, step) for step in steps if step.kind == "Dense"),
+        projections=tuple(projections),
         normalizes=any(step.kind == "Normalize" for step in steps),
         prompt=prompt,
+        prompts=named,
+        template=partial(_as_chat, wrapper, settings) if "message" in settings.modality_config else None,
+        dimensions_max=prompts.truncate_dim,
+        truncates_end=wrapper.truncation_side == "right",
     )
+
+
+def _transformer_settings(directory: Path) -> _TransformerSettings:
+    """Read the settings of the first step, and refuse those that would change the result but are not applied."""
+    path = min(directory.glob("sentence_*_config.json"), default=None, key=lambda one: "_bert_" not in one.name)
+    if path is None:
+        return _TransformerSettings()
+    settings = _read(path, _TransformerSettings)
+    for name, value in _read(path, dict[str, Any]).items():
+        if name == "processing_kwargs":
+            is_applied = all(set(options) <= {"add_generation_prompt"} for options in (value or {}).values())
+        elif name.endswith(("_args", "_kwargs")) and isinstance(value, dict):
+            is_applied = value.keys() <= _HARMLESS_ARGUMENTS
+        else:
+            is_applied = not value or name not in ("query_length", "document_length", "query_expansion")
+        if not is_applied:
+            raise CheckpointError(f"{path}: this value of {name} is not supported: choose another model")
+    return settings
+
+
+def _as_chat(wrapper: Any, settings: _TransformerSettings, prompt: str, texts: Sequence[str]) -> str:
+    """Apply the chat template to a text or to a query and a document, with the roles of sentence-transformers."""
+    turns = [("system", prompt)] * bool(prompt)
+    turns += zip(("query", "document") if len(texts) == 2 else ("user",), texts, strict=True)
+    is_flat = settings.modality_config["message"].format == "flat"
+    chat = [{"role": role, "content": text if is_flat else [{"type": "text", "text": text}]} for role, text in turns]
+    options = (settings.processing_kwargs or {}).get("chat_template", {})
+    return str(wrapper.apply_chat_template(chat, tokenize=False, **options))
+
+
+def _head(directory: Path, step: _Step, files: TensorFiles, config: Any) -> Projection:
+    path = _step_file(directory, step, "config.json")
+    found, name = _read(path, _ScoreSettings), "model.embed_tokens" if config.tie_word_embeddings else "lm_head"
+    rows = tuple(row for row in (found.true_token_id, found.false_token_id) if row is not None)
+    spec = files.tensors.get(f"{name}.weight")
+    if spec is None or not all(0 <= row < spec.shape[0] for row in rows):
+        raise CheckpointError(f"{path} names tokens that {name}.weight lacks; download the model again")
+    return Projection(files, False, name, rows)
 
 
 def _is_encoder(model_type: str) -> bool:
@@ -192,7 +269,11 @@ def _projection(directory: Path, step: _Step) -> Projection:
     path = _step_file(directory, step, "config.json")
     settings = _read(path, _DenseSettings)
     activation = settings.activation_function.rpartition(".")[2]
-    if activation not in ("Tanh", "Identity") or settings.use_residual:
+    if (
+        activation not in ("Tanh", "Identity")
+        or settings.use_residual
+        or settings.module_input_name != "sentence_embedding"
+    ):
         raise CheckpointError(f"{path}: only a linear layer, optionally followed by Tanh, is supported")
     weights = _step_file(directory, step, "model.safetensors")
     files = TensorFiles.of_file(weights)

@@ -1,13 +1,15 @@
 """Reads an embedding model or a cross-encoder from a GGUF file.
 
 llama.cpp's converter stores XLM-RoBERTa as ``bert`` too, after cutting off the unused first positions. It drops the
-projections that some models apply after pooling, so vectors equal llama.cpp's. They are always normalized.
+projections that some models apply after pooling, except EmbeddingGemma's, so vectors equal llama.cpp's.
 """
 
 from __future__ import annotations
 
+import base64
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from tokenizers import AddedToken, Regex, Tokenizer, models, normalizers, pre_tokenizers, processors
@@ -15,7 +17,7 @@ from transformers import AutoConfig
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.model.config_file import brief
-from meshmoe.model.embedding.description import TOKENS_MAX, EmbeddingModel, ModelKind, Pooling, Weight
+from meshmoe.model.embedding.description import TOKENS_MAX, EmbeddingModel, ModelKind, Pooling, Projection, Weight
 from meshmoe.model.gguf.config import config_of
 from meshmoe.model.gguf.files import GgufFiles
 from meshmoe.model.gguf.metadata import Metadata
@@ -66,8 +68,18 @@ _MODULES = {
     },
     "qwen2": _DECODER,
     "qwen3": _DECODER,
+    "gemma3": {
+        **_DECODER,
+        "norm": "norm",
+        "blk.post_attention_norm": "layers.{}.post_attention_layernorm",
+        "blk.ffn_norm": "layers.{}.pre_feedforward_layernorm",
+        "blk.post_ffw_norm": "layers.{}.post_feedforward_layernorm",
+    },
 }
 """transformers' name for each module, by architecture and GGUF name. ``{}`` stands for the layer."""
+
+_DENSE = ("dense.0", "dense.1", "dense_2", "dense_3")
+"""EmbeddingGemma's two projections, as Ollama and llama.cpp name them."""
 
 _TENSOR = re.compile(r"(?:blk\.(?P<layer>\d+)\.)?(?P<module>.+)\.(?P<leaf>weight|bias)\Z")
 
@@ -76,7 +88,7 @@ def kind_of_metadata(entries: Mapping[str, Any]) -> ModelKind:
     """Tell what a GGUF model is for."""
     architecture = str(entries.get("general.architecture"))
     pooling = entries.get(f"{architecture}.pooling_type")
-    if pooling in (*_POOLING,):
+    if pooling in (*_POOLING,) or architecture == "gemma-embedding":
         return "embed"
     # The converter gives cross-encoders no pooling type.
     return "rerank" if pooling == _RANK or "bert" in architecture else "generate"
@@ -89,7 +101,7 @@ def open_gguf(files: GgufFiles) -> EmbeddingModel:
         CheckpointError: It is damaged or not supported.
     """
     origin = str(files.paths[0])
-    data, kind = Metadata(files.metadata, files.tensors), kind_of_metadata(files.metadata)
+    data, kind = Metadata(_as_gemma3(files.metadata), files.tensors), kind_of_metadata(files.metadata)
     instead = "use the model's safetensors checkpoint"
     if data.architecture not in _MODULES:
         raise CheckpointError(
@@ -97,16 +109,30 @@ def open_gguf(files: GgufFiles) -> EmbeddingModel:
             f"{', '.join(_MODULES)}); {instead}"
         )
     is_encoder = "bert" in data.architecture
-    if data.get("attention.causal", not is_encoder) == is_encoder:
+    is_gemma = data.architecture == "gemma3"
+    if not is_gemma and data.get("attention.causal", not is_encoder) == is_encoder:
         raise CheckpointError(f"{origin}: its attention mask is not the usual one of {data.architecture}; {instead}")
-    if kind == "rerank" and not is_encoder:
-        raise CheckpointError(f"{origin} is not a cross-encoder with one score, the only supported kind of reranker")
-    if kind == "rerank" and not {"cls.weight", "cls.output.weight"} <= files.tensors.keys():
+    if is_encoder and data.get("rope.scaling.type", "none") != "none":
+        raise CheckpointError(f"{origin}: RoPE scaling is not supported for {data.architecture}; {instead}")
+    head = {"cls.weight", "cls.output.weight"} if is_encoder else {"cls.output.weight"}
+    if kind == "rerank" and not head <= files.tensors.keys():
         raise CheckpointError(f"{origin} has neither a pooling type nor a whole classification head; {instead}")
+    projections = [Projection(files, False, name) for name in _DENSE if f"{name}.weight" in files.tensors]
+    pooling, template = () if kind == "rerank" else (_POOLING.get(data.get("pooling_type"), "mean"),), None
+    if kind == "rerank" and not is_encoder:
+        template = data.entries.get("tokenizer.chat_template.rerank")
+        if not isinstance(template, str) or data.get("classifier.output_labels") != ["yes", "no"]:
+            raise CheckpointError(
+                f"{origin} lacks a rerank template, or scores other labels than yes and no; {instead}"
+            )
+        pooling, projections = ("lasttoken",), [Projection(files, False, "cls.output", (0, 1))]
     try:
         settings = _encoder_config(data) if is_encoder else config_of(data, origin)
+        settings |= {"use_bidirectional_attention": True} if is_gemma else {}
         config = AutoConfig.for_model(**{name: value for name, value in settings.items() if value is not None})
-        tokenizer = _encoder_tokenizer(data) if is_encoder else tokenizer_of(data, files.paths[0]).backend_tokenizer
+        tokenizer = (
+            _encoder_tokenizer(data, files) if is_encoder else tokenizer_of(data, files.paths[0]).backend_tokenizer
+        )
     except CheckpointError:
         raise
     except Exception as error:  # the libraries raise many kinds of errors for damaged metadata
@@ -116,13 +142,37 @@ def open_gguf(files: GgufFiles) -> EmbeddingModel:
         kind=kind,
         config=config,
         files=files,
-        weights=_weights(data, kind, origin),
+        weights=_weights(data, origin, has_head=not pooling),
         tokenizer=tokenizer,
-        tokens_max=min(config.max_position_embeddings, TOKENS_MAX),
+        tokens_max=min(config.max_position_embeddings, data.get("context_length") or TOKENS_MAX, TOKENS_MAX),
         uses_token_types=is_encoder and config.type_vocab_size > 1,
-        pooling=() if kind == "rerank" else (_POOLING[data.get("pooling_type")],),
-        normalizes=True,
+        pooling=pooling,
+        projections=tuple(projections),
+        normalizes=_normalizes(data),
+        template=None if template is None else partial(_rerank_prompt, template),
     )
+
+
+def _as_gemma3(entries: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Spell EmbeddingGemma's metadata as Gemma 3's. Ollama's file does, and Ollama ignores its window pattern."""
+    kept = {key: value for key, value in entries.items() if key != "gemma3.attention.sliding_window_pattern"}
+    if kept.get("general.architecture") == "gemma-embedding":
+        kept["general.architecture"] = "gemma3"
+    return {key.replace("gemma-embedding.", "gemma3."): value for key, value in kept.items()}
+
+
+def _normalizes(data: Metadata) -> bool:
+    """Return whether Ollama's ``/api/embeddings`` normalizes this model's vectors. Existing indexes depend on that."""
+    if data.architecture == "bert" and data.entries.get("tokenizer.ggml.model") != "bert":
+        return False
+    return "bert" not in data.architecture or bool(data.get("normalize_embeddings", data.architecture == "bert"))
+
+
+def _rerank_prompt(template: str, instruction: str, texts: Sequence[str]) -> str:
+    """Fill in llama.cpp's template, which has Qwen3-Reranker's default instruction built in."""
+    values = {"{query}": texts[0], "{document}": texts[1]}
+    places = r"\{query\}|\{document\}|(?<=<Instruct>: )[^\n{]+"
+    return re.sub(places, lambda place: values.get(place[0], instruction or place[0]), template)
 
 
 def _encoder_config(data: Metadata) -> dict[str, Any]:
@@ -150,37 +200,42 @@ def _shape(data: Metadata, key: str) -> tuple[int, ...]:
     return (1, *shape) if len(shape) == 1 and key in ("token_types.weight", "cls.output.weight") else shape
 
 
-def _weights(data: Metadata, kind: ModelKind, origin: str) -> dict[str, Weight]:
+def _weights(data: Metadata, origin: str, *, has_head: bool) -> dict[str, Weight]:
     modules, weights = _MODULES[data.architecture], {}
     for key, spec in data.tensors.items():
         match = _TENSOR.match(key)
         name = "" if match is None else match["module"] if match["layer"] is None else f"blk.{match['module']}"
-        parts = {name: Weight(key, _shape(data, key))}
+        shift = 1.0 if data.architecture == "gemma3" and name.endswith("norm") else 0.0
+        parts = {name: Weight(key, _shape(data, key), shift=shift)}
         if name == "blk.attn_qkv":
             shape = (spec.shape[0] // 3, *spec.shape[1:])
             parts = {f"blk.attn_{one}": Weight(key, shape, index * shape[0]) for index, one in enumerate("qkv")}
-        if name == "output" or (name.startswith("cls") and kind == "embed"):
+        if name in ("output", *_DENSE) or (name.startswith("cls") and not has_head):
             continue
         if match is None or not parts.keys() <= modules.keys():
             raise CheckpointError(
                 f"{origin}: the tensor {key} is not supported; use the model's safetensors checkpoint"
             )
-        prefix = "bert." if kind == "rerank" and name != "cls.output" else ""
+        prefix = "bert." if has_head and name != "cls.output" else ""
         for part, weight in parts.items():
             weights[f"{prefix}{modules[part].format(match['layer'])}.{match['leaf']}"] = weight
     return weights
 
 
-def _encoder_tokenizer(data: Metadata) -> Tokenizer:
-    """Build BERT's WordPiece tokenizer or XLM-RoBERTa's unigram one. llama.cpp spells a key ``seperator``."""
+def _encoder_tokenizer(data: Metadata, files: GgufFiles) -> Tokenizer:
+    """Build the tokenizer of BERT, RoBERTa or XLM-RoBERTa. llama.cpp spells a key ``seperator``."""
     entries = {key.removeprefix("tokenizer.ggml."): value for key, value in data.entries.items()}
     tokens, kinds = entries["tokens"], entries["token_type"]
     if entries["model"] == "bert":
         tokenizer = _wordpiece(entries)
         first = entries.get("cls_token_id", entries.get("bos_token_id", 101))
         last, pair = entries.get("seperator_token_id", 102), "[CLS] $A [SEP] $B:1 [SEP]:1"
-    elif entries["model"] == "t5":
-        tokenizer = _unigram(entries)
+    elif entries["model"] in ("t5", "gpt2"):
+        pre = {"tokenizer.ggml.pre": "gpt-2"} if entries.get("pre", "default") in ("default", "roberta-bpe") else {}
+        bpe = Metadata({**data.entries, **pre}, data.tensors)
+        tokenizer = (
+            _unigram(entries) if entries["model"] == "t5" else tokenizer_of(bpe, files.paths[0]).backend_tokenizer
+        )
         first = entries.get("bos_token_id", 0)
         last, pair = entries.get("eos_token_id", 2), "[CLS] $A [SEP] [SEP] $B [SEP]"
     else:
@@ -217,6 +272,8 @@ def _unigram(entries: Mapping[str, Any]) -> Tokenizer:
     tokenizer = Tokenizer(models.Unigram(pieces, entries.get("unknown_token_id", 3), byte_fallback=False))
     steps: list[normalizers.Normalizer] = []
     if table := entries.get("precompiled_charsmap"):
+        if isinstance(table[0], str):  # Ollama's snowflake-arctic-embed2
+            table = base64.b64decode("".join(table))
         steps.append(normalizers.Precompiled(bytes(byte & 0xFF for byte in table)))
     if entries.get("remove_extra_whitespaces"):
         steps += [normalizers.Strip(), normalizers.Replace(Regex(" {2,}"), " ")]

@@ -41,6 +41,7 @@ from meshmoe.model.hub.client import RangeReader, translate_errors, use_patient_
 from meshmoe.model.hub.names import (
     INDEX_FILE,
     NO_MODEL,
+    PICKLE_FILE,
     SINGLE_FILE,
     AmbiguousModelError,
     HubName,
@@ -49,6 +50,7 @@ from meshmoe.model.hub.names import (
     choose_mtp,
     choose_safetensors,
     is_mmproj,
+    is_pickled,
     parse_hub_name,
     stem_of,
 )
@@ -171,7 +173,7 @@ def look_up(name: str, revision: str | None, directory: Path) -> HubModel:
         reader = RangeReader(str(info.id), str(info.sha))
         has_shards = any(file.startswith("model-") and file.endswith(".safetensors") for file in files)
         has_index = INDEX_FILE in files and not any(file.lower().endswith(".gguf") for file in files)
-        if wanted.tag or not (SINGLE_FILE in files or has_shards or has_index):
+        if wanted.tag or not (SINGLE_FILE in files or has_shards or has_index or is_pickled(files)):
             found = _gguf_model(reader, files, wanted.tag)
         else:
             found = _safetensors_model(reader, files, local.download_dir(directory))
@@ -198,6 +200,8 @@ def _safetensors_model(reader: RangeReader, files: dict[str, HubFile], work: Pat
         wanted.append(INDEX_FILE)
         indexed = set(local.read_index(work / INDEX_FILE).values())
     weights = choose_safetensors(reader.name, [file for file in files if file.endswith(".safetensors")], indexed)
+    if is_pickled(files) and kind_of_directory(work) != "generate":
+        weights = [PICKLE_FILE]
     if not weights:
         raise CheckpointError(f"{reader.name} has neither {INDEX_FILE} nor a complete set of shards")
     return _chosen(reader, files, wanted + weights)

@@ -29,6 +29,7 @@ from meshmoe.model.hub.names import (
     choose_safetensors,
     gguf_models,
     is_optional,
+    is_pickled,
     parse_hub_name,
     shards_of,
 )
@@ -90,6 +91,11 @@ def has_safetensors(directory: Path) -> bool:
     return named or any(directory.glob("model-*-of-*.safetensors"))
 
 
+def has_pickle(directory: Path) -> bool:
+    """Return whether the files of a directory satisfy `is_pickled`."""
+    return is_pickled({path.name for path in directory.glob("*")})
+
+
 def require_one_revision(directory: Path) -> None:
     """Refuse a downloaded checkpoint whose ``model.safetensors`` was left behind by an update to sharded weights.
 
@@ -132,7 +138,7 @@ def _has_checkpoint(directory: Path) -> bool:
         return False
     # Release 8900a2f replaced shards in place, so a partial file for one of several may mean mixed revisions.
     is_mixed = len(weights) > 1 and any(any(directory.glob(f".{name}.*.part")) for name in weights)
-    return bool(weights) and not is_mixed and (directory / "config.json").is_file()
+    return bool(weights or has_pickle(directory)) and not is_mixed and (directory / "config.json").is_file()
 
 
 def model_in(directory: Path, tag: str, where: str) -> Path | None:

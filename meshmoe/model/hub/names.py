@@ -18,6 +18,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from meshmoe.core.errors import CheckpointError
 
 SINGLE_FILE = "model.safetensors"
+PICKLE_FILE = "pytorch_model.bin"
 INDEX_FILE = "model.safetensors.index.json"
 
 USUAL = ("Q4_K_M", "MXFP4", "MXFP4_MOE", "Q4_0")
@@ -142,6 +143,12 @@ def require_shards(where: str, shards: Sequence[str], files: Collection[str], ad
     if missing:
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
         raise CheckpointError(f"{where} lacks {missing[0]}{more}{advice}")
+
+
+def is_pickled(files: Collection[str]) -> bool:
+    """Return whether files are a sentence-transformers model whose only weights are a `PICKLE_FILE`."""
+    has_others = any(name.lower().endswith((".safetensors", ".gguf")) for name in files if "Dense" not in name)
+    return PICKLE_FILE in files and "modules.json" in files and not has_others
 
 
 def choose_safetensors(where: str, files: Collection[str], indexed: Collection[str]) -> list[str]:

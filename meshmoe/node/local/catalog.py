@@ -12,8 +12,8 @@ from pathlib import Path
 from meshmoe.core.files import gguf_files, model_path
 from meshmoe.model.embedding.description import ModelKind
 from meshmoe.model.embedding.files import kind_of
-from meshmoe.model.hub.local import has_safetensors
-from meshmoe.model.hub.names import shards_of
+from meshmoe.model.hub.local import has_pickle, has_safetensors
+from meshmoe.model.hub.names import PICKLE_FILE, shards_of
 from meshmoe.model.store.unit_names import MANIFEST_NAME
 from meshmoe.node.local.names import NAME_CHARS_MAX
 from meshmoe.node.paths import fetched_models, model_name
@@ -95,6 +95,8 @@ class Catalog:
 def _weight_files(path: Path) -> list[Path]:
     if path.is_file():
         return [path.with_name(name) for name in shards_of(path.name)]
+    if has_pickle(path):
+        return [path / PICKLE_FILE]
     return sorted(path.glob("*.safetensors") if has_safetensors(path) else gguf_files(path))
 
 

@@ -66,6 +66,7 @@ def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
         model = open_embedding_model(entry.path)
         is_plain = entry.kind == "embed" and not model.projections
         dimensions = len(model.pooling) * int(model.config.hidden_size) if is_plain else 0
+        dimensions = min(dimensions, model.dimensions_max or dimensions)
         return ModelCard(str(model.config.model_type), model.tokens_max, None, {}, False, dimensions)
     source = Checkpoint.open(entry.path, cache_dir=cache_dir)
     has_vision = False
