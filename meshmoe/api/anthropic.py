@@ -22,6 +22,7 @@ from meshmoe.api.prompt.chat_body import (
     CalledFunction,
     CalledTool,
     ChatBody,
+    ChatFields,
     ChatMessage,
     FunctionName,
     FunctionTool,
@@ -32,8 +33,7 @@ from meshmoe.api.prompt.chat_template import has_assistant_prefill
 from meshmoe.api.prompt.client_tools import anthropic_tool
 from meshmoe.api.prompt.content import Content, ContentPart, attachments_of, images_in, with_attached
 from meshmoe.api.prompt.encoder import encoder_of
-from meshmoe.api.prompt.reasoning import ON
-from meshmoe.api.prompt.request_body import GenerationFields, JsonSchemaFormat, read_request, tokens_max
+from meshmoe.api.prompt.request_body import JsonSchemaFormat, read_request, tokens_max
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
 from meshmoe.api.tools.model_formats import MessageReader, Part
 from meshmoe.core.errors import RequestError
@@ -83,12 +83,6 @@ class Choice(msgspec.Struct, frozen=True):
     disable_parallel_tool_use: bool | None = None
 
 
-class Thinking(msgspec.Struct, frozen=True):
-    """The ``thinking`` field. A token budget is not enforced."""
-
-    type: str
-
-
 class SchemaFormat(msgspec.Struct, frozen=True):
     """The ``output_config.format`` field, formerly ``output_format``."""
 
@@ -102,7 +96,7 @@ class OutputConfig(msgspec.Struct, frozen=True):
     format: SchemaFormat | None = None
 
 
-class MessagesBody(GenerationFields, kw_only=True):
+class MessagesBody(ChatFields, kw_only=True):
     """Body of ``POST /v1/messages`` and ``/v1/messages/count_tokens``."""
 
     messages: Annotated[list[AnthropicMessage], Meta(min_length=1)]
@@ -111,7 +105,6 @@ class MessagesBody(GenerationFields, kw_only=True):
     stop_sequences: list[str] | None = None
     tools: list[OfferedTool] | None = None
     tool_choice: Choice | None = None
-    thinking: Thinking | None = None
     output_config: OutputConfig | None = None
     output_format: SchemaFormat | None = None
     compaction: None = None
@@ -187,10 +180,7 @@ def as_chat(body: MessagesBody) -> ChatBody:
             code=THREAD_UNSUPPORTED,
         )
     choice, config = body.tool_choice or Choice("auto"), body.output_config or OutputConfig()
-    effort = config.effort
-    if body.thinking is not None:
-        effort = "none" if body.thinking.type == "disabled" else effort or ON
-    shared = {name: getattr(body, name) for name in GenerationFields.__struct_fields__}
+    shared = body.for_chat(config.effort)
     shared["stop"] = body.stop_sequences or body.stop
     if body.max_tokens == 0:  # the client only wants to warm the prefix cache; the one token is not returned
         shared["max_tokens"] = 1
@@ -204,7 +194,6 @@ def as_chat(body: MessagesBody) -> ChatBody:
         tools=[Tool(function) for tool in _offered(body) if (function := _function(tool)) is not None],
         tool_choice=NamedToolChoice(FunctionName(choice.name)) if choice.type == "tool" else _CHOICES[choice.type],
         parallel_tool_calls=not choice.disable_parallel_tool_use,
-        reasoning_effort=effort,
     )
 
 

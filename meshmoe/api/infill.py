@@ -58,7 +58,8 @@ async def infill(request: Request) -> ASGIApp:
     model.require_ready()
     prefix = body.input_prefix + (body.prompt or "")
     encoder = encoder_of(request, model)
-    prompt = await infill_prompt(model, encoder, prefix, body.input_suffix, body.input_extra or (), param="model")
+    files = body.input_extra or ()
+    prompt = await infill_prompt(model, encoder, prefix, body.input_suffix, files, param="model", truncate=True)
     fields = with_stop_tokens(body, prompt.stop_token_ids)
     fields.repetition_penalty = body.repeat_penalty or body.repetition_penalty
     params = sampling_params(
@@ -69,7 +70,7 @@ async def infill(request: Request) -> ASGIApp:
         room_tokens=model.context_tokens - len(prompt.ids),
         logprobs=None,
     )
-    generations = [GenerationRequest(prompt_ids=prompt.ids, sampling=params)]
+    generations = [GenerationRequest(prompt_ids=prompt.ids, sampling=params, cache_salt=body.cache_salt or "")]
     return await respond(request, generations, InfillDialect(model.model_name, body), stream=bool(body.stream))
 
 

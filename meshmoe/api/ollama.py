@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from itertools import groupby
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -27,7 +27,15 @@ from meshmoe.api.ollama_models import show as show
 from meshmoe.api.ollama_models import tags as tags
 from meshmoe.api.ollama_models import version as version
 from meshmoe.api.openai.chat import arguments_object, ask, call_id, content_logprobs
-from meshmoe.api.prompt.chat_body import CalledFunction, CalledTool, ChatBody, ChatMessage, Tool
+from meshmoe.api.prompt.chat_body import (
+    CalledFunction,
+    CalledTool,
+    ChatBody,
+    ChatFields,
+    ChatMessage,
+    NamedToolChoice,
+    Tool,
+)
 from meshmoe.api.prompt.chat_template import has_assistant_prefill
 from meshmoe.api.prompt.content import attachments_of, without_billing_line
 from meshmoe.api.prompt.encoder import encoder_of
@@ -40,6 +48,7 @@ from meshmoe.api.prompt.request_body import (
     read_request,
     sampling_params,
     schema_of,
+    tokens_max,
 )
 from meshmoe.api.pulling import pull as pull
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_line, model_of, respond
@@ -76,15 +85,17 @@ class Options(GenerationFields, kw_only=True):
     """The ``options`` field: sampling settings, some under Ollama's own names. Runtime options are ignored."""
 
     num_predict: int | None = None
-    repeat_penalty: float | None = None
+    repeat_penalty: Annotated[float, Meta(ge=0, le=10)] | None = None
+    typical_p: float | None = None
 
 
-class OllamaBody(GenerationFields, kw_only=True):
-    """The fields that ``/api/chat`` and ``/api/generate`` share."""
+class OllamaBody(ChatFields, kw_only=True):
+    """The fields that ``/api/chat`` and ``/api/generate`` share. Some clients send the first two outside options."""
 
+    system: str | None = None
+    num_predict: int | None = None
     options: Options | None = None
-    format: str | dict[str, Any] | None = None
-    think: bool | str | None = None
+    format: Literal["json", "JSON", ""] | dict[str, Any] | None = None
     keep_alive: float | str | None = None
     truncate: bool | None = None
     logprobs: bool | None = None
@@ -96,13 +107,13 @@ class OllamaChatBody(OllamaBody, kw_only=True):
 
     messages: list[Message] | None = None
     tools: list[Tool] | None = None
+    tool_choice: Literal["none", "auto", "required"] | NamedToolChoice | None = None
 
 
 class GenerateBody(OllamaBody, kw_only=True):
     """Body of ``POST /api/generate``."""
 
     prompt: str | None = None
-    system: str | None = None
     images: list[Any] | None = None
     raw: bool | None = None
     context: list[int] | None = None
@@ -115,7 +126,9 @@ async def chat(request: Request) -> ASGIApp:
     body = await read_request(request, OllamaChatBody)
     if not body.messages:
         return await _load_or_unload(request, body)
-    return await _answer(request, body, _plain(body.messages), body.tools or ())
+    has_system = any(message.role.lower() == "system" for message in body.messages)
+    system = [ChatMessage("system", body.system)] if body.system and not has_system else []
+    return await _answer(request, body, system + _plain(body.messages), body.tools or ())
 
 
 async def generate(request: Request) -> ASGIApp:
@@ -133,7 +146,9 @@ async def generate(request: Request) -> ASGIApp:
     if body.images and (body.raw or not service.tokenizer.chat_template):
         why = "send the request without raw" if body.raw else "this model has none"
         raise unsupported("images", f"images are placed in the prompt by the chat template: {why}")
-    if body.prompt and (body.raw or not service.tokenizer.chat_template):
+    # Ollama's own clients send every field in every request, so their empty suffix comes with an empty template.
+    at_end_of_file = body.suffix == "" and body.template is None and not (body.system or body.images or body.context)
+    if body.prompt and (body.raw or at_end_of_file or not service.tokenizer.chat_template):
         instructions = str(without_billing_line(body.system or ""))
         return await _continue(request, body, "\n\n".join(filter(None, (instructions, body.prompt))))
     system = [ChatMessage("system", body.system)] if body.system else []
@@ -167,11 +182,13 @@ async def _answer(
 ) -> ASGIApp:
     service = await use_model(request)
     service.require_ready()
+    fields = body.for_chat() | _sampling(body)
+    fields["reasoning_effort"] = fields["reasoning_effort"] or ON
     asked = ChatBody(
-        **_sampling(body),
+        **fields,
         messages=messages,
         tools=list(tools),
-        reasoning_effort="none" if body.think is False else body.think if isinstance(body.think, str) else ON,
+        tool_choice=getattr(body, "tool_choice", None),
         continue_final_message=has_assistant_prefill(messages),
         logprobs=body.logprobs,
         top_logprobs=body.top_logprobs,
@@ -203,7 +220,8 @@ async def _fill_in(request: Request, body: GenerateBody, suffix: str) -> ASGIApp
             raise unsupported(name, "it cannot be combined with suffix")
     service = await use_model(request)
     service.require_ready()
-    prompt = await infill_prompt(service, encoder_of(request, service), body.prompt or "", suffix)
+    encoder, truncate = encoder_of(request, service), body.truncate is not False
+    prompt = await infill_prompt(service, encoder, body.prompt or "", suffix, truncate=truncate)
     return await _complete(request, body, *prompt)
 
 
@@ -215,24 +233,28 @@ async def _complete(request: Request, body: GenerateBody, ids: tuple[int, ...], 
         fields,
         service.sampling,
         copy=0,
-        max_tokens=fields.max_tokens,
+        max_tokens=tokens_max(fields),
         room_tokens=service.context_tokens - len(ids),
         logprobs=(body.top_logprobs or 0) if body.logprobs else None,
         grammar=None if schema is None else json.dumps(schema),
     )
-    generations = [GenerationRequest(prompt_ids=ids, sampling=params)]
+    generations = [GenerationRequest(prompt_ids=ids, sampling=params, cache_salt=fields.cache_salt or "")]
     return await respond(request, generations, OllamaDialect(service, body, None, ids), stream=body.stream is not False)
 
 
 def _sampling(body: OllamaBody) -> dict[str, Any]:
-    """Convert a request's options to the fields of `GenerationFields`."""
+    """Convert a request's options to the fields of `GenerationFields`. Those fields also count beside the options."""
     options = body.options or Options()
     fields = {name: getattr(options, name) for name in GenerationFields.__struct_fields__}
-    if options.num_predict is not None:
-        fields["max_tokens"] = options.num_predict if options.num_predict > 0 else -1
-    if options.repeat_penalty is not None:
+    fields |= {name: getattr(body, name) for name, value in fields.items() if value is None}
+    for name, value in (("n", fields["n"]), ("options.typical_p", options.typical_p)):
+        if value not in (None, 1):
+            raise unsupported(name, "only 1 is supported here")
+    if (num_predict := body.num_predict if options.num_predict is None else options.num_predict) is not None:
+        fields["max_tokens"] = num_predict if num_predict > 0 else -1
+    if options.repeat_penalty:
         fields["repetition_penalty"] = options.repeat_penalty
-    if options.repeat_last_n is None:
+    if fields["repeat_last_n"] is None:
         fields["repeat_last_n"] = REPEAT_LAST_N_DEFAULT
     if body.format:
         fields["response_format"] = JsonObjectFormat(body.format if isinstance(body.format, dict) else None)

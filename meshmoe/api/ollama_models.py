@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
+import trio
 from starlette.requests import Request
 
 from meshmoe.api.errors import JsonResponse
@@ -14,14 +16,21 @@ from meshmoe.api.prompt.infill import can_infill
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.streaming import model_of
 from meshmoe.api.tools.model_formats import tool_format_of
+from meshmoe.core.errors import MeshmoeError
 from meshmoe.node.local.loading import ModelCard
 from meshmoe.node.node import Node
+from meshmoe.node.served_model import ServedModel
 from meshmoe.node.status import LocalModelStatus
 
 VERSION = "0.33.0"
 """The Ollama version to report. Some clients require a minimum version."""
 
 NEVER = "9999-12-31T23:59:59Z"
+
+CARDS_S_MAX = 2.0
+"""After this time a listing opens no further models to find their capabilities. The next listing continues."""
+
+_CAPABILITIES_BY_STAMP: dict[str, list[str]] = {}
 
 
 def format_time(seconds: float) -> str:
@@ -41,8 +50,24 @@ async def tags(request: Request) -> JsonResponse:
     if service.status().model is None:  # `ollama list` crashes on a model without a digest
         service.require_ready()
     names = (service.model_name, *service.model_aliases)
-    shared = [{**_mesh_model(service), "name": name, "model": name} for name in names]
-    return JsonResponse({"models": shared + [_local_model(model) for model in local]})
+    mesh = _mesh_model(service)
+    with suppress(MeshmoeError):  # the model is still loading
+        mesh["capabilities"] = _capabilities("generate", _mesh_card(service, model_of(request)))
+    models, deadline_s = [{**mesh, "name": name, "model": name} for name in names], trio.current_time() + CARDS_S_MAX
+    models += [_local_model(model) | await _known_capabilities(request, model, deadline_s) for model in local]
+    return JsonResponse({"models": models})
+
+
+async def _known_capabilities(request: Request, model: LocalModelStatus, deadline_s: float) -> dict[str, list[str]]:
+    """Return a local model's ``capabilities`` field, or none in place of an incomplete one; ``/api/show`` has it."""
+    if model.kind != "generate":
+        return {"capabilities": _capabilities(model.kind, None)}
+    if model.stamp not in _CAPABILITIES_BY_STAMP and trio.current_time() < deadline_s:
+        with suppress(MeshmoeError):  # it is on another node, or damaged
+            entry = registry_of(request).select_own(model.name).entry
+            assert entry is not None
+            _CAPABILITIES_BY_STAMP[model.stamp] = _capabilities(model.kind, await registry_of(request).read_card(entry))
+    return {"capabilities": _CAPABILITIES_BY_STAMP[model.stamp]} if model.stamp in _CAPABILITIES_BY_STAMP else {}
 
 
 async def running(request: Request) -> JsonResponse:
@@ -97,20 +122,14 @@ async def show(request: Request) -> JsonResponse:
     service: Node = request.app.state.service
     selection = selection_of(request)
     if selection.entry is None:
-        mesh = model_of(request)
-        has_vision = mesh.vision is not None and not mesh.vision.unsupported_reason
-        family = _mesh_model(service)["details"]["family"]
-        card = ModelCard(family, mesh.context_tokens, mesh.tokenizer, mesh.sampling, has_vision)
-        modified_s = service.started_s
+        card, modified_s = _mesh_card(service, model_of(request)), service.started_s
     else:
         card, modified_s = await registry_of(request).read_card(selection.entry), selection.entry.modified_s
-    tokenizer = card.tokenizer
-    capabilities = [_CAPABILITIES[selection.kind]] + (_abilities(card) if tokenizer is not None else [])
     return JsonResponse(
         {
             "modelfile": "",
             "parameters": "\n".join(f"{name} {value}" for name, value in card.sampling.items()),
-            "template": str(getattr(tokenizer, "chat_template", None) or "{{ .Prompt }}"),
+            "template": str(getattr(card.tokenizer, "chat_template", None) or "{{ .Prompt }}"),
             "details": _details(card.family),
             "model_info": {
                 "general.architecture": card.family,
@@ -118,7 +137,7 @@ async def show(request: Request) -> JsonResponse:
                 f"{card.family}.context_length": card.context_tokens,
                 **({f"{card.family}.embedding_length": card.dimensions} if card.dimensions else {}),
             },
-            "capabilities": capabilities,
+            "capabilities": _capabilities(selection.kind, card),
             "modified_at": format_time(modified_s),
         }
     )
@@ -127,7 +146,15 @@ async def show(request: Request) -> JsonResponse:
 _CAPABILITIES = {"generate": "completion", "embed": "embedding", "rerank": "rerank"}
 
 
-def _abilities(card: ModelCard) -> list[str]:
+def _mesh_card(service: Node, model: ServedModel) -> ModelCard:
+    has_vision = model.vision is not None and not model.vision.unsupported_reason
+    family = _mesh_model(service)["details"]["family"]
+    return ModelCard(family, model.context_tokens, model.tokenizer, model.sampling, has_vision)
+
+
+def _capabilities(kind: str, card: ModelCard | None) -> list[str]:
+    if card is None or card.tokenizer is None:
+        return [_CAPABILITIES[kind]]
     tokenizer = card.tokenizer
     form, own = tool_format_of(tokenizer), getattr(tokenizer, "response_template", None) is not None
     abilities = {
@@ -136,7 +163,7 @@ def _abilities(card: ModelCard) -> list[str]:
         "vision": card.has_vision,
         "thinking": own or (form is not None and form.reasons(tokenizer)),
     }
-    return [name for name, has in abilities.items() if has]
+    return [_CAPABILITIES[kind], *(name for name, has in abilities.items() if has)]
 
 
 class NamedModel(msgspec.Struct):

@@ -123,6 +123,7 @@ MODULES: dict[str, str] = {
 
 SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.lab.emulation.links": ("meshmoe.lab.emulation.link_model",),
+    "meshmoe.api.anthropic": ("meshmoe.api.prompt.chat_body",),
     "meshmoe.api.prompt.request_body": ("meshmoe.api.prompt.encoder", "meshmoe.api.prompt.json_body"),
     "meshmoe.node.local.loading": ("meshmoe.node.served_model",),
     "meshmoe.node.node": ("meshmoe.node.arrival", "meshmoe.node.model_source"),

@@ -23,6 +23,7 @@ def test_continues_a_text(served: Served) -> None:
     ids = tokenizer().encode(TEXT)[:5]
     assert choice == {"index": 0, "text": tokenizer().decode(ids), "logprobs": None, "finish_reason": "length"}
     prompt = len(tokenizer().encode("hello"))
+    assert answer["usage"].pop("prompt_tokens_details") == {"cached_tokens": 0}
     assert answer["usage"] == {"prompt_tokens": prompt, "completion_tokens": 5, "total_tokens": prompt + 5}
     assert answer["meshmoe"]["rounds_per_token"] == 2.0
     assert answer["meshmoe"]["hit_ratio"] == 0.75

@@ -1,6 +1,7 @@
 """Embeddings and reranking through a real node, with the clients that people use."""
 
 import math
+import shutil
 from contextlib import asynccontextmanager
 
 import httpx
@@ -33,7 +34,8 @@ def url(models, tmp_path_factory):
     @asynccontextmanager
     async def opened():
         async with open_test_mesh(root) as mesh:
-            node = await mesh.add("a", make_tiny_checkpoint("qwen3_moe", root / "chat"), 1.0, local_models=models)
+            chat = make_tiny_checkpoint("qwen3_moe", root / "chat")
+            node = await mesh.add("a", chat, 1.0, local_models=(*models, shutil.copytree(chat, root / "other")))
             await mesh.settle()
             yield node
 
@@ -92,6 +94,8 @@ def test_ollama_client(url, models):
     close(client.embed("vectors", "a", dimensions=8).embeddings, unit(wanted[:1, :8]))
     close(client.embeddings("vectors", "a").embedding, wanted[0])
     assert client.embed("vectors", "").embeddings == []
+    listed = {one["name"]: one["capabilities"] for one in httpx.get(f"{url}/api/tags", timeout=60).json()["models"]}
+    assert listed == {"chat": ["completion"], "other": ["completion"], "vectors": ["embedding"], "scores": ["rerank"]}
     assert client.embed("vectors", LONG, options={"num_ctx": 10}).prompt_eval_count == 10
     with pytest.raises(ollama.ResponseError, match="maximum context length"):
         client.embed("vectors", LONG, truncate=False)

@@ -4,6 +4,9 @@ import copy
 import json
 
 import pytest
+from tokenizers import Tokenizer, normalizers
+from tokenizers.models import BPE
+from transformers import PreTrainedTokenizerFast
 
 from tests.api import scripted
 from tests.api.serving import events
@@ -85,3 +88,45 @@ def test_the_requests_of_editor_plugins(served, service, with_tokens):
     assert "".join(chunk["content"] for chunk in chunks) == service.text
     assert [chunk["stop"] for chunk in chunks] == [False] * (len(chunks) - 1) + [True]
     assert post(served, "/infill", input_prefix="a").json()["error"]["param"] == "input_suffix"
+
+
+def test_mellum_takes_the_suffix_first(served, service, with_tokens):
+    tokenizer = with_tokens(["<fim_prefix>", "<fim_suffix>", "<fim_middle>", "<filename>"])
+    service.model_name = "JetBrains/Mellum-4b-base"
+    post(
+        served, "/infill", input_prefix="A", input_suffix="B", input_extra=[{"filename": "x", "text": "X"}], n_predict=1
+    )
+    wanted = "<filename>x\nX<filename>current\n<fim_suffix>B<fim_prefix>A<fim_middle>"
+    assert list(service.requests[0].prompt_ids) == tokenizer.encode(wanted)
+
+
+def test_sentencepiece_puts_a_space_before_the_prefix_only(served, service, monkeypatch):
+    tokens = ["<unk>", "▁", "a", "b", "\n", "▁a", "▁b", "▁<PRE>", "▁<SUF>", "▁<MID>"]
+    backend = Tokenizer(
+        BPE({token: at for at, token in enumerate(tokens)}, [("▁", "a"), ("▁", "b")], unk_token="<unk>")
+    )
+    backend.normalizer = normalizers.Prepend("▁")
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, unk_token="<unk>")
+    monkeypatch.setattr(scripted, "tokenizer", lambda: tokenizer)
+    post(served, "/v1/completions", prompt="a", suffix="b", max_tokens=1).raise_for_status()
+    assert tokenizer.convert_ids_to_tokens(service.requests[0].prompt_ids) == ["▁<PRE>", "▁a", "▁<SUF>", "b", "▁<MID>"]
+
+
+def test_what_does_not_fit_is_dropped_far_from_the_cursor(served, service, with_tokens):
+    tokenizer = with_tokens(QWEN)
+    files = [{"filename": f"file{at}", "text": "x = 1\n" * 12} for at in range(40)]
+
+    def prompt(prefix, suffix):
+        asked = {"input_prefix": prefix, "input_suffix": suffix, "input_extra": files, "n_predict": 1}
+        post(served, "/infill", **asked).raise_for_status()
+        assert len(service.requests[-1].prompt_ids) <= service.context_tokens * 3 // 4
+        return tokenizer.decode(service.requests[-1].prompt_ids)
+
+    context = prompt("a", "b").partition("<|fim_prefix|>")[0]
+    assert "file39\n" in context and "file0\n" not in context
+    assert prompt("a = 2\n" * 15, "b").startswith(context), "typing must not invalidate the cached files"
+    long = prompt("far\n" * 50_000 + "A", "B" + "\nfar" * 50_000)
+    assert "far\nA<|fim_suffix|>B\nfar" in long and "file39" not in long
+    for times in (1000, 50_000):
+        refused = post(served, "/v1/completions", prompt="far\n" * times, suffix="b")
+        assert refused.json()["error"]["code"] == "context_length_exceeded"

@@ -62,6 +62,14 @@ def test_the_key_and_loopback_work_as_without_trusted_networks():
     assert status("127.0.0.1", host="desk.lan") == 403
 
 
+@pytest.mark.parametrize("host", ["0.0.0.0:11434", "[::]:11434"])
+def test_the_listening_address_names_this_machine_except_to_web_pages(host):
+    assert status("127.0.0.1", host=host) == 200
+    assert status("127.0.0.1", host=host, origin="http://other.example") == 403
+    assert status("127.0.0.1", host=host, sec_fetch_site="cross-site") == 403
+    assert status(OUTSIDE, host=host) == 403
+
+
 @pytest.mark.parametrize("key", [None, KEY])
 def test_web_pages_in_a_trusted_network_are_kept_out(key):
     for host in ("desk:11434", "desk.local", "desk.lan", "[fd00::1]:11434", "llm.example.org"):

@@ -164,7 +164,9 @@ def check_browser_headers(
     host = headers.get("host", "").lower()
     welcome = (origin.partition("://")[2] for origin in origins)
     # A request without a Host header is HTTP/1.0, which no browser uses.
-    is_ours = is_loopback_name(_host_name(host)) or (from_network and is_private_name(_host_name(host)))
+    name = _host_name(host)
+    # A client whose OLLAMA_HOST names the listening address connects to 0.0.0.0, which can only be its own machine.
+    is_ours = is_loopback_name(name) or name in ("0.0.0.0", "::") or (from_network and is_private_name(name))
     if "host" in headers and not is_ours and host not in welcome:
         instead = "its address, or allow the name with --cors-origin" if from_network else "localhost or 127.0.0.1"
         raise RequestError(

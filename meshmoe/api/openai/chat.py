@@ -75,6 +75,7 @@ async def chat_completions(request: Request) -> ASGIApp:
     body = await read_request(request, ChatBody)
     if body.top_logprobs and not body.logprobs:
         raise RequestError("top_logprobs needs logprobs: true", param="top_logprobs", code="invalid_value")
+    body = replace(body, **body.for_chat())
     service = await use_model(request)
     service.require_ready()
     generations, readers = await ask(service, encoder_of(request, service), body)
@@ -138,6 +139,7 @@ async def ask(
                 grammar=follows,
             ),
             progress=bool(body.return_progress),
+            cache_salt=body.cache_salt or "",
         )
         for copy in range(body.n or 1)
     ]

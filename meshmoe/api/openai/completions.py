@@ -119,7 +119,8 @@ async def completions(request: Request) -> ASGIApp:
                 logprobs=body.logprobs,
                 grammar=None if schema is None else json.dumps(schema),
             )
-            generations.append(GenerationRequest(prompt_ids=ids, sampling=params, progress=bool(body.return_progress)))
+            progress, salt = bool(body.return_progress), body.cache_salt or ""
+            generations.append(GenerationRequest(prompt_ids=ids, sampling=params, progress=progress, cache_salt=salt))
             shapes.append(
                 CompletionShape(
                     len(shapes),
@@ -363,8 +364,9 @@ class ChoicesDialect(Dialect):
         written = sum(stats.completion_tokens for stats in self._finished)
         usage = Usage(self._prompt_tokens, written, self._prompt_tokens + written)
         reasoning = [shape.reasoning_tokens for shape in self._shapes if shape.reasoning_tokens is not None]
-        if reasoning:
+        if self._finished[0].prompt_tokens == self._prompt_tokens:  # the choices have one prompt
             usage.prompt_tokens_details = PromptTokens(min(stats.shared_tokens for stats in self._finished))
+        if reasoning:
             usage.completion_tokens_details = CompletionTokens(sum(reasoning))
         return usage
 

@@ -14,6 +14,7 @@ from meshmoe.api.prompt.chat_body import (
     CalledFunction,
     CalledTool,
     ChatBody,
+    ChatFields,
     ChatMessage,
     CustomFunction,
     CustomTool,
@@ -27,7 +28,6 @@ from meshmoe.api.prompt.chat_body import (
 from meshmoe.api.prompt.client_tools import openai_tool
 from meshmoe.api.prompt.content import Content, ContentPart, attachments_of, with_attached
 from meshmoe.api.prompt.request_body import (
-    GenerationFields,
     JsonObjectFormat,
     JsonSchema,
     JsonSchemaFormat,
@@ -132,7 +132,7 @@ class ReasoningOptions(msgspec.Struct, frozen=True):
     effort: Annotated[str, Meta(max_length=32)] | None = None
 
 
-class ResponsesBody(GenerationFields, kw_only=True):
+class ResponsesBody(ChatFields, kw_only=True):
     """Body of ``POST /v1/responses``. The conversation is that of ``previous_response_id``, followed by ``input``.
 
     Log-probabilities and stored prompt templates are not supported on this endpoint.
@@ -154,7 +154,6 @@ class ResponsesBody(GenerationFields, kw_only=True):
     truncation: Literal["auto", "disabled"] | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=0)] | None = None
     prompt: None = None
-    chat_template_kwargs: dict[str, Any] | None = None
 
 
 def conversation(body: ResponsesBody, store: ResponseStore) -> list[Item]:
@@ -226,7 +225,7 @@ def as_chat(body: ResponsesBody, items: list[Item]) -> ChatBody:
     Raises:
         RequestError: An input item has an unsupported type.
     """
-    shared = {name: getattr(body, name) for name in GenerationFields.__struct_fields__}
+    shared = body.for_chat(body.reasoning.effort if body.reasoning else None)
     return ChatBody(
         **{
             **shared,
@@ -237,8 +236,6 @@ def as_chat(body: ResponsesBody, items: list[Item]) -> ChatBody:
         tools=[Tool(function) for _, _, function in functions(body).values()],
         tool_choice=_choice(body.tool_choice),
         parallel_tool_calls=body.parallel_tool_calls,
-        reasoning_effort=body.reasoning.effort if body.reasoning else None,
-        chat_template_kwargs=body.chat_template_kwargs,
     )
 
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from meshmoe.api.errors import wrong
 from meshmoe.api.prompt.content import Content, attachments_of, with_attached
+from meshmoe.api.prompt.reasoning import ON
 from meshmoe.api.prompt.request_body import TOP_LOGPROBS_MAX, GenerationFields
 
 ToolName = Annotated[str, Meta(pattern=r"^[\w.-]{1,128}$")]
@@ -200,7 +201,31 @@ class ChatMessage(msgspec.Struct, frozen=True):
                 msgspec.structs.force_setattr(self, name, None)
 
 
-class ChatBody(GenerationFields, kw_only=True):
+class Thinking(msgspec.Struct, frozen=True):
+    """The ``thinking`` field of Anthropic, DeepSeek and others. A token budget is not enforced."""
+
+    type: str = "enabled"
+
+
+class ChatFields(GenerationFields, kw_only=True):
+    """The fields that all chat endpoints accept. Each API switches reasoning in its own way, and clients mix them."""
+
+    reasoning_effort: Annotated[str, Meta(max_length=32)] | None = None
+    think: bool | str | None = None
+    thinking: Thinking | bool | None = None
+    enable_thinking: bool | None = None
+    chat_template_kwargs: dict[str, Any] | None = None
+
+    def for_chat(self, effort: str | None = None) -> dict[str, Any]:
+        """Return these fields as arguments of `ChatBody`. ``effort`` is the level from the endpoint's own field."""
+        thinking = self.thinking.type != "disabled" if isinstance(self.thinking, Thinking) else self.thinking
+        switches = [switch for switch in (self.think, thinking, self.enable_thinking) if switch is not None]
+        effort = effort or self.reasoning_effort or (self.think if isinstance(self.think, str) else None)
+        fields = {name: getattr(self, name) for name in ChatFields.__struct_fields__}
+        return fields | {"reasoning_effort": "none" if False in switches else effort or (ON if switches else None)}
+
+
+class ChatBody(ChatFields, kw_only=True):
     """Body of ``POST /v1/chat/completions``."""
 
     messages: Annotated[list[ChatMessage], Meta(min_length=1)]
@@ -211,8 +236,6 @@ class ChatBody(GenerationFields, kw_only=True):
         None
     )
     parallel_tool_calls: bool | None = None
-    reasoning_effort: Annotated[str, Meta(max_length=32)] | None = None
-    chat_template_kwargs: dict[str, Any] | None = None
     continue_final_message: bool | None = None
     add_generation_prompt: bool | None = None
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 import trio
@@ -15,6 +15,8 @@ from meshmoe.api.prompt.content import Refusals
 from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.core.errors import RequestError
 from meshmoe.node.served_model import ServedModel
+
+T = TypeVar("T")
 
 TEXT_INLINE_CHARS_MAX = 4_000
 """Shorter prompts are tokenized on the event loop, which takes a millisecond. Longer ones use a thread, because the
@@ -72,22 +74,24 @@ class PromptEncoder:
         Raises:
             RequestError: The prompt does not fit into the context.
         """
-        tokenizer, is_long = self._service.tokenizer, len(text) > TEXT_INLINE_CHARS_MAX
+        tokenizer = self._service.tokenizer
 
         def encode() -> tuple[int, ...]:
-            if is_long:
+            if len(text) > TEXT_INLINE_CHARS_MAX:
                 self._require_plausible(tokenizer, len(text), param)
             return tuple(encode_escaped(tokenizer, text, special_tokens=special_tokens))
 
-        if is_long:
-            # Abandoned on cancellation so that a stopping node need not wait. The limiter stays held until it ends.
-            ids = await trio.to_thread.run_sync(encode, abandon_on_cancel=True, limiter=self._one_at_a_time)
-        else:
-            async with self._one_at_a_time:
-                ids = encode()
-        ids = self._not_empty(ids)
+        ids = self._not_empty(await self.tokenizing(encode, len(text)))
         self._require_fit(ids, param)
         return ids
+
+    async def tokenizing(self, function: Callable[[], T], length_chars: int) -> T:
+        """Call a function that tokenizes this much text, while no other request uses the tokenizer."""
+        if length_chars > TEXT_INLINE_CHARS_MAX:
+            # Abandoned on cancellation so that a stopping node need not wait. The limiter stays held until it ends.
+            return await trio.to_thread.run_sync(function, abandon_on_cancel=True, limiter=self._one_at_a_time)
+        async with self._one_at_a_time:
+            return function()
 
     def _require_plausible(self, tokenizer: Any, length_chars: int, param: str) -> None:
         """Refuse a prompt that cannot fit however it is tokenized. Tokenizing it could take half a minute."""

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 import msgspec
 from transformers.utils.chat_template_utils import mark_control_tokens
 
-from meshmoe.api.errors import unsupported
+from meshmoe.api.errors import unsupported, wrong
+from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.api.prompt.request_body import Body
 from meshmoe.node.served_model import ServedModel
@@ -47,18 +49,31 @@ _FORMATS = (
 _REPOSITORY_MARKERS = (("<|repo_name|>", "<|file_sep|>"), ("<repo_name>", "<file_sep>"))
 """The tokens that begin a repository and each of its files, in models that were trained on whole repositories."""
 
+ANSWER_TOKENS = 1024
+"""Truncation leaves this much of the context for the completion, or a quarter of a small context."""
+
+_TOKEN_CHARS_MAX = 32
+"""Characters per token of the context beyond which a text is not even tokenized."""
+
 _ENDS = ("<|endoftext|>", "<|end_of_text|>", "<|fim_pad|>", "<fim_pad>", "<|file_separator|>", "▁<EOT>", "<|EOT|>")
 """Tokens that end a completion. A chat model's configuration names only the token that ends a turn."""
 
 
 def can_infill(tokenizer: Any) -> bool:
     """Return whether a vocabulary has fill-in-the-middle tokens."""
-    return _format_of(tokenizer.get_added_vocab()) is not None
+    return _format_of(_markers(tokenizer)) is not None
 
 
 def with_stop_tokens(body: Body, token_ids: Sequence[int]) -> Body:
     """Return a copy of a request that also stops at the given tokens."""
     return msgspec.structs.replace(body, stop_token_ids=[*(body.stop_token_ids or ()), *token_ids])
+
+
+def _markers(tokenizer: Any) -> dict[str, int]:
+    """Return the ids of the markers that a vocabulary has. Some GGUF files list them as ordinary tokens."""
+    names = chain(*_FORMATS, *_REPOSITORY_MARKERS, _ENDS, ["<filename>"])
+    ids = {name: tokenizer.convert_tokens_to_ids(name) for name in names if not name.startswith("{")}
+    return {name: one for name, one in ids.items() if one is not None and tokenizer.convert_ids_to_tokens(one) == name}
 
 
 def _format_of(added: dict[str, int]) -> tuple[str, ...] | None:
@@ -73,6 +88,7 @@ async def infill_prompt(
     files: Sequence[ContextFile] = (),
     *,
     param: str = "suffix",
+    truncate: bool = False,
 ) -> InfillPrompt:
     """Build the prompt that asks for the text between ``prefix`` and ``suffix``.
 
@@ -83,31 +99,58 @@ async def infill_prompt(
         suffix: The text after it.
         files: Context from other files, which goes first.
         param: The request field to name in an error.
+        truncate: Whether to drop the first files, and then the code far from the cursor, if the prompt is too long.
 
     Raises:
         RequestError: The model has no fill-in-the-middle tokens, or the prompt does not fit into its context.
     """
-    added: dict[str, int] = model.tokenizer.get_added_vocab()
-    parts = _format_of(added)
+    tokenizer, ids_of = model.tokenizer, _markers(model.tokenizer)
+    parts = _format_of(ids_of)
     if parts is None:
         why = f"{model.model_name} has no fill-in-the-middle tokens: use a code model such as Qwen2.5-Coder"
         raise unsupported(param, why)
-    repository = next((pair for pair in _REPOSITORY_MARKERS if set(pair) <= added.keys()), ())
-    markers = [marker for marker in (*parts[::2], *repository, *_ENDS) if marker in added]
-    special = {token.content for token in model.tokenizer.added_tokens_decoder.values() if token.special}
-    control = re.compile("|".join(map(re.escape, sorted({*special, *markers}, key=len, reverse=True))))
+    repository: tuple[str, ...] = next((pair for pair in _REPOSITORY_MARKERS if set(pair) <= ids_of.keys()), ())
+    if "mellum" in model.model_name.lower() and "<filename>" in ids_of:  # Only the name tells it from StarCoder.
+        parts, repository = (*parts[2:4], *parts[:2], *parts[4:]), ("<filename>",)
+    special = {token.content for token in tokenizer.added_tokens_decoder.values() if token.special}
+    special |= ids_of.keys() & tokenizer.added_tokens_encoder.keys()
+    control = re.compile("|".join(map(re.escape, sorted(special, key=len, reverse=True))) or "(?!)")
+    context_tokens, chars_max = model.context_tokens, model.context_tokens * _TOKEN_CHARS_MAX
 
-    def literal(text: str) -> str:
+    def encode(text: str) -> list[int]:
         """Keep code that mentions a control token from being read as that token."""
-        return str(mark_control_tokens(text, control)) if control.search(text) else text
+        marked = str(mark_control_tokens(text, control)) if control.search(text) else text
+        return encode_escaped(tokenizer, marked, special_tokens=False)
 
-    if files and repository:
-        begin, separator = repository
-        context = "".join(f"{separator}{literal(file.filename)}\n{literal(file.text)}" for file in files)
-        context = f"{begin}project\n{context}{separator}current\n"
-    else:
-        context = "".join(f"{literal(file.text)}\n\n" for file in files)
-    texts = {"{prefix}": literal(prefix), "{suffix}": literal(suffix)}
-    text = context + "".join(texts.get(part, part) for part in parts)
-    ids = await encoder.encode(text, special_tokens=True, param="prompt")
-    return InfillPrompt(ids, tuple(added[marker] for marker in markers))
+    def build() -> list[int]:
+        # SentencePiece puts a space before a text. In training, the prefix had it and the suffix did not.
+        lead = "\n" if tokenizer.tokenize("a")[0].startswith("▁") else ""
+        before, after = encode(prefix[-chars_max:]), encode(lead + suffix[:chars_max])[len(encode(lead)) :]
+        start = [one for one in tokenizer.encode("")[:1] if one == tokenizer.bos_token_id]
+        separator = [ids_of[marker] for marker in repository[-1:]]
+        opening = [ids_of[repository[0]], *encode("project\n")] if len(repository) == 2 else []
+        closing = separator + encode("current\n") if separator else []
+        room = context_tokens - min(ANSWER_TOKENS, context_tokens // 4) - len(start) - len(parts[::2])
+        if truncate:
+            after = after[: max(room // 4, room - len(before))]
+            before = before[max(0, len(before) + len(after) - room) :]
+        spare, pieces = room - len(before) - len(after) - len(opening) - len(closing), list[list[int]]()
+        for file in reversed(files):
+            text = f"{file.filename}\n{file.text}" if separator else f"{file.text}\n\n"
+            pieces.append(separator + encode(text[:chars_max]))
+            if truncate and sum(map(len, pieces)) > spare:
+                # A share that does not depend on the code keeps the same files at the next keystroke, and in the cache.
+                while pieces and sum(map(len, pieces)) > min(spare, room // 2):
+                    pieces.pop()
+                break
+        context = [*opening, *chain(*reversed(pieces)), *closing] if pieces else []
+        code = {"{prefix}": before, "{suffix}": after}
+        return [*start, *context, *chain(*(code[part] if part in code else [ids_of[part]] for part in parts))]
+
+    if not truncate and max(len(prefix), len(suffix)) > chars_max:
+        raise wrong(
+            "prompt", f"it is far longer than the context of {context_tokens} tokens", "context_length_exceeded"
+        )
+    ids = await encoder.tokenizing(build, len(prefix) + len(suffix) + sum(len(file.text) for file in files))
+    stops = (marker for marker in (*parts[::2], *repository, *_ENDS) if marker in ids_of)
+    return InfillPrompt(encoder.check_ids(ids), tuple(ids_of[marker] for marker in stops))

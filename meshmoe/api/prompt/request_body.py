@@ -110,6 +110,7 @@ class GenerationFields(msgspec.Struct, kw_only=True):
     stop_token_ids: Annotated[list[int], Meta(max_length=STOP_TOKENS_MAX)] | None = None
     skip_special_tokens: bool | None = None
     return_progress: bool | None = None
+    cache_salt: Annotated[str, Meta(max_length=1024)] | None = None
     response_format: TextFormat | JsonObjectFormat | JsonSchemaFormat | None = None
     meshmoe: Extensions | None = None
 

@@ -1,7 +1,8 @@
 """The rules by which the name in a request selects a model.
 
 Letter case does not matter, and neither do Ollama's ``hf.co/`` prefix and ``:latest`` suffix. The owner and the tag may
-be left out, but one that is given must be right: ``Other/Name`` is never answered by ``Owner/Name``.
+be left out, but one that is given must be right: ``Other/Name`` is never answered by ``Owner/Name``. As a last
+resort, a name is read as one from Ollama's library, where ``qwen3:4b`` means ``Qwen3-4B`` in any format.
 """
 
 from __future__ import annotations
@@ -18,6 +19,21 @@ DEFAULT_NAME = "default"
 NAME_CHARS_MAX = 200
 
 _HOST = re.compile(r"\A(?:https?://)?(?:hf\.co|huggingface\.co)/", re.IGNORECASE)
+
+_OLLAMA_LIBRARY = {
+    "all-minilm": "all-minilm-l6-v2",
+    "bge-large": "bge-large-en-v1.5",
+    "embeddinggemma": "embeddinggemma-300m",
+    "granite-embedding": "granite-embedding-30m-english",
+    "granite-embedding:30m": "granite-embedding-30m-english",
+    "granite-embedding:278m": "granite-embedding-278m-multilingual",
+    "mxbai-embed-large": "mxbai-embed-large-v1",
+    "nomic-embed-text": "nomic-embed-text-v1.5",
+    "snowflake-arctic-embed2": "snowflake-arctic-embed-l-v2.0",
+}
+"""The models behind Ollama's names. A similar name is not enough: another version's vectors do not fit an index."""
+
+_FORMAT = re.compile(r"([-._](gguf|b?f(p?16|32)|i?q\d\w*))+\Z")
 
 
 def without_host(name: str) -> str:
@@ -36,7 +52,7 @@ def _forms(name: str) -> tuple[str, ...]:
     repository = re.split("[:@]", whole)[0]
     owner, slash, _ = repository.partition("/")
     start = len(owner) + 1 if slash else 0
-    return whole, whole[start:], repository, repository[start:]
+    return whole, whole[start:], repository, repository[start:], _FORMAT.sub("", repository[start:])
 
 
 def is_default(name: str | None) -> bool:
@@ -62,8 +78,9 @@ def best_match(asked: str, groups: Sequence[Collection[str]]) -> tuple[int, str]
     Raises:
         RequestError: Several models of one group match equally well.
     """
-    wanted = normalized(asked)
-    for level in range(len(_forms(""))):
+    whole = normalized(asked)
+    *exact, _ = _forms("")
+    for level, wanted in enumerate([whole] * len(exact) + [_OLLAMA_LIBRARY.get(whole, whole.replace(":", "-"))]):
         for index, names in enumerate(groups):
             found = [name for name in names if _forms(name)[level] == wanted]
             if len(found) > 1 and index > 0 and asked not in found:

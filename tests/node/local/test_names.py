@@ -42,6 +42,23 @@ def test_a_name_selects_the_closest_model_and_never_one_of_another_owner_or_tag(
 
 
 @pytest.mark.parametrize(
+    ("asked", "name", "fits"),
+    [
+        ("nomic-embed-text:latest", "nomic-ai/nomic-embed-text-v1.5-GGUF:Q8_0", True),
+        ("nomic-embed-text:v1.5", "nomic-embed-text-v1.5.f16", True),
+        ("all-minilm", "sentence-transformers/all-MiniLM-L6-v2", True),
+        ("qwen3:4b", "unsloth/Qwen3-4B-GGUF:Q4_K_M", True),
+        ("nomic-embed-text", "nomic-ai/nomic-embed-text-v2-moe", False),
+        ("all-minilm", "sentence-transformers/all-MiniLM-L12-v2", False),
+        ("qwen3:4b", "Qwen/Qwen3-Embedding-4B", False),
+        ("qwen3:4b", "Qwen/Qwen3-4B-Base", False),
+    ],
+)
+def test_a_name_from_ollamas_library_selects_only_that_model(asked, name, fits):
+    assert best_match(asked, [MESH, [name]]) == ((1, name) if fits else None)
+
+
+@pytest.mark.parametrize(
     ("asked", "listed"), [("twin", "A/Twin, B/Twin"), ("Org/Chat-GGUF", "Q4_K_M, Org/Chat-GGUF:Q8")]
 )
 def test_a_name_that_fits_several_models_is_refused_with_them(asked, listed):
