@@ -179,7 +179,11 @@ def make_language_reranker(directory, *, tied):
     files = {
         "modules.json": listed,
         "1_LogitScore/config.json": {"true_token_id": YES, "false_token_id": NO},
-        "config_sentence_transformers.json": {"prompts": {"query": "Find"}, "default_prompt_name": "query"},
+        "config_sentence_transformers.json": {
+            "model_type": "CrossEncoder",
+            "prompts": {"query": "Find"},
+            "default_prompt_name": "query",
+        },
         "sentence_bert_config.json": {
             "transformer_task": "text-generation",
             "modality_config": {"text": logits, "message": {**logits, "format": "flat"}},

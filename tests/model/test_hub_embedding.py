@@ -37,7 +37,7 @@ def test_pickled_weights_are_fetched_if_there_are_no_others(hub, tmp_path):
     hub.directory = make_model(tmp_path / "source")
     as_pickle(hub.directory)
     run(REPO)
-    (entry,) = Catalog(find_model(REPO).parents[1]).scan().values()
+    (entry,) = Catalog(find_model(REPO).parent).scan().values()
     assert torch.equal(embed(entry.path, TEXTS).vectors, embed(hub.directory, TEXTS).vectors)
     assert "an embedding model" in CliRunner().invoke(info, [REPO]).output
 
