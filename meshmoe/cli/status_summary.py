@@ -15,6 +15,7 @@ from rich.text import Text
 
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_size
+from meshmoe.node.group_status import GroupStatus
 from meshmoe.node.status import LocalModelStatus, ModelStatus, NodeStatus, PeerStatus, ServingStatus, SwitchStatus
 
 WIDTH_CHARS = 80
@@ -78,6 +79,11 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         yield "Speed", _speed(status), ""
         counts = f"{serving.active} running, {serving.queued} queued, {serving.finished} finished"
         yield "Requests", f"{counts}, {serving.failed} failed (on this node)", ""
+    if (groups := status.groups) is not None:
+        if groups.groups:
+            yield "Groups", "; ".join(map(_group, groups.groups)), ""
+        if groups.blocked:
+            yield "Warning", f"no group with {_names(groups.blocked)}: {groups.reasons[groups.blocked[0]]}", "yellow"
     if movement := _movement(status):
         yield "Placement", movement, "cyan"
     if status.waits:
@@ -97,6 +103,11 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         yield "Warning", "traffic is not encrypted and any node can join (--insecure)", "yellow"
     if status.spot_checks is not None and status.spot_checks.disagreements:
         yield "Warning", f"{plural(status.spot_checks.disagreements, 'spot check')} failed; see the log", "red"
+
+
+def _group(group: GroupStatus) -> str:
+    speed = "" if group.speedup is None else f", {group.speedup:.2f}x one node's speed"
+    return f"{_names(group.members)} compute layers {group.layers} in parallel{speed}"
 
 
 def _drafts(serving: ServingStatus) -> str:

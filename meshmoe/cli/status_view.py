@@ -37,6 +37,7 @@ from meshmoe.cli.status_summary import (
 )
 from meshmoe.core.ids import in_runs
 from meshmoe.core.units import format_duration, format_rate, format_size
+from meshmoe.node.group_status import GroupsStatus
 from meshmoe.node.status import (
     CoverageStatus,
     CustodyStatus,
@@ -129,6 +130,8 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
         yield from _custody(status.custody, part)
     if status.placement is not None:
         yield from _plan(status.placement)
+    if status.groups is not None and len(status.peers) > 1:
+        yield from _groups(status.groups)
     for wait in status.waits:
         peers = f" from {', '.join(wait.peers)}" if wait.peers else ""
         yield "Waits", f"{wait.waited_s:.1f} s for {wait.what}{peers}", "yellow"
@@ -191,6 +194,20 @@ def _plan(placement: PlacementStatus) -> Iterator[_Detail]:
     yield "Plan", f"version {placement.plan_version}, {state}", ""
     if placement.expected_ms:
         yield "Plan", f"predicts {format_duration(placement.expected_ms / 1000)}/token for this node's requests", ""
+
+
+def _groups(groups: GroupsStatus) -> Iterator[_Detail]:
+    for group in groups.groups:
+        if shares := [f"{name} {share:.0%}" for name, share in zip(group.members, group.shares, strict=False)]:
+            yield "Groups", f"shares of the work: {', '.join(shares)}", ""
+    if groups.waited_s:
+        yield "Groups", f"this node has spent {format_duration(groups.waited_s)} sending and waiting in exchanges", ""
+    if groups.failures:
+        yield "Groups", f"{plural(groups.failures, 'group')} ended because an exchange failed", "yellow"
+    if groups.disabled:
+        yield "Groups", f"no tensor parallelism, because {groups.disabled}", ""
+    for peer, reason in groups.reasons.items():
+        yield "Groups", f"none with {peer}: {reason}", "yellow" if peer in groups.blocked else ""
 
 
 def _tables(status: NodeStatus) -> Iterator[list[Row]]:

@@ -29,3 +29,5 @@ class GroupsStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Why this node can be in no group; empty if it can."""
     reasons: dict[str, str] = {}
     """Why this node is not in a group with each other peer."""
+    blocked: list[str] = []
+    """The peers whose reason is a blocked port."""

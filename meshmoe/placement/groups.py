@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from meshmoe.placement.mesh import CALLS, Floats, Mask, MeshCosts
+from meshmoe.placement.mesh import CALLS, Floats, Mask, MeshCosts, ModelBytes
 
 MEMBERS_MAX = 8
 
@@ -36,6 +36,18 @@ class Group(NamedTuple):
     layers: range
 
 
+def exchanged_bytes(model: ModelBytes, members: int) -> float:
+    """Return what each member of a group sends per row and layer."""
+    return model.row_bytes * (model.top_k + TRUNK_ROWS) * (members - 1) / members
+
+
+def exchanges_s(mesh: MeshCosts, members: Sequence[int], rows: float = 1.0) -> float:
+    """Return the time of a group's exchanges per layer, which is infinite if two members have no wired link."""
+    assert mesh.wires is not None
+    grid, sent_bytes = np.ix_(members, members), rows * exchanged_bytes(mesh.model, len(members))
+    return float(EXCHANGES * mesh.wires.exchange_s[grid].max() + sent_bytes * mesh.wires.byte_s[grid].max())
+
+
 def divided_s(mesh: MeshCosts, members: Sequence[int]) -> tuple[float, Floats]:
     """Return a group's time per layer for the trunk and all exchanges, and each member's time per expert.
 
@@ -43,14 +55,12 @@ def divided_s(mesh: MeshCosts, members: Sequence[int]) -> tuple[float, Floats]:
     """
     some, count = list(members), len(members)
     assert mesh.wires is not None
-    grid = np.ix_(some, some)
     # The mesh's times assume that all nodes of a pipeline prefill at once. Real pipelines reach about the square root
     # of that, so by comparison a group has this many rows to prefill.
-    rows, row_share = mesh.wires.prompt_rows * count**0.5, mesh.wires.row_share[some]
+    rows, row_share = mesh.wires.prompt_rows * count**mesh.wires.overlap, mesh.wires.row_share[some]
     more = (1 + row_share * rows) / (1 + row_share * mesh.wires.prompt_rows)
     trunk_s = np.maximum(mesh.trunk_s[some] * more, 1e-12)
-    sent_bytes = (1 + rows) * mesh.model.row_bytes * (mesh.model.top_k + TRUNK_ROWS) * (count - 1) / count
-    wire_s = EXCHANGES * mesh.wires.exchange_s[grid].max() + sent_bytes * mesh.wires.byte_s[grid].max()
+    wire_s = exchanges_s(mesh, members, 1 + rows)
     return float(REPEATED * trunk_s.max() + (1 - REPEATED) / (1 / trunk_s).sum() + wire_s), mesh.expert_s[some] * more
 
 

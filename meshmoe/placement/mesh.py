@@ -137,16 +137,19 @@ class Wires(NamedTuple):
         byte_s: ``[from, to]``, the time of each further byte.
         row_share: Each node's `Machine.row_share`.
         prompt_rows: The prefill rows per token that the mesh's times include.
+        overlap: Those rows are too few for a group, by its size to this power, because only a pipeline overlaps them.
     """
 
     exchange_s: Floats
     byte_s: Floats
     row_share: Floats
     prompt_rows: float
+    overlap: float = 0.5
 
     def part(self, at: Ints) -> Wires:
         """Return the same for a subset of the nodes."""
-        return Wires(self.exchange_s[np.ix_(at, at)], self.byte_s[np.ix_(at, at)], self.row_share[at], self.prompt_rows)
+        grid = np.ix_(at, at)
+        return self._replace(exchange_s=self.exchange_s[grid], byte_s=self.byte_s[grid], row_share=self.row_share[at])
 
 
 @dataclass(frozen=True)

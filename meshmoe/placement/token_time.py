@@ -49,15 +49,16 @@ class Times(NamedTuple):
         return float(self.token_s @ mesh.share)
 
 
-def token_times(mesh: MeshCosts, held: Mask) -> Times:
+def token_times(mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = None) -> Times:
     """Predict the times for a placement.
 
     Args:
         mesh: The mesh's costs.
         held: ``[nodes, layers, experts]``, the placement.
+        groups: The groups at work. The default is those that would form for this workload.
     """
     layer_s = layer_times(mesh, held)
-    groups = groups_of(mesh, held, layer_s.mean(axis=2))
+    groups = groups_of(mesh, held, layer_s.mean(axis=2)) if groups is None else groups
     layer_s, head_s = speed_up(mesh, held, layer_s, groups)
     mean_s = layer_s.mean(axis=2)
     at, token_s = fastest_routes(mesh.hop_s, mean_s)

@@ -39,12 +39,15 @@ PROBE_BYTES = 64 << 10
 BUSY = "is busy"
 """The refusal of a node that is setting up other connections at the moment."""
 
+BLOCKED = "no connection to"
+"""How the message of a `BlockedError` begins."""
+
 
 class BlockedError(PeerError):
     """Neither this node nor ``peer`` could connect to the other."""
 
     def __init__(self, peer: NodeId, ports: str) -> None:
-        super().__init__(f"no connection to {peer}: open {ports}")
+        super().__init__(f"{BLOCKED} {peer}: open {ports}")
         self.peer = peer
 
 

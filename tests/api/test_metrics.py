@@ -1,8 +1,10 @@
 from __future__ import annotations
 
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from meshmoe.engine.generation import GenerationStats
+from meshmoe.node.group_status import GroupsStatus, GroupStatus
 from tests.api.serving import Served
 
 
@@ -45,6 +47,20 @@ def test_what_prometheus_reads(served: Served) -> None:
     assert samples["meshmoe_event_loop_late_seconds", ""] == 0.0015
     assert samples["meshmoe_node_info", "edge-12m,a,0.1.0"] == 1
     assert "meshmoe_hit_ratio" not in {name for name, _ in samples}
+
+
+def test_groups_have_metrics(served: Served) -> None:
+    groups = [GroupStatus(["c", "d", "e"], "0-3"), GroupStatus(["a", "b"], "4-7", [0.6, 0.4], 1.5)]
+    status = replace(served.service.status(), groups=GroupsStatus(groups=groups, waited_s=2.5, failures=3))
+    served.service.status = lambda: status
+    found = {name: value for (name, _), value in scrape(served).items() if "_group_" in name}
+    assert found == {
+        "meshmoe_group_members": 2,
+        "meshmoe_group_speedup": 1.5,
+        "meshmoe_group_wait_seconds_total": 2.5,
+        "meshmoe_group_failures_total": 3,
+        "meshmoe_group_blocked_peers": 0,
+    }
 
 
 def test_health(served: Served) -> None:

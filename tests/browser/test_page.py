@@ -18,6 +18,7 @@ from playwright.sync_api import Page, expect
 
 from meshmoe.api.prompt.content import IMAGE
 from meshmoe.model.vision.encoder import PreparedImage
+from meshmoe.node.group_status import GroupsStatus, GroupStatus
 from meshmoe.node.instance.serving import HistorySample
 from meshmoe.node.status import (
     AgreementStatus,
@@ -75,6 +76,8 @@ class ThreeNodes(ScriptedService):
         status.local_models = [
             LocalModelStatus(name="Org/Vectors", node="c", kind="embed", size_bytes=3 << 20, modified_s=0, stamp="")
         ]
+        group = GroupStatus(["a", "b"], "0-1", [0.6, 0.4], 1.5)
+        status.groups = GroupsStatus(groups=[group], waited_s=2.5, reasons={"c": "open TCP port 7"}, blocked=["c"])
         status.agreement = AgreementStatus(digest="ab", equal=False, differ=["c"])
         status.placement = PlacementStatus(
             rule="exchange", plan_version=4, quiet=True, settled=1, decision_ms_max=2.0, exchanges=[_EXCHANGE]
@@ -106,6 +109,8 @@ def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
     expect(page.locator("#graph canvas").first).to_be_visible()
     expect(page.locator("#nodes")).to_contain_text("500 Mbit/s")
     expect(page.locator("#local-models tbody td")).to_contain_text(["Org/Vectors", "embeddings", "c", "3 MiB"])
+    expect(page.locator("#groups li")).to_contain_text(["b (40 %) compute layers 0-1 as a group, 1.50×", "2.5 s", "c:"])
+    expect(page.locator("#groups .word-warn")).to_have_text("No group with c: open TCP port 7")
     expect(page.locator("#legend")).to_contain_text("1 missing")
     expect(page.locator("#figure-p99")).to_have_text("9.5 ms")
     expect(page.locator("#figure-pass")).to_have_text("2.50")

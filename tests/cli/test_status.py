@@ -17,6 +17,7 @@ from meshmoe.cli.client import NodeClient
 from meshmoe.cli.status_summary import summary_lines
 from meshmoe.cli.status_view import format_long_duration, show_status
 from meshmoe.core.ids import in_runs
+from meshmoe.node.group_status import GroupsStatus, GroupStatus
 from meshmoe.node.status import (
     AgreementStatus,
     ExchangeStatus,
@@ -238,6 +239,20 @@ def test_uptime(uptime_s: float, text: str) -> None:
 
 def summary_of(status: NodeStatus) -> str:
     return " ".join(" ".join(line.plain for line in summary_lines(status, 80)).split())
+
+
+def test_groups_and_blocked_ports_are_in_the_summary_and_other_reasons_in_the_details(capsys) -> None:
+    reasons = {"c": "no connection to c: open TCP port 7", "d": "predicted 0.80×"}
+    group = GroupStatus(["a", "b"], "0-47", [0.6, 0.4], 1.5)
+    groups = GroupsStatus(groups=[group], waited_s=2.5, failures=1, reasons=reasons, blocked=["c"])
+    status = replace(ScriptedService().status(), groups=groups)
+    summary = summary_of(status)
+    assert "Groups a and b compute layers 0-47 in parallel, 1.50x one node's speed" in summary
+    assert "open TCP port 7" in summary and "predicted" not in summary
+    show_status(status, verbose=True)
+    details = capsys.readouterr().out
+    for words in ("a 60%, b 40%", "2.5 s sending and waiting", "1 group ended", "none with d: predicted 0.80"):
+        assert words in details
 
 
 def test_paging_from_disk_is_not_healthy() -> None:

@@ -51,6 +51,7 @@ class _NodeCollector(Collector):
         yield from self._requests()
         yield from self._experts()
         yield from self._peers()
+        yield from self._groups()
 
     def _node(self) -> Iterator[Metric]:
         status = self._status
@@ -147,6 +148,17 @@ class _NodeCollector(Collector):
             if peer.rtt_ms is not None:
                 rtt.add_metric([peer.node], peer.rtt_ms / 1000)
         yield rtt
+
+    def _groups(self) -> Iterator[Metric]:
+        if (groups := self._status.groups) is None:
+            return
+        own = next((group for group in groups.groups if self._status.node in group.members), None)
+        yield GaugeMetricFamily("meshmoe_group_members", "Size of this node's group", len(own.members) if own else 0)
+        if own is not None and own.speedup is not None:
+            yield GaugeMetricFamily("meshmoe_group_speedup", "Decode speed relative to the leader alone", own.speedup)
+        yield CounterMetricFamily("meshmoe_group_wait_seconds", "Time spent in exchanges", groups.waited_s)
+        yield CounterMetricFamily("meshmoe_group_failures", "Groups ended by a failed exchange", groups.failures)
+        yield GaugeMetricFamily("meshmoe_group_blocked_peers", "Peers behind a blocked port", len(groups.blocked))
 
 
 class _LocalModelCollector(Collector):

@@ -1,4 +1,4 @@
-// The tables of nodes and local models, and the lists of running and recent expert transfers.
+// The tables of nodes and local models, and the lists of groups and of running and recent expert transfers.
 
 import { GONE, ago, duration, element, partWord, percent, rate, size } from "./format.js";
 
@@ -41,6 +41,23 @@ function nodeRow(status, peer, index, picked, onPick) {
     element("td", { text: peer.rate_bytes_per_s === null ? "–" : rate(peer.rate_bytes_per_s), className: "number" }),
   ];
   return element("tr", { className: GONE.has(peer.state) ? "gone" : "", children: cells });
+}
+
+/** List the groups (tensor parallelism), this node's waits in them, and why it is in none with the other peers. */
+export function showGroups(list, status) {
+  const { groups = [], waited_s: waited, disabled, reasons = {}, blocked } = status.groups ?? {};
+  const lines = groups.map(({ members, layers, shares, speedup }) => {
+    const names = members.map((name, i) => (shares.length ? `${name} (${percent(shares[i])})` : name));
+    const speed = speedup === null ? "" : `, ${speedup.toFixed(2)}× one node's speed`;
+    return [`${names.join(", ")} compute layers ${layers} as a group${speed}`, ""];
+  });
+  if (waited) lines.push([`This node has spent ${duration(waited)} sending and waiting in exchanges`, "muted"]);
+  if (disabled && status.peers.length > 1) lines.push([`No tensor parallelism, because ${disabled}`, "muted"]);
+  for (const reason of new Set(Object.values(reasons))) {
+    const peers = Object.keys(reasons).filter((peer) => reasons[peer] === reason);
+    lines.push([`No group with ${peers.join(", ")}: ${reason}`, blocked.includes(peers[0]) ? "word-warn" : "muted"]);
+  }
+  list.replaceChildren(...lines.map(([text, className]) => element("li", { text, className })));
 }
 
 const PURPOSES = { generate: "text", embed: "embeddings", rerank: "reranking" };

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import msgspec
@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from meshmoe.core.config import Profile, parse_capacity, parse_profile
 from meshmoe.core.errors import ConfigError
-from meshmoe.core.ids import NodeId
+from meshmoe.core.ids import NodeId, in_runs
 from meshmoe.lab.placement.agreed import agreed
 from meshmoe.lab.placement.policies import Policy, all_policies
 from meshmoe.lab.placement.recorded import Recorded, halves
@@ -26,9 +26,11 @@ from meshmoe.lab.topology import Topology, links_of
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.paths import read_data_file
+from meshmoe.placement.groups import SPEEDUP_MIN, Group, exchanged_bytes, exchanges_s, speedups
 from meshmoe.placement.mesh import (
     DISK_BYTES_PER_S,
     MACHINE_KEY,
+    PROMPT_ROWS,
     READ_BYTES_PER_S,
     Floats,
     Machine,
@@ -39,12 +41,15 @@ from meshmoe.placement.mesh import (
     count_calls,
     mesh_of,
 )
-from meshmoe.placement.token_time import Times, layers_held, token_times, worth
+from meshmoe.placement.token_time import Times, layer_times, layers_held, token_times, worth
 
 OURS = "meshmoe"
 
 PROMPT_TOKENS = 128
 """The prompt length for which the prefill time is reported."""
+
+EXCHANGE_S = 30e-6
+"""What an exchange in a group takes beyond the link's delay: system calls and encryption."""
 
 Calls = NDArray[np.int16]
 
@@ -64,6 +69,7 @@ class NodeForecast(msgspec.Struct, frozen=True):
         layers: The layers in which it holds experts, such as ``0-11``.
         saves_ms: How much the mesh's mean time per token would grow without this node. None if some experts would have
             no holder.
+        no_group: Why it is in no group (tensor parallelism). Empty if it is in one, or if groups were not considered.
     """
 
     node: str
@@ -77,6 +83,23 @@ class NodeForecast(msgspec.Struct, frozen=True):
     capacity_bytes: int
     layers: str = ""
     saves_ms: float | None = None
+    no_group: str = ""
+
+
+class GroupForecast(msgspec.Struct, frozen=True):
+    """A predicted group.
+
+    Attributes:
+        members: Its nodes, leader first.
+        layers: The MoE layers that they compute in parallel.
+        speedup: Their decode speed in those layers, relative to the best that the members can do without a group.
+        waited_ms: The time per token that a member spends in exchanges, without waiting for slower members.
+    """
+
+    members: list[str]
+    layers: str
+    speedup: float
+    waited_ms: float
 
 
 class Forecast(msgspec.Struct, frozen=True):
@@ -90,6 +113,7 @@ class Forecast(msgspec.Struct, frozen=True):
     hit: float
     token_bytes: float
     nodes: list[NodeForecast]
+    groups: list[GroupForecast] = []
 
 
 @dataclass(frozen=True)
@@ -111,6 +135,10 @@ class Setting:
         """Return the mesh's costs for the given routing. The default is that of all nodes, as policies see it."""
         return mesh_of(self.model, self.graph, mixed(self.fit) if calls is None else calls, prompt_rows=prompt_rows)
 
+    def usual_mesh(self) -> MeshCosts:
+        """Return the costs by which nodes decide on groups. They include the default share of prefill."""
+        return self.mesh(prompt_rows=PROMPT_ROWS / len(self.graph))
+
 
 def mixed(calls: Mapping[NodeId, Calls]) -> Calls:
     """Merge the routing of all nodes into one sample."""
@@ -125,7 +153,15 @@ def model_of(checkpoint: Checkpoint) -> ModelBytes:
         sizes[layer.ordinal, : layer.n_experts] = layer.expert_bytes
     dtype = checkpoint.architecture.dtype(checkpoint.trunk_spec(key) for key in checkpoint.layout.trunk)
     row_bytes = int(config.hidden_size) * dtype.itemsize
-    return ModelBytes(sizes, checkpoint.layer_trunk_bytes, row_bytes, layers[0].top_k or 1, checkpoint.head_bytes)
+    top_k, vocabulary = layers[0].top_k or 1, int(config.get_text_config().vocab_size)
+    return ModelBytes(sizes, checkpoint.layer_trunk_bytes, row_bytes, top_k, checkpoint.head_bytes, 1, vocabulary)
+
+
+def allow_groups(graph: nx.Graph[NodeId]) -> None:
+    """Add the time of an exchange to each link between two CPU nodes, so that the cost model may form groups."""
+    for a, b, link in graph.edges(data=True):
+        if not (graph.nodes[a][MACHINE_KEY].gpu_bytes or graph.nodes[b][MACHINE_KEY].gpu_bytes):
+            link["exchange"] = link["rtt_s"] / 2 + EXCHANGE_S, 1 / link["rate_bytes_per_s"]
 
 
 def profiles_of(topology: Topology) -> dict[str, Profile]:
@@ -204,12 +240,13 @@ class Judged(NamedTuple):
 
 def judged(setting: Setting, held: Mask) -> Judged:
     """Score a placement on routing that no policy was fitted to."""
-    rows = []
+    rows, groups = [], token_times(setting.usual_mesh(), held).groups if setting.mesh().wires else ()
     for home, name in enumerate(setting.graph):
         mesh = setting.mesh(setting.judge[name])
-        times = token_times(mesh, held)
+        times = token_times(mesh, held, groups)
         prompt = setting.mesh(setting.judge[name], prompt_rows=float(PROMPT_TOKENS))
-        prompt_s = token_times(prompt, held).token_s[home] - times.token_s[home]
+        prompt = replace(prompt, wires=prompt.wires and prompt.wires._replace(overlap=0.0))  # a single chunk
+        prompt_s = token_times(prompt, held, groups).token_s[home] - times.token_s[home]
         rows.append((*_of_home(mesh, held, times, home), prompt_s))
     token_s, p99_s, rounds, hit, wire_bytes, prompt_s = np.array(rows).T
     return Judged(token_s, p99_s, prompt_s, rounds, hit, wire_bytes)
@@ -225,9 +262,14 @@ def _of_home(mesh: MeshCosts, held: Mask, times: Times, home: int) -> tuple[floa
     calls = mesh.calls.transpose(1, 0, 2)
     there = held[at[:, None, None], layers[:, None, None], np.maximum(calls, 0)] | (calls < 0)
     asks = ~there.all(axis=2)  # [layer, token]
+    group_bytes = 0.0
+    for members, shared in times.groups:
+        led = (at == members[0]) & np.isin(layers, shared)
+        asks[led] = False
+        group_bytes += 2 * led.sum() * exchanged_bytes(mesh.model, len(members))
     legs = int((hops[:-1] & (places[:-2] == home)).sum())
     hit = float((there & (at == home)[:, None, None]).mean())
-    wire_bytes = mesh.model.row_bytes * (hops.sum() + 2 * asks.mean(axis=1).sum())
+    wire_bytes = group_bytes + mesh.model.row_bytes * (hops.sum() + 2 * asks.mean(axis=1).sum())
     rounds = legs + asks.mean(axis=1).sum()
     return float(times.token_s[home]), float(np.quantile(every_s, 0.99)), float(rounds), hit, float(wire_bytes)
 
@@ -239,7 +281,7 @@ def forecast(setting: Setting) -> list[tuple[Forecast, Mask]]:
 
 def _forecast(setting: Setting, policy: str, held: Mask) -> Forecast:
     found, worth_s = judged(setting, held), worth(setting.mesh(), held) if policy == OURS else None
-    nodes = []
+    nodes, (groups, reasons) = [], _groups(setting, held)
     for number, name in enumerate(setting.graph):
         saves_s = None if worth_s is None else worth_s[number]
         nodes.append(
@@ -255,11 +297,46 @@ def _forecast(setting: Setting, policy: str, held: Mask) -> Forecast:
                 capacity_bytes=setting.graph.nodes[name][MACHINE_KEY].memory_bytes,
                 layers=layers_held(held[number], setting.model.exists),
                 saves_ms=None if saves_s is None else 1e3 * saves_s,
+                no_group=reasons.get(name, ""),
             )
         )
     means = {
         key: float(np.mean([getattr(node, key) for node in nodes]))
         for key in Forecast.__struct_fields__
-        if key not in ("policy", "nodes")
+        if key not in ("policy", "nodes", "groups")
     }
-    return Forecast(policy, nodes=nodes, **means)
+    return Forecast(policy, nodes=nodes, groups=groups, **means)
+
+
+def _groups(setting: Setting, held: Mask) -> tuple[list[GroupForecast], dict[NodeId, str]]:
+    """Return the groups that would form, and why each other node is in none."""
+    usual, decode = setting.usual_mesh(), setting.mesh()
+    if usual.wires is None:
+        return [], {}
+    groups = token_times(usual, held).groups
+    alone = sorted(set(range(len(held))).difference(*(group.members for group in groups)))
+    reasons = {usual.nodes[node]: _why_alone(setting, usual, held, node) for node in alone}
+    return [_group(decode, held, group) for group in groups], reasons
+
+
+def _group(mesh: MeshCosts, held: Mask, group: Group) -> GroupForecast:
+    speedup = speedups(mesh, held, layer_times(mesh, held).mean(axis=2), group.members)[group.layers]
+    waited_s = len(group.layers) * exchanges_s(mesh, group.members)
+    names = [str(mesh.nodes[member]) for member in group.members]
+    return GroupForecast(names, in_runs(group.layers), float(1 / (1 / speedup).mean()), 1e3 * waited_s)
+
+
+def _why_alone(setting: Setting, mesh: MeshCosts, held: Mask, node: int) -> str:
+    """Explain why a node is in no group, by the best pair that it could form if both nodes had all experts."""
+    assert mesh.wires is not None
+    if setting.graph.nodes[mesh.nodes[node]][MACHINE_KEY].gpu_bytes:
+        return "it has a GPU"
+    everything = np.broadcast_to(mesh.model.exists, held.shape)
+    plain_s = layer_times(mesh, everything).mean(axis=2)
+    peers = [peer for peer in np.flatnonzero(np.isfinite(mesh.wires.exchange_s[node])).tolist() if peer != node]
+    if not peers:
+        return "it has no direct link to another CPU node"
+    best = max(float(speedups(mesh, everything, plain_s, [node, peer]).mean()) for peer in peers)
+    if best < SPEEDUP_MIN:
+        return f"a pair would be below {SPEEDUP_MIN}x the speed without a group"
+    return "another placement is faster, or keeps more replicas"

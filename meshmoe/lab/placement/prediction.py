@@ -15,7 +15,7 @@ from rich.table import Table
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.units import format_duration, format_rate, format_size
-from meshmoe.lab.placement.forecast import Forecast, Setting, forecast, model_of, profiles_of, setting_of
+from meshmoe.lab.placement.forecast import Forecast, Setting, allow_groups, forecast, model_of, profiles_of, setting_of
 from meshmoe.lab.placement.recorded import even_use, load_recorded
 from meshmoe.lab.topology import Topology, parse_topology
 from meshmoe.model.bundled import bundled_model_dir
@@ -36,6 +36,7 @@ def run_plan(topology: str, model: Path | None, trace: str | None, as_json: bool
         if not dense:  # in a dense model every token uses all slices anyway
             click.echo("assuming that all experts are used equally: pass --trace FILE for the real routing", err=True)
     setting = setting_of(parsed, profiles_of(parsed), known, recorded)
+    allow_groups(setting.graph)
     found = forecast(setting)
     if graph is not None:
         graph.write_text(svg(parsed, setting, *found[-1]), encoding="utf-8")
@@ -61,6 +62,12 @@ def _show(name: str, found: list[Forecast], parts: str) -> None:
             f"{node.rounds:.2f}",
         )
     console.print(table)
+    for group in ours.groups:
+        gain = f"{group.speedup:.2f}x as fast, with {group.waited_ms:.2f} ms/token in exchanges"
+        console.print(f"group: {', '.join(group.members)} compute layers {group.layers} in parallel, {gain}")
+    for reason in dict.fromkeys(node.no_group for node in ours.nodes if node.no_group):
+        names = ", ".join(node.node for node in ours.nodes if node.no_group == reason)
+        console.print(f"no group for {names}: {reason}")
     table = Table(title="cost per generated token by policy, mean over nodes")
     for column in ("policy", "ms", "p99 ms", "rounds", "local calls", "bytes", "prefill ms"):
         table.add_column(column, justify="left" if column == "policy" else "right", no_wrap=column == "policy")

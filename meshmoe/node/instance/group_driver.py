@@ -33,7 +33,7 @@ from meshmoe.node.settings import NodeSettings
 from meshmoe.placement.groups import EXCHANGES, MEMBERS_MAX, SPEEDUP_MIN, groups_of, saving, speedups
 from meshmoe.placement.mesh import Mask, MeshCosts
 from meshmoe.placement.token_time import layer_times
-from meshmoe.remote.group_links import BlockedError, BusyError, ExchangeTimes, GroupLinks, time_exchanges
+from meshmoe.remote.group_links import BLOCKED, BlockedError, BusyError, ExchangeTimes, GroupLinks, time_exchanges
 from meshmoe.transport.base import EmulatedTransport
 from meshmoe.transport.group_messages import GroupInvite
 from meshmoe.transport.messages import LayerRange
@@ -384,12 +384,14 @@ class GroupDriver:
                 groups.append(GroupStatus(list(view.group.members), layers, shares, own.speedup if own else None))
         exchange = leader.exchange if leader else self._followed[1] if self._followed else None
         others = [] if self.obstacle else [name for name in self._peers.serving() if name not in self._members()]
+        reasons = {str(name): self._reason(name) for name in sorted(others)}
         return GroupsStatus(
             groups=groups,
             waited_s=round(self._ended_waited_s + (exchange.table.waited_ns / 1e9 if exchange else 0.0), 6),
             failures=self._failures,
             disabled=self.obstacle,
-            reasons={name: self._reason(name) for name in sorted(others)},
+            reasons=reasons,
+            blocked=[name for name, reason in reasons.items() if reason.startswith(BLOCKED)],
         )
 
     def _reason(self, peer: NodeId) -> str:

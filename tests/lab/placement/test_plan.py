@@ -40,9 +40,20 @@ def test_plan_predicts_for_every_policy_and_draws(tmp_path: Path) -> None:
         assert 0 < node["held_bytes"] <= node["capacity_bytes"] and node["layers"]
         assert node["saves_ms"] is None, "neither could go"
         assert node["token_ms"] > 6.0 * node["rounds"]  # each waits for 5 ms, and 1 ms of jitter
+        assert "a pair would be below 1.1x" in node["no_group"]
+    assert ours["groups"] == []
     image = ElementTree.fromstring((tmp_path / "out.svg").read_text())
     bars = [e for e in image.iter() if e.attrib.get("fill") == "#4a7ab5"]
     assert len(bars) == 2 * 8
+
+
+def test_plan_shows_the_group_of_slow_wired_cpus(tmp_path: Path) -> None:
+    (tmp_path / "slow.toml").write_text('memory_rate = "100MB/s"\ncapacity = "100%"')
+    nodes = "".join(f"[nodes.{name}]\nprofile = '{tmp_path / 'slow.toml'}'\n" for name in "ab")
+    (tmp_path / "two.toml").write_text(f'[default_link]\npreset = "lan"\n{nodes}')
+    result = invoke("plan", str(tmp_path / "two.toml"))
+    assert result.exit_code == 0, result.output
+    assert "group: a, b compute layers 0-7 in parallel, 1." in result.stdout and "no group" not in result.stdout
 
 
 @pytest.mark.parametrize(
