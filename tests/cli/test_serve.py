@@ -17,6 +17,7 @@ import meshmoe.api.http.server
 import meshmoe.node.node
 from meshmoe.cli import serve
 from meshmoe.cli.logs import Log
+from meshmoe.node.status import LeaveProgress
 
 
 @pytest.fixture
@@ -49,6 +50,7 @@ def test_what_was_imported_is_no_more_looked_through_for_garbage(monkeypatch, un
     settings = SimpleNamespace(
         node="a",
         insecure=True,
+        allow_sleep=True,
         state_dir=None,
         listen=("127.0.0.1", 0),
         peers=(),
@@ -76,7 +78,7 @@ def test_a_signal_leaves_in_good_order_as_does_a_terminal_that_closes(number):
         async def leave():
             async def steps():
                 gone.set()
-                yield SimpleNamespace(remaining=0)
+                yield LeaveProgress(0, 0, "left")
 
             yield steps()
 
@@ -84,10 +86,7 @@ def test_a_signal_leaves_in_good_order_as_does_a_terminal_that_closes(number):
             ready = trio.Event()
             ready.set()
             settings = SimpleNamespace(links_file=None)
-            status = SimpleNamespace(part="expert")
-            node = SimpleNamespace(
-                ready=ready, settings=settings, is_stopping=False, leave=leave, status=lambda: status
-            )
+            node = SimpleNamespace(ready=ready, settings=settings, is_stopping=False, leave=leave)
             nursery.start_soon(serve._handle_signals, node, Console(stderr=True), nursery)
             while signal.getsignal(number) is signal.SIG_DFL:
                 await trio.lowlevel.checkpoint()
