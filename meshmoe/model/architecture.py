@@ -119,7 +119,9 @@ class Architecture:
         if self._is_part:  # checkpoints use the tensor names of the whole multimodal model
             module = type(whole).__module__.split(".")[-2]  # some model types share their module's mapping
             named = map(get_checkpoint_conversion_mapping, (whole.model_type, module))
-            transforms = [*(next(filter(None, named), None) or ()), *transforms]
+            outer = next(filter(None, named), None) or ()
+            known = [(one.source_patterns, one.target_patterns) for one in outer]  # none may be applied twice
+            transforms = [*outer, *(t for t in transforms if (t.source_patterns, t.target_patterns) not in known)]
         self._base_prefix = str(model.base_model_prefix)
         self._renamings = [t for t in transforms if isinstance(t, WeightRenaming)]
         self._converters = [t for t in transforms if isinstance(t, WeightConverter)]
@@ -331,7 +333,7 @@ def _causal_class(config: Any, named_by: Any) -> Any:
 def _text_class(text: Any) -> Any:
     """Return the headless model class for a text configuration, or None if there is none."""
     if type(text) in MODEL_MAPPING:
-        is_text_part = text.base_config_key == "text_config" or text.model_type == "muse_glimmer_text"
+        is_text_part = text.base_config_key == "text_config" or text.model_type.endswith("_text")
         return MODEL_MAPPING[type(text)] if is_text_part else None
     module = importlib.import_module(type(text).__module__.replace(".configuration_", ".modeling_"))
     found = (one for name, one in vars(module).items() if name.endswith("TextModel"))
@@ -363,9 +365,8 @@ def _with_head(base: Any) -> Any:
         options = {"position_ids": position_ids, "cache": cache, "use_cache": use_cache}
         found = self.model(input_ids=input_ids, **options)
         logits = self.lm_head(found.last_hidden_state[:, -logits_to_keep:])
-        if self.config.model_type == "muse_glimmer_text":
-            cap = self.config.final_logit_softcapping
-            logits = torch.tanh(logits * self.config.output_multiplier / cap) * cap
+        if cap := getattr(self.config, "final_logit_softcapping", None):
+            logits = torch.tanh(logits * getattr(self.config, "output_multiplier", 1.0) / cap) * cap
         return CausalLMOutputWithPast(logits=logits, cache=found.cache)
 
     members = {

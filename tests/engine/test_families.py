@@ -24,7 +24,11 @@ NEW_TOKENS = 12
 ALL = [
     pytest.param(name, marks=[pytest.mark.slow] * (name in FAMILIES))
     for name in sorted(TINY_FAMILIES)
-    if name != "glm5_next_text"  # transformers writes with the whole model only: see test_text_parts.py
+    if name
+    not in (
+        "glm5_next_text",
+        "mistral_large4_text",
+    )  # transformers writes with the whole model only: see test_text_parts.py
 ]
 
 

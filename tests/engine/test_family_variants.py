@@ -32,6 +32,7 @@ from tests.engine.test_dense import TOKENS, greedy
 from tests.engine.test_gpu_kernels import outputs
 from tests.families import sample_ids, stock_model
 from tests.model.gguf_fixtures.known import known_weight
+from tests.variants import slow_except
 
 GGUF_FIXTURES = Path(__file__).parents[1] / "model" / "gguf_fixtures"
 PROMPT = tuple(sample_ids(1, 40)[0].tolist())
@@ -69,6 +70,17 @@ def test_tokens_are_those_of_transformers(variant, tmp_path):
     ids, logprobs = greedy(stock_model(tmp_path), PROMPT)
     assert tuple(found.ids) == ids
     assert found.logprobs == pytest.approx(logprobs, abs=5e-5)
+
+
+@pytest.mark.parametrize("family", slow_except(["hy_v4", "mistral_large4_text", "qwen4_text"], "hy_v4"))
+def test_families_that_only_the_cpu_computes(family, tmp_path):
+    """The prompt is longer than the indexers' selection."""
+    checkpoint, prompt = make(tmp_path, family, {}), tuple(sample_ids(1, 70)[0].tolist())
+    found = generated(checkpoint, "lean", prompt)
+    ids, logprobs = greedy(stock_model(tmp_path), prompt)
+    assert tuple(found.ids) == ids
+    assert found.logprobs == pytest.approx(logprobs, abs=5e-5)
+    assert load_model(checkpoint, torch.float32).native.gpu_unsupported
 
 
 @pytest.mark.parametrize("decode", ["lean", "generic"])

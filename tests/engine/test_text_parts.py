@@ -81,6 +81,7 @@ WHOLES = {
     "gemma4": {"text_config": tiny_config("gemma4_text").to_dict(), "audio_config": None},
     "kimi_k25": {"text_config": LATENT},
     "glm5_next": {"text_config": tiny_config("glm5_next_text").to_dict()},
+    "mistral_large4": {"text_config": tiny_config("mistral_large4_text").to_dict()},
     "step3p7": {
         "text_config": {
             **TEXT,

@@ -49,7 +49,11 @@ def either_model(request, tmp_path_factory):
 
 @pytest.fixture(
     scope="module",
-    params=["qwen3_moe", "qwen3_next", *slow(GENERAL, "deepseek_v3", "glm_moe_dsa", "deepseek_v4", "qwen4_exp_text")],
+    params=[
+        "qwen3_moe",
+        "qwen3_next",
+        *slow(GENERAL, "deepseek_v3", "glm_moe_dsa", "deepseek_v4", "qwen4_exp_text", "mistral_large4_text"),
+    ],
 )
 def any_model(request, tmp_path_factory):
     """Keys and values, a state beside them, latents, some that are picked; what transformers' modules compute."""

@@ -53,7 +53,7 @@ from meshmoe.node.instance.warm_up import warm_up
 from meshmoe.node.node import SWITCH_S
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
-_NOT_ON_GPUS = {"deepseek_v4", "glm5_next_text", "qwen4_exp_text", "qwen4_moe_text"}
+_NOT_ON_GPUS = {"deepseek_v4", "glm5_next_text", "hy_v4", "mistral_large4_text", "qwen4_exp_text", "qwen4_moe_text"}
 GPU_FAMILIES = (*sorted(FAMILIES.keys() & set(TINY_FAMILIES) - _NOT_ON_GPUS), *TINY_VARIANTS)
 """The families that run on GPUs."""
 

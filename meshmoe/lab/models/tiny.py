@@ -257,6 +257,17 @@ _FAMILIES: dict[str, dict[str, Any]] = {
         "num_hidden_layers": 4,
         "indexer_types": ["full", "full", "shared", "full"],
     },
+    "hy_v4": {**_LATENT, **_ROUTED, **_INDEXED, "hc_mult": 3, "hc_magnitude": 1.5, "swiglu_limit": 0.5},
+    "mistral_large4_text": {
+        **_LATENT,
+        **_ROUTED,
+        **_INDEXED,
+        "num_hidden_layers": 5,
+        "no_rope_layers": [1, 0, 1, 1, 0],
+        "kv_source_layers": [0, 1, 2, 2, 1],
+        "indexer_types": ["full", "full", "full", "shared", "full"],
+        "final_logit_softcapping": 2.0,
+    },
     "minimax": {
         **_LOCAL,
         "head_dim": 16,

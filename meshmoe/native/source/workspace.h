@@ -138,6 +138,7 @@ static void measure_layer(const Model *m, const Layer *l, int64_t *most) {
     }
     if (l->mixer == LATENT) {
         NEEDS(latent_q, (int64_t)l->heads * l->head_dim);
+        NEEDS(low_rank, padded(l->gate.inputs));
         NEEDS(v, padded(l->o.inputs));
         NEEDS(q8, l->heads * blocks_of(l->w_uk->inputs));
         NEEDS(q8, l->heads * blocks_of(l->value_dim));

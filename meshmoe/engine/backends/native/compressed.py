@@ -1,4 +1,4 @@
-"""Describes compressed attention and hyper-connections (DeepSeek-V4, GLM-5.3-Flash) to the C library.
+"""Describes compressed attention and hyper-connections (DeepSeek-V4, GLM-5.3-Flash, Hy4) to the C library.
 
 See ``source/attention/compressed.h`` and ``source/blocks/hyper_connections.h``. The structures here match those in
 ``source/model.h`` field by field.
@@ -33,8 +33,7 @@ class StreamsTable(Structure):
     _fields_ = (
         *((name, ConnectionTable) for name in ("mixer_in", "experts_in", "end")),
         *((name, c_int32) for name in ("count", "rounds")),
-        ("floor", c_float),
-        ("room", c_int32),
+        *((name, c_float) for name in ("floor", "magnitude")),
         ("ngrams", c_void_p),
     )
 
@@ -88,11 +87,13 @@ def by_token(layer: LayerTable) -> bool:
 def read_streams(weights: TrunkWeights, config: Any, block: Any, end: Any) -> int:
     """Describe a layer's hyper-connections. `end` merges a token's streams after the last layer."""
     require(config.hc_mult <= STREAMS_MAX, f"{config.hc_mult} streams")
+    magnitude = getattr(config, "hc_magnitude", None)
+    require(magnitude != 0, "hyper-connections that discard a layer's output")
     return weights.hold(
         StreamsTable(
             *(_connection(weights, part.fn, part.base, part.scale) for part in (block.attn_hc, block.ffn_hc)),
             _connection(weights, end.hc_fn, end.hc_base, end.hc_scale) if hasattr(end, "hc_fn") else ConnectionTable(),
-            *(config.hc_mult, config.hc_sinkhorn_iters, config.hc_eps),
+            *(config.hc_mult, getattr(config, "hc_sinkhorn_iters", 0), config.hc_eps, magnitude or 0.0),
         )
     )
 

@@ -39,6 +39,8 @@ class NativeFamily:
         interleaved: Whether RoPE pairs neighboring dimensions instead of the two halves of a head.
         near_rotated: Whether only sliding-window layers have RoPE.
         index_interleaved: Like `interleaved`, for the indexers of sparse attention.
+        index_rotated_last: Whether an indexer's RoPE applies to the last dimensions of a head instead of the first.
+        clamps_dense: Whether an activation that clamps the routed experts also clamps dense blocks and shared experts.
         rope_by_layer: Name of a list in the configuration that is 0 for each layer without RoPE.
         softplus_gate: Whether attention outputs are gated by softplus instead of a sigmoid.
         parallel: Whether attention and the feed-forward block both read the layer's normalized input.
@@ -68,6 +70,8 @@ class NativeFamily:
     scaled_embedding: bool | str = False
     logit_scale: float | str = 1.0
     rounded: tuple[str, ...] = (".gate.weight",)
+    index_rotated_last: bool = False
+    clamps_dense: bool = True
 
 
 def _deepseek(**changes: Any) -> NativeFamily:
@@ -110,6 +114,17 @@ FAMILIES = {
     "glm_moe_dsa": _deepseek(interleaved=True, index_interleaved=True),
     "deepseek_v4": NativeFamily(
         Router.ROOT_SOFTPLUS, True, routed_scale="routed_scaling_factor", activation=Activation.CLAMPED_SILU
+    ),
+    "hy_v4": _deepseek(
+        interleaved=True,
+        index_interleaved=True,
+        index_rotated_last=True,
+        activation=Activation.CLAMPED_SILU,
+        clamps_dense=False,
+        rounded=("lm_head.weight",),
+    ),
+    "mistral_large4_text": _deepseek(
+        router=Router.SOFTMAX, normalise=True, interleaved=True, index_interleaved=True, rounded=()
     ),
     "glm5_next_text": _deepseek(activation=Activation.CLAMPED_SILU),
     "qwen3_next": NativeFamily(Router.SOFTMAX, "norm_topk_prob"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import sqrt
+from math import inf, sqrt
 from typing import Any
 
 import torch
@@ -41,6 +41,9 @@ from meshmoe.native.matrix import PANEL
 
 LAYER_INPUT_SHARE = sqrt(0.5)
 """Factor of both parts of a per-layer embedding: the row of the table, and the projected token embedding."""
+
+_INDEX_NORM_EPS = 1e-6
+"""The epsilon with which the library normalizes an indexer's keys."""
 
 QUERY_NORMS = ("q_norm", "q_layernorm", "query_layernorm", "qk_norm")
 _KEY_NORMS = ("k_norm", "k_layernorm", "key_layernorm")
@@ -228,13 +231,20 @@ class LayerReader:
         require(not module.v_head_dim % PANEL and not heads * (own + shared) % PANEL, "heads with unaligned sizes")
         row.mixer, row.heads, row.kv_heads, row.value_dim = Mixer.LATENT, heads, 1, latent
         row.head_dim = -(-(latent + shared) // PANEL) * PANEL
-        row.rotary, row.rotary_dim = self._positions.of(module)
+        row.rotary, row.rotary_dim = self._positions.of(module) if getattr(module, "use_rope", True) else (0, 0)
         require(row.rotary_dim <= shared, f"RoPE on {row.rotary_dim} dimensions with a shared key size of {shared}")
         rows = self._halves(heads, own + shared, shared, own)
         first = part(module, "q_a_proj")
         row.q_in, row.q_in_norm = weights.matrix(first), weights.norm(part(module, "q_a_layernorm"))
         row.q = weights.matrix(module.q_proj if first is None else module.q_b_proj, rows)
         row.k = weights.matrix(module.kv_a_proj_with_mqa, self._halves(1, latent + shared, shared, latent))
+        if module.kv_a_proj_with_mqa is None:
+            source = self._model.layers[self._config.kv_source_layers[module.layer_idx]].self_attn
+            require(source.qk_rope_head_dim == shared, "a KV cache that layers with and without RoPE share")
+            row.kv_distance = module.layer_idx - source.layer_idx
+        row.v, row.sinks = weights.matrix(part(module, "gate_proj")), weights.numbers(module, "sinks")
+        require(row.v.outputs <= row.q.outputs, "gated values that are wider than the queries")
+        row.query_scales = self._stacked(part(module, "softmax_scaling"), "scale")
         row.k_norm, row.o = weights.norm(module.kv_a_layernorm), weights.matrix(module.o_proj)
         if parts := weights.parts(module.kv_b_proj):
             keys, values = (
@@ -256,14 +266,24 @@ class LayerReader:
         weights, heads, size = self._weights, module.n_heads, module.head_dim
         require(size <= 512 and row.window > 0, f"an indexer with top-k {row.window} and key size {size}")
         order = torch.arange(heads * size).view(heads, size)
+        if self._family.index_rotated_last:
+            order = order.roll(row.rotary_dim, 1)
         if self._family.index_interleaved:
             order = halves(order, row.rotary_dim)
-        row.gate, row.decay = weights.matrix(module.wq_b, order.reshape(-1)), weights.matrix(module.wk, order[0])
-        row.beta = weights.matrix(module.weights_proj, exact=True, times=1 / sqrt(heads * size))
         norm = module.k_norm
+        row.gate = weights.matrix(module.wq_b, order.reshape(-1))
+        # Scaling a norm's input has the effect of another epsilon.
+        row.decay = weights.matrix(module.wk, order[0], times=sqrt(_INDEX_NORM_EPS / norm.eps))
+        row.index_scales = self._stacked(part(module, "softmax_scaling"), "scale")
+        row.index_in_norm = self._stacked(part(module, "q_input_norm"), "weight")
+        row.beta = weights.matrix(module.weights_proj, exact=True, times=1 / sqrt(heads * size))
         row.mixed_norm = weights.keep(torch.stack([norm.weight.data[order[0]], norm.bias.data[order[0]]]))
         if getattr(module, "index_kpool", 1) > 1:
             read_pools(row, weights, module)
+
+    def _stacked(self, module: Any, name: str) -> int | None:
+        """Return the address of a module's vector followed by its bias, or None if there is no module."""
+        return None if module is None else self._weights.keep(torch.stack([getattr(module, name), module.bias]).data)
 
     def _recurrent(self, row: LayerTable, module: Any) -> None:
         row.mixer, row.corrects = Mixer.RECURRENT, 1
@@ -402,4 +422,4 @@ class LayerReader:
             dense = part(module, "shared_expert", "shared_experts", "shared_mlp") or beside
         if dense is not None:
             row.dense = self._dense(dense, 1.0 if experts is None else expert_share(self._config))
-            row.dense.up.limit = limit_of(dense)
+            row.dense.up.limit = limit_of(dense) if self._family.clamps_dense else inf

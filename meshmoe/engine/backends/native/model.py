@@ -178,6 +178,8 @@ class NativeModel:
         streams = stream_count(self.layers[0])
         lacking = {
             "hyper-connections": streams > 1,
+            "scalable softmax": any(layer.query_scales for layer in self.layers),
+            "gated latent attention": any(layer.mixer == Mixer.LATENT and layer.v.outputs for layer in self.layers),
             "sparse attention": any(layer.compressed for layer in self.layers),
             "sparse attention in q8_0": table.kv_dtype == Kind.Q8_0 and bool(sparse_layers),
         }
@@ -188,7 +190,9 @@ class NativeModel:
         # Some early layers need the token ids, and only the node that computes layer 0 receives those.
         self.tied |= set(range(1, max((at for at, layer in enumerate(self.layers) if by_token(layer)), default=0) + 1))
         self.shares_kv = any(layer.kv_distance for layer in self.layers)
-        if self.shares_kv or self.layers[0].per_layer.up.outputs:
+        for at, layer in enumerate(self.layers):
+            self.tied |= set(range(at - layer.kv_distance + 1, at + 1))
+        if self.layers[0].per_layer.up.outputs:
             self.tied |= set(range(1, len(self.layers)))
         for layer in self.layers:  # the library does not check this
             if layer.moe >= 0 and not 0 < layer.top_k <= (count := experts[layer.moe].n_experts):

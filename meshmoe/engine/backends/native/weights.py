@@ -18,7 +18,7 @@ from meshmoe.engine.backends.native.rope import Rotation, rotation_of
 from meshmoe.engine.backends.transformers.model import switch_tokens
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.model.gguf.names import parts_of
-from meshmoe.native.elementary import log
+from meshmoe.native.elementary import exp, log
 from meshmoe.native.library import Kind, LayerTable, MatrixTable, Mixer
 from meshmoe.native.matrix import BLOCK, Matrix, StoredMatrix, dequantize, pack, plain_matrix
 from meshmoe.native.packed_files import PackedFiles
@@ -381,6 +381,9 @@ class RopeTables:
         cos, sin = (table.numpy() for table in self._module_tables(kind, torch.float32, long=long))
         for dim in (2 * len(cos), 2 * len(cos) - 1):  # a fraction of a head can be an odd number of dimensions
             rotation = rotation_of(self._config, kind, dim, long=long)
+            if isinstance(learned := getattr(self._module, "alpha", None), Tensor):  # Mistral Large 4
+                factors = exp(learned.data.float().numpy()).astype(np.float32)
+                rotation = rotation._replace(frequencies=rotation.frequencies * factors)
             if np.allclose(np.concatenate(rotation.tables(np.array([1]))), [cos, sin], rtol=1e-4, atol=1e-12):
                 return rotation, self._module_tables(kind, self._dtype, long=long)[0].dtype
         raise UnsupportedModelError(f"the RoPE frequencies of {type(self._module).__name__}")
@@ -389,7 +392,8 @@ class RopeTables:
         """Return the module's cosines and sines of position 1, one for each pair of dimensions."""
         positions = torch.tensor([[1, self.switch_tokens if long else 1]])  # it infers the length from the highest
         options = {} if kind is None else {"layer_type": kind}
-        found = self._module(torch.zeros(1, 1, dtype=dtype), position_ids=positions, **options)
+        with torch.no_grad():
+            found = self._module(torch.zeros(1, 1, dtype=dtype), position_ids=positions, **options)
         if isinstance(found, Tensor):  # complex numbers, for interleaved pairs
             found = found.real, found.imag
         cos, sin = (part[0, 0] for part in found)

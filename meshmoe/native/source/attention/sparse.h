@@ -35,6 +35,10 @@ static int keys_max(const Layer *l) { return l->window + tokens_per_pick(l) - 1;
 static int is_sparse(const Layer *l, const Workspace *b, int row) {
     return b->picks_known && (b->rows[row].position + 1) / tokens_per_pick(l) > l->window / tokens_per_pick(l);
 }
+/* Return the offset of the indexer's keys in a page. A layer that reads another's latents stores only those keys. */
+static int64_t index_keys_at(const Model *m, const Layer *l) {
+    return l->cache_at + (l->kv_distance ? 0 : PAGE * latent_bytes(m, l));
+}
 static int64_t chunked(int64_t n) { return (n + CHUNK - 1) / CHUNK * CHUNK; }
 static int64_t last_position(const Workspace *b) {
     int64_t last = 0;
@@ -77,7 +81,7 @@ static void store_index_keys(void *what, int begin, int end) {
         const float *sin = row->rotations[2 * l->rotary + 1];
         float *k = s->b->decay + r * padded(d);
         float *q = s->b->gates + r * padded(l->gate.outputs);
-        uint8_t *page = (uint8_t *)row->pages[row->position / PAGE] + l->cache_at + PAGE * latent_bytes(s->m, l);
+        uint8_t *page = (uint8_t *)row->pages[row->position / PAGE] + index_keys_at(s->m, l);
         norm(LAYER_NORM, F32, l->mixed_norm, l->mixed_norm + d, 1e-6f, k, k, d);
         apply_rope(k, cos, sin, l->rotary_dim);
         if (!l->compressed) {
@@ -114,7 +118,7 @@ static void score_index_keys(void *what, int begin, int end) {
         float *index_scores = b->index_scores + (int64_t)(r - p->row) * p->pages * CHUNK;
         for (int t = first; t < first + CHUNK && t <= last; t += PAGE) {
             const int64_t *pages = b->rows[r].pages + t / PAGE;
-            const uint8_t *keys = (const uint8_t *)pages[0] + l->cache_at + PAGE * latent_bytes(m, l);
+            const uint8_t *keys = (const uint8_t *)pages[0] + index_keys_at(m, l);
             read_page(m->dtype, keys, t + PAGE <= last ? pages[1] - pages[0] : 0, d, page);
             memset(index_scores + t, 0, 4 * PAGE);
             for (int h = 0; h < heads; h += TILE_QUERIES) {
@@ -172,6 +176,7 @@ static void select_topk(void *what, int begin, int end) {
 static void gather_latents(void *what, int begin, int end) {
     const TopkTask *p = what;
     const Layer *l = p->of->l;
+    const Layer *source = l - l->kv_distance;
     const int64_t bytes = latent_bytes(p->of->m, l);
     for (int i = begin; i < end; i++) {
         const int r = i / p->pages;
@@ -180,10 +185,11 @@ static void gather_latents(void *what, int begin, int end) {
         const int seen = l->window + n % p->rate;
         const int32_t *topk_indices = p->of->b->topk_indices + (int64_t)(p->row + r) * p->picks;
         uint8_t *to = p->of->b->gathered_kv + i * PAGE * bytes;
-        p->table[i] = (int64_t)(uintptr_t)to - l->cache_at;
+        p->table[i] = (int64_t)(uintptr_t)to - source->cache_at;
         for (int j = first; j < first + PAGE && j < seen; j++) {
             const int at = j < l->window ? topk_indices[j / p->rate] * p->rate + j % p->rate : n - seen + j;
-            memcpy(to + (j - first) * bytes, latent_at(p->of->m, l, p->of->b->rows + p->row + r, at), (size_t)bytes);
+            memcpy(to + (j - first) * bytes, latent_at(p->of->m, source, p->of->b->rows + p->row + r, at),
+                   (size_t)bytes);
         }
     }
 }

@@ -55,7 +55,10 @@ static void read_streams_of_rows(void *what, int begin, int end) {
                 x[i] = fma_one(share, in[k * wide + i], x[i]);
             }
         }
-        if (of->mix.outputs <= n) {
+        for (int k = n; k < of->mix.outputs && f->magnitude; k++) {
+            w[k] = fma_one(f->magnitude, sigmoid_of(w[k]), f->floor);
+        }
+        if (of->mix.outputs <= n || f->magnitude) {
             continue;
         }
         for (int k = 0; k < n; k++) {
@@ -157,11 +160,11 @@ static void write_streams(const Model *m, const Layer *l, const Workspace *b, in
     const float *mix = share + n;
     float *to = b->streams + (int64_t)r * n * wide;
     float in[STREAMS_MAX][SOME];
-    const int gated = l->streams->mixer_in.up.outputs;
-    for (int i = 0; i < n * wide && gated; i++) {
+    const int unmixed = l->streams->mixer_in.up.outputs || l->streams->magnitude;
+    for (int i = 0; i < n * wide && unmixed; i++) {
         to[i] = fma_one(share[i / wide], computed[i % wide], to[i]);
     }
-    for (int at = 0; at < wide && !gated; at += SOME) {
+    for (int at = 0; at < wide && !unmixed; at += SOME) {
         const int some = wide - at < SOME ? wide - at : SOME;
         for (int k = 0; k < n; k++) {
             memcpy(in[k], to + k * wide + at, 4 * (size_t)some);

@@ -60,7 +60,7 @@ typedef struct {
      * and the sums are added in order. Only routers have several such groups, so that a GPU can split their sums. */
     int32_t group;
     float factor; /* scales all weights */
-    float limit;  /* the clamp of LIMITED_SILU, stored in an expert's `up` */
+    float limit;  /* in an expert's `up`: the clamp of LIMITED_SILU, or infinity to turn any clamp off */
 } Matrix;
 
 /* 32 inputs of one row in 8 bits: x = scale q. `scaled_sum` is scale * sum[2], which the minima of weights are
