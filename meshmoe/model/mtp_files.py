@@ -7,6 +7,7 @@ from a peer. The output does not depend on them, so they are not part of the mod
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -108,8 +109,9 @@ def find_mtp(source: WeightSource) -> MtpFiles | None:
     found = _layer_in(source.files, source, source.origin)
     if found is not None or not isinstance(source.files, GgufFiles):
         return found
-    model = source.files.paths[0]
-    paths = {path.name: path for path in gguf_files(model.parent)}
+    model, paths = source.files.paths[0], dict[str, Path]()
+    with suppress(OSError):  # a directory that cannot be listed
+        paths = {path.name: path for path in gguf_files(model.parent)}
     name = choose_mtp(model.name, [name for name in paths if not NO_MODEL.search(name)], list(paths))
     return None if name is None else open_mtp_files(paths[name], source)
 

@@ -50,6 +50,7 @@ def test_the_layer_is_the_same_in_the_model_beside_it_and_from_a_peer(tmp_path):
     assert find_mtp(store).unit().digest == find_mtp(whole).unit().digest, "so a store can pass it on"
 
     elsewhere = shutil.move(sidecar, tmp_path / "head.gguf")
+    sidecar.write_bytes(elsewhere.read_bytes()[:-1000])  # a download that broke off only costs speed
     alone = load_model(Checkpoint.open(path), mtp=True)
     assert alone.mtp is None
     assert drafted(with_draft_model(alone, elsewhere).mtp) == wanted
