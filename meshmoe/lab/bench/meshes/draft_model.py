@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import shlex
 import tempfile
 from collections.abc import Sequence
@@ -41,6 +42,8 @@ PLAIN_TOKENS = 40
 REPLAY_TEMPERATURE = 100.0
 """Random weights repeat one token at temperature 0, and all rows of a step would then share their experts."""
 
+_QUEUEING_TOKENS, _QUEUEING_S = 64, 0.05
+
 Prompt = tuple[str, int, list[int]]
 """A prompt's kind, its index among the `PROMPTS` of that kind, and its tokens."""
 
@@ -75,6 +78,9 @@ class Entrant:
         """Send prompts at once. Only decoding is timed, because prefills interleave by chance."""
         answers = [StreamedAnswer(0.0) for _ in prompts]
         async with trio.open_nursery() as nursery:
+            if len(prompts) > 1:  # They queue behind another prefill and then start together, instead of one by one.
+                nursery.start_soon(ask, self.server, random.choices(prompts[0], k=_QUEUEING_TOKENS), 1)
+                await trio.sleep(_QUEUEING_S)
             for prompt, answer in zip(prompts, answers, strict=True):
                 nursery.start_soon(ask, self.server, prompt, max_tokens, answer)
         if error := next((answer.error for answer in answers if answer.error), ""):
@@ -141,7 +147,8 @@ async def _measure(trial: Trial, directory: Path) -> list[Entrant]:
         entrants = await _start(stack, trial, checkpoint, directory, tell)
         together = [ids for _, _, ids in islice(cycle(prompts), trial.streams)]
         for entrant in entrants if trial.streams > 1 else ():  # fills the prefix cache for all modes alike
-            await Entrant(entrant.server).run("", together, 1)
+            for _, _, ids in prompts:
+                await ask(entrant.server, ids, 1)
         for turn in range(trial.turns):
             if trial.streams > 1:
                 for entrant in entrants[:: -1 if turn % 2 else 1]:
