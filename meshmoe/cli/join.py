@@ -189,8 +189,8 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     "--drafts",
     default="auto",
     metavar="MODE",
-    help="Speculative decoding, which saves round trips and never changes the output: auto, off, lookup, or the "
-    "number of draft tokens per pass.",
+    help="Speculative decoding, which saves round trips and never changes the output: auto, off, lookup, "
+    "serial (auto with one step at a time in a pipeline), or the number of draft tokens per pass.",
 )
 @click.option(
     "--draft-model",

@@ -122,6 +122,8 @@ MODULES: dict[str, str] = {
 """Released module name to current module name."""
 
 SPLIT: dict[str, tuple[str, ...]] = {
+    "meshmoe.engine.scheduler.request": ("meshmoe.engine.scheduler.emitter",),
+    "meshmoe.engine.scheduler.scheduler": ("meshmoe.engine.scheduler.chunk_rows",),
     "meshmoe.lab.emulation.links": ("meshmoe.lab.emulation.link_model",),
     "meshmoe.api.anthropic": ("meshmoe.api.prompt.chat_body",),
     "meshmoe.api.prompt.request_body": ("meshmoe.api.prompt.encoder", "meshmoe.api.prompt.json_body"),

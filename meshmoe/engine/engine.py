@@ -39,9 +39,10 @@ from meshmoe.engine.remote_interface import LayerCall, PeerStep, RemoteExperts, 
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.engine.runtime.thread import ComputeThread, open_compute
 from meshmoe.engine.sampling.grammar import Grammars
+from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.follower import Follower
 from meshmoe.engine.scheduler.layer_server import LayerServer
-from meshmoe.engine.scheduler.request import EventQueue, Request
+from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.speculative import AUTO, DraftMode
 from meshmoe.engine.validation import check_call, check_request
@@ -292,6 +293,7 @@ class Engine:
     def serve_layers(self) -> None:
         """Start the layer server that `compute_layers` needs. Call this once, on the trio thread."""
         self._layer_server = LayerServer(self.backend)
+        self._scheduler.serves_peers = lambda: self.serves_sequences
         self._nursery.start_soon(self._layer_server.run, self.compute)
 
     def compute_layers(self, step: PeerStep) -> None:

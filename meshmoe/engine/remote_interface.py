@@ -41,6 +41,7 @@ class StepRows(NamedTuple):
         decode: True for a decode step, False for prefill.
         wanted: Indices of the rows whose output the home node needs.
         size: Total number of rows.
+        may_relay: Whether the step may take the relay's fast path.
     """
 
     sequences: Sequence[SequenceRows]
@@ -48,6 +49,7 @@ class StepRows(NamedTuple):
     decode: bool
     wanted: Sequence[int]
     size: int
+    may_relay: bool = True
 
 
 class LayerOutput(NamedTuple):

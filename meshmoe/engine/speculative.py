@@ -73,10 +73,12 @@ class DraftMode(msgspec.Struct, frozen=True):
         kind: ``auto`` adapts the draft length in each step, and ``off`` never drafts. ``lookup`` (prompt lookup only)
             and ``fixed`` draft ``length`` tokens whenever a draft is available.
         length: Maximum number of draft tokens per step; 0 for ``off``.
+        pipelined: Whether ``auto`` may keep several steps in flight; see `meshmoe.engine.scheduler.run_ahead`.
     """
 
     kind: Literal["auto", "off", "fixed", "lookup"]
     length: int
+    pipelined: bool = True
 
 
 AUTO = DraftMode("auto", DEPTH_MAX)
@@ -84,7 +86,7 @@ OFF = DraftMode("off", 0)
 
 
 def parse_draft_mode(text: str) -> DraftMode:
-    """Parse ``auto``, ``off``, ``lookup``, or a number of draft tokens per step.
+    """Parse ``auto``, ``off``, ``lookup``, ``serial``, or a number of draft tokens per step.
 
     Raises:
         ConfigError: The text is none of these.
@@ -92,13 +94,16 @@ def parse_draft_mode(text: str) -> DraftMode:
     match text:
         case "auto":
             return AUTO
+        case "serial":
+            return DraftMode("auto", DEPTH_MAX, pipelined=False)
         case "off" | "0":
             return OFF
         case "lookup":
             return DraftMode("lookup", DEPTH_MAX)
     if text.isdecimal() and len(text) < 4 and 0 < int(text) <= DEPTH_MAX:
         return DraftMode("fixed", int(text))
-    raise ConfigError(f"invalid drafts setting {text!r}; use auto, off, lookup, or a token count from 1 to {DEPTH_MAX}")
+    known = f"auto, off, lookup, serial, or a token count from 1 to {DEPTH_MAX}"
+    raise ConfigError(f"invalid drafts setting {text!r}; use {known}")
 
 
 class PromptLookup:

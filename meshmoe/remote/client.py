@@ -17,7 +17,7 @@ Ordinary decode steps bypass this module; see `meshmoe.remote.direct`. Results n
 from __future__ import annotations
 
 import logging
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -132,6 +132,8 @@ class Client:
         self._left_out: set[NodeId] = set()
         self._clock = trio.lowlevel.current_clock()
         self._watch = ProgressWatch(calls)
+        self._abandoned: deque[int] = deque(maxlen=64)
+        """The latest pipeline calls that were abandoned, as after a wrong draft. Their replies are no fault."""
         self._retrying: dict[int, tuple[int, _Search, float]] = {}
         for answer in (ExpertReply, ExpertMoved, CallFailed, PipelineReply, PipelineFailed):
             messenger.on(answer, self._settle, anywhere=True)
@@ -147,7 +149,7 @@ class Client:
         assert isinstance(message, ExpertReply | ExpertMoved | CallFailed | PipelineReply | PipelineFailed)
         if isinstance(message, PipelineReply):
             self._watch.replied(parcel.sender, message.id)
-        if not self._calls.settle(message.id, parcel.sender, decoded):
+        if not self._calls.settle(message.id, parcel.sender, decoded) and message.id not in self._abandoned.copy():
             self._messenger.on_trio(self._messenger.faults.update, ["late_replies"])
 
     # -- single experts ----------------------------------------------------------------------------------------------
@@ -395,7 +397,11 @@ class Client:
             self.pipeline_calls["sent"] += 1
         except WireError as error:  # too many sequences for one message
             self._calls.settle(number, nodes[0], PeerError(str(error)))
-        return partial(self._calls.end, number)
+        return partial(self._abandon, number)
+
+    def _abandon(self, number: int) -> bool:
+        self._abandoned.append(number)
+        return self._calls.end(number)
 
     def _transit_s(self, nodes: Sequence[NodeId], rows: StepRows) -> float:
         """Return the time allowed for a step's hidden states to cross the links to these nodes and back."""

@@ -65,7 +65,7 @@ class Chain:
 
     def takes(self, rows: StepRows) -> bool:
         """Return whether a step can be relayed, that is, whether the nodes can run it without involving Python."""
-        if self._pause_left or not rows.decode or not len(rows.wanted) == rows.size <= ROWS_MAX:
+        if self._pause_left or not rows.may_relay or not rows.decode or not len(rows.wanted) == rows.size <= ROWS_MAX:
             return False
         for one in rows.sequences:
             (page, at), end = divmod(one.length, BLOCK_TOKENS), one.length + one.rows

@@ -305,18 +305,19 @@ class Batch(ABC):
         sequences = []
         for one, length in lengths.items():
             position = length - counts[one]
-            news = one.news(position if self._decode else length)  # Draft tokens may be taken back.
+            news = one.news(one.length if self._decode else length)  # Rows that are in flight may be taken back.
             sequences.append(sequence_rows(one, one.name, position, counts[one], *news))
         # After the last layer, only the rows that need logits are sent back.
         wanted = [at for at, row in enumerate(self._rows) if row.logits or end < len(self._backend.sizes.moe)]
         tokens = [row.token for row in self._rows] if begin == 0 else []
-        asked = StepRows(sequences, tokens, self._decode, wanted, len(self._rows))
+        # The relay bypasses a leader's group, and its messages can overtake others.
+        has_group = any(layers.node in self._backend.peer_groups for layers in pipeline)
+        may_relay = not has_group and not any(one.in_order for one in lengths)
+        asked = StepRows(sequences, tokens, self._decode, wanted, len(self._rows), may_relay)
         self._wait_for_previous_chunks(end)
         moe, direct = self._moe(begin, end), self._backend.direct
         self._away.update(range(moe.start, moe.stop))
-        # The relay bypasses a leader's group.
-        relayed = self._backend.peer_groups.keys().isdisjoint(layers.node for layers in pipeline)
-        if direct is not None and relayed and direct.layers(self.peers, pipeline, asked):
+        if direct is not None and direct.layers(self.peers, pipeline, asked):
             return
         hidden = self._seen() if begin == 0 else self._hidden()
         if keeps and begin and hidden is not None and not self._decode and self._backend.remote_cache is not None:
@@ -448,6 +449,7 @@ class Backend(ABC):
         draft_warning: Why it cannot use a draft source that the node has; empty if it can.
         remote_layers: Runs layer ranges on peers. None if all layers run on this node.
         remote_cache: Copies KV blocks between nodes. None without peers, or without prefix caching.
+        link_s: The estimated time that a decode step spends on the links of the current route.
         peer_groups: For each peer that leads a group, its followers with the group's layers. Set on the trio thread.
         pauses: The number of parts of a forward pass between which more urgent jobs can run.
         relay: Forwards decode steps between nodes without Python, if available.
@@ -479,6 +481,7 @@ class Backend(ABC):
         self.relay: StepRelay | None = None
         self.direct: DirectCaller | None = None
         self.peer_groups: Mapping[NodeId, tuple[LayerRange, ...]] = {}
+        self.link_s = 0.0
         self.pauses = 1
         self.gpu_warning = ""
         self.steps_s: deque[float] = deque(maxlen=STEPS_KEPT)

@@ -141,6 +141,11 @@ class Call(Generic[T]):
         self._give_up: Callable[[], bool] | None = None
         self._outcome: outcome.Value[T] | outcome.Error | None = None
 
+    @property
+    def done(self) -> bool:
+        """Whether the call has ended, even if its job has not resumed yet."""
+        return self._outcome is not None
+
     def wait(self) -> T:
         """Park the job until the call ends, and return its result. Use this only once per call.
 

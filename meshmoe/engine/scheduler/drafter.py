@@ -114,6 +114,12 @@ class Drafter:
         found = self.extend(ids, (), most, lengths, row_tokens, tokens_per_s)
         return [one.token for one in found], found[0].source if found else 0
 
+    def best_source(self, ids: Sequence[int], lengths: DraftLengths) -> int | None:
+        """Return the source that is most often right among those that can continue the verified tokens, if any."""
+        self._catch_up(ids, lengths)
+        match = self._look_up((), lengths)
+        return max([*self.models, *([] if match is None else [match.source])], key=lengths.acceptance, default=None)
+
     def extend(
         self,
         ids: Sequence[int],

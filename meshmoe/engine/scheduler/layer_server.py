@@ -136,6 +136,9 @@ class LayerServer:
         for step in [step for step in list(self._steps) if step.expires_s <= now_s]:
             self._steps.remove(step)
             step.answer(PipelineError("the step's deadline passed before it was computed"))
+        for step in _corrected(list(self._steps)):
+            self._steps.remove(step)
+            step.answer(PipelineError("a later step has replaced this one"))
         waiting = list(self._steps)  # An atomic copy, because other threads append.
         order = [step for step in waiting if step.rows.decode and self._busy.isdisjoint(_keys(step))]
         if not order and all(batch.waiting for batch in self._prefills):
@@ -160,7 +163,7 @@ class LayerServer:
             sequences: list[KvSequence] = []
             try:
                 for key, rows in zip(_keys(step), step.rows.sequences, strict=True):
-                    sequences.append(self.sequences.enter(key, rows))
+                    sequences.append(self.sequences.enter(key, rows, step.call))
             except PipelineError as error:
                 self._leave(step, sequences)
                 step.answer(error)
@@ -217,6 +220,18 @@ def _keys(step: PeerStep) -> list[SequenceKey]:
     return [SequenceKey(step.home, sequence.name, step.begin, step.end) for sequence in step.rows.sequences]
 
 
+def _corrected(steps: Sequence[PeerStep]) -> list[PeerStep]:
+    """Return the decode steps whose rows a later step computes again. That is how a home node cancels wrong drafts."""
+    found, starts = [], dict[SequenceKey, int]()
+    for step in sorted(steps, key=lambda step: -step.call):
+        if step.call and step.rows.decode and len(step.rows.sequences) == 1:
+            (key,), start = _keys(step), step.rows.sequences[0].length
+            if start >= starts.setdefault(key, start + 1):
+                found.append(step)
+            starts[key] = min(start, starts[key])
+    return found
+
+
 def check_sequences(sequences: Sequence[SequenceRows], tokens: Sequence[int], model: LoadedModel) -> int:
     """Validate the rows of a peer's step against the model, and return their number. Raises `WireError`."""
     count, context = sum(one.rows for one in sequences), model.context_length
@@ -252,9 +267,15 @@ class RemoteSequences:
     def __len__(self) -> int:
         return len(self._idle)
 
-    def enter(self, key: SequenceKey, rows: SequenceRows) -> KvSequence:
-        """Check a sequence out for a step, until `leave`. Raises `PipelineError` if its prefix is not cached."""
+    def enter(self, key: SequenceKey, rows: SequenceRows, call: int = 0) -> KvSequence:
+        """Check a sequence out for the step of ``call``, until `leave`.
+
+        Raises:
+            PipelineError: Its prefix is not cached, or a later step has overtaken this one.
+        """
         if key in self._idle:
+            if call < self._idle[key].call:  # It would overwrite the correction of its wrong drafts.
+                raise PipelineError("a later step of this sequence has been computed")
             sequence = self._check_out(key)
         else:
             sequence = KvSequence(self._pool, rows.long, layer_mask(key.begin, key.end))
@@ -266,6 +287,7 @@ class RemoteSequences:
         if sequence.length != rows.length:
             sequence.close()
             raise PipelineError("this node no longer has the sequence's KV cache", forgotten=True)
+        sequence.call = call
         sequence.turn(rows.length, np.array(rows.turned, np.int32).reshape(3, -1))
         if rows.first <= len(sequence.digests):  # After a gap, the digests would name the wrong blocks.
             sequence.digests[rows.first :] = rows.digests

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-import struct
+from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from itertools import repeat
+from itertools import chain, repeat
+from math import prod
 from time import perf_counter
 
 import numpy as np
@@ -15,35 +15,27 @@ from torch import Tensor
 
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.generation import (
-    FinishEvent,
     GenerationEvent,
     GenerationRequest,
     GenerationStats,
     PromptProgressEvent,
-    TokenEvent,
-    TokenLogprob,
 )
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, Prefix
 from meshmoe.engine.kvcache.remote import Context, Route
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.engine.remote_interface import Pipeline
-from meshmoe.engine.sampling.detokenizer import StoppingText, token_text
 from meshmoe.engine.sampling.grammar import Constraint
-from meshmoe.engine.sampling.sampler import Choice, Sampler
+from meshmoe.engine.sampling.sampler import Choice
 from meshmoe.engine.scheduler.drafter import Drafter
+from meshmoe.engine.scheduler.emitter import EVENTS_A_TOKEN_MAX, EventQueue, TokenEmitter
+from meshmoe.engine.scheduler.run_ahead import Pace
 from meshmoe.engine.scheduler.transfer_state import TransferState
 from meshmoe.engine.speculative import DraftLengths
-from meshmoe.native.library import ThreadPool
 from meshmoe.transport.messages import LayerRange
 
 PIPELINE_FAILURES_MAX = 8
 """After this many pipeline failures with no token in between, a sequence stops using pipelines."""
-
-EVENTS_A_TOKEN_MAX = 2
-"""Maximum number of events that `TokenEmitter.take` returns for one token."""
-
-_NEARLY_FULL = 4
 
 
 class Request:
@@ -60,7 +52,7 @@ class Request:
         transfer: Where it stands with fetching, repairing and moving its KV cache.
         computed: The most tokens that its KV cache has held.
         steps: The number of steps in flight that include this request. While there are any, nothing else may touch
-            the sequence, except that the next prompt chunk may follow a step that waits for peers.
+            the sequence, except that the next prompt chunk, or a step ahead, may follow one that waits for peers.
         turn: The serial number of its latest step.
         broken: The first error of its steps in flight. It is handled once all of them have ended.
         cancelled: Whether the client has cancelled it.
@@ -68,7 +60,9 @@ class Request:
         failure: The error that stopped it.
         pipeline_failures: The number of pipeline failures since its last token.
         drafter: Proposes its draft tokens.
-        drafts: The draft tokens that its step verifies, and the source of the first one.
+        drafts: The draft tokens that its oldest step verifies, and the source of the first one.
+        ahead: The tokens of the later decode steps in flight; see `meshmoe.engine.scheduler.run_ahead`.
+        stale: Whether all steps in flight rest on a wrong draft.
         mtp: Its state in the multi-token prediction layer. None if that layer is not used.
     """
 
@@ -109,6 +103,8 @@ class Request:
         self.transfer = TransferState()
         self.computed = self.pipeline_failures = 0
         self.drafts: tuple[list[int], int] = [], 0
+        self.ahead: deque[list[int]] = deque()
+        self.stale = False
         self.sequence = backend.sequence()
         self._backend, self._asked = backend, asked
         self._switch = model.cache.switch_tokens
@@ -164,8 +160,17 @@ class Request:
     @property
     def follows(self) -> bool:
         """Whether another prompt chunk may be scheduled behind the ones in flight."""
-        interrupted = self.broken is not None or self.cancelled or self.transfer.moving
-        return bool(self.pipelines) and self.pending > 0 and not interrupted
+        return bool(self.pipelines) and self.pending > 0 and not self._interrupted
+
+    @property
+    def may_run_ahead(self) -> bool:
+        """Whether its route, its model and its settings allow decode steps on unverified tokens."""
+        allowed = self._mode.kind == "auto" and self._mode.pipelined and self.sequence.state is None
+        return allowed and bool(self.pipelines) and self.decoding and not self._interrupted
+
+    @property
+    def _interrupted(self) -> bool:
+        return self.broken is not None or self.cancelled or self.stale or self.transfer.moving
 
     @property
     def has_event_capacity(self) -> bool:
@@ -300,21 +305,52 @@ class Request:
             rows[-1] = rows[-1]._replace(logits=True)
         return rows
 
-    def decode_rows(self, lengths: DraftLengths, beside: int, most: int) -> list[Row]:
-        """Return the rows for the last token and the draft tokens that follow it."""
+    def decode_rows(self, lengths: DraftLengths, beside: int, most: int, pace: Pace | None = None) -> list[Row]:
+        """Return the rows for the last token and the draft tokens that follow it. With ``pace``, steps may follow."""
         self._sent = True  # After a restart, all earlier tokens may have been cached.
-        rows = [Row(self.sequence, self.writer.ids[-1], self.stats)]
-        if self._mode.length:
-            self.drafts = self._draft(lengths, beside, most)
-            rows += [Row(self.sequence, token, self.stats) for token in self.drafts[0]]
-        return rows
+        ids, most = self.writer.ids, min(most, self._draft_room())
+        if pace is not None:
+            self.sequence.in_order = True
+            found = self.drafter.extend(ids, (), min(most, pace.rows - 1), lengths, pace.row_chance)
+            self.drafts = [one.token for one in found], found[0].source if found else 0
+        elif self._mode.length:
+            self.drafts = self.drafter.draft(ids, lengths, beside, most)
+        return self.rows_of([ids[-1], *self.drafts[0]])
 
-    def _draft(self, lengths: DraftLengths, beside: int, most: int) -> tuple[list[int], int]:
-        writer = self.writer
-        room = min(writer.room, self.events.room // EVENTS_A_TOKEN_MAX) - 1
+    def draft_ahead(self, lengths: DraftLengths, pace: Pace, is_late: Callable[[], bool]) -> list[int]:
+        """Draft the tokens of a step that follows those in flight, until it ``is_late``. There may be none."""
+        ids, before, tokens = self.writer.ids, list(chain(self.drafts[0], *self.ahead)), list[int]()
+        most = min(pace.rows, self._draft_room() - len(before)) if self.sequence.in_order else 0
+        chance = pace.step_chance
+        while len(tokens) < most and not is_late():
+            if not (found := self.drafter.extend(ids, before + tokens, 1, lengths, chance)):
+                break
+            if not tokens:
+                chance = pace.row_chance * prod(one.acceptance for one in self.drafter.chain[: len(before) + 1])
+            tokens.append(found[0].token)
+        if tokens:
+            self.ahead.append(tokens)
+            self.stats.drafted_tokens += 1
+        return tokens
+
+    def rows_of(self, tokens: Sequence[int]) -> list[Row]:
+        """Return the rows of a decode step."""
+        return [Row(self.sequence, token, self.stats) for token in tokens]
+
+    def _draft_room(self) -> int:
+        """Return how many unverified tokens may follow the last one."""
+        room = min(self.writer.room, self.events.room // EVENTS_A_TOKEN_MAX) - 1
         if self._switch is not None and not self.sequence.long:
-            room = min(room, self._switch - len(writer.ids))  # Past the switch, other RoPE frequencies apply.
-        return self.drafter.draft(writer.ids, lengths, beside, min(most, room))
+            room = min(room, self._switch - len(self.writer.ids))  # Past the switch, other RoPE frequencies apply.
+        return room
+
+    def settle(self) -> None:
+        """Roll back whatever steps ahead have left behind. Call this when no step is in flight any more."""
+        if self.stale or self.ahead:
+            self.sequence.truncate(min(self.sequence.length, len(self.writer.ids) - 1))
+            self.stats.drafted_tokens += sum(len(tokens) - 1 for tokens in self.ahead)
+            self.stale = False
+            self.ahead.clear()
 
     # -- the output of a step ----------------------------------------------------------------------------------------
 
@@ -357,7 +393,15 @@ class Request:
             token_id = chosen[-1].token_id
             if at == len(drafts) or token_id != drafts[at] or token_id in self.writer.ends:
                 break
-        self.sequence.truncate(length - len(logits) + len(chosen))
+        length += len(chosen) - len(logits)
+        if not self.ahead:
+            self.sequence.truncate(length)
+            self.sequence.in_order = False  # Its reply shows that no earlier step is under way any more.
+        elif len(chosen) == len(logits) and chosen[-1].token_id == self.ahead[0][0] and self.broken is None:
+            self.drafts = self.ahead.popleft()[1:], self.drafts[1]
+            stats.accepted_tokens += 1
+        else:  # The blocks stay until the steps ahead have ended, but nothing beyond this length is published.
+            self.sequence.length, self.stale = length, True
         if hidden is not None:
             self._note_hidden(hidden[: len(chosen)])
         stats.decode_steps += 1
@@ -385,6 +429,7 @@ class Request:
         for at, choice in enumerate(choices, 1):
             events += self.writer.take(choice, last=at == len(choices))
             if self.writer.finished:
+                self.stale = self.steps > 1
                 break
         if self._switch is not None and len(self.writer.ids) > self._switch and not self.sequence.long:
             self.transfer.discard_fetched()
@@ -392,144 +437,6 @@ class Request:
         else:
             self._publish()
         return events
-
-
-class TokenEmitter:
-    """Turns one request's sampled tokens into text and events, and checks the stop conditions.
-
-    Attributes:
-        ids: The prompt and the generated tokens. For image rows, see `ids_with_image_digests`.
-        sampler: The request's sampler.
-        room: The number of tokens that may still be generated.
-        ends: The token ids that end generation.
-        finished: Whether generation has ended.
-    """
-
-    def __init__(
-        self,
-        model: LoadedModel,
-        asked: GenerationRequest,
-        tokens_max: int,
-        constraint: Constraint | None,
-        stats: GenerationStats,
-        admitted_at: float,
-        clock: Callable[[], float] = perf_counter,
-        threads: ThreadPool | None = None,
-    ) -> None:
-        self.ids = ids_with_image_digests(asked)
-        self.sampler = Sampler(asked.sampling, asked.prompt_ids, constraint, *model.never, threads)
-        self.room = tokens_max
-        own_ends = frozenset() if asked.sampling.ignore_eos else model.eos_ids
-        self.ends = own_ends.union(asked.sampling.stop_token_ids)
-        self.finished = False
-        self._tokenizer, self._stats, self._admitted_at, self._clock = model.tokenizer, stats, admitted_at, clock
-        self._text = StoppingText(model.tokenizer, asked.sampling, asked.prompt_ids)
-        stats.prompt_tokens = len(asked.prompt_ids)
-
-    def take(self, choice: Choice, *, last: bool = True) -> list[GenerationEvent]:
-        """Emit a sampled token. Returns its `TokenEvent`, followed by a `FinishEvent` if generation ends here.
-
-        An EOS token has no `TokenEvent`, and does not count as generated.
-
-        Args:
-            choice: The sampled token.
-            last: Whether this is the most recent token that the sampler has produced.
-        """
-        stats, elapsed_s = self._stats, self._clock() - self._admitted_at
-        if len(self.ids) == stats.prompt_tokens:
-            stats.prefill_s = elapsed_s
-        stats.decode_s = elapsed_s - stats.prefill_s
-        if choice.token_id in self.ends:
-            return [self._finish("stop")]
-        stats.completion_tokens += 1
-        self.room -= 1
-        self.ids.append(choice.token_id)
-        piece, stopped = self._text.push(choice.token_id)
-        top = tuple([TokenLogprob(token, token_text(self._tokenizer, token), lp) for token, lp in choice.top])
-        event = TokenEvent(token_id=choice.token_id, text=piece, logprob=choice.logprob, top_logprobs=top)
-        if stopped or (last and self.sampler.complete):
-            return [event, self._finish("stop")]
-        return [event] if self.room else [event, self._finish("length")]
-
-    def _finish(self, reason: str) -> FinishEvent:
-        self.finished = True
-        rest, stopped = self._text.finish()
-        reason = "stop" if stopped else reason
-        return FinishEvent(reason=reason, stats=self._stats, text=rest, stop=self._text.stop)
-
-
-class EventQueue:
-    """Carries a request's events from the compute thread to the trio task that consumes them.
-
-    A consumer that falls behind by ``events_max`` events pauses only its own request.
-    """
-
-    def __init__(self, events_max: int, on_taken: Callable[[], None] | None = None) -> None:
-        """``on_taken`` is called when the consumer has taken an event from a queue that was nearly full."""
-        self._events_max = events_max
-        self._on_taken = on_taken
-        self._send, self._receive = trio.open_memory_channel[GenerationEvent](events_max)
-        self._announced = 0
-        """Written by the compute thread only."""
-        self._taken = 0
-        """Written by the trio thread only. A stale value only makes the compute thread wait longer."""
-        self._failure: Exception | None = None
-
-    @property
-    def room(self) -> int:
-        """The number of events that can be added without blocking."""
-        return self._events_max - (self._announced - self._taken)
-
-    def announce(self, events: int) -> None:
-        """Reserve space for later calls to `put`, at most `room`. Call this on the compute thread."""
-        self._announced += events
-
-    def put(self, event: GenerationEvent) -> None:
-        """Deliver an event that was announced. Call this on the trio thread."""
-        # If the consumer has gone, the event is not needed.
-        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-            self._send.send_nowait(event)
-
-    def end(self, failure: Exception | None = None) -> None:
-        """Close the queue, on the trio thread. The consumer receives the queued events, then ``failure`` is raised."""
-        self._failure = failure
-        self._send.close()
-
-    def __aiter__(self) -> EventQueue:
-        return self
-
-    async def __anext__(self) -> GenerationEvent:
-        try:
-            try:
-                event = self._receive.receive_nowait()  # Queued events are taken without yielding to trio.
-            except trio.WouldBlock:
-                event = await self._receive.receive()
-        except trio.EndOfChannel:
-            failure, self._failure = self._failure, None
-            if failure is None:
-                raise StopAsyncIteration from None
-            try:
-                raise failure from None
-            finally:
-                del failure
-        was_full = self.room < _NEARLY_FULL
-        self._taken += 1
-        if was_full and self._on_taken is not None:
-            self._on_taken()
-        return event
-
-
-def ids_with_image_digests(asked: GenerationRequest) -> list[int]:
-    """Return a prompt's token ids, with each image row replaced by a negative number taken from the image's digest.
-
-    Two prompts then have a common prefix only if they contain the same images, encoded to the same bits.
-    """
-    ids = list(asked.prompt_ids)
-    for one in asked.images:
-        names = [-2 - (number >> 2) for number in struct.unpack("<4Q", one.look.rows_digest)]
-        for at, place in enumerate(one.places):
-            ids[place] = names[at % len(names)]
-    return ids
 
 
 def block_digests(ids: Sequence[int], known: list[bytes], salt: str = "") -> list[bytes]:

@@ -15,7 +15,8 @@ between them for up to `BURST_S`, and then their tokens are emitted together.
 
 At most one decode step and one prefill step compute at a time. While a worker waits for peers, another takes the idle
 requests, or the next chunk of the same prompt, which keeps a pipeline of nodes full. A request that is in a step is
-*busy*, and only further chunks of its prompt may be scheduled.
+*busy*, and only further chunks of its prompt may be scheduled. A request that has the pipeline to itself also sends
+decode steps *ahead*, on draft tokens (`meshmoe.engine.scheduler.run_ahead`).
 
 KV blocks are allocated on demand. A prompt starts only when all of it fits. When decode runs out of blocks, the
 youngest request is preempted and recomputed later. That costs time but does not change the output, because results do
@@ -50,8 +51,11 @@ from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
 from meshmoe.engine.sampling.sampler import Choice, Sampler
+from meshmoe.engine.scheduler.chunk_rows import ChunkRows
+from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
-from meshmoe.engine.scheduler.request import EventQueue, Request
+from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
 
 WORKERS = 4
 """The number of workers, and therefore of steps that can wait for peers at the same time."""
@@ -85,17 +89,19 @@ class Step(NamedTuple):
         chunks: The number of prompt tokens to prefill for each request. Empty in a decode step.
         allowed: The token budget that the prefill step had.
         beside: Whether other requests decode during this prefill step.
+        ahead: The draft tokens of a decode step that follows others of the same request.
     """
 
     requests: Sequence[Request]
     chunks: Sequence[int] = ()
     allowed: int = 0
     beside: bool = False
+    ahead: Sequence[int] = ()
 
     @property
     def abandoned(self) -> bool:
-        """Whether all of the step's requests are cancelled."""
-        return all(request.cancelled for request in self.requests)
+        """Whether all of the step's requests are cancelled, or have no use for it after a wrong draft."""
+        return all(request.cancelled or request.stale for request in self.requests)
 
 
 class Output(NamedTuple):
@@ -162,6 +168,9 @@ class Scheduler:
         self._decode_s = CHUNK_BESIDE_S
         self._chunk_rows = ChunkRows()
         self._draft_lengths = backend.draft_lengths
+        self._stage_times = StageTimes()
+        self.serves_peers: Callable[[], bool] = lambda: False
+        """Returns whether peers' requests are using this node, and so probably the other nodes too."""
         self._transfers = KvTransfers(backend, compute, nursery, self.look)
 
     # -- on the compute thread ---------------------------------------------------------------------------------------
@@ -183,7 +192,11 @@ class Scheduler:
 
     def _on_batch_wait(self) -> None:
         """Wake the workers when a batch starts to wait, unless one request decodes alone: they would only delay it."""
-        if len(self._requests) > 1 or (self._requests and not self._requests[0].decoding):
+        for worker in self._workers:
+            if worker.step is not None and worker.step.ahead and worker.batch is not None and worker.batch.waiting:
+                worker.batch.peers.job.priority = Priority.DECODE  # Its result must interrupt the steps behind it.
+        first = self._requests[0] if self._requests else None
+        if len(self._requests) > 1 or (first is not None and (not first.decoding or first.sequence.in_order)):
             self.look()
 
     def _admit_and_release(self) -> None:
@@ -209,12 +222,14 @@ class Scheduler:
         if step is None:
             return False
         with self._in_flight(worker, batch, step):
-            job.turn(Priority.PREFILL if step.chunks else Priority.DECODE)  # Another worker may run here.
+            job.turn(Priority.PREFILL if step.chunks or step.ahead else Priority.DECODE)  # Others may run here.
             for output in self._run(batch, step):
                 if self._may_burst(output):
                     self._burst(batch, output)
                 else:
                     self._postprocess(output)
+            if step.requests[0].stale:
+                self._abandon_steps(None)
         return True
 
     # -- schedule ----------------------------------------------------------------------------------------------------
@@ -227,7 +242,7 @@ class Scheduler:
                 return None  # Two steps at once would only delay each other.
         decoding = [request for request in self._requests if request.decoding]
         prompts = not computing and len(decoding) < len(self._requests)
-        return (self._next_prefill(decoding) if prompts else None) or self._next_decode(decoding)
+        return (self._next_prefill(decoding) if prompts else None) or self._next_decode(decoding) or self._next_ahead()
 
     def _next_prefill(self, decoding: Sequence[Request]) -> Step | None:
         """Fill a prefill step with prompt chunks, up to the token budget."""
@@ -303,6 +318,28 @@ class Scheduler:
             ready = [request for request in ready if request is not youngest]
         return Step(ready) if ready else None
 
+    def _next_ahead(self) -> Step | None:
+        """Draft a step that follows a single request's steps in flight."""
+        request, pace = self._requests[0], self._pace()
+        if pace is None or not 0 < request.steps < pace.steps or self._backend.blocks.available < 2:
+            return None
+
+        def has_result() -> bool:
+            return any(one.batch is not None and one.batch.peers.answered for one in self._workers)
+
+        tokens = request.draft_ahead(self._draft_lengths, pace, has_result)
+        return Step([request], ahead=tokens) if tokens else None
+
+    def _pace(self) -> Pace | None:
+        """Return how far to run ahead. None unless one request has the pipeline to itself, and would gain."""
+        request, lengths = self._requests[0], self._draft_lengths
+        if len(self._requests) > 1 or self._arrivals or not request.may_run_ahead or self.serves_peers():
+            return None
+        source = request.drafter.best_source(request.writer.ids, lengths)
+        if source is None:
+            return None
+        return self._stage_times.pace(request.pipelines, self._backend.link_s, lengths, source)
+
     # -- run ---------------------------------------------------------------------------------------------------------
 
     def _run(self, batch: Batch, step: Step) -> Iterator[Output]:
@@ -340,10 +377,12 @@ class Scheduler:
         began_s, requests = perf_counter(), step.requests
         if step.chunks:
             rows = [request.prefill_rows(count) for request, count in zip(requests, step.chunks, strict=True)]
+        elif step.ahead:
+            rows = [requests[0].rows_of(step.ahead)]
         else:
-            rows, taken = [], 0
+            rows, taken, pace = [], 0, self._pace()
             for rest, request in zip(range(len(requests), 0, -1), requests, strict=True):
-                rows.append(request.decode_rows(self._draft_lengths, taken + rest - 1, ROWS_MAX - taken - rest))
+                rows.append(request.decode_rows(self._draft_lengths, taken + rest - 1, ROWS_MAX - taken - rest, pace))
                 taken += len(rows[-1])
         counts, pipelines = list(map(len, rows)), requests[0].pipelines
         if pipelines:  # Deliver events first: the step may begin by waiting for peers.
@@ -353,8 +392,9 @@ class Scheduler:
             wanted = own[-1].logits if step.chunks else len(own)
             logits.append(found[at : at + wanted])
             at += wanted
-        if not step.chunks:
+        if not step.chunks and not step.ahead:  # A step ahead also waits for those before it.
             self._draft_lengths.took(at, batch.computed_s + batch.peers.waited_s)
+            self._stage_times.took(batch.computed_s, batch.computed_s + batch.peers.waited_s)
         if self._backend.mtp is None or all(request.mtp is None for request in requests):
             return Output(step, sum(counts), logits, [None] * len(requests), began_s)
         hidden = torch.split(batch.outcome(), counts)
@@ -380,7 +420,7 @@ class Scheduler:
             try:
                 found = write(request, at)
             except Exception as error:  # Only this request fails; the forward pass itself succeeded.
-                request.failure = error
+                request.failure, request.stale = error, request.steps > 1
                 continue
             if request.writer.finished:  # A stop string ended it before the token that could not be sampled.
                 request.failure = None
@@ -389,7 +429,7 @@ class Scheduler:
                 events.append((request.events, found))
         if events:
             self._compute.hub.defer(_deliver, events)
-        if output.rows == 1 and not output.step.chunks:
+        if output.rows == 1 and not output.step.chunks and not output.step.ahead:
             self._backend.steps_s.append((perf_counter() - output.began_s) / passes)
 
     def _may_burst(self, output: Output) -> bool:
@@ -443,15 +483,20 @@ class Scheduler:
             pass
         except Exception as error:
             for request in step.requests:
-                request.broken = request.broken or error
+                if not request.stale:  # If a peer has really failed, the correction finds out.
+                    request.broken = request.broken or error
         finally:
             worker.step = None
             for request in step.requests:
                 request.steps -= 1
         for request, length in zip(step.requests, lengths, strict=True):
-            if request.broken is not None and not request.busy:
+            if request.busy:
+                continue
+            request.settle()
+            if request.broken is not None:
                 why, request.broken = request.broken, None
-                request.sequence.truncate(min(length, request.sequence.length))
+                if not step.ahead:  # Earlier steps have extended the sequence since.
+                    request.sequence.truncate(min(length, request.sequence.length))
                 self._fail(request, why)
         if len(self._requests) > len(step.requests):
             self.look()
@@ -540,59 +585,3 @@ def _deliver(events: list[tuple[EventQueue, list[GenerationEvent]]]) -> None:
     for queue, found in events:
         for event in found:
             queue.put(event)
-
-
-ROWS_MIN = 8
-"""Minimum prefill chunk size. A smaller chunk would take just as long."""
-
-ROWS_MIN_ALONE = 64
-"""Minimum chunk size when nothing decodes. With fewer rows, each expert's weights are loaded for only two or three."""
-
-WEIGHT = 0.25
-"""The weight of the latest chunk in the moving average, if it used its whole token budget."""
-
-STALL = 4.0
-"""A chunk's time is clamped to this multiple of the expected time. A stall of the machine, or a GPU's setup for the
-first chunk of a new size, says little about the next chunk."""
-
-
-class ChunkRows:
-    """Sizes prefill chunks to fit a time budget, from measured timings. It reads no clock itself.
-
-    A chunk's time is not proportional to its size: a few rows load nearly as many weights as many rows do, and late
-    rows of a long prompt attend to everything before them. The estimate converges anyway. If n rows take ``a + b * n``,
-    repeatedly dividing the budget by the average time per row approaches the n that fills the budget. Chunks are short
-    while requests decode and long otherwise, so the two cases have separate averages.
-    """
-
-    def __init__(self) -> None:
-        self._row_s: dict[bool, float] = {}
-        self.rows_max = ROWS_MAX
-        """The backend's limit on rows per step."""
-
-    def within(self, seconds: float, beside: bool) -> int:
-        """Return the largest chunk size that fits the budget, between `ROWS_MIN` and `rows_max`.
-
-        Args:
-            seconds: The time budget.
-            beside: Whether other requests decode during the chunk.
-        """
-        row_s, least = self._row_s.get(beside), ROWS_MIN if beside else ROWS_MIN_ALONE
-        return least if row_s is None else max(least, min(self.rows_max, int(seconds / row_s)))
-
-    def took(self, rows: int, allowed: int, seconds: float, beside: bool) -> None:
-        """Record the timing of a chunk.
-
-        Args:
-            rows: The chunk's size.
-            allowed: Its token budget. A chunk far below the budget gets less weight.
-            seconds: The time that this node spent computing it.
-            beside: The value that was passed to `within`.
-        """
-        row_s = max(seconds, 1e-9) / rows
-        before = self._row_s.get(beside)
-        if before is not None:
-            change = min(row_s, STALL * before) - before
-            self._row_s[beside] = before + WEIGHT * min(1.0, rows / allowed) * change
-        elif 2 * rows >= allowed:
-            self._row_s[beside] = row_s

@@ -136,6 +136,7 @@ class PipelineRoutes:
             self._present = present
             self._steps_s.clear()
         token_s, nodes = estimate(route)
+        self._engine.backend.link_s = time_of(route, home, known.hop_s, np.zeros_like(layer_s))
         self.expected_s = token_s + nodes * self._overhead_s
 
     def _measure_overhead(self, estimated_s: float, nodes: int) -> None:

@@ -1,0 +1,243 @@
+"""Pipelined drafts: whatever is drafted, delayed, repeated or cancelled, tokens and cached blocks are a plain run's."""
+
+from __future__ import annotations
+
+import random
+from contextlib import AsyncExitStack
+from itertools import count
+from time import perf_counter
+
+import msgspec
+import pytest
+import torch
+import trio
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from meshmoe.core.ids import NodeId
+from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.kvcache.layout import block_name
+from meshmoe.engine.loaded_model import load_model
+from meshmoe.engine.remote_interface import LayerOutput, PeerStep, PipelineError, StepRows
+from meshmoe.engine.scheduler.layer_server import _corrected
+from meshmoe.engine.scheduler.request import block_digests
+from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
+from meshmoe.engine.speculative import AUTO, DRAFT_MODEL, OFF, DraftLengths, DraftSequence
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.transport.messages import LayerRange, SequenceRows
+from tests.engine.support import pool_of
+from tests.node.support import SEEDED
+from tests.remote import test_groups
+from tests.remote.kv.support import SHORT, ask, expected, long_model
+from tests.remote.test_pipelines import run_pipelines
+
+HOME, PEER = NodeId("home"), NodeId("peer")
+PROMPT, SAMPLING = SHORT[:27], msgspec.structs.replace(SEEDED, max_tokens=75)
+
+
+class Guesser(DraftSequence):
+    """A draft model that knows the right tokens, and is wrong at random."""
+
+    def __init__(self, text, vocabulary, right, rng):
+        self.text, self.vocabulary, self.right, self.rng = text, vocabulary, right, rng
+
+    def sequence(self):
+        return self
+
+    def logits(self, ids, ahead):
+        at, logits = len(ids) + len(ahead), torch.zeros(self.vocabulary)
+        is_right = at < len(self.text) and self.rng.random() < self.right
+        logits[self.text[at] if is_right else self.rng.randrange(3, 200)] = 100.0
+        return logits
+
+    def close(self):
+        pass
+
+
+class UnreliableLink:
+    """Carries steps to a peer's engine. It delays them and their replies, and may reorder and lose some."""
+
+    def __init__(self, peer, pipelines, nursery, rng, trouble):
+        self.peer, self.pipelines, self.nursery, self.rng, self.trouble = peer, pipelines, nursery, rng, trouble
+        self.numbers, self.pending, self.most, self.abandoned = count(1), set(), 0, 0
+        self.token, self.sent = trio.lowlevel.current_trio_token(), trio.Event()
+        self.sent.set()
+
+    def run_pipeline(self, pipeline, rows, hidden, done):
+        number = next(self.numbers)
+        self.pending.add(number)
+        self.most = max(self.most, len(self.pending) * rows.decode)
+
+        def end():
+            try:
+                self.pending.remove(number)
+            except KeyError:
+                return False
+            return True
+
+        def abandon():
+            self.abandoned += 1
+            return end()
+
+        self.token.run_sync_soon(self.send, number, pipeline[0], rows, hidden, lambda found: end() and done(found))
+        return abandon
+
+    def send(self, *step):
+        before, self.sent = self.sent, trio.Event()
+        self.nursery.start_soon(self.carry, before, self.sent, *step)
+
+    async def carry(self, before, sent, number, layers, rows, hidden, done):
+        results, arrived, luck = [], trio.Event(), self.rng.random()
+
+        def answer(result):
+            results.append(result)
+            self.token.run_sync_soon(arrived.set)
+
+        await before.wait()
+        if luck < self.trouble:  # Later steps overtake it.
+            sent.set()
+        await trio.sleep(self.rng.choice((0, 0, 0.002)) + 0.01 * (luck < self.trouble))
+        if luck < self.trouble / 3:
+            return done(PipelineError("lost"))
+        step = PeerStep(HOME, layers.begin, layers.end, rows, hidden, perf_counter() + 600, answer, number)
+        self.peer.compute_layers(step)
+        sent.set()
+        await arrived.wait()
+        await trio.sleep(self.rng.choice((0, 0.001, 0.003)))
+        found = results[0]
+        if isinstance(found, LayerOutput):
+            found = found._replace(hidden=found.hidden[list(rows.wanted)])
+        return done(found)
+
+
+@pytest.fixture(scope="module", params=["qwen3_moe", "qwen3_next"])
+def plain(request, tmp_path_factory):
+    """A model with its experts, and the tokens and KV blocks of a run on one node without drafts."""
+    checkpoint = Checkpoint.open(long_model(request.param, tmp_path_factory.mktemp("model"), torch.bfloat16))
+    model = load_model(checkpoint)
+    pool = pool_of(checkpoint, model, model.experts)
+
+    async def main():
+        async with open_engine(model, pool, limits=EngineLimits(drafts=OFF, kv_cache_bytes=8 << 20)) as engine:
+            return (await ask(engine, PROMPT, SAMPLING)).tokens, engine.backend.blocks
+
+    return model, pool, *trio.run(main)
+
+
+def check_run(plain, seed, right, trouble, begin, pace):
+    model, pool, tokens, plain_blocks = plain
+    text, rng, layers = [*PROMPT, *(token for token, _ in tokens)], random.Random(seed), len(model.sizes.moe)
+    limits = EngineLimits(drafts=AUTO, kv_cache_bytes=8 << 20)
+
+    async def main():
+        async with AsyncExitStack() as stack:
+            peer = await stack.enter_async_context(open_engine(model, pool, limits=limits))
+            peer.serve_layers()
+            nursery = await stack.enter_async_context(trio.open_nursery())
+            link = UnreliableLink(peer, [(LayerRange(PEER, begin, layers - seed % 2),)], nursery, rng, trouble)
+            async with open_engine(model, pool, limits=limits, remote_layers=link) as home:
+                home.backend.draft_model = Guesser(text, model.vocabulary_size, right, rng)
+                with trio.fail_after(120):
+                    return await ask(home, PROMPT, SAMPLING), link, (home.backend.blocks, peer.backend.blocks)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(StageTimes, "pace", lambda *_: pace)
+        answer, link, pools = trio.run(main)
+    assert answer.tokens == tokens
+    names, compared = [block_name(False, digest) for digest in block_digests(text, [])], 0
+    for blocks in pools:
+        assert blocks._published.keys() <= set(names)
+        for name in blocks._published:
+            assert torch.equal(blocks.content(name, blocks.held(name)), plain_blocks.content(name, blocks.held(name)))
+            compared += 1
+    assert compared >= 2
+    assert pools[0].used_bytes == 0
+    return answer.stats, link
+
+
+PACES = st.builds(Pace, st.integers(2, 4), st.integers(1, 5), st.just(0.0), st.just(0.0))
+CASES = (
+    st.integers(0, 999),
+    st.sampled_from([0.3, 0.8, 0.95]),
+    st.sampled_from([0, 0.03, 0.1]),
+    st.integers(0, 1),
+    PACES,
+)
+
+
+@settings(max_examples=4, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+@given(case=st.tuples(*CASES))
+def test_tokens_and_cached_blocks_do_not_depend_on_drafts(plain, case):
+    check_run(plain, *case)
+
+
+@pytest.mark.slow
+@settings(max_examples=30, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+@given(case=st.tuples(*CASES))
+def test_many_more_runs(plain, case):
+    check_run(plain, *case)
+
+
+def test_several_steps_are_in_flight_unless_the_model_is_recurrent(plain):
+    stats, link = check_run(plain, 0, 0.85, 0, 1, Pace(3, 2, 0.0, 0.0))
+    if plain[0].cache.fixed_bytes:
+        assert (link.most, link.abandoned) == (1, 0)
+    else:
+        assert link.most > 1
+        assert link.abandoned > 0
+    assert stats.retries == stats.recomputed_tokens == 0
+    assert stats.accepted_tokens <= stats.drafted_tokens
+
+
+def test_a_peer_skips_queued_steps_that_a_correction_replaces():
+    def step(call, length, name=1):
+        return PeerStep(HOME, 0, 1, StepRows([SequenceRows(name, length, 2)], [], True, [], 2), None, 0, print, call)
+
+    steps = [step(1, 10), step(2, 12), step(3, 14), step(4, 13, name=2), step(5, 12), step(6, 14)]
+    assert sorted(one.call for one in _corrected(steps)) == [2, 3]
+
+
+def pace_of(peers, token_s=0.1, row_share=0.5, right=9):
+    lengths, times = DraftLengths(), StageTimes()
+    for size in [1, 3] * 20:
+        lengths.took(size, token_s * (1 + row_share * (size - 1)))
+        lengths.guessed(1, 0.02 * token_s, DRAFT_MODEL)
+        for at in range(10):
+            lengths.checked(DRAFT_MODEL, 1, at < right)
+    times.took(token_s / (1 + peers), token_s)
+    route = (tuple(LayerRange(NodeId(f"n{at}"), at + 1, at + 2) for at in range(peers)),)
+    return times.pace(route, 0.0, lengths, DRAFT_MODEL)
+
+
+def test_the_pace_follows_the_measured_times():
+    assert [pace_of(peers).steps for peers in (1, 2, 3)] == [2, 3, 4]
+    assert pace_of(1, row_share=0.1).rows > pace_of(1).rows > pace_of(1, right=4).rows == 1
+    assert pace_of(1, token_s=0.001) is None, "the relay is worth more"
+    assert pace_of(1, right=0) is None
+
+
+@pytest.mark.slow
+def test_real_nodes_run_ahead_with_groups_as_stages(tmp_path, monkeypatch):
+    model = long_model("qwen3_moe", tmp_path / "model", torch.bfloat16)
+    monkeypatch.setattr(StageTimes, "pace", lambda *_: Pace(3, 2, 0.0, 0.0))
+
+    async def case(_, a, b, c):
+        await test_groups.formed(a, b)
+        await test_groups.until(lambda: c.worker.engine.backend.peer_groups)
+        tokens = await expected(model, PROMPT, SAMPLING)
+        text = [*PROMPT, *(token for token, _ in tokens)]
+        for home, stage in ((c, LayerRange(NodeId("a"), 1, 3)), (a, LayerRange(NodeId("c"), 2, 3))):
+            before = test_groups.passes(b)
+            run_pipelines(home, ((stage,),))
+            vocabulary = home.worker.model.vocabulary_size
+            home.worker.engine.backend.draft_model = Guesser(text, vocabulary, 0.8, random.Random(1))
+            home.worker.engine._scheduler.serves_peers = lambda: False
+            answer = await ask(home, PROMPT, SAMPLING)
+            assert answer.tokens == tokens
+            assert answer.stats.retries == 0
+            assert test_groups.passes(b) - before >= answer.stats.decode_steps
+            calls = home.worker.client.pipeline_calls
+            assert calls["sent"] > calls["answered"]
+            assert not home.status().faults.get("late_replies")
+
+    test_groups.run(tmp_path, model, case, "abc", a={"drafts": AUTO}, c={"groups": "off", "drafts": AUTO})
