@@ -15,6 +15,7 @@ from ctypes import Structure, addressof, c_double, c_int32, c_int64, c_uint8, c_
 from functools import cache
 from importlib import import_module
 
+from meshmoe.native.build import source_files
 from meshmoe.native.library import library
 
 MEMBERS_MAX = 8
@@ -61,7 +62,7 @@ class GroupTable(Structure):
         ("shares", c_int32 * MEMBERS_MAX),
         *((name, c_int64) for name in ("exchange_work", "byte_work")),
         *((name, c_int64) for name in ("own_work", "own_ns", "all_work", "waited_ns", "sent_bytes")),
-        ("private", c_int64 * 5),
+        ("private", c_int64 * 11),
     )
 
 
@@ -76,6 +77,12 @@ def cipher() -> tuple[int, int]:
         return int(sodium.ffi.cast("uintptr_t", function))
 
     return address("encrypt"), address("decrypt")
+
+
+@cache
+def build_digest() -> bytes:
+    """Return a digest of the library's sources. Members with other sources might divide the work differently."""
+    return hashlib.blake2b(b"".join(path.read_bytes().replace(b"\r", b"") for path in source_files())).digest()
 
 
 def derive(secret: bytes, purpose: bytes, sender: int, receiver: int) -> bytes:

@@ -16,8 +16,11 @@ from meshmoe.placement.mesh import CALLS, Floats, Mask, MeshCosts, ModelBytes
 
 MEMBERS_MAX = 8
 
-EXCHANGES = 4
-"""The exchanges per layer: after the projections, attention, the output projection and the experts."""
+EXCHANGES = 3
+"""The exchanges per layer that members wait for: after attention, the output projection and the experts."""
+
+PREFILL_WIRE_SHARE = 0.5
+"""The fraction of a prefill row's bytes that members wait for. The rest travel while they compute."""
 
 TRUNK_ROWS = 5
 """What the members exchange per row and layer besides the experts' outputs, in hidden states."""
@@ -60,7 +63,7 @@ def divided_s(mesh: MeshCosts, members: Sequence[int]) -> tuple[float, Floats]:
     rows, row_share = mesh.wires.prompt_rows * count**mesh.wires.overlap, mesh.wires.row_share[some]
     more = (1 + row_share * rows) / (1 + row_share * mesh.wires.prompt_rows)
     trunk_s = np.maximum(mesh.trunk_s[some] * more, 1e-12)
-    wire_s = exchanges_s(mesh, members, 1 + rows)
+    wire_s = exchanges_s(mesh, members, 1 + PREFILL_WIRE_SHARE * rows)
     return float(REPEATED * trunk_s.max() + (1 - REPEATED) / (1 / trunk_s).sum() + wire_s), mesh.expert_s[some] * more
 
 

@@ -7,6 +7,7 @@ does no harm. Nothing is ever repaired: after a failure, a new group gets new co
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import secrets
 import socket
@@ -20,7 +21,7 @@ import trio
 from meshmoe.core.errors import PeerError, WireError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.native.exchange import Exchange, derive
+from meshmoe.native.exchange import Exchange, build_digest, derive
 from meshmoe.remote.calls import CallTable
 from meshmoe.transport.base import Parcel, start_unless_closed
 from meshmoe.transport.codec import Decoded
@@ -125,7 +126,7 @@ class GroupLinks:
             with self._listening() as listener:
                 ports = [listener.getsockname()[1]]
                 for call in asked:
-                    invite = GroupInvite(call.id, list(members), secret, self._calls.basis, probe)
+                    invite = GroupInvite(call.id, list(members), secret, self._basis(), probe)
                     self._messenger.post(call.peer, Lane.CONTROL, invite)
                 with trio.move_on_after(ANSWER_S):
                     for call in asked:
@@ -143,6 +144,9 @@ class GroupLinks:
         finally:
             for call in asked:
                 self._calls.end(call.id)
+
+    def _basis(self) -> bytes:
+        return hashlib.blake2b(self._calls.basis + build_digest(), digest_size=8).digest()
 
     def _answered(self, parcel: Parcel, decoded: Decoded) -> None:
         assert isinstance(decoded.message, GroupAnswer)
@@ -165,7 +169,7 @@ class GroupLinks:
             start_unless_closed(self._nursery, self._accept, parcel.sender, invite)
 
     async def _accept(self, leader: NodeId, invite: GroupInvite) -> None:
-        other_basis = "computes with other weights" * (invite.basis != self._calls.basis)
+        other_basis = "runs another version of meshmoe, or other weights" * (invite.basis != self._basis())
         if refusal := BUSY * self._busy or other_basis or self._refusal(leader, invite):
             self._messenger.try_post(leader, Lane.CONTROL, GroupAnswer(invite.id, refusal=refusal))
             return
@@ -222,6 +226,9 @@ class GroupLinks:
                 await stream.send_all(b"\1")
             elif await stream.receive_some(1) != b"\1" or other in found:
                 return
+            if hasattr(socket, "TCP_NOTSENT_LOWAT"):  # Trio lowers it, but a frame must leave while the node computes.
+                with suppress(OSError):
+                    stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 1 << 30)
             found[other] = socket.socket(fileno=stream.socket.detach())
             if len(found) == len(others):
                 nursery.cancel_scope.cancel()

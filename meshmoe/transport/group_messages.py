@@ -20,6 +20,7 @@ class GroupInvite(CallMessage, frozen=True, tag="group_invite"):
     secret: Annotated[bytes, Meta(min_length=32, max_length=32)]
     """Random, and new for every invitation. The keys of all connections are derived from it."""
     basis: BasisDigest
+    """It also covers the sources of the C library, which decide how the members divide the work."""
     probe: bool = False
     """Whether two nodes only time their exchanges, and then disconnect."""
 

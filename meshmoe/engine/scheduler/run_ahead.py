@@ -84,6 +84,6 @@ class StageTimes:
                 # A wrong step holds up its correction where a peer's stage is longer than this node's.
                 delay_s = max(0.0, peer_s - home_s)
                 step_chance = max(CHANCE_MIN, delay_s / (delay_s + round_s - stage_s))
-                best = Pace(math.ceil(round_s / stage_s - 0.1), 2 * rows - 1, right ** (rows - 0.5), step_chance)
+                best = Pace(math.ceil(round_s / stage_s + 0.25), 2 * rows - 1, right ** (rows - 0.5), step_chance)
                 best_rate = rate
         return best

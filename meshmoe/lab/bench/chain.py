@@ -73,7 +73,7 @@ def run_chain(
     chains = [chain_parts(sizes, count, split) for count in counts]
     checkpoint.manifest(cache_dir=cache_dir())  # cached here so that each chain's first node need not compute it
     flags = ["--model", str(path), "--drafts", "off", "--kv-cache-disk", "off", *shlex.split(join)]
-    flags += ["--no-spans"] if split == "experts" else []
+    flags += ["--no-spans"] if split == "experts" else ["--groups", "off"]
     figures, load = trio.run(_measure, sizes, chains, flags, max_tokens, turns), psutil.getloadavg()
     if as_json:
         sys.stdout.write(msgspec.json.encode({"load": load, "figures": figures}).decode() + "\n")
@@ -121,18 +121,27 @@ async def _measure(
 
 
 async def start_chain(
-    mesh: LocalMesh, sizes: ModelBytes, parts: list[Mask], flags: Sequence[str], tell: Progress, module: str = HOLDING
+    mesh: LocalMesh,
+    sizes: ModelBytes,
+    parts: list[Mask],
+    flags: Sequence[str],
+    tell: Progress,
+    module: str = HOLDING,
+    *,
+    pinned: bool = False,
 ) -> None:
     """Start a chain with a fixed placement, so that every run measures the same split. ``module`` runs a node."""
     count = len(parts)
     held: dict[str, Any] = {f"node-{at}": own for at, own in enumerate(parts, 1)}
     np.savez(mesh.directory / "held.npz", **held)
-    for name, own in held.items():
+    for at, (name, own) in enumerate(held.items()):
         percent = min(100, math.ceil(100 * sizes.expert_bytes[own].sum() / sizes.expert_bytes.sum()) + 1)
         peer = ["--peer", await mesh.join_token("node-1")] if mesh.nodes else []
         node = mesh.add(name, "--no-discovery", "--capacity", f"{percent}%", *flags)
         node.prefix = [sys.executable, "-m", module, str(mesh.directory / "held.npz")]
         node.start(*peer)
+        if pinned:
+            node.pin(at, count)
     tell(f"started the chain of {count}")
     await mesh.wait_serving()
     for at, node in enumerate(mesh.nodes.values(), 1):

@@ -171,8 +171,8 @@ class GroupDriver:
         layer_s = self._placement.model.layer_bytes / own.read_bytes_per_s
         if layer_s < LAYER_S_MIN:
             return f"a layer takes only {1e3 * layer_s:.2f} ms"
-        # Up to a millisecond of this round trip is spent in Python, which a group's exchanges bypass.
-        if EXCHANGES * (estimate.min_ms - 1) / 2000 > layer_s / 2:
+        # Up to 2.5 ms of this round trip go to Python and to waking threads, which a group's exchanges avoid.
+        if EXCHANGES * (estimate.min_ms - 2.5) / 2000 > layer_s / 2:
             return f"a round trip of {estimate.min_ms:.1f} ms is too slow for layers of {1e3 * layer_s:.1f} ms"
         return ""
 
@@ -357,7 +357,9 @@ class GroupDriver:
             moe = [at for at in self._engine.backend.sizes.moe[leader.layers.start : leader.layers.stop] if at >= 0]
             now = saving(speedups(mesh, held, plain_s, [place[name] for name in leader.members])[moe])
             then = 0.0 if best is None else saving(speedups(mesh, held, plain_s, best.members)[best.layers])
-            if now > 0 and then < SPEEDUP_MIN * now:
+            # More layers are always taken, as when the last experts have arrived. Fewer must be clearly better.
+            grows = best is not None and set(self._model_layers(best.layers)) > set(leader.layers)
+            if now > 0 and then < (1 if grows else SPEEDUP_MIN) * now:
                 return leader.members, leader.layers
         if best is None or best.members[0] != me or not (layers := self._model_layers(best.layers)):
             return None

@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 
@@ -180,7 +181,7 @@ async def _start(
     """Start the meshes. The first entrant is one node without drafts."""
     sizes, replays = model_of(checkpoint), trial.replay_share is not None
     flags = ["--model", str(trial.model), "--draft-model", str(trial.draft_model or trial.model), "--threads", "1"]
-    flags += ["--kv-cache-disk", "off", *shlex.split(trial.join)]
+    flags += ["--kv-cache-disk", "off", "--groups", "off", *shlex.split(trial.join)]
     topology = directory / "links.toml"
     names = "".join(f"[nodes.node-{at + 1}]\n" for at in range(trial.nodes))
     await trio.Path(topology).write_text(f'[default_link]\npreset = "{trial.link}"\n{names}', encoding="utf-8")
@@ -192,7 +193,7 @@ async def _start(
         for (count, more), mesh in meshes.items():
             own = [*flags, *shlex.split(more), *(["--links", str(topology)] if count > 1 and trial.link else [])]
             parts, module = chain_parts(sizes, count, "layers"), replay_drafter.__name__ if replays else HOLDING
-            nursery.start_soon(start_chain, mesh, sizes, parts, own, tell, module)
+            nursery.start_soon(partial(start_chain, pinned=True), mesh, sizes, parts, own, tell, module)
     entrants = []
     for at, ((count, more), mesh) in enumerate(meshes.items()):
         home = next(iter(mesh.nodes.values()))

@@ -159,11 +159,13 @@ async def _start(mesh: LocalMesh, trial: Trial, count: int, link: str, mode: str
         topology = f"[default_link]\n{LINKS[link]}\n" + "".join(f"[nodes.{name}]\n" for name in names)
         await trio.Path(mesh.directory / "links.toml").write_text(topology, encoding="utf-8")
         flags += ["--links", str(mesh.directory / "links.toml")]
-    for name in names:
+    for at, name in enumerate(names):
         peer = ["--peer", await mesh.join_token(names[0])] if mesh.nodes else []
         is_slow = trial.slow_member and count > 1 and name == names[-1]
         environment = {"MESHMOE_PROCESSOR": usable_kinds()[-1]} if is_slow else {}
-        mesh.add(name, *flags, *shlex.split(trial.join), environment=environment).start(*peer)
+        node = mesh.add(name, *flags, *shlex.split(trial.join), environment=environment)
+        node.start(*peer)
+        node.pin(at, count)
     await mesh.wait_serving()
 
 

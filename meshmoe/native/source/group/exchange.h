@@ -46,6 +46,12 @@ typedef struct {
     uint8_t *held; /* a bitmap of its resident experts, [MoE layers][EXPERTS_MAX] */
 } Member;
 
+enum { UPCOMING_MAX = 3, PREFETCH_BYTES = 32 << 10 };
+typedef struct {
+    const uint8_t *begin;
+    const uint8_t *end;
+} Span;
+
 typedef struct {
     Member members[MEMBERS_MAX];
     Encrypt encrypt;
@@ -68,8 +74,9 @@ typedef struct {
     /* Python does not read the remaining fields. */
     int64_t collected_ns; /* when the last exchange ended */
     int64_t poll_ns;
-    int64_t wire_free_ns; /* when the emulated network card has sent everything */
-    uint8_t *content;     /* the next frame's, before encryption */
+    Span upcoming[UPCOMING_MAX]; /* weights that are read right after the next exchange */
+    int64_t wire_free_ns;        /* when the emulated network card has sent everything */
+    uint8_t *content;            /* the next frame's, before encryption */
     int64_t content_capacity;
 } Group;
 
@@ -151,6 +158,20 @@ static int64_t open_frame(Group *g, int member) {
     return (head.sent_ns < now ? head.sent_ns : now) + 1000LL * head.delay_us;
 }
 
+/* Bring a little more of the upcoming weights into the CPU's caches. Decoding is limited by memory bandwidth, which is
+ * otherwise unused during a wait. */
+static void prefetch_some(Group *g) {
+    for (Span *span = g->upcoming; span < g->upcoming + UPCOMING_MAX; span++) {
+        if (span->begin < span->end) {
+            const uint8_t *till = span->end - span->begin > PREFETCH_BYTES ? span->begin + PREFETCH_BYTES : span->end;
+            for (; span->begin < till; span->begin += 64) {
+                __builtin_prefetch(span->begin, 0, 2);
+            }
+            return;
+        }
+    }
+}
+
 /* Finish sending, and receive one frame from each member in the mask `from`. `expected` has the size of each one's
  * content, or is null if any size will do. Returns 0 if the group has failed. */
 static int collect(Group *g, uint32_t from, const int64_t *expected) {
@@ -189,11 +210,14 @@ static int collect(Group *g, uint32_t from, const int64_t *expected) {
         } else if (now - began > g->poll_ns) {
             const int64_t until = count || arrival > deadline ? deadline + 1000000 : arrival;
             sleep_on_sockets(waits, count, (int)((until - now) / 1000000));
+        } else {
+            prefetch_some(g);
         }
     }
     /* Polling in vain may keep a peer on this machine, or another program, from the core. */
     g->poll_ns = now - began > g->poll_ns ? g->poll_ns / 2 : g->poll_ns + (now - began) * 2;
     g->poll_ns = g->poll_ns > POLL_NS_MAX ? POLL_NS_MAX : g->poll_ns < POLL_NS_MIN ? POLL_NS_MIN : g->poll_ns;
+    memset(g->upcoming, 0, sizeof g->upcoming);
     g->waited_ns += now - began;
     g->collected_ns = now;
     return !g->failure;

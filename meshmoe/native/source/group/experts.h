@@ -2,6 +2,8 @@
 #pragma once
 #include "blocks/experts.h"
 
+/* The outputs of many rows are sent in up to this many parts, each while the next is computed. */
+enum { EXPERT_PARTS_MAX = 4 };
 enum { HELD_BYTES = EXPERTS_MAX / 8 }; /* per layer */
 
 static uint32_t holders_of(const Group *g, int moe, int expert) {
@@ -17,8 +19,10 @@ static uint32_t holders_of(const Group *g, int moe, int expert) {
 typedef struct {
     const LayerContext *s;
     const int32_t *chosen;
-    int8_t member_of[EXPERTS_MAX];
-    int64_t rows[MEMBERS_MAX]; /* each member's work, in rows; reading an expert counts as several */
+    int parts;
+    int part;                      /* the one that is being exchanged */
+    int8_t member_of[EXPERTS_MAX]; /* plus MEMBERS_MAX times the expert's part */
+    int64_t rows[MEMBERS_MAX];     /* each member's work, in rows; reading an expert counts as several */
 } Assignment;
 
 /* Give each selected expert to the holder that would finish it first, beginning with those that have the fewest
@@ -28,6 +32,7 @@ static int assign_experts(const Group *g, Assignment *a) {
     int32_t rows[EXPERTS_MAX];
     int16_t called[EXPERTS_MAX];
     uint8_t holders[EXPERTS_MAX];
+    int assigned[MEMBERS_MAX] = {0};
     int count = 0;
     memset(rows, 0, sizeof *rows * (size_t)l->expert_count);
     for (int i = 0; i < a->s->b->count * a->s->m->top_k; i++) {
@@ -52,7 +57,7 @@ static int assign_experts(const Group *g, Assignment *a) {
                     best = member;
                 }
             }
-            a->member_of[called[i]] = (int8_t)best;
+            a->member_of[called[i]] = (int8_t)(best + MEMBERS_MAX * (assigned[best]++ % a->parts));
             a->rows[best] += cost;
         }
     }
@@ -63,7 +68,7 @@ static void copy_expert_outputs(const void *what, int member, Cursor *cursor) {
     const Model *m = a->s->m;
     const int n = expert_hidden(m, a->s->l);
     for (int i = 0; i < a->s->b->count * m->top_k; i++) {
-        if (a->chosen[i] >= 0 && a->member_of[a->chosen[i]] == member) {
+        if (a->chosen[i] >= 0 && a->member_of[a->chosen[i]] == member + MEMBERS_MAX * a->part) {
             copy_rounded(cursor, m->dtype, a->s->b->outputs + i * padded(n), n);
         }
     }
@@ -81,19 +86,36 @@ static int64_t bytes_per_expert(const Layer *l) {
 /* Compute a layer's selected experts together. Returns 0 if no member holds one of them, or if the group has failed. */
 static int share_experts(const LayerContext *s) {
     Group *g = s->b->group;
-    Assignment a = {s, s->b->chosen + (int64_t)s->l->moe * s->b->count * s->m->top_k};
+    const int64_t pairs = (int64_t)s->b->count * s->m->top_k;
+    const int64_t wire_work = g->byte_work * pairs * s->m->hidden * float_bytes(s->m->dtype);
+    const int64_t parts = g->exchange_work ? wire_work / (4 * g->exchange_work) : 2;
+    Assignment a = {s, s->b->chosen + s->l->moe * pairs};
+    a.parts = parts < 1 ? 1 : parts > EXPERT_PARTS_MAX ? EXPERT_PARTS_MAX : (int)parts;
     if (!assign_experts(g, &a)) {
         return 0;
     }
-    const int64_t began = now_ns();
-    if (compute_experts(s->m, s->b, s->l, a.member_of, g->rank) < 0) {
-        return fail_group(g, GROUP_NO_MEMORY, g->rank);
+    for (int part = 0; part < a.parts; part++) {
+        const int64_t began = now_ns();
+        if (compute_experts(s->m, s->b, s->l, a.member_of, g->rank + MEMBERS_MAX * part) < 0) {
+            return fail_group(g, GROUP_NO_MEMORY, g->rank);
+        }
+        count_work(g, began, 0, 0);
+        if (part && !collect_results(g, others_of(g), copy_expert_outputs, &a)) {
+            return 0;
+        }
+        a.part = part;
+        post_results(g, others_of(g), copy_expert_outputs, &a);
     }
     const int64_t row_work = bytes_per_expert(s->l) / ROWS_PER_READ;
-    int64_t all = 0;
-    EACH_MEMBER(member, ~0u) { all += a.rows[member]; }
-    count_work(g, began, a.rows[g->rank] * row_work, all * row_work);
-    return all_gather(g, copy_expert_outputs, &a);
+    g->own_work += a.rows[g->rank] * row_work;
+    EACH_MEMBER(member, ~0u) { g->all_work += a.rows[member] * row_work; }
+    const Layer *next = s->l + 1;
+    if (next < s->m->layers + s->m->layer_count) {
+        expect_reading(s->b, 0, &next->q);
+        expect_reading(s->b, 1, &next->k);
+        expect_reading(s->b, 2, &next->v);
+    }
+    return collect_results(g, others_of(g), copy_expert_outputs, &a);
 }
 
 /* -- the vote ------------------------------------------------------------------------------------------------------ */

@@ -52,6 +52,16 @@ static void count_work(Group *g, int64_t began, int64_t own, int64_t all) {
     g->all_work += all;
 }
 
+/* Name a matrix that is read after the next exchange, as the n-th. Only this member's share of it is prefetched. */
+static void expect_reading(Workspace *b, int n, const Matrix *m) {
+    Group *g = b->group;
+    if (m->outputs && in_group(b)) {
+        const int panels = (int)(padded(m->outputs) / PANEL);
+        g->upcoming[n].begin = m->panels + share_begin(g, g->rank, panels) * m->panel_bytes;
+        g->upcoming[n].end = m->panels + share_begin(g, g->rank + 1, panels) * m->panel_bytes;
+    }
+}
+
 /* -- exchanging results -------------------------------------------------------------------------------------------- */
 
 /* A frame's content, while results are copied to it or from it. Without `data`, their bytes are only counted. */
