@@ -15,6 +15,7 @@ import trio
 from rich.console import Console
 from rich.table import Table
 
+from meshmoe.lab.chaos.groups import GroupFindings
 from meshmoe.lab.chaos.mixed import ASKING, Act, say_nothing
 from meshmoe.lab.chaos.plan import KINDS, Fault
 from meshmoe.lab.local_mesh import LocalNode, NodeFailedError
@@ -181,6 +182,7 @@ class Findings:
             if no process ran for long enough.
         descriptor_growth: The largest increase in open descriptors since the first minute, over all nodes.
         problems: One message per violated guarantee; empty if the run passed.
+        groups: What tensor parallelism has done. None if the run failed before that could be counted.
     """
 
     seed: int
@@ -194,6 +196,7 @@ class Findings:
     memory_growth: float | None = None
     descriptor_growth: int | None = None
     problems: list[str] = field(default_factory=list)
+    groups: GroupFindings | None = None
 
 
 def show(console: Console, findings: Findings, load: ChaosLoad) -> None:
@@ -222,6 +225,8 @@ def show(console: Console, findings: Findings, load: ChaosLoad) -> None:
     console.print(table)
     if findings.left_out:
         console.print(f"left out: {findings.left_out}, whose node was gone or whose time was over", soft_wrap=True)
+    if findings.groups is not None:
+        console.print(str(findings.groups), soft_wrap=True)
     lost = "not counted" if findings.lost_experts is None else str(findings.lost_experts)
     agreed = "never" if findings.agreed_after_s is None else f"{findings.agreed_after_s:.0f} s after the last fault"
     console.print(f"experts lost: {lost}; all agree on who holds what: {agreed}", soft_wrap=True)

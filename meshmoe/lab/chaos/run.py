@@ -22,6 +22,7 @@ from rich.console import Console
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.chaos.faults import START_S_MAX, Faults, Namespaces, open_namespaces
+from meshmoe.lab.chaos.groups import GroupWatch
 from meshmoe.lab.chaos.plan import KINDS, make_plan
 from meshmoe.lab.chaos.report import ChaosLoad, Findings, show, timeline
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, open_local_mesh
@@ -116,7 +117,9 @@ async def _run(
             console.print(f"{len(plan)} faults in {findings.duration_s:.0f} s, {clients} clients")
             load = ChaosLoad(nodes, expected, now_s, Random(rng.random()), faults.gone_since)
             warm: dict[str, tuple[int, int, int]] = {}
+            groups = GroupWatch(nodes)
             async with trio.open_nursery() as nursery:
+                nursery.start_soon(groups.run)
                 nursery.start_soon(_watch_memory, nodes, warm)
                 nursery.start_soon(_tell_every_minute, console, nodes, load)
                 async with trio.open_nursery() as asking:
@@ -126,6 +129,10 @@ async def _run(
                     load.finish()
                 nursery.cancel_scope.cancel()
             await _check(mesh, names, nodes, findings, load, faults, warm, now_s)
+            findings.groups = await groups.findings()
+            if "--groups always" in " ".join(flags).replace("=", " ") and not any(findings.groups.waited_s.values()):
+                findings.problems.append("no group has computed anything, in spite of --groups always")
+            findings.problems += _tracebacks(nodes)
         show(console, findings, load)
     if image is not None:
         await trio.Path(image).write_text(timeline(findings, names, faults.spans, load.requests), encoding="utf-8")
@@ -251,6 +258,12 @@ async def _check(
         problems.append(f"memory grew to {findings.memory_growth:.2f} times that of the first minute")
     if findings.descriptor_growth is not None and findings.descriptor_growth > DESCRIPTOR_GROWTH_MAX:
         problems.append(f"{findings.descriptor_growth} more descriptors are open than after the first minute")
+
+
+def _tracebacks(nodes: dict[str, LocalNode]) -> list[str]:
+    """Return one message for each node that has logged a traceback."""
+    logs = {name: node.log_path.read_text("utf-8", "replace") for name, node in nodes.items()}
+    return [f"{name} has logged a traceback" for name, log in logs.items() if "Traceback (most recent call" in log]
 
 
 def _bad_requests(load: ChaosLoad) -> list[str]:
