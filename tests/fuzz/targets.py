@@ -8,14 +8,18 @@ from __future__ import annotations
 import contextlib
 import copy
 import random
+import socket
+import struct
 import tempfile
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from zipfile import ZipFile
 
 import msgspec
 from hypothesis import HealthCheck, Phase, given, settings
+from nacl.bindings import crypto_aead_chacha20poly1305_ietf_encrypt
 
 from meshmoe.admission.member_list import MemberList, MemberListNews, MemberListState, SecretStaleError, new_secret
 from meshmoe.api.openai.completions import CompletionBody
@@ -31,6 +35,8 @@ from meshmoe.custody.machine import CustodyMachine
 from meshmoe.custody.messages import CUSTODY_MESSAGES
 from meshmoe.custody.records import decode_state
 from meshmoe.custody.rule import NodeRun
+from meshmoe.engine.backends.native.group import GroupPass, GroupRun
+from meshmoe.engine.scheduler.follower import read_run
 from meshmoe.gossip import messages as news
 from meshmoe.gossip.config import DEFAULT as GOSSIP
 from meshmoe.gossip.machine import Gossip
@@ -42,11 +48,13 @@ from meshmoe.membership.machine import Membership
 from meshmoe.membership.messages import MEMBERSHIP_MESSAGES
 from meshmoe.model.formats.tensors import INDEX_FILE, SINGLE_FILE, TensorFiles
 from meshmoe.model.store.manifest import decode_manifest
+from meshmoe.native.exchange import Exchange, derive
 from meshmoe.placement.mesh import pack_held
 from meshmoe.placement.messages import PLAN_MESSAGES, PlanDecision, PlanProposal, PlanRow
 from meshmoe.placement.planner import MessageReceived, Planner, Wake
 from meshmoe.transport.codec import CODEC, seal, unseal
 from meshmoe.transport.keyring import parse_identity
+from meshmoe.transport.messages import SequenceRows
 from tests.model.test_manifest import small_manifest
 from tests.placement.meshes import agreed_on, graph_of, model_of
 from tests.transport.strategies import messages
@@ -191,6 +199,45 @@ def http(data: bytes) -> None:
             assert error.http_status in (400, 422)
 
 
+def _received(stream: bytes) -> list[bytes]:
+    """Return the frames that the C decoder accepts of a leader's stream."""
+    ours, theirs = socket.socketpair()
+    with theirs, contextlib.closing(Exchange(1, {0: ours}, bytes(32))) as exchange:
+        exchange.table.patience_ns = 1_000_000  # all bytes are there, but a head may ask for a delay
+        theirs.sendall(stream)
+        theirs.shutdown(socket.SHUT_WR)
+        return list(iter(lambda: exchange.receive(0), None))
+
+
+def _frame(number: int, content: bytes, times: bytes = bytes(12)) -> bytes:
+    head, key = struct.pack("<I12s", len(content), times), derive(bytes(32), b"frames", 0, 1)
+    return head + crypto_aead_chacha20poly1305_ietf_encrypt(content, head, number.to_bytes(12, "little"), key)
+
+
+def raw_frames(data: bytes) -> None:
+    """Bytes on a group's connection, from someone without its key: only an unchanged frame is accepted."""
+    assert _received(data[:4096]) == [b"valid"] * data.startswith(_frame(0, b"valid"))
+
+
+def frames(data: bytes) -> None:
+    """Correctly encrypted frames, divided at each 0xFF. The first 12 bytes are their delay and time of sending."""
+    times, contents = data[:12], data[12:4096].split(b"\xff", 8)
+    found = _received(b"".join(_frame(number, content, times) for number, content in enumerate(contents)))
+    assert found == (contents[: len(found)] if any(times[:4]) else contents)
+
+
+def runs(data: bytes) -> None:
+    """A leader's frame. What is accepted must be safe for the C library, which checks nothing."""
+    sizes, native = SimpleNamespace(moe=range(4)), SimpleNamespace(tied={2})
+    with contextlib.suppress(WireError):
+        run = read_run(data, 2, SimpleNamespace(sizes=sizes, native=native, context_length=99, vocabulary_size=50))
+        assert not run.end or (0 <= run.begin < run.end <= 4 and len(run.shares) == 2 and sum(run.shares) > 0)
+        if (opens := run.opens) is not None:
+            assert sum(rows.rows for *_, rows in opens.sequences) == len(opens.tokens) == len(opens.logits)
+            assert all(0 <= rows.length < rows.length + rows.rows <= 99 for *_, rows in opens.sequences)
+            assert all(-1 <= token < 50 for token in opens.tokens) and opens.end <= 4
+
+
 TARGETS: dict[str, Callable[[bytes], None]] = {
     "wire": wire,
     "machines": machines,
@@ -201,6 +248,9 @@ TARGETS: dict[str, Callable[[bytes], None]] = {
     "manifest": manifest,
     "files": files,
     "http": http,
+    "raw_frames": raw_frames,
+    "frames": frames,
+    "runs": runs,
 }
 
 
@@ -222,7 +272,12 @@ def seeds() -> dict[str, list[bytes]]:
         news.pack(news.Holdings.of(3, [1, 9])),
         news.pack(news.Load(1, 2)),
     ]
+    opens = GroupPass(0, 4, [("a", True, SequenceRows(1, 7, 2))], [3, -1], [False, True], True)
+    valid_runs = GroupRun(1), GroupRun(1, 0, 2, [9, 5], opens=opens), GroupRun(1, 2, 4, [9, 5], hidden=bytes(8))
     return {
+        "raw_frames": [_frame(0, b"valid"), _frame(0, b"valid") * 2, struct.pack("<I12x", 256 << 20), b"\xff" * 40],
+        "frames": [bytes(12) + b"one\xff\xffthree", b"\xff" * 12 + b"late", struct.pack("<Iq", 0, -(1 << 63))],
+        "runs": list(map(msgspec.msgpack.encode, valid_runs)),
         "wire": [seal([header]) for header in headers],
         "machines": headers,
         "plans": [bytes([state]) + header for state in range(2) for kind in PLAN_MESSAGES for header in _valid(kind)],
