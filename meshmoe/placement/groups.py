@@ -31,6 +31,10 @@ REPEATED = 0.1
 SPEEDUP_MIN = 1.1
 """The predicted speedup that a new group must bring, and a change of its members or layers too."""
 
+CALLS_SLOWER = 1.25
+"""Remote expert calls that are predicted to beat one node count as this much slower, when a group competes with them.
+Two nodes that share their layers in that way have measured at least so much slower than predicted."""
+
 
 class Group(NamedTuple):
     """Nodes that compute some MoE layers together. They are given by their indices, the leader's first."""
@@ -119,7 +123,8 @@ def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int
     alone_s = mesh.trunk_s[some] + mesh.model.top_k * mesh.expert_s[some]
     # A placement for a group is bad for anything else, so the members could also divide the layers among them.
     pipeline_s = np.average(alone_s, weights=1 + mesh.room_bytes[some])
-    found: Floats = np.minimum(pipeline_s, plain_s[some].min(axis=0)) / group_times(mesh, held, members)
+    calling_s = np.clip(alone_s[:, None], plain_s[some], CALLS_SLOWER * plain_s[some])
+    found: Floats = np.minimum(pipeline_s, calling_s.min(axis=0)) / group_times(mesh, held, members)
     return found
 
 
@@ -144,8 +149,9 @@ def groups_of(mesh: MeshCosts, held: Mask, plain_s: Floats, leaders: Collection[
         best, best_saving = None, 0.0
         for members in _candidates(mesh, held, leader, free):
             speedup = speedups(mesh, held, plain_s, members)
-            runs = groupby(range(len(speedup)), key=(speedup >= SPEEDUP_MIN).__getitem__)
-            layers = max((list(run) for is_faster, run in runs if is_faster), key=len, default=[])
+            layers = _longest_run(speedup > 1)  # one layer that gains little must not cut the range in two
+            if saving(speedup[layers]) < len(layers) * (1 - 1 / SPEEDUP_MIN):
+                layers = _longest_run(speedup >= SPEEDUP_MIN)
             # A further member must bring more than noise, because it could also form another group.
             if layers and saving(speedup[layers]) > 1.02 * best_saving:
                 best, best_saving = Group(members, range(layers[0], layers[-1] + 1)), saving(speedup[layers])
@@ -153,6 +159,11 @@ def groups_of(mesh: MeshCosts, held: Mask, plain_s: Floats, leaders: Collection[
             groups.append(best)
             free = [node for node in free if node not in best.members]
     return groups
+
+
+def _longest_run(mask: Mask) -> list[int]:
+    runs = groupby(range(len(mask)), key=mask.__getitem__)
+    return max((list(run) for is_set, run in runs if is_set), key=len, default=[])
 
 
 def wired_team(mesh: MeshCosts, nodes: Sequence[int]) -> list[int]:

@@ -128,6 +128,11 @@ def best_plan(mesh: MeshCosts, today: Mask, rng: np.random.Generator) -> tuple[M
     for end in some:
         held = assign_experts(mesh, today, end.teams, parts_of(mesh, end))
         plans.append((cost_s(mesh, held, today), held))
+        # A group needs replicas to balance its steps, so it is also judged with them.
+        if wired := [one for team in end.teams if 1 < len(team) == len(wired_team(mesh, team)) for one in team]:
+            held = filled(mesh, held, wired, evenly=True)
+            if token_times(mesh, held).groups:
+                plans.append((cost_s(mesh, held, today), held))
     _, best = min(plans[1:], key=lambda plan: plan[0])
     more = filled(mesh, best, range(len(best)))
     then_s, then = min([*plans, (cost_s(mesh, more, today), more)], key=lambda plan: plan[0])
@@ -459,15 +464,16 @@ def _cover(mesh: MeshCosts, held: Mask, room: Ints, called: Floats) -> None:
         room[node] -= size
 
 
-def filled(mesh: MeshCosts, held: Mask, nodes: Collection[int]) -> Mask:
-    """Return the placement with the spare capacity of ``nodes`` filled."""
+def filled(mesh: MeshCosts, held: Mask, nodes: Collection[int], *, evenly: bool = False) -> Mask:
+    """Return the placement with the spare capacity of ``nodes`` filled. With ``evenly``, their layers take turns."""
     sizes, layers, held = mesh.model.expert_bytes, np.arange(held.shape[1]), held.copy()
     room, called = mesh.room_bytes - (held * sizes).sum(axis=(1, 2)), count_calls(mesh.model, mesh.calls)
     for node in nodes:
         mine = np.flatnonzero(held[node].any(axis=1))
         far = np.abs(layers[:, None] - mine).min(axis=1) if len(mine) else layers
         layer, expert = np.nonzero(~held[node] & mesh.model.exists)
-        order = np.lexsort((-called[layer, expert], far[layer], held[:, layer, expert].any(axis=0)))
+        turn = np.where(held[node], np.inf, -called).argsort(kind="stable").argsort()[layer, expert] * evenly
+        order = np.lexsort((-called[layer, expert], turn, far[layer], held[:, layer, expert].any(axis=0)))
         order = order[np.cumsum(sizes[layer, expert][order]) <= room[node]]
         held[node, layer[order], expert[order]] = True
     return held
