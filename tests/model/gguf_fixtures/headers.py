@@ -52,6 +52,7 @@ HEADERS: dict[str, tuple[str, dict[str, Any]]] = {
     "Laguna M.1": ("laguna-Q8_0", _LAGUNA_YARN | _NO_WINDOW),
     "DeepSeek-V3": ("deepseek2-Q4_0", _DEEPSEEK_YARN | {"expert_weights_scale": 2.5}),
     "DeepSeek-V3.2": ("deepseek-v3.2-Q8_0", _DEEPSEEK_YARN),
+    "gpt-oss without YaRN": ("gpt-oss-MXFP4", {"rope.scaling.factor": 1.0}),
     "Qwen3 128K": ("qwen3moe-Q4_K_M", _QWEN_YARN | {"context_length": 131072}),
     "Gemma 3 12B": ("gemma3-Q8_0", {"rope.scaling.type": "linear", "rope.scaling.factor": 8.0}),
     "OLMo 3": ("olmo3-Q8_0", _OLMO3_YARN | {"rope.freq_base": 5e5}),
