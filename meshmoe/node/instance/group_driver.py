@@ -119,9 +119,12 @@ class GroupDriver:
                         self._check_members()
                         await self._probe()
                         self._publish()
-                        seen = [view.group for view in self._peers.view.nodes.values()]
+                        views = self._peers.view.nodes.values()
+                        seen = [(view.group, view.info and view.info.read_bytes_per_s) for view in views]
                         now = self._peers.view.holders_version, seen, self._followed, self._placement.keeper.turn
-                        if now != cause or trio.current_time() > decided_s + LOOK_ANYHOW_S:
+                        # Demand changes without a notification, but only while tokens are generated.
+                        is_due = trio.current_time() > decided_s + LOOK_ANYHOW_S and self._engine.is_decoding()
+                        if now != cause or is_due:
                             cause, decided_s = now, trio.current_time()
                             cause = cause if await self._decide() else None
                             self._publish()
