@@ -211,7 +211,8 @@ def pace_of(peers, token_s=0.1, row_share=0.5, right=9):
 
 def test_the_pace_follows_the_measured_times():
     assert [pace_of(peers).steps for peers in (1, 2, 3)] == [3, 4, 4]
-    assert pace_of(1, row_share=0.1).rows > pace_of(1).rows > pace_of(1, right=4).rows == 1
+    assert pace_of(3, row_share=0.1).rows > pace_of(3).rows
+    assert pace_of(1, row_share=0.1, right=6) is None, "drafts within a step gain nearly as much"
     assert pace_of(1, token_s=0.001) is None, "the relay is worth more"
     assert pace_of(1, right=0) is None
 

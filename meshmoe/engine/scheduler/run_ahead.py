@@ -23,7 +23,11 @@ from meshmoe.engine.speculative import DEPTH_MAX, DraftLengths
 GAIN_S_MIN = 1e-3
 """The least time per remote node that a step ahead must be expected to save, because such steps bypass the relay."""
 
-CHANCE_MIN = 0.15
+SPEEDUP_MIN = 1.3
+"""The predicted speed must be this many times that with one step at a time. The prediction leaves out that abandoned
+steps delay results, and take memory bandwidth from nodes on the same machine."""
+
+CHANCE_MIN = 0.3
 """A step that is less likely than this to be needed is not worth the nodes' work."""
 
 
@@ -55,7 +59,7 @@ class StageTimes:
         self._total_s = 0.8 * self._total_s + total_s
 
     def pace(self, route: Route, link_s: float, lengths: DraftLengths, source: int) -> Pace | None:
-        """Return the pace that generates the most tokens/s, or None if running ahead gains nothing.
+        """Return the pace that generates the most tokens/s, or None if running ahead gains too little.
 
         Args:
             route: The request's pipelines.
@@ -70,20 +74,26 @@ class StageTimes:
             layers[stage.node] += stage.end - stage.begin
         home_share, busiest = self._home_s / self._total_s, max(layers.values()) / layers.total()
         (step_s, row_s), right, draft_s = lengths.step_times(), lengths.acceptance(source), lengths.draft_s(source)
-        best, best_rate = None, 1 / (step_s + row_s)
-        for rows in range(1, DEPTH_MAX // 2 + 1):
+        best, best_rate, serial_rate = None, 0.0, 0.0
+        for rows in range(1, DEPTH_MAX + 1):
             total_s = step_s + rows * row_s
             home_s = home_share * total_s + rows * draft_s
             peer_s = busiest * max(0.0, (1 - home_share) * total_s - link_s)
             round_s, stage_s = total_s + rows * draft_s, max(home_s, peer_s, 1e-6)
             # After a step whose drafts are all right, the next result is one stage away, and otherwise a whole round.
             all_right = right**rows
-            token_s = all_right * stage_s + (1 - all_right) * (round_s - draft_s)
-            rate = sum(right**depth for depth in range(rows)) / token_s
+            result_s = all_right * stage_s + (1 - all_right) * (round_s - draft_s)
+            tokens = sum(right**depth for depth in range(rows))
+            rate, serial_rate = tokens / result_s, max(serial_rate, tokens / (round_s - draft_s))
             if rate > best_rate and all_right * (round_s - stage_s) > GAIN_S_MIN * len(layers):
                 # A wrong step holds up its correction where a peer's stage is longer than this node's.
                 delay_s = max(0.0, peer_s - home_s)
                 step_chance = max(CHANCE_MIN, delay_s / (delay_s + round_s - stage_s))
-                best = Pace(math.ceil(round_s / stage_s + 0.25), 2 * rows - 1, right ** (rows - 0.5), step_chance)
+                best = Pace(
+                    math.ceil(round_s / stage_s + 0.25),
+                    min(DEPTH_MAX, 2 * rows - 1),
+                    right ** (rows - 0.5),
+                    step_chance,
+                )
                 best_rate = rate
-        return best
+        return best if best_rate >= SPEEDUP_MIN * serial_rate else None
