@@ -348,9 +348,7 @@ def planned_slots(
 def succession(expert: ExpertId, nodes: Collection[NodeId]) -> tuple[NodeId, ...]:
     """Order ``nodes`` for an expert by unweighted rendezvous hashing, which gives the same order on every node.
 
-    Args:
-        expert: The expert.
-        nodes: A frozenset, because results are cached.
+    ``nodes`` must be a frozenset, because results are cached.
     """
 
     def score(node: NodeId) -> bytes:

@@ -157,15 +157,7 @@ class CustodyMachine:
     # -- the machine ------------------------------------------------------------
 
     def handle(self, event: CustodyEvent, now: float) -> list[CustodyEffect]:
-        """Handle one event.
-
-        Args:
-            event: The event.
-            now: Monotonic seconds, never less than before.
-
-        Returns:
-            The effects to execute, in order.
-        """
+        """Handle one event at ``now``, in monotonic seconds that never decrease. Returns the effects, in order."""
         context = self.context
         context.now = max(now, context.now)
         context.out = []

@@ -70,10 +70,7 @@ class CustodyState(msgspec.Struct, frozen=True, array_like=True):
 
 
 def decode_state(data: bytes) -> CustodyState:
-    """Decode the file of an earlier run; see `check_state`.
-
-    Args:
-        data: The whole file.
+    """Decode the whole file of an earlier run; see `check_state`.
 
     Raises:
         CheckpointError: The file is damaged; the node then starts without it.
@@ -89,12 +86,7 @@ def decode_state(data: bytes) -> CustodyState:
 
 
 def check_state(state: CustodyState, *, model_digest: str, node: str) -> None:
-    """Check that a state is this node's, for this model.
-
-    Args:
-        state: The decoded file.
-        model_digest: The digest of the model that the mesh serves.
-        node: This node's name.
+    """Check that a state is this node's, for the model that the mesh serves.
 
     Raises:
         CheckpointError: It is another model's or node's; the node then starts without it.
@@ -129,15 +121,7 @@ class CustodyRecords:
         rule: CustodyRule,
         state: CustodyState | None,
     ) -> None:
-        """Create the records of a new process run.
-
-        Args:
-            life: This run; its generation is above that of ``state``.
-            model_digest: The model's digest.
-            expert_bytes: Size of every expert of the model.
-            rule: The custody rule.
-            state: The file of an earlier run, if there is one.
-        """
+        """Create the records of a new run, whose generation is above that of an earlier run's ``state``, if any."""
         self.life = life
         self.rule = rule
         self._model_digest = model_digest

@@ -153,14 +153,7 @@ class CustodyRule:
         )
 
     def may_ask(self, custody: Custody, slot: int, claim: Claim, slots: int) -> bool:
-        """Return whether to ask the minter of ``claim`` if it still stands.
-
-        Args:
-            custody: The record.
-            slot: The slot of the claim.
-            claim: The other node's claim.
-            slots: How many slots of the expert are wanted.
-        """
+        """Return whether to ask the minter of ``claim`` if it still stands. The expert should have ``slots`` slots."""
         if custody.claim is None or claim.node == custody.claim.node:
             return False
         return claim > custody.claim if slot == custody.slot else slots == 1

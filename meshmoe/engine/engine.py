@@ -156,13 +156,10 @@ class Engine:
 
     @asynccontextmanager
     async def generate(self, request: GenerationRequest) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
-        """Generate a completion as a stream of events.
+        """Generate a completion as a stream of events. ``max_tokens`` is clipped to the remaining context.
 
         Use it as ``async with engine.generate(request) as events: async for event in events: ...``. Leaving the block
         early, or being cancelled in it, stops the request and its calls to peers before the block exits.
-
-        Args:
-            request: The prompt and sampling parameters. ``max_tokens`` is clipped to the remaining context.
 
         Yields:
             An iterator of events that ends with a `FinishEvent`. If generation fails, the iterator raises the error,
@@ -469,12 +466,7 @@ def _open_backend(
 
 
 class Admission:
-    """Admission control: limits concurrent requests, with a bounded first-come, first-served queue.
-
-    Attributes:
-        active_max: Maximum number of running requests.
-        queue_max: Maximum number of waiting requests.
-    """
+    """Admission control: limits concurrent requests, with a bounded first-come, first-served queue."""
 
     def __init__(self, active_max: int, queue_max: int) -> None:
         self.active_max = active_max

@@ -128,11 +128,7 @@ class LoadedModel:
     draft_warning: str = ""
 
     def load_expert(self, source: WeightSource, expert: ExpertId) -> Expert:
-        """Load an expert, ready to compute; on any thread.
-
-        Args:
-            source: This model's weights.
-            expert: The expert to load.
+        """Load an expert from this model's weights, ready to compute; on any thread.
 
         Raises:
             CheckpointError: It is not here, damaged, or cannot be read.

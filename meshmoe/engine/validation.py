@@ -17,10 +17,7 @@ from meshmoe.transport.codec import HEADER_BYTES_MAX, PARCEL_BYTES_MAX
 def check_request(request: GenerationRequest, model: LoadedModel, room_tokens: int) -> int:
     """Validate a request, and return the maximum number of tokens that it may generate.
 
-    Args:
-        request: The request to validate.
-        model: The model that would serve it.
-        room_tokens: The KV cache's capacity in tokens, for a single request.
+    ``room_tokens`` is the KV cache's capacity for a single request.
 
     Raises:
         RequestError: The request is invalid for this model.

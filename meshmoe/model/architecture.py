@@ -92,11 +92,7 @@ class Architecture:
     """
 
     def __init__(self, config: Any, origin: str) -> None:
-        """Build the skeleton.
-
-        Args:
-            config: A transformers configuration.
-            origin: The checkpoint's name, for error messages.
+        """Build the skeleton from a transformers configuration. ``origin`` names the checkpoint in error messages.
 
         Raises:
             CheckpointError: transformers has no causal language model for it or cannot build one, it can be split
@@ -286,17 +282,10 @@ def _expert_shape(found: ExpertsModule, shape: tuple[int, ...]) -> tuple[int, ..
 
 
 def text_model(config: Any, origin: str) -> tuple[Any, Any]:
-    """Find the language model for a configuration, which may be that of a multimodal model.
+    """Return the causal language model's class and configuration for a ``config`` that may be a multimodal model's.
 
     For some multimodal models transformers has a causal language model class. For the others it has only the bare text
     model, to which this function adds an output head.
-
-    Args:
-        config: A transformers configuration.
-        origin: The checkpoint's name, for error messages.
-
-    Returns:
-        A causal language model's class, and the configuration that it takes.
 
     Raises:
         CheckpointError: transformers has neither such a class nor a text model.

@@ -225,8 +225,7 @@ class Checkpoint(WeightSource):
     def encoder_digest(self, *, cache_dir: Path | None = None) -> bytes:
         """Return the digest of `vision_encoder`, or no bytes if there is none.
 
-        Args:
-            cache_dir: Where the digest is cached, since computing it reads the whole encoder. None for no cache.
+        Computing it reads the whole encoder, so it is cached in ``cache_dir`` unless that is None.
 
         Raises:
             CheckpointError: A file cannot be read.

@@ -30,13 +30,7 @@ _TEXTS = frozenset(name for name in MODEL_FILES if name.endswith((".json", ".jin
 
 
 def load_config(directory: Path) -> Any:
-    """Read a model's configuration with transformers.
-
-    Args:
-        directory: The directory that holds ``config.json``.
-
-    Returns:
-        A transformers configuration.
+    """Read the ``config.json`` in a directory as a transformers configuration.
 
     Raises:
         CheckpointError: The file is missing or not JSON, names an unknown architecture, needs remote code, or has

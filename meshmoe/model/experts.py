@@ -36,12 +36,7 @@ _ROWS_MAX = 1 << 24
 
 
 def load_expert(source: WeightSource, expert: ExpertId, dtype: torch.dtype | None = None) -> ExpertWeights:
-    """Load one expert in the layout that the model computes with.
-
-    Args:
-        source: A checkpoint or a partial store.
-        expert: The expert to load.
-        dtype: The compute dtype, or None for the checkpoint's own.
+    """Load one expert in the layout that the model computes with, in ``dtype`` or else the checkpoint's own.
 
     Returns:
         Contiguous tensors by parameter name (``gate_up_proj``, ``down_proj``, biases), without the expert axis. They
@@ -161,13 +156,7 @@ def dequantized_weights(form: ExpertForm, matrices: ExpertMatrices) -> ExpertWei
 def convert_expert(
     architecture: Architecture, layer: MoeLayer, index: int, pieces: Sequence[torch.Tensor]
 ) -> dict[str, torch.Tensor]:
-    """Convert one expert's tensors.
-
-    Args:
-        architecture: The model's skeleton.
-        layer: The expert's layer.
-        index: The expert's index in the layer.
-        pieces: A tensor for each of ``layer.pieces``, of its dtype and shape.
+    """Convert one expert's tensors, which have the order, dtypes and shapes of ``layer.pieces``.
 
     Returns:
         Tensors by parameter name, with the shapes of ``layer.parameters`` and the stored dtype. They may be views.
@@ -242,13 +231,7 @@ def _find_places(architecture: Architecture, layer: MoeLayer) -> tuple[int, ...]
 def stored_matrices(
     architecture: Architecture, layer: MoeLayer, index: int, pieces: Sequence[torch.Tensor]
 ) -> ExpertMatrices:
-    """Build one expert's matrices from quantized tensors, or from a GGUF model's tensors.
-
-    Args:
-        architecture: The model's skeleton.
-        layer: The expert's layer.
-        index: The expert's index in the layer.
-        pieces: A tensor for each of ``layer.pieces``.
+    """Build one expert's matrices from quantized or GGUF tensors, one for each of ``layer.pieces``.
 
     Raises:
         CheckpointError: The tensors do not fit together.

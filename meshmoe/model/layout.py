@@ -210,12 +210,7 @@ class _Use(NamedTuple):
 
 
 def plan_layout(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin: str) -> Layout:
-    """Assign every tensor to an expert or the trunk, or mark it as unused.
-
-    Args:
-        architecture: The model's skeleton.
-        tensors: Dtype and shape of every tensor in the checkpoint, by key.
-        origin: The checkpoint's name, for messages.
+    """Assign every tensor of the checkpoint ``origin`` to an expert or the trunk, or mark it as unused.
 
     Raises:
         CheckpointError: Expert tensors are missing, have the wrong shape, or are named in no recognizable way; or there

@@ -39,10 +39,7 @@ _PACKED = ("I32", "U32")
 class FeedForward(NamedTuple):
     """The names of a dense block's linear layers.
 
-    Attributes:
-        gate: The gate projection, or None. Equal to ``up`` if one layer holds both, with the gate's rows first.
-        up: The up projection.
-        down: The projection back to the hidden size.
+    ``gate`` may be None. It equals ``up`` if one layer holds both, with the gate's rows first.
     """
 
     gate: str | None

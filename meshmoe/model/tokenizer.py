@@ -50,13 +50,7 @@ T = TypeVar("T")
 
 
 def load_tokenizer(directory: Path) -> Any:
-    """Load a tokenizer with transformers.
-
-    Args:
-        directory: A checkpoint, or a store that has the model's tokenizer files.
-
-    Returns:
-        A transformers tokenizer.
+    """Load the transformers tokenizer of a checkpoint, or of a store that has the model's tokenizer files.
 
     Raises:
         CheckpointError: The tokenizer is missing, is damaged, or needs remote code.

@@ -97,15 +97,11 @@ class Trunk(NamedTuple):
 
 
 def load_trunk(source: WeightSource, dtype: torch.dtype | None = None) -> Trunk:
-    """Load everything but the routed experts.
+    """Load everything but the routed experts, in ``dtype`` or else the checkpoint's own.
 
     ``from_pretrained`` does the work. It gets a subclass whose constructor drops the expert and quantized parameters,
     and a state dict that reads tensors on demand. Dtypes, tied weights, buffers and generation settings are therefore
     those of the stock model, while only the trunk uses memory.
-
-    Args:
-        source: A checkpoint or a partial store that has the trunk.
-        dtype: The compute dtype, or None for the checkpoint's own.
 
     Returns:
         The module, with every parameter in private, 64-byte aligned memory, and the quantized weights.

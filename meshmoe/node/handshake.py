@@ -72,12 +72,9 @@ class JoinClient:
         admission: AdmissionDriver | None = None,
         on_ledger: Callable[[Ledger | None], None] = lambda _: None,
     ) -> None:
-        """Create a client and register its message handlers.
+        """Create a client and register its message handlers. ``admission`` is None in an insecure mesh.
 
-        Args:
-            messenger: Sends and receives the messages.
-            admission: The admission driver; None in an insecure mesh.
-            on_ledger: Receives the ledger of model switches from each answer of a node in the same mesh.
+        ``on_ledger`` receives the ledger of model switches from each answer of a node in the same mesh.
         """
         self._messenger = messenger
         self._admission = admission
@@ -126,12 +123,9 @@ class JoinClient:
         self._answer, self._answered = None, trio.Event()
 
     async def greet(self, peers: Sequence[Contact], hello: Hello, answer_timeout_s: float | None = None) -> Welcome:
-        """Introduce this node to the first peer that answers.
+        """Introduce this node to the first peer that answers, trying them in order.
 
-        Args:
-            peers: The peers to try, in order.
-            hello: This node's join request.
-            answer_timeout_s: How long to wait for each peer that accepts connections; None for `ANSWER_TIMEOUT_S`.
+        Each peer that accepts connections has ``answer_timeout_s`` to answer, by default `ANSWER_TIMEOUT_S`.
 
         Raises:
             RefusedError: A member refused.
@@ -220,16 +214,9 @@ async def rejoin(
     hello: Callable[[ModelSource | None], Hello],
     own: ModelSource | None,
 ) -> Welcome | None:
-    """Try once to rejoin this node's former mesh.
+    """Try once to rejoin this node's former mesh at its members' last known addresses. Returns None if none answers.
 
-    Args:
-        greeter: Performs the handshake.
-        former: The last known addresses of its members.
-        hello: Builds the join request for a given model.
-        own: The model that this node brings; None to take the mesh's.
-
-    Returns:
-        A member's welcome, or None if no member answers.
+    ``own`` is the model that this node brings, or None to take the mesh's.
 
     Raises:
         RefusedError: A member refused this node.
@@ -265,14 +252,9 @@ class JoinServer:
         spawn: Callable[[Callable[[], Awaitable[None]]], None],
         admission: AdmissionDriver | None = None,
     ) -> None:
-        """Create a server and register its message handler.
+        """Create a server and register its message handler. ``admission`` is None in an insecure mesh.
 
-        Args:
-            messenger: Receives and sends the messages.
-            membership: Is informed of each welcomed node.
-            welcome: Builds the reply from the hello and from whether its sender is a member; None means no reply.
-            spawn: Starts an async function as a task of the node.
-            admission: The admission driver; None in an insecure mesh.
+        ``welcome`` builds the reply from the hello and from whether its sender is a member. None means no reply.
         """
         self._admission = admission
         self._refusing = 0
@@ -411,13 +393,8 @@ async def keep_reconnecting(
 ) -> None:
     """Greet every address at which a disconnected member of this mesh may be, until cancelled.
 
-    Args:
-        network: This node's network.
-        greeter: Performs the handshake.
-        peers: This node's ``--peer`` values.
-        hello: Builds the current join request.
-        heard: Returns the nodes that discovery has found, with their names.
-        at_once: Whether to begin without a delay. Nodes that start a run together may have met only in pairs.
+    ``peers`` are this node's ``--peer`` values, and ``heard`` returns the nodes that discovery has found. ``at_once``
+    begins without a delay, because nodes that start a run together may have met only in pairs.
     """
     told_s: dict[Contact, float] = {}
     start_s = trio.current_time() - (GREET_AGAIN_S if at_once else 0.0)

@@ -24,12 +24,7 @@ MODELS_MAX = 256
 
 
 class KnownModel(msgspec.Struct, frozen=True):
-    """A model that this node has served or prepared for.
-
-    Attributes:
-        ref: Its description.
-        path: Its files on this machine, if a user gave them. Empty if its weights came from peers.
-    """
+    """A model that this node has served or prepared for. ``path`` is empty if its weights came from peers."""
 
     ref: ModelRef
     path: str = ""

@@ -166,10 +166,6 @@ NAME_FILE = "name"
 async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSource | None:
     """Open the model that this node served last, from its state directory or from the bundled files.
 
-    Args:
-        settings: The node's settings.
-        model_digest: That model's digest.
-
     Returns:
         The model. None if it came from files elsewhere, or if the trunk or a small file is missing.
     """
@@ -201,12 +197,7 @@ async def model_of_mesh(
 ) -> ModelSource:
     """Return the mesh's model: this machine's own files if they have the same digest, or else a store filled by peers.
 
-    Args:
-        welcome: The mesh's reply to the join request.
-        own: The model that this node was started with.
-        network: The connection to peers.
-        settings: The node's settings.
-        nursery: Runs the lookup on the hub, which may outlast this call.
+    ``nursery`` runs the lookup on the hub, which may outlast this call.
 
     Raises:
         MeshmoeError: No peer supplies the files that are needed.

@@ -163,10 +163,7 @@ class Node(Host):
     ) -> None:
         """Create a node that is not running yet.
 
-        Args:
-            settings: Its configuration.
-            heard: Returns the nodes that discovery has found, with their names.
-            before_stop: Shuts down the node's users, such as the API.
+        ``heard`` returns the nodes that discovery has found. ``before_stop`` shuts down its users, such as the API.
         """
         super().__init__("")
         self.settings, self._heard, self._before_stop = settings, heard, before_stop

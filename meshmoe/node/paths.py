@@ -71,9 +71,6 @@ def state_before_renaming(node: str) -> Path | None:
     """Find this machine's state directory if its host name has changed since it was last in a mesh.
 
     Several machines may share a home directory, so the state must belong to this machine and be named after its host.
-
-    Args:
-        node: The node's current name.
     """
     machine = _machine()
     try:
@@ -106,9 +103,7 @@ def own_state(state: Path, socket_path: Path) -> Iterator[None]:
 
     The lock is on a file rather than the directory, so that it also works between machines that share it over NFS.
 
-    Args:
-        state: The node's state directory.
-        socket_path: This node's socket, which is reported to any other process that finds the directory locked.
+    Any other process that finds the directory locked is given ``socket_path``.
 
     Raises:
         ConfigError: A running node holds the lock.
@@ -153,9 +148,6 @@ def settle(state: Path) -> str | None:
     """Fall back to the state directory for caches and temporary files if their usual directories are not writable.
 
     This changes the environment, because libraries find their own directories by the same variables.
-
-    Args:
-        state: The node's state directory.
 
     Returns:
         A message for the user about what is stored elsewhere or not at all. None if nothing had to change.

@@ -72,13 +72,7 @@ def rows_to_send(hidden: Tensor, rows: Mapping[int, Sequence[int]]) -> tuple[Ten
 
 
 def read_outputs(decoded: Decoded, peer: NodeId, counts: Sequence[int], hidden: Tensor) -> list[Tensor]:
-    """Validate a reply and split its tensor into one output per expert.
-
-    Args:
-        decoded: An `ExpertReply`.
-        peer: Its sender.
-        counts: The number of rows of each expert, in the order of the call.
-        hidden: ``[T, H]``, the call's input.
+    """Validate an `ExpertReply` to a call with input ``[T, H]``, and split it into each expert's ``counts`` rows.
 
     Raises:
         WireError: The reply does not answer the call.
@@ -136,9 +130,6 @@ def pack_tensor(tensor: torch.Tensor) -> TensorFrame:
 
 def unpack_tensor(frame: TensorFrame) -> torch.Tensor:
     """Copy a received tensor into fresh private memory, aligned to `ALIGNMENT_BYTES`.
-
-    Args:
-        frame: As `meshmoe.transport.codec` decoded it.
 
     Raises:
         WireError: The frame's length is not what its header says.
@@ -199,12 +190,7 @@ class MeshKnowledge(Protocol):
 
 
 class Home(NamedTuple):
-    """Access to this node's own experts, which may include some that were loaded after a call began.
-
-    Attributes:
-        has: Whether an expert is resident.
-        compute: Computes a call's experts.
-    """
+    """Access to this node's own experts, which may include some that were loaded after a call began."""
 
     has: Callable[[ExpertId], bool]
     compute: Callable[[LayerCall], Awaitable[dict[int, Tensor]]]

@@ -110,14 +110,7 @@ class Client:
     ) -> None:
         """Create a client and register its message handlers.
 
-        Args:
-            messenger: Sends calls and receives answers.
-            calls: The table of calls in flight.
-            mesh: The view of which peers hold which experts.
-            patience: Timeouts for expert calls.
-            home: This node's own experts; None if it has none.
-            model: The loaded model, which is needed for pipelines.
-            checks: Spot checks on a sample of the answers.
+        ``home`` is None if this node has no experts of its own. Pipelines need ``model``.
         """
         self._messenger = messenger
         self._calls = calls

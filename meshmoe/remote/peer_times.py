@@ -76,9 +76,7 @@ class PeerTimes:
     def deadline_s(self, peer: NodeId, longest_s: float) -> float:
         """Return the timeout for a decode call that another peer could take over.
 
-        Args:
-            peer: The peer to call.
-            longest_s: The upper limit, which is also the timeout for a peer without measurements.
+        ``longest_s`` is the upper limit, and also the timeout for a peer without measurements.
         """
         times = self._times.get(peer)
         if times is None:
@@ -126,13 +124,7 @@ class SpotChecks:
     ) -> None:
         """Start a check of this answer, if it is sampled and no other check is running.
 
-        Args:
-            recompute: Calls another holder.
-            expert: The expert that was computed.
-            rows: ``[n, H]``, its input.
-            answer: ``[n, H]``, the output that ``peer`` returned.
-            peer: The node that computed it.
-            others: The expert's other holders.
+        ``peer`` returned ``answer`` for ``rows``, both ``[n, H]``. ``recompute`` calls one of the ``others`` holders.
         """
         if self._busy or not others or self._rng.random() >= self._rate:
             return

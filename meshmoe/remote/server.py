@@ -55,12 +55,7 @@ WAY_HOME_S = 20.0
 
 
 class Server:
-    """Serves the peers' expert calls and pipeline calls.
-
-    Attributes:
-        engine: The engine that computes them.
-        ranges: Whether pipeline calls are served too.
-    """
+    """Serves the peers' expert calls and, with ``ranges``, their pipeline calls."""
 
     def __init__(
         self,

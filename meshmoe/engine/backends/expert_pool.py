@@ -41,12 +41,7 @@ class NotResidentError(PeerError):
 
 
 class PoolChange(NamedTuple):
-    """An expert was added or evicted.
-
-    Attributes:
-        expert: The expert's id.
-        resident: Whether it is resident now.
-    """
+    """An expert was added (``resident``) or evicted."""
 
     expert: ExpertId
     resident: bool
@@ -150,12 +145,7 @@ class ExpertPool:
 class Expert:
     """The packed matrices of one routed expert. The C library computes them for every model family.
 
-    Attributes:
-        gate: The gate projection, or None for an ungated expert.
-        up: The up projection.
-        down: The down projection.
-        table: The struct that describes these matrices to the C library.
-        size_bytes: Their total size.
+    ``gate`` is None for an ungated expert. ``table`` describes the matrices to the C library.
     """
 
     __slots__ = ("down", "gate", "size_bytes", "table", "up")

@@ -15,12 +15,7 @@ TOKEN_CHARS_MAX = 64
 
 
 class Tokens(NamedTuple):
-    """One input, with its special tokens.
-
-    Attributes:
-        ids: The token ids.
-        second_from: Where the tokens of the second type begin. The length, if there are none.
-    """
+    """One input, with its special tokens. Those of the second type begin at ``second_from``, which may be the end."""
 
     ids: list[int]
     second_from: int

@@ -51,12 +51,7 @@ class Network:
     """A loaded model. It must be used on one thread at a time."""
 
     def __init__(self, model: EmbeddingModel, threads: ThreadPool, before_layer: Callable[[], None]) -> None:
-        """Load the weights.
-
-        Args:
-            model: The model's files.
-            threads: Multiply the packed matrices.
-            before_layer: Called before every layer. It may raise to end a forward pass.
+        """Load the weights. ``before_layer`` is called before every layer, and may raise to end a forward pass.
 
         Raises:
             CheckpointError: Tensors are missing, do not fit the configuration, or cannot be read.

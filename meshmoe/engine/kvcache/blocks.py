@@ -229,8 +229,7 @@ class KvSequence:
     def share(self, digests: Iterable[bytes]) -> int:
         """Start an empty sequence from the longest cached prefix, and return that prefix's length in tokens.
 
-        Args:
-            digests: The digests of the prompt's blocks; see `meshmoe.engine.scheduler.request.block_digests`.
+        For ``digests``, see `meshmoe.engine.scheduler.request.block_digests`.
         """
         assert not self._blocks
         pool, found, names = self._pool, list[int](), self._names(digests)

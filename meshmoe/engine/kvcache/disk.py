@@ -70,11 +70,7 @@ class KvFiles:
     def __init__(self, disk: KvDisk, arithmetic: str, pool: BlockPool, compute: ComputeThread) -> None:
         """Index the existing files.
 
-        Args:
-            disk: The cache's settings.
-            arithmetic: Identifies everything other than tokens and weights that determines a block's bits.
-            pool: The pool whose blocks are saved.
-            compute: The thread that owns the pool.
+        ``arithmetic`` identifies everything other than tokens and weights that determines a block's bits.
         """
         self._disk, self._pool, self._compute = disk, pool, compute
         self._pools = [pool] if pool.states is None else [pool, pool.states]

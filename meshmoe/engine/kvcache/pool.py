@@ -33,11 +33,7 @@ RECENT_MAX = 32
 
 
 class Memory(Protocol):
-    """The host or GPU memory that backs a block pool. Every range of bytes lies within one block.
-
-    Attributes:
-        address: The start address.
-    """
+    """The host or GPU memory that backs a block pool. Every range of bytes lies within one block."""
 
     address: int
 

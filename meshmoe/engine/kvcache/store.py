@@ -46,9 +46,6 @@ class KvStore:
     """Gives the trio thread access to published blocks. ``state`` selects the recurrent states instead.
 
     The asynchronous methods raise `MeshmoeError` if the node is overloaded or stopping, or if its GPU fails.
-
-    Attributes:
-        recurrent: Whether the model has recurrent layers.
     """
 
     def __init__(self, pool: BlockPool, compute: ComputeThread) -> None:

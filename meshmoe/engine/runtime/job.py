@@ -325,11 +325,7 @@ class Job:
 
 
 class StopFlag:
-    """A flag that the C library polls between layers, and that makes it return early.
-
-    Attributes:
-        address: The address of the int32 flag.
-    """
+    """An int32 flag at ``address`` that the C library polls between layers, and that makes it return early."""
 
     def __init__(self) -> None:
         self._number = np.zeros(16, np.int32)  # A whole cache line, because other threads write to it.

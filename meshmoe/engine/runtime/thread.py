@@ -39,12 +39,7 @@ class ComputeError(MeshmoeError):
 
 
 class ComputeThread:
-    """Submits jobs to the compute thread. Create it with `open_compute`.
-
-    Attributes:
-        hub: The thread's job loop.
-        threads: The C library's thread pool.
-    """
+    """Submits jobs to the compute thread's loop, ``hub``. Create it with `open_compute`."""
 
     def __init__(self, threads: int, jobs_max: int) -> None:
         self.hub = JobLoop()
@@ -63,11 +58,7 @@ class ComputeThread:
     async def run(self, priority: Priority, fn: Callable[..., T], *args: Any, nursery: trio.Nursery | None = None) -> T:
         """Run ``fn(job, *args)`` on the compute thread, and return its result.
 
-        Args:
-            priority: The job's initial priority.
-            fn: The function to run. It receives its `Job` as the first argument.
-            args: The remaining arguments.
-            nursery: The nursery for `Job.ask`, which is unavailable without one. It must outlive this call.
+        `Job.ask` is unavailable without a ``nursery``, which must outlive this call.
 
         Raises:
             OverloadedError: There are too many jobs.

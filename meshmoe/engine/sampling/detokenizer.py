@@ -87,12 +87,9 @@ def _anchor(tokenizer: Any) -> tuple[list[int], int]:
 
 
 class Detokenizer:
-    """Turns one request's tokens into text.
+    """Turns the tokens that one request generates after its prompt into text.
 
-    Args:
-        tokenizer: The model's tokenizer.
-        prompt_ids: The prompt that the tokens continue.
-        special_tokens: Whether the text includes special tokens, or the ids of the ones to include.
+    ``special_tokens`` is whether the text includes special tokens, or the ids of the ones to include.
     """
 
     def __init__(

@@ -109,10 +109,7 @@ class Constraint:
         self._mask = np.zeros((vocabulary + 31) // 32, dtype=np.int32)
 
     def allow(self, scores: Tensor) -> Tensor:
-        """Return a copy of the scores with disallowed tokens set to minus infinity.
-
-        Args:
-            scores: ``[V]`` float32.
+        """Return a copy of the ``[V]`` float32 scores with disallowed tokens set to minus infinity.
 
         Raises:
             MeshmoeError: The grammar's state has exceeded the limits of llguidance.
@@ -167,13 +164,7 @@ class Constraint:
 
 
 class Grammars:
-    """Compiles and caches grammars for one model.
-
-    Args:
-        tokenizer: The model's tokenizer.
-        vocabulary: The length of a row of logits.
-        eos_ids: The model's EOS tokens.
-    """
+    """Compiles and caches grammars for one model, whose rows of logits have the length ``vocabulary``."""
 
     def __init__(self, tokenizer: Any, vocabulary: int, eos_ids: Collection[int]) -> None:
         self._model_tokenizer, self._vocabulary, self._eos_ids = tokenizer, vocabulary, eos_ids

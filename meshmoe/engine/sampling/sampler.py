@@ -225,14 +225,7 @@ def _with_logprobs(token_id: int, logits: Tensor, count: int) -> Choice:
 
 
 def apply_repetition_penalty(logits: Tensor, seen: list[int], penalty: float, *, in_place: bool = False) -> Tensor:
-    """Divide the positive and multiply the negative logits of ``seen`` tokens by ``penalty``.
-
-    Args:
-        logits: ``[V]``.
-        seen: Distinct token ids.
-        penalty: The penalty; 1 disables it.
-        in_place: Whether to modify the logits instead of a copy.
-    """
+    """Divide the positive and multiply the negative ``[V]`` logits of the distinct ``seen`` tokens by ``penalty``."""
     if penalty == 1.0 or not seen:
         return logits
     ids, factor = np.fromiter(seen, np.int64, len(seen)), np.float32(penalty)
@@ -246,14 +239,7 @@ def apply_repetition_penalty(logits: Tensor, seen: list[int], penalty: float, *,
 def apply_frequency_penalties(
     scores: Tensor, counts: Mapping[int, int], params: SamplingParams, *, in_place: bool = False
 ) -> Tensor:
-    """Subtract the frequency and presence penalties, as OpenAI's API defines them.
-
-    Args:
-        scores: ``[V]`` float32.
-        counts: How often each generated token occurs.
-        params: The sampling parameters with the two penalties.
-        in_place: Whether to modify the scores instead of a copy.
-    """
+    """Subtract the frequency and presence penalties, as OpenAI's API defines them, from ``[V]`` float32 scores."""
     if not counts:
         return scores
     ids, times = (np.fromiter(part, np.int64, len(counts)) for part in (counts, counts.values()))

@@ -201,11 +201,7 @@ class Quantization:
     """
 
     def __init__(self, config: Mapping[str, Any] | None, origin: str) -> None:
-        """Read ``quantization_config``.
-
-        Args:
-            config: The entry, or None for an unquantized checkpoint.
-            origin: The checkpoint's name.
+        """Read ``quantization_config``, which is None for an unquantized checkpoint.
 
         Raises:
             CheckpointError: The quantization method is not supported.
@@ -235,12 +231,9 @@ class Quantization:
         self.groups = frozenset(size for size in _values(self.config, "group_size") if isinstance(size, int))
 
     def storage_of(self, parts: Mapping[str, TensorSpec]) -> Storage:
-        """Identify a weight's storage format.
+        """Identify a weight's storage format from its tensors, by part.
 
         The configuration distinguishes GPTQ from AWQ if it can. All else follows from the tensors' names and dtypes.
-
-        Args:
-            parts: The dtype and shape of the weight's tensors, by part.
 
         Raises:
             KeyError: The format is unknown.
@@ -262,12 +255,7 @@ class Quantization:
         return {"I32": Storage.COMPRESSED, "I8": Storage.INT8, "F8_E4M3": Storage.FP8}[dtype]
 
     def name_of(self, parts: Mapping[str, TensorSpec], bits: int) -> str:
-        """Return the common name of a weight's format, such as ``Q4_K`` or ``INT4``.
-
-        Args:
-            parts: As for `storage_of`.
-            bits: Bits per weight, from `count_weights`.
-        """
+        """Return the common name of a weight's format, such as ``Q4_K`` or ``INT4``, with `count_weights`' ``bits``."""
         dtype = next(spec.dtype for part, spec in parts.items() if part in CODES)
         if dtype not in _QUANTISED:
             return dtype.removeprefix("GGUF_")
@@ -278,10 +266,7 @@ class Quantization:
     def check_mlx(self, family: str, origin: str, *, turned: bool) -> None:
         """Refuse an MLX conversion whose configuration does not declare it, because its norms would be misread.
 
-        Args:
-            family: The model type.
-            origin: The checkpoint's name.
-            turned: Whether its convolution weights have MLX's layout.
+        ``turned`` is whether its convolution weights have MLX's layout.
 
         Raises:
             CheckpointError: The checkpoint is such a conversion.

@@ -209,13 +209,7 @@ _POINTER = b"version https://git-lfs"
 
 
 class Runs(NamedTuple):
-    """A strided range of a tensor's bytes: runs of equal size at equal distances.
-
-    Attributes:
-        begin: The offset of the first run, in bytes.
-        run_bytes: The size of each run.
-        step_bytes: The distance from the start of one run to the start of the next.
-    """
+    """A strided range of a tensor's bytes: runs of ``run_bytes`` that start every ``step_bytes`` from ``begin``."""
 
     begin: int
     run_bytes: int

@@ -282,11 +282,7 @@ def _damage(path: Path, error: Exception) -> str:
 
 
 def small_files_of(files: GgufFiles, cache_dir: Path) -> Path:
-    """Return a directory with the model's config.json and tokenizer files, generating it on first use.
-
-    Args:
-        files: The model.
-        cache_dir: The parent of such directories.
+    """Return a directory in ``cache_dir`` with the model's config.json and tokenizer files, generated on first use.
 
     Raises:
         CheckpointError: The family is not known, or its tokenizer cannot be used.

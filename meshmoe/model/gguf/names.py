@@ -203,11 +203,7 @@ class GgufNames:
     """Finds the parameter that each tensor of a GGUF model belongs to, and undoes the converter's changes."""
 
     def __init__(self, architecture: Architecture) -> None:
-        """Look up the names of all parameters.
-
-        Args:
-            architecture: The model's skeleton.
-        """
+        """Look up the names of all parameters."""
         import gguf
 
         self._family = architecture.family

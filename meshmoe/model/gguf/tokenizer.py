@@ -169,11 +169,7 @@ def _is_html_tag(data: Metadata, token: int) -> bool:
 
 
 def tokenizer_of(data: Metadata, path: Path) -> Any:
-    """Build a model's transformers tokenizer.
-
-    Args:
-        data: The file's metadata.
-        path: The file, for error messages.
+    """Build a model's transformers tokenizer from the metadata of the file at ``path``.
 
     Raises:
         CheckpointError: The file names an unknown pre-tokenizer.

@@ -114,10 +114,7 @@ def work_dir(directory: Path, commit: str) -> Path:
 def fetch_headers(model: HubModel, work: Path, choose: Callable[[Layout], Collection[ExpertId]]) -> WantedParts:
     """Download a model's small files and the headers of its weight files.
 
-    Args:
-        model: The result of `look_up`, which has put ``config.json`` and the index into ``work``.
-        work: The model's `work_dir`.
-        choose: Selects the experts to download.
+    `look_up` must have put ``config.json`` and the index into ``work``, which is the model's `work_dir`.
 
     Raises:
         CheckpointError: It is not a usable checkpoint, or the hub cannot be reached.
@@ -216,12 +213,7 @@ def fetch_parts(
 ) -> PartialStore:
     """Download the small files, the trunk and the wanted experts, and verify each by its digest.
 
-    Args:
-        model: The result of `look_up`.
-        parts: The result of `fetch_headers`.
-        directory: The store's directory.
-        manifest: The model's manifest. With None, all weights are read once to compute it.
-        progress: Receives progress reports.
+    ``parts`` comes from `fetch_headers`. Without a ``manifest``, all weights are read once to compute it.
 
     Raises:
         CheckpointError: The disk is too small, the hub is unreachable, or the weights do not match the manifest.
@@ -353,13 +345,7 @@ def survey(
 ) -> Manifest:
     """Compute the manifest by streaming all units, and keep some of them as ``.part`` files.
 
-    Args:
-        remote: The model on the hub.
-        journal: The path of the `Journal`.
-        directory: The directory of the future store.
-        kept: The units to keep.
-        advance: Receives progress reports.
-        stop: Is set on a failure or an interruption, so that the other workers stop.
+    The files go into ``directory``. A failure or an interruption sets ``stop``, so that the other workers stop.
 
     Raises:
         CheckpointError: The hub sends invalid data, or the disk cannot be written.

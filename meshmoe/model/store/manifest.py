@@ -68,13 +68,7 @@ class _Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class FileEntry(_Part, frozen=True):
-    """A small file of the model: configuration or tokenizer.
-
-    Attributes:
-        name: One of ``MODEL_FILES``.
-        size_bytes: Its size.
-        digest: The digest of its content.
-    """
+    """A small file of the model, one of ``MODEL_FILES``: configuration or tokenizer."""
 
     name: Text
     size_bytes: Annotated[int, Meta(ge=0, le=FILE_BYTES_MAX)]
@@ -101,13 +95,7 @@ class TensorEntry(_Part, frozen=True):
 
 
 class TrunkEntry(_Part, frozen=True):
-    """The trunk: all weights except the routed experts.
-
-    Attributes:
-        digest: The digest of the trunk's bytes.
-        size_bytes: The total size of its tensors.
-        tensors: The tensors, sorted by key, which is also the order of their bytes.
-    """
+    """All weights except the routed experts. The tensors are sorted by key, which is also the order of their bytes."""
 
     digest: Digest
     size_bytes: Size
@@ -214,12 +202,7 @@ def layer_entry(layer: MoeLayer, digests: bytes) -> LayerEntry:
 
 
 def check_layout(manifest: Manifest, layout: Layout, origin: str) -> None:
-    """Check that this node divides the model into trunk and experts as the manifest does.
-
-    Args:
-        manifest: The model's manifest.
-        layout: The layout that this node planned from the manifest's tensors.
-        origin: Where the manifest came from, for messages.
+    """Check that this node's layout divides the model into trunk and experts as the manifest from ``origin`` does.
 
     Raises:
         CheckpointError: The two differ, so units would be misread.
@@ -234,11 +217,7 @@ def check_layout(manifest: Manifest, layout: Layout, origin: str) -> None:
 
 
 def decode_manifest(data: bytes | bytearray | memoryview, expected_digest: str | None = None) -> Manifest:
-    """Decode and validate a manifest from an untrusted source.
-
-    Args:
-        data: Its encoding.
-        expected_digest: The model digest that it must have, 40 hex digits; None to accept any.
+    """Decode and validate a manifest from an untrusted source. ``expected_digest`` is in hex; None accepts any.
 
     Raises:
         WireError: It is not a manifest, or not the one expected.
@@ -405,12 +384,7 @@ def compute_manifest(source: WeightSource, progress: Progress | None = None) -> 
 
 
 def make_manifest(source: WeightSource, trunk_digest: bytes, expert_digests: Mapping[ExpertId, bytes]) -> Manifest:
-    """Build a manifest from weight digests that have already been computed.
-
-    Args:
-        source: The model. Only its small files are read.
-        trunk_digest: The digest of the trunk's bytes.
-        expert_digests: The digest of every expert's unit.
+    """Build a manifest from weight digests that have already been computed. Only the model's small files are read.
 
     Raises:
         CheckpointError: A small file cannot be read or is too large.

@@ -60,11 +60,7 @@ def is_store(directory: Path) -> bool:
 
 
 def open_model(directory: Path, cache_dir: Path | None = None) -> Checkpoint | PartialStore:
-    """Open a checkpoint of any format, or a store.
-
-    Args:
-        directory: A store, or any path that `Checkpoint.open` accepts.
-        cache_dir: See `Checkpoint.open`.
+    """Open a store, or a checkpoint of any format. For the arguments, see `Checkpoint.open`.
 
     Raises:
         CheckpointError: The path is not a usable model. The message gives the reason.
@@ -73,20 +69,10 @@ def open_model(directory: Path, cache_dir: Path | None = None) -> Checkpoint | P
 
 
 class PartialStore(WeightSource):
-    """A directory with some units of one model.
-
-    Attributes:
-        directory: The store's directory.
-        manifest: The model's manifest.
-        model_digest: The model's digest, as 40 hex digits.
-    """
+    """A directory with some units of one model, whose ``model_digest`` is 40 hex digits."""
 
     def __init__(self, directory: Path, manifest: Manifest) -> None:
-        """Open a model's store, or create an empty one.
-
-        Args:
-            directory: Created if necessary. If its name looks like a model digest, it must be this model's.
-            manifest: The model's manifest.
+        """Open a model's store, or create an empty one. A directory that is named like a digest must be this model's.
 
         Raises:
             CheckpointError: The directory belongs to another model, or cannot be used.
@@ -121,11 +107,7 @@ class PartialStore(WeightSource):
 
     @classmethod
     def open(cls, directory: Path, expected_digest: str | None = None) -> PartialStore:
-        """Open an existing store.
-
-        Args:
-            directory: The store's directory.
-            expected_digest: The model digest that it must have; None to accept any.
+        """Open an existing store, which must have the model digest ``expected_digest`` unless that is None.
 
         Raises:
             CheckpointError: There is no store, its manifest is damaged, or it is another model's.
@@ -368,12 +350,7 @@ def _check_name(directory: Path, model_digest: str) -> None:
 
 
 class IncomingUnit:
-    """A unit that is being received. Thread-safe.
-
-    Attributes:
-        unit: The unit's name.
-        received_bytes: The size of its ``.part`` file.
-    """
+    """A unit that is being received into a ``.part`` file, whose size is ``received_bytes``. Thread-safe."""
 
     def __init__(self, root: Path, unit: UnitName, size_bytes: int, digest: bytes, spare_bytes: int) -> None:
         """Open the ``.part`` file and resume after its content. ``spare_bytes`` of the disk must stay free.
@@ -408,11 +385,7 @@ class IncomingUnit:
             raise
 
     def append(self, offset_bytes: int, chunk: bytes | bytearray | memoryview) -> None:
-        """Write the next bytes.
-
-        Args:
-            offset_bytes: Where they belong; must be ``received_bytes``.
-            chunk: The bytes.
+        """Write the next bytes. ``offset_bytes`` must equal ``received_bytes``.
 
         Raises:
             WireError: They belong elsewhere, or are more than the unit has.

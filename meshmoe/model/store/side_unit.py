@@ -37,19 +37,10 @@ class SideUnit:
     """A virtual safetensors file with some of a checkpoint's tensors and some small files.
 
     The format lacks GGUF's quantized dtypes, so such a tensor is stored as bytes, under the key ``KEY:DTYPE``.
-
-    Attributes:
-        size_bytes: The file's size.
     """
 
     def __init__(self, small: Mapping[str, bytes], files: TensorFiles, keys: Iterable[str]) -> None:
-        """Lay out the file without reading any weights.
-
-        Args:
-            small: The contents of the small files by name. They become byte tensors.
-            files: The checkpoint's tensors.
-            keys: The keys of the wanted ones.
-        """
+        """Lay out the file without reading any weights. The ``small`` files, by name, become byte tensors."""
         self._files, self._small = files, dict(small)
         specs = {key: files.tensors[key] for key in sorted(keys)}
         specs |= {name: TensorSpec("U8", (len(content),)) for name, content in self._small.items()}
@@ -98,10 +89,7 @@ class SideUnit:
 
 
 def verify_side_unit(file: Path, expected: str, what: str) -> bytes:
-    """Check a received `SideUnit` against its own digest and the ``expected`` one, unless that is empty.
-
-    Returns:
-        Its digest.
+    """Check a received `SideUnit` against its own digest and the ``expected`` one, unless empty. Returns the digest.
 
     Raises:
         WireError: The file is damaged or has other weights. It has been deleted. The message begins with ``what``.

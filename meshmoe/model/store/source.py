@@ -55,11 +55,7 @@ class WeightSource(ABC):
 
     @abstractmethod
     def read_expert_into(self, expert: ExpertId, pieces: Sequence[memoryview]) -> None:
-        """Read an expert's unit, each piece into its own buffer.
-
-        Args:
-            expert: The expert to read.
-            pieces: One writable view for each of ``layout.layer_of(expert).pieces``, of its size.
+        """Read an expert's unit into one writable buffer for each of ``layout.layer_of(expert).pieces``, of its size.
 
         Raises:
             CheckpointError: It is not here, cannot be read, or (in a store) is damaged.

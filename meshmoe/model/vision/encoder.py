@@ -208,10 +208,7 @@ class VisionEncoder:
     ) -> Tensor | None:
         """Return a prompt's multimodal RoPE positions, ``[3, n]``, or None if each token's position is its index.
 
-        Args:
-            prompt_ids: The prompt.
-            places: The indices of its image tokens.
-            looks: Its images.
+        ``places`` are the indices of its image tokens, and ``looks`` its images.
         """
         grids = [look.grid for look in looks if look.grid is not None]
         if not grids:

@@ -20,10 +20,7 @@ FORMATS = ("PNG", "JPEG", "WEBP", "GIF")
 
 
 def open_image(data: bytes) -> Image.Image:
-    """Decode an image, or the first frame of an animation.
-
-    Args:
-        data: A file in one of `FORMATS`.
+    """Decode a file in one of `FORMATS`: an image, or the first frame of an animation.
 
     Returns:
         An RGB image, rotated according to its EXIF data. Transparent areas become white.

@@ -40,12 +40,7 @@ the first), and Mistral's copy of the embedding of ``[IMG_BREAK]`` (which the te
 
 
 class Mmproj:
-    """The metadata and tensors of an mmproj file.
-
-    Attributes:
-        files: The open file.
-        kind: The projector type.
-    """
+    """The metadata and tensors of an mmproj file, whose projector type is ``kind``."""
 
     def __init__(self, path: Path) -> None:
         """Read the file's header. Raises `CheckpointError` if it is damaged."""

@@ -123,15 +123,9 @@ class Network:
         rng: Random,
         stop: Callable[[MeshmoeError], None],
     ) -> None:
-        """Create the parts and register their message handlers.
+        """Create the parts and register their message handlers. ``security`` is None for an insecure mesh.
 
-        Args:
-            settings: The node's settings.
-            generation: The number that identifies this run of the node's process.
-            transport: An open transport.
-            security: The node's keys; None for an insecure mesh.
-            rng: The node's source of randomness.
-            stop: Stops the node if it may not stay in the mesh.
+        ``stop`` stops the node if it may not stay in the mesh.
         """
         node, self._advertise, self.stop = settings.node, settings.advertise, stop
         self.endpoints = endpoints_now(transport.endpoints, settings.advertise)

@@ -30,20 +30,10 @@ _PRIVATE = 0o600
 
 
 class Security:
-    """This node's identity and the member list of its mesh.
-
-    Attributes:
-        keyring: The keys that the transport uses.
-        member_list: None while the node belongs to no mesh.
-    """
+    """This node's identity and the member list of its mesh, which is None while it belongs to no mesh."""
 
     def __init__(self, node: NodeId, directory: Path, heard_now: Callable[[NodeId], bool] = lambda _: False) -> None:
-        """Read the files, and make the key pair if there is none.
-
-        Args:
-            node: This node's name.
-            directory: Its state directory.
-            heard_now: See `meshmoe.admission.member_list.MemberList`.
+        """Read the state directory, and make the key pair if there is none. For ``heard_now``, see `MemberList`.
 
         Raises:
             ConfigError: The key pair cannot be read or kept.

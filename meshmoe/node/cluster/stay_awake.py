@@ -20,11 +20,7 @@ GRACE_S = 600.0
 
 
 async def stay_awake(peers: Callable[[], Sequence[PeerStatus]]) -> None:
-    """Prevent idle sleep while this node holds or fetches experts, has a running peer and is on mains power.
-
-    Args:
-        peers: Returns the nodes of the mesh, including this one.
-    """
+    """Prevent idle sleep while this node holds or fetches experts, has a running peer and is on mains power."""
     while True:
         if _is_relied_on(peers()) and not system.is_on_battery():
             try:

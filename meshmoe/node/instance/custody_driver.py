@@ -111,15 +111,7 @@ class CustodyDriver:
     ) -> None:
         """Start from the state on disk.
 
-        Args:
-            network: The connection to peers.
-            source: The weights on this node's disk.
-            model: Loads experts.
-            pool: Holds the loaded experts.
-            file: The claims that earlier runs of this node have made.
-            life: Identifies the current run.
-            take_call_p99_s: Returns the p99 latency of expert calls since it was last called, or 0 if there were too
-                few.
+        ``take_call_p99_s`` returns the p99 latency of expert calls since it was last called, or 0 if they were too few.
         """
         self._messenger, self._gossip, self._peers = network.messenger, network.gossip, network.peers
         self._pool, self._file, self._take_call_p99_s = pool, file, take_call_p99_s
@@ -332,11 +324,7 @@ class CustodyFile:
     """
 
     def __init__(self, directory: Path) -> None:
-        """Read the state of the previous run, without writing anything.
-
-        Args:
-            directory: The node's state directory; it need not exist.
-        """
+        """Read the state of the previous run, without writing anything. The state directory need not exist."""
         self.path = directory / CUSTODY_FILE
         self.write_failures = 0
         self.state = self._read()

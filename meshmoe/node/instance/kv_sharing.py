@@ -27,12 +27,7 @@ _LOOK_S = 0.1
 
 
 class KvSharing:
-    """A node's part in the exchange of KV blocks. It implements `meshmoe.remote.kv.link.KvPeers`.
-
-    Attributes:
-        node: This node's name.
-        exchange: Makes the transfers.
-    """
+    """A node's part in the exchange of KV blocks. It implements `meshmoe.remote.kv.link.KvPeers`."""
 
     def __init__(self, network: Network, engine: Engine, mode: str) -> None:
         """Make ``engine`` use the exchange. ``mode`` is the value of ``--kv-sharing``."""

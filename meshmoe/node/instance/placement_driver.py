@@ -71,15 +71,9 @@ class PlacementDriver:
         take_routed: Callable[[], list[Routed]],
         follow: Callable[[Follow], None],
     ) -> None:
-        """Start without a plan.
+        """Start without a plan. ``follow`` moves weights according to the plans.
 
-        Args:
-            settings: The node's settings.
-            network: The connection to peers.
-            model: The sizes of the model's weights.
-            life: Identifies the current run of the node.
-            take_routed: Returns the experts that this node's requests have used since it was last called.
-            follow: Moves weights according to the plans.
+        ``take_routed`` returns the experts that this node's requests have used since it was last called.
         """
         self._messenger, self._gossip, self.peers = network.messenger, network.gossip, network.peers
         self._emulated, self._take_routed, self._follow = settings.links, take_routed, follow

@@ -93,13 +93,7 @@ class RelayLinks:
 
 
 def open_relay(network: Network, engine: Engine, client: Client) -> RelayLinks | None:
-    """Start the relay, so that plain decode steps bypass Python. Returns None if this node cannot use it.
-
-    Args:
-        network: The connection to peers.
-        engine: Computes the steps.
-        client: Sends calls to peers.
-    """
+    """Start the relay, so that plain decode steps bypass Python. Returns None if this node cannot use it."""
     transport, backend = network.messenger.threaded, engine.backend
     if transport is None or not isinstance(backend, NativeBackend) or network.basis is None:
         return None

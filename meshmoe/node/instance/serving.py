@@ -143,11 +143,7 @@ CALLS_RECENT_S = 10.0
 
 
 class Serving:
-    """Runs requests on the engine, counts them by outcome, and accumulates their statistics.
-
-    Attributes:
-        vision: Encodes the requests' images.
-    """
+    """Runs requests on the engine, counts them by outcome, and accumulates their statistics."""
 
     def __init__(self, engine: Engine, vision: VisionService) -> None:
         self._engine, self.vision = engine, vision

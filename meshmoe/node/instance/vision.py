@@ -95,10 +95,7 @@ class VisionService:
         return (await self._open()).mark
 
     async def look(self, data: bytes) -> PreparedImage:
-        """Preprocess an image, which determines its placeholder in a prompt.
-
-        Args:
-            data: The image file.
+        """Preprocess an image file, which determines its placeholder in a prompt.
 
         Raises:
             RequestError: It is not an image, or is too large.

@@ -172,15 +172,6 @@ async def open_worker(
 ) -> AsyncIterator[Worker]:
     """Create the components and keep the engine running for the duration of the block.
 
-    Args:
-        settings: The node's settings.
-        network: The connection to peers.
-        source: The source of the weights.
-        model: The loaded trunk.
-        file: The claims that earlier runs of this node have made.
-        life: Identifies the current run.
-        nursery: Runs background tasks.
-
     Raises:
         CapacityError: The capacity is too small for a single expert.
     """
@@ -239,12 +230,7 @@ def make_pool(
 ) -> ExpertPool:
     """Create the expert pool, with the configured capacity or as much memory as the machine can spare.
 
-    Args:
-        settings: The node's settings.
-        source: The model's files.
-        model: The loaded trunk.
-        limits: The limits of the engine that will use the pool.
-        maps: Whether experts are mapped from files, in which case those on a GPU need no RAM.
+    ``maps`` is whether experts are mapped from files, in which case those on a GPU need no RAM.
 
     Raises:
         CapacityError: The capacity is too small for a single expert.
@@ -281,10 +267,7 @@ def make_pool(
 def maps_experts(model: LoadedModel, packed: Path, digest: str) -> bool:
     """Return whether experts can be mapped from files on disk, which lets a node hold more than fits in memory.
 
-    Args:
-        model: The loaded trunk.
-        packed: The directory with the packed weights of all models.
-        digest: This model's digest.
+    ``packed`` has the packed weights of all models, and ``digest`` is this model's.
     """
     if model.files is None or min(model.expert_bytes) < SIZE_BYTES_MIN:
         return False

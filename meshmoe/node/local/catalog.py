@@ -43,12 +43,7 @@ class CatalogEntry:
 
 
 class Catalog:
-    """Finds complete models on disk.
-
-    Args:
-        models_dir: The directory of downloaded models, or None to leave those out.
-        own: The paths of further models.
-    """
+    """Finds complete models on disk: downloads in ``models_dir`` unless that is None, and the paths in ``own``."""
 
     def __init__(self, models_dir: Path | None, own: Sequence[Path] = ()) -> None:
         self._models_dir, self._own = models_dir, own

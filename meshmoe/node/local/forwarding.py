@@ -56,14 +56,7 @@ Handler = Callable[[RequestHead, bytes, Write], Awaitable[None]]
 
 
 class Forwarding:
-    """Both ends of forwarding.
-
-    Args:
-        messenger: Sends and receives messages.
-        calls: The calls in flight, which fail when their peer dies.
-        handler: Answers the requests of peers.
-        nursery: Runs those requests, and ends with the network.
-    """
+    """Both ends of forwarding. ``handler`` answers peers' requests in ``nursery``, which ends with the network."""
 
     def __init__(self, messenger: Messenger, calls: CallTable, handler: Handler, nursery: trio.Nursery) -> None:
         self._messenger, self._calls, self._handler, self._nursery = messenger, calls, handler, nursery

@@ -89,15 +89,9 @@ class Reserve(Protocol):
 def open_local_model(
     entry: CatalogEntry, settings: NodeSettings, reserve: Reserve, meters: Meters
 ) -> AbstractAsyncContextManager[ServedModel | Embedder]:
-    """Load a model of any kind, and keep it loaded for the duration of the block.
+    """Load a model of any kind for the duration of the block. ``reserve`` is called before memory is taken.
 
     The mesh's rounding options do not apply, so every node that has the model gives the same answer.
-
-    Args:
-        entry: The model's files.
-        settings: The node's settings.
-        reserve: Is called before memory is taken.
-        meters: Receives the statistics of its requests.
 
     Raises:
         CapacityError: It does not fit.

@@ -74,10 +74,7 @@ class Selection(NamedTuple):
 class ModelRegistry:
     """Finds a model by name and holds it for a request. All methods need the trio thread.
 
-    Args:
-        mesh: The mesh's model.
-        host: The node. Without one, there are no local models.
-        switcher: Its switch driver.
+    Without a ``host`` node, there are no local models.
 
     Attributes:
         residency: The loaded local models; None until `run` has started.

@@ -148,16 +148,7 @@ class Preparer:
         machine: SwitchMachine,
         feed: Callable[[SwitchEvent], None],
     ) -> None:
-        """Create the preparer.
-
-        Args:
-            settings: The node's settings.
-            network: The connection to peers.
-            server: Sends this node's weights to peers.
-            switch: The proposal.
-            machine: Knows which peers have which weights.
-            feed: Delivers progress and failure to the machine.
-        """
+        """Create the preparer for the proposal ``switch``. ``feed`` delivers progress and failure to the machine."""
         self._settings, self._network, self._server = settings, network, server
         self._switch, self._machine, self._feed = switch, machine, feed
         self._client = UnitClient(network.messenger, network.calls, network.peers.observe_transfer, switch.model.digest)

@@ -52,11 +52,7 @@ class TransferTimes:
 
 
 class HubUnits:
-    """The mesh's weights on a hub.
-
-    Attributes:
-        pace: The hub's transfer times.
-    """
+    """The mesh's weights on a hub, whose transfer times are kept in ``pace``."""
 
     def __init__(self, remote: WeightSource, stop: threading.Event) -> None:
         """Use `open_hub_units`. Setting ``stop`` ends all reading."""

@@ -179,12 +179,9 @@ class UnitClient:
                 self._calls.end(call.id)
 
     async def fetch(self, store: PartialStore, unit: UnitName, peers: Callable[[], Sequence[NodeId]]) -> None:
-        """Fetch a unit into a store and verify its digest, trying the peers in turn.
+        """Fetch a unit into a store, resuming a partial one, and verify its digest.
 
-        Args:
-            store: The destination. A partial unit in it is resumed.
-            unit: The unit to fetch.
-            peers: Returns the nodes to try, best first. It is called again for each round.
+        ``peers`` returns the nodes to try in turn, best first. It is called again for each round.
 
         Raises:
             PeerError: No peer supplied the unit with the right digest.
@@ -374,15 +371,7 @@ class UnitIntake:
         load_expert: Callable[[WeightSource, ExpertId], Expert],
         feed: Callable[[CustodyEvent], None],
     ) -> None:
-        """Create the intake.
-
-        Args:
-            source: This node's weights on disk.
-            pool: Receives the loaded experts.
-            unit_client: Fetches pieces.
-            load_expert: Loads an expert for computation. May be called on any thread.
-            feed: Delivers an event to custody.
-        """
+        """Create the intake. ``load_expert`` may be called on any thread, and ``feed`` delivers an event to custody."""
         self._source = source
         self._pool = pool
         self._unit_client = unit_client

@@ -109,13 +109,7 @@ def read_pools(row: LayerTable, weights: TrunkWeights, module: Any) -> None:
 
 
 def read_compressed(row: LayerTable, weights: TrunkWeights, config: Any, block: Any) -> None:
-    """Describe DeepSeek-V4's attention.
-
-    Args:
-        row: The layer's table, with its RoPE fields filled in.
-        weights: Packs the weights.
-        config: The model's configuration.
-        block: The decoder layer.
+    """Describe DeepSeek-V4's attention in a decoder layer's table, whose RoPE fields must be filled in.
 
     Raises:
         UnsupportedModelError: The layer uses something that the library lacks.

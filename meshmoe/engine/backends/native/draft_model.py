@@ -76,12 +76,7 @@ class _UninterruptedJob:
 
 
 class ModelDrafts:
-    """A draft model's working state in one engine. Only the compute thread may use it.
-
-    Attributes:
-        weights: The model.
-        backend: Holds its KV cache.
-    """
+    """A draft model's working state in one engine. Only the compute thread may use it."""
 
     def __init__(self, weights: DraftWeights, threads: ThreadPool, flush: Callable[[], None]) -> None:
         self.weights = weights

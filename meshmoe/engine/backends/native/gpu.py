@@ -115,11 +115,7 @@ def reserve_bytes(device: Device) -> int:
 def divide(devices: Sequence[Device], sizes: LayerBytes, kv_most_bytes: int, kv_bytes: int | None = None) -> GpuShares:
     """Divide a model among a machine's GPUs, by the memory that is free on them now.
 
-    Args:
-        devices: The GPUs.
-        sizes: The model's sizes.
-        kv_most_bytes: The most that the KV cache could need.
-        kv_bytes: The size of the KV cache; None for `KV_SHARE`.
+    ``kv_bytes`` is the KV cache's size, or None for `KV_SHARE`. ``kv_most_bytes`` is the most that it could need.
 
     Raises:
         GpuError: The GPUs have too little free memory.
@@ -338,11 +334,7 @@ class GpuLayers:
 
 
 class GpuResidentExperts(ResidentExperts):
-    """The pool's experts, with copies of the most used ones on GPUs.
-
-    Attributes:
-        gpus: The GPUs in layer order.
-    """
+    """The pool's experts, with copies of the most used ones on ``gpus``, which are in layer order."""
 
     def __init__(
         self,
@@ -351,13 +343,9 @@ class GpuResidentExperts(ResidentExperts):
         gpus: Sequence[GpuShare],
         go_on: Callable[[Sequence[Device]], tuple[GpuResidentExperts, int]] | None = None,
     ) -> None:
-        """Copy a model's trunk to GPUs.
+        """Copy a model's trunk to GPUs, whose shares are in layer order.
 
-        Args:
-            model: The model.
-            pool: The node's experts.
-            gpus: Each GPU's share, in layer order.
-            go_on: Divides the model among the remaining GPUs when one fails; None to fall back to the CPU.
+        ``go_on`` divides the model among the remaining GPUs when one fails. With None, the CPU takes over.
 
         Raises:
             GpuError: The trunk does not fit on a GPU, or its kernels cannot be compiled.

@@ -245,12 +245,7 @@ class MtpSequence(DraftSequence):
 
 
 class MtpDrafts:
-    """The MTP layer's working state in one engine. Only the compute thread may use it.
-
-    Attributes:
-        model: The layer.
-        blocks: The pool for its KV cache.
-    """
+    """The MTP layer's working state and KV cache in one engine. Only the compute thread may use it."""
 
     def __init__(self, model: MtpModel, kv_bytes: int, threads: ThreadPool) -> None:
         self.model, self.blocks = model, BlockPool(model.native.block_bytes, kv_bytes)

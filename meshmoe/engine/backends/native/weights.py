@@ -253,12 +253,7 @@ class RopeTables:
     """
 
     def __init__(self, config: Any, module: Any, dtype: torch.dtype) -> None:
-        """Prepare the tables of a model. They are computed on first use.
-
-        Args:
-            config: The model's configuration.
-            module: Its rotary embedding module, or None.
-            dtype: The compute dtype.
+        """Prepare a model's tables, which are computed on first use. ``module`` is its rotary embedding, or None.
 
         Raises:
             UnsupportedModelError: The frequencies depend on more than a token's position, or are not the module's.
@@ -300,9 +295,7 @@ class RopeTables:
     def rotations(self, position: int, *, long: bool) -> tuple[int, int, int, int]:
         """Return the addresses of one position's cosines and sines in both tables, each ``[rotary dim]`` float32.
 
-        Args:
-            position: The token's position.
-            long: Whether to use LongRoPE's frequencies for sequences longer than `switch_tokens`.
+        ``long`` selects LongRoPE's frequencies for sequences longer than `switch_tokens`.
         """
         if self._module is None:
             return 0, 0, 0, 0

@@ -65,12 +65,7 @@ current_runner: ContextVar[LayerRunner] = ContextVar("current_runner")
 
 
 class Answers(NamedTuple):
-    """A call to peers that is in flight.
-
-    Attributes:
-        wait: Waits for the reply, and returns each expert's outputs.
-        abandon: Cancels the call.
-    """
+    """A call to peers that is in flight. ``wait`` returns each expert's outputs, and ``abandon`` cancels the call."""
 
     wait: Callable[[], dict[int, Tensor]]
     abandon: Callable[[], None]
@@ -124,17 +119,11 @@ IMPLEMENTATION = "meshmoe"
 
 
 def bind_experts(trunk: nn.Module) -> tuple[ExpertsModule, ...]:
-    """Make every MoE layer of `trunk` call `current_runner`.
+    """Make every MoE layer of a trunk call `current_runner`, and return those layers in the model's order.
 
     Families with transformers' experts decorator find the function in its registry, under the name ``meshmoe``. For
     other families it is bound on the module. Llama 4 scales an expert's input by the router weight instead of its
     output, so its whole block gets a new ``forward``. So does a dense block, which calls all of its slices.
-
-    Args:
-        trunk: A transformers model without its routed experts' weights.
-
-    Returns:
-        The MoE layers, in the model's order.
     """
     layers = find_experts_modules(trunk)
     for experts in layers:
@@ -209,15 +198,11 @@ class Grouping(NamedTuple):
 
 
 def group_by_expert(index: Tensor, weights: Tensor) -> Grouping:
-    """Group the (token, slot) pairs of a router's choice by expert.
+    """Group the (token, slot) pairs of a router's choice by expert. ``index`` and ``weights`` are ``[T, k]``.
 
     In the canonical order, experts ascend, and the pairs of one expert go by slot and then by token. It is the order
     of transformers' eager forward, which matters to the last bit: some kernels round a row of a matrix product
     differently in another place among its neighbours (seen with MKL on an AVX-512 machine, not on an older one).
-
-    Args:
-        index: ``[T, k]`` integer, the experts chosen for each token.
-        weights: ``[T, k]``, the router's weights.
     """
     tokens, k = index.shape
     if tokens == 1:  # a decode step: half of all calls, and Python is faster than six tensor operations
