@@ -37,7 +37,6 @@ from meshmoe.model.formats.tensors import (
     mapped_tensor,
     read_range,
     refuse_pointer,
-    view_as,
 )
 from meshmoe.model.gguf.files import GgufFiles, find_gguf, small_files_of
 from meshmoe.model.hub.local import finish_commit, has_safetensors
@@ -205,11 +204,7 @@ class Checkpoint(WeightSource):
     def read_trunk_tensor(self, key: str, *, mapped: bool = False) -> torch.Tensor:
         """Read or memory-map a trunk tensor. See `WeightSource.read_trunk_tensor`."""
         path, _, begin, spec = self._files.places[key]
-        if mapped:
-            return mapped_tensor(path, begin, spec)
-        buffer = aligned_buffer(spec.size_bytes)
-        self._files.read_into(key, 0, bytes_of(buffer))
-        return view_as(buffer, spec)
+        return mapped_tensor(path, begin, spec) if mapped else self._files.read(key)
 
     @property
     def files(self) -> TensorFiles:

@@ -18,7 +18,7 @@ from meshmoe.core.files import gguf_files
 from meshmoe.model.checkpoint import Checkpoint, is_assistant
 from meshmoe.model.config_file import load_config
 from meshmoe.model.formats.quantization import is_plain
-from meshmoe.model.formats.tensors import BLOCKS, Excerpt, TensorFiles, aligned_buffer, bytes_of, view_as
+from meshmoe.model.formats.tensors import BLOCKS, Excerpt, TensorFiles
 from meshmoe.model.gguf.files import GgufFiles, find_gguf
 from meshmoe.model.hub.local import has_safetensors
 from meshmoe.model.hub.names import NO_MODEL, choose_mtp
@@ -76,9 +76,7 @@ class MtpFiles(NamedTuple):
         """Read a tensor as it is stored. Raises `CheckpointError` if it is missing or cannot be read."""
         if key not in self.files.tensors:
             raise CheckpointError(f"{self.origin}: tensor {key} is missing")
-        buffer = aligned_buffer(self.files.tensors[key].size_bytes)
-        self.files.read_into(key, 0, bytes_of(buffer))
-        return view_as(buffer, self.files.tensors[key])
+        return self.files.read(key)
 
     def matrix(self, key: str) -> StoredMatrix:
         """Read a matrix in a float or a GGUF format. Raises `CheckpointError` for any other."""

@@ -292,6 +292,12 @@ class TensorFiles:
         """The location of every tensor, by key."""
         return self._places
 
+    def read(self, key: str) -> torch.Tensor:
+        """Read a tensor into new, aligned memory. Quantized blocks are returned as bytes. Raises as `read_into`."""
+        buffer = aligned_buffer(self.tensors[key].size_bytes)
+        self.read_into(key, 0, bytes_of(buffer))
+        return view_as(buffer, self.tensors[key])
+
     def read_into(self, key: str, offset_bytes: int, out: memoryview) -> None:
         """Fill ``out`` with the tensor's bytes from ``offset_bytes`` on. Safe from any thread; releases the GIL.
 

@@ -26,16 +26,7 @@ from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import gguf_files, is_gguf
 from meshmoe.core.units import format_size
 from meshmoe.model.config_file import brief
-from meshmoe.model.formats.tensors import (
-    BLOCKS,
-    TensorFiles,
-    TensorPlace,
-    TensorSpec,
-    aligned_buffer,
-    bytes_of,
-    refuse_pointer,
-    view_as,
-)
+from meshmoe.model.formats.tensors import BLOCKS, TensorFiles, TensorPlace, TensorSpec, refuse_pointer
 from meshmoe.model.gguf import ollama
 from meshmoe.model.gguf.config import config_of
 from meshmoe.model.gguf.metadata import Metadata
@@ -324,12 +315,9 @@ def _write(files: GgufFiles, directory: Path) -> None:
 
 
 def _factors(files: GgufFiles, name: str) -> list[float]:
-    spec = files.tensors.get(name)
-    if spec is None:
+    if name not in files.tensors:
         return []
-    factors = aligned_buffer(spec.size_bytes)
-    files.read_into(name, 0, bytes_of(factors))
-    numbers = [float(f"{number:.9g}") for number in view_as(factors, spec).tolist()]
+    numbers = [float(f"{number:.9g}") for number in files.read(name).tolist()]
     if not all(numbers):  # a hole in an incomplete download
         raise CheckpointError(f"{files.paths[0]}: {name} is not here yet; download the whole file")
     return numbers

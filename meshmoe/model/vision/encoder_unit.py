@@ -14,12 +14,7 @@ from pathlib import Path
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import write_whole
 from meshmoe.core.system import system
-from meshmoe.model.formats.tensors import (
-    SINGLE_FILE,
-    TensorFiles,
-    aligned_buffer,
-    bytes_of,
-)
+from meshmoe.model.formats.tensors import SINGLE_FILE, TensorFiles, bytes_of
 from meshmoe.model.store.side_unit import SIDE_UNIT_BYTES_MAX, SideUnit, verify_side_unit
 from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES
 
@@ -96,9 +91,7 @@ def unpack_encoder(received: Path, directory: Path) -> bytes:
         for name in PROCESSOR_FILES:
             (place / name).unlink(missing_ok=True)
             if name in files.tensors:
-                content = bytes_of(aligned_buffer(files.tensors[name].size_bytes))
-                files.read_into(name, 0, content)
-                write_whole(place / name, bytes(content))
+                write_whole(place / name, bytes(bytes_of(files.read(name))))
     except OSError as error:
         raise CheckpointError(f"{place} cannot be written: {error.strerror}") from error
     return digest

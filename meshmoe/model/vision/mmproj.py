@@ -24,7 +24,7 @@ from torch import Tensor
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import gguf_files
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.model.formats.tensors import SINGLE_FILE, aligned_buffer, bytes_of, view_as
+from meshmoe.model.formats.tensors import SINGLE_FILE
 from meshmoe.model.gguf.files import GgufFiles, read_metadata
 from meshmoe.model.hub.local import read_record
 from meshmoe.model.hub.names import NO_MODEL, base_name, choose_mmproj, gguf_models, is_mmproj, quantization_of
@@ -76,9 +76,7 @@ class Mmproj:
     def tensor(self, name: str) -> Tensor:
         """Read a tensor, and dequantize it if necessary. Raises `CheckpointError`."""
         spec = self.files.tensors[name]
-        memory = aligned_buffer(spec.size_bytes)
-        self.files.read_into(name, 0, bytes_of(memory))
-        stored = view_as(memory, spec)
+        stored = self.files.read(name)
         if spec.dtype in _FLOATS:
             return stored
         rows = math.prod(spec.shape[:-1])
