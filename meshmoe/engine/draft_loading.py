@@ -35,10 +35,7 @@ _BITS = 8.5
 def with_draft_model(model: LoadedModel, path: Path, cache_dir: Path | None = None) -> LoadedModel:
     """Return the model with a draft model, whose float weights are quantized to 8 bits.
 
-    Args:
-        model: The served model.
-        path: The directory or GGUF file of a small model, of an MTP layer, or of a Gemma 4 assistant.
-        cache_dir: See `Checkpoint.open`.
+    ``path`` is the directory or GGUF file of a small model, of an MTP layer, or of a Gemma 4 assistant.
 
     Raises:
         CheckpointError: It is damaged, or cannot draft for this model. The message gives the reason.

@@ -563,14 +563,9 @@ def _n_experts(module: nn.Module) -> int:
 
 def _routed_to(parent: nn.Module) -> int | None:
     """Look for ``top_k`` on the MoE block and on its router, where every family keeps it under one of these names."""
-    for owner in _with_children(parent):
+    for owner in (parent, *parent.children()):
         for name in ("top_k", "num_experts_per_tok", "top_k_experts"):
             value = getattr(owner, name, None)
             if isinstance(value, int):
                 return value
     return None
-
-
-def _with_children(module: nn.Module) -> Iterator[nn.Module]:
-    yield module
-    yield from module.children()

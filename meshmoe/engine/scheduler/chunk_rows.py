@@ -33,11 +33,9 @@ class ChunkRows:
         """The backend's limit on rows per step."""
 
     def within(self, seconds: float, beside: bool) -> int:
-        """Return the largest chunk size that fits the budget, between `ROWS_MIN` and `rows_max`.
+        """Return the largest chunk size that fits a time budget, between `ROWS_MIN` and `rows_max`.
 
-        Args:
-            seconds: The time budget.
-            beside: Whether other requests decode during the chunk.
+        ``beside`` is whether other requests decode during the chunk.
         """
         row_s, least = self._row_s.get(beside), ROWS_MIN if beside else ROWS_MIN_ALONE
         return least if row_s is None else max(least, min(self.rows_max, int(seconds / row_s)))

@@ -66,9 +66,7 @@ class TokenEmitter:
 
         An EOS token has no `TokenEvent`, and does not count as generated.
 
-        Args:
-            choice: The sampled token.
-            last: Whether this is the most recent token that the sampler has produced.
+        ``last`` is whether it is the sampler's most recent token.
         """
         stats, elapsed_s = self._stats, self._clock() - self._admitted_at
         if len(self.ids) == stats.prompt_tokens:

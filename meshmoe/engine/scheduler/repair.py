@@ -43,12 +43,7 @@ class Repair(NamedTuple):
 def plan_repair(remote: RemoteCache, prefix: Prefix, sequence: KvSequence, route: Route, layers: int) -> Repair | None:
     """Plan how to recompute what a failed route has lost. Returns None if no layer could be left out.
 
-    Args:
-        remote: Tells which blocks this node has.
-        prefix: The request's blocks.
-        sequence: Its KV cache on this node, before it is closed.
-        route: Its pipelines, of which there is at least one.
-        layers: The number of the model's layers.
+    ``sequence`` must not be closed yet, and ``route`` has at least one pipeline. ``layers`` counts the model's layers.
     """
     begin, end, complete = route[0][0].begin, route[-1][-1].end, remote.cached_here(prefix)
     first, sent = sequence.sent_from, sequence.sent

@@ -226,13 +226,7 @@ class RangeReader:
     """Reads byte ranges of a repository's files. Thread-safe."""
 
     def __init__(self, name: str, commit: str, stop: threading.Event | None = None) -> None:
-        """Create a reader.
-
-        Args:
-            name: ``owner/name``.
-            commit: The revision, fixed so that all ranges come from the same one.
-            stop: No further requests are made once it is set.
-        """
+        """Create a reader of ``owner/name``, fixed to one ``commit``. It makes no requests once ``stop`` is set."""
         self.name, self.commit = name, commit
         self._stop = stop or threading.Event()
         self._sources: dict[str, _Source] = {}

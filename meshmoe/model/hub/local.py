@@ -275,11 +275,7 @@ def download_dir(directory: Path) -> Path:
 def stale_files(directory: Path, name: str, files: Collection[str], *, is_gguf: bool) -> list[str]:
     """Return the files of an earlier download that must go when a new revision is committed.
 
-    Args:
-        directory: Where the model is stored. It may also hold the user's own files, which are never listed.
-        name: The model's name, as in the record.
-        files: The files of the new revision.
-        is_gguf: Whether the new revision is a GGUF model.
+    ``files`` and ``is_gguf`` describe the new revision. The user's own files in ``directory`` are never listed.
 
     Raises:
         CheckpointError: Files that were not downloaded by meshmoe would be loaded as part of the model. In an update,

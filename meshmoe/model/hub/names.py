@@ -157,10 +157,7 @@ def choose_safetensors(where: str, files: Collection[str], indexed: Collection[s
     As in transformers, ``model.safetensors`` takes precedence over the index. Some conversions keep the index of the
     model that they were made from, so an index is ignored if none of its shards exists and another set is complete.
 
-    Args:
-        where: The repository or directory, for messages.
-        files: The names of its files.
-        indexed: The shards that its index names. Empty if it has no index.
+    ``indexed`` has the shards that the index names, if there is one. ``where`` names the place in messages.
 
     Raises:
         CheckpointError: Shards are missing, or several sets are complete and no index selects one.

@@ -65,12 +65,8 @@ async def open_listening(
 ) -> AsyncIterator[tuple[Transport, EmulatedTransport | None]]:
     """Listen for the duration of the block: on the configured port, else on the default port, else on free ones.
 
-    Args:
-        settings: The node's settings.
-        generation: The number that identifies this run of the node's process.
-        keyring: The keys of a secured mesh; None for an insecure one.
-        seed: Random seed for emulated links.
-        before: Where the previous run of this process listened. Tokens and peers have these ports, so they come first.
+    ``keyring`` is None in an insecure mesh, and ``seed`` is for emulated links. ``before`` is where the previous run of
+    this process listened. Tokens and peers have those ports, so they come first.
 
     Yields:
         The transport, and the same object again if links are emulated, otherwise None.

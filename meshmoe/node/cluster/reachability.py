@@ -27,11 +27,7 @@ _REASONS: dict[int | None, str] = {errno.EHOSTUNREACH: "No route to host", errno
 async def check_peers(node: NodeId, peers: Sequence[Contact], own: set[tuple[str, int]], *, member: bool) -> None:
     """Check for obvious obstacles to joining, before the slow imports. The mesh makes the final decision later.
 
-    Args:
-        node: This node's name.
-        peers: The peers to join through.
-        own: This node's own addresses, on which nothing listens yet.
-        member: Whether this node has been in a mesh, and so may reclaim its name.
+    Nothing listens on this node's ``own`` addresses yet. A ``member`` has been in a mesh, and so may reclaim its name.
 
     Raises:
         JoinError: Nothing listens at any peer's address, or the first reachable peer has this node's name.

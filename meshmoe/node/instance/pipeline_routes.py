@@ -57,13 +57,7 @@ class PipelineRoutes:
     """
 
     def __init__(self, placement: PlacementDriver, engine: Engine, client: Client) -> None:
-        """Start without a route.
-
-        Args:
-            placement: Provides the machines, links and demand.
-            engine: Provides the resident experts, and the times of recent single-request decode steps.
-            client: Receives the pipelines, which say which layers other nodes compute.
-        """
+        """Start without a route. ``client`` receives the pipelines, which say which layers other nodes compute."""
         self._placement, self._peers, self._engine, self._client = placement, placement.peers, engine, client
         self._layers, self._steps_s = np.array(engine.backend.sizes.moe), engine.backend.steps_s
         tied = engine.model.native.tied if engine.model.native else ()

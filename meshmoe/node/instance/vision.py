@@ -65,12 +65,8 @@ class VisionService:
     ) -> None:
         """Create the service without loading the encoder.
 
-        Args:
-            source: The model's weights.
-            model: The text model.
-            fetch: Fetches the encoder from a peer into a file. Used by nodes without the model's files.
-            kept: The disk KV cache. If there is one, encoded images are cached on disk too.
-            places: See the attribute.
+        ``fetch`` gets the encoder from a peer, for a node without the model's files. If the node has a disk KV cache
+        (``kept``), encoded images are cached on disk too.
         """
         self._source, self._fetch, self._kept, self.places = source, fetch, kept, places
         self._mmproj: Mmproj | None = None

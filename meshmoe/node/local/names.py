@@ -68,9 +68,7 @@ def is_among(name: str, names: Iterable[str]) -> bool:
 def best_match(asked: str, groups: Sequence[Collection[str]]) -> tuple[int, str] | None:
     """Select a model. The closest match wins, and among equally close ones the earliest group.
 
-    Args:
-        asked: The name in a request.
-        groups: The names of the mesh's model, followed by groups with one name for each model.
+    ``groups`` has the names of the mesh's model, followed by groups with one name for each model.
 
     Returns:
         The index of the group and the name in it, or None if no name matches.

@@ -248,9 +248,7 @@ class ModelRegistry:
     async def use(self, selection: Selection, keep_alive_s: float | None = None) -> AsyncIterator[Any]:
         """Hold a model of this node for the duration of the block, loading it if necessary.
 
-        Args:
-            selection: The mesh's model or one of this node's local models.
-            keep_alive_s: How long a local model stays loaded afterwards; None keeps the previous time.
+        A local model then stays loaded for ``keep_alive_s``. None keeps the previous time.
 
         Yields:
             A `ServedModel` if its kind is ``generate``, and otherwise an `Embedder`.

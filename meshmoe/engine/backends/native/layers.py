@@ -68,9 +68,7 @@ class LayerReader:
     def read(self, block: Any, moe: Mapping[int, ExpertsModule]) -> LayerTable:
         """Describe a layer and pack its weights, which are removed from its modules.
 
-        Args:
-            block: The decoder layer.
-            moe: The model's routed experts, by the id of the module that calls them.
+        ``moe`` has the model's routed experts, by the id of the module that calls them.
 
         Raises:
             UnsupportedModelError: The layer uses something that the library lacks.
@@ -214,11 +212,7 @@ class LayerReader:
     def _halves(self, heads: int, size: int, rotated: int, before: int = 0) -> Tensor | None:
         """Return the row order that turns interleaved RoPE pairs into two halves, or None if none is needed.
 
-        Args:
-            heads: Number of heads.
-            size: Dimensions per head.
-            rotated: How many of them RoPE rotates.
-            before: How many come before the rotated ones.
+        Each head has ``size`` dimensions, of which RoPE rotates ``rotated`` after the first ``before``.
         """
         if not value_of(self._config, self._family.interleaved):
             return None

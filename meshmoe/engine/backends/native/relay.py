@@ -117,10 +117,7 @@ class Relay:
     def __init__(self, node: NodeId, basis: bytes, hub: JobLoop) -> None:
         """Create the relay.
 
-        Args:
-            node: This node's id.
-            basis: A digest of the weights and arithmetic, which must match between nodes that compute for each other.
-            hub: The compute thread's job loop.
+        ``basis`` is a digest of the weights and arithmetic, which must match between nodes that compute for each other.
 
         Raises:
             OSError: The installed pyzmq does not expose libzmq's functions.
@@ -306,11 +303,7 @@ class Relay:
     def ask_layers(self, workspace: int, hops: bytes, sequences: Sequence[SequenceRows], call: int) -> int:
         """Send a batch's rows through a pipeline. The reply arrives as a `RelayAnswer`.
 
-        Args:
-            workspace: The address of the batch's workspace.
-            hops: The pipeline, encoded by `pack_hops`.
-            sequences: The sequences that the rows belong to.
-            call: The call's id.
+        ``workspace`` is the address of the batch's workspace, and ``hops`` the pipeline as `pack_hops` encodes it.
 
         Returns:
             The bytes sent, or 0 if the connection did not accept them.
