@@ -57,12 +57,7 @@ Digest32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class MeshSecret(msgspec.Struct, frozen=True, array_like=True):
-    """The secret that all members share.
-
-    Attributes:
-        epoch: The secret's number. A secret with a higher epoch replaces it.
-        secret: 32 random bytes.
-    """
+    """The secret that all members share: 32 random bytes. One with a higher ``epoch`` replaces it."""
 
     epoch: Epoch
     secret: Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -227,11 +222,7 @@ class MemberList:
         return None
 
     def admit(self, record: AdmissionRecord) -> str | None:
-        """Add the record of a newcomer or of another member.
-
-        Returns:
-            The reason for refusing it, or None if the list now has it.
-        """
+        """Add the record of a newcomer or of another member. Returns the reason for a refusal, or else None."""
         node = NodeId(record.node)
         if record.key in self._expelled:
             return "it was expelled from the mesh"

@@ -235,14 +235,7 @@ Json = dict[str, Any]
 
 
 class MessagesDialect(Dialect):
-    """Formats one response of the Messages API.
-
-    Args:
-        model: The model's name.
-        body: The request.
-        reader: Splits the output into reasoning, content and tool calls.
-        prompt_tokens: The number of prompt tokens.
-    """
+    """Formats one response of the Messages API."""
 
     route = "/v1/messages"
 

@@ -293,11 +293,7 @@ def _plain(messages: list[Message]) -> list[ChatMessage]:
 class OllamaDialect(Dialect):
     """Formats one response of Ollama's API.
 
-    Args:
-        service: The model.
-        body: The request. For ``/api/generate`` the output goes into ``response`` instead of ``message``.
-        reader: Splits the output into reasoning, content and tool calls. None leaves it unchanged.
-        prompt_ids: The prompt's token ids, without those of images.
+    Without a ``reader`` the output is passed on unparsed. ``prompt_ids`` leaves out the tokens of images.
     """
 
     media_type = b"application/x-ndjson"

@@ -84,14 +84,7 @@ def model_of(request: Request) -> ServedModel:
 async def respond(
     request: Request, generations: Sequence[GenerationRequest], dialect: Dialect, *, stream: bool
 ) -> ASGIApp:
-    """Run the generations of a request, and return the response.
-
-    Args:
-        request: The client's request.
-        generations: The engine requests, one per choice.
-        dialect: Formats the response.
-        stream: Whether to stream the output.
-    """
+    """Run the generations of a request, one per choice, and return the response."""
     if stream:
         return AnswerStream(request, generations, dialect)
     tokens: list[list[TokenEvent]] = [[] for _ in generations]
@@ -155,10 +148,6 @@ class AnswerStream:
 
 class StreamedResponse:
     """A response that is sent in chunks, possibly by several tasks. Anything sent after the last chunk is dropped.
-
-    Args:
-        send: The ASGI send function.
-        media_type: The content type.
 
     Attributes:
         started: Whether the headers have been sent.

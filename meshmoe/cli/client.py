@@ -23,10 +23,7 @@ STATUS_S_MAX = 15.0
 
 
 class NodeClient:
-    """An HTTP client for one node.
-
-    Args:
-        socket_path: The node's socket.
+    """An HTTP client for the node at a socket.
 
     Raises:
         ConfigError: The path is too long for a socket.

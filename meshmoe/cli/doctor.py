@@ -142,14 +142,7 @@ def _show(findings: Iterable[Finding]) -> None:
 
 
 class Finding(msgspec.Struct):
-    """The result of one check.
-
-    Attributes:
-        what: The subject of the check.
-        state: ``ok``, ``note`` (worth knowing) or ``fail`` (must be fixed).
-        text: The observed state.
-        advice: The suggested action; empty if there is none.
-    """
+    """The result of one check. A ``note`` is worth knowing, and a ``fail`` must be fixed; ``advice`` says how."""
 
     what: str
     state: Literal["ok", "note", "fail"]
@@ -158,12 +151,7 @@ class Finding(msgspec.Struct):
 
 
 def machine_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
-    """Run the checks that need no running node.
-
-    Args:
-        socket_path: The path that the node's socket has, or would have.
-        ports: Whether to try to listen on the default ports.
-    """
+    """Run the checks that need no running node. With ``ports``, also try to listen on the default ports."""
     yield _software()
     yield _cpu()
     yield from _gpus()
@@ -179,12 +167,7 @@ def machine_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
 
 
 def mesh_findings(socket_path: Path, *, ports: bool) -> Iterator[Finding]:
-    """Check the status that this machine's node reports for itself and its mesh.
-
-    Args:
-        socket_path: The node's socket.
-        ports: Whether to connect to every peer's three ports.
-    """
+    """Check what this machine's node reports about itself and its mesh. With ``ports``, also connect to each peer."""
     try:
         status = msgspec.json.decode(NodeClient(socket_path).get("/mesh/status"), type=NodeStatus)
     except NoNodeError as error:

@@ -37,14 +37,7 @@ _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EROFS)
 
 
 def guarded(call: Callable[[], Any]) -> int:
-    """Run a command and report any failure.
-
-    Args:
-        call: Parses the arguments and runs the command.
-
-    Returns:
-        The exit code.
-    """
+    """Run a command, report any failure, and return the exit code."""
     prepare()
     try:
         result = call()

@@ -24,13 +24,7 @@ log = logging.getLogger("meshmoe.join")
 
 
 class Log:
-    """The log of this process.
-
-    Args:
-        log_format: ``human``, ``json``, or ``auto``, which means ``human`` on a terminal and ``json`` elsewhere.
-        verbose: Whether to include debug messages.
-        node: The node's name, added to every JSON line.
-    """
+    """The log of this process. ``log_format`` is ``human``, ``json``, or ``auto`` for ``human`` only on a terminal."""
 
     def __init__(self, log_format: str, *, verbose: bool, node: str) -> None:
         self._bound: dict[str, Any] = {"node": node}

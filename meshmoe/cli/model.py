@@ -34,14 +34,7 @@ if TYPE_CHECKING:
 
 
 class Folder(msgspec.Struct):
-    """A folder with weights.
-
-    Attributes:
-        model: The model's name, or the start of its digest.
-        kind: ``fetched`` from a hub, received from ``peers``, or ``packed``.
-        size_bytes: Its size on disk.
-        directory: Its path.
-    """
+    """A folder with weights. ``model`` is a name or the start of a digest, and `show_list` explains ``kind``."""
 
     model: str
     kind: str

@@ -154,12 +154,7 @@ def better_model(model: str) -> str | None:
 
 
 def first_request(model: str, *, chats: bool) -> str:
-    """Suggest a first command that suits the model.
-
-    Args:
-        model: The model's name.
-        chats: Whether it has a chat template.
-    """
+    """Suggest a first command that suits the model. ``chats`` says whether it has a chat template."""
     if model == BUNDLED:  # it is best at completing dictionary definitions, and this one ends after eight words
         return 'meshmoe run "telescope: an" --max-tokens 10'
     return 'meshmoe run --chat "What is a telescope?"' if chats else 'meshmoe run "A telescope is" --max-tokens 64'

@@ -231,11 +231,7 @@ def _stdin_errors() -> Iterator[None]:
 class _Conversation:
     """A chat history. Every request sends all earlier messages.
 
-    Args:
-        client: The connection to the node.
-        asked: Request fields other than the messages, such as sampling parameters.
-        file: The file that stores the conversation; None keeps it only in memory.
-        as_json: Whether to print a JSON object for each reply.
+    ``asked`` has the other request fields. Without a ``file``, the history is kept only in memory.
 
     Raises:
         ConfigError: The file exists but does not contain a conversation.
@@ -359,11 +355,7 @@ def _write_messages(file: Path, messages: list[dict[str, Any]]) -> None:
 
 
 class _Output:
-    """Collects and prints one streamed response.
-
-    Args:
-        show: Whether to print the text as it arrives. If false, one JSON object is printed at the end.
-    """
+    """Collects one streamed response. It prints the text as it arrives if ``show``, and otherwise JSON at the end."""
 
     def __init__(self, *, show: bool) -> None:
         self._show = show

@@ -52,11 +52,8 @@ NETWORK_WAIT_S = 60.0
 async def live(settings: NodeSettings, discovery: bool, log: Log, seeks_mesh: bool = True) -> None:
     """Run a node until it has left the mesh or is stopped.
 
-    Args:
-        settings: The node's settings.
-        discovery: Whether to look for a mesh, and to announce this node, by multicast DNS.
-        log: Receives the messages for the user.
-        seeks_mesh: Whether a node without a model and without peers may join a mesh that it discovers.
+    With ``discovery`` it looks for a mesh and announces itself by multicast DNS. ``seeks_mesh`` lets a node without a
+    model and without peers join a mesh that it discovers.
     """
     if not discovery:
         await _live_announced(settings, None, log, seeks_mesh)
@@ -271,10 +268,7 @@ async def wait_for_network(console: Console) -> bool:
 async def find_peer(beacon: Beacon, console: Console, *, member: bool) -> Contact | None:
     """Discover a node to join through. Returns None if there is no mesh, so that this node starts one.
 
-    Args:
-        beacon: The open discovery service.
-        console: Receives what was found.
-        member: Whether this node has been a member of a mesh, and so may not need a token.
+    A former ``member`` of a mesh may not need a token.
 
     Raises:
         JoinError: The mesh needs a token and there is no terminal to ask on, or it is unclear which mesh to join.

@@ -151,13 +151,7 @@ def event_of(line: str) -> dict[str, Any] | None:
 
 
 class Endpoint(NamedTuple):
-    """The address of a node's API.
-
-    Attributes:
-        socket_path: The Unix socket, or None if the node is reached over TCP.
-        base_url: The base URL of the API.
-        headers: Headers sent with every request.
-    """
+    """The address of a node's API, and the headers of every request. ``socket_path`` is None over TCP."""
 
     socket_path: Path | None
     base_url: str

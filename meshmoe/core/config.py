@@ -136,11 +136,7 @@ _TYPOGRAPHIC = str.maketrans({"\N{NO-BREAK SPACE}": " "} | dict.fromkeys("\u201c
 def read_toml(text: str, where: str, cls: type[Any], *inner: type[Any]) -> Any:
     """Parse a user-written TOML file into a struct.
 
-    Args:
-        text: The file's contents.
-        where: The file's name, for messages.
-        cls: The struct to return.
-        inner: Structs nested in ``cls``, whose keys are suggested for misspelled ones.
+    ``where`` names the file in messages. Keys of the nested structs ``inner`` are suggested for misspelled ones too.
 
     Raises:
         ConfigError: One line that names file, key and what to do.
@@ -182,11 +178,7 @@ def _explain(message: str, classes: tuple[type[Any], ...]) -> str:
 
 
 def parse_profile(text: str, where: str) -> Profile:
-    """Read and check a profile.
-
-    Args:
-        text: TOML.
-        where: The file's name, for messages.
+    """Read and check a profile in TOML. ``where`` names the file in messages.
 
     Raises:
         ConfigError: One line that names file, key and what to do.

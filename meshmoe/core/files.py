@@ -252,10 +252,7 @@ def gguf_files(directory: Path) -> list[Path]:
 def write_whole(path: Path, content: bytes, mode: int = 0o666) -> None:
     """Write a small file atomically and durably.
 
-    Args:
-        path: The file. Its directory is created if necessary.
-        content: The whole content.
-        mode: The file's mode before the umask. It applies from the moment that the file is created.
+    Its directory is created if necessary. ``mode``, before the umask, applies from the moment that the file is created.
 
     Raises:
         CapacityError: The disk is full.

@@ -19,13 +19,7 @@ _NODE_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}\Z")
 
 
 def node_id(name: str) -> NodeId:
-    """Validate a node's name.
-
-    Args:
-        name: The name that the user or a peer gave.
-
-    Returns:
-        The same string, as a ``NodeId``.
+    """Validate a name that the user or a peer gave, and return it as a ``NodeId``.
 
     Raises:
         ConfigError: The name has other characters or is too long.

@@ -79,11 +79,7 @@ def find_port(path: Path) -> LocalPort:
 
 
 class Handshake:
-    """One side of one connection's handshake, without I/O.
-
-    Attributes:
-        challenge: This side's challenge. It is the client's first message.
-    """
+    """One side of one connection's handshake, without I/O. The client's first message is its ``challenge``."""
 
     def __init__(self, key: bytes) -> None:
         self._key = key

@@ -114,12 +114,7 @@ def parse_peer(text: str) -> Contact:
 
 
 def parse_address(text: str, flag: str, *, port_min: int = 1) -> tuple[str, int]:
-    """Read ``HOST:PORT`` or ``[V6]:PORT``.
-
-    Args:
-        text: The user's input.
-        flag: The option's name, for error messages.
-        port_min: The lowest valid port. Pass 0 to allow "any free port".
+    """Read ``HOST:PORT`` or ``[V6]:PORT``. Errors name the option ``flag``. A ``port_min`` of 0 allows any free port.
 
     Raises:
         ConfigError: It is not an address.

@@ -9,13 +9,7 @@ class TokenBucket:
     __slots__ = ("_at_s", "_burst", "_level", "rate_per_s")
 
     def __init__(self, rate_per_s: float, burst: float, now_s: float) -> None:
-        """Create a full bucket.
-
-        Args:
-            rate_per_s: The refill rate in tokens/s.
-            burst: The bucket's capacity.
-            now_s: Monotonic seconds.
-        """
+        """Create a full bucket of ``burst`` tokens, which refills at ``rate_per_s``. ``now_s`` is monotonic."""
         self.rate_per_s = rate_per_s
         self._burst = burst
         self._level = burst

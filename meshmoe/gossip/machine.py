@@ -100,14 +100,9 @@ class Gossip:
     """One node's gossip state machine. The module's docstring shows how to drive it."""
 
     def __init__(self, config: GossipConfig, node: NodeId, generation: int, rng: Random, now: float) -> None:
-        """Start without peers or entries.
+        """Start without peers or entries. ``now`` is in monotonic seconds.
 
-        Args:
-            config: See `meshmoe.gossip.config`; the same on all nodes.
-            node: This node's name.
-            generation: This process run's, the same as membership's.
-            rng: The source of all randomness.
-            now: Monotonic seconds.
+        ``config`` must be the same on all nodes, and ``generation`` the same as membership's.
         """
         self._config = config
         self._rng = rng
@@ -142,14 +137,9 @@ class Gossip:
         return self._sync_at_s if idle else min(self._push_at_s, self._sync_at_s)
 
     def handle(self, event: GossipEvent, now: float) -> list[Send]:
-        """Handle one event.
+        """Handle one event, and return the messages to send, in order.
 
-        Args:
-            event: The event.
-            now: Monotonic seconds, never less than at the call before.
-
-        Returns:
-            The messages to send, in order. They go only to present members, which are connected.
+        ``now`` is in monotonic seconds and never decreases. Messages go only to present members, which are connected.
         """
         self._out = []
         self._now = now

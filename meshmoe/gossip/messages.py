@@ -315,12 +315,7 @@ class HoldingsNews:
         self._told: dict[int, frozenset[int]] = {}
 
     def of_one(self, expert: ExpertId, resident: bool) -> list[Holdings]:
-        """Return the entries to publish after one expert was loaded or dropped, if its layer has changed.
-
-        Args:
-            expert: The expert that was loaded or dropped.
-            resident: Whether it is resident now.
-        """
+        """Return the entries to publish after one expert was loaded or dropped, if its layer has changed."""
         before = self._told.get(expert.layer, frozenset())
         now = before | {expert.index} if resident else before - {expert.index}
         if now == before:

@@ -65,15 +65,9 @@ class Membership:
         rng: Random,
         now: float,
     ) -> None:
-        """Start alone.
+        """Start alone, listening where others reach this node at ``endpoints``. ``now`` is in monotonic seconds.
 
-        Args:
-            config: A preset of `meshmoe.membership.config`; the same on all nodes.
-            node: This node's name.
-            generation: This process run's, which is higher than that of every earlier one.
-            endpoints: Where this node listens, as others should reach it.
-            rng: The source of all randomness.
-            now: Monotonic seconds.
+        ``config`` must be the same on all nodes, and ``generation`` higher than that of every earlier process run.
         """
         self._local = Local(config, node, generation, endpoints, rng, Awareness(config, now))
         self._table = MemberTable(self._local)
@@ -104,15 +98,7 @@ class Membership:
         return self._local.timers.next_s() if not self._local.silent else math.inf
 
     def handle(self, event: MembershipEvent, now: float) -> list[MembershipEffect]:
-        """Handle one event.
-
-        Args:
-            event: See `meshmoe.membership.events`.
-            now: Monotonic seconds, never less than at the call before.
-
-        Returns:
-            The effects to execute, in order.
-        """
+        """Handle one event and return its effects, in order. ``now`` is in monotonic seconds and never decreases."""
         local = self._local
         if local.silent:
             return []

@@ -165,11 +165,7 @@ def merge(ours: MemberReport, theirs: MemberReport) -> MemberReport:
 
 
 def hear(known: MemberReport | None, news: MemberReport) -> MemberReport | None:
-    """Merge a report from another node, treating an unconfirmed death as a suspicion.
-
-    Args:
-        known: This node's report on the member, or None if the member is unknown.
-        news: The other node's report.
+    """Merge another node's report into the ``known`` one, if any, treating an unconfirmed death as a suspicion.
 
     Returns:
         The new report, or None if nothing changes. Unknown members are added only as alive or suspect. The death or
@@ -188,15 +184,9 @@ def _holds_dead(known: MemberReport, news: MemberReport) -> bool:
 
 
 class Member(msgspec.Struct, frozen=True):
-    """This node's immutable record of a member.
+    """This node's immutable record of a member, with the fields of `MemberUpdate`.
 
-    Attributes:
-        node: The member's name.
-        generation: The member's process run.
-        incarnation: The number of accusations that this process has refuted.
-        state: Alive, suspect, dead or left.
-        endpoints: Where the member listens.
-        since_s: When the member entered ``state``, on this node's clock.
+    ``since_s`` is when the member entered ``state``, on this node's clock.
     """
 
     node: NodeId

@@ -113,12 +113,7 @@ class Codec:
     """Encodes and decodes a closed set of message types, on any thread."""
 
     def __init__(self, message_types: Iterable[type[Message]], *, version: int = PROTOCOL_VERSION) -> None:
-        """Make a codec.
-
-        Args:
-            message_types: Tagged structs, all tags different.
-            version: Written into every message, and the only one accepted.
-        """
+        """Make a codec for structs with distinct tags. ``version`` is in every message, and the only one accepted."""
         self._version = version
         self._type_of_tag: dict[Any, type[Message]] = {}
         for message_type in message_types:

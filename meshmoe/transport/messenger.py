@@ -58,11 +58,8 @@ class Messenger:
     ) -> None:
         """Register the handler for a message type, replacing any earlier one.
 
-        Args:
-            message_type: The type.
-            handler: The handler.
-            from_guests: Whether to accept the message from senders that are not admitted.
-            anywhere: Whether the handler is thread-safe and may run on the data lane's thread.
+        ``from_guests`` accepts it from senders that are not admitted. ``anywhere`` says that the handler is thread-safe
+        and may run on the data lane's thread.
         """
         for kinds, is_one in ((self._for_guests, from_guests), (self._anywhere, anywhere)):
             kinds.discard(message_type)
@@ -73,10 +70,7 @@ class Messenger:
     def post(
         self, peer: NodeId, lane: Lane, message: Message, *payload: Frame, tensor: TensorFrame | None = None
     ) -> int:
-        """Send without waiting.
-
-        Returns:
-            Bytes handed over.
+        """Send without waiting, and return the bytes handed over.
 
         Raises:
             UnreachableError: The peer is not connected.
@@ -132,10 +126,7 @@ class Messenger:
     async def send(
         self, peer: NodeId, lane: Lane, message: Message, *payload: Frame, tensor: TensorFrame | None = None
     ) -> int:
-        """Send, waiting for space in the peer's queue. The caller must bound the wait.
-
-        Returns:
-            Bytes handed over.
+        """Send, waiting for space in the peer's queue, and return the bytes handed over. The caller bounds the wait.
 
         Raises:
             UnreachableError: The peer is not connected, or goes away meanwhile.
@@ -276,11 +267,7 @@ class Offences:
         self.bans = 0
 
     def note(self, peer: NodeId, kind: str, now_s: float) -> float | None:
-        """Count an offence.
-
-        Returns:
-            The length in seconds of the ban that this offence triggers, or None if it is tolerated.
-        """
+        """Count an offence. Returns the length in seconds of the ban that it triggers, or None if it is tolerated."""
         record = self._peers.get(peer)
         if record is None:
             if len(self._peers) >= PEERS_MAX:

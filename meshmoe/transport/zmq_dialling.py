@@ -32,12 +32,7 @@ class Dialler:
     """Decides where one socket connects to."""
 
     def __init__(self, socket: ZmqSocket, hosts: Sequence[str], port: int) -> None:
-        """Start connecting to the first host that is an IP address.
-
-        Args:
-            socket: A DEALER that is not connected yet.
-            hosts: Names and IP addresses, best first.
-            port: The port, which is the same for all hosts.
+        """Start connecting an unconnected DEALER to the first IP address among ``hosts``, which are listed best first.
 
         Raises:
             UnreachableError: A host is neither a valid name nor an address.

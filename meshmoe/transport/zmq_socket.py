@@ -75,12 +75,9 @@ class ZmqSocket:
         self._parked_for = 0
 
     def send_nowait(self, frames: Sequence[Frame]) -> bool:
-        """Send one message if the socket takes it now.
+        """Send one message if the socket takes it now, and return whether it did. It never takes a part of one.
 
         Frames of `ZERO_COPY_BYTES_MIN` and more are kept alive, and must not be written to, until they are sent.
-
-        Returns:
-            Whether it was taken; if not, nothing of it was.
         """
         if self._closed:
             raise trio.ClosedResourceError("this ZeroMQ socket is closed")
@@ -89,11 +86,7 @@ class ZmqSocket:
         return taken
 
     def send_at_once(self, frame: bytes) -> bool:
-        """Send a message of one frame if the socket takes it now; on any thread.
-
-        Returns:
-            Whether it was taken.
-        """
+        """Send a message of one frame if the socket takes it now, and return whether it did; on any thread."""
         with self._one_at_a_time:
             if self._closed:
                 return False
@@ -324,12 +317,7 @@ class InboundLane:
         self._socket.close()
 
     def accept_from(self, routing_id: bytes, frames: Sequence[zmq.Frame]) -> Parcel | None:
-        """Convert a message into a parcel. An invalid message is counted, and None is returned.
-
-        Args:
-            routing_id: The routing id of the connection.
-            frames: The message's frames; at least one.
-        """
+        """Convert a message of at least one frame into a parcel. An invalid one is counted, and None is returned."""
         if routing_id[:1] == b"\0":
             # A newer connection with the same identity has taken over, and libzmq has renamed this one. Its original
             # identity, if it had one, is still in the message's metadata.

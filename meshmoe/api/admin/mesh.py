@@ -320,9 +320,6 @@ class StatusFeed:
     same bytes. After the first full status they get patches, which have only the changed fields: objects are patched
     recursively and lists are replaced. This is RFC 7386, except that null is a value, since a status never loses a
     field. A slow watcher misses some patches and then gets a full status, so it never has more than one event queued.
-
-    Args:
-        service: The node.
     """
 
     def __init__(self, service: Node) -> None:
@@ -348,10 +345,7 @@ class StatusFeed:
 
     @contextmanager
     def watching(self, *, private: bool) -> Iterator[Watcher]:
-        """Subscribe to the feed. The first event is a full status.
-
-        Args:
-            private: Whether the watcher is the user who runs this node.
+        """Subscribe to the feed. The first event is a full status. ``private`` is for the user who runs this node.
 
         Raises:
             OverloadedError: There are too many watchers.

@@ -121,12 +121,7 @@ async def _forward(request: Request, selection: Selection, send: Send) -> None:
 
 
 class _Relay:
-    """Passes one peer's response on to the client.
-
-    Attributes:
-        head: The response's head, once it has been sent.
-        ended: Whether all of the response has been sent.
-    """
+    """Passes one peer's response on to the client. ``head`` and ``ended`` record how much of it has been sent."""
 
     def __init__(self, request: Request, send: Send, peer: NodeId) -> None:
         self._request, self._send, self._peer = request, send, peer
@@ -173,14 +168,7 @@ class _Relay:
 
 
 async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write) -> None:
-    """Answer a request that a peer has forwarded. Only routes that name a model can be reached this way.
-
-    Args:
-        app: The Starlette application.
-        head: The request's path and model.
-        body: Its body.
-        write: Sends a piece of the response.
-    """
+    """Answer a request that a peer has forwarded. Only routes that name a model can be reached this way."""
     # The request ends by cancellation when its client disconnects, so this event is never set.
     state = {"over_tcp": True, "connection": SimpleNamespace(gone=trio.Event())}
     scope = {"type": "http", "method": "POST", "path": head.path, "query_string": b"", "headers": []}

@@ -69,11 +69,7 @@ def is_private_name(name: str) -> bool:
 
 
 def load_tls(certificate: Path | None, key: Path | None) -> ssl.SSLContext | None:
-    """Load the server's certificate chain and private key, or return None if neither is given.
-
-    Args:
-        certificate: A PEM file.
-        key: A PEM file, or None if the certificate's file has the key too.
+    """Load the server's PEM certificate chain and key, which may be in one file. Returns None if neither is given.
 
     Raises:
         ConfigError: A file is unreadable or not PEM, the key is encrypted, or the two do not belong together.

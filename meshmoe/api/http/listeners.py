@@ -146,9 +146,7 @@ def is_loopback_name(name: str) -> bool:
 def parse_http_address(text: str, *, keyed: bool = False) -> tuple[str, int]:
     """Parse ``HOST:PORT``, or ``PORT`` alone for 127.0.0.1. Port 0 means any free port.
 
-    Args:
-        text: The user's input.
-        keyed: Whether an API key or trusted networks restrict the clients. Only then may other machines reach the port.
+    Other machines may reach the port only if it is ``keyed``: an API key or trusted networks restrict the clients.
 
     Raises:
         ConfigError: It is not an address, or it is not a loopback address and there is no key.
@@ -168,10 +166,6 @@ def parse_http_address(text: str, *, keyed: bool = False) -> tuple[str, int]:
 def parse_origin(text: str, *, keyed: bool = False) -> str:
     """Parse the origin of web pages that may use the API: ``https://chat.lan``, or ``*`` for all.
 
-    Args:
-        text: The user's input.
-        keyed: Whether requests need an API key. Only then is ``*`` allowed.
-
     Raises:
         ConfigError: It is not an origin, or it is ``*`` and there is no key.
     """
@@ -186,12 +180,7 @@ def parse_origin(text: str, *, keyed: bool = False) -> str:
 
 
 def listen_http(host: str, port: int, *, keyed: bool = False) -> socket.socket:
-    """Open a listening TCP socket.
-
-    Args:
-        host: An address, or a name of this machine.
-        port: 0 takes a free one.
-        keyed: See `parse_http_address`.
+    """Open a listening TCP socket. Port 0 takes a free one, and ``keyed`` is as for `parse_http_address`.
 
     Raises:
         ConfigError: The host is not allowed, or the port is taken or not allowed.

@@ -337,14 +337,7 @@ class Http1Protocol(H11Protocol):
 
 
 class Http1Server(TCPServer):
-    """Serves one connection until it is closed.
-
-    Args:
-        app: The application, wrapped for hypercorn.
-        config: hypercorn's configuration.
-        context: State shared by all connections of a server.
-        connection: The client.
-    """
+    """Serves one connection until it is closed."""
 
     def __init__(self, app: ASGIWrapper, config: Config, context: WorkerContext, connection: Connection) -> None:
         state = {"over_tcp": not connection.is_local, "connection": connection}  # requests find this in their scope

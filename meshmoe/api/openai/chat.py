@@ -93,14 +93,7 @@ async def chat_completions(request: Request) -> ASGIApp:
 async def ask(
     service: ServedModel, encoder: PromptEncoder, body: ChatBody, *, truncate: bool = False, context: Sequence[int] = ()
 ) -> tuple[list[GenerationRequest], list[MessageReader]]:
-    """Build the engine request and the output parser for each choice of a chat.
-
-    Args:
-        service: The model.
-        encoder: The node's prompt encoder.
-        body: The chat.
-        truncate: Whether to drop the oldest messages if the chat does not fit into the context.
-        context: Token ids of an earlier conversation that the chat continues.
+    """Build the engine request and the output parser for each choice of a chat. `encode_chat` explains the options.
 
     Raises:
         RequestError: The request cannot be served as it is. The error names the field.
@@ -166,14 +159,7 @@ async def ask(
 
 
 class ChatShape(ChoiceShape):
-    """Formats a choice of ``/v1/chat/completions``.
-
-    Args:
-        index, tokenizer, token_ids: See `ChoiceShape`.
-        reader: Splits the output into reasoning, content and tool calls.
-        custom: The names of the custom tools, whose input is free text.
-        logprobs: Whether to report log-probabilities.
-    """
+    """Formats a choice of ``/v1/chat/completions``. ``custom`` names the custom tools, whose input is free text."""
 
     def __init__(
         self,

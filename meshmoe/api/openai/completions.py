@@ -148,13 +148,7 @@ def _prompts(prompt: str | list[str | int | list[int]]) -> list[str | list[int]]
 
 
 class ChoiceShape(ABC):
-    """Formats one choice of a response. Each choice has its own instance, because formatting is stateful.
-
-    Args:
-        index: The choice's index.
-        tokenizer: The model's tokenizer.
-        token_ids: Whether to report token ids.
-    """
+    """Formats one choice of a response. Each choice has its own instance, because formatting is stateful."""
 
     def __init__(self, index: int, tokenizer: Any, *, token_ids: bool) -> None:
         self._index = index
@@ -187,12 +181,9 @@ class ChoiceShape(ABC):
 
 
 class CompletionShape(ChoiceShape):
-    """Formats a choice of ``/v1/completions``.
+    """Formats a choice of ``/v1/completions``, which begins with the text ``echo``.
 
-    Args:
-        index, tokenizer, token_ids: See `ChoiceShape`.
-        echo: Text to put before the completion.
-        logprobs: How many of the most likely tokens to report for each position. None reports no log-probabilities.
+    ``logprobs`` is how many of the most likely tokens to report for each position. None reports no log-probabilities.
     """
 
     def __init__(self, index: int, tokenizer: Any, *, echo: str, logprobs: int | None, token_ids: bool) -> None:
@@ -259,13 +250,7 @@ _BYTES = {character: byte for byte, character in bytes_to_unicode().items()}  # 
 
 
 def token_bytes(tokenizer: Any, token_id: int, text: str) -> bytes | None:
-    """Return a token's bytes, even if it is only part of a character. Returns None if the vocabulary hides them.
-
-    Args:
-        tokenizer: The model's tokenizer.
-        token_id: The token.
-        text: The token's decoded text.
-    """
+    """Return a token's bytes, even if it is only part of a character. Returns None if the vocabulary hides them."""
     if REPLACEMENT not in text:
         return text.encode()
     name = str(tokenizer.convert_ids_to_tokens(token_id))
@@ -275,15 +260,9 @@ def token_bytes(tokenizer: Any, token_id: int, text: str) -> bytes | None:
 
 
 class ChoicesDialect(Dialect):
-    """Formats responses and stream chunks that consist of choices in an envelope.
+    """Formats responses and stream chunks that consist of choices in an envelope, whose ``object`` is ``kind``.
 
-    Args:
-        service: The model.
-        body: The request.
-        kind: The value of the response's ``object`` field.
-        id_prefix: The prefix of the response's id.
-        shapes: The formatter of each choice.
-        prompt_tokens: The number of prompt tokens. A prompt with several choices counts once, as in OpenAI's usage.
+    In ``prompt_tokens``, a prompt with several choices counts once, as in OpenAI's usage.
     """
 
     def __init__(

@@ -46,15 +46,7 @@ def _item_id(kind: str) -> str:
 
 
 class ResponsesDialect(Dialect):
-    """Formats one response of the Responses API.
-
-    Args:
-        model: The model's name.
-        body: The request.
-        asked: The conversation before the response.
-        reader: Splits the output into reasoning, content and tool calls.
-        store: Stores the response, unless the request sets ``store`` to false.
-    """
+    """Formats one response to the conversation ``asked``, and stores it unless the request sets ``store`` to false."""
 
     def __init__(
         self, model: str, body: ResponsesBody, asked: list[Item], reader: MessageReader, store: ResponseStore

@@ -216,11 +216,7 @@ def functions(body: ResponsesBody) -> dict[str, tuple[str | None, OfferedTool, F
 
 
 def as_chat(body: ResponsesBody, items: list[Item]) -> ChatBody:
-    """Convert the request to a chat completion request.
-
-    Args:
-        body: The request.
-        items: The conversation.
+    """Convert the request and its conversation to a chat completion request.
 
     Raises:
         RequestError: An input item has an unsupported type.

@@ -63,12 +63,7 @@ class ResponseStore:
         self._items = _Recent()
 
     def keep(self, response: dict[str, Any], asked: Sequence[Any]) -> None:
-        """Store a response.
-
-        Args:
-            response: The response as the client receives it.
-            asked: The items of the whole conversation before it.
-        """
+        """Store a response as the client receives it. ``asked`` has the items of the whole conversation before it."""
         self._conversations.put(response["id"], [*asked, *response["output"]])
         self._responses.put(response["id"], response)
         for item in response["output"]:
@@ -107,11 +102,7 @@ class ResponseStore:
         return found
 
     def item(self, item: str, where: str) -> bytes:
-        """Return an item as JSON.
-
-        Args:
-            item: The item's id.
-            where: The request field that refers to it.
+        """Return an item as JSON. ``where`` is the request field that refers to it.
 
         Raises:
             RequestError: It was never stored, or has been evicted.

@@ -120,12 +120,7 @@ def openai_tool(kind: str) -> FunctionTool | None:
 
 
 def openai_call(kind: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return the type-specific fields of a built-in tool's call item, without the ids and the status.
-
-    Args:
-        kind: The tool's type.
-        arguments: The arguments that the model generated.
-    """
+    """Return the type-specific fields of a built-in tool's call item, without the ids and the status."""
     if kind == "apply_patch":
         return {"operation": arguments}
     if kind == "tool_search":

@@ -49,13 +49,7 @@ def _any_of(texts: set[str]) -> re.Pattern[str]:
 
 
 def said(tokenizer: Any, value: Any, role: str = "user") -> Any:
-    """Escape the control tokens in client input, so that it can be passed to a chat template.
-
-    Args:
-        tokenizer: The model's tokenizer.
-        value: A string, or nested lists and dicts of strings. Dict keys are escaped too.
-        role: The role of the message that contains the input.
-    """
+    """Escape the control tokens in client input for a chat template, also in nested lists, dicts and their keys."""
     patterns = _patterns(tokenizer, template_of(tokenizer))
     return _marked(value, patterns.get(role, patterns["user"]))
 
@@ -87,12 +81,7 @@ def with_images(text: str, mark: str, images: Sequence[str]) -> str:
 
 
 def encode_escaped(tokenizer: Any, text: str, *, special_tokens: bool) -> list[int]:
-    """Tokenize a prompt that may contain spans escaped by `said`.
-
-    Args:
-        tokenizer: The model's tokenizer.
-        text: The prompt.
-        special_tokens: Whether the tokenizer adds its special tokens, such as BOS.
+    """Tokenize a prompt that may contain spans escaped by `said`. ``special_tokens`` adds those such as BOS.
 
     Raises:
         RequestError: The vocabulary cannot spell an escaped span with ordinary tokens.

@@ -96,12 +96,7 @@ class _Lark:
         return "\n".join([f"start: {start}", *self._rules])
 
     def text(self, text: str, **said: str) -> str:
-        """Match a fixed string of the model's format, with its markers as tokens.
-
-        Args:
-            text: The string.
-            said: Values for the placeholders in it. Markers inside these values are matched as plain text.
-        """
+        """Match a fixed string of the format, with its markers as tokens. ``said`` fills placeholders with plain text."""
         words = {word: json.dumps(value, ensure_ascii=False) for word, value in said.items()}
         words["INDEX"] = "/[0-9]+/"
         pieces = re.split(f"({'|'.join(words)})", text)
@@ -121,12 +116,7 @@ class _Lark:
         return [each for part in self._split.split(text) for each in re.split("(?<= to=)", part) if each]
 
     def up_to(self, end: str, allowed: Sequence[str] = ()) -> str:
-        """Match any text up to and including ``end``.
-
-        Args:
-            end: The terminator.
-            allowed: Regular expressions that the text must all match.
-        """
+        """Match any text up to and including ``end``. The text must match every regular expression in ``allowed``."""
         parts = self._parts(end)
         marks = [at for at, part in enumerate(parts) if part in self._marks]
         if marks and not allowed:

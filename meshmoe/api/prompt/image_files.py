@@ -51,9 +51,7 @@ def parse_image_source(text: str) -> str:
 def image_file(image: ContentPart, places: Sequence[str] = ()) -> bytes:
     """Return the file of an image that `meshmoe.api.prompt.content.images_in` found. Blocks while it downloads.
 
-    Args:
-        image: The content part as the client sent it.
-        places: The URL prefixes that may be fetched; see `parse_image_source`.
+    ``places`` are the URL prefixes that may be fetched; see `parse_image_source`.
 
     Raises:
         RequestError: The request does not contain the file, and it cannot be fetched.

@@ -33,12 +33,7 @@ _LEVEL_NAMES = ("reasoning_effort", "thinking_effort", "reasoning_strength")
 
 
 def reasoning_variables(template: str, effort: str) -> dict[str, Any]:
-    """Return the template variables for a reasoning effort.
-
-    Args:
-        template: The chat template.
-        effort: One of OpenAI's levels, or `ON`.
-    """
+    """Return the template variables for a reasoning effort, which is one of OpenAI's levels or `ON`."""
     try:
         names = _get_template_variables(template)
     except Exception:  # a broken template is reported when it is applied

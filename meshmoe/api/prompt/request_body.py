@@ -146,10 +146,6 @@ def require_model(service: ServedModel, name: str | None) -> None:
 def decode_body(data: bytes, body_type: type[Body]) -> Body:
     """Parse a request's JSON body.
 
-    Args:
-        data: The bytes that the client sent.
-        body_type: The struct to decode into.
-
     Raises:
         RequestError: The body is not JSON, or a field has a wrong type or value or is not supported. The message gives
             the position or the field.

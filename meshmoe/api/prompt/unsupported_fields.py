@@ -86,12 +86,7 @@ _REFUSED, REFUSED_FOR_VECTORS = (
 def refuse_unsupported(
     fields: dict[str, msgspec.Raw], body_type: type[msgspec.Struct], refused: dict[str, tuple[Any, ...]] = _REFUSED
 ) -> None:
-    """Check that a request sets no field that would change the output but be ignored.
-
-    Args:
-        fields: All top-level fields of the body.
-        body_type: The struct of the endpoint, whose own fields are supported.
-        refused: The fields to refuse, and their accepted values.
+    """Refuse the fields in ``refused`` that ``body_type`` lacks, unless they have one of the values listed there.
 
     Raises:
         RequestError: Such a field is set. The message names it.

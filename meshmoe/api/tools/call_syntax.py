@@ -59,11 +59,7 @@ class ToolCallFormat:
         return self.thoughts[1] in tokenizer.added_tokens_encoder or self.thoughts[1] in str(tokenizer.chat_template)
 
     def written(self, calls: Sequence[dict[str, Any]]) -> str:
-        """Render calls in the model's syntax.
-
-        Args:
-            calls: The calls, each with ``name`` and ``arguments``.
-        """
+        """Render calls, each with ``name`` and ``arguments``, in the model's syntax."""
         first, between, last = self.around
         return first + between.join(self._call(at, **call) for at, call in enumerate(calls)) + last
 

@@ -530,11 +530,6 @@ def structural_tokens(tokenizer: Any, form: ToolCallFormat | None, stops: Sequen
     """Return the special tokens that must stay in the decoded text because the parser or a stop string needs them.
 
     Other special tokens are hidden. Ordinary tokens that spell one of those are shown.
-
-    Args:
-        tokenizer: The model's tokenizer.
-        form: The model's output format, used if the tokenizer has no response template.
-        stops: The request's stop strings.
     """
     own = getattr(tokenizer, "response_template", None)
     template = own or (form.template if form else {})

@@ -138,12 +138,7 @@ class MessageReader:
         return parts
 
     def finish(self, text: str, reason: str) -> list[Part]:
-        """Parse the end of the output, and return the remaining parts.
-
-        Args:
-            text: The text that the engine held back until the end.
-            reason: The finish reason from `FinishEvent`.
-        """
+        """Parse the ``text`` and ``reason`` of a `FinishEvent`, and return the remaining parts."""
         parts = self.read(text)
         if self._parser is None:
             return parts

@@ -24,10 +24,7 @@ _DEPTH_MAX = 8
 def simple_schemas(schema: Any, whole: dict[str, Any], depth: int = 0) -> list[dict[str, Any]]:
     """Expand a schema into alternatives that have no references, no nested alternatives, and at most one type each.
 
-    Args:
-        schema: The schema.
-        whole: The root schema, against which references are resolved.
-        depth: How many levels have been followed so far.
+    References are resolved against the root schema ``whole``.
     """
     if schema is False:
         return []
@@ -100,12 +97,7 @@ def _typed(function: dict[str, Any]) -> dict[str, Any]:
 
 
 def read_value(text: str, types: set[str]) -> Any:
-    """Parse a value that the model emitted without quotes.
-
-    Args:
-        text: The generated text.
-        types: The JSON types that it may have. Empty if they are unknown.
-    """
+    """Parse a value that the model emitted without quotes. ``types`` are its possible JSON types; empty if unknown."""
     if types and types != {"string"}:
         try:
             value = json.loads(text)
@@ -152,8 +144,7 @@ def _is_known(keyword: str, value: str) -> bool:
 def text_patterns(simple: dict[str, Any]) -> list[str]:
     """Return the regular expressions, without anchors, that a string value must match in full.
 
-    Args:
-        simple: A result of `simple_schemas`. A pattern that a grammar cannot enforce is omitted.
+    ``simple`` is a result of `simple_schemas`. A pattern that a grammar cannot enforce is omitted.
     """
     found = []
     if "minLength" in simple or "maxLength" in simple:

@@ -40,13 +40,7 @@ class InterfaceKind(IntEnum):
 
 
 class LoginItem(NamedTuple):
-    """A file that makes the system start a node at every login.
-
-    Attributes:
-        path: Where it belongs.
-        content: What it holds.
-        advice: How to start the node now, to pass options to it, and to undo this.
-    """
+    """A file that makes the system start a node at every login. ``advice`` says how to start, configure and undo it."""
 
     path: Path
     content: bytes
@@ -93,9 +87,7 @@ class System(ABC):
     def open_to_write(self, path: Path, mode: int = 0o666) -> int:
         """Like `open_to_read`, for reading and writing. A missing file is created, and an existing one keeps its data.
 
-        Args:
-            path: The file.
-            mode: The permissions of a new file, before the umask. 0o600 makes it private on every system.
+        ``mode`` has the permissions of a new file, before the umask. 0o600 makes it private on every system.
         """
 
     @abstractmethod
