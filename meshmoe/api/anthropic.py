@@ -36,7 +36,6 @@ from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.request_body import JsonSchemaFormat, read_request, tokens_max
 from meshmoe.api.streaming import ChoiceEvent, Dialect, encode_event, respond
 from meshmoe.api.tools.model_formats import MessageReader, Part
-from meshmoe.core.errors import RequestError
 from meshmoe.engine.generation import FinishEvent, GenerationStats, TokenEvent
 
 
@@ -174,11 +173,8 @@ def as_chat(body: MessagesBody) -> ChatBody:
         RequestError: A block lacks a required field, or the request relies on a server-side conversation.
     """
     if body.thread is not None:
-        raise RequestError(
-            "thread: this server does not store conversations: send the whole conversation, without `thread`",
-            param="thread",
-            code=THREAD_UNSUPPORTED,
-        )
+        why = "this server does not store conversations: send the whole conversation, without `thread`"
+        raise wrong("thread", why, THREAD_UNSUPPORTED)
     choice, config = body.tool_choice or Choice("auto"), body.output_config or OutputConfig()
     shared = body.for_chat(config.effort)
     shared["stop"] = body.stop_sequences or body.stop

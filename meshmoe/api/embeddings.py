@@ -6,9 +6,9 @@ import base64
 import math
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Annotated, Any, Literal, TypeVar, cast
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 import torch
@@ -20,9 +20,9 @@ from torch import Tensor
 from meshmoe.api.errors import JsonResponse, unsupported, wrong
 from meshmoe.api.models import selection_of, use_embedder
 from meshmoe.api.prompt.json_body import decode_json
+from meshmoe.api.prompt.request_body import listed_prompts
 from meshmoe.api.prompt.unsupported_fields import REFUSED_FOR_VECTORS, refuse_unsupported
-from meshmoe.api.streaming import watching
-from meshmoe.core.errors import cause
+from meshmoe.api.streaming import while_wanted
 from meshmoe.engine.embedding.inputs import Limit
 from meshmoe.model.embedding.description import TOKENS_MAX
 
@@ -31,7 +31,6 @@ INPUTS_MAX = 2048
 
 Positive = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
-T = TypeVar("T")
 Body = TypeVar("Body", bound=msgspec.Struct)
 
 
@@ -107,7 +106,7 @@ async def embeddings(request: Request) -> JsonResponse:
     embed = partial(
         embedder.embed, inputs, limit, dimensions=body.dimensions, normalize=not raw, raw=raw, prompt=prompt
     )
-    vectors, tokens = await _while_wanted(request, embed)
+    vectors, tokens = await while_wanted(request, embed)
     encoded = await _encode(vectors, _as_base64 if body.encoding_format == "base64" else Tensor.tolist)
     return JsonResponse(
         {
@@ -131,7 +130,7 @@ async def ollama_embed(request: Request) -> JsonResponse:
     answer["load_duration"] = time.perf_counter_ns() - began_ns
     if inputs:
         embed = partial(embedder.embed, inputs, body.limit, dimensions=body.dimensions or None, normalize=True)
-        vectors, answer["prompt_eval_count"] = await _while_wanted(request, embed)
+        vectors, answer["prompt_eval_count"] = await while_wanted(request, embed)
         answer["embeddings"] = await _encode(vectors, Tensor.tolist)
     return JsonResponse({**answer, "total_duration": time.perf_counter_ns() - began_ns})
 
@@ -145,7 +144,7 @@ async def ollama_embeddings(request: Request) -> JsonResponse:
     if not body.prompt:
         return JsonResponse({"embedding": []})
     embed = partial(embedder.embed, [body.prompt], body.limit, dimensions=body.dimensions or None)
-    vectors, _ = await _while_wanted(request, embed)
+    vectors, _ = await while_wanted(request, embed)
     return JsonResponse({"embedding": vectors[0].tolist()})
 
 
@@ -158,7 +157,7 @@ async def rerank(request: Request) -> JsonResponse:
         raise unsupported("instruction", "this model takes none: leave it out, or use Qwen3-Reranker")
     options: dict[str, Any] = {"document_tokens_max": body.max_tokens_per_doc, "instruction": body.instruction}
     score = partial(embedder.rerank, body.query, texts, **options)
-    logits, tokens = await _while_wanted(request, score)
+    logits, tokens = await while_wanted(request, score)
     results = []
     for index in sorted(range(len(texts)), key=lambda index: -logits[index])[: body.top_n or body.top_k or None]:
         sent = body.documents[index]
@@ -208,27 +207,10 @@ def _sigmoid(logit: float) -> float:
 
 
 def _inputs(given: str | Sequence[str | int | list[int]]) -> list[str | list[int]]:
-    """Normalize the four forms of ``input``: a text, texts, token ids, or lists of token ids."""
-    if isinstance(given, str):
-        return [given]
-    kinds = set(map(type, given))
-    if kinds == {int}:
-        return [cast("list[int]", given)]
-    if kinds not in ({str}, {list}):
-        raise wrong("input", "expected a string, a list of strings, a list of token ids, or a list of such lists")
-    if len(given) > INPUTS_MAX:
-        raise wrong("input", f"{len(given)} inputs are more than the limit of {INPUTS_MAX}: send several requests")
-    return cast("list[str | list[int]]", given)
-
-
-async def _while_wanted(request: Request, compute: Callable[[], Awaitable[T]]) -> T:
-    """Compute until the client disconnects or the node stops."""
-    try:
-        async with watching(request):
-            result = await compute()
-    except Exception as group:
-        raise cause(group) from None
-    return result
+    inputs = listed_prompts(given, "input", "invalid_value")
+    if len(inputs) > INPUTS_MAX:
+        raise wrong("input", f"{len(inputs)} inputs are more than the limit of {INPUTS_MAX}: send several requests")
+    return inputs
 
 
 async def _encode(vectors: Tensor, convert: Callable[[Tensor], Any]) -> list[msgspec.Raw]:

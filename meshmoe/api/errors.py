@@ -66,6 +66,12 @@ def unsupported(field: str, why: str) -> RequestError:
     return wrong(field, why, "unsupported_parameter")
 
 
+def context_exceeded(field: str, context_tokens: int, why: str) -> RequestError:
+    """Build the error for a prompt that is too long. ``why`` continues the sentence that OpenAI's clients know."""
+    what = f"this model's maximum context length is {context_tokens} tokens, {why}"
+    return RequestError(what, param=field, code="context_length_exceeded")
+
+
 _ANTHROPIC_TYPES = {
     401: "authentication_error",
     403: "permission_error",

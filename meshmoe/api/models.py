@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from starlette.requests import Request
 
 from meshmoe.api.errors import wrong
-from meshmoe.api.streaming import watching
-from meshmoe.core.errors import ConfigError, RequestError, cause
+from meshmoe.api.streaming import while_wanted
+from meshmoe.core.errors import ConfigError, RequestError
 from meshmoe.core.units import parse_keep_alive_s
 from meshmoe.engine.embedding import Embedder
 from meshmoe.model.embedding.description import ModelKind
@@ -95,12 +96,8 @@ async def _use(request: Request, kind: ModelKind) -> Any:
     if lease is None:
         return request.app.state.service
     if "model" not in request.scope:
-        try:
-            async with watching(request):
-                using = registry.use(selection, _keep_alive_s(lease.keep_alive))
-                request.scope["model"] = await lease.stack.enter_async_context(using)
-        except Exception as group:
-            raise cause(group) from None
+        using = registry.use(selection, _keep_alive_s(lease.keep_alive))
+        request.scope["model"] = await while_wanted(request, partial(lease.stack.enter_async_context, using))
     return request.scope["model"]
 
 

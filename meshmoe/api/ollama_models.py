@@ -84,26 +84,19 @@ async def running(request: Request) -> JsonResponse:
 
 
 def _mesh_model(service: Node) -> dict[str, Any]:
-    status = service.status().model
-    return {
-        "name": service.model_name,
-        "model": service.model_name,
-        "modified_at": format_time(service.started_s),
-        "size": status.trunk_bytes + status.expert_bytes_total if status else 0,
-        "digest": status.digest if status else "",
-        "details": _details(status.family if status else ""),
-    }
+    if (model := service.status().model) is None:
+        return _entry(service.model_name, service.started_s, 0, "")
+    size_bytes = model.trunk_bytes + model.expert_bytes_total
+    return _entry(service.model_name, service.started_s, size_bytes, model.digest, model.family)
 
 
 def _local_model(model: LocalModelStatus) -> dict[str, Any]:
-    return {
-        "name": model.name,
-        "model": model.name,
-        "modified_at": format_time(model.modified_s),
-        "size": model.size_bytes,
-        "digest": model.stamp,
-        "details": _details(""),
-    }
+    return _entry(model.name, model.modified_s, model.size_bytes, model.stamp)
+
+
+def _entry(name: str, modified_s: float, size_bytes: int, digest: str, family: str = "") -> dict[str, Any]:
+    files = {"modified_at": format_time(modified_s), "size": size_bytes, "digest": digest}
+    return {"name": name, "model": name, **files, "details": _details(family)}
 
 
 def _details(family: str) -> dict[str, Any]:

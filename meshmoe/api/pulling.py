@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from hashlib import sha256
 from ipaddress import ip_address
 from typing import Any
@@ -16,7 +17,7 @@ from meshmoe.api.errors import ClientGoneError, JsonResponse, error_answer
 from meshmoe.api.models import registry_of
 from meshmoe.api.ollama_models import NamedModel
 from meshmoe.api.prompt.json_body import decode_json
-from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, watching
+from meshmoe.api.streaming import SILENCE_S_MAX, StreamedResponse, encode_line, while_wanted
 from meshmoe.core.errors import NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.model.hub.names import HubName
 from meshmoe.node.local.download import DownloadProgress, download, pullable_name
@@ -91,10 +92,7 @@ async def _pull(request: Request, name: HubName, report: Callable[[DownloadProgr
         raise OverloadedError(f"{DOWNLOADS_MAX} models are being downloaded already: try again when one is complete")
     downloads.add(str(name).lower())
     try:
-        async with watching(request):
-            await download(name, report)
-    except Exception as group:
-        raise cause(group) from None
+        await while_wanted(request, partial(download, name, report))
     finally:
         downloads.remove(str(name).lower())
     await registry_of(request).refresh()

@@ -7,9 +7,9 @@ to `respond` with a `Dialect`, which formats the output for its clients.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import trio
@@ -34,6 +34,9 @@ GENERATIONS_AT_ONCE_MAX = 8
 
 EVENTS_WAITING_MAX = 64
 """How many events are buffered for a slow client. Beyond that its request pauses, and no other request does."""
+
+
+T = TypeVar("T")
 
 
 class ChoiceEvent(NamedTuple):
@@ -318,3 +321,13 @@ async def watching(request: Request) -> AsyncIterator[None]:
         nursery.cancel_scope.cancel()
     if not complete:
         raise reasons[0]()
+
+
+async def while_wanted(request: Request, compute: Callable[[], Awaitable[T]]) -> T:
+    """Compute within `watching`, and raise any error by itself instead of in an exception group."""
+    try:
+        async with watching(request):
+            result = await compute()
+    except Exception as group:
+        raise cause(group) from None
+    return result

@@ -11,7 +11,7 @@ import shutil
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Literal
@@ -92,7 +92,7 @@ def doctor(ports: bool, as_json: bool, socket_path: Path, self_test: bool = Fals
     def add(finding: Finding) -> None:
         findings.append(finding)
         if not as_json:
-            _show([finding])
+            _show(finding)
 
     if self_test:
         _self_test(add)
@@ -131,14 +131,13 @@ def _self_test(add: Callable[[Finding], None]) -> None:
         add(Finding("self-test", "ok", f"passed in {took}"))
 
 
-def _show(findings: Iterable[Finding]) -> None:
+def _show(finding: Finding) -> None:
     console = Console(highlight=False, soft_wrap=True)
-    for finding in findings:
-        mark, style = _MARKS[finding.state]
-        console.print(f"[{style}]{mark}[/]", end="  ")
-        console.print(f"{_TITLES.get(finding.what, finding.what)}: {finding.text}", markup=False)
-        if finding.advice:
-            console.print(f"      {finding.advice}", markup=False, style="dim" if finding.state == "ok" else None)
+    mark, style = _MARKS[finding.state]
+    console.print(f"[{style}]{mark}[/]", end="  ")
+    console.print(f"{_TITLES.get(finding.what, finding.what)}: {finding.text}", markup=False)
+    if finding.advice:
+        console.print(f"      {finding.advice}", markup=False, style="dim" if finding.state == "ok" else None)
 
 
 class Finding(msgspec.Struct):
@@ -414,8 +413,7 @@ def closed_ports(address: str) -> list[int]:
     closed = []
     for lane in lanes:
         try:
-            with socket.create_connection((host, lane), CONNECT_S_MAX):
-                pass
+            socket.create_connection((host, lane), CONNECT_S_MAX).close()
         except OSError:
             closed.append(lane)
     return closed

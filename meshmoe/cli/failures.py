@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import io
 import os
+import re
 import sys
 import threading
 import traceback
@@ -98,12 +99,8 @@ def _is_write_to_closed_pipe(error: BaseException) -> bool:
 
 def _not_utf8() -> str:
     """Name the argument that is not valid UTF-8. Python represents its invalid bytes as surrogates."""
-    raw = next((os.fsencode(argument) for argument in sys.argv if not argument.isascii() and _is_odd(argument)), None)
+    raw = next((os.fsencode(argument) for argument in sys.argv if re.search("[\ud800-\udfff]", argument)), None)
     return "an argument or setting" if raw is None else f"the argument {ascii(raw)[1:]}"
-
-
-def _is_odd(text: str) -> bool:
-    return any("\ud800" <= character <= "\udfff" for character in text)
 
 
 def _is_interrupt(error: BaseException) -> bool:

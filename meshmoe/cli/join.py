@@ -11,7 +11,7 @@ import logging
 import re
 import sys
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import click
 
@@ -339,7 +339,6 @@ def join(  # noqa: D103 - the help text stands above
     threads: int | None,
     kv_cache: str | None,
     kv_cache_disk: str,
-    kv_sharing: Literal["on", "offer", "receive", "off"],
     local_memory: str | None,
     keep_alive: str,
     state: Path | None,
@@ -354,10 +353,7 @@ def join(  # noqa: D103 - the help text stands above
     if name is None:
         state = state or state_before_renaming(default_node_name())
     node = node_id(name) if name is not None else _kept_name(state) or default_node_name()
-    machine = None
-    if profile is not None:
-        text, where = read_data_file("nodes", profile, "--profile")
-        machine = parse_profile(text, where)
+    machine = parse_profile(*read_data_file("nodes", profile, "--profile")) if profile is not None else None
     api_key = read_api_key(api_key_file) if http is not None or api_key_file is not None else None
     networks = tuple(map(parse_network, trusted_networks))
     if http is None and (networks or tls_cert is not None):
@@ -385,7 +381,6 @@ def join(  # noqa: D103 - the help text stands above
         threads=threads or (machine.threads if machine is not None else None) or auto_threads(),
         kv_cache_bytes=parse_size(kv_cache) if kv_cache is not None else None,
         kv_disk_bytes=0 if kv_cache_disk in ("off", "0") else parse_size(kv_cache_disk),
-        kv_sharing=kv_sharing,
         socket_path=socket_path,
         http=parse_http_address(http, keyed=api_key is not None or bool(networks)) if http is not None else None,
         api_key=api_key,

@@ -21,6 +21,7 @@ from meshmoe.cli.model_fetch import fetch
 from meshmoe.cli.options import MODEL, PATH, socket_option
 from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import NoNodeError
+from meshmoe.core.files import write_whole
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
 from meshmoe.model.bundled import bundled_model_dir
@@ -215,7 +216,6 @@ def manifest(directory: str | None, target: Path | None, socket_path: Path | Non
       meshmoe model manifest ~/models/Qwen3-30B-A3B --to qwen3.manifest
     """
     path = _named_or_served(directory, socket_path)
-    from meshmoe.core.files import write_whole
     from meshmoe.model.store.partial import PartialStore, open_model
 
     source = open_model(path, cache_dir())

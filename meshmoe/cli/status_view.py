@@ -314,11 +314,7 @@ def heat_map(console: Console, status: NodeStatus) -> Iterator[RenderableType]:
         yield Text("the experts are not known yet", "yellow")
         return
     letters = ascii_uppercase + ascii_uppercase.lower()
-    sizes = [0] * len(status.peers)
-    for experts in coverage.holders_by_layer:
-        for holders in experts:
-            for holder in holders:
-                sizes[holder] += 1
+    sizes = Counter(holder for experts in coverage.holders_by_layer for holders in experts for holder in holders)
     legend = Text("held by  ", "dim")
     for i, peer in enumerate(status.peers):
         if sizes[i]:

@@ -126,6 +126,8 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.engine.scheduler.scheduler": ("meshmoe.engine.scheduler.chunk_rows",),
     "meshmoe.lab.emulation.links": ("meshmoe.lab.emulation.link_model",),
     "meshmoe.api.anthropic": ("meshmoe.api.prompt.chat_body",),
+    "meshmoe.api.embeddings": ("meshmoe.api.streaming",),
+    "meshmoe.api.prompt.chat_template": ("meshmoe.api.prompt.chat_body",),
     "meshmoe.api.prompt.request_body": ("meshmoe.api.prompt.encoder", "meshmoe.api.prompt.json_body"),
     "meshmoe.node.local.loading": ("meshmoe.node.served_model",),
     "meshmoe.node.node": ("meshmoe.node.arrival", "meshmoe.node.model_source"),

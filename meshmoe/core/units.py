@@ -78,14 +78,13 @@ def parse_keep_alive_s(text: str) -> float:
 
 def format_size(size_bytes: float) -> str:
     """Write a number of bytes with three digits and a binary prefix: ``23.2 MiB``."""
-    value, prefixes = float(size_bytes), ["B", "KiB", "MiB", "GiB", "TiB"]
-    for prefix in prefixes:
-        if abs(value) < 1000 or prefix == prefixes[-1]:
-            return (
-                f"{value:.0f} B" if prefix == "B" else f"{value:.{max(0, 2 - len(str(int(abs(value)))) + 1)}f} {prefix}"
-            )
+    value = float(size_bytes)
+    for prefix in ("B", "KiB", "MiB", "GiB", "TiB"):
+        if abs(value) < 1000 or prefix == "TiB":
+            break
         value /= 1024
-    raise AssertionError("the last prefix always returns")
+    decimals = 0 if prefix == "B" else max(0, 3 - len(str(int(abs(value)))))
+    return f"{value:.{decimals}f} {prefix}"
 
 
 def format_rate(bytes_per_s: float) -> str:

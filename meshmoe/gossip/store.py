@@ -42,6 +42,7 @@ from meshmoe.gossip.messages import (
     Value,
     delta_overhead_bytes,
     entry_bytes,
+    key_of,
     unpack,
     unpack_bitmap,
 )
@@ -466,21 +467,13 @@ class View:
         match value:
             case NodeInfo():
                 changed = msgspec.structs.replace(shown, info=value)
-            case Load():
-                changed = msgspec.structs.replace(shown, load=value)
+            case Load() | Plan() | Ledger() | SwitchReport() | Grouping():
+                changed = msgspec.structs.replace(shown, **{key_of(value): value})
             case Links():
                 links = {NodeId(link.peer): link for link in value.links}
                 changed = msgspec.structs.replace(shown, links=MappingProxyType(links))
             case Agreement():
                 changed = msgspec.structs.replace(shown, agreement=value.digest)
-            case Plan():
-                changed = msgspec.structs.replace(shown, plan=value)
-            case Ledger():
-                changed = msgspec.structs.replace(shown, ledger=value)
-            case SwitchReport():
-                changed = msgspec.structs.replace(shown, switch=value)
-            case Grouping():
-                changed = msgspec.structs.replace(shown, group=value)
             case LocalModels():
                 changed = msgspec.structs.replace(shown, models=value.models)
             case Holdings() | None if name == "holdings":

@@ -82,15 +82,12 @@ class Transport(Protocol):
     @property
     def endpoints(self) -> Endpoints:
         """The host and ports on which this node listens."""
-        ...
 
     def connect(self, peer: NodeId, endpoints: Endpoints) -> None:
         """Open or redirect the outgoing connections to ``peer``. Returns at once and connects in the background."""
-        ...
 
     def disconnect(self, peer: NodeId) -> None:
         """Close the outgoing connections to ``peer`` and drop what is queued for it. Unknown peers are fine."""
-        ...
 
     def post(self, peer: NodeId, lane: Lane, frames: Sequence[Frame]) -> None:
         """Queue a parcel for sending, without waiting.
@@ -99,7 +96,6 @@ class Transport(Protocol):
             UnreachableError: ``peer`` was never connected with ``connect`` or has no such lane.
             QueueFullError: the lane's bounded queue is full.
         """
-        ...
 
     async def send(self, peer: NodeId, lane: Lane, frames: Sequence[Frame]) -> None:
         """Queue a parcel, waiting for space in the queue. The caller sets the deadline with a cancel scope.
@@ -107,34 +103,27 @@ class Transport(Protocol):
         Raises:
             UnreachableError: as for ``post``, or the peer is disconnected while waiting.
         """
-        ...
 
     def reachable(self, peer: NodeId, lane: Lane) -> bool:
         """Return whether ``post`` should accept a parcel: the lane is connected, or connecting for the first time.
 
         False for a peer whose connection broke and is not back yet.
         """
-        ...
 
     def connected(self, peer: NodeId, lane: Lane) -> bool:
         """Return whether a connection to ``peer`` is established now."""
-        ...
 
     def address_of(self, peer: NodeId) -> str | None:
         """Return the ``host:port`` at which the control lane of ``peer`` answers, or None if it never has."""
-        ...
 
     def on_lost(self, listener: LossListener) -> None:
         """Call ``listener`` whenever an established connection towards a peer breaks (not when it is disconnected)."""
-        ...
 
     async def receive(self, lane: Lane) -> Parcel:
         """Wait for the next parcel on ``lane``. Only one task may wait per lane."""
-        ...
 
     def stats(self, peer: NodeId) -> LinkStats:
         """Return the traffic counters for ``peer``; all zero for an unknown peer."""
-        ...
 
 
 class RelayConnection(Protocol):
@@ -143,16 +132,13 @@ class RelayConnection(Protocol):
     @property
     def socket(self) -> int:
         """The address of libzmq's socket."""
-        ...
 
     @property
     def current(self) -> bool:
         """Whether the peer's data lane is still connected at the address that this connection uses."""
-        ...
 
     def close(self) -> None:
         """Close the connection. Call this after the library has stopped using it and before the transport closes."""
-        ...
 
 
 @runtime_checkable
@@ -164,27 +150,22 @@ class ThreadedTransport(Transport, Protocol):
 
         Call this only once; `receive` then serves only the other lanes. ``take`` must not raise.
         """
-        ...
 
     def post_data(self, peer: NodeId, frames: Sequence[Frame]) -> bool:
         """Send a parcel on the data lane if the connection accepts it now, and return whether it did. Thread-safe.
 
         On False, post the parcel on the trio thread instead, where it can be queued and failures raise errors.
         """
-        ...
 
     @property
     def keyring(self) -> Keyring | None:
         """The keys that may connect; None if connections are not encrypted."""
-        ...
 
     def open_relay(self, peer: NodeId) -> RelayConnection | None:
         """Connect a relay to a peer; None while its data lane is not connected."""
-        ...
 
     def receive_by(self, receive: Callable[[int], bytes]) -> None:
         """Let a relay filter its messages out of the data lane. Call after `hand_data`; see `InboundLane.wait`."""
-        ...
 
 
 class EmulatedTransport(Transport, Protocol):
@@ -192,19 +173,15 @@ class EmulatedTransport(Transport, Protocol):
 
     def reshape(self, peer: NodeId, shape: LinkShape) -> None:
         """Change the link to ``peer``, or begin to emulate one."""
-        ...
 
     def shape(self, peer: NodeId) -> LinkShape | None:
         """Return the emulated link to ``peer``, if any. A blocked one has an infinite round trip."""
-        ...
 
     def block(self, peer: NodeId) -> None:
         """Stop all traffic to ``peer``."""
-        ...
 
     def unblock(self, peer: NodeId) -> None:
         """Undo `block`."""
-        ...
 
 
 Emulation = Callable[[Transport, Mapping[NodeId, LinkShape], int], AbstractAsyncContextManager[EmulatedTransport]]

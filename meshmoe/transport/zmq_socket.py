@@ -81,7 +81,8 @@ class ZmqSocket:
         """
         if self._closed:
             raise trio.ClosedResourceError("this ZeroMQ socket is closed")
-        taken = self._try_send(frames)
+        with self._one_at_a_time:
+            taken = self._try_send(frames)
         self._wake_parked()
         return taken
 
@@ -181,10 +182,6 @@ class ZmqSocket:
         self._busy = True
 
     def _try_send(self, frames: Sequence[Frame]) -> bool:
-        with self._one_at_a_time:
-            return self._try_send_frames(frames)
-
-    def _try_send_frames(self, frames: Sequence[Frame]) -> bool:
         last = len(frames) - 1
         for position, frame in enumerate(frames):
             flags = zmq.NOBLOCK if position == last else zmq.NOBLOCK | zmq.SNDMORE

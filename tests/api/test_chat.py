@@ -7,7 +7,8 @@ from typing import Any, ClassVar
 import msgspec
 import pytest
 
-from meshmoe.api.prompt.chat_template import ChatBody, render_chat
+from meshmoe.api.prompt.chat_body import ChatBody
+from meshmoe.api.prompt.chat_template import render_chat
 from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.api.prompt.request_body import schema_of
 from meshmoe.core.errors import RequestError

@@ -12,7 +12,8 @@ from typing import Any
 import httpx
 import pytest
 
-from meshmoe.api.prompt.chat_template import ChatBody, ChatImages, ChatMessage, render_chat
+from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
+from meshmoe.api.prompt.chat_template import ChatImages, render_chat
 from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
 from meshmoe.lab.models.tiny import byte_tokenizer
 from meshmoe.model.vision.encoder import PreparedImage

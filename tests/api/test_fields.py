@@ -11,7 +11,7 @@ from openai.types.responses import response_create_params as responses
 
 from meshmoe.api.openai.completions import CompletionBody
 from meshmoe.api.openai.response_input import ResponsesBody
-from meshmoe.api.prompt.chat_template import ChatBody
+from meshmoe.api.prompt.chat_body import ChatBody
 from meshmoe.api.prompt.unsupported_fields import _REFUSED
 
 PAGE = (Path(__file__).parents[2] / "docs" / "api.md").read_text(encoding="utf-8")

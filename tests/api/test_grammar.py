@@ -12,7 +12,7 @@ from llguidance import LLMatcher
 from llguidance.hf import from_tokenizer
 from transformers import AddedToken
 
-from meshmoe.api.prompt.chat_template import FunctionTool
+from meshmoe.api.prompt.chat_body import FunctionTool
 from meshmoe.api.prompt.grammar import grammar
 from meshmoe.api.tools.model_formats import MessageReader, tool_format_of
 from meshmoe.api.tools.schemas import closed, typed, without_annotations

@@ -23,7 +23,7 @@ from nacl.bindings import crypto_aead_chacha20poly1305_ietf_encrypt
 
 from meshmoe.admission.member_list import MemberList, MemberListNews, MemberListState, SecretStaleError, new_secret
 from meshmoe.api.openai.completions import CompletionBody
-from meshmoe.api.prompt.chat_template import ChatBody
+from meshmoe.api.prompt.chat_body import ChatBody
 from meshmoe.api.prompt.request_body import decode_body, sampling_params
 from meshmoe.core.config import parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, PeerError, RequestError, WireError

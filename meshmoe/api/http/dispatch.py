@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,7 +22,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from meshmoe.api.errors import ClientGoneError, error_response
 from meshmoe.api.models import Lease, registry_of
 from meshmoe.api.prompt.json_body import decode_json
-from meshmoe.api.streaming import stream_error, watching
+from meshmoe.api.streaming import stream_error, watching, while_wanted
 from meshmoe.core.errors import CapacityError, MeshmoeError, PeerError, RequestError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.local.forwarding import Output, Write
@@ -89,11 +90,7 @@ async def _select(request: Request, name: str | None) -> Selection:
     registry = registry_of(request)
     while True:
         if registry.must_wait(name):
-            try:
-                async with watching(request):
-                    await registry.wait(name)
-            except Exception as group:
-                raise cause(group) from None
+            await while_wanted(request, partial(registry.wait, name))
         selection = await registry.select(name)
         if not registry.must_wait(name):
             return selection

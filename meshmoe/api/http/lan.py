@@ -10,6 +10,7 @@ from typing import NoReturn
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import decode_text
+from meshmoe.core.messages import is_address
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -61,11 +62,7 @@ def is_inference_path(path: str) -> bool:
 
 def is_private_name(name: str) -> bool:
     """Return whether a host is an address, or a name that nobody on the internet can point at this machine."""
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return bool(name) and ("." not in name or name.endswith(_PRIVATE_DOMAINS))
-    return True
+    return is_address(name) or (bool(name) and ("." not in name or name.endswith(_PRIVATE_DOMAINS)))
 
 
 def load_tls(certificate: Path | None, key: Path | None) -> ssl.SSLContext | None:

@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from codecs import getincrementaldecoder
 from collections.abc import Sequence
 from itertools import groupby
-from typing import Annotated, Any, cast
+from typing import Annotated, Any
 
 import trio
 from msgspec import UNSET, Meta, UnsetType
@@ -22,7 +22,7 @@ from starlette.requests import Request
 from starlette.types import ASGIApp
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from meshmoe.api.errors import unsupported, wrong
+from meshmoe.api.errors import unsupported
 from meshmoe.api.models import use_model
 from meshmoe.api.prompt.encoder import encoder_of
 from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
@@ -30,6 +30,7 @@ from meshmoe.api.prompt.request_body import (
     CHOICES_MAX,
     TOP_LOGPROBS_MAX,
     GenerationFields,
+    listed_prompts,
     read_request,
     sampling_params,
     schema_of,
@@ -83,7 +84,7 @@ async def completions(request: Request) -> ASGIApp:
     service = await use_model(request)
     service.require_ready()
     encoder = encoder_of(request, service)
-    prompts, copies, max_tokens = _prompts(body.prompt), body.n or 1, tokens_max(body)
+    prompts, copies, max_tokens = listed_prompts(body.prompt, "prompt", "invalid_type"), body.n or 1, tokens_max(body)
     if len(prompts) * copies > CHOICES_MAX:
         raise RequestError(
             f"{len(prompts)} prompts with {copies} choices each are more than the limit of {CHOICES_MAX} sequences",
@@ -132,19 +133,6 @@ async def completions(request: Request) -> ASGIApp:
             )
     dialect = ChoicesDialect(service, body, "text_completion", "cmpl", shapes, prompt_tokens)
     return await respond(request, generations, dialect, stream=bool(body.stream))
-
-
-def _prompts(prompt: str | list[str | int | list[int]]) -> list[str | list[int]]:
-    """Normalize the four forms of ``prompt``: a string, strings, token ids, or lists of token ids."""
-    if isinstance(prompt, str):
-        return [prompt]
-    kinds = set(map(type, prompt))
-    if kinds == {int}:
-        return [cast("list[int]", prompt)]
-    if kinds in ({str}, {list}):
-        return cast("list[str | list[int]]", prompt)
-    expected = "a string, a list of strings, a list of token ids, or a list of such lists"
-    raise wrong("prompt", f"expected {expected}", "invalid_type")
 
 
 class ChoiceShape(ABC):

@@ -109,12 +109,7 @@ class ResponsesDialect(Dialect):
 
     def _begin_text(self, kind: str) -> list[bytes]:
         name, more, _ = _TEXTS[kind]
-        item: Json = {
-            "id": f"{_PREFIXES[kind]}_{secrets.token_hex(12)}",
-            "type": kind,
-            "status": "in_progress",
-            "content": [],
-        }
+        item: Json = {"id": _item_id(kind), "type": kind, "status": "in_progress", "content": []}
         more_of_item: Json = {"role": "assistant"} if kind == "message" else {"summary": []}
         item |= more_of_item
         events = [*self._close(), self._add(item)]
@@ -148,22 +143,16 @@ class ResponsesDialect(Dialect):
             events = [*self._close(), self._add(item)]
             item["status"] = "completed"
             return [*events, self._done()]
-        if tool.type == "custom":
-            kind, event, field, written = (
-                "custom_tool_call",
-                "custom_tool_call_input",
-                "input",
-                custom_input(call.arguments),
-            )
-        else:
-            kind, event, field, written = "function_call", "function_call_arguments", "arguments", call.arguments
+        is_custom = tool.type == "custom"
+        kind, field = ("custom_tool_call", "input") if is_custom else ("function_call", "arguments")
+        written = custom_input(call.arguments) if is_custom else call.arguments
         item |= {"type": kind, "name": tool.name, field: ""}
         events = [*self._close(), self._add(item)]
         item |= {field: written, "status": "completed"}
         return [
             *events,
-            self._item_event(f"{event}.delta", delta=written),
-            self._item_event(f"{event}.done", name=tool.name, **{field: written}),
+            self._item_event(f"{kind}_{field}.delta", delta=written),
+            self._item_event(f"{kind}_{field}.done", name=tool.name, **{field: written}),
             self._done(),
         ]
 

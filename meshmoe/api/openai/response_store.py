@@ -55,7 +55,10 @@ class _Recent:
 
 
 class ResponseStore:
-    """Stores responses and their conversations by response id, and output items by item id."""
+    """Stores responses and their conversations by response id, and output items by item id.
+
+    Asking for or deleting one that was never stored, or has been evicted, raises `RequestError`.
+    """
 
     def __init__(self) -> None:
         self._conversations = _Recent()
@@ -70,21 +73,13 @@ class ResponseStore:
             self._items.put(item["id"], item)
 
     def response(self, response: str) -> bytes:
-        """Return a response as JSON.
-
-        Raises:
-            RequestError: It was never stored, or has been evicted.
-        """
+        """Return a response as JSON."""
         if (found := self._responses.get(response)) is None:
             raise _not_found(response)
         return found
 
     def drop(self, response: str) -> None:
-        """Delete a response and the conversation up to it.
-
-        Raises:
-            RequestError: It was never stored, or has been evicted.
-        """
+        """Delete a response and the conversation up to it."""
         self._conversations.drop(response)
         if (found := self._responses.drop(response)) is None:
             raise _not_found(response)
@@ -92,21 +87,13 @@ class ResponseStore:
             self._items.drop(item["id"])
 
     def conversation(self, response: str) -> bytes:
-        """Return all items up to the end of a response, as JSON.
-
-        Raises:
-            RequestError: It was never stored, or has been evicted.
-        """
+        """Return all items up to the end of a response, as JSON."""
         if (found := self._conversations.get(response)) is None:
             raise wrong("previous_response_id", f"{response!r} {_GONE}", "previous_response_not_found")
         return found
 
     def item(self, item: str, where: str) -> bytes:
-        """Return an item as JSON. ``where`` is the request field that refers to it.
-
-        Raises:
-            RequestError: It was never stored, or has been evicted.
-        """
+        """Return an item as JSON. ``where`` is the request field that refers to it."""
         if (found := self._items.get(item)) is None:
             raise wrong(where, f"{item!r} {_GONE}", "item_not_found")
         return found

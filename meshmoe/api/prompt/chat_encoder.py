@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import trio
 from msgspec.structs import replace
 
-from meshmoe.api.errors import wrong
+from meshmoe.api.errors import context_exceeded, wrong
 from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
 from meshmoe.api.prompt.chat_template import ChatImages, Prompt, last_user_message, render_chat
 from meshmoe.api.prompt.content import ContentPart, images_in
@@ -136,12 +136,8 @@ class _ImageLoader:
             found[id(image)] = prepared
             tokens += prepared.row_count
             if tokens >= context:
-                raise RequestError(
-                    f"this model's maximum context length is {context} tokens, and the images alone take at least "
-                    f"{tokens} tokens: send fewer or smaller images",
-                    param="messages",
-                    code="context_length_exceeded",
-                )
+                why = f"and the images alone take at least {tokens} tokens: send fewer or smaller images"
+                raise context_exceeded("messages", context, why)
         return ChatImages("", await vision.mark() if found else "", found)
 
     async def _prepare(self, vision: VisionService, image: ContentPart, at: int) -> PreparedImage | None:

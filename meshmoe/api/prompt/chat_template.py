@@ -22,28 +22,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from meshmoe.api.errors import unsupported, wrong
-from meshmoe.api.prompt.chat_body import (
-    AllowedToolChoice,
-    CalledCustom,
-    CalledFunction,
-    CalledTool,
-    ChatBody,
-    ChatMessage,
-    CustomFunction,
-    CustomTool,
-    CustomToolChoice,
-    FunctionName,
-    FunctionTool,
-    NamedToolChoice,
-    Schema,
-    SomeTools,
-    Tool,
-    ToolName,
-    allowed,
-    offered,
-    settled,
-    without_nulls,
-)
+from meshmoe.api.prompt.chat_body import CalledTool, ChatBody, ChatMessage, offered
 from meshmoe.api.prompt.content import IMAGE, ContentPart, text_of, without_billing_line
 from meshmoe.api.prompt.control_tokens import said, with_images, without_escapes
 from meshmoe.api.prompt.reasoning import reasoning_variables
@@ -51,37 +30,6 @@ from meshmoe.api.tools.model_formats import ToolCallFormat, template_of, tool_fo
 from meshmoe.core.errors import CheckpointError, RequestError
 from meshmoe.model.tokenizer import per_tokenizer, template_problem
 from meshmoe.model.vision.encoder import BLIND, PreparedImage
-
-# The names from chat_body are part of this module's released interface.
-__all__ = [
-    "TRANSCRIPT_STOPS",
-    "AllowedToolChoice",
-    "CalledCustom",
-    "CalledFunction",
-    "CalledTool",
-    "ChatBody",
-    "ChatImages",
-    "ChatMessage",
-    "CustomFunction",
-    "CustomTool",
-    "CustomToolChoice",
-    "FunctionName",
-    "FunctionTool",
-    "Messages",
-    "NamedToolChoice",
-    "Prompt",
-    "Schema",
-    "SomeTools",
-    "Tool",
-    "ToolName",
-    "allowed",
-    "has_assistant_prefill",
-    "last_user_message",
-    "offered",
-    "render_chat",
-    "settled",
-    "without_nulls",
-]
 
 _LABELS = {"user": "User", "assistant": "Assistant"}
 _ROLES = {

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 import trio
 from starlette.requests import Request
 
-from meshmoe.api.errors import wrong
+from meshmoe.api.errors import context_exceeded, wrong
 from meshmoe.api.prompt.content import Refusals
 from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.core.errors import RequestError
@@ -99,12 +99,8 @@ class PromptEncoder:
             self._shared.token_chars_max = max(map(len, tokenizer.get_vocab()))
         context, token_chars_max = self._service.context_tokens, self._shared.token_chars_max
         if length_chars > context * token_chars_max:
-            raise RequestError(
-                f"this model's maximum context length is {context} tokens, each of at most {token_chars_max} "
-                f"characters; the {param} has {length_chars} characters",
-                param=param,
-                code="context_length_exceeded",
-            )
+            why = f"each of at most {token_chars_max} characters; the {param} has {length_chars} characters"
+            raise context_exceeded(param, context, why)
 
     def check_ids(self, token_ids: list[int]) -> tuple[int, ...]:
         """Validate token ids that a client sent as ``prompt``.
@@ -129,12 +125,8 @@ class PromptEncoder:
         if length >= context:
             is_limited = getattr(self._service, "context_is_limited", False)
             advice = ", or give the node a larger --kv-cache (for a local model, more memory)" if is_limited else ""
-            raise RequestError(
-                f"this model's maximum context length is {context} tokens, of which at least 1 is for the answer; "
-                f"the {param} has {length} tokens: shorten it by at least {length - context + 1}{advice}",
-                param=param,
-                code="context_length_exceeded",
-            )
+            why = f"the {param} has {length} tokens: shorten it by at least {length - context + 1}{advice}"
+            raise context_exceeded(param, context, f"of which at least 1 is for the answer; {why}")
 
     def _not_empty(self, token_ids: tuple[int, ...]) -> tuple[int, ...]:
         """Replace an empty prompt with the BOS token, or with EOS if the model has no BOS."""

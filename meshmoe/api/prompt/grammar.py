@@ -96,7 +96,7 @@ class _Lark:
         return "\n".join([f"start: {start}", *self._rules])
 
     def text(self, text: str, **said: str) -> str:
-        """Match a fixed string of the format, with its markers as tokens. ``said`` fills placeholders with plain text."""
+        """Match a string of the format, with its markers as tokens. ``said`` fills placeholders with plain text."""
         words = {word: json.dumps(value, ensure_ascii=False) for word, value in said.items()}
         words["INDEX"] = "/[0-9]+/"
         pieces = re.split(f"({'|'.join(words)})", text)

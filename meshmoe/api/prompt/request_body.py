@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Any, TypeVar
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, TypeVar, cast
 
 import msgspec
 from msgspec import Meta
@@ -241,6 +241,14 @@ def _drafts(body: GenerationFields) -> DraftMode | None:
 def _logit_bias(named: dict[str, float]) -> tuple[tuple[int, float], ...]:
     """Return the biases sorted by token id. If an id is spelled twice the later one wins, as for repeated JSON keys."""
     return tuple(sorted({int(token): bias for token, bias in named.items()}.items()))
+
+
+def listed_prompts(given: str | Sequence[str | int | list[int]], field: str, code: str) -> list[str | list[int]]:
+    """Normalize the four forms of a field with prompts. Any other raises `RequestError` with the error ``code``."""
+    kinds = {str} if isinstance(given, str) else set(map(type, given))
+    if kinds not in ({int}, {str}, {list}):
+        raise wrong(field, "expected a string, a list of strings, a list of token ids, or a list of such lists", code)
+    return cast("list[str | list[int]]", [given] if isinstance(given, str) or kinds == {int} else given)
 
 
 def tokens_max(body: GenerationFields) -> int | None:

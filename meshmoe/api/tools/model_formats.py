@@ -23,6 +23,7 @@ from meshmoe.api.tools.parser import MessageReader, Part, ToolCall
 __all__ = ["MessageReader", "Part", "ToolCall", "ToolCallFormat", "structural_tokens", "template_of", "tool_format_of"]
 
 _TEXT = {"content": "text", "content_args": {"strip": False}}
+_JSON_CALL = ('{"name": "NAME", "arguments": ', "}")
 _CALL = {"type": "function", "function": {"name": "{name}", "arguments": "{content}"}}
 
 
@@ -244,25 +245,17 @@ _DEEPSEEK_FENCED = ToolCallFormat(
     around=("<｜tool▁calls▁begin｜>", "\n", "<｜tool▁calls▁end｜>"),
     to_json=without_fence,
 )
-_MISTRAL_TEMPLATE = _template(
-    {"open": "[TOOL_CALLS]", "close_pattern": r"(?=\[TOOL_CALLS\])"}, ["[/THINK]"], ("[THINK]", "[/THINK]")
-)
 _MISTRAL = ToolCallFormat(
     marks=("[ARGS]",),
-    template=_MISTRAL_TEMPLATE,
+    template=_template(
+        {"open": "[TOOL_CALLS]", "close_pattern": r"(?=\[TOOL_CALLS\])"}, ["[/THINK]"], ("[THINK]", "[/THINK]")
+    ),
     call=("[TOOL_CALLS]NAME[ARGS]", ""),
     around=("", "", ""),
     thoughts=("[THINK]", "[/THINK]"),
     more_marks=("[CALL_ID]", "[ARGS]"),
 )
-_MISTRAL_LIST = ToolCallFormat(
-    marks=("[TOOL_CALLS]",),
-    template=_MISTRAL_TEMPLATE,
-    call=('{"name": "NAME", "arguments": ', "}"),
-    around=("[TOOL_CALLS] [", ", ", "]"),
-    thoughts=("[THINK]", "[/THINK]"),
-    more_marks=("[CALL_ID]", "[ARGS]"),
-)
+_MISTRAL_LIST = replace(_MISTRAL, marks=("[TOOL_CALLS]",), call=_JSON_CALL, around=("[TOOL_CALLS] [", ", ", "]"))
 _GLM = ToolCallFormat(
     marks=("<arg_key>",),
     template=_template(
@@ -341,14 +334,14 @@ _GRANITE = ToolCallFormat(
         {"open": ["<|tool_call|>", "<tool_call>"], "close_pattern": r"(?=<\|tool_call\|>)"},
         ["</think>", "<response>", "</response>"],
     ),
-    call=('{"name": "NAME", "arguments": ', "}"),
+    call=_JSON_CALL,
     around=("<|tool_call|>[", ", ", "]"),
     result_role="tool_response",
 )
 _GIGACHAT = ToolCallFormat(
     marks=("<|function_call|>",),
     template=_template({"open": "<|function_call|>", "close": "<|message_sep|>"}, ["</think>"]),
-    call=('{"name": "NAME", "arguments": ', "}"),
+    call=_JSON_CALL,
     around=("<|function_call|>", "<|function_call|>", ""),
 )
 _GIGACHAT_ROLE = replace(
@@ -374,7 +367,7 @@ _COHERE = ToolCallFormat(
 _HUNYUAN = ToolCallFormat(
     marks=("<tool_calls>[",),
     template=_template(_json_call("<tool_calls>", "</tool_calls>"), ["</think>", "<answer>", "</answer>"]),
-    call=('{"name": "NAME", "arguments": ', "}"),
+    call=_JSON_CALL,
     around=("<tool_calls>[", ", ", "]</tool_calls>"),
 )
 _MINIMAX_TEXT = replace(_HUNYUAN, marks=("<tool_calls>",), around=("<tool_calls>\n", "\n", "\n</tool_calls>"))
@@ -387,7 +380,7 @@ _OLMO = replace(
 _NEMOTRON_2 = ToolCallFormat(
     marks=("<TOOLCALL>",),
     template=_template(_json_call("<TOOLCALL>", "</TOOLCALL>"), ["</think>"]),
-    call=('{"name": "NAME", "arguments": ', "}"),
+    call=_JSON_CALL,
     around=("<TOOLCALL>[", ", ", "]</TOOLCALL>"),
 )
 _SEED = replace(
