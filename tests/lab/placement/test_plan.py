@@ -47,6 +47,7 @@ def test_plan_predicts_for_every_policy_and_draws(tmp_path: Path) -> None:
     assert len(bars) == 2 * 8
 
 
+@pytest.mark.slow
 def test_plan_shows_the_group_of_slow_wired_cpus(tmp_path: Path) -> None:
     (tmp_path / "slow.toml").write_text('memory_rate = "100MB/s"\ncapacity = "100%"')
     nodes = "".join(f"[nodes.{name}]\nprofile = '{tmp_path / 'slow.toml'}'\n" for name in "ab")

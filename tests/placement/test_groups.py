@@ -1,0 +1,107 @@
+"""Where the cost model forms groups, for the sizes of two published models in 4 bits."""
+
+import networkx as nx
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from meshmoe.gossip.messages import ExchangeLink, Grouping, Load
+from meshmoe.lab.placement.agreed import PlannedMesh
+from meshmoe.lab.placement.forecast import allow_groups
+from meshmoe.placement.groups import Group
+from meshmoe.placement.mesh import Machine, ModelBytes, OwnUse, mesh_of
+from meshmoe.placement.token_time import token_times
+from tests.placement.test_planner_view import A, B, C, see, view
+
+MOE = ModelBytes(np.full((48, 128), 2_654_208), 11_665_408, 4096, 8, 255_252_480, 1, 151_936)  # Qwen3-30B-A3B
+DENSE = ModelBytes(np.full((64, 8), 27_648_000), 53_084_160, 10_240, 8, 638_131_200, 1, 151_936)  # Qwen3-32B
+GBE, WIFI = (0.1e-3, 125e6), (6e-3, 12.5e6)
+
+
+def graph_of(model, speeds, link, share=0.75):
+    graph = nx.complete_graph([f"n{at:02d}" for at in range(len(speeds))])
+    for name, bytes_per_s in zip(graph, speeds, strict=True):
+        graph.nodes[name]["box"] = Machine(int(share * model.total_bytes), 1 / bytes_per_s)
+    for edge in graph.edges.values():
+        edge["rtt_s"], edge["rate_bytes_per_s"] = link
+    allow_groups(graph)
+    return graph
+
+
+def skewed_calls(model):
+    """Experts with low indices are called most."""
+    luck = np.random.default_rng(0).gumbel(size=(256, *model.expert_bytes.shape))
+    luck -= 0.7 * np.log1p(np.arange(luck.shape[2]))
+    return np.argsort(-luck, axis=2)[:, :, : model.top_k].astype(np.int16)
+
+
+def settled(model, graph, **how):
+    planners = PlannedMesh(model, graph, **how)
+    for name in graph:
+        planners.join(name, OwnUse(skewed_calls(model)))
+        planners.wait(1.0)
+    planners.rest()
+    return planners
+
+
+def outcome(model, graph, held):
+    """Return the groups that would form, and the decode speed relative to the fastest node with the whole model."""
+    mesh = mesh_of(model, graph, skewed_calls(model), prompt_rows=4 / len(graph))
+    groups = token_times(mesh, held).groups
+    decode = mesh_of(model, graph, skewed_calls(model), prompt_rows=0.0)
+    alone_s = decode.head_s + len(model.expert_bytes) * (decode.trunk_s + model.top_k * decode.expert_s)
+    return groups, alone_s.min() / token_times(decode, held, groups).token_s.min()
+
+
+@pytest.mark.parametrize("count", [2, pytest.param(3, marks=pytest.mark.slow), pytest.param(4, marks=pytest.mark.slow)])
+def test_modest_wired_cpus_share_all_layers_and_replicate_the_most_used_experts(count):
+    graph = graph_of(MOE, [10e9] * count, GBE, 1.5 / count)
+    held = settled(MOE, graph).held()
+    (group,), speedup = outcome(MOE, graph, held)
+    assert (len(group.members), group.layers) == (count, range(48))
+    assert 1.25 < speedup < count
+    copies = held.sum(axis=0)
+    assert copies.min() == 1 and copies[:, :4].min() >= 2
+    assert copies[:, :8].mean() > copies[:, -8:].mean() + 0.9
+
+
+@pytest.mark.parametrize(("model", "bytes_per_s", "link"), [(MOE, 10e9, WIFI), (DENSE, 10e9, WIFI), (MOE, 50e9, GBE)])
+def test_no_group_where_the_link_is_slow_for_the_cpus(model, bytes_per_s, link):
+    graph = graph_of(model, [bytes_per_s] * 2, link)
+    held = settled(model, graph).held()
+    assert outcome(model, graph, held)[0] == outcome(model, graph, held | True)[0] == []
+    assert held.all(axis=2).any(axis=0).all(), "every layer is whole on some node, as a pipeline needs it"
+
+
+@pytest.mark.parametrize("speeds", [(10e9, 5e9), (5e9, 10e9)])
+def test_a_dense_model_gains_from_a_member_at_half_speed(speeds):
+    graph = graph_of(DENSE, speeds, GBE)
+    groups, speedup = outcome(DENSE, graph, settled(DENSE, graph).held())
+    assert groups == [Group((0, 1), range(64))]
+    assert 1.2 < speedup < 1.5
+
+
+def test_a_node_whose_kv_cache_cannot_hold_all_requests_is_left_out():
+    def wired(kv_bytes):
+        views = []
+        for name, own_bytes in {A: 900, B: 900, C: kv_bytes}.items():
+            links = tuple(ExchangeLink(peer, 80_000, 8000) for peer in (A, B, C) if peer != name)
+            views.append(replace(view(name), group=Grouping(links, own_bytes), load=Load(0, 0, context_bytes=200)))
+        return nx.get_edge_attributes(see(views, {}).graph, "exchange")
+
+    assert wired(599) == {(A, B): (80e-6, 8e-9)}
+    assert len(wired(600)) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1])
+def test_plans_do_not_flap_although_nodes_mismeasure_each_other_and_the_workload_alternates(seed):
+    graph = graph_of(DENSE, [10e9, 8e9, 6e9], GBE, 0.5)
+    planners = settled(DENSE, graph, noise=0.15, seed=seed)
+    changes = len(planners.changes)
+    assert changes <= 3 * len(graph)
+    for turn in range(1, 5):
+        planners.used(dict.fromkeys(graph, OwnUse(skewed_calls(DENSE), 4.0 + turn % 2, turn)))
+        planners.rest()
+        assert [len(group.members) for group in outcome(DENSE, graph, planners.held())[0]] == [3]
+    assert len(planners.changes) <= changes + len(graph), "a later search may find one better plan, but never returns"
