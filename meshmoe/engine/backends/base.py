@@ -72,11 +72,12 @@ class Batch(ABC):
     Attributes:
         peers: Makes the batch's calls to peers, and records how long the last pass waited for them.
         computed_s: Seconds that the last pass spent computing layers on this node.
+        alone: Whether its passes bypass this node's group.
     """
 
     def __init__(self, backend: Backend, job: Job) -> None:
         self._backend, self._job, self.peers = backend, job, PeerCalls(backend, job)
-        self.computed_s = 0.0
+        self.computed_s, self.alone = 0.0, False
         self._rows: Sequence[Row] = ()
         self._columns = Columns()
         self._moe_before = list(accumulate((at >= 0 for at in backend.sizes.moe), initial=0))

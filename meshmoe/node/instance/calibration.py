@@ -180,6 +180,7 @@ def _compute_run(job: Job, engine: Engine, run: range) -> float:
     """Return the median seconds per layer for one token. Runs on the compute thread."""
     parts, sizes = engine.backend, engine.backend.sizes
     batch, sequence, took_s = parts.batch(job), parts.sequence(), list[float]()
+    batch.alone = True
     try:
         for token in range(TOKENS):
             hidden = torch.randn(1, sizes.hidden).to(sizes.dtype)  # random, so that each token uses other experts

@@ -332,7 +332,7 @@ class NativeBatch(Batch):
         self._fitted = rows, logits
 
     def _compute_with_images(self, begin: int, end: int) -> None:
-        if (group := self._engine.group) is not None:
+        if (group := self._engine.group) is not None and not self.alone:
             self._shared = group.open(self._columns, self._runs, begin, end)
         try:
             super()._compute_with_images(begin, end)

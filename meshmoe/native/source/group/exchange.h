@@ -10,7 +10,7 @@
 
 enum { MEMBERS_MAX = 8, TAG_BYTES = 16, FRAME_BYTES_MAX = 256 << 20, ANY_SIZE = -1 };
 enum { NO_FAILURE, PEER_CLOSED, PEER_LATE, BAD_FRAME, GROUP_NO_MEMORY };
-enum { POLL_NS_MIN = 50000, POLL_NS_MAX = 1000000 }; /* how long a member polls before it sleeps */
+enum { POLL_NS_MIN = 50000, POLL_NS_MAX = 1000000 }; /* a member polls this long, and longer after much work */
 
 typedef int (*Encrypt)(uint8_t *to, void *size, const uint8_t *from, uint64_t bytes, const void *head,
                        uint64_t head_bytes, const void *unused, const void *nonce, const uint8_t *key);
@@ -177,7 +177,9 @@ static void prefetch_some(Group *g) {
 static int collect(Group *g, uint32_t from, const int64_t *expected) {
     const int64_t began = now_ns();
     /* A peer's work takes about as long as this member's, however large the batch is. */
-    const int64_t deadline = began + g->patience_ns + (g->collected_ns ? 10 * (began - g->collected_ns) : 0);
+    const int64_t worked_ns = g->collected_ns ? began - g->collected_ns : 0;
+    const int64_t deadline = began + g->patience_ns + 10 * worked_ns;
+    const int64_t poll_ns = g->poll_ns + worked_ns / 4;
     uint32_t sending = (1u << g->size) - 1;
     int64_t arrival = 0;
     int64_t now = began;
@@ -207,7 +209,7 @@ static int collect(Group *g, uint32_t from, const int64_t *expected) {
         }
         if (now > deadline) {
             fail_group(g, PEER_LATE, count ? __builtin_ctz(from | sending) : g->culprit);
-        } else if (now - began > g->poll_ns) {
+        } else if (now - began > poll_ns) {
             const int64_t until = count || arrival > deadline ? deadline + 1000000 : arrival;
             sleep_on_sockets(waits, count, (int)((until - now) / 1000000));
         } else {
@@ -215,7 +217,7 @@ static int collect(Group *g, uint32_t from, const int64_t *expected) {
         }
     }
     /* Polling in vain may keep a peer on this machine, or another program, from the core. */
-    g->poll_ns = now - began > g->poll_ns ? g->poll_ns / 2 : g->poll_ns + (now - began) * 2;
+    g->poll_ns = now - began > poll_ns ? g->poll_ns / 2 : g->poll_ns + (now - began) * 2;
     g->poll_ns = g->poll_ns > POLL_NS_MAX ? POLL_NS_MAX : g->poll_ns < POLL_NS_MIN ? POLL_NS_MIN : g->poll_ns;
     memset(g->upcoming, 0, sizeof g->upcoming);
     g->waited_ns += now - began;
