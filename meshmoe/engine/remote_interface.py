@@ -82,7 +82,6 @@ class RemoteLayers(Protocol):
     @property
     def pipelines(self) -> Sequence[Pipeline]:
         """The pipelines that new sequences should use, in layer order. Safe on any thread."""
-        ...
 
     def run_pipeline(
         self,
@@ -103,7 +102,6 @@ class RemoteLayers(Protocol):
         Returns:
             A function that abandons the call, and returns whether it was still pending.
         """
-        ...
 
 
 class PeerStep(NamedTuple):
@@ -159,4 +157,3 @@ class RemoteExperts(Protocol):
         Raises:
             ExpertUnavailableError: No node can compute one of the experts. The message names it.
         """
-        ...

@@ -45,15 +45,12 @@ class Running(Protocol):
 
     def poll(self) -> int | None:
         """Its exit code; None while it runs."""
-        ...
 
     def wait(self, timeout: float | None = None) -> int:
         """Wait for it to end; returns the exit code."""
-        ...
 
     def send_signal(self, sig: int) -> None:
         """Send a signal if it still runs."""
-        ...
 
 
 class LocalNode:

@@ -165,23 +165,18 @@ class Device(Protocol):
 
     def kernels(self, names: Iterable[str], source: str) -> list[int]:
         """Compile a source that includes this package's kernels, and return the addresses of the named ones."""
-        ...
 
     def free_bytes(self) -> int:
         """Return the memory that can still be allocated."""
-        ...
 
     def allocate(self, size_bytes: int) -> int:
         """Allocate GPU memory and return its address. Raises `GpuError`."""
-        ...
 
     def release(self, address: int) -> None:
         """Free GPU memory. Does not raise, even if the GPU has failed."""
-        ...
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
         """Copy within GPU memory, after the kernels launched so far. Raises `GpuError`."""
-        ...
 
 
 class GpuUse(NamedTuple):

@@ -43,14 +43,7 @@ class DemandKeeper:
     """The demand statistics of one node."""
 
     def __init__(self, layers: int, experts: int, half_life_s: float, now: float) -> None:
-        """Start without demand.
-
-        Args:
-            layers: MoE layers.
-            experts: The number of experts in the largest layer.
-            half_life_s: The age at which a call counts half.
-            now: Monotonic seconds.
-        """
+        """Start without demand, sized for the largest MoE layer. ``now`` is in monotonic seconds."""
         self._shape, self._decay = (layers, experts), math.log(2) / half_life_s
         self._counts: Floats = np.zeros(self._shape)
         self._first_s, self._counted_s = math.inf, now

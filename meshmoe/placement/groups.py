@@ -111,22 +111,15 @@ def speed_up(mesh: MeshCosts, held: Mask, layer_s: Floats, groups: Sequence[Grou
 
 
 def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int]) -> Floats:
-    """Return how many times as fast a group computes each layer as its members would without it.
-
-    Args:
-        mesh: The mesh's costs.
-        held: ``[nodes, layers, experts]``, the placement.
-        plain_s: ``[nodes, layers]``, the time of each layer without groups.
-        members: The group.
-    """
+    """Return a group's speedup in each layer. ``plain_s`` has the ``[nodes, layers]`` times without groups."""
     some = list(members)
     alone_s = mesh.trunk_s[some] + mesh.model.top_k * mesh.expert_s[some]
     # A placement for a group is bad for anything else, so the members could also divide the layers among them.
     pipeline_s = np.average(alone_s, weights=1 + mesh.room_bytes[some])
     calling_s = np.clip(alone_s[:, None], plain_s[some], CALLS_SLOWER * plain_s[some])
-    found: Floats = np.minimum(pipeline_s, calling_s.min(axis=0)) / group_times(mesh, held, members)
+    speedup = np.minimum(pipeline_s, calling_s.min(axis=0)) / group_times(mesh, held, members)
     is_forced = exchanges_s(mesh, members) == 0  # nodes with --groups always publish links that cost nothing
-    found = np.maximum(found, (found > 0) * is_forced * 1.01 * SPEEDUP_MIN)
+    found: Floats = np.maximum(speedup, (speedup > 0) * is_forced * 1.01 * SPEEDUP_MIN)
     return found
 
 

@@ -20,15 +20,9 @@ def choose_holders(
     holders: Mapping[int, Sequence[NodeId]],
     time_s: Callable[[NodeId, int], float],
 ) -> dict[NodeId, list[int]]:
-    """Assign each expert to one of its holders.
+    """Assign each expert to one of its holders, and return each chosen peer's experts in ascending order.
 
-    Args:
-        rows: For each needed expert the number of its rows.
-        holders: For each needed expert its holders, at least one.
-        time_s: Expected seconds for a peer to answer a call with so many rows.
-
-    Returns:
-        For each chosen peer its experts, ascending.
+    Every expert in ``rows`` needs a holder. ``time_s`` estimates a peer's seconds for a call with so many rows.
     """
     given: dict[NodeId, list[int]] = {}
     if max(map(len, holders.values())) == 1:  # a fast path, because a token waits for this at every layer

@@ -227,16 +227,10 @@ def mesh_of(
     *,
     prompt_rows: float = PROMPT_ROWS,
 ) -> MeshCosts:
-    """Compute the cost arrays of a graph.
+    """Compute the cost arrays of a graph. Raises `ValueError` if two nodes do not reach each other.
 
-    Args:
-        model: The model's sizes.
-        graph: The machines and links.
-        calls: ``[tokens, layers, k]``, the experts that recent tokens called, or None if unknown.
-        prompt_rows: Prefill rows per generated token. Pass 0 for the cost of decoding alone.
-
-    Raises:
-        ValueError: Two nodes do not reach each other.
+    ``calls`` has the ``[tokens, layers, k]`` experts that recent tokens called, if known. ``prompt_rows`` is the number
+    of prefill rows per generated token; pass 0 for the cost of decoding alone.
     """
     names = tuple(graph)
     machines: list[Machine] = [graph.nodes[name][MACHINE_KEY] for name in names]
@@ -415,15 +409,7 @@ class PlannerView:
 def planner_view_of(
     me: NodeId, model: ModelBytes, views: Mapping[NodeId, NodeView], link: Callable[[NodeId], Link | None], use: OwnUse
 ) -> PlannerView:
-    """Build one node's view of the mesh.
-
-    Args:
-        me: The node.
-        model: The model's sizes.
-        views: All nodes' gossip state, including this node's.
-        link: Returns this node's measurement of the link to a peer, or None if there is none yet.
-        use: This node's workload.
-    """
+    """Build one node's view from all nodes' gossip state. ``link`` returns its measurement of a link, if any."""
     serving = {name: view for name, view in views.items() if view.info is not None and view.info.state == "serving"}
     rates = [view.info.read_bytes_per_s for view in serving.values() if view.info and view.info.read_bytes_per_s]
     usual = float(np.median(rates)) if rates else READ_BYTES_PER_S  # assumed for nodes that have not measured

@@ -60,13 +60,7 @@ Team = tuple[int, ...]
 
 
 def cost_s(mesh: MeshCosts, held: Mask, today: Mask) -> float:
-    """Return a plan's cost in seconds per token, including penalties for missing copies and for moving weights.
-
-    Args:
-        mesh: The mesh's costs.
-        held: ``[nodes, layers, experts]``, the plan.
-        today: The current placement.
-    """
+    """Return a plan's seconds per token, with penalties for missing copies and for moving weights from ``today``."""
     copies = held.sum(axis=0)[mesh.model.exists]
     once = float(np.mean(copies < 2)) if len(mesh.nodes) > 1 else 0.0
     moved_bytes = ((held & ~today) * mesh.model.expert_bytes).sum(axis=(1, 2))
@@ -106,16 +100,7 @@ class End(NamedTuple):
 
 
 def best_plan(mesh: MeshCosts, today: Mask, rng: np.random.Generator) -> tuple[Mask, float]:
-    """Search for the best placement.
-
-    Args:
-        mesh: The mesh's costs.
-        today: ``[nodes, layers, experts]``, the current placement.
-        rng: Chooses the starts.
-
-    Returns:
-        The best plan, which is ``today`` if none is better, and the share of the current cost that it saves.
-    """
+    """Return the best placement, which may be ``today``, and the share of the current cost that it saves."""
     count = max(4, min(STARTS, STARTS * 8 // len(mesh.nodes)))
     tries = [End(0.0, _teams(mesh, rng, *SIZES[start % len(SIZES)]), np.zeros(0)) for start in range(count)]
     ends: list[End] = []
@@ -386,14 +371,9 @@ STAYS = 0.8
 def assign_experts(
     mesh: MeshCosts, today: Mask, teams: Sequence[tuple[int, ...]], parts: Floats, others: Mask | None = None
 ) -> Mask:
-    """Turn the teams' layer ranges into a placement of experts, as ``[nodes, layers, experts]``.
+    """Turn ``parts``, the ``[team, layer]`` fractions that the teams hold, into a placement of experts.
 
-    Args:
-        mesh: The mesh's costs.
-        today: ``[nodes, layers, experts]``, the current placement.
-        teams: The groups of nodes that hold a layer range together.
-        parts: ``[team, layer]``, the fraction of each layer that each team holds.
-        others: The experts of nodes outside the teams, which stay where they are.
+    ``others`` has the experts of nodes outside the teams, which stay where they are.
     """
     sizes, held = mesh.model.expert_bytes, np.zeros_like(today) if others is None else others.copy()
     called = count_calls(mesh.model, mesh.calls)

@@ -148,14 +148,7 @@ class Planner:
     """One node's side of the agreement on a plan. It consumes events and returns effects."""
 
     def __init__(self, node: NodeId, model: ModelBytes, rng: np.random.Generator, now: float) -> None:
-        """Start without a plan.
-
-        Args:
-            node: This node's name.
-            model: The model's sizes.
-            rng: Chooses the search's starts and the proposals' ids.
-            now: Monotonic seconds.
-        """
+        """Start without a plan. ``rng`` chooses the search's starts and the proposals' ids."""
         self._node, self._model, self._rng, self._began_s = node, model, rng, now
         self._view: PlannerView | None = None
         self._cause: tuple[object, ...] = ()
@@ -185,15 +178,7 @@ class Planner:
         return min(self._follow_s if self.version else np.inf, *ends, np.inf if ends else self._replan_s)
 
     def handle(self, event: PlannerEvent, now: float) -> list[PlannerEffect]:
-        """Process one event.
-
-        Args:
-            event: The event. Pass a `PlannerView` whenever the gossip state changes.
-            now: Monotonic seconds.
-
-        Returns:
-            The effects to carry out, in order.
-        """
+        """Return an event's effects in order, at ``now`` monotonic seconds. Pass a view whenever gossip changes."""
         out: list[PlannerEffect] = []
         match event:
             case PlannerView():

@@ -50,13 +50,7 @@ class Times(NamedTuple):
 
 
 def token_times(mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = None) -> Times:
-    """Predict the times for a placement.
-
-    Args:
-        mesh: The mesh's costs.
-        held: ``[nodes, layers, experts]``, the placement.
-        groups: The groups at work. The default is those that would form for this workload.
-    """
+    """Predict the times for a placement, with these groups at work, or else with those that would form."""
     layer_s = layer_times(mesh, held)
     groups = groups_of(mesh, held, layer_s.mean(axis=2)) if groups is None else groups
     layer_s, head_s = speed_up(mesh, held, layer_s, groups)

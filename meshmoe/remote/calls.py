@@ -166,27 +166,21 @@ class MeshKnowledge(Protocol):
     @property
     def node(self) -> NodeId:
         """This node's name."""
-        ...
 
     def holders(self, expert: ExpertId) -> Sequence[NodeId]:
         """Return the reachable peers that hold ``expert``, excluding this node."""
-        ...
 
     def is_lost(self, expert: ExpertId) -> bool:
         """Return whether no node has ``expert`` any more."""
-        ...
 
     def call_time_s(self, peer: NodeId, payload_bytes: int) -> float:
         """Estimate how long ``peer`` takes to answer a call that moves ``payload_bytes`` in total."""
-        ...
 
     def observe_call(self, peer: NodeId, took_s: float) -> None:
         """Record how long a peer's answer took, excluding its compute time."""
-        ...
 
     async def wait_changed(self) -> None:
         """Wait until anything about holders has changed."""
-        ...
 
 
 class Home(NamedTuple):

@@ -89,15 +89,7 @@ class GroupLinks:
         refusal: Callable[[NodeId, GroupInvite], str],
         joined: Callable[[GroupInvite, Exchange | BlockedError], Awaitable[None]],
     ) -> None:
-        """Register the message handlers.
-
-        Args:
-            node: This node's name.
-            messenger: Carries the invitations.
-            calls: The table of calls in flight.
-            refusal: Returns why this node declines a peer's invitation, or an empty string to accept it.
-            joined: Takes over the connections of an accepted invitation.
-        """
+        """``refusal`` returns why this node declines an invitation, if it does. ``joined`` takes over accepted ones."""
         self._node, self._messenger, self._calls, self._refusal, self._joined = node, messenger, calls, refusal, joined
         self._nursery: trio.Nursery | None = None
         self._busy = False

@@ -365,7 +365,7 @@ def test_logits_can_be_all_that_peers_leave(qwen, gpus):
         expected = batch.forward([Row(text, token, GenerationStats()) for token in IDS[:3]])
         batch._floats("logits", 3, model.native.logits)[:] = 0
         end = len(model.native.layers)
-        assert residents.run(batch._workspace, end, end) == end
+        assert residents.run(batch.workspace, end, end) == end
         assert torch.equal(torch.stack(batch._logits()), expected)
         batch.close()
 

@@ -381,27 +381,22 @@ class ModelSizes(Protocol):
     @property
     def moe(self) -> Sequence[int]:
         """For each layer, its index among the MoE layers, or -1 for a dense layer."""
-        ...
 
     @property
     def hidden(self) -> int:
         """Size of a hidden state."""
-        ...
 
     @property
     def top_k(self) -> int:
         """The number of experts per token."""
-        ...
 
     @property
     def vocabulary(self) -> int:
         """The vocabulary size."""
-        ...
 
     @property
     def dtype(self) -> torch.dtype:
         """Dtype of hidden states."""
-        ...
 
 
 RelayKey = tuple[NodeId, int, int, int]

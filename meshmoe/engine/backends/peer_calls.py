@@ -28,11 +28,9 @@ class DirectCaller(Protocol):
 
     def layers(self, batch: PeerCalls, pipeline: Pipeline, rows: StepRows) -> bool:
         """Try to run a pipeline. Must be called for each of its steps. Raises the same errors as `PeerCalls.wait`."""
-        ...
 
     def experts(self, batch: PeerCalls, layer: int, meanwhile: Callable[[], None]) -> bool:
         """Try to have a peer compute an MoE layer's missing experts. ``meanwhile`` computes the resident ones."""
-        ...
 
 
 class CallingBackend(Protocol):

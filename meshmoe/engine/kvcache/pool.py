@@ -39,19 +39,15 @@ class Memory(Protocol):
 
     def copy(self, to: int, source: int, size_bytes: int) -> None:
         """Copy bytes within this memory. ``to`` and ``source`` are offsets from its start."""
-        ...
 
     def get(self, place: int, size_bytes: int) -> torch.Tensor:
         """Copy the bytes at offset ``place`` to a new uint8 tensor in host memory."""
-        ...
 
     def put(self, place: int, content: torch.Tensor) -> None:
         """Copy a uint8 tensor from host memory to offset ``place``."""
-        ...
 
     def clear(self, place: int, size_bytes: int) -> None:
         """Set the bytes at offset ``place`` to zero."""
-        ...
 
 
 class HostMemory:

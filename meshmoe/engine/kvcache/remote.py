@@ -50,11 +50,9 @@ class RemoteCache(Protocol):
 
     def cached_here(self, prefix: Prefix, layers: int = ALL_LAYERS) -> int:
         """Return how many blocks of a prefix this node has in these layers. Safe on any thread."""
-        ...
 
     def is_worth_asking(self, wanted: Context, token_s: float) -> bool:
         """Return whether prefill should wait for `gather`, given its time per token. Safe on any thread."""
-        ...
 
     async def gather(self, wanted: Context, token_s: float | None) -> int:
         """Have each node of a route fetch its layers of a prefix, and return how many blocks they all have.
@@ -63,12 +61,9 @@ class RemoteCache(Protocol):
             wanted: The prefix and the route.
             token_s: The prefill time per token, which copying must beat. None if no request is waiting.
         """
-        ...
 
     async def protect(self, current: Callable[[], Context | None], done: trio.Event) -> None:
         """Keep a second copy of each layer of a growing context, until ``done`` is set and the copies are complete."""
-        ...
 
     def release(self, sequence: int, pipelines: Route) -> None:
         """Notify the nodes of these pipelines that a sequence has ended. Safe on any thread."""
-        ...

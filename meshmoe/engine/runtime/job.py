@@ -351,24 +351,19 @@ class IdleTask(Protocol):
     @property
     def waiting(self) -> bool:
         """Whether there is pending work for `look`."""
-        ...
 
     @property
     def computed_s(self) -> float:
         """Total seconds that `wait` has spent computing."""
-        ...
 
     def look(self) -> None:
         """Handle the pending work."""
-        ...
 
     def wait(self) -> None:
         """Run until there is pending work for `look`, or until `wake_up` is called."""
-        ...
 
     def wake_up(self) -> None:
         """Make the current or the next `wait` return. Safe on any thread."""
-        ...
 
 
 class JobLoop:

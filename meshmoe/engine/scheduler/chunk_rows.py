@@ -41,14 +41,7 @@ class ChunkRows:
         return least if row_s is None else max(least, min(self.rows_max, int(seconds / row_s)))
 
     def took(self, rows: int, allowed: int, seconds: float, beside: bool) -> None:
-        """Record the timing of a chunk.
-
-        Args:
-            rows: The chunk's size.
-            allowed: Its token budget. A chunk far below the budget gets less weight.
-            seconds: The time that this node spent computing it.
-            beside: The value that was passed to `within`.
-        """
+        """Record this node's time for a chunk. One that is far below its budget of ``allowed`` rows counts less."""
         row_s = max(seconds, 1e-9) / rows
         before = self._row_s.get(beside)
         if before is not None:

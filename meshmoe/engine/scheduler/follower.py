@@ -14,6 +14,7 @@ from meshmoe.core.errors import WireError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.backend import NativeBackend, NativeBatch
 from meshmoe.engine.backends.native.group import GroupPass, GroupRun, compute_run
+from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import KvSequence, NoBlocksError, Row
 from meshmoe.engine.loaded_model import LoadedModel
@@ -29,10 +30,6 @@ PASSES_MAX = 16
 """The most passes that a leader may have open. It has one for each of its workers."""
 
 _DECODER = msgspec.msgpack.Decoder(GroupRun)
-
-
-class _AbandonedError(Exception):
-    """Ends a pass without extending its sequences."""
 
 
 def read_run(frame: bytes, members: int, model: LoadedModel) -> GroupRun:
@@ -140,6 +137,6 @@ class Follower:
 
     def _end(self, number: int, *, done: bool) -> None:
         if (ended := self._passes.pop(number, None)) is not None:
-            with suppress(_AbandonedError), ended.stack:
+            with suppress(BatchAbandonedError), ended.stack:
                 if not done:
-                    raise _AbandonedError
+                    raise BatchAbandonedError

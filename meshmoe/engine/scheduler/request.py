@@ -14,12 +14,7 @@ import trio
 from torch import Tensor
 
 from meshmoe.engine.backends.base import Backend
-from meshmoe.engine.generation import (
-    GenerationEvent,
-    GenerationRequest,
-    GenerationStats,
-    PromptProgressEvent,
-)
+from meshmoe.engine.generation import GenerationEvent, GenerationRequest, GenerationStats, PromptProgressEvent
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
 from meshmoe.engine.kvcache.layout import ALL_LAYERS, Prefix
 from meshmoe.engine.kvcache.remote import Context, Route
@@ -77,18 +72,7 @@ class Request:
         stats: GenerationStats | None = None,
         clock: Callable[[], float] = perf_counter,
     ) -> None:
-        """Set up an admitted request.
-
-        Args:
-            backend: The backend that runs its forward passes.
-            model: The model.
-            asked: The client's request, already validated.
-            tokens_max: Maximum number of tokens to generate, at least 1. With the prompt, they must fit the context.
-            events: The queue that receives its events.
-            constraint: The grammar that the output must follow, if any.
-            stats: Existing counters to continue, if any.
-            clock: Returns the time in seconds, for the statistics.
-        """
+        """Set up a validated request. ``tokens_max`` is at least 1, and must fit the context with the prompt."""
         self.stats = stats or GenerationStats()
         self.events = events
         self.writer = TokenEmitter(model, asked, tokens_max, constraint, self.stats, clock(), clock, backend.threads)
@@ -442,12 +426,7 @@ class Request:
 def block_digests(ids: Sequence[int], known: list[bytes], salt: str = "") -> list[bytes]:
     """Append the missing digests of a sequence's full blocks to ``known``, and return it.
 
-    Each digest covers all tokens up to the end of its block, so it identifies a prefix in the prefix cache.
-
-    Args:
-        ids: The sequence's token ids.
-        known: The digests of its first blocks.
-        salt: See `GenerationRequest.cache_salt`.
+    Each covers `GenerationRequest.cache_salt` and all tokens up to the end of its block, so it identifies a prefix.
     """
     for at in range(len(known), len(ids) // BLOCK_TOKENS):
         tokens = np.array(ids[at * BLOCK_TOKENS : (at + 1) * BLOCK_TOKENS], np.int64)

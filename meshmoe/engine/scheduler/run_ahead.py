@@ -59,14 +59,7 @@ class StageTimes:
         self._total_s = 0.8 * self._total_s + total_s
 
     def pace(self, route: Route, link_s: float, lengths: DraftLengths, source: int) -> Pace | None:
-        """Return the pace that generates the most tokens/s, or None if running ahead gains too little.
-
-        Args:
-            route: The request's pipelines.
-            link_s: The time that a step spends on the route's links.
-            lengths: The measured step times and acceptance rates.
-            source: The source of the next drafts.
-        """
+        """Return the fastest pace, or None if it gains too little. A step spends ``link_s`` on the route's links."""
         if not self._total_s:
             return None
         layers = Counter[str]()

@@ -28,15 +28,12 @@ class PreciseTimer(Protocol):
 
     def set(self, deadline_s: float) -> None:
         """Ring at ``deadline_s`` (in trio's time) and no longer at the time set before; infinity means never."""
-        ...
 
     async def wait(self) -> None:
         """Sleep until the alarm rings; may return early."""
-        ...
 
     def close(self) -> None:
         """Release what the timer holds."""
-        ...
 
 
 def open_precise_timer() -> PreciseTimer:

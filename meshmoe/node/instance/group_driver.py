@@ -285,7 +285,7 @@ class GroupDriver:
         if (failure := leader.exchange.failure) is not None:
             self._failures += 1
             problem = f"{leader.members[failure[0]]} {failure[1]}"
-            self._withdraw(leader.members[failure[0]], problem, FAILED_S)
+            self._withdraw(leader.members[failure[0] or 1], problem, FAILED_S)  # A fault of its own needs a pause too.
             self._dissolve(problem)
         elif gone:
             self._dissolve(f"{gone[0]} is not available")

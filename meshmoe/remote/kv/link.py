@@ -31,24 +31,19 @@ class KvPeers(Protocol):
     @property
     def node(self) -> NodeId:
         """This node's name."""
-        ...
 
     @property
     def alone(self) -> bool:
         """Whether this node has no peers. Safe on any thread."""
-        ...
 
     def sources(self) -> list[NodeId]:
         """Return the reachable peers that have loaded the model, nearest first."""
-        ...
 
     def keepers(self) -> list[NodeId]:
         """Return those of the `sources` that are not leaving."""
-        ...
 
     def rtt_s(self, peer: NodeId) -> float:
         """Return the round-trip time to a peer."""
-        ...
 
 
 class KvLink:

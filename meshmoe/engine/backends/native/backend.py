@@ -208,13 +208,13 @@ class NativeBackend(Backend):
 
 
 class NativeBatch(Batch):
-    """A `Batch` whose workspace belongs to the C library."""
+    """A `Batch` whose ``workspace`` belongs to the C library."""
 
     def __init__(self, engine: NativeBackend, job: Job) -> None:
         super().__init__(engine, job)
         self._engine, self._model = engine, engine.model
-        self._workspace = WorkspaceTable(threads=engine.threads.address, stop=job.stop)
-        self.peers.workspace = addressof(self._workspace)
+        self.workspace = WorkspaceTable(threads=engine.threads.address, stop=job.stop)
+        self.peers.workspace = addressof(self.workspace)
         self._memory = engine.blocks.memory
         self._lacked = False
         """Whether any layer computed here in this forward pass needed experts from a peer."""
@@ -225,11 +225,6 @@ class NativeBatch(Batch):
         self._logit_rows: tuple[int, Sequence[Tensor]] = 0, ()
         self._runs: Sequence[Run] = ()
         self._shared: SharedPass | None = None
-
-    @property
-    def workspace(self) -> WorkspaceTable:
-        """The C library's buffers for the current pass."""
-        return self._workspace
 
     def reserved(self, rows: Sequence[Row]) -> AbstractContextManager[object]:
         """Prepare a pass that the caller runs on `workspace`. The sequences are extended unless the block raises."""
@@ -244,13 +239,13 @@ class NativeBatch(Batch):
 
     def close(self) -> None:
         """Free the workspace."""
-        self._engine.exchange_workspace(self._workspace, closing=True)
-        library().meshmoe_clear(byref(self._workspace))
+        self._engine.exchange_workspace(self.workspace, closing=True)
+        library().meshmoe_clear(byref(self.workspace))
         self._fitted, self._logit_rows = (0, 0), (0, ())
 
     def decode_burst(self, choose: Callable[[Sequence[Tensor]], Sequence[int]]) -> None:
         """See `Batch.decode_burst`."""
-        residents, workspace, layers = self._engine.residents, self._workspace, len(self._model.layers)
+        residents, workspace, layers = self._engine.residents, self.workspace, len(self._model.layers)
         sequences, passes = self._columns.sequence, []
         whole, workspace.stop = residents.addresses.all(), None
         try:
@@ -318,7 +313,7 @@ class NativeBatch(Batch):
 
     def _fit(self, rows: int, logits: int) -> None:
         """Size the workspace and make views of it. Most steps have the previous step's shape and reuse its views."""
-        workspace, before, self._fitted = self._workspace, self._fitted, (0, 0)
+        workspace, before, self._fitted = self.workspace, self._fitted, (0, 0)
         if rows > before[0]:
             self._engine.exchange_workspace(workspace, closing=False)
         alike = before == (rows, logits)
@@ -352,9 +347,9 @@ class NativeBatch(Batch):
                 residents.refresh()
                 began = perf_counter()
                 if self._shared is None:
-                    found = residents.run(self._workspace, at, end)
+                    found = residents.run(self.workspace, at, end)
                 else:
-                    found = self._shared.run(residents, self._workspace, at, end, self._between)
+                    found = self._shared.run(residents, self.workspace, at, end, self._between)
             except GpuError as error:
                 self._engine.recover(error)
             self.computed_s += perf_counter() - began
@@ -371,13 +366,13 @@ class NativeBatch(Batch):
         direct, self._lacked = self._engine.direct, True
         if direct is None or not direct.experts(self.peers, self._model.moe[at], partial(self._own_experts, at)):
             self._ask_experts(at)
-        if not library().meshmoe_join(byref(self._engine.residents.model), byref(self._workspace), at):
+        if not library().meshmoe_join(byref(self._engine.residents.model), byref(self.workspace), at):
             raise MemoryError
         return at + 1
 
     def _own_experts(self, at: int) -> None:
         began = perf_counter()
-        if library().meshmoe_experts(byref(self._engine.residents.model), byref(self._workspace), at) < 0:
+        if library().meshmoe_experts(byref(self._engine.residents.model), byref(self.workspace), at) < 0:
             raise MemoryError
         self.computed_s += perf_counter() - began
 
@@ -420,15 +415,15 @@ class NativeBatch(Batch):
 
     def _logits(self) -> Sequence[Tensor]:
         (address, rows), wanted = self._logit_rows, self._fitted[1]
-        if wanted and (address != self._workspace.logits or len(rows) < wanted):
+        if wanted and (address != self.workspace.logits or len(rows) < wanted):
             rows = torch.from_numpy(self._floats("logits", wanted, self._model.logits)).unbind()
-            self._logit_rows = self._workspace.logits, rows
+            self._logit_rows = self.workspace.logits, rows
         return rows[:wanted]
 
     def _floats(self, name: str, rows: int, columns: int) -> NDArray[np.float32]:
         """Return a view of a workspace buffer, without the padding at the end of each row."""
         wide = -(-columns // PANEL) * PANEL
-        whole = np.ctypeslib.as_array(cast(getattr(self._workspace, name), POINTER(c_float)), (rows, wide))
+        whole = np.ctypeslib.as_array(cast(getattr(self.workspace, name), POINTER(c_float)), (rows, wide))
         return whole[:, :columns]
 
     def _chosen(self) -> NDArray[np.int32]:

@@ -119,15 +119,10 @@ class Leader:
         link: tuple[float, float],
         on_trouble: Callable[[], None],
     ) -> None:
-        """Begin to lead.
+        """Begin to lead. ``speeds`` has the bytes/s at which each member is expected to read weights.
 
-        Args:
-            exchange: The connections.
-            members: The members' names, in the order of their ranks.
-            layers: The layers to compute together.
-            speeds: The rate at which each member is expected to read weights, in bytes/s.
-            link: The seconds per exchange and per byte on the slowest link. Zeros make the group divide everything.
-            on_trouble: Called after each run once an exchange has failed, or while the speedup is below 1.
+        ``link`` has the seconds per exchange and per byte on the slowest link; zeros make the group divide everything.
+        ``on_trouble`` is called after each run once an exchange has failed, or while the speedup is below 1.
         """
         self.exchange, self.members, self.layers = exchange, tuple(members), layers
         self.speedup: float | None = None

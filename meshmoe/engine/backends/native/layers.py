@@ -9,34 +9,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from meshmoe.engine.backends.native.compressed import (
-    halves,
-    read_compressed,
-    read_pools,
-    read_streams,
-)
-from meshmoe.engine.backends.native.families import (
-    NativeFamily,
-    expert_share,
-    limit_of,
-    value_of,
-)
+from meshmoe.engine.backends.native.compressed import halves, read_compressed, read_pools, read_streams
+from meshmoe.engine.backends.native.families import NativeFamily, expert_share, limit_of, value_of
 from meshmoe.engine.backends.native.gated import read_gated, read_groups, read_indexer
-from meshmoe.engine.backends.native.weights import (
-    RopeTables,
-    TrunkWeights,
-    require,
-    transposed,
-)
+from meshmoe.engine.backends.native.weights import RopeTables, TrunkWeights, require, transposed
 from meshmoe.model.architecture import ExpertsModule
 from meshmoe.native.elementary import exp
-from meshmoe.native.library import (
-    ExpertTable,
-    Gating,
-    LayerTable,
-    Mixer,
-    Router,
-)
+from meshmoe.native.library import ExpertTable, Gating, LayerTable, Mixer, Router
 from meshmoe.native.matrix import PANEL
 
 LAYER_INPUT_SHARE = sqrt(0.5)

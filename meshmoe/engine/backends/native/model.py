@@ -14,19 +14,8 @@ from typing import Any
 
 import torch
 
-from meshmoe.engine.backends.native.compressed import (
-    block_entries,
-    block_numbers,
-    by_token,
-    stream_count,
-)
-from meshmoe.engine.backends.native.families import (
-    FAMILIES,
-    activation_of,
-    describe,
-    round_parameters,
-    value_of,
-)
+from meshmoe.engine.backends.native.compressed import block_entries, block_numbers, by_token, stream_count
+from meshmoe.engine.backends.native.families import FAMILIES, activation_of, describe, round_parameters, value_of
 from meshmoe.engine.backends.native.gated import index_numbers
 from meshmoe.engine.backends.native.key_factors import key_factors
 from meshmoe.engine.backends.native.layers import LAYER_INPUT_SHARE, QUERY_NORMS, LayerReader, part
@@ -42,15 +31,7 @@ from meshmoe.engine.backends.native.weights import (
 from meshmoe.engine.backends.transformers.model import CacheTraits
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
 from meshmoe.model.architecture import ExpertsModule
-from meshmoe.native.library import (
-    Kind,
-    LayerTable,
-    Mixer,
-    ModelTable,
-    Norm,
-    QkNorm,
-    library,
-)
+from meshmoe.native.library import Kind, LayerTable, Mixer, ModelTable, Norm, QkNorm, library
 from meshmoe.native.matrix import StoredMatrix
 from meshmoe.native.packed_files import PackedFiles
 

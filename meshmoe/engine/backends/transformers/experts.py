@@ -53,11 +53,9 @@ class LayerRunner(Protocol):
         Returns:
             ``[T, H]`` in the dtype of `hidden`.
         """
-        ...
 
     def enter(self, layer: int, hidden: Tensor, compute: Callable[[Tensor], Any]) -> Any:
         """Return a layer's output for the input ``[1, T, H]``, either by calling `compute` or from elsewhere."""
-        ...
 
 
 current_runner: ContextVar[LayerRunner] = ContextVar("current_runner")
