@@ -28,7 +28,7 @@ def test_a_sequence_whose_steps_the_relay_computes_counts_as_running(monkeypatch
     now_s, relay = 100.0, SimpleNamespace(steps=0)
     monkeypatch.setattr("meshmoe.engine.scheduler.layer_server.perf_counter", lambda: now_s)
     server = LayerServer(SimpleNamespace(blocks=SimpleNamespace(states=None), on_wait=[], relay=relay))
-    server._sequences = ["a peer's sequence"]
+    server.sequences = ["a peer's sequence"]
     assert not server.running
     relay.steps += 1
     assert server.running

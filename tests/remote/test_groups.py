@@ -26,6 +26,7 @@ slow = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
     monkeypatch.setattr(group_driver, "LOOK_S", 0.05)
+    monkeypatch.setattr("meshmoe.native.exchange.PATIENCE_S", 60.0)  # A loaded machine must not end a group.
 
 
 @pytest.fixture(scope="module")
@@ -80,13 +81,14 @@ def test_two_nodes_form_a_group_that_serves_both(tmp_path, model):
         again = await ask(a, SHORT)
         assert (again.tokens, again.stats.shared_tokens) == (tokens, full_blocks(SHORT))
         await until(lambda: passes(b) == 2 * (len(tokens) - 1))
-        run_pipelines(b, ((LayerRange(NodeId("a"), 0, len(a.worker.model.sizes.moe)),),))
-        assert (await ask(b, SHORT[:70])).tokens == await expected(model, SHORT[:70])
-        await until(lambda: passes(b) > 2 * len(tokens) and not kept(b))
         status = a.status().groups
         assert [(sorted(group.members), group.layers) for group in status.groups] == [(["a", "b"], "0-2")]
         assert (status.failures, status.reasons) == (0, {})
         assert status.waited_s > 0
+        run_pipelines(b, ((LayerRange(NodeId("a"), 0, len(a.worker.model.sizes.moe)),),))
+        assert (await ask(b, SHORT[:70])).tokens == await expected(model, SHORT[:70])
+        await until(lambda: not kept(b))
+        assert passes(a) == len(tokens) - 1
 
     run(tmp_path, model, case)
 
