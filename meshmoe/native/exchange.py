@@ -25,7 +25,10 @@ PATIENCE_S = 2.0
 
 _HEAD_BYTES = 16
 
-_FAILURES = ("", "closed its connection", "did not answer in time", "sent an invalid frame", "ran out of memory")
+_FAILURES = (
+    *("", "closed its connection", "did not answer in time"),
+    *("sent an invalid frame", "ran out of memory", "sent NaN or infinite values"),
+)
 
 
 class _Direction(Structure):

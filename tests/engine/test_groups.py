@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import math
 import random
 import select
 import socket
@@ -67,7 +69,7 @@ def tiny_model(family, directory, dtype=torch.bfloat16, weights="4bit", **change
 
 
 @contextmanager
-def group_of(checkpoint, model, size, *, whole_leader=False, layers=None, link=(0.0, 0.0)):
+def group_of(checkpoint, model, size, *, whole_leader=False, layers=None, link=(0.0, 0.0), theirs=None):
     """Yield the leader's bench and the followers' servers. Every expert has one or two holders; shares are unequal."""
     rng = random.Random(size)
     holders = {expert: rng.choices(range(size), k=2) + [0] * whole_leader for expert in model.experts}
@@ -75,7 +77,8 @@ def group_of(checkpoint, model, size, *, whole_leader=False, layers=None, link=(
         if layers is not None and model.sizes.moe.index(expert.layer) not in layers:
             holders[expert].append(0)
     pools = [pool_of(checkpoint, model, [e for e in model.experts if rank in holders[e]]) for rank in range(size)]
-    leader, *others = [Bench(model, pool, threads=1 + rank % 2) for rank, pool in enumerate(pools)]
+    models = [model, *[theirs or model] * (size - 1)]
+    leader, *others = [Bench(models[rank], pool, threads=1 + rank % 2) for rank, pool in enumerate(pools)]
     links, servers = exchanges(size), [LayerServer(bench.engine) for bench in others]
     followers = [Follower(b.engine, model, *rest) for b, *rest in zip(others, servers, links[1:], strict=True)]
     threads = [threading.Thread(target=follower.follow, args=(ThreadJob(),)) for follower in followers]
@@ -192,6 +195,18 @@ def test_the_leader_finishes_alone_whichever_exchange_fails(family, qwen, tmp_pa
         assert failure == (1, "closed its connection")
         frames += 1
     assert frames > 10
+
+
+@pytest.mark.parametrize("norm", ["in_norm", "post_norm"])
+def test_a_follower_that_computes_nan_is_given_up(norm, tmp_path):
+    checkpoint, model = tiny_model("qwen3_moe", tmp_path, torch.float32, "published")
+    expected, _ = logits_of(Bench(model, pool_of(checkpoint, model, model.experts)))
+    faulty = load_model(checkpoint, torch.float32, decode="lean")
+    ctypes.c_float.from_address(getattr(faulty.native.layers[1], norm)).value = math.nan
+    with group_of(checkpoint, model, 2, whole_leader=True, theirs=faulty) as (leader, _, links):
+        found, _ = logits_of(leader)
+        assert links[0].failure == (1, "sent NaN or infinite values")
+    assert torch.equal(found, expected)
 
 
 def pass_frames(source, target, count):

@@ -93,6 +93,20 @@ static void take_numbers(int dtype, const uint8_t *from, int n, float *to) {
                                       : bits_of((float)rest * 0x1p-24f)));
     }
 }
+/* Return whether all n values of a dtype are finite. */
+static int all_finite(int dtype, const uint8_t *from, int64_t n) {
+    const float *floats = (const float *)(const void *)from;
+    const uint16_t *halves = (const uint16_t *)(const void *)from;
+    const uint16_t exponent = dtype == F16 ? 0x7c00 : 0x7f80;
+    int wrong = 0;
+    for (int64_t i = 0; i < (dtype == F32 ? n : 0); i++) {
+        wrong |= (bits_of(floats[i]) & 0x7f800000) == 0x7f800000;
+    }
+    for (int64_t i = 0; i < (dtype == F32 ? 0 : n); i++) {
+        wrong |= (halves[i] & exponent) == exponent;
+    }
+    return !wrong;
+}
 
 /* Grow a buffer to at least `bytes`, discarding its contents if it grows. Returns 0 if memory runs out. */
 static int reserve(Workspace *b, int buffer, void **place, int64_t bytes) {

@@ -2,8 +2,6 @@
 #pragma once
 #include "attention/tiles.h"
 
-enum { Q8_USED_BYTES = offsetof(Q8Block, room) };
-
 /* Return a member's first head. If there are enough KV heads, no two members read the same one. */
 static int first_head(const Group *g, const Layer *l, int member) {
     const int each = l->kv_heads > 2 * __builtin_popcount(others_of(g)) + 1 ? l->heads / l->kv_heads : 1;
@@ -45,10 +43,14 @@ static void copy_head_outputs(const void *what, int member, Cursor *cursor) {
     const int64_t end = (int64_t)first_head(h->b->group, h->l, member + 1) * h->l->value_dim;
     for (int r = 0; r < h->b->count; r++) {
         if (!h->quantized) {
-            copy_bytes(cursor, h->b->attn_out + r * n + begin, 4 * (end - begin));
+            copy_floats(cursor, h->b->attn_out + r * n + begin, end - begin);
         }
         for (int64_t at = begin; h->quantized && at < end; at += BLOCK) {
-            copy_bytes(cursor, h->b->q8 + (r * n + at) / BLOCK, Q8_USED_BYTES);
+            Q8Block *block = h->b->q8 + (r * n + at) / BLOCK;
+            copy_bytes(cursor, block->q, sizeof block->q);
+            copy_floats(cursor, &block->scale, 1);
+            copy_bytes(cursor, block->sum, sizeof block->sum);
+            copy_floats(cursor, &block->scaled_sum, 1);
         }
     }
 }

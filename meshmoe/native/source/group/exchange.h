@@ -9,7 +9,7 @@
 #include "system.h"
 
 enum { MEMBERS_MAX = 8, TAG_BYTES = 16, FRAME_BYTES_MAX = 256 << 20, ANY_SIZE = -1 };
-enum { NO_FAILURE, PEER_CLOSED, PEER_LATE, BAD_FRAME, GROUP_NO_MEMORY };
+enum { NO_FAILURE, PEER_CLOSED, PEER_LATE, BAD_FRAME, GROUP_NO_MEMORY, NOT_FINITE };
 enum { POLL_NS_MIN = 50000, POLL_NS_MAX = 1000000 }; /* a member polls this long, and longer after much work */
 
 typedef int (*Encrypt)(uint8_t *to, void *size, const uint8_t *from, uint64_t bytes, const void *head,

@@ -64,41 +64,48 @@ static void expect_reading(Workspace *b, int n, const Matrix *m) {
 
 /* -- exchanging results -------------------------------------------------------------------------------------------- */
 
-/* A frame's content, while results are copied to it or from it. Without `data`, their bytes are only counted. */
+enum { COUNT_RESULTS, PUT_RESULTS, CHECK_RESULTS, TAKE_RESULTS };
+/* A frame's content, while results are counted, copied to it, checked, or copied from it. */
 typedef struct {
+    int action;
     uint8_t *data;
     int64_t bytes;
-    int incoming;
+    int not_finite;
 } Cursor;
-/* Visits one member's results in a fixed order, with copy_bytes or copy_rounded. */
+/* Visits one member's results in a fixed order, with copy_bytes, copy_floats or copy_rounded. */
 typedef void (*CopyResults)(const void *what, int member, Cursor *cursor);
 
 static void copy_bytes(Cursor *c, void *results, int64_t bytes) {
-    if (c->data && c->incoming) {
+    if (c->action == TAKE_RESULTS) {
         memcpy(results, c->data + c->bytes, (size_t)bytes);
-    } else if (c->data) {
+    } else if (c->action == PUT_RESULTS) {
         memcpy(c->data + c->bytes, results, (size_t)bytes);
     }
     c->bytes += bytes;
 }
+static void copy_floats(Cursor *c, float *results, int64_t n) {
+    c->not_finite |= c->action == CHECK_RESULTS && !all_finite(F32, c->data + c->bytes, n);
+    copy_bytes(c, results, 4 * n);
+}
 /* For values that are only ever used after rounding to a dtype. */
 static void copy_rounded(Cursor *c, int dtype, float *results, int n) {
-    if (c->data && c->incoming) {
+    c->not_finite |= c->action == CHECK_RESULTS && !all_finite(dtype, c->data + c->bytes, n);
+    if (c->action == TAKE_RESULTS) {
         take_numbers(dtype, c->data + c->bytes, n, results);
-    } else if (c->data) {
+    } else if (c->action == PUT_RESULTS) {
         put_numbers(dtype, c->data + c->bytes, results, n);
     }
     c->bytes += (int64_t)n * float_bytes(dtype);
 }
 static int64_t result_bytes(CopyResults copy, const void *what, int member) {
-    Cursor counter = {0};
+    Cursor counter = {COUNT_RESULTS};
     copy(what, member, &counter);
     return counter.bytes;
 }
 /* Start sending this member's results to the members in a mask. */
 static void post_results(Group *g, uint32_t to, CopyResults copy, const void *what) {
     if (to && grow_buffer(g, &g->content, &g->content_capacity, 1 + result_bytes(copy, what, g->rank))) {
-        Cursor cursor = {g->content, 0, 0};
+        Cursor cursor = {PUT_RESULTS, g->content};
         copy(what, g->rank, &cursor);
         post(g, to, g->content, cursor.bytes);
     }
@@ -110,7 +117,14 @@ static int collect_results(Group *g, uint32_t from, CopyResults copy, const void
     if (!collect(g, from, expected)) {
         return 0;
     }
-    EACH_MEMBER(member, from) { copy(what, member, &(Cursor){content_from(g, member), 0, 1}); }
+    EACH_MEMBER(member, from) {
+        Cursor checked = {CHECK_RESULTS, content_from(g, member)};
+        copy(what, member, &checked);
+        if (checked.not_finite) { /* a faulty machine must not spoil the others' KV caches */
+            return fail_group(g, NOT_FINITE, member);
+        }
+    }
+    EACH_MEMBER(member, from) { copy(what, member, &(Cursor){TAKE_RESULTS, content_from(g, member)}); }
     return 1;
 }
 static int all_gather(Group *g, CopyResults copy, const void *what) {

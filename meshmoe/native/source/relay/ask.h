@@ -4,20 +4,6 @@
 #pragma once
 #include "relay/compute.h"
 
-/* Return whether all n values, in the wire dtype, are finite. */
-static int all_finite(int dtype, const uint8_t *from, int64_t n) {
-    const uint16_t *halves = (const uint16_t *)(const void *)from;
-    const uint16_t exponent = dtype == F16 ? 0x7c00 : 0x7f80;
-    int wrong = 0;
-    if (dtype == F32) {
-        return meshmoe_finite((const float *)(const void *)from, n);
-    }
-    for (int64_t i = 0; i < n; i++) {
-        wrong |= (halves[i] & exponent) == exponent;
-    }
-    return !wrong;
-}
-
 /* -- layers of a decode step --------------------------------------------------------------------------------------- */
 
 /* Send a batch's rows to the first node of a pipeline. Returns the bytes sent, or 0 if the connection did not accept
