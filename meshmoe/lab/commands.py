@@ -88,6 +88,11 @@ def plan(**options: Any) -> None:
 @click.option(
     "--netns", is_flag=True, help="Run each node in a network namespace, so that links can be cut. Needs root."
 )
+@click.option(
+    "--run-ahead",
+    is_flag=True,
+    help="Keep draft tokens in flight in every pipeline. The model drafts for itself, and is made wrong at random.",
+)
 @click.option("--timeline", "image", type=PATH, metavar="FILE", help="Draw a timeline of the run into this SVG file.")
 def chaos(**options: Any) -> None:
     """Inject faults into a mesh of real processes while it serves, and check its guarantees.

@@ -183,6 +183,7 @@ class Findings:
         descriptor_growth: The largest increase in open descriptors since the first minute, over all nodes.
         problems: One message per violated guarantee; empty if the run passed.
         groups: What tensor parallelism has done. None if the run failed before that could be counted.
+        steps_ahead: The decode steps that were sent on unverified draft tokens; None without ``--run-ahead``.
     """
 
     seed: int
@@ -197,6 +198,7 @@ class Findings:
     descriptor_growth: int | None = None
     problems: list[str] = field(default_factory=list)
     groups: GroupFindings | None = None
+    steps_ahead: int | None = None
 
 
 def show(console: Console, findings: Findings, load: ChaosLoad) -> None:
@@ -227,6 +229,8 @@ def show(console: Console, findings: Findings, load: ChaosLoad) -> None:
         console.print(f"left out: {findings.left_out}, whose node was gone or whose time was over", soft_wrap=True)
     if findings.groups is not None:
         console.print(str(findings.groups), soft_wrap=True)
+    if findings.steps_ahead is not None:
+        console.print(f"steps sent ahead on draft tokens: {findings.steps_ahead}", soft_wrap=True)
     lost = "not counted" if findings.lost_experts is None else str(findings.lost_experts)
     agreed = "never" if findings.agreed_after_s is None else f"{findings.agreed_after_s:.0f} s after the last fault"
     console.print(f"experts lost: {lost}; all agree on who holds what: {agreed}", soft_wrap=True)

@@ -6,6 +6,7 @@ import itertools
 import logging
 import shlex
 import shutil
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
@@ -25,8 +26,10 @@ from meshmoe.lab.chaos.faults import START_S_MAX, Faults, Namespaces, open_names
 from meshmoe.lab.chaos.groups import GroupWatch
 from meshmoe.lab.chaos.plan import KINDS, make_plan
 from meshmoe.lab.chaos.report import ChaosLoad, Findings, show, timeline
+from meshmoe.lab.emulation import eager_drafts
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, NodeFailedError, open_local_mesh
 from meshmoe.lab.topology import parse_duration
+from meshmoe.model.bundled import bundled_model_dir
 
 PROMPTS = ("The server process", "def read(", "#include <", "lantern, noun:", "12 + 7 =", "struct buffer {")
 ALONE = "alone"
@@ -53,6 +56,7 @@ def run_chaos(
     only: str | None,
     netns: bool,
     image: Path | None,
+    run_ahead: bool = False,
 ) -> None:
     """Run ``meshmoe chaos``; its ``--help`` describes the arguments."""
     kinds = () if only == "none" else tuple(only.split(",")) if only else tuple(KINDS)
@@ -65,6 +69,9 @@ def run_chaos(
         raise click.UsageError(f"--join: {error}") from error
     logging.getLogger("meshmoe").addHandler(logging.NullHandler())  # silences the garbage sender's own transport
     findings = Findings(seed, parse_duration(duration), count)
+    if run_ahead:
+        findings.steps_ahead = 0
+        flags += ["--draft-model", str(model or bundled_model_dir())]
     names = [f"n{number + 1}" for number in range(count)]
     with open_namespaces(names) if netns else nullcontext() as spaces:
         trio.run(_run, findings, names, clients, tokens, model, flags, kinds, spaces, image)
@@ -97,6 +104,8 @@ async def _run(
                 if spaces is not None:
                     mesh.nodes[NodeId(name)].prefix = spaces.command(name)
                     mesh.nodes[NodeId(name)].listen(f"{spaces.host(name)}:0")
+                if findings.steps_ahead is not None:
+                    mesh.nodes[NodeId(name)].prefix += [sys.executable, "-m", eager_drafts.__name__]
             nodes: dict[str, LocalNode] = {name: mesh.nodes[NodeId(name)] for name in names}
             began_s = [float("inf")]
             word = [""]
@@ -132,7 +141,12 @@ async def _run(
             findings.groups = await groups.findings()
             if "--groups always" in " ".join(flags).replace("=", " ") and not any(findings.groups.waited_s.values()):
                 findings.problems.append("no group has computed anything, in spite of --groups always")
-            findings.problems += _tracebacks(nodes)
+            logs = {name: node.log_path.read_text("utf-8", "replace") for name, node in nodes.items()}
+            if findings.steps_ahead is not None:
+                findings.steps_ahead = sum(log.count(eager_drafts.STEP_AHEAD) for log in logs.values())
+                if not findings.steps_ahead:
+                    findings.problems.append("no step has run ahead, in spite of --run-ahead")
+            findings.problems += _tracebacks(logs)
         show(console, findings, load)
     if image is not None:
         await trio.Path(image).write_text(timeline(findings, names, faults.spans, load.requests), encoding="utf-8")
@@ -260,9 +274,8 @@ async def _check(
         problems.append(f"{findings.descriptor_growth} more descriptors are open than after the first minute")
 
 
-def _tracebacks(nodes: dict[str, LocalNode]) -> list[str]:
+def _tracebacks(logs: dict[str, str]) -> list[str]:
     """Return one message for each node that has logged a traceback."""
-    logs = {name: node.log_path.read_text("utf-8", "replace") for name, node in nodes.items()}
     return [f"{name} has logged a traceback" for name, log in logs.items() if "Traceback (most recent call" in log]
 
 
