@@ -40,11 +40,13 @@ class Guesser(DraftSequence):
 
     def __init__(self, text, vocabulary, right, rng):
         self.text, self.vocabulary, self.right, self.rng = text, vocabulary, right, rng
+        self.meanwhile = lambda: None
 
     def sequence(self):
         return self
 
     def logits(self, ids, ahead):
+        self.meanwhile()
         at, logits = len(ids) + len(ahead), torch.zeros(self.vocabulary)
         is_right = at < len(self.text) and self.rng.random() < self.right
         logits[self.text[at] if is_right else self.rng.randrange(3, 200)] = 100.0
@@ -62,6 +64,12 @@ class UnreliableLink:
         self.numbers, self.pending, self.most, self.abandoned = count(1), set(), 0, 0
         self.token, self.sent = trio.lowlevel.current_trio_token(), trio.Event()
         self.sent.set()
+        self.fail_last = lambda: None
+
+    def fail_at_random(self):
+        """Fail the newest step at once. A real drafter takes long enough for that to happen while it drafts."""
+        if self.rng.random() < self.trouble:
+            self.fail_last()
 
     def run_pipeline(self, pipeline, rows, hidden, done):
         number = next(self.numbers)
@@ -79,6 +87,7 @@ class UnreliableLink:
             self.abandoned += 1
             return end()
 
+        self.fail_last = lambda: end() and done(PipelineError("busy"))
         self.token.run_sync_soon(self.send, number, pipeline[0], rows, hidden, lambda found: end() and done(found))
         return abandon
 
@@ -137,6 +146,7 @@ def check_run(plain, seed, right, trouble, begin, pace):
             link = UnreliableLink(peer, [(LayerRange(PEER, begin, layers - seed % 2),)], nursery, rng, trouble)
             async with open_engine(model, pool, limits=limits, remote_layers=link) as home:
                 home.backend.draft_model = Guesser(text, model.vocabulary_size, right, rng)
+                home.backend.draft_model.meanwhile = link.fail_at_random
                 with trio.fail_after(120):
                     return await ask(home, PROMPT, SAMPLING), link, (home.backend.blocks, peer.backend.blocks)
 
@@ -151,6 +161,7 @@ def check_run(plain, seed, right, trouble, begin, pace):
             assert torch.equal(blocks.content(name, blocks.held(name)), plain_blocks.content(name, blocks.held(name)))
             compared += 1
     assert compared >= 2
+    assert trouble or pools[1]._published.keys() >= set(names[:-1])
     assert pools[0].used_bytes == 0
     return answer.stats, link
 
@@ -187,6 +198,12 @@ def test_several_steps_are_in_flight_unless_the_model_is_recurrent(plain):
         assert link.abandoned > 0
     assert stats.retries == stats.recomputed_tokens == 0
     assert stats.accepted_tokens <= stats.drafted_tokens
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_step_that_fails_while_the_next_one_is_drafted(plain, seed):
+    stats, _ = check_run(plain, seed, 0.5, 0.1, 1, Pace(2, 1, 0.0, 0.0))
+    assert stats.retries > 0
 
 
 def test_a_peer_skips_queued_steps_that_a_correction_replaces():

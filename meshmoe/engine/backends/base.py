@@ -129,7 +129,7 @@ class Batch(ABC):
         With ``layers``, only the KV cache of those is computed; see `meshmoe.engine.scheduler.repair`.
         """
         count = len(self._backend.sizes.moe)
-        with self._reserved_rows(rows) as lengths:
+        with self._reserved_rows(rows) as lengths, self._described(lengths if pipelines else {}) as sequences:
             at, end = (0, count) if layers is None else (layers.start, layers.stop)
             if (seen := self._seen()) is not None and at:
                 self._put(seen, slice(0, len(rows)))
@@ -138,7 +138,7 @@ class Batch(ABC):
             for pipeline in pipelines:
                 if at < pipeline[0].begin:
                     self._compute_next(at, pipeline[0].begin)
-                self._run_pipeline(pipeline, lengths, keeps=layers is None and pipeline is pipelines[0])
+                self._run_pipeline(pipeline, lengths, sequences, keeps=layers is None and pipeline is pipelines[0])
                 at = pipeline[-1].end
             if at < end or end == count:
                 self._compute_next(at, end)
@@ -274,7 +274,7 @@ class Batch(ABC):
                 if self.peers.abandoned:
                     raise BatchAbandonedError
             if step.failed:
-                raise PipelineError("the previous chunk of the prompt failed")
+                raise PipelineError("the sequence's previous step failed")
 
     def _set_image_rows(self, seen: Tensor) -> None:
         """Set the input of the image rows, and keep the features that are added after the early layers."""
@@ -295,19 +295,29 @@ class Batch(ABC):
         self._compute_with_images(begin, end)
         self._progress.reach(end)
 
-    def _run_pipeline(self, pipeline: Pipeline, lengths: dict[KvSequence, int], *, keeps: bool) -> None:
+    @contextmanager
+    def _described(self, lengths: dict[KvSequence, int]) -> Iterator[list[SequenceRows]]:
+        """Describe the sequences to the peers of this pass. If the pass fails, a later one repeats its digests."""
+        counts, sequences = Counter(self._columns.sequence if lengths else ()), []
+        for one, length in lengths.items():
+            news = one.news(one.length if self._decode else length)  # Rows that are in flight may be taken back.
+            sequences.append(sequence_rows(one, one.name, length - counts[one], counts[one], *news))
+        try:
+            yield sequences
+        except BaseException:
+            for one, rows in zip(lengths, sequences, strict=True):
+                one.repeat_news(rows.first)
+            raise
+
+    def _run_pipeline(
+        self, pipeline: Pipeline, lengths: dict[KvSequence, int], sequences: list[SequenceRows], *, keeps: bool
+    ) -> None:
         """Send the batch through a pipeline of peers, and store its output as the next layer's input.
 
         With ``keeps``, the sequences keep the input of a prefill step, in case the pipeline fails.
         """
         peers, begin, end = self._backend.remote_layers, pipeline[0].begin, pipeline[-1].end
         assert peers is not None
-        counts = Counter(row.sequence for row in self._rows)
-        sequences = []
-        for one, length in lengths.items():
-            position = length - counts[one]
-            news = one.news(one.length if self._decode else length)  # Rows that are in flight may be taken back.
-            sequences.append(sequence_rows(one, one.name, position, counts[one], *news))
         # After the last layer, only the rows that need logits are sent back.
         wanted = [at for at, row in enumerate(self._rows) if row.logits or end < len(self._backend.sizes.moe)]
         tokens = [row.token for row in self._rows] if begin == 0 else []
@@ -322,7 +332,7 @@ class Batch(ABC):
             return
         hidden = self._seen() if begin == 0 else self._hidden()
         if keeps and begin and hidden is not None and not self._decode and self._backend.remote_cache is not None:
-            for one, own in zip(lengths, torch.split(hidden, [counts[one] for one in lengths]), strict=True):
+            for one, own in zip(lengths, torch.split(hidden, [one.rows for one in sequences]), strict=True):
                 one.keep_sent(lengths[one] - len(own), own)
         call = self._job.call(peers.run_pipeline, pipeline, asked, hidden)
         self._progress.reach(end)  # Calls stay in order, so the next chunk may be sent now.

@@ -184,11 +184,13 @@ class KvSequence:
 
     def news(self, length: int) -> tuple[int, list[bytes]]:
         """Return how many block digests peers have been sent, and the unsent ones within ``length`` tokens."""
-        first, self._digests_sent = (
-            self._digests_sent,
-            max(self._digests_sent, min(length // BLOCK_TOKENS, len(self.digests))),
-        )
+        first = self._digests_sent
+        self._digests_sent = max(first, min(length // BLOCK_TOKENS, len(self.digests)))
         return first, self.digests[first : self._digests_sent]
+
+    def repeat_news(self, first: int) -> None:
+        """Count the digests from ``first`` on as unsent, because a peer may have skipped the step that had them."""
+        self._digests_sent = min(self._digests_sent, first)
 
     def reserve(self, tokens: int) -> None:
         """Allocate blocks for ``tokens`` more tokens. Raises `NoBlocksError` without allocating any."""

@@ -101,9 +101,7 @@ class Drafter:
             return [], 0
         row_tokens = tokens_per_s = 0.0
         if self._mode.kind == "auto":
-            self._catch_up(ids, lengths)
-            match = self._look_up((), lengths)
-            sources = [*self.models, *([] if match is None else [match.source])]
+            sources, match = self._sources(ids, lengths)
             gain = max((lengths.promise(source, beside, most)[0] for source in sources), default=1.0)
             if gain == 1.0:
                 self.chain = self.chain or ([] if match is None else [match])
@@ -116,9 +114,7 @@ class Drafter:
 
     def best_source(self, ids: Sequence[int], lengths: DraftLengths) -> int | None:
         """Return the source that is most often right among those that can continue the verified tokens, if any."""
-        self._catch_up(ids, lengths)
-        match = self._look_up((), lengths)
-        return max([*self.models, *([] if match is None else [match.source])], key=lengths.acceptance, default=None)
+        return max(self._sources(ids, lengths)[0], key=lengths.acceptance, default=None)
 
     def extend(
         self,
@@ -169,6 +165,12 @@ class Drafter:
         self._running.discard(self)
         for sequence in self._models.values():
             sequence.close()
+
+    def _sources(self, ids: Sequence[int], lengths: DraftLengths) -> tuple[list[int], Draft | None]:
+        """Return the sources that can continue the verified tokens, and prompt lookup's token if it has one."""
+        self._catch_up(ids, lengths)
+        match = self._look_up((), lengths)
+        return [*self.models, *([] if match is None else [match.source])], match
 
     def _catch_up(self, ids: Sequence[int], lengths: DraftLengths) -> None:
         """Compare the proposals with the tokens that have been generated since."""

@@ -100,8 +100,11 @@ class Step(NamedTuple):
 
     @property
     def abandoned(self) -> bool:
-        """Whether all of the step's requests are cancelled, or have no use for it after a wrong draft."""
-        return all(request.cancelled or request.stale for request in self.requests)
+        """Whether all of the step's requests are cancelled, or have no use for it after a wrong draft or an error.
+
+        A step ahead that began after its predecessor had failed would put its draft tokens in that one's place.
+        """
+        return all(request.cancelled or request.stale or request.broken is not None for request in self.requests)
 
 
 class Output(NamedTuple):

@@ -36,8 +36,8 @@ SINK_TOKENS = 4
 PREFILL_ROWS = 64
 """The most rows that a draft model prefills before one decode step."""
 
-_SEQUENCES = 2
-"""The number of full windows that its KV cache holds. With more requests, batching gains more than drafts do."""
+_SEQUENCES = 3
+"""The number of full windows that its KV cache holds: one for each request that ``--drafts auto`` lets it draft for."""
 
 
 @dataclass(frozen=True, slots=True)
