@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -160,10 +161,11 @@ def time_of(way: Ints, home: int, hop_s: Floats, layer_s: Floats) -> float:
 
 
 def worth(mesh: MeshCosts, held: Mask) -> list[float | None]:
-    """Return, for each node, how much longer the mean token would take without it.
+    """Return, for each node, how much longer the mean token would take without it, if no request had to queue.
 
     The value is None for a node without which some expert would have no holder.
     """
+    mesh = replace(mesh, tokens_per_s=0.0)  # the rate counts prompt tokens, so a single prompt looks like an overload
     now_s, found = token_times(mesh, held).mean_s(mesh), list[float | None]()
     for node in range(len(mesh.nodes)):
         less = held.copy()

@@ -83,6 +83,11 @@ def test_a_node_is_worth_what_it_saves():
     assert saves[0] == saves[1] == pytest.approx(0.5 * 2 * (0.5e-3 + HOP_S))
 
 
+def test_what_a_node_saves_does_not_depend_on_a_burst_of_tokens():
+    whole = held(range(4), range(4))
+    assert worth(two(tokens_per_s=500.0), whole) == pytest.approx(worth(two(), whole))
+
+
 def test_holdings_in_words():
     exists, whole = MODEL.exists, held([0, 1, 3], [])[0]
     assert layers_held(whole, exists) == "0-1, 3"
