@@ -31,6 +31,8 @@ INPUTS_MAX = 2048
 
 Positive = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
+_DOCUMENT_KINDS = ("document", "passage", "corpus")
+
 Body = TypeVar("Body", bound=msgspec.Struct)
 
 
@@ -154,7 +156,7 @@ async def rerank(request: Request) -> JsonResponse:
     texts = [_text(one, body.rank_fields, index) for index, one in enumerate(body.documents)]
     embedder = await use_embedder(request, "rerank")
     if body.instruction and not embedder.takes_instruction:
-        raise unsupported("instruction", "this model takes none: leave it out, or use Qwen3-Reranker")
+        raise unsupported("instruction", "this model takes no instruction: leave it out, or use Qwen3-Reranker")
     options: dict[str, Any] = {"document_tokens_max": body.max_tokens_per_doc, "instruction": body.instruction}
     score = partial(embedder.rerank, body.query, texts, **options)
     logits, tokens = await while_wanted(request, score)
@@ -181,14 +183,16 @@ async def _read(request: Request, body_type: type[Body]) -> Body:
 
 
 def _prompt(body: EmbeddingsBody, prompts: Mapping[str, str]) -> str | None:
-    """Return the prompt that a request selects. ``input_type`` selects none if the model treats all texts alike."""
-    if body.prompt_name is not None and body.prompt_name not in prompts:
-        raise wrong("prompt_name", f"this model's prompts are: {', '.join(prompts) or 'none'}")
-    kind = (body.input_type or "").removeprefix("search_")
-    names = (body.prompt_name, *(("document", "passage", "corpus") if kind in ("document", "passage") else (kind,)))
-    return next(
-        (prompts[name] for name in names if name and prompts.get(name)), "" if body.prompt_name or kind else None
-    )
+    """Return the prompt that ``prompt_name`` or ``input_type`` selects, or None for the model's default."""
+    if body.prompt_name is not None:
+        if body.prompt_name not in prompts:
+            raise wrong("prompt_name", f"this model's prompts are: {', '.join(prompts) or 'none'}")
+        return prompts[body.prompt_name]
+    by_kind = {name.lower().removeprefix("search_"): text for name, text in prompts.items() if text}
+    kind = (body.input_type or "").lower().removeprefix("search_")
+    found = (by_kind[name] for name in (_DOCUMENT_KINDS if kind in _DOCUMENT_KINDS else (kind,)) if name in by_kind)
+    # As in sentence-transformers, queries and documents without a prompt of their own do not get the default one.
+    return next(found, "" if kind in ("query", *_DOCUMENT_KINDS) else None)
 
 
 def _text(document: str | dict[str, Any], fields: list[str] | None, index: int) -> str:

@@ -39,7 +39,7 @@ from meshmoe.api.prompt.chat_body import (
 from meshmoe.api.prompt.chat_template import has_assistant_prefill
 from meshmoe.api.prompt.content import attachments_of, without_billing_line
 from meshmoe.api.prompt.encoder import encoder_of
-from meshmoe.api.prompt.infill import infill_prompt, with_stop_tokens
+from meshmoe.api.prompt.infill import can_infill, infill_prompt, with_stop_tokens
 from meshmoe.api.prompt.reasoning import ON
 from meshmoe.api.prompt.request_body import (
     TOP_LOGPROBS_MAX,
@@ -90,7 +90,7 @@ class Options(GenerationFields, kw_only=True):
 
 
 class OllamaBody(ChatFields, kw_only=True):
-    """The fields that ``/api/chat`` and ``/api/generate`` share. Some clients send the first two outside options."""
+    """The fields that ``/api/chat`` and ``/api/generate`` share. Some clients send ``num_predict`` outside options."""
 
     system: str | None = None
     num_predict: int | None = None
@@ -147,7 +147,8 @@ async def generate(request: Request) -> ASGIApp:
         why = "send the request without raw" if body.raw else "this model has none"
         raise unsupported("images", f"images are placed in the prompt by the chat template: {why}")
     # Ollama's own clients send every field in every request, so their empty suffix comes with an empty template.
-    at_end_of_file = body.suffix == "" and body.template is None and not (body.system or body.images or body.context)
+    is_chat = body.template is not None or body.system or body.images or body.context or body.format
+    at_end_of_file = body.suffix == "" and not is_chat and can_infill(service.tokenizer)
     if body.prompt and (body.raw or at_end_of_file or not service.tokenizer.chat_template):
         instructions = str(without_billing_line(body.system or ""))
         return await _continue(request, body, "\n\n".join(filter(None, (instructions, body.prompt))))
@@ -243,7 +244,7 @@ async def _complete(request: Request, body: GenerateBody, ids: tuple[int, ...], 
 
 
 def _sampling(body: OllamaBody) -> dict[str, Any]:
-    """Convert a request's options to the fields of `GenerationFields`. Those fields also count beside the options."""
+    """Convert a request's options to the fields of `GenerationFields`. Top-level fields fill in missing options."""
     options = body.options or Options()
     fields = {name: getattr(options, name) for name in GenerationFields.__struct_fields__}
     fields |= {name: getattr(body, name) for name, value in fields.items() if value is None}

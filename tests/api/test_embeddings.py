@@ -10,6 +10,7 @@ import openai
 import pytest
 import torch
 
+from meshmoe.api.embeddings import EmbeddingsBody, _prompt
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.api.serving import Served
 from tests.engine.test_embedding import LONG, expected, unit
@@ -73,6 +74,15 @@ def test_prompts_and_raw_vectors(url, models, fields, text):
     close(found["embedding"], expected(models[0], "mean", [text])[0])
 
 
+@pytest.mark.parametrize(
+    ("input_type", "prompt"),
+    [("query", "q: "), ("classification", "c: "), ("document", ""), ("clustering", None), (None, None)],
+)
+def test_an_input_type_selects_its_prompt_and_an_unknown_one_keeps_the_default(input_type, prompt):
+    body = EmbeddingsBody(input="a", input_type=input_type)
+    assert _prompt(body, {"search_query": "q: ", "Classification": "c: "}) == prompt
+
+
 def test_reranking_by_fields(url, models):
     documents = [{"id": 1, "title": "mesh", "text": "a"}, {"id": 2, "title": "token", "text": "b"}]
     for fields, texts in (
@@ -127,7 +137,7 @@ def test_reranking(url, models):
         ("/v1/embeddings", {"input": "a", "prompt_name": "x"}, "prompts are: query, passage"),
         ("/v1/rerank", {"query": "a", "documents": [{"title": "b"}]}, "documents[0].text"),
         ("/v1/rerank", {"query": "a", "documents": ["b"], "raw_scores": True}, "raw_scores is not supported"),
-        ("/v1/rerank", {"model": "scores", "query": "a", "documents": ["b"], "instruction": "c"}, "takes none"),
+        ("/v1/rerank", {"model": "scores", "query": "a", "documents": ["b"], "instruction": "c"}, "takes no instr"),
         ("/api/embed", {"prompt": "a"}, "send input"),
         ("/api/embeddings", {"input": "a"}, "send prompt"),
         ("/v1/rerank", {"query": "a", "documents": ["b"]}, "use scores"),

@@ -1,5 +1,7 @@
 """A field that changes the result is honored or refused, alike on every route."""
 
+import copy
+
 import pytest
 
 from tests.api.chatting import ChattingService
@@ -59,7 +61,11 @@ def test_what_would_be_ignored_is_refused(served, path, body, words):
     assert (response.status_code, words in response.text) == (400, True)
 
 
-def test_an_empty_suffix_completes_code_unless_ollamas_own_client_sends_it(served, service):
+def test_an_empty_suffix_completes_code_only_with_a_code_model_and_not_from_ollamas_own_client(served, service):
+    post(served, "/api/generate", suffix="").raise_for_status()
+    assert service.prompt().endswith("assistant\n")
+    service._own_tokenizer = copy.deepcopy(service.tokenizer)
+    service.tokenizer.add_tokens(["<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"])
     post(served, "/api/generate", suffix="").raise_for_status()
     assert service.prompt().endswith("Hi")
     post(served, "/api/generate", suffix="", system="", template="", options=None).raise_for_status()
