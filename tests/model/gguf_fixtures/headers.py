@@ -45,7 +45,8 @@ HEADERS: dict[str, tuple[str, dict[str, Any]]] = {
     **{f"{name}-Q8_0": (f"{name}-Q8_0", _SIGMOID) for name in ("exaone-moe", "glm-4.7-flash", "minimax-m3")},
     "step35-Q8_0": ("step35-Q8_0", {"expert_weights_norm": True}),
     "afmoe-Q8_0": ("afmoe-Q8_0", {"expert_weights_norm": True}),
-    "qwen4exp-Q8_0": ("qwen4exp-Q8_0", {"rope.dimension_sections": [1, 1, 0, 0], "attention.indexer.top_k": 2048}),
+    # Only 14 blocks score above 0. A larger selection would end in a tie, which each program breaks its own way.
+    "qwen4exp-Q8_0": ("qwen4exp-Q8_0", {"rope.dimension_sections": [1, 1, 0, 0], "attention.indexer.top_k": 48}),
     "qwen3vl-Q8_0": ("qwen3vl-Q8_0", {"rope.dimension_sections": [4, 2, 2, 0]}),
     "ernie4_5-moe-Q4_0": ("ernie4_5-moe-Q4_0", {"expert_shared_feed_forward_length": 32}),
     "Laguna S 2.1": ("laguna-Q8_0", _LAGUNA_YARN),
