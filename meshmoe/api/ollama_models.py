@@ -28,7 +28,7 @@ VERSION = "0.33.0"
 NEVER = "9999-12-31T23:59:59Z"
 
 CARDS_S_MAX = 2.0
-"""After this time a listing opens no further models to find their capabilities. The next listing continues."""
+"""How long one listing may spend reading models' capabilities. The next listing reads the remaining ones."""
 
 _CAPABILITIES_BY_STAMP: dict[str, list[str]] = {}
 
@@ -59,7 +59,7 @@ async def tags(request: Request) -> JsonResponse:
 
 
 async def _known_capabilities(request: Request, model: LocalModelStatus, deadline_s: float) -> dict[str, list[str]]:
-    """Return a local model's ``capabilities`` field, or none in place of an incomplete one; ``/api/show`` has it."""
+    """Return a local model's ``capabilities`` field, or nothing if its files cannot be read before the deadline."""
     if model.kind != "generate":
         return {"capabilities": _capabilities(model.kind, None)}
     if model.stamp not in _CAPABILITIES_BY_STAMP and trio.current_time() < deadline_s:

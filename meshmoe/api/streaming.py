@@ -35,7 +35,6 @@ GENERATIONS_AT_ONCE_MAX = 8
 EVENTS_WAITING_MAX = 64
 """How many events are buffered for a slow client. Beyond that its request pauses, and no other request does."""
 
-
 T = TypeVar("T")
 
 

@@ -55,18 +55,14 @@ class _Model(click.ParamType[Path]):
 
 
 def _path_of(text: str) -> Path:
-    from meshmoe.node.local.short_names import (  # slow for commands without a model
-        find_named,
-        is_short_name,
-        unknown_name,
-    )
+    from meshmoe.node.local import short_names  # too slow to import for commands without a model
 
     if not text.strip():
         raise CheckpointError("the model's name is empty: give a path, or OWNER/NAME on Hugging Face")
-    if not is_short_name(text):
+    if not short_names.is_short_name(text):
         return find_model(text)
-    if (found := find_named(text)) is None:
-        raise unknown_name(text)
+    if (found := short_names.find_named(text)) is None:
+        raise short_names.unknown_name(text)
     return found.path
 
 

@@ -135,7 +135,7 @@ def _describe(client: NodeClient, name: str | None) -> dict[str, Any]:
 
 
 def _available_name(client: NodeClient, text: str) -> str | None:
-    """Return the name to request a model by, which for one from `meshmoe model list` may differ. None if it is unknown.
+    """Return the API's name for a model, also given its name in `meshmoe model list`. None if no node has the model.
 
     Raises:
         MeshmoeError: There is no node, or the name fits several models.
@@ -153,7 +153,7 @@ def _available_name(client: NodeClient, text: str) -> str | None:
 
 
 def _chosen_model(client: NodeClient, prompt: str) -> str | None:
-    """Return the available model that a prompt is the name of, as in ``ollama run NAME``, or else None.
+    """Return the model's name if the prompt names an available model, as in ``ollama run NAME``, and otherwise None.
 
     Raises:
         ConfigError: The model is on this machine, but the node does not offer it.

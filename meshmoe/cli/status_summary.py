@@ -113,10 +113,10 @@ def _group(group: GroupStatus) -> str:
 def _drafts(serving: ServingStatus) -> str:
     """Return the acceptance rate of each draft source, if there is more than prompt lookup."""
     names = {"lookup": "prompt lookup", "mtp": "MTP layer", "model": serving.draft_model}
-    rates = [
-        f"{names.get(one.source, one.source)} {'unused' if one.acceptance is None else f'{one.acceptance:.0%} right'}"
-        for one in reversed(serving.draft_sources)
-    ]
+    rates = []
+    for one in reversed(serving.draft_sources):
+        rate = "unused" if one.acceptance is None else f"{one.acceptance:.0%} accepted"
+        rates.append(f"{names.get(one.source, one.source)} {rate}")
     return ", ".join(rates) if len(rates) > 1 else ""
 
 

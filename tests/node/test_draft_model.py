@@ -43,7 +43,7 @@ def test_a_switch_turns_it_off_and_a_switch_back_on(tmp_path):
             _, own = node.status().serving.draft_sources
             assert own.source == "model"
             assert own.acceptance > 0.5
-            assert f"tiny {own.acceptance:.0%} right" in shown(node)
+            assert f"tiny {own.acceptance:.0%} accepted" in shown(node)
             await switch(node, EDGE_12M)
             assert [one.source for one in node.status().serving.draft_sources] == ["lookup"]
             assert "tiny cannot draft for edge-12m: its vocabulary differs" in shown(node)

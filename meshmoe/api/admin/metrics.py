@@ -96,7 +96,7 @@ class _NodeCollector(Collector):
         proposed = {one.source: one.proposed for one in serving.draft_sources}
         yield _counters("meshmoe_draft_proposals", "Proposed tokens, compared with the output", "source", proposed)
         accepted = {one.source: one.accepted for one in serving.draft_sources}
-        yield _counters("meshmoe_draft_proposals_accepted", "Proposed tokens that were right", "source", accepted)
+        yield _counters("meshmoe_draft_proposals_accepted", "Accepted draft proposals", "source", accepted)
 
     def _experts(self) -> Iterator[Metric]:
         status, totals = self._status, self._meters.totals

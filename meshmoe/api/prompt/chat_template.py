@@ -179,7 +179,7 @@ def _with_short_ids(message: dict[str, Any]) -> dict[str, Any]:
 
 
 def _with_numbered_ids(messages: Messages) -> Messages:
-    """Give calls the ids that Kimi generates. Its template shows the id instead of the name, and it imitates them."""
+    """Give calls ids in Kimi's form. Its template shows ids in place of tool names, and the model imitates them."""
     numbers, new_ids, renamed = itertools.count(), dict[str | None, str](), Messages()
     for message in messages:
         calls = []

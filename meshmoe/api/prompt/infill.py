@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 from transformers.utils.chat_template_utils import mark_control_tokens
 
-from meshmoe.api.errors import unsupported, wrong
+from meshmoe.api.errors import context_exceeded, unsupported
 from meshmoe.api.prompt.control_tokens import encode_escaped
 from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.api.prompt.request_body import Body
@@ -53,7 +53,7 @@ ANSWER_TOKENS = 1024
 """Truncation leaves this much of the context for the completion, or a quarter of a small context."""
 
 _TOKEN_CHARS_MAX = 32
-"""Characters per token of the context beyond which a text is not even tokenized."""
+"""A text with more than this many characters per token of the context is cut or refused before it is tokenized."""
 
 _ENDS = ("<|endoftext|>", "<|end_of_text|>", "<|fim_pad|>", "<fim_pad>", "<|file_separator|>", "▁<EOT>", "<|EOT|>")
 """Tokens that end a completion. A chat model's configuration names only the token that ends a turn."""
@@ -118,7 +118,7 @@ async def infill_prompt(
     context_tokens, chars_max = model.context_tokens, model.context_tokens * _TOKEN_CHARS_MAX
 
     def encode(text: str) -> list[int]:
-        """Keep code that mentions a control token from being read as that token."""
+        """Tokenize code. A control token that the code mentions stays plain text."""
         marked = str(mark_control_tokens(text, control)) if control.search(text) else text
         return encode_escaped(tokenizer, marked, special_tokens=False)
 
@@ -139,7 +139,7 @@ async def infill_prompt(
             text = f"{file.filename}\n{file.text}" if separator else f"{file.text}\n\n"
             pieces.append(separator + encode(text[:chars_max]))
             if truncate and sum(map(len, pieces)) > spare:
-                # A share that does not depend on the code keeps the same files at the next keystroke, and in the cache.
+                # A fixed budget keeps the same files at the next keystroke, so their cached prefix stays valid.
                 while pieces and sum(map(len, pieces)) > min(spare, room // 2):
                     pieces.pop()
                 break
@@ -148,9 +148,7 @@ async def infill_prompt(
         return [*start, *context, *chain(*(code[part] if part in code else [ids_of[part]] for part in parts))]
 
     if not truncate and max(len(prefix), len(suffix)) > chars_max:
-        raise wrong(
-            "prompt", f"it is far longer than the context of {context_tokens} tokens", "context_length_exceeded"
-        )
+        raise context_exceeded("prompt", context_tokens, "and the code is far longer: send less of it")
     ids = await encoder.tokenizing(build, len(prefix) + len(suffix) + sum(len(file.text) for file in files))
     stops = (marker for marker in (*parts[::2], *repository, *_ENDS) if marker in ids_of)
     return InfillPrompt(encoder.check_ids(ids), tuple(ids_of[marker] for marker in stops))

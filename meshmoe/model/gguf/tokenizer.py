@@ -135,7 +135,7 @@ _NO_ENDS = (
 _NORMAL, _CONTROL, _USER_DEFINED = 1, 3, 4
 
 _QWEN_UNUSED_TAG = 128247
-"""The id of ``</s>`` in Qwen's vocabularies. No text is split into it, so it stays an end, and the digests stay."""
+"""The id of ``</s>`` in Qwen's vocabularies. No text produces it. It remains an end token to keep digests stable."""
 
 _PHI3_NAME = re.compile(r"phi[- ]?3", re.IGNORECASE)
 _PHI3_KEEPS_SPACE = ("<unk>", "<s>", "<|endoftext|>")
@@ -161,7 +161,7 @@ def end_tokens(data: Metadata) -> list[int]:
 
 
 def _is_html_tag(data: Metadata, token: int) -> bool:
-    """Return whether ``</s>`` is text: the file marks it so, has another end, and does not end turns with it."""
+    """Return whether ``</s>`` is text: the file marks it so, names an EOS token, and does not end turns with it."""
     kinds = data.entries.get("tokenizer.ggml.token_type") or ()
     is_text = token < len(kinds) and kinds[token] in (_NORMAL, _USER_DEFINED) and token != _QWEN_UNUSED_TAG
     ends_turns = "</s>" in data.entries.get("tokenizer.chat_template", "")

@@ -92,7 +92,7 @@ def has_safetensors(directory: Path) -> bool:
 
 
 def has_pickle(directory: Path) -> bool:
-    """Return whether the files of a directory satisfy `is_pickled`."""
+    """Return whether a directory holds a sentence-transformers model whose only weights are ``pytorch_model.bin``."""
     return is_pickled({path.name for path in directory.glob("*")})
 
 
