@@ -95,7 +95,7 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         yield "KV cache", *standby
     if status.serving.draft_warning:
         yield "Warning", status.serving.draft_warning, "yellow"
-    elif drafts := _drafts(status.serving):
+    if drafts := _drafts(status.serving):
         yield "Drafts", drafts, ""
     if status.gpu_warning:
         yield "Warning", status.gpu_warning, "yellow"

@@ -45,8 +45,8 @@ class Extensions(msgspec.Struct, frozen=True):
 
     Attributes:
         token_ids: Whether to report the ids of the generated tokens along with their text.
-        drafts: The speculative decoding mode, as for ``meshmoe join --drafts``: ``auto``, ``off``, ``lookup`` or a
-            number. Defaults to the node's setting.
+        drafts: The speculative decoding mode, as for ``meshmoe join --drafts``: ``auto``, ``serial``, ``off``,
+            ``lookup`` or a number. Defaults to the node's setting.
     """
 
     token_ids: bool = False
