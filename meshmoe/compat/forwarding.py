@@ -1,4 +1,4 @@
-"""An import hook that applies the forwarding table in `meshmoe.compat.renamed`.
+"""An import hook that applies the forwarding table in `meshmoe.compat.renamed`, and `meshmoe.compat.adapters`.
 
 A released module name imports the very module that replaced it, so there are no stub files and no second copies of
 classes. Only the standard library may be imported here, because the build hook imports this before dependencies exist.
@@ -14,6 +14,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
 
+from meshmoe.compat.adapters import ADAPTERS
 from meshmoe.compat.renamed import DELEGATED, MEMBERS, MODULES, NAMES, SPLIT
 
 _COROUTINE_FLAG = 0x80  # inspect.CO_COROUTINE; importing inspect would slow down every command
@@ -71,7 +72,9 @@ class _SourceLoader(SourceFileLoader):
                 _alias_attributes(current_of, getattr(owner, last))
         for name, paths in DELEGATED.get(self.name, {}).items():
             for released, path in paths.items():
-                setattr(getattr(module, name), released, _Delegate(path))
+                setattr(getattr(module, name), released, _Alias(path))
+        if self.name in ADAPTERS:
+            ADAPTERS[self.name](module)
 
 
 class _ForwardingModule(ModuleType):
@@ -140,29 +143,21 @@ def _accepting(current_of: Mapping[str, str], function: Any) -> Any:
 
 
 class _Alias:
-    """A descriptor that reads and writes another attribute of the same object."""
-
-    def __init__(self, current: str) -> None:
-        self.current = current
-
-    def __get__(self, instance: object, owner: type) -> Any:
-        return getattr(owner if instance is None else instance, self.current)
-
-    def __set__(self, instance: object, value: Any) -> None:
-        setattr(instance, self.current, value)
-
-
-class _Delegate:
-    """A descriptor that reads and writes an attribute of one of the object's parts, given as ``part.attribute``."""
+    """A descriptor that stands for another ``attribute`` of the same object, or for a ``part.attribute``."""
 
     def __init__(self, path: str) -> None:
-        self.part, self.attribute = path.split(".")
+        *self.parts, self.current = path.split(".")
 
     def __get__(self, instance: object, owner: type) -> Any:
-        return self if instance is None else getattr(getattr(instance, self.part), self.attribute)
+        if instance is None:
+            return self if self.parts else getattr(owner, self.current)
+        return getattr(functools.reduce(getattr, self.parts, instance), self.current)
 
     def __set__(self, instance: object, value: Any) -> None:
-        setattr(getattr(instance, self.part), self.attribute, value)
+        setattr(functools.reduce(getattr, self.parts, instance), self.current, value)
+
+    def __delete__(self, instance: object) -> None:
+        delattr(functools.reduce(getattr, self.parts, instance), self.current)
 
 
 def _alias_attributes(current_of: Mapping[str, str], cls: Any) -> None:

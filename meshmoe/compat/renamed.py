@@ -353,11 +353,10 @@ DELEGATED: dict[str, dict[str, dict[str, str]]] = {
     "meshmoe.engine.scheduler.request": {
         "Request": {
             "context": "transfer.published",
-            "gathered": "transfer.fetched",
-            "gathering": "transfer.fetching",
             "wants_prefix": "transfer.fetch_wanted",
-            **{name: f"transfer.{name}" for name in ("known_blocks", "moving", "repair", "routes_tried")},
+            **{name: f"transfer.{name}" for name in ("known_blocks", "repair", "routes_tried")},
         }
     },
+    "meshmoe.node.switch.driver": {"SwitchDriver": {"worker": "_host.worker"}},
 }
 """By module and class: the released attributes that now belong to a part of the object."""

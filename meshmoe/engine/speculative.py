@@ -282,7 +282,6 @@ class DraftSequence(ABC):
     def note(self, begin: int, hidden: Tensor) -> None:  # noqa: B027 - a separate model needs only the tokens
         """Record the hidden states, ``[n, H]``, of the tokens from position ``begin`` on."""
 
-    @abstractmethod
     def logits(self, ids: Sequence[int], ahead: Sequence[int]) -> Tensor | None:
         """Predict the token after the verified tokens ``ids`` and the unverified tokens ``ahead``.
 
@@ -291,6 +290,7 @@ class DraftSequence(ABC):
         Returns:
             ``[vocabulary]`` float32, valid until the next call for any request. None if it cannot predict now.
         """
+        return None
 
     def guess(self, ids: Sequence[int], choose: Callable[[Tensor, Sequence[int]], int], count: int) -> list[int]:
         """Draft up to ``count`` tokens that follow ``ids``. ``choose`` samples one, given the draft before it."""

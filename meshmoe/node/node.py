@@ -5,8 +5,8 @@ network starts before the model, so that a new node takes part in membership whi
 
 When the mesh switches its model, the node ends its `Run` and goes through these steps again. What exists when:
 
-    in every phase          `Node`: settings, security, models, switcher, and the API
-    between two switches    `Run`: generation, arrival
+    in every phase          `Node`: settings, generation, security, models, switcher, and the API
+    between two switches    `Run`: arrival, and one stage at a time
     joining, fetching       `Joining`: network, greeter, nursery
     loading                 `Loading`: these, and model_source, unit_server
     serving, leaving        `Running`: these, and worker
@@ -39,7 +39,6 @@ from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.token import Contact
 from meshmoe.custody.records import next_generation
 from meshmoe.custody.rule import NodeRun
-from meshmoe.engine.loaded_model import FINGERPRINT
 from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.node.arrival import Arrival, TryAgainError
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
@@ -111,10 +110,9 @@ class Running(Loading):
 
 @dataclass
 class Run:
-    """A node's membership of its mesh with one generation and one model.
+    """The time that a node spends in its mesh with one generation and one model.
 
     Attributes:
-        generation: Distinguishes it from the node's other runs.
         arrival: Chooses its model and finds the mesh.
         stage: The parts that it has so far; None until it listens.
         reading: The progress of computing its model's digest.
@@ -122,7 +120,6 @@ class Run:
         starting: Cancelled if it is to end before it serves.
     """
 
-    generation: int
     arrival: Arrival
     stage: Joining | None = None
     reading: list[TransferStatus] = field(default_factory=list)
@@ -142,6 +139,7 @@ class Node(Host):
 
     Attributes:
         started_s: Its start time, in seconds since 1970.
+        generation: Distinguishes the current run from the node's other runs.
         phase: ``starting``, ``joining``, ``fetching``, ``loading``, ``serving`` or ``leaving``.
         ready: Set once it serves. It is replaced by a new event when the mesh switches its model.
         security: Its keys and the member list; None before it runs, and in an insecure mesh.
@@ -165,35 +163,23 @@ class Node(Host):
 
         ``heard`` returns the nodes that discovery has found. ``before_stop`` shuts down its users, such as the API.
         """
-        super().__init__("")
+        super().__init__()
         self.settings, self._heard, self._before_stop = settings, heard, before_stop
-        self.model_aliases = settings.served_model_names
-        rounded = [word for word in (settings.weights, settings.kv_cache_type) if word not in ("published", "auto")]
-        self.fingerprint = "-".join([FINGERPRINT, *rounded])
         self.custody_file = CustodyFile(settings.state_dir)
         self.phase = "starting"
         self.ready = trio.Event()
         self.security: Security | None = None
         self.switcher = SwitchDriver(settings, self._end_run, self)
+        self._gate = self.switcher.gate
         self.models = ModelRegistry(mesh=self, host=self, switcher=self.switcher)
         self.started_s, self._began_s = int(time.time()), time.monotonic()
-        generation = next_generation(self.custody_file.state, time.time_ns() // 1_000_000)
-        self._run = Run(generation, Arrival(settings, self.switcher))
+        self.generation = next_generation(self.custody_file.state, time.time_ns() // 1_000_000)
+        self._run = Run(Arrival(settings, self.switcher))
         self._emulated: EmulatedTransport | None = None
         self._listened: Endpoints | None = None
         """The ports of the previous run."""
         self._stop = trio.Event()
         self._failure: MeshmoeError | None = None
-
-    @property
-    def generation(self) -> int:
-        """The current run's generation."""
-        return self._run.generation
-
-    @property
-    def model_name(self) -> str:
-        """The name under which the model is listed; empty until the model is known."""
-        return self.model_source.name if self.model_source is not None else ""
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
 
@@ -251,10 +237,10 @@ class Node(Host):
         """Keep the ports open and take part in membership for the duration of the block."""
         settings, keyring = self.settings, self.security.keyring if self.security is not None else None
         is_first = self._listened is None
-        listening = open_listening(settings, run.generation, keyring, rng.getrandbits(32), self._listened)
+        listening = open_listening(settings, self.generation, keyring, rng.getrandbits(32), self._listened)
         async with listening as (transport, self._emulated), trio.open_nursery() as nursery:
             self._listened = transport.endpoints
-            network = Network(settings, run.generation, transport, self.security, rng, self.stop)
+            network = Network(settings, self.generation, transport, self.security, rng, self.stop)
             network.on_other_model = partial(self._adopt_peer_model, network)
             greeter = JoinClient(network.messenger, network.admission, self.switcher.receive)
             JoinServer(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
@@ -301,7 +287,7 @@ class Node(Host):
                 "run the same release on all nodes, with the same --weights, --dtype, --kv-cache-type and --decode"
             )
         await self.switcher.remember(source, model)
-        life = NodeRun(settings.node, run.generation)
+        life = NodeRun(settings.node, self.generation)
         async with open_worker(settings, network, source, model, self.custody_file, life, loading.nursery) as worker:
             yield Running(network, loading.greeter, loading.nursery, source, loading.unit_server, worker)
 
@@ -309,7 +295,6 @@ class Node(Host):
         """Serve until the run is over."""
         network, worker, loading = running.network, running.worker, run.stage
         run.stage, self.phase = running, "serving"
-        self._parts, self._gate = (worker.engine, worker.serving), self.switcher.gate
         self._announce(network)
         self.ready.set()
         async with trio.open_nursery() as working:
@@ -323,7 +308,7 @@ class Node(Host):
                 await run.over.wait()
             finally:
                 if not self._stop.is_set():  # a node that stops keeps its last status
-                    run.stage, self._parts, self.phase, self.ready = loading, None, "loading", trio.Event()
+                    run.stage, self.phase, self.ready = loading, "loading", trio.Event()
             if self._stop.is_set():
                 await self._before_stop()  # notify the clients of open streams before the engine stops
             else:
@@ -349,8 +334,8 @@ class Node(Host):
     async def _begin_next_run(self) -> None:
         """Let go of the run that has ended, and open the model that the ledger names."""
         assert self.network is not None
-        generation = max(time.time_ns() // 1_000_000, self.generation + 1)
-        self.phase, self._run = "loading", Run(generation, self._run.arrival.after(self.network))
+        self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
+        self.phase, self._run = "loading", Run(self._run.arrival.after(self.network))
         self.switcher.end_run()
         await self.switcher.save()
         if self.security is not None:
@@ -553,12 +538,11 @@ class Node(Host):
 
     def join_token(self) -> str:
         """Return the ``--peer`` value for other nodes: a token, or an address if insecure. Empty until there is one."""
-        admission = self.network.admission if self.network is not None else None
-        if self.network is None or (admission is not None and admission.security.member_list is None):
+        if self.network is None:
             return ""
-        if admission is None:
+        if (admission := self.network.admission) is None:
             return self.network.endpoints.address()
-        return admission.word(admission.standing_ticket())
+        return "" if admission.security.member_list is None else admission.word(admission.standing_ticket())
 
     def keeper(self) -> AdmissionDriver:
         """Return the admission driver, which manages the mesh's tokens and members.

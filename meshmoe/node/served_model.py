@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -57,23 +57,33 @@ class RequestGate:
                 await trio.sleep(0.01)
 
 
+class _LocalWorker(NamedTuple):
+    """The two parts of a `Worker` that a local model has too."""
+
+    engine: Engine
+    serving: Serving
+
+
 class ServedModel:
     """A model that generates text, whether the mesh shares it or one node runs it alone.
 
     Properties that need the weights raise what `require_ready` does while the model is not loaded.
 
     Attributes:
+        worker: Has the engine that runs the model; None while the model is not loaded.
         model_aliases: Other names under which it is listed.
         fingerprint: Identifies the version, the arithmetic and the rounding options, which determine an answer's bits.
     """
 
+    worker: Worker | _LocalWorker | None = None
     model_aliases: Sequence[str] = ()
     fingerprint = FINGERPRINT
 
-    def __init__(self, name: str, engine: Engine | None = None, serving: Serving | None = None) -> None:
+    def __init__(self, name: str = "", engine: Engine | None = None, serving: Serving | None = None) -> None:
         """Wrap an engine and the `Serving` that runs requests on it. Without them, the model is not loaded."""
         self._name, self._gate = name, RequestGate()
-        self._parts = None if engine is None or serving is None else (engine, serving)
+        if engine is not None and serving is not None:
+            self.worker = _LocalWorker(engine, serving)
 
     @property
     def model_name(self) -> str:
@@ -83,37 +93,37 @@ class ServedModel:
     @property
     def tokenizer(self) -> Any:
         """The transformers tokenizer."""
-        return self._loaded()[0].model.tokenizer
+        return self._loaded().engine.model.tokenizer
 
     @property
     def vision(self) -> VisionService | None:
         """The service that encodes images; None while the model is not loaded."""
-        return self._parts[1].vision if self._parts is not None else None
+        return self.worker.serving.vision if self.worker is not None else None
 
     @property
     def vocabulary_size(self) -> int:
         """The number of token ids, which is often padded beyond the tokenizer's."""
-        return self._loaded()[0].model.vocabulary_size
+        return self._loaded().engine.model.vocabulary_size
 
     @property
     def context_tokens(self) -> int:
         """The most tokens of a prompt and its completion together."""
-        return usable_context(self._loaded()[0])
+        return usable_context(self._loaded().engine)
 
     @property
     def context_is_limited(self) -> bool:
         """Whether the KV cache holds less than the model's own context."""
-        return self.context_tokens < self._loaded()[0].model.context_length
+        return self.context_tokens < self._loaded().engine.model.context_length
 
     @property
     def sampling(self) -> Mapping[str, float]:
         """The model's default sampling parameters."""
-        return self._loaded()[0].model.sampling
+        return self._loaded().engine.model.sampling
 
     @property
     def unused_bytes(self) -> int:
         """The memory that its KV cache has reserved but not yet taken from the operating system."""
-        return 0 if self._parts is None else unused_kv_bytes(self._parts[0])
+        return 0 if self.worker is None else unused_kv_bytes(self.worker.engine)
 
     def require_ready(self) -> None:
         """Return if a request would be served now.
@@ -128,43 +138,45 @@ class ServedModel:
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[AsyncIterator[GenerationEvent]]:
         """Run a generation; leaving the context early cancels it everywhere. Raises what `require_ready` does."""
         self.require_ready()
-        return self._generate(request, self._gate)
+        return self._generate(request, self._loaded().serving)
+
+    def admit(self) -> None:
+        """Make a switch that begins from now on wait for this request. Only a `PinnedModel` stands for a request."""
 
     def close(self) -> None:
         """Release the weights, even if a finished request still refers to this object."""
-        self._parts = None
+        self.worker = None
 
     def _problem(self) -> MeshmoeError | None:
         """Return the reason why a request cannot be served now, or None if it can."""
-        return NotReadyError(f"{self.model_name} has been unloaded: try again") if self._parts is None else None
+        return NotReadyError(f"{self.model_name} has been unloaded: try again") if self.worker is None else None
 
-    def _loaded(self) -> tuple[Engine, Serving]:
-        if self._parts is None:
+    def _loaded(self) -> Worker | _LocalWorker:
+        if self.worker is None:
             raise self._problem() or switching_error()
-        return self._parts
+        return self.worker
 
     @asynccontextmanager
     async def _generate(
-        self, request: GenerationRequest, gate: RequestGate
+        self, request: GenerationRequest, serving: Serving
     ) -> AsyncIterator[AsyncIterator[GenerationEvent]]:
         self.require_ready()
-        if gate is not self._gate:  # the request was made for the previous model
+        if serving is not self._loaded().serving:  # the request was made for the previous model
             raise switching_error()
+        self.admit()
         with trio.CancelScope() as scope:
-            gate.generations.add(scope)
-            if isinstance(self, PinnedModel):
-                gate.requests.add(self)
+            self._gate.generations.add(scope)
             try:
-                async with self._loaded()[1].generate(request) as events:
+                async with serving.generate(request) as events:
                     yield events
             finally:
-                gate.generations.discard(scope)
+                self._gate.generations.discard(scope)
         if scope.cancelled_caught:
             raise switching_error()
 
 
 class Host(ServedModel):
-    """A node as its registry and its switch driver see it. `meshmoe.node.node` shows what exists when."""
+    """A node, as the holder of the mesh's model. `meshmoe.node.node` shows which attributes exist when."""
 
     settings: NodeSettings
     started_s: int
@@ -173,25 +185,39 @@ class Host(ServedModel):
     model_source: ModelSource | None = None
     worker: Worker | None = None
 
+    @property
+    def model_name(self) -> str:
+        """The name under which the model is listed; empty until the model is known."""
+        return self.model_source.name if self.model_source is not None else ""
+
+    @property
+    def model_aliases(self) -> Sequence[str]:  # type: ignore[override]
+        """The values of ``--served-model-name``."""
+        return self.settings.served_model_names
+
+    @property
+    def fingerprint(self) -> str:  # type: ignore[override]
+        """The fingerprint, with this node's rounding options."""
+        rounded = self.settings.weights, self.settings.kv_cache_type
+        return "-".join([FINGERPRINT, *(word for word in rounded if word not in ("published", "auto"))])
+
     def pinned(self) -> AbstractContextManager[ServedModel]:
         """Hold the mesh's current model for one request."""
         return nullcontext(self)
 
 
-class PinnedModel(ServedModel):
-    """One request's copy of the mesh's model, whose tokenizer and engine belong together whenever it uses them.
+class PinnedModel(Host):
+    """One request's snapshot of the mesh's model, so that its tokenizer and its engine always belong together.
 
-    A request that has not begun to generate when the mesh switches gets a retryable error. One that has begun may
-    finish, including further generations.
+    A request that has not been admitted when the mesh switches gets a retryable error. One that has been admitted, at
+    the latest by its first generation, may finish, including further generations.
     """
 
     def __init__(self, node: Host, gate: RequestGate, problem: Callable[[], MeshmoeError | None]) -> None:
         """Pin a node's current model. ``problem`` returns why the node cannot serve, apart from a closed gate."""
-        super().__init__(node.model_name, *(node._parts or ()))
-        self.model_aliases, self.fingerprint = node.model_aliases, node.fingerprint
         self.settings, self.started_s = node.settings, node.started_s
         self.model_source, self.worker = node.model_source, node.worker
-        self._gate, self._node_problem = gate, problem
+        self._node, self._gate, self._node_problem = node, gate, problem
 
     def admit(self) -> None:
         """Make a switch that begins from now on wait for this request, even before it generates."""
@@ -203,8 +229,8 @@ class PinnedModel(ServedModel):
         self._gate.requests.discard(self)
 
     def _problem(self) -> MeshmoeError | None:
-        is_admitted = self._parts is not None and (self._gate.accepting or self in self._gate.requests)
-        return self._node_problem() or (None if is_admitted else switching_error())
+        may_go_on = self.worker is self._node.worker and (self._gate.accepting or self in self._gate.requests)
+        return self._node_problem() or (None if may_go_on else switching_error())
 
 
 def usable_context(engine: Engine) -> int:

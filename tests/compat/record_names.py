@@ -1,6 +1,7 @@
 """Record the public names of a release: ``python -m tests.compat.record_names CHECKOUT > tests/compat/COMMIT.txt``.
 
-Each line is a module, then its names: ``NAME``, ``Class.attribute`` or ``function(parameter,...)``.
+Each line is a module, then its names: ``NAME``, ``Class.attribute`` or ``function(parameter,...)``. An attribute that
+instances assign is listed as ``Class.attribute=``.
 """
 
 import ast
@@ -38,7 +39,7 @@ def members(cls):
             for part in ast.walk(node):
                 stored = isinstance(part, ast.Attribute) and isinstance(part.ctx, ast.Store)
                 if stored and ast.unparse(part.value) == "self":
-                    yield part.attr
+                    yield f"{part.attr}="
 
 
 def is_public(name):

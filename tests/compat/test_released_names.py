@@ -38,7 +38,7 @@ def syntax_of(module):
 
 
 def is_kept(module, entry):
-    name, is_function, parameters = entry.removesuffix(")").partition("(")
+    name, is_function, parameters = entry.rstrip(")=").partition("(")
     *owners, last = name.split(".")
     owner = reduce(lambda found, part: getattr(found, part, None), owners, module)
     if owner is None:
@@ -46,12 +46,21 @@ def is_kept(module, entry):
     if not hasattr(owner, last):
         last = getattr(inspect.getattr_static(owner, last, None), "current", last)
         return bool(owners) and not is_function and any(last in instance_attributes(cls) for cls in owner.__mro__)
+    if entry.endswith("="):
+        found = inspect.getattr_static(owner, last)
+        found = inspect.getattr_static(owner, found.current, None) if getattr(found, "parts", 0) == [] else found
+        return not isinstance(found, property) or found.fset is not None
     if not parameters:
         return True
     function = getattr(owner, last)
     released_of = {new: old for old, new in getattr(function, "released_keywords", {}).items()}
     wanted = parameters.split(",")
     accepted = [one if one in wanted else released_of.get(one) for one in inspect.signature(function).parameters]
+    known = {"self", "cls", *wanted, *released_of}
+    for one in inspect.signature(function).parameters.values():
+        is_required = one.default is one.empty and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
+        if is_required and one.name not in known and not one.name.startswith("_"):
+            return False
     return [one for one in accepted if one in wanted] == wanted
 
 

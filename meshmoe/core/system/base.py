@@ -11,7 +11,7 @@ import socket
 import subprocess
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from enum import IntEnum
 from pathlib import Path
 from typing import IO, Literal, NamedTuple, NoReturn
@@ -287,9 +287,9 @@ class System(ABC):
         battery = psutil.sensors_battery()
         return battery is not None and battery.power_plugged is False
 
-    @abstractmethod
     def prevent_idle_sleep(self) -> AbstractContextManager[object]:
         """Keep the machine from sleeping for lack of user input, until the block ends or the process dies."""
+        return nullcontext()
 
     def cuda_driver_description(self) -> str:
         """Return the text in which NVIDIA's kernel driver states its version. Empty if there is none."""

@@ -139,7 +139,7 @@ class KvTransfers:
                 nursery.start_soon(self._protect_when_long, remote, request)
                 while True:
                     await state.fetch_wanted.wait()
-                    state.fetch_wanted, wanted = trio.Event(), state.fetching
+                    state.fetch_wanted, wanted = trio.Event(), state.prefix
                     assert wanted is not None
                     blocks = await remote.gather(wanted, self.token_s)
                     here = remote.cached_here(wanted.prefix) if wanted.followers and not wanted.pipelines else 0
@@ -161,7 +161,8 @@ class KvTransfers:
             await next_beat(LOOK_S)
             route, context = request.best_route(), state.published
             next_s, wait_s = state.routes_tried.get(route, (0.0, RETRY_S))
-            if context is None or _is_on(request, context, route) or state.moving or perf_counter() < next_s:
+            is_due = state.phase is not Phase.MOVING and perf_counter() >= next_s
+            if context is None or _is_on(request, context, route) or not is_due:
                 continue
             if await self._copy_to(remote, request, route):
                 _log.info("a request moves to another route, with its KV cache")

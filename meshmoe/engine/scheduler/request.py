@@ -25,7 +25,7 @@ from meshmoe.engine.sampling.sampler import Choice
 from meshmoe.engine.scheduler.drafter import Drafter
 from meshmoe.engine.scheduler.emitter import EVENTS_A_TOKEN_MAX, EventQueue, TokenEmitter
 from meshmoe.engine.scheduler.run_ahead import Pace
-from meshmoe.engine.scheduler.transfer_state import TransferState
+from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
 from meshmoe.engine.speculative import DraftLengths
 from meshmoe.transport.messages import LayerRange
 
@@ -154,7 +154,7 @@ class Request:
 
     @property
     def _interrupted(self) -> bool:
-        return self.broken is not None or self.cancelled or self.stale or self.transfer.moving
+        return self.broken is not None or self.cancelled or self.stale or self.transfer.phase is Phase.MOVING
 
     @property
     def has_event_capacity(self) -> bool:
@@ -210,7 +210,8 @@ class Request:
     def start(self) -> None:
         """Start or restart prefill, reusing any cached prefix."""
         self._end_sequence()
-        prefix, self.pipelines, self._layers, self.followers = self.transfer.fetched or self.wanted()
+        fetched = self.transfer.prefix if self.transfer.phase is Phase.FETCHED else None
+        prefix, self.pipelines, self._layers, self.followers = fetched or self.wanted()
         self.sequence = self._backend.sequence(prefix.long, self.pipelines, self._layers)
         if self._asked.positions is not None:
             self.sequence.turn(0, self._asked.positions)

@@ -56,6 +56,7 @@ from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
+from meshmoe.engine.scheduler.transfer_state import Phase
 
 WORKERS = 4
 """The number of workers, and therefore of steps that can wait for peers at the same time."""
@@ -216,7 +217,7 @@ class Scheduler:
         if ended:
             self._compute.hub.flush()
         for request in self._requests:
-            if request.transfer.moving and not request.busy:
+            if request.transfer.phase is Phase.MOVING and not request.busy:
                 request.restart()
 
     def _step(self, job: Job, worker: _Worker, batch: Batch) -> bool:

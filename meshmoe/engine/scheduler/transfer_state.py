@@ -22,7 +22,7 @@ class Phase(Enum):
     """The states of a `TransferState`."""
 
     NEW = auto()
-    """The request has no KV cache, and nobody is fetching one."""
+    """The request has no KV cache, and none is being fetched."""
     FETCHING = auto()
     """It waits while the nodes of its next route fetch its prefix."""
     FETCHED = auto()
@@ -38,6 +38,7 @@ class TransferState:
 
     Attributes:
         phase: Its state.
+        prefix: The prefix that it waits for while FETCHING, and starts from once FETCHED. Otherwise it is out of date.
         published: Its blocks in the prefix cache, and their route; None until it runs. Any thread may read it.
         known_blocks: How many blocks of its prefix this node had when it became FETCHED.
         repair: The lost layers that it is recomputing, if any. A repair passes through the same states.
@@ -48,40 +49,25 @@ class TransferState:
 
     def __init__(self) -> None:
         self.phase = Phase.NEW
+        self.prefix: Context | None = None
         self.published: Context | None = None
         self.known_blocks = 0
         self.repair: Repair | None = None
         self.fetch_wanted = trio.Event()
         self.routes_tried: dict[Route, tuple[float, float]] = {}
-        self._prefix: Context | None = None
-
-    @property
-    def fetching(self) -> Context | None:
-        """The prefix that it waits for, if it is FETCHING."""
-        return self._prefix if self.phase is Phase.FETCHING else None
-
-    @property
-    def fetched(self) -> Context | None:
-        """The prefix that it starts from, if it is FETCHED."""
-        return self._prefix if self.phase is Phase.FETCHED else None
-
-    @property
-    def moving(self) -> bool:
-        """Whether it is MOVING."""
-        return self.phase is Phase.MOVING
 
     def fetch(self, wanted: Context) -> None:
         """Wait for the nodes of a route to fetch a prefix."""
-        self.phase, self._prefix = Phase.FETCHING, wanted
+        self.phase, self.prefix = Phase.FETCHING, wanted
 
     def found(self, prefix: Context, known_blocks: int) -> None:
         """Record the prefix that the nodes of the next route have."""
-        self.phase, self._prefix, self.known_blocks = Phase.FETCHED, prefix, known_blocks
+        self.phase, self.prefix, self.known_blocks = Phase.FETCHED, prefix, known_blocks
 
     def publish(self, context: Context) -> None:
         """Record the request's blocks after a step."""
         self.published = context
-        if not self.moving:
+        if self.phase is not Phase.MOVING:
             self.phase = Phase.RUNNING
 
     def move(self) -> None:

@@ -9,9 +9,9 @@ import math
 import shutil
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -23,7 +23,6 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.node.cluster.network import Network
-from meshmoe.node.instance.worker import Worker
 from meshmoe.node.model_history import HISTORY_FILE, ModelHistory, read_history, write_history
 from meshmoe.node.model_source import ModelSource, open_last_model, open_model
 from meshmoe.node.removal import note_custody
@@ -61,43 +60,47 @@ POLL_S = 0.1
 """The interval at which timers, requests and coverage are checked while a switch is in progress."""
 
 
+@dataclass
+class _Assignment:
+    """The switch that the machine wants this node to prepare for, if any. The next assignment replaces it as a whole.
+
+    ``scope`` ends the preparation, and ``fetch`` gives it its share of the experts.
+    """
+
+    switch: Switch | None
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    fetch: Callable[[Sequence[int]], None] = lambda _: None
+
+
 class SwitchDriver:
     """Connects a `SwitchMachine` to each run of a node in turn.
 
     Attributes:
         machine: The state machine that makes the decisions.
-        gate: Counts the current run's requests, and stops new ones before it ends.
+        gate: Counts the running requests, and stops new ones before a run ends.
     """
 
     def __init__(self, settings: NodeSettings, restart: Callable[[], None], host: Host | None = None) -> None:
         """Read the history of earlier processes. ``restart`` ends the current run so that the next one can begin."""
-        self._settings, self._restart, self._host = settings, restart, host or Host("")
-        self._history = read_history(settings.state_dir)
-        self._written: ModelHistory | None = self._history
+        self._settings, self._restart, self._host = settings, restart, host or Host()
+        self._history = self._written = read_history(settings.state_dir)
         self._has_file = (settings.state_dir / HISTORY_FILE).exists()
         self.machine = SwitchMachine(DEFAULT, settings.node, self._history.ledger)
         self.gate = RequestGate()
-        self._candidate: Candidate | None = None
-        self._preparer: Preparer | None = None
-        self._proposal: Switch | None = None
-        self._preparing = trio.CancelScope()
+        self._assignment = _Assignment(None)
+        self._candidates: dict[str, Candidate] = {}
+        """The models that are kept open for a switch, by digest."""
         self._events: deque[SwitchEvent] = deque()
         self._changed, self._writing = trio.Event(), trio.Lock()
         self._logged = self.ledger.latest
         self._checking: SwitchStatus | None = None
         self._paused = False
-        self._leftover: Path | None = None
         self._loading_until_s = -math.inf
 
     @property
     def ledger(self) -> Ledger:
         """This node's copy of the mesh's ledger."""
         return self.machine.ledger
-
-    @property
-    def worker(self) -> Worker | None:
-        """The current run's worker; None until the model is loaded."""
-        return self._host.worker
 
     @property
     def history(self) -> ModelHistory:
@@ -141,20 +144,15 @@ class SwitchDriver:
             case Prepare(switch):
                 self._prepare_for(switch)
             case Fetch(experts):
-                if self._preparer is not None:
-                    self._preparer.fetch(experts)
+                self._assignment.fetch(experts)
             case Admit(requests):
                 self.gate.accepting = requests
             case Restart():
                 self._restart()
 
     def _prepare_for(self, switch: Switch | None) -> None:
-        """Abandon the current preparation, but keep the weights that it has found."""
-        if self._preparer is not None:
-            self._candidate = self._preparer.candidate or self._candidate
-            self._leftover = self._preparer.leftover
-        self._proposal, self._preparer = switch, None
-        self._preparing.cancel()
+        self._assignment.scope.cancel()
+        self._assignment = _Assignment(switch)
 
     def _note(self, ledger: Ledger) -> None:
         """Log a switch's new stage, and learn the names of the mesh's models."""
@@ -188,11 +186,15 @@ class SwitchDriver:
             if not self.gate.accepting and self.gate.is_idle:
                 self.feed(Drained())
             self.feed(self._coverage() if self.ledger.loading is not None else Wake())
-            if self._candidate is not None and self._candidate.source.manifest.model_digest not in self.ledger.needed():
-                self._candidate = None  # lets `meshmoe model rm` delete it
+            self._close_unneeded()
+
+    def _close_unneeded(self) -> None:
+        """Close the models that the mesh no longer needs, so that `meshmoe model rm` can delete them."""
+        needed = self.ledger.needed()
+        self._candidates = {digest: one for digest, one in self._candidates.items() if digest in needed}
 
     def _coverage(self) -> Coverage:
-        network, worker = self._host.network, self.worker
+        network, worker = self._host.network, self._host.worker
         if network is None:
             return Coverage(None)
         fetched_bytes = sum(one.done_bytes for one in network.unit_client.transfers.values())
@@ -211,12 +213,13 @@ class SwitchDriver:
         complete = not lacking and digests <= {self.machine.report.model_digest}
         return Coverage((len(lacking), fetched_bytes, worker.pool.used_bytes), complete, obstacle)
 
-    async def save(self) -> None:
-        """Write the history if it has changed, unless there has been no switch and no model to find again."""
+    async def save(self, *, even_if_unchanged: bool = False) -> None:
+        """Write the history if it has changed. There is no file until there is a switch or a model's path in it."""
         async with self._writing:
             history = self.history
             has_paths = any(known.path not in ("", str(bundled_model_dir())) for known in history.models)
-            if history == self._written or not (self._has_file or has_paths or history.ledger.latest is not None):
+            is_wanted = self._has_file or has_paths or history.ledger.latest is not None
+            if not is_wanted or (history == self._written and not even_if_unchanged):
                 return
             try:
                 await trio.to_thread.run_sync(write_history, self._settings.state_dir, history)
@@ -235,13 +238,12 @@ class SwitchDriver:
 
     async def joined(self) -> None:
         """Write the ledger of the mesh that this node is now in, replacing that of any other."""
-        self._written = None
-        await self.save()
+        await self.save(even_if_unchanged=True)
 
     def pause(self) -> None:
         """Take no further part in switches, because the node is leaving."""
         self._paused = True
-        self._preparing.cancel()
+        self._prepare_for(None)
 
     async def follow(self, network: Network) -> None:
         """Exchange ledgers and reports over a run's network, until cancelled."""
@@ -260,42 +262,42 @@ class SwitchDriver:
 
     async def serve(self, network: Network, server: UnitServer, source: ModelSource) -> None:
         """Prepare for each proposal while a run has this model, until cancelled."""
-        self._candidate = None
+        self._candidates.clear()
         self.feed(ModelChosen(source.manifest.model_digest))
         while True:
-            with trio.CancelScope() as self._preparing:
-                if (switch := self._proposal) is not None and not self._paused:
-                    await self._prepare(network, server, switch, source)
+            switch, leftover = self._assignment.switch, None
+            with self._assignment.scope:
+                if switch is not None:
+                    leftover = await self._prepare(network, server, switch, source)
                 await trio.sleep_forever()
             if switch is not None and switch.model.digest not in self.ledger.needed():
-                await self._abandon(switch.model)
+                self._close_unneeded()
+                gc.collect()  # the model's files stay locked while a cycle or a traceback refers to it
+                if leftover is not None:
+                    await trio.to_thread.run_sync(partial(shutil.rmtree, leftover, ignore_errors=True))
 
-    async def _abandon(self, model: ModelRef) -> None:
-        """Let `meshmoe model rm` delete a model that was refused, or delete it if it has filled the disk."""
-        if self._candidate is not None and self._candidate.source.manifest.model_digest == model.digest:
-            self._candidate = None
-        gc.collect()  # its files stay locked while a cycle or a traceback refers to it
-        if (leftover := self._leftover) is not None:
-            self._leftover = None
-            await trio.to_thread.run_sync(partial(shutil.rmtree, leftover, ignore_errors=True))
-
-    async def _prepare(self, network: Network, server: UnitServer, switch: Switch, current: ModelSource) -> None:
+    async def _prepare(self, network: Network, server: UnitServer, switch: Switch, current: ModelSource) -> Path | None:
+        """Prepare until cancelled, or until that fails. Returns the new store, if it has filled the disk."""
         in_service = switch.model.digest == current.manifest.model_digest
         try:
             candidate = Candidate(current) if in_service else await self._find(switch.model)
         except (MeshmoeError, OSError) as error:
             self.feed(failure(switch, self._settings.node, error))
-            return
+            return None
         await trio.lowlevel.checkpoint()
-        self._preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed)
-        await self._preparer.run(candidate, self.worker, in_service=in_service)
+        preparer = Preparer(self._settings, network, server, switch, self.machine, self.feed)
+        self._assignment.fetch = preparer.fetch
+        try:
+            await preparer.run(candidate, self._host.worker, in_service=in_service)
+        finally:
+            if preparer.candidate is not None:
+                self._candidates[switch.model.digest] = preparer.candidate
+        return preparer.leftover
 
     def end_run(self) -> None:
         """Let go of a run that has ended, and reset the machine for the next."""
         self._prepare_for(None)
-        self.gate.accepting = False  # for good, because requests may still have the old model pinned
-        self.gate, self._leftover = RequestGate(), None
-        self._loading_until_s = trio.current_time() + WAIT_S_MAX
+        self.gate.accepting, self._loading_until_s = True, trio.current_time() + WAIT_S_MAX
         self.feed(RunStarted())
 
     # -- models on this node -------------------------------------------------------------------------------------------
@@ -319,8 +321,8 @@ class SwitchDriver:
         return replace(candidate.source, name=model.name, whole=whole)
 
     async def _find(self, model: ModelRef) -> Candidate | None:
-        if self._candidate is not None and self._candidate.source.manifest.model_digest == model.digest:
-            return self._candidate
+        if model.digest in self._candidates:
+            return self._candidates[model.digest]
         known = self._history.of_digest(model.digest)
         if known is not None and known.path:
             try:
@@ -404,7 +406,7 @@ class SwitchDriver:
             ref, arithmetic = await trio.to_thread.run_sync(try_model, self._settings, source)
             self._history = self._history.with_model(ref, path)
             await self.remember(source)
-            self._candidate = Candidate(source, arithmetic)
+            self._candidates[ref.digest] = Candidate(source, arithmetic)
             return ref
         finally:
             self._checking = None
@@ -423,9 +425,9 @@ class SwitchDriver:
                 raise (CapacityError if "capacity" in switch.failure else MeshmoeError)(_story(switch))
             if self._paused:
                 raise NotReadyError(f"node {self._settings.node} is leaving: see `meshmoe status` on another node")
-            if switch.stage == "held" and self.machine.report.model_digest == model.digest and self.worker is not None:
+            if switch.stage == "held" and self.machine.report.model_digest == model.digest and self._host.worker:
                 until_s = min(until_s, trio.current_time() + DEFAULT.revert_s)  # a holder may have died since
-                if self.worker.problem() is None or trio.current_time() > until_s:
+                if self._host.worker.problem() is None or trio.current_time() > until_s:
                     return
             await trio.sleep(POLL_S)
 

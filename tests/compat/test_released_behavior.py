@@ -1,0 +1,139 @@
+"""Released objects behave as they did, where comparing names cannot show that."""
+
+from contextlib import asynccontextmanager
+from functools import partial, wraps
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import trio
+from meshmoe.node.local.interface import ServedModel
+from meshmoe.node.mesh_model import MeshModel, PinnedModel, RequestGate
+
+from meshmoe.core.errors import NotReadyError
+from meshmoe.core.ids import NodeId
+from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
+from meshmoe.node.local.loading import LocalModel
+from meshmoe.node.node import Joining, Node
+from meshmoe.node.settings import NodeSettings
+from meshmoe.node.switch.driver import SwitchDriver
+
+
+@pytest.fixture
+def settings(tmp_path):
+    paths = {name: tmp_path / name for name in ("socket_path", "state_dir", "cache_dir")}
+    return NodeSettings(node=NodeId("a"), weights="8bit", served_model_names=("alias",), **paths)
+
+
+def in_trio(test):
+    return wraps(test)(lambda **fixtures: trio.run(partial(test, **fixtures)))
+
+
+def fake_worker():
+    @asynccontextmanager
+    async def generate(request):
+        yield [request]
+
+    model = SimpleNamespace(tokenizer="tokenizer", vocabulary_size=1000, context_length=4096, sampling={"top_k": 5})
+    engine = SimpleNamespace(model=model, backend=SimpleNamespace(tokens_max=2048))
+    return SimpleNamespace(engine=engine, serving=SimpleNamespace(vision="vision", generate=generate))
+
+
+@pytest.mark.parametrize("name", ["network", "model_source", "unit_server", "worker", "generation", "model_name"])
+def test_a_nodes_attributes_can_be_assigned_and_patched(settings, name):
+    node, other = Node(settings), Node(settings)
+    before = getattr(node, name)
+    with mock.patch.object(node, name, "patched"):
+        assert getattr(node, name) == "patched" != getattr(other, name)
+    assert getattr(node, name) == before
+    setattr(node, name, "assigned")
+    assert getattr(node, name) == "assigned"
+
+
+def test_a_node_uses_assigned_parts_until_it_has_its_own(settings):
+    node = Node(settings)
+    node.network, node.worker, node.model_source = "assigned", fake_worker(), SimpleNamespace(name="tiny")
+    assert (node.model_name, node.context_tokens, node.tokenizer) == ("tiny", 2048, "tokenizer")
+    node._run.stage = Joining("own", None, None)
+    assert node.network == "own"
+    node._run.stage = None
+    assert node.network is None
+
+
+@in_trio
+async def test_a_local_model_has_plain_attributes_that_outlast_it():
+    worker = fake_worker()
+    model = LocalModel(name="tiny", engine=worker.engine, serving=worker.serving)
+    model.model_name, model.context_tokens = "renamed", 300
+    async with model.generate("request") as events:
+        assert events == ["request"]
+    model.close()
+    model.close()
+    assert (model.vocabulary_size, model.context_tokens, model.sampling) == (1000, 300, {"top_k": 5})
+    with pytest.raises(NotReadyError, match="renamed has been unloaded"):
+        model.require_ready()
+
+
+def test_a_class_may_still_declare_that_it_is_a_served_model():
+    class Mine(ServedModel):
+        model_name = "mine"
+
+    assert Mine().model_name == "mine"
+
+
+@in_trio
+async def test_a_mesh_model_follows_its_attributes_and_a_pinned_one_does_not(settings):
+    class Mine(MeshModel):
+        def __init__(self):
+            self.settings, self.started_s = settings, 1
+            self.model_source, self.worker = SimpleNamespace(name="tiny"), fake_worker()
+
+    node, gate = Mine(), RequestGate()
+    pinned = PinnedModel(node, gate, lambda: None)
+    for model in (node, pinned):
+        assert isinstance(model, MeshModel)
+        assert (model.model_name, model.model_aliases, model.vision) == ("tiny", ("alias",), "vision")
+        assert model.fingerprint.endswith("-8bit")
+    async with pinned.generate("request"):
+        assert gate.requests == {pinned}
+    node.model_source, node.worker = SimpleNamespace(name="next"), fake_worker()
+    assert (node.model_name, pinned.model_name) == ("next", "tiny")
+    with pytest.raises(NotReadyError, match="switching"):
+        pinned.require_ready()
+
+
+@in_trio
+async def test_a_switch_driver_works_without_a_node(settings):
+    driver, network = SwitchDriver(settings, lambda: None), mock.Mock()
+    network.gossip.view.nodes, network.gossip.changes = {}, trio.Event()
+    source, gate = SimpleNamespace(manifest=SimpleNamespace(model_digest="a" * 40)), driver.gate
+    driver.worker = "worker"
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(driver.follow, network)
+        nursery.start_soon(driver.serve, network, None, source)
+        nursery.cancel_scope.cancel()
+    driver.forget_ledger()
+    network.gossip.publish.assert_called_once()
+    assert (driver.worker, driver._host.model_source) == ("worker", source)
+    driver.end_run()
+    assert (driver.worker, driver.gate) == (None, gate)
+
+
+def test_assigning_a_requests_transfer_attributes_changes_its_phase():
+    request = Request.__new__(Request)
+    request.transfer = TransferState()
+
+    def seen():
+        return request.transfer.phase, request.gathering, request.gathered, request.moving
+
+    request.gathering = "wanted"
+    assert seen() == (Phase.FETCHING, "wanted", None, False)
+    request.gathered, request.gathering = "found", None
+    assert seen() == (Phase.FETCHED, None, "found", False)
+    request.gathered = None
+    assert seen() == (Phase.NEW, None, None, False)
+    request.context, request.moving = "blocks", True
+    assert seen() == (Phase.MOVING, None, None, True)
+    request.moving = False
+    assert seen() == (Phase.RUNNING, None, None, False)
