@@ -21,13 +21,13 @@ from meshmoe.cli.model_fetch import fetch
 from meshmoe.cli.options import MODEL, PATH, socket_option
 from meshmoe.core.config import Profile, parse_profile
 from meshmoe.core.errors import NoNodeError
-from meshmoe.core.files import write_whole
+from meshmoe.core.files import PACKED, cache_dir, write_whole
 from meshmoe.core.ids import NodeId
 from meshmoe.core.units import format_size
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.node.local.names import is_among
-from meshmoe.node.local.short_names import DIGEST_CHARS, is_short_name, name_in_mesh
-from meshmoe.node.paths import PACKED, cache_dir, data_dir, model_name, read_data_file, shipped_names, state_dir
+from meshmoe.node.local.short_names import DIGEST_CHARS, is_short_name
+from meshmoe.node.paths import data_dir, model_name, name_of_store, read_data_file, shipped_names, state_dir
 from meshmoe.node.status import NodeStatus
 
 if TYPE_CHECKING:
@@ -287,7 +287,7 @@ def _show(found: ModelInfo) -> None:
     sizes = " or ".join(format_size(size) for size in sorted(set(found.expert_bytes)))
     stored = f"{' and '.join(found.formats[:3])}, {found.weight_bits:.1f} bits/weight"
     path = Path(found.directory)
-    console.print(f"[bold]{name_in_mesh(path) or model_name(path)}[/]  {found.family} in {stored}")
+    console.print(f"[bold]{name_of_store(path) or model_name(path)}[/]  {found.family} in {stored}")
     console.print(f"context  {found.context_tokens} tokens")
     part = "slice" if found.dense else "expert"
     chosen = "all" if found.dense else found.top_k

@@ -244,9 +244,6 @@ def _spread(values: NDArray[Any], matrix: StoredMatrix) -> NDArray[Any]:
     return np.repeat(values, matrix.group, axis=1)[:, : matrix.inputs]
 
 
-_IN_GROUPS = frozenset({Kind.INT4, Kind.INT8, Kind.FP8, Kind.AFFINE4, Kind.AFFINE6, Kind.AFFINE8})
-
-
 class Matrix:
     """A packed matrix. It keeps alive the objects that own the memory its table points to.
 

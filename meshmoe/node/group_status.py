@@ -26,8 +26,8 @@ class GroupsStatus(msgspec.Struct, frozen=True, kw_only=True):
     failures: int = 0
     """How many groups that this node led have ended because an exchange failed."""
     disabled: str = ""
-    """Why this node can be in no group; empty if it can."""
+    """Why this node cannot join any group; empty if it can."""
     reasons: dict[str, str] = {}
-    """Why this node is not in a group with each other peer."""
+    """By peer, why this node is not in a group with it."""
     blocked: list[str] = []
     """The peers whose reason is a blocked port."""

@@ -90,9 +90,8 @@ class JoinClient:
         """Return whether a parcel comes from a member, or from the node that this one has asked for admission."""
         return not parcel.guest or (self._asked_key is not None and parcel.guest == self._asked_key.hex())
 
-    def _keep(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _keep(self, parcel: Parcel, decoded: Decoded[Welcome | Refusal]) -> None:
         answer = decoded.message
-        assert isinstance(answer, Welcome | Refusal)
         if not self._is_asked(parcel) or answer.node != parcel.sender:
             raise PeerError(f"{type(answer).__name__} of {answer.node} from somebody else")
         if self._admission is not None:
@@ -119,9 +118,6 @@ class JoinClient:
                 return other != node or since < generation
         return False
 
-    def _forget_answer(self) -> None:
-        self._answer, self._answered = None, trio.Event()
-
     async def greet(self, peers: Sequence[Contact], hello: Hello, answer_timeout_s: float | None = None) -> Welcome:
         """Introduce this node to the first peer that answers, trying them in order.
 
@@ -133,7 +129,7 @@ class JoinClient:
         """
         problems: list[str] = []
         timeout_s = ANSWER_TIMEOUT_S if answer_timeout_s is None else answer_timeout_s
-        self._forget_answer()
+        self._answer, self._answered = None, trio.Event()
         own = {(host, hello.endpoints.control_port) for host in hello.endpoints.hosts}
         for contact in peers:
             others = [address for address in contact.addresses if address not in own]
@@ -145,11 +141,10 @@ class JoinClient:
             if there is None:
                 problems += closed
                 continue
-            problem = await self._introduce(there, others, contact, hello, timeout_s)
-            if problem is None:
-                assert isinstance(self._answer, Welcome)
-                return self._answer
-            problems.append(problem)
+            outcome = await self._introduce(there, others, contact, hello, timeout_s)
+            if isinstance(outcome, Welcome):
+                return outcome
+            problems.append(outcome)
         raise NoAnswerError("cannot join: " + "; ".join(problems))
 
     async def _introduce(
@@ -159,8 +154,8 @@ class JoinClient:
         contact: Contact,
         hello: Hello,
         timeout_s: float,
-    ) -> str | None:
-        """Repeat the hello until it is answered. Returns a description of the failure at ``there``, or None."""
+    ) -> Welcome | str:
+        """Repeat the hello until it is answered. Returns the welcome, or a description of the failure at ``there``."""
         host, port = there
         placeholder = NodeId(f"@{host}:{port}")
         if self._admission is not None:
@@ -204,8 +199,8 @@ class JoinClient:
                 raise RefusedError(f"{host}:{port} refused: {text}", reason)
             case VersionError() as mismatch:
                 raise JoinError(f"{host}:{port}: {mismatch}")
-            case _:
-                return None
+            case welcome:
+                return welcome
 
 
 async def rejoin(
@@ -264,9 +259,8 @@ class JoinServer:
         self._spawn = spawn
         messenger.on(Hello, self._hear, from_guests=True)
 
-    def _hear(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _hear(self, parcel: Parcel, decoded: Decoded[Hello]) -> None:
         hello = decoded.message
-        assert isinstance(hello, Hello)
         if (hello.node, hello.generation) != (parcel.sender, parcel.generation):
             raise PeerError(f"hello of {hello.node} came from {parcel.sender}")
         if (hello.node, hello.generation) == (self._membership.node, self._membership.generation):
@@ -277,17 +271,16 @@ class JoinServer:
 
     async def _answer(self, hello: Hello, welcome: Welcome, guest: str) -> None:
         try:
-            await self._welcome_or_refuse(hello, welcome, guest)
+            if (objection := await self._objection(hello, welcome, guest)) is None:
+                self._accept(hello, welcome)
+            else:
+                ledger = None if guest else welcome.ledger
+                await self._refuse(hello, Refusal(welcome.node, welcome.generation, *objection, ledger), guest)
         except PeerError as error:  # an invalid address, for example, to which no answer can be sent
             self._messenger.faults["bad_message"] += 1
             logger.info("hello of %s cannot be answered: %s", hello.node, error)
 
-    async def _welcome_or_refuse(self, hello: Hello, welcome: Welcome, guest: str) -> None:
-        objection = await self._objection(hello, welcome, guest)
-        if objection is not None:
-            ledger = None if guest else welcome.ledger
-            await self._refuse(hello, Refusal(welcome.node, welcome.generation, *objection, ledger), guest)
-            return
+    def _accept(self, hello: Hello, welcome: Welcome) -> None:
         newcomer = NodeId(hello.node)
         if self._admission is not None:
             welcome = msgspec.structs.replace(
@@ -401,7 +394,7 @@ async def keep_reconnecting(
     while True:
         await next_beat(min(LOOK_S, GREET_AGAIN_S))
         now_s = trio.current_time()
-        lasting = [*_apart(network, peers), *_forgotten(network)]
+        lasting = [*_apart(network, peers), *former_members(network)]
         urgent = [*_moved(network, heard()), *_parted(network)]
         due = [one for one in urgent if now_s - told_s.get(one, -GREET_AGAIN_S) >= GREET_AGAIN_S]
         # One at a time, because a dead address takes seconds, and discovery may find a member meanwhile.
@@ -421,11 +414,6 @@ async def keep_reconnecting(
             told_s[contact] = trio.current_time()
 
 
-def former_members(network: Network) -> list[Contact]:
-    """Return the last known addresses of the mesh's members that membership is not tracking."""
-    return _forgotten(network)
-
-
 def _apart(network: Network, peers: Sequence[Contact]) -> list[Contact]:
     """Return the ``--peer`` contacts that match no present member."""
     members = [member for member in network.membership.machine.members.values() if member.state.present]
@@ -434,8 +422,8 @@ def _apart(network: Network, peers: Sequence[Contact]) -> list[Contact]:
     return [peer for peer in peers if peer.key not in keys and known.isdisjoint(peer.addresses)]
 
 
-def _forgotten(network: Network) -> list[Contact]:
-    """Return the members of this mesh that have been gone for so long that they are no longer probed."""
+def former_members(network: Network) -> list[Contact]:
+    """Return the last known addresses of the mesh's members that have been gone for too long to be probed."""
     member_list = network.admission.security.member_list if network.admission is not None else None
     if member_list is None:
         return []

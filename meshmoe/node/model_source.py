@@ -28,7 +28,7 @@ from meshmoe.model.vision.encoder_unit import ENCODER, expect_digest, expected_d
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.model_history import read_history
-from meshmoe.node.paths import MODELS, PACKED, model_name
+from meshmoe.node.paths import MODELS, NAME_FILE, PACKED, model_name, name_of_store
 from meshmoe.node.removal import mark_in_use
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.weights.transfer import UnitClient
@@ -115,12 +115,13 @@ async def open_store(directory: Path) -> ModelSource:
             f"{directory} lacks {missing[0]}: run the same `meshmoe model fetch` again to resume the download"
         )
     await trio.to_thread.run_sync(store.verify_trunk)
+    return await _stored_model(store, model_name(directory), directory)
+
+
+async def _stored_model(store: PartialStore, name: str, path: Path | None = None) -> ModelSource:
     layout = await trio.to_thread.run_sync(lambda: store.layout)
-    whole = len(store.stored_experts()) == len(layout.experts())
-    encoder = expected_digest(directory / ENCODER)
-    return ModelSource(
-        store, store.manifest, model_name(directory), whole=whole, encoder_digest=encoder, path=directory
-    )
+    whole, encoder = len(store.stored_experts()) == len(layout.experts()), expected_digest(store.directory / ENCODER)
+    return ModelSource(store, store.manifest, name, whole=whole, encoder_digest=encoder, path=path)
 
 
 DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
@@ -159,10 +160,6 @@ def load_for_node(settings: NodeSettings, source: ModelSource, *, trial: bool = 
         return replace(model, draft_warning=problem)
 
 
-NAME_FILE = "name"
-"""The file in a store that holds the mesh's name for the model."""
-
-
 async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSource | None:
     """Open the model that this node served last, from its state directory or from the bundled files.
 
@@ -179,17 +176,10 @@ async def open_last_model(settings: NodeSettings, model_digest: str) -> ModelSou
         store = await trio.to_thread.run_sync(PartialStore.open, directory, model_digest)
         await trio.to_thread.run_sync(mark_in_use, directory, store)
         await _verify_trunk(store)
-        if store.missing():
-            return None
-        layout = await trio.to_thread.run_sync(lambda: store.layout)
+        return None if store.missing() else await _stored_model(store, name_of_store(directory) or model_digest[:12])
     except CheckpointError as error:
         logger.warning("%s", error)
         return None
-    name = model_digest[:12]
-    with suppress(OSError, ValueError):
-        name = (directory / NAME_FILE).read_text(encoding="utf-8").strip() or name
-    whole = len(store.stored_experts()) == len(layout.experts())
-    return ModelSource(store, store.manifest, name, whole=whole, encoder_digest=expected_digest(directory / ENCODER))
 
 
 async def model_of_mesh(

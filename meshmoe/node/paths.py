@@ -14,25 +14,14 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from meshmoe.core.errors import CheckpointError, ConfigError
-from meshmoe.core.files import PACKED, at_home, cache_dir, decode_text, is_usable, user_dir
+from meshmoe.core.files import PACKED as PACKED
+from meshmoe.core.files import at_home, decode_text, is_usable, user_dir
+from meshmoe.core.files import cache_dir as cache_dir
 from meshmoe.core.system import system
 from meshmoe.model.hub import local
-from meshmoe.model.hub.local import is_unfinished
+from meshmoe.model.hub.local import is_unfinished as is_unfinished
 from meshmoe.model.hub.names import AmbiguousModelError, HubName, parse_hub_name, stem_of
 from meshmoe.node.settings import default_node_name
-
-__all__ = [
-    "MESH_FILE",
-    "PACKED",
-    "cache_dir",
-    "data_dir",
-    "is_unfinished",
-    "own_state",
-    "settle",
-    "state_before_renaming",
-    "state_dir",
-    "was_member",
-]
 
 MESH_FILE = "mesh.msgpack"
 """The file in a node's state directory that holds the mesh's secret and its members."""
@@ -45,6 +34,9 @@ EARLIER_CUSTODY = "custody-earlier"
 
 MODELS = "models"
 """The subdirectory of the state directory for weights received from peers."""
+
+NAME_FILE = "name"
+"""The file in a store of weights from peers that holds the mesh's name for the model."""
 
 KV_FILES = "read"
 """The subdirectory of the state directory for the disk KV cache (`meshmoe.engine.kvcache.disk`)."""
@@ -192,7 +184,7 @@ def read_data_file(kind: str, name: str, flag: str) -> tuple[str, str]:
         ConfigError: The file does not exist or cannot be read.
     """
     path = at_home(name)
-    shipped = {file.stem: file for file in _shipped(kind)}
+    shipped = {stem: shipped_folder(kind) / f"{stem}.toml" for stem in shipped_names(kind)}
     try:
         if name.lower() in shipped and not path.is_file():  # a directory of that name does not hide it
             path = shipped[name.lower()]
@@ -208,17 +200,13 @@ def read_data_file(kind: str, name: str, flag: str) -> tuple[str, str]:
 
 def shipped_names(kind: str) -> list[str]:
     """Return the names of the files of a kind that ship with meshmoe."""
-    return [file.stem for file in _shipped(kind)]
+    return [file.stem for file in sorted(shipped_folder(kind).glob("*.toml"))]
 
 
 def shipped_folder(kind: str) -> Path:
     """Return the directory of shipped files: inside the package in a wheel, and beside it in a checkout."""
     installed = _PACKAGE / "data" / kind
     return installed if installed.is_dir() else _PACKAGE.parent / kind
-
-
-def _shipped(kind: str) -> list[Path]:
-    return sorted(shipped_folder(kind).glob("*.toml"))
 
 
 # -- models by name ----------------------------------------------------------------------------------------------------
@@ -317,7 +305,7 @@ def needs_download(named: str) -> bool:
 
 def place_for(named: str) -> Path:
     """Return the directory for a model from the hub: the one that it is already in, or one that no other model uses."""
-    models, name = data_dir() / "models", _hub_name(named)
+    models, name = data_dir() / MODELS, _hub_name(named)
     if (fetched := _linked(name)) is not None:
         return fetched
     owner, _, short = name.repository.rpartition("/")
@@ -369,6 +357,13 @@ def model_name(directory: Path) -> str:
     return place.name
 
 
+def name_of_store(store: Path) -> str:
+    """Return the mesh's name for a store of weights from peers, and an empty string for any other path."""
+    with suppress(OSError, ValueError):
+        return (store / NAME_FILE).read_text(encoding="utf-8").strip()
+    return ""
+
+
 def _hub_name(named: str) -> HubName:
     return parse_hub_name(named) or HubName(named)
 
@@ -382,7 +377,7 @@ def _linked(name: HubName) -> Path | None:
 def _link(name: HubName) -> Path:
     """Return the pointer, a symbolic link where there are such, from a model's name to its directory."""
     owner, _, rest = str(name).partition("/")
-    link = data_dir() / "models" / owner / system.file_name(quote(rest, safe=":@"))
+    link = data_dir() / MODELS / owner / system.file_name(quote(rest, safe=":@"))
     # The hub ignores letter case, so another spelling must not become a second download.
     spellings = (one for one in link.parent.parent.glob("*/*") if str(one).lower() == str(link).lower())
     return link if os.path.lexists(link) else next(spellings, link)

@@ -36,7 +36,7 @@ from meshmoe.model.store.unit_names import (
 )
 from meshmoe.node.cluster.security import member_keys
 from meshmoe.node.model_history import read_history
-from meshmoe.node.paths import CUSTODY_FILE, MODELS, data_dir, state_dir
+from meshmoe.node.paths import CUSTODY_FILE, MODELS, NAME_FILE, data_dir, name_of_store, state_dir
 
 USERS = ".users"
 _LOCK_FILE = "lock"
@@ -48,7 +48,8 @@ _DIGEST_CHARS_MIN = 12
 _WORK_DIRECTORY = re.compile(r"\.hub(-[0-9a-f]+)?\Z")
 """Matches the directories that ``meshmoe model fetch --part`` works in."""
 
-_STORE_FILES = (TRUNK_NAME, MTP_NAME, "name", *MODEL_FILES, *PROCESSOR_FILES)
+_EXPERT = re.compile(r"\d+-\d+\.bin(\.part)?\Z")
+_STORE_FILES = (TRUNK_NAME, MTP_NAME, NAME_FILE, *MODEL_FILES, *PROCESSOR_FILES)
 
 
 class Removed(msgspec.Struct, frozen=True):
@@ -167,9 +168,7 @@ def _peer_copies(node_state: Path | None) -> Iterator[_Copy]:
         for directory in sorted((state / MODELS).glob("*")):
             if _DIGEST.match(directory.name) and not directory.is_symlink() and _is_store(directory):
                 known = history.of_digest(directory.name)
-                aliases = {known.ref.name.lower()} if known is not None else set()
-                with suppress(OSError, ValueError):
-                    aliases.add((directory / "name").read_text(encoding="utf-8").strip().lower())
+                aliases = {name_of_store(directory).lower(), known.ref.name.lower() if known is not None else ""} - {""}
                 name = parse_hub_name(known.ref.hub_name) if known is not None else None
                 yield _Copy("peers", directory, name, None, aliases)
 
@@ -287,7 +286,7 @@ def _files_of(copy: _Copy) -> list[Path]:
     directory = copy.directory
     if _is_store(directory):
         folders = [directory / name for name in ("experts", "tower") if not (directory / name).is_symlink()]
-        inner = [path for folder in folders for path in folder.glob("*") if folder.name == "tower" or _is_expert(path)]
+        inner = [one for part in folders for one in part.glob("*") if part.name == "tower" or _EXPERT.match(one.name)]
         outer = [directory / (name + ending) for name in _STORE_FILES for ending in ("", ".part")]
         return [*inner, *outer, directory / MANIFEST_NAME]  # the manifest last, so that a failed deletion can be redone
     local.finish_commit(directory)
@@ -296,10 +295,6 @@ def _files_of(copy: _Copy) -> list[Path]:
     names -= {name for theirs in record.values() for name in theirs} | local.files_found(directory)
     unfinished = [] if record else local.partial_files(directory)
     return [*(directory / name for name in sorted(names)), *unfinished]
-
-
-def _is_expert(path: Path) -> bool:
-    return re.fullmatch(r"\d+-\d+\.bin(\.part)?", path.name) is not None
 
 
 def _unrecorded_files(copy: _Copy, *, shared: bool) -> set[str]:

@@ -11,7 +11,7 @@ from msgspec.structs import asdict, replace
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.custody.events import Adopted
-from meshmoe.gossip.messages import Hardware, NodeInfo
+from meshmoe.gossip.messages import NodeInfo
 from meshmoe.membership.messages import Member, MemberState
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.cluster.network import Network
@@ -105,12 +105,9 @@ def _peers(status: NodeStatus, network: Network, worker: Worker | None) -> list[
         capacity_bytes=worker.custody.memory_bytes if worker is not None else 0,
         held_bytes=worker.pool.used_bytes if worker is not None else 0,
         experts_held=len(worker.pool.weights()) if worker is not None else 0,
-        software=status.software,
-        expert_call_us=own.info.expert_call_us if own is not None and own.info is not None else 0,
-        read_bytes_per_s=own.info.read_bytes_per_s if own is not None and own.info is not None else 0,
     )
+    me = replace(_with_info(me, own.info if own is not None else None), software=status.software)
     members = network.membership.machine.members
-    me = _with_hardware(me, own.info if own is not None else None)
     peers = [me, *(_peer(network, members[name]) for name in sorted(members))]
     if worker is not None:
         planner = worker.placement.planner
@@ -147,15 +144,16 @@ def _peer(network: Network, member: Member) -> PeerStatus:
         rate_bytes_per_s=network.peers.rate_bytes_per_s(name),
         sent_bytes=traffic.sent_bytes,
         received_bytes=traffic.received_bytes,
-        software=info.software if info else "",
-        expert_call_us=info.expert_call_us if info else 0,
-        read_bytes_per_s=info.read_bytes_per_s if info else 0,
     )
-    return _with_hardware(peer, info)
+    return _with_info(peer, info)
 
 
-def _with_hardware(peer: PeerStatus, info: NodeInfo | None) -> PeerStatus:
-    return replace(peer, **asdict(info.hardware if info is not None else Hardware()))
+def _with_info(peer: PeerStatus, info: NodeInfo | None) -> PeerStatus:
+    """Add what a node has announced about its software, speed and hardware."""
+    if info is None:
+        return peer
+    speed = {"expert_call_us": info.expert_call_us, "read_bytes_per_s": info.read_bytes_per_s}
+    return replace(peer, software=info.software, **speed, **asdict(info.hardware))
 
 
 def _links(network: Network) -> list[LinkStatus]:

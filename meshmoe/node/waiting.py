@@ -10,7 +10,7 @@ import trio
 from meshmoe.core.errors import NotReadyError
 
 WAIT_S_MAX = 300.0
-"""How long a request waits for its model. With more, a client learns later that the model does not come."""
+"""How long a request waits for its model. A longer wait delays the error if the model never loads."""
 
 WAITING_MAX = 256
 """How many requests may wait. This leaves half of the server's connections to other requests."""

@@ -132,8 +132,7 @@ class Client:
             messenger.on(answer, self._settle, anywhere=True)
         messenger.on(PipelineProgress, self._on_progress)
 
-    def _on_progress(self, parcel: Parcel, decoded: Decoded) -> None:
-        assert isinstance(decoded.message, PipelineProgress)
+    def _on_progress(self, parcel: Parcel, decoded: Decoded[PipelineProgress]) -> None:
         self._watch.reported(parcel.sender, decoded.message.calls)
 
     def _settle(self, parcel: Parcel, decoded: Decoded) -> None:

@@ -140,18 +140,15 @@ class GroupLinks:
     def _basis(self) -> bytes:
         return hashlib.blake2b(self._calls.basis + build_digest(), digest_size=8).digest()
 
-    def _answered(self, parcel: Parcel, decoded: Decoded) -> None:
-        assert isinstance(decoded.message, GroupAnswer)
+    def _answered(self, parcel: Parcel, decoded: Decoded[GroupAnswer]) -> None:
         self._calls.settle(decoded.message.id, parcel.sender, decoded)
 
-    def _told_to_connect(self, parcel: Parcel, decoded: Decoded) -> None:
-        assert isinstance(decoded.message, GroupConnect)
+    def _told_to_connect(self, parcel: Parcel, decoded: Decoded[GroupConnect]) -> None:
         if (channel := self._awaited.pop((parcel.sender, decoded.message.id), None)) is not None:
             channel.send_nowait(decoded.message.ports)
 
-    def _invited(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _invited(self, parcel: Parcel, decoded: Decoded[GroupInvite]) -> None:
         invite = decoded.message
-        assert isinstance(invite, GroupInvite)
         members = invite.members
         if members[0] != parcel.sender or self._node not in members[1:] or len(set(members)) < len(members):
             raise WireError("an invitation to a group with invalid members")

@@ -147,9 +147,8 @@ class Server:
         """Return whether the caller has other weights or arithmetic. Mixing them would match neither node's output."""
         return bool(call.basis and self._basis) and call.basis != self._basis
 
-    def _cancel(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _cancel(self, parcel: Parcel, decoded: Decoded[CallCancel]) -> None:
         """On any thread."""
-        assert isinstance(decoded.message, CallCancel)
         job = self._serving.get((parcel.sender, decoded.message.id))
         if job is not None:
             self.engine.compute.cancel(job)

@@ -18,11 +18,12 @@ from __future__ import annotations
 import struct
 import threading
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Generic, Literal, NamedTuple
 
 import msgpack
 import msgspec
 from msgspec import Meta
+from typing_extensions import TypeVar
 
 from meshmoe.admission.member_list import ADMISSION_MESSAGES
 from meshmoe.core.errors import WireError
@@ -95,7 +96,10 @@ class VersionError(WireError):
         self.theirs = theirs
 
 
-class Decoded(NamedTuple):
+MessageT_co = TypeVar("MessageT_co", bound=Message, default=Message, covariant=True)
+
+
+class Decoded(NamedTuple, Generic[MessageT_co]):
     """A decoded parcel.
 
     Attributes:
@@ -104,7 +108,7 @@ class Decoded(NamedTuple):
         tensor: The tensor's description and its bytes, whose sizes match; None if the parcel has no tensor.
     """
 
-    message: Message
+    message: MessageT_co
     payload: list[Frame]
     tensor: TensorFrame | None
 

@@ -13,6 +13,7 @@ import logging
 import threading
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from typing import Any, TypeVar
 
 import trio
 
@@ -21,12 +22,14 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane, Message
 from meshmoe.core.token_bucket import TokenBucket
 from meshmoe.transport.base import Parcel, QueueFullError, ThreadedTransport, Transport, run_soon
-from meshmoe.transport.codec import CODEC, Decoded, Frame, TensorFrame, VersionError
+from meshmoe.transport.codec import CODEC, Decoded, Frame, MessageT_co, TensorFrame, VersionError
 
 logger = logging.getLogger(__name__)
 
-Handler = Callable[[Parcel, Decoded], None]
+Handler = Callable[[Parcel, Decoded[MessageT_co]], None]
 """Called with the parcel and its decoded message, by default on the trio thread. Must return at once."""
+
+_M = TypeVar("_M", bound=Message)
 
 _BATCH_MAX = 64
 """Messages handled before other tasks get a turn: a flood on one lane must not starve the node."""
@@ -38,7 +41,7 @@ class Messenger:
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
         self.faults: Counter[str] = Counter()
-        self._handlers: dict[type[Message], Handler] = {}
+        self._handlers: dict[type[Message], Handler[Any]] = {}
         self._for_guests: set[type[Message]] = set()
         self._anywhere: set[type[Message]] = set()
         self._behind: Counter[NodeId] = Counter()
@@ -54,7 +57,7 @@ class Messenger:
         self.on_version_error: Callable[[Parcel, VersionError], None] | None = None
 
     def on(
-        self, message_type: type[Message], handler: Handler, *, from_guests: bool = False, anywhere: bool = False
+        self, message_type: type[_M], handler: Handler[_M], *, from_guests: bool = False, anywhere: bool = False
     ) -> None:
         """Register the handler for a message type, replacing any earlier one.
 

@@ -240,10 +240,7 @@ class AdmissionDriver:
         """
         record = self.member_list.records.get(node)
         if record is None or node == self._membership.node:
-            known = (
-                ", ".join(sorted(name for name in self.member_list.records if name != self._membership.node))
-                or "nobody"
-            )
+            known = ", ".join(sorted(self.member_list.records.keys() - {self._membership.node})) or "nobody"
             raise RequestError(f"{node} is no other member of this mesh: it has {known}", http_status=404)
         text = f"this node was expelled from the mesh by {self._membership.node}"
         refusal = Refusal(node=self._membership.node, generation=self._generation, reason="expelled", text=text)
@@ -292,14 +289,12 @@ class AdmissionDriver:
             for peer in self._others():
                 self.welcome(peer)
 
-    def _compare(self, parcel: Parcel, decoded: Decoded) -> None:
-        assert isinstance(decoded.message, MemberListDigest)
+    def _compare(self, parcel: Parcel, decoded: Decoded[MemberListDigest]) -> None:
         if self.security.member_list is not None and decoded.message.digest != self.member_list.digest():
             self._tell(parcel.sender)
 
-    def _merge(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _merge(self, parcel: Parcel, decoded: Decoded[MemberListNews]) -> None:
         news = decoded.message
-        assert isinstance(news, MemberListNews)
         if self.security.member_list is None:
             return
         try:

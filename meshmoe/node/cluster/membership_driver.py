@@ -129,8 +129,7 @@ class MembershipDriver:
 
     def _tick(self) -> None:
         late_s = self._ticker.late_s[-1]
-        event = LocalHealth(late_s) if late_s > 0.05 else Tick()
-        self._carry_out(self.machine.handle(event, trio.current_time()))
+        self.feed(LocalHealth(late_s) if late_s > 0.05 else Tick())
 
     def _connect(self, peer: NodeId, endpoints: Endpoints) -> None:
         """Open connections to a member. If its address is invalid, it just appears silent to this node."""
@@ -168,8 +167,6 @@ def _tell(change: MemberChange) -> None:
             logger.warning("%s is dead", member.node)
         case MemberLeft(member):
             logger.info("%s has left", member.node)
-        case _:
-            pass
 
 
 class Ticker:

@@ -13,10 +13,10 @@ from meshmoe.node.status import PeerStatus
 logger = logging.getLogger(__name__)
 
 CHECK_S = 20.0
-"""Systems offer idle times of one minute and more."""
+"""The interval between checks. It is shorter than the one minute of idle time after which a system may sleep."""
 
 GRACE_S = 600.0
-"""How long to stay awake afterwards. An idle machine sleeps at once, even if its only peer is merely restarting."""
+"""How long to stay awake once no peer relies on this node. Otherwise a peer's restart would let it fall asleep."""
 
 
 async def stay_awake(peers: Callable[[], Sequence[PeerStatus]]) -> None:

@@ -205,7 +205,8 @@ class CustodyDriver:
                     await self._woken.wait()
             events, self._inbox = list(self._inbox) or [Tick()], deque()
             effects, self.moves, self.stranded = await trio.to_thread.run_sync(self._replan, events)
-            await self._persist(effects)
+            if states := [effect.state for effect in effects if isinstance(effect, Persist)]:
+                await trio.to_thread.run_sync(self._file.write, states[-1])  # it includes the earlier ones
             for effect in effects:
                 self._carry_out(effect)
                 await trio.lowlevel.checkpoint()
@@ -240,16 +241,10 @@ class CustodyDriver:
                 current = rate
                 self.feed(SetRate(rate))
 
-    async def _persist(self, effects: Iterable[CustodyEffect]) -> None:
-        """Write only the last state of a batch, which includes the earlier ones."""
-        states = [effect.state for effect in effects if isinstance(effect, Persist)]
-        if states:
-            await trio.to_thread.run_sync(self._file.write, states[-1])
-
     def _carry_out(self, effect: CustodyEffect) -> None:
         match effect:
             case Persist():
-                pass  # already written by _persist
+                pass  # already written by _work
             case PublishClaims(claims=claims):
                 self._gossip.publish(*claims)
             case Send(peer=peer, message=message):
@@ -273,11 +268,6 @@ class CustodyDriver:
             case HandOverEnded():
                 self.leave_finished = effect
                 self._leave_news.tell()
-            case Adopted() | Released() | Lost() | Found():
-                self._note(effect)
-
-    def _note(self, effect: Adopted | Released | Lost | Found) -> None:
-        match effect:
             case Adopted(expert=expert, predecessor=None):
                 logger.debug("custodian of expert %s", expert, extra=self._bound(expert))
             case Adopted(expert=expert, predecessor=str() as peer):
@@ -365,17 +355,14 @@ class CustodyFile:
 
     def _read(self) -> CustodyState | None:
         try:
-            data = self.path.read_bytes()
+            return decode_state(self.path.read_bytes())
         except FileNotFoundError:
-            return None
+            pass
         except OSError as error:
             logger.warning("%s cannot be read (%s): rejoining without it", self.path, error.strerror)
-            return None
-        try:
-            return decode_state(data)
         except CheckpointError as error:
             logger.warning("%s: %s", self.path, error)
-            return None
+        return None
 
 
 RATE_START_BYTES_PER_S = 62.5e6

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -246,7 +245,7 @@ def make_pool(
         reserved_bytes = trunk_bytes + draft_bytes + (settings.local_memory_bytes or 0)
         capacity_bytes = auto_capacity_bytes(reserved_bytes, loaded_bytes)
         if model.gpus:
-            with contextlib.suppress(GpuError):  # the engine will then run without the GPU, or stop the node
+            with suppress(GpuError):  # the engine will then run without the GPU, or stop the node
                 spare_bytes = int((1 - MEMORY_SHARE) * memory().available_bytes)
                 added_bytes = added_capacity_bytes(gpu_shares(model, limits), spare_bytes)
                 capacity_bytes = max(0, capacity_bytes + (added_bytes if maps else min(0, added_bytes)))
@@ -276,7 +275,7 @@ def maps_experts(model: LoadedModel, packed: Path, digest: str) -> bool:
     for path in packed.glob(f"*{digest[:16]}*/*"):
         if path.name.startswith(TRUNK_PREFIX):
             continue
-        with contextlib.suppress(FileNotFoundError):  # another node on this machine has just finished and renamed it
+        with suppress(FileNotFoundError):  # another node on this machine has just finished and renamed it
             there_bytes += path.stat().st_size
     return shutil.disk_usage(packed).free + there_bytes > total_bytes + DISK_FREE_BYTES
 

@@ -126,15 +126,13 @@ class Forwarding:
             for call, peer in self._pending.items():
                 self._calls.settle(call, peer, PeerError(_CLOSED))
 
-    def _on_reply(self, parcel: Parcel, decoded: Decoded) -> None:
-        assert isinstance(decoded.message, ForwardReply)
+    def _on_reply(self, parcel: Parcel, decoded: Decoded[ForwardReply]) -> None:
         self._calls.settle(decoded.message.id, parcel.sender, decoded)
 
     # -- the node that has the model ---------------------------------------------------------------------------------
 
-    def _on_call(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _on_call(self, parcel: Parcel, decoded: Decoded[ForwardCall]) -> None:
         call, peer = decoded.message, parcel.sender
-        assert isinstance(call, ForwardCall)
         key = peer, call.exchange
         if call.head is not None and key not in self._inboxes and len(self._inboxes) < EXCHANGES_MAX:
             if call.head.body_bytes > BODY_BYTES_MAX:
@@ -151,8 +149,7 @@ class Forwarding:
         except trio.WouldBlock:
             raise WireError("several calls at once for one forwarded request") from None
 
-    def _on_cancel(self, parcel: Parcel, decoded: Decoded) -> None:
-        assert isinstance(decoded.message, ForwardCancel)
+    def _on_cancel(self, parcel: Parcel, decoded: Decoded[ForwardCancel]) -> None:
         if (scope := self._scopes.get((parcel.sender, decoded.message.exchange))) is not None:
             scope.cancel()
 

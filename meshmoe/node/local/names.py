@@ -77,8 +77,8 @@ def best_match(asked: str, groups: Sequence[Collection[str]]) -> tuple[int, str]
         RequestError: Several models of one group match equally well.
     """
     whole = normalized(asked)
-    *exact, _ = _forms("")
-    for level, wanted in enumerate([whole] * len(exact) + [_OLLAMA_LIBRARY.get(whole, whole.replace(":", "-"))]):
+    in_ollama = _OLLAMA_LIBRARY.get(whole, whole.replace(":", "-"))
+    for level, wanted in enumerate([whole, whole, whole, whole, in_ollama]):  # one for each of the `_forms`
         for index, names in enumerate(groups):
             found = [name for name in names if _forms(name)[level] == wanted]
             if len(found) > 1 and index > 0 and asked not in found:

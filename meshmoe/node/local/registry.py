@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -24,9 +24,9 @@ from meshmoe.node.local.forwarding import Forwarding, Handler, Write
 from meshmoe.node.local.loading import ModelCard, Reserve, open_local_model, read_card
 from meshmoe.node.local.names import DEFAULT_NAME, best_match, is_among, is_default, not_found
 from meshmoe.node.local.residency import Residency
-from meshmoe.node.model_history import ModelHistory
 from meshmoe.node.served_model import Host, PinnedModel, ServedModel, unused_kv_bytes
 from meshmoe.node.status import LocalModelStatus
+from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.waiting import POLL_S, WaitQueue
 from meshmoe.transport.base import next_beat
 from meshmoe.transport.messages import RequestHead
@@ -36,18 +36,6 @@ SCAN_INTERVAL_S = 5.0
 
 REMEMBERED_S = 300.0
 """How long the models of a peer that has become unavailable get a retryable error, and not "no such model"."""
-
-
-class Switcher(Protocol):
-    """The switch driver, as the registry sees it."""
-
-    @property
-    def history(self) -> ModelHistory:
-        """The models that the node has seen."""
-
-    @property
-    def is_switching(self) -> bool:
-        """Whether requests should wait for the mesh's next model."""
 
 
 class Selection(NamedTuple):
@@ -82,7 +70,7 @@ class ModelRegistry:
         handler: Answers the requests that peers forward. The API sets it.
     """
 
-    def __init__(self, mesh: ServedModel, host: Host | None = None, switcher: Switcher | None = None) -> None:
+    def __init__(self, mesh: ServedModel, host: Host | None = None, switcher: SwitchDriver | None = None) -> None:
         self.mesh, self.host, self._switcher = mesh, host, switcher
         self._queue = WaitQueue()
         self.residency: Residency | None = None
@@ -97,8 +85,7 @@ class ModelRegistry:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host this node's local models until cancelled. They stay loaded while the mesh switches its model."""
-        assert self.host is not None
-        settings = self.host.settings
+        settings = self._node.settings
         if settings.local_memory_bytes != 0:
             self._catalog = Catalog(settings.models_dir, settings.local_models)
         self.residency = Residency(self._open, settings.local_memory_bytes, settings.keep_alive_s, self._promised_bytes)
@@ -115,12 +102,12 @@ class ModelRegistry:
         self.forwarding = Forwarding(network.messenger, network.calls, self._serve_peer, nursery)
 
     @property
-    def _network(self) -> Network | None:
-        return self.host.network if self.host is not None else None
+    def _node(self) -> Host:
+        return self.host or Host()
 
     async def refresh(self) -> None:
         """Search the disk for models again, and announce any change."""
-        if self.residency is None or self.host is None:
+        if self.residency is None:
             return
         async with self._scanning:
             self._scanned = await trio.to_thread.run_sync(self._catalog.scan, abandon_on_cancel=True)
@@ -132,8 +119,7 @@ class ModelRegistry:
     def mesh_names(self) -> list[str]:
         """Return all names of the mesh's model, including those that it was downloaded under."""
         names = [self.mesh.model_name, *self.mesh.model_aliases]
-        source = self.host.model_source if self.host is not None else None
-        if source is None:
+        if (source := self._node.model_source) is None:
             return names
         if (origin := parse_hub_name(source.origin)) is not None:
             names += [str(HubName(origin.repository, origin.tag)), source.origin]
@@ -163,10 +149,8 @@ class ModelRegistry:
         return {one.name: node for node, (_, had) in self._last_seen.items() if node not in serving for one in had}
 
     def _serving_peers(self) -> dict[NodeId, NodeView]:
-        if self._network is None:
-            return {}
-        me, views = self._network.peers.node, self._network.gossip.view.nodes
-        return {node: view for node, view in views.items() if node != me and view.info and view.info.state == "serving"}
+        views = self._node.network.peers.serving() if self._node.network is not None else {}
+        return {node: view for node, view in views.items() if view.info and view.info.state == "serving"}
 
     def must_wait(self, name: str | None) -> bool:
         """Return whether a request should `wait` before `select`. Only loaded local models answer during a switch."""
@@ -263,23 +247,20 @@ class ModelRegistry:
                 yield pinned
             return
         assert selection.entry is not None
-        assert self.host is not None
         # Until the mesh's model is loaded, it is not known how much memory that leaves.
-        if self.residency is None or (self.host.phase != "serving" and not self._stays_loaded(selection.entry)):
-            raise NotReadyError(f"node {self.host.settings.node} is {self.host.phase}: try again in a moment")
+        if self.residency is None or (self._node.phase != "serving" and not self._stays_loaded(selection.entry)):
+            raise NotReadyError(f"node {self._node.settings.node} is {self._node.phase}: try again in a moment")
         async with self.residency.use(selection.entry, keep_alive_s, may_wait=not selection.peers) as model:
             yield model
 
     async def read_card(self, entry: CatalogEntry) -> ModelCard:
         """Describe a local model without loading it. Raises `CheckpointError`."""
-        assert self.host is not None
-        cache_dir = self.host.settings.cache_dir
+        cache_dir = self._node.settings.cache_dir
         return await trio.to_thread.run_sync(read_card, entry, cache_dir, limiter=self._reading, abandon_on_cancel=True)
 
     def _stays_loaded(self, entry: CatalogEntry) -> bool:
-        assert self.host is not None
         slot = self.residency.slots.get(entry) if self.residency is not None else None
-        return slot is not None and slot.state == "loaded" and self.host.phase != "leaving"
+        return slot is not None and slot.state == "loaded" and self._node.phase != "leaving"
 
     async def drain(self, timeout_s: float) -> None:
         """Wait for the requests to local models to finish, before the node leaves."""
@@ -288,12 +269,11 @@ class ModelRegistry:
                 await self.residency.drain()
 
     def _open(self, entry: CatalogEntry, reserve: Reserve, meters: Meters) -> Any:
-        assert self.host is not None
-        return open_local_model(entry, self.host.settings, reserve, meters)
+        return open_local_model(entry, self._node.settings, reserve, meters)
 
     def _promised_bytes(self) -> int:
         """Return the memory that the mesh's model may still take: for more experts, and for its KV cache."""
-        worker = self.host.worker if self.host is not None else None
+        worker = self._node.worker
         return 0 if worker is None else worker.pool.free_bytes + unused_kv_bytes(worker.engine)
 
     async def _serve_peer(self, head: RequestHead, body: bytes, write: Write) -> None:
@@ -304,9 +284,7 @@ class ModelRegistry:
 
     def status(self) -> list[LocalModelStatus]:
         """List the local models of all nodes: this node's first, and then in the order in which they are asked."""
-        if self.host is None:
-            return []
-        own = [(self.host.settings.node, model) for model in self._describe_own()]
+        own = [(self._node.settings.node, model) for model in self._describe_own()]
         theirs = [pair for _, holders in sorted(self._of_peers().items()) for pair in holders]
         return [LocalModelStatus(node=node, **msgspec.structs.asdict(model)) for node, model in own + theirs]
 
@@ -325,12 +303,12 @@ class ModelRegistry:
 
     def announce(self) -> None:
         """Publish this node's local models if they have changed. Peers use them only while this node is serving."""
-        if self._network is None:
+        if (network := self._node.network) is None:
             return
         self._last_seen |= {node: (trio.current_time(), view.models) for node, view in self._serving_peers().items()}
         announced = LocalModels.of(self._describe_own())
-        if announced.models != self._network.gossip.view.nodes[self._network.peers.node].models:
-            self._network.gossip.publish(announced)
+        if announced.models != network.gossip.view.nodes[network.peers.node].models:
+            network.gossip.publish(announced)
 
 
 def _is_same_model(entry: Path, mesh: Path) -> bool:

@@ -128,9 +128,9 @@ class Residency:
         Raises:
             MeshmoeError: It does not fit or cannot be loaded, or the request has waited too long.
         """
-        if self._is_going(entry):
+        if self._is_closing(entry):
             with self.queue.waiting(lambda: f"{entry.name} is being unloaded to free memory"):
-                while self._is_going(entry):
+                while self._is_closing(entry):
                     with trio.move_on_after(POLL_S):
                         await self.slots[entry].gone.wait()
         slot = self.slots.get(entry)
@@ -155,7 +155,7 @@ class Residency:
             slot.users -= 1
             self._note_use(slot)
 
-    def _is_going(self, entry: CatalogEntry) -> bool:
+    def _is_closing(self, entry: CatalogEntry) -> bool:
         """Return whether a model takes no further requests until it has been unloaded."""
         slot = self.slots.get(entry)
         is_awaited = any(slot in other.waits_for for other in self.slots.values())

@@ -19,7 +19,7 @@ from meshmoe.model.hub import local
 from meshmoe.model.hub.names import HubName, listed
 from meshmoe.node.local.names import NAME_CHARS_MAX, best_match
 from meshmoe.node.model_history import read_history
-from meshmoe.node.paths import MODELS, data_dir, fetched_models, state_dir
+from meshmoe.node.paths import MODELS, data_dir, fetched_models, name_of_store, state_dir
 
 DIGEST_CHARS = 16
 """The length of a digest in ``meshmoe model list``."""
@@ -40,7 +40,7 @@ class NamedModel(NamedTuple):
 
 
 def is_short_name(text: str) -> bool:
-    """Return whether a text can only be a name without an owner: it is no path, existing or not, and no URL."""
+    """Return whether an argument can only be a name without an owner, and not a path (existing or not) or a URL."""
     is_word = re.fullmatch(r"\w[^/\\]*", text) is not None and not text.lower().endswith(".gguf")
     return is_word and not any(os.path.lexists(at_home(part)) for part in (text, text.rpartition(":")[0] or text))
 
@@ -65,13 +65,6 @@ def unknown_name(text: str) -> CheckpointError:
     )
 
 
-def name_in_mesh(store: Path) -> str:
-    """Return the mesh's name for a store of weights from peers, and an empty string for any other path."""
-    with suppress(OSError, ValueError):
-        return (store / "name").read_text(encoding="utf-8").strip()
-    return ""
-
-
 def _groups() -> Iterator[dict[str, NamedModel]]:
     """Yield the models by name, in groups of falling precedence. Complete copies come before partial ones."""
     bundled = bundled_model_dir()
@@ -91,7 +84,7 @@ def _groups() -> Iterator[dict[str, NamedModel]]:
     stores = {}
     for store in (path for state in states for path in state.glob(f"{MODELS}/*")):
         digest = store.name[:DIGEST_CHARS]
-        name = name_in_mesh(store) or digest
+        name = name_of_store(store) or digest
         stores[name] = stores[digest] = NamedModel(name, store, is_from_peers=True)
     yield stores
 

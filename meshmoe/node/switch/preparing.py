@@ -6,6 +6,7 @@ import gc
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -235,10 +236,7 @@ class Preparer:
     async def _fetch_trunk(self, nursery: trio.Nursery) -> ModelSource:
         """Fetch the manifest, the small files and the trunk. The machine ends the attempts if no peer has them."""
         model, store_dir = self._switch.model, self._settings.state_dir / MODELS
-
-        def peers() -> list[NodeId]:
-            return self._peers_with(lambda one: one.has_trunk)
-
+        peers = partial(self._peers_with, lambda one: one.has_trunk)
         while True:
             try:
                 source = await fetch_model(model, store_dir, self._client, peers, nursery)
@@ -256,12 +254,12 @@ class Preparer:
         wanted = [number for number in self._share if number < len(experts) and not store.has_expert(experts[number])]
         self._report(total_bytes=self._done_bytes + sum(store.expert_bytes(experts[number]) for number in wanted))
 
+        def holders(number: int) -> list[NodeId]:
+            return self._peers_with(lambda one: int.from_bytes(one.stored, "little") >> number & 1)
+
         async def fetch_some(numbers: Iterator[int]) -> None:
             for number in numbers:
-
-                def peers(number: int = number) -> list[NodeId]:
-                    return self._peers_with(lambda one: int.from_bytes(one.stored, "little") >> number & 1)
-
+                peers = partial(holders, number)
                 try:
                     if peers():
                         await self._client.fetch(store, UnitName.of_expert(experts[number]), peers)

@@ -101,13 +101,11 @@ class UnitClient:
         self._pace = TransferTimes()
         self._hub: HubUnits | None = None
         self._hub_sought = False
-        messenger.on(UnitChunk, lambda parcel, decoded: self._settle(parcel.sender, decoded))
-        messenger.on(UnitLacking, lambda parcel, decoded: self._settle(parcel.sender, decoded))
+        messenger.on(UnitChunk, self._settle)
+        messenger.on(UnitLacking, self._settle)
 
-    def _settle(self, sender: NodeId, decoded: Decoded) -> None:
-        message = decoded.message
-        assert isinstance(message, UnitChunk | UnitLacking)
-        if not self._calls.settle(message.id, sender, decoded):
+    def _settle(self, parcel: Parcel, decoded: Decoded[UnitChunk | UnitLacking]) -> None:
+        if not self._calls.settle(decoded.message.id, parcel.sender, decoded):
             self._messenger.faults["late_replies"] += 1
 
     async def fetch_bytes(self, peer: NodeId, unit: UnitName, size_bytes: int) -> bytes:
@@ -292,24 +290,19 @@ class UnitServer:
 
     async def run(self) -> None:
         """Own the tasks that serve, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+        async with trio.open_nursery() as self._nursery:
             await trio.sleep_forever()
 
-    def _accept(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _accept(self, parcel: Parcel, decoded: Decoded[UnitRequest]) -> None:
         request = decoded.message
-        assert isinstance(request, UnitRequest)
         try:
             unit = unit_name(request.unit)
         except WireError:
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
             raise
         source = self._sources.get(request.model)
-        if source is not None and unit.kind == "mtp":
-            is_here = request.model is None and self.mtp is not None
-        else:
-            is_here = source is not None and source.has_unit(unit)
-        if self._nursery is None or source is None or not is_here:
+        has_mtp = request.model is None and self.mtp is not None
+        if self._nursery is None or source is None or not (has_mtp if unit.kind == "mtp" else source.has_unit(unit)):
             self._messenger.try_post(parcel.sender, Lane.BULK, UnitLacking(id=request.id, unit=request.unit))
         elif self._serving.total() >= WAITING_MAX or 2 * self._serving[parcel.sender] >= WAITING_MAX:
             self._messenger.faults["bulk_busy"] += 1  # dropped: the requester retries after its timeout
@@ -388,8 +381,7 @@ class UnitIntake:
 
     async def run(self) -> None:
         """Own the tasks, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+        async with trio.open_nursery() as self._nursery:
             await trio.sleep_forever()
 
     def on_disk(self) -> OnDisk:
@@ -466,19 +458,18 @@ class UnitIntake:
         transfer = self._unit_client.transfers.get(unit)
         if transfer is not None:
             transfer.peer = asked.peer
-        outcome: CustodyEvent
         piece: Frame | None = None
         try:
             piece = await self._unit_client.fetch_piece(asked.peer, unit, asked.offset, self._source.unit_bytes(unit))
-            outcome = PieceArrived(expert, asked.peer, asked.offset, len(piece))
         except PeerError as error:
             logger.info("fetching %s from %s: %s", unit, asked.peer, error)
-            outcome = PieceFailed(expert, asked.peer)
         if before is not None:
             await before.wait()
-        if piece is not None:
+        if piece is None:
+            self._feed(PieceFailed(expert, asked.peer))
+        else:
             self._pieces[expert, asked.offset] = piece
-        self._feed(outcome)
+            self._feed(PieceArrived(expert, asked.peer, asked.offset, len(piece)))
         reported.set()
         if self._reported.get(expert) is reported:
             del self._reported[expert]

@@ -150,9 +150,8 @@ class KvExchange:
 
     # -- pulls on this node ------------------------------------------------------------------------------------------
 
-    def _accept(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _accept(self, parcel: Parcel, decoded: Decoded[KvPull]) -> None:
         message, peer, digests = decoded.message, parcel.sender, unpack_digests(decoded.payload)
-        assert isinstance(message, KvPull)
         token_s = None if message.token_us is None else message.token_us / 1e6
         want = Want(Prefix(message.long, digests), unpack_mask(message.layers), token_s, message.paced)
         accepted = message.basis == self.link.basis and self._polls[peer] < PULLS_MAX
@@ -195,8 +194,7 @@ class KvExchange:
             del self._running[key]
             running.ended.set()
 
-    def _release(self, parcel: Parcel, decoded: Decoded) -> None:
-        assert isinstance(decoded.message, KvRelease)
+    def _release(self, parcel: Parcel, decoded: Decoded[KvRelease]) -> None:
         self._released(parcel.sender, decoded.message.sequence)
 
     # -- asking a node to pull ---------------------------------------------------------------------------------------

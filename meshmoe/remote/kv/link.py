@@ -111,6 +111,5 @@ class KvLink:
         finally:
             self._calls.end(call.id)
 
-    def _settle(self, parcel: Parcel, decoded: Decoded) -> None:
-        assert isinstance(decoded.message, CallMessage)
+    def _settle(self, parcel: Parcel, decoded: Decoded[CallMessage]) -> None:
         self._calls.settle(decoded.message.id, parcel.sender, decoded)  # Late replies are normal: probes end early.

@@ -32,16 +32,14 @@ class KvSource:
         link.messenger.on(KvProbe, self._probe)
         link.messenger.on(KvRead, self._accept)
 
-    def _probe(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _probe(self, parcel: Parcel, decoded: Decoded[KvProbe]) -> None:
         probe, names = decoded.message, unpack_digests(decoded.payload)
-        assert isinstance(probe, KvProbe)
         held = self._link.store.holdings(names if self._offers and probe.basis == self._link.basis else [])
         reply = KvHeld(id=probe.id, blocks=pack_runs(held.blocks), states=pack_runs(held.states))
         self._link.messenger.try_post(parcel.sender, Lane.DATA, reply)
 
-    def _accept(self, parcel: Parcel, decoded: Decoded) -> None:
+    def _accept(self, parcel: Parcel, decoded: Decoded[KvRead]) -> None:
         read, peer, link = decoded.message, parcel.sender, self._link
-        assert isinstance(read, KvRead)
         if self._offers and read.basis == link.basis and self._reading[peer] < READS_MAX:
             layers = unpack_mask(read.layers)
             if not layers or layers & ~link.store.layout(state=read.state).present:
