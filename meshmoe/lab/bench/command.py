@@ -234,9 +234,10 @@ def prefill(**options: Any) -> None:
 @click.option(
     "--link",
     "links",
-    type=click.Choice(["loopback", "gbe", "lan", "edge", "wifi"]),
+    type=click.Choice(["loopback", "gbe", "lan", "edge", "wifi", "none"]),
     multiple=True,
-    help="With tensors: the link between the nodes; gbe is 1 Gbit/s, 50 µs each way. Can be repeated.",
+    help="With tensors: the link between the nodes; gbe is 1 Gbit/s, 50 µs each way. With none, each node "
+    "decodes alone at the same time, which shows the most that this machine allows. Can be repeated.",
 )
 @click.option("--context", type=click.IntRange(0), default=0, help="With tensors: the length of the prompt.")
 @click.option("--prefill", is_flag=True, help="With tensors: use a new prompt in each turn, and time its prefill too.")

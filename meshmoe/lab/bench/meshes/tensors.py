@@ -32,6 +32,10 @@ from meshmoe.native.build import usable_kinds
 LINKS = {"gbe": 'rtt = "0.1ms"\nrate = "1Gbit/s"'} | {name: f'preset = "{name}"' for name in ("lan", "edge", "wifi")}
 """The emulated links, as a topology file describes them. ``gbe`` is gigabit Ethernet with 50 µs each way."""
 
+APART = "none"
+"""With this link the nodes form no mesh, and each decodes the whole request at the same time. The slowest one's speed,
+times their number, is the most that a group could reach on this machine."""
+
 SETTLE_S, CALM_S = 180.0, 6.0
 """How long a mesh may take to settle, and how long nothing must have changed by then."""
 
@@ -82,23 +86,26 @@ class _Entrant:
     token_s: list[float] = field(default_factory=list)
     ids: list[list[int]] = field(default_factory=list)
     busy_s: float = 0.0
+    apart: bool = False
 
     @property
     def home(self) -> LocalNode:
         return next(iter(self.mesh.nodes.values()))
 
     async def run(self, prompts: Sequence[list[int]], max_tokens: int, *, prefill: bool = False) -> None:
-        answers, began_s = [StreamedAnswer(0.0) for _ in prompts], trio.current_time()
+        asked = [(node, one) for node in (self.mesh.nodes.values() if self.apart else [self.home]) for one in prompts]
+        answers, began_s = [StreamedAnswer(0.0) for _ in asked], trio.current_time()
         async with trio.open_nursery() as nursery:
-            for prompt, answer in zip(prompts, answers, strict=True):
-                nursery.start_soon(ask, node_server(self.name, self.home.socket_path), prompt, max_tokens, answer)
+            for (node, prompt), answer in zip(asked, answers, strict=True):
+                nursery.start_soon(ask, node_server(self.name, node.socket_path), prompt, max_tokens, answer)
         if error := next((answer.error for answer in answers if answer.error), ""):
             raise ServerError(f"{self.name}: {error}; log: {self.home.last_words()}")
-        took_s, report = trio.current_time() - began_s, answers[0].report
+        took_s = trio.current_time() - began_s
         self.busy_s += took_s
         whole_s = took_s / sum(len(answer.ids) for answer in answers)
-        self.token_s.append(whole_s if prefill or len(answers) > 1 else report["decode_s"] / report["decode_tokens"])
-        self.ids += [answer.ids for answer in answers]
+        decode_s = max(answer.report["decode_s"] / answer.report["decode_tokens"] for answer in answers) / len(answers)
+        self.token_s.append(whole_s if prefill or len(prompts) > 1 else decode_s)
+        self.ids += [answer.ids for answer in answers[: len(prompts)]]
 
 
 def run_tensors(trial: Trial, *, as_json: bool) -> None:
@@ -130,17 +137,18 @@ async def _measure(trial: Trial, directory: Path) -> list[TensorFigure]:
             (directory / str(at)).mkdir()
             mesh = await stack.enter_async_context(open_local_mesh(directory / str(at)))
             name = f"{count} nodes on {link}{', groups off' * (mode == 'off')}" if link else "one node"
-            entrants.append(_Entrant(name, mesh))
+            name = f"{count} separate nodes (the limit)" if link == APART else name
+            entrants.append(_Entrant(name, mesh, apart=link == APART))
             # One at a time, because nodes measure their speed and their links while they start.
             await _start(mesh, trial, count, link, mode)
-            await _Entrant(name, mesh).run([prompt(4)], 24)
+            await _Entrant(name, mesh, apart=link == APART).run([prompt(4)], 24)
             tell(f"{name} serves")
         for entrant in entrants:
             await _settle(entrant.mesh)
             tell(f"{entrant.name}: {_group(await entrant.home.status())}")
         context = [] if trial.prefill else prompt(trial.context)
         for entrant in entrants:  # fills the prefix cache, and maps the weights that have moved
-            await _Entrant(entrant.name, entrant.mesh).run([[*context, 3, 4]], 16)
+            await _Entrant(entrant.name, entrant.mesh, apart=entrant.apart).run([[*context, 3, 4]], 16)
         before = [await entrant.home.status() for entrant in entrants]
         for turn in range(trial.turns):
             prompts = [context + prompt(max(2, trial.context * trial.prefill)) for _ in range(trial.streams)]
@@ -154,19 +162,21 @@ async def _measure(trial: Trial, directory: Path) -> list[TensorFigure]:
 async def _start(mesh: LocalMesh, trial: Trial, count: int, link: str, mode: str) -> None:
     names = [f"node-{at + 1}" for at in range(count)]
     flags = ["--model", str(trial.model), "--device", "cpu", "--threads", "1", "--drafts", "off", "--groups", mode]
-    flags += ["--kv-cache-disk", "off", "--no-discovery", "--capacity", f"{min(100, math.ceil(150 / count))}%"]
+    percent = 100 if link == APART else min(100, math.ceil(150 / count))
+    flags += ["--kv-cache-disk", "off", "--no-discovery", "--capacity", f"{percent}%"]
     if link in LINKS:
         topology = f"[default_link]\n{LINKS[link]}\n" + "".join(f"[nodes.{name}]\n" for name in names)
         await trio.Path(mesh.directory / "links.toml").write_text(topology, encoding="utf-8")
         flags += ["--links", str(mesh.directory / "links.toml")]
     for at, name in enumerate(names):
-        peer = ["--peer", await mesh.join_token(names[0])] if mesh.nodes else []
+        peer = ["--peer", await mesh.join_token(names[0])] if mesh.nodes and link != APART else []
         is_slow = trial.slow_member and count > 1 and name == names[-1]
         environment = {"MESHMOE_PROCESSOR": usable_kinds()[-1]} if is_slow else {}
         node = mesh.add(name, *flags, *shlex.split(trial.join), environment=environment)
         node.start(*peer)
         node.pin(at, count)
-    await mesh.wait_serving()
+    for together in [[name] for name in names] if link == APART else [names]:
+        await mesh.wait_serving(*together)
 
 
 async def _settle(mesh: LocalMesh) -> None:
