@@ -16,19 +16,24 @@ from hypothesis import strategies as st
 
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.engine import EngineLimits, open_engine
+from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.kvcache.layout import block_name
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.engine.remote_interface import LayerOutput, PeerStep, PipelineError, StepRows
+from meshmoe.engine.runtime.job import Priority
 from meshmoe.engine.scheduler.layer_server import _corrected
 from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
 from meshmoe.engine.speculative import AUTO, DRAFT_MODEL, OFF, DraftLengths, DraftSequence
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.node.instance import calibration
 from meshmoe.transport.messages import LayerRange, SequenceRows
 from tests.engine.support import pool_of
+from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import SEEDED
 from tests.remote import test_groups
-from tests.remote.kv.support import SHORT, ask, expected, long_model
+from tests.remote.kv.conftest import patient  # noqa: F401
+from tests.remote.kv.support import LONG, SHORT, ask, expected, is_protected, long_model, run_mesh, until
 from tests.remote.test_pipelines import run_pipelines
 
 HOME, PEER = NodeId("home"), NodeId("peer")
@@ -119,18 +124,29 @@ class UnreliableLink:
         return done(found)
 
 
-@pytest.fixture(scope="module", params=["qwen3_moe", "qwen3_next"])
-def plain(request, tmp_path_factory):
+def plain_run(directory, prompt=PROMPT, sampling=SAMPLING):
     """A model with its experts, and the tokens and KV blocks of a run on one node without drafts."""
-    checkpoint = Checkpoint.open(long_model(request.param, tmp_path_factory.mktemp("model"), torch.bfloat16))
-    model = load_model(checkpoint)
+    checkpoint = Checkpoint.open(directory)
+    model = load_model(checkpoint, mtp=True)
     pool = pool_of(checkpoint, model, model.experts)
 
     async def main():
         async with open_engine(model, pool, limits=EngineLimits(drafts=OFF, kv_cache_bytes=8 << 20)) as engine:
-            return (await ask(engine, PROMPT, SAMPLING)).tokens, engine.backend.blocks
+            return (await ask(engine, prompt, sampling)).tokens, engine.backend.blocks
 
     return model, pool, *trio.run(main)
+
+
+@pytest.fixture(scope="module", params=["qwen3_moe", "qwen3_next"])
+def plain(request, tmp_path_factory):
+    return plain_run(long_model(request.param, tmp_path_factory.mktemp("model"), torch.bfloat16))
+
+
+def check_blocks(blocks, plain_blocks):
+    """Compare a node's prefix cache with that of a plain run, and return the number of its blocks."""
+    for name in blocks._published:
+        assert torch.equal(blocks.content(name, blocks.held(name)), plain_blocks.content(name, blocks.held(name)))
+    return len(blocks._published)
 
 
 def check_run(plain, seed, right, trouble, begin, pace):
@@ -145,8 +161,9 @@ def check_run(plain, seed, right, trouble, begin, pace):
             nursery = await stack.enter_async_context(trio.open_nursery())
             link = UnreliableLink(peer, [(LayerRange(PEER, begin, layers - seed % 2),)], nursery, rng, trouble)
             async with open_engine(model, pool, limits=limits, remote_layers=link) as home:
-                home.backend.draft_model = Guesser(text, model.vocabulary_size, right, rng)
-                home.backend.draft_model.meanwhile = link.fail_at_random
+                if home.backend.mtp is None:
+                    home.backend.draft_model = Guesser(text, model.vocabulary_size, right, rng)
+                    home.backend.draft_model.meanwhile = link.fail_at_random
                 with trio.fail_after(120):
                     return await ask(home, PROMPT, SAMPLING), link, (home.backend.blocks, peer.backend.blocks)
 
@@ -154,13 +171,9 @@ def check_run(plain, seed, right, trouble, begin, pace):
         patch.setattr(StageTimes, "pace", lambda *_: pace)
         answer, link, pools = trio.run(main)
     assert answer.tokens == tokens
-    names, compared = [block_name(False, digest) for digest in block_digests(text, [])], 0
-    for blocks in pools:
-        assert blocks._published.keys() <= set(names)
-        for name in blocks._published:
-            assert torch.equal(blocks.content(name, blocks.held(name)), plain_blocks.content(name, blocks.held(name)))
-            compared += 1
-    assert compared >= 2
+    names = [block_name(False, digest) for digest in block_digests(text, [])]
+    assert all(blocks._published.keys() <= set(names) for blocks in pools)
+    assert sum(check_blocks(blocks, plain_blocks) for blocks in pools) >= 2
     assert trouble or pools[1]._published.keys() >= set(names[:-1])
     assert pools[0].used_bytes == 0
     return answer.stats, link
@@ -206,6 +219,12 @@ def test_a_step_that_fails_while_the_next_one_is_drafted(plain, seed):
     assert stats.retries > 0
 
 
+@pytest.mark.parametrize("seed", range(2))
+def test_an_mtp_layer_drafts_ahead_too(tmp_path, seed):
+    _, link = check_run(plain_run(make_with_mtp("glm4_moe", tmp_path)), seed, 0, 0, 1, Pace(3, 1, 0.0, 0.0))
+    assert link.most > 1
+
+
 def test_a_peer_skips_queued_steps_that_a_correction_replaces():
     def step(call, length, name=1):
         return PeerStep(HOME, 0, 1, StepRows([SequenceRows(name, length, 2)], [], True, [], 2), None, 0, print, call)
@@ -238,6 +257,8 @@ def test_the_pace_follows_the_measured_times():
 def test_real_nodes_run_ahead_with_groups_as_stages(tmp_path, monkeypatch):
     model = long_model("qwen3_moe", tmp_path / "model", torch.bfloat16)
     monkeypatch.setattr(StageTimes, "pace", lambda *_: Pace(3, 2, 0.0, 0.0))
+    monkeypatch.setattr(calibration, "CALL_S_MAX", 120.0)  # On a loaded machine, its calls would be late too.
+    monkeypatch.setattr("meshmoe.native.exchange.PATIENCE_S", 60.0)
 
     async def case(_, a, b, c):
         await test_groups.formed(a, b)
@@ -259,3 +280,32 @@ def test_real_nodes_run_ahead_with_groups_as_stages(tmp_path, monkeypatch):
             assert not home.status().faults.get("late_replies")
 
     test_groups.run(tmp_path, model, case, "abc", a={"drafts": AUTO}, c={"groups": "off", "drafts": AUTO})
+
+
+@pytest.mark.slow
+def test_standby_copies_hold_only_verified_tokens(tmp_path, monkeypatch):
+    model = long_model("qwen3_moe", tmp_path / "model", torch.bfloat16)
+    sampling = msgspec.structs.replace(SEEDED, max_tokens=300)
+    loaded, _, tokens, plain_blocks = plain_run(model, LONG, sampling)
+    monkeypatch.setattr(StageTimes, "pace", lambda *_: Pace(3, 2, 0.0, 0.0))
+
+    async def case(_, a, b, c):
+        run_pipelines(a, ((LayerRange(NodeId("b"), 1, 3),),))
+        text, found = [*LONG, *(token for token, _ in tokens)], []
+        a.worker.engine.backend.draft_model = Guesser(text, loaded.vocabulary_size, 0.7, random.Random(1))
+        async with a.generate(GenerationRequest(prompt_ids=LONG, sampling=sampling)) as events:
+            async for event in events:
+                if isinstance(event, TokenEvent):
+                    found.append((event.token_id, event.logprob))
+                if len(found) == 200:
+                    await until(lambda: is_protected(a, len(LONG) + 1))
+                    for node in (a, b, c):
+                        blocks = node.worker.engine.backend.blocks
+                        await node.worker.engine.compute.run(
+                            Priority.DECODE, lambda _, own: check_blocks(own, plain_blocks), blocks
+                        )
+        assert found == tokens
+        calls = a.worker.client.pipeline_calls
+        assert calls["sent"] > calls["answered"]
+
+    run_mesh(tmp_path, model, case, "abc", a={"drafts": AUTO})
