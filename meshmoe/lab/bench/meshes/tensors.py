@@ -39,6 +39,10 @@ times their number, is the most that a group could reach on this machine."""
 SETTLE_S, CALM_S = 180.0, 6.0
 """How long a mesh may take to settle, and how long nothing must have changed by then."""
 
+DISTURBED_SHARE, TRIES = 0.1, 5
+"""A measurement is repeated, so often at most, if the other meshes have used this share of a core meanwhile. New nodes
+time their experts now and then. That costs a single node nothing while a core is free, but it stalls a group."""
+
 
 @dataclass(frozen=True, slots=True)
 class Trial:
@@ -153,10 +157,24 @@ async def _measure(trial: Trial, directory: Path) -> list[TensorFigure]:
         for turn in range(trial.turns):
             prompts = [context + prompt(max(2, trial.context * trial.prefill)) for _ in range(trial.streams)]
             for entrant in entrants[:: -1 if turn % 2 else 1]:
-                await entrant.run(prompts, trial.max_tokens, prefill=trial.prefill)
+                await _run_undisturbed(entrant, entrants, prompts, trial)
             tell(f"tokens/s: {', '.join(f'{1 / entrant.token_s[-1]:.2f}' for entrant in entrants)}")
         after = [await entrant.home.status() for entrant in entrants]
     return [_figure(*one, entrants[0]) for one in zip(entrants, before, after, strict=True)]
+
+
+async def _run_undisturbed(entrant: _Entrant, entrants: list[_Entrant], prompts: list[list[int]], trial: Trial) -> None:
+    others = [psutil.Process(node.pid) for one in entrants if one is not entrant for node in one.mesh.nodes.values()]
+
+    def others_s() -> float:
+        return sum(sum(process.cpu_times()[:2]) for process in others)
+
+    for tries_left in reversed(range(1 if trial.prefill else TRIES)):  # A repeated prompt would be cached.
+        began_s, before_s = trio.current_time(), others_s()
+        await entrant.run(prompts, trial.max_tokens, prefill=trial.prefill)
+        if not tries_left or others_s() - before_s < DISTURBED_SHARE * (trio.current_time() - began_s):
+            return
+        del entrant.token_s[-1], entrant.ids[-len(prompts) :]
 
 
 async def _start(mesh: LocalMesh, trial: Trial, count: int, link: str, mode: str) -> None:
