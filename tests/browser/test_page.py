@@ -494,6 +494,7 @@ def test_the_chat_asks_the_chosen_model(url: str, opened: Opened, service: Three
     with page.expect_request("**/v1/chat/completions") as asked:
         send(page, "hello")
     assert (asked.value.post_data_json or {})["model"] == "Org/Small"
+    expect(page.locator("#send")).to_be_visible()  # The conversation is stored when the answer has ended.
     page.reload()
     expect(page.locator("#model")).to_have_value("Org/Small")
     expect(page.locator(".theirs .who")).to_have_text("Org/Small")

@@ -123,21 +123,22 @@ def test_the_file_is_taken_from_a_dead_node_only(path):
 def test_ctrl_c_interrupts_a_client_that_waits_and_so_does_its_timeout(path, client, monkeypatch):
     """The signal arrives on another thread, as on Windows, so it does not interrupt a system call."""
     monkeypatch.setattr("meshmoe.cli.client.STATUS_S_MAX", 0.2)
-    key, connections = bytes(TOKEN_BYTES), []
+    key, connections, threads = bytes(TOKEN_BYTES), [], []
 
     def stay_silent(interrupts):
         connection, handshake = listener.accept()[0], Handshake(key)
         connections.append(connection)
         connection.sendall(handshake.answer_client(connection.recv(TOKEN_BYTES)))
         received = b""
-        while b"\r\n\r\n" not in received:
-            received += connection.recv(4096)
+        while b"\r\n\r\n" not in received and (more := connection.recv(4096)):
+            received += more
         if interrupts:
             time.sleep(0.2)
             signal.raise_signal(signal.SIGINT)
 
     def ask(*, forever):
-        threading.Thread(target=stay_silent, args=[forever]).start()
+        threads.append(threading.Thread(target=stay_silent, args=[forever]))
+        threads[-1].start()
         if client == "python":
             with httpx.Client(transport=socket_transport(path), timeout=None if forever else 0.2) as http:
                 http.get("http://node/")
@@ -152,5 +153,6 @@ def test_ctrl_c_interrupts_a_client_that_waits_and_so_does_its_timeout(path, cli
             ask(forever=True)
         with pytest.raises((NoNodeError, httpx.ReadTimeout), match=r"does not answer|timed out"):
             ask(forever=False)
-    for connection in connections:
+    for thread, connection in zip(threads, connections, strict=True):
+        thread.join()  # On a busy machine it may still be reading.
         connection.close()
