@@ -101,14 +101,32 @@ def test_it_is_published(tmp_path: Path) -> None:
         assert client.get("/openapi.json").json()["paths"].keys() == description()["paths"].keys()
 
 
-@schema.parametrize()
-@settings(max_examples=4, deadline=None, suppress_health_check=[*HealthCheck])
-def test_answers_keep_to_it(case, base_url: str) -> None:
+# Without a parameter, pytest 9.2 gives the tests of all operations one id, and xdist then runs only one of them.
+with_timeout = pytest.mark.parametrize("timeout_s", [20])
+few_examples = settings(max_examples=4, deadline=None, suppress_health_check=[*HealthCheck])
+
+
+@with_timeout
+@schema.exclude(method="POST").parametrize()
+@few_examples
+def test_answers_keep_to_it(case, base_url: str, timeout_s: float) -> None:
+    check(case, base_url, timeout_s)
+
+
+@pytest.mark.slow
+@with_timeout
+@schema.include(method="POST").parametrize()
+@few_examples
+def test_answers_to_bodies_keep_to_it(case, base_url: str, timeout_s: float) -> None:
+    check(case, base_url, timeout_s)
+
+
+def check(case, base_url: str, timeout_s: float) -> None:
     if isinstance(case.body, dict) and case.body.get("stream"):
         case.body["stream"] = False  # a stream's answer is of another type, which the description leaves to docs/api.md
     if isinstance(case.body, dict):
         case.body["max_tokens"] = 2
     try:
-        case.call_and_validate(base_url=base_url, checks=CHECKS, timeout=20)
+        case.call_and_validate(base_url=base_url, checks=CHECKS, timeout=timeout_s)
     except httpx.HTTPError:
         raise AssertionError("no answer") from None
