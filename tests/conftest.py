@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -20,8 +21,16 @@ from hypothesis import HealthCheck, settings
 from meshmoe.core.system import system
 from tests.chance import seed_draws
 
+TESTS = Path(__file__).parent
+
 EARLY = ("remote",)
 """Directories of long files that mostly wait: at the end they would leave the cores idle."""
+
+WAITING = (*EARLY, "node", "transport")
+"""Directories whose tests use about a third of a core. Workers that all run these would leave the cores half idle."""
+
+WAITING_END = 0.8
+"""The share of the other files that have been handed out when the last waiting one is."""
 
 settings.register_profile("meshmoe", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("meshmoe")
@@ -48,10 +57,24 @@ def pytest_xdist_auto_num_workers() -> int | None:
 @pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Give every test its group, and put the real meshes first."""
+    if repeated := [name for name, count in Counter(item.nodeid for item in items).items() if count > 1]:
+        raise pytest.UsageError(f"several tests have the id {repeated[0]}, and xdist would run only one of them")
     for item in items:
         group = "mesh" if item.get_closest_marker("mesh") else item.nodeid.partition("::")[0]
         item.add_marker(pytest.mark.xdist_group(group))
-    items.sort(key=lambda item: (item.get_closest_marker("mesh") is None, item.path.parent.name not in EARLY))
+    items.sort(key=lambda item: item.path.parent.name not in EARLY)
+    places = _interleave(list(dict.fromkeys(item.path for item in items)))
+    # Slow tests keep their order, in which few timed protocols run beside tests that compute for minutes.
+    items.sort(key=lambda item: 0 if item.get_closest_marker("slow") else places[item.path])
+    items.sort(key=lambda item: item.get_closest_marker("mesh") is None)
+
+
+def _interleave(files: list[Path]) -> dict[Path, float]:
+    """Give each file a place between 0 and 1, so that files that wait run beside files that compute."""
+    waiting = [path for path in files if path.is_relative_to(TESTS) and path.relative_to(TESTS).parts[0] in WAITING]
+    others = [path for path in files if path not in waiting]
+    places = {path: at / len(others) for at, path in enumerate(others)}
+    return places | {path: WAITING_END * at / len(waiting) for at, path in enumerate(waiting)}
 
 
 def pytest_collection_finish() -> None:
