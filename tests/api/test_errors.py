@@ -15,6 +15,7 @@ import pytest
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError, NotReadyError, OverloadedError
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served, events
+from tests.variants import slow_except
 
 HELLO = [{"role": "user", "content": "hello"}]
 
@@ -309,7 +310,7 @@ def test_quiet_when_all_goes_well(served: Served, caplog: pytest.LogCaptureFixtu
     assert [record for record in caplog.records if record.name.startswith(("meshmoe", "hypercorn"))] == []
 
 
-@pytest.mark.parametrize("chunked", [False, True])
+@pytest.mark.parametrize("chunked", slow_except([False, True], True))
 def test_body_too_large(served: Served, chunked: bool) -> None:
     def pieces() -> Any:
         for _ in range(65):

@@ -51,6 +51,7 @@ def test_llm_streams_and_asks_with_a_schema(llm, service: ScriptedService) -> No
     assert schema["properties"] == SCHEMA["properties"]
 
 
+@pytest.mark.slow
 def test_llm_shows_our_error(llm) -> None:
     answer = llm("prompt", "What?", key="x" * 20)
     assert answer.returncode == 1

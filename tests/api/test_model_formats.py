@@ -15,6 +15,7 @@ import pytest
 from meshmoe.api.tools import model_formats
 from meshmoe.api.tools.model_formats import MessageReader, Part
 from meshmoe.api.tools.schemas import typed
+from tests.variants import slow_except
 
 ARGUMENTS = '{"city": "Oslo", "days": 3}'
 THOUGHT, SAID = "Let me look:\n  Oslo?", "One moment."
@@ -262,21 +263,27 @@ def read(
     return together([part for piece in pieces for part in reader.read(piece)] + reader.finish("", reason))
 
 
+strides = pytest.mark.parametrize("stride", slow_except([1, 11], 11))
+"""The distance between the places where a text is cut, in characters."""
+
+
+@strides
 @pytest.mark.parametrize("name", TEXTS)
-def test_whole_and_in_pieces(name: str) -> None:
+def test_whole_and_in_pieces(name: str, stride: int) -> None:
     text = TEXTS[name]
-    cuts = [(text[:at], text[at:]) for at in range(len(text) + 1)]
+    cuts = [(text[:at], text[at:]) for at in range(0, len(text) + 1, stride)]
     for pieces in [*cuts, tuple(text), tuple(text[at : at + 7] for at in range(0, len(text), 7))]:
         reasoning, content, calls = read(name, *pieces)
         assert (reasoning, content) == (THOUGHT, SAID), pieces
         assert [(called, json.loads(arguments)) for called, arguments in calls] == CALLS, pieces
 
 
+@strides
 @pytest.mark.parametrize("name", TEXTS)
-def test_half_a_call_is_no_call(name: str) -> None:
+def test_half_a_call_is_no_call(name: str, stride: int) -> None:
     """Wherever the text is cut off, what looks complete is complete."""
     text = TEXTS[name]
-    for end in range(len(text)):
+    for end in range(0, len(text), stride):
         for _, arguments in read(name, text[:end], reason="length")[2]:
             try:
                 whole = json.loads(arguments)

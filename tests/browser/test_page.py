@@ -128,6 +128,7 @@ def test_shows_nodes_links_and_experts(url: str, opened: Opened) -> None:
     assert shown > 500  # a hundred samples drawn
 
 
+@pytest.mark.slow
 def test_a_node_that_dies_turns_and_one_that_comes_appears(url: str, opened: Opened, service: ThreeNodes) -> None:
     page = opened(url)
     expect(page.locator("#nodes tbody tr").nth(2)).to_contain_text("alive")
@@ -253,6 +254,7 @@ def test_a_conversation_goes_on_after_a_reload(opened: Opened, tmp_path: Path) -
         assert "mesh" not in served.service.prompt()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["continue", "chat"])
 def test_what_was_stopped_can_go_on(url: str, opened: Opened, service: ThreeNodes, mode: str) -> None:
     service.stays_at = 20
@@ -271,6 +273,7 @@ def test_what_was_stopped_can_go_on(url: str, opened: Opened, service: ThreeNode
     expect(page.locator(".answer")).to_have_text(written + "the mes")
 
 
+@pytest.mark.slow
 def test_how_far_the_prompt_is(url: str, opened: Opened, service: ThreeNodes) -> None:
     service.reads, service.stays_at = (0, 1), 2
     page = opened(url)
@@ -308,6 +311,7 @@ IN_PIECES = """async (texts) => {
 }"""
 
 
+@pytest.mark.slow
 def test_markdown_in_pieces_is_the_same(url: str, opened: Opened) -> None:
     chance = random.Random(7)
     texts = ["".join(chance.choices(PARTS, k=8)) + "\n[r]: https://example.org\n" for _ in range(20)]
@@ -362,6 +366,7 @@ def test_markdown_is_shown_and_html_is_text(opened: Opened, tmp_path: Path) -> N
     opened.problems.clear()  # type: ignore[attr-defined]  # Chromium reports that
 
 
+@pytest.mark.slow
 def test_by_keyboard_alone(url: str, opened: Opened) -> None:
     page = opened(url)
     expect(page.locator("#nodes tbody tr")).to_have_count(3)
@@ -401,6 +406,7 @@ def test_accessible(url: str, opened: Opened, service: ThreeNodes, scheme: str, 
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
+@pytest.mark.slow
 def test_the_node_goes_and_comes_back(service: ThreeNodes, opened: Opened, tmp_path: Path) -> None:
     with Served(service, tmp_path / "m.sock", ("127.0.0.1", 0)) as served:
         assert served.addresses is not None
@@ -460,6 +466,7 @@ def test_a_phone_begins_with_the_chat_and_nothing_is_cut_off(url: str, opened: O
 OVERFLOW = "boxes => boxes.map((box) => box.scrollWidth - box.clientWidth)"
 
 
+@pytest.mark.slow
 def test_figures_tables_and_map_of_a_deep_model(url: str, opened: Opened, service: ThreeNodes) -> None:
     status = service.status()
     assert status.coverage is not None
@@ -480,6 +487,7 @@ def test_figures_tables_and_map_of_a_deep_model(url: str, opened: Opened, servic
         assert page.locator(".scroll").evaluate_all(OVERFLOW) == [0, 0], width
 
 
+@pytest.mark.slow
 def test_the_chat_asks_the_chosen_model(url: str, opened: Opened, service: ThreeNodes) -> None:
     status = service.status()
     status.local_models.append(replace(status.local_models[0], name="Org/Small", kind="generate"))

@@ -21,6 +21,7 @@ from meshmoe.cli.main import cli
 from meshmoe.cli.setup import manual_page
 from meshmoe.core.errors import CapacityError, ConfigError
 from tests.cli.conftest import start
+from tests.variants import slow_except
 
 Invoke = Callable[..., Result]
 
@@ -171,7 +172,14 @@ HEAVY = ("torch", "transformers", "trio", "numpy", "zmq", "httpx", "starlette")
 
 
 @pytest.mark.parametrize(
-    "module", ["main", "status", "node", "run", "client", "status_view", "join", "doctor", "model"]
+    "module",
+    slow_except(
+        ["main", "status", "node", "run", "client", "status_view", "join", "doctor", "model"],
+        "main",
+        "status",
+        "run",
+        "join",
+    ),
 )
 def test_nothing_heavy_is_imported(module: str) -> None:
     code = f"import sys, meshmoe.cli.{module}; print([m for m in {HEAVY} if m in sys.modules])"

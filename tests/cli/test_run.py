@@ -395,6 +395,7 @@ def test_what_is_piped_beside_a_prompt_comes_before_it(served: Served, tmp_path:
     assert [prompt.removesuffix("\nAssistant:") for prompt in prompts(served)] == asked
 
 
+@pytest.mark.slow
 def test_a_pipe_into_which_nobody_writes(served: Served, tmp_path: Path) -> None:
     process = start("run", "say", "--max-tokens", "1", stdin=subprocess.PIPE)
     assert process.wait(60) == 0
@@ -409,6 +410,7 @@ def test_a_pipe_into_which_nobody_writes(served: Served, tmp_path: Path) -> None
     assert prompts(served) == ["say", "say"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "asked"),
     [

@@ -24,11 +24,14 @@ from meshmoe.transport.messages import LayerRange
 from tests.engine.support import complete, pool_of
 from tests.engine.test_batch import Bench
 from tests.model.mtp_layers import assistant_as_gguf, make_assistant
+from tests.variants import slow_except
 
 IDS = random.Random(6).choices(range(3, 288), k=45)
 
 
-@pytest.fixture(scope="module", params=["gemma4_text", "gemma4_text-dense", "gemma4_text-e2b"])
+@pytest.fixture(
+    scope="module", params=slow_except(["gemma4_text", "gemma4_text-dense", "gemma4_text-e2b"], "gemma4_text")
+)
 def pair(request, tmp_path_factory):
     root = tmp_path_factory.mktemp(request.param)
     file = make_tiny_checkpoint(request.param, root / "model", seed=5) / "model.safetensors"

@@ -20,6 +20,7 @@ from meshmoe.native.gpu import GpuError
 from tests.engine.support import complete, edge, edge_pool
 from tests.engine.test_batch import IDS
 from tests.engine.test_gpu_backend import loaded
+from tests.variants import slow_except
 
 LONG = {"max_tokens": 40, "ignore_eos": True, "logprobs": 1}
 WAYS = [
@@ -67,7 +68,9 @@ def qwen(tmp_path_factory):
     return loaded("qwen3_moe", tmp_path_factory.mktemp("bursts"))
 
 
-@pytest.mark.parametrize("family", ["qwen3_moe", "qwen3_next", "gpt_oss", "glm_moe_dsa", "phimoe"])
+@pytest.mark.parametrize(
+    "family", slow_except(["qwen3_moe", "qwen3_next", "gpt_oss", "glm_moe_dsa", "phimoe"], "qwen3_moe", "qwen3_next")
+)
 def test_bursts_write_and_count_what_single_steps_do(family, tmp_path, monkeypatch):
     model, pool = loaded(family, tmp_path, dtype=torch.float32)
     expected, counted, routed = written(model, pool, WAYS)

@@ -29,7 +29,7 @@ def greedy(model, ids):
     return tuple(ids[-TOKENS:]), found
 
 
-@pytest.mark.parametrize("family", slow_except(DENSE_FAMILIES, *list(DENSE_FAMILIES)[:4]))
+@pytest.mark.parametrize("family", slow_except(DENSE_FAMILIES, *list(DENSE_FAMILIES)[:2]))
 def test_tokens_are_those_of_transformers(family, tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint(family, tmp_path, seed=5))
     model = load_model(checkpoint, torch.float32)

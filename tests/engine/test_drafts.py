@@ -13,6 +13,7 @@ from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.generation import GenerationRequest, SamplingParams
 from meshmoe.engine.speculative import parse_draft_mode
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset
+from tests.variants import slow_except
 
 SCHEMA = json.dumps({"type": "object", "properties": {"sum": {"type": "integer"}}, "required": ["sum"]})
 PROMPTS = [
@@ -77,11 +78,12 @@ def plain():
     return written("off", 1.0)
 
 
-@pytest.mark.parametrize("mode", ["4", "lookup", "auto"])
+@pytest.mark.parametrize("mode", slow_except(["4", "lookup", "auto"], "auto"))
 def test_texts_are_those_of_a_node_that_has_everything_and_drafts_nothing(plain, mode):
     assert written(mode, 0.5, interrupted=True) == plain
 
 
+@pytest.mark.slow
 def test_stop_strings_and_limits_cut_a_pass_short(plain):
     ids, text, _, reason = plain[2]
     assert reason == "stop"

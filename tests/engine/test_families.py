@@ -11,7 +11,6 @@ import torch
 import trio
 from transformers import AutoModelForCausalLM
 
-from meshmoe.engine.backends.native.families import FAMILIES
 from meshmoe.engine.engine import open_engine
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.models.tiny import TINY_FAMILIES, make_tiny_checkpoint
@@ -22,7 +21,7 @@ NEW_TOKENS = 12
 
 # What the C library computes is compared in test_tokens.py, too.
 ALL = [
-    pytest.param(name, marks=[pytest.mark.slow] * (name in FAMILIES))
+    pytest.param(name, marks=[pytest.mark.slow] * (name not in ("dbrx", "jamba", "longcat_flash")))
     for name in sorted(TINY_FAMILIES)
     if name
     not in (

@@ -156,7 +156,7 @@ def fail_in_mid_text(monkeypatch, gpu, *, full=False):
     monkeypatch.setattr(GpuResidentExperts, "run", failing)
 
 
-@pytest.mark.parametrize("others", [0, 1])
+@pytest.mark.parametrize("others", slow_except([0, 1], 0))
 @pytest.mark.parametrize("how", ["fails", "is full", "fails between two texts"])
 def test_texts_go_on_when_a_gpu(how, others, qwen, tmp_path, caplog, monkeypatch):
     """The only one, or the last of several."""

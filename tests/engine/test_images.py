@@ -36,7 +36,7 @@ def test_rows_of_images_on_a_gpu(tmp_path: Path) -> None:
     compare("qwen3_vl_moe", tmp_path, EmulatedGpu())
 
 
-@pytest.mark.parametrize("family", slow_except(FAMILIES, "idefics3", "qwen3_vl_moe"))
+@pytest.mark.parametrize("family", slow_except(FAMILIES, "qwen3_vl_moe"))
 def test_a_node_sees_what_transformers_sees(family: str, tmp_path: Path) -> None:
     compare(family, tmp_path)
 

@@ -23,12 +23,16 @@ from meshmoe.native.matrix import pack, plain_matrix
 from tests.engine.support import complete, pool_of
 from tests.engine.test_batch import Bench
 from tests.model.mtp_layers import JOINING, OTHERS, make_with_mtp
+from tests.variants import slow_except
 
 IDS = random.Random(6).choices(range(3, 288), k=60)
 GREEDY = Sampler(SamplingParams(temperature=0.0), ())
 
 
-@pytest.fixture(scope="module", params=["qwen3_5_moe_text", "qwen3_next", "deepseek_v3", "glm4_moe"])
+@pytest.fixture(
+    scope="module",
+    params=slow_except(["qwen3_5_moe_text", "qwen3_next", "deepseek_v3", "glm4_moe"], "qwen3_next", "deepseek_v3"),
+)
 def directory(request, tmp_path_factory):
     return make_with_mtp(request.param, tmp_path_factory.mktemp(request.param), seed=5)
 

@@ -14,6 +14,7 @@ from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import EngineLimits, open_engine
 from meshmoe.engine.speculative import OFF
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset, until
+from tests.variants import slow_except
 
 PROMPTS = ("The history of the", "def read(self, path):\n", "37 + 48 =", "butter: ", "static int open(")
 GREEDY = {"max_tokens": 7, "logprobs": 3, "ignore_eos": True}
@@ -60,7 +61,12 @@ def run_whole(dtype, prompts):
 
 
 @pytest.mark.parametrize(
-    ("dtype", "share"), [(torch.float32, 0.0), (torch.float32, 0.4), (torch.float32, 0.9), (torch.bfloat16, 0.4)]
+    ("dtype", "share"),
+    slow_except(
+        [(torch.float32, 0.0), (torch.float32, 0.4), (torch.float32, 0.9), (torch.bfloat16, 0.4)],
+        (torch.float32, 0.0),
+        (torch.bfloat16, 0.4),
+    ),
 )
 def test_any_placement_any_load(dtype, share):
     model = edge(dtype)[1]

@@ -18,6 +18,7 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint, tiny_config
 from meshmoe.model.checkpoint import Checkpoint
 from tests.engine.support import Scattered, complete, pool_of
 from tests.model.gguf_support import plain_tensors, write_gguf
+from tests.variants import slow_except
 
 PROMPT = tuple(random.Random(2).choices(range(3, 280), k=60))
 SAFETENSORS = {
@@ -32,7 +33,7 @@ SAFETENSORS = {
 GGUF = ("Q4_0", "Q5_1", "Q8_0", "MXFP4")
 
 
-@pytest.fixture(params=[*SAFETENSORS, *GGUF])
+@pytest.fixture(params=slow_except([*SAFETENSORS, *GGUF], "fp8", "gptq with act-order", "Q4_0"))
 def quantized(request, tmp_path, monkeypatch):
     config = tiny_config("qwen3_moe")
     if request.param not in GGUF:

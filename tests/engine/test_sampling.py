@@ -31,6 +31,7 @@ from meshmoe.engine.sampling.sampler import (
     distribution,
 )
 from meshmoe.native.library import ThreadPool
+from tests.variants import slow_except
 
 # Values without ties and not so close together that rounding could order them differently.
 rows = st.lists(st.integers(-4000, 4000), min_size=2, max_size=600, unique=True).map(
@@ -127,7 +128,7 @@ def delays(seed, place, size):
     return shortest / 128 + np.where(of_tile % 128 == tokens % 128, 0, later)
 
 
-@pytest.mark.parametrize("size", [1, 5, 128, 131, 3000, 20_001])
+@pytest.mark.parametrize("size", slow_except([1, 5, 128, 131, 3000, 20_001], 1, 5, 128, 131, 3000))
 @pytest.mark.parametrize("logits_are", ["flat", "peaked", "often equal", "mostly forbidden"])
 def test_the_library_finds_the_winner_of_the_definition(size, logits_are):
     rng = np.random.default_rng(size)

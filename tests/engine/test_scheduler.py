@@ -21,6 +21,7 @@ from meshmoe.engine.sampling.sampler import SamplingParams
 from meshmoe.engine.scheduler.request import TokenEmitter
 from meshmoe.engine.speculative import parse_draft_mode
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset
+from tests.variants import slow_except
 
 RNG = random.Random(8)
 PROMPTS = [tuple(RNG.randrange(3, 4096) for _ in range(RNG.choice((1, 5, 30, 100)))) for _ in range(12)]
@@ -55,7 +56,7 @@ def together(dtype, limits, prompts=PROMPTS, pool=None, remote=None, watch=None)
     return trio.run(main)
 
 
-@pytest.fixture(scope="module", params=[torch.float32, torch.bfloat16])
+@pytest.fixture(scope="module", params=slow_except([torch.float32, torch.bfloat16], torch.bfloat16))
 def alone(request):
     return request.param, together(request.param, EngineLimits(active_max=1))
 

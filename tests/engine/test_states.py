@@ -19,21 +19,27 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.library import TAKEN_BACK
 from tests.engine.support import complete, pool_of, subset
 from tests.engine.test_batch import Bench, digests_of
+from tests.variants import slow_except
 
 IDS = random.Random(3).choices(range(3, 288), k=LASTING_TOKENS + 600)
 
 
 @pytest.fixture(
     scope="module",
-    params=[
+    params=slow_except(
+        [
+            "qwen3_5_moe_text",
+            "kimi_linear",
+            "nemotron_h",
+            "lfm2_moe",
+            "deepseek_v4",
+            "glm5_next_text",
+            "qwen4_exp_text",
+        ],
         "qwen3_5_moe_text",
-        "kimi_linear",
         "nemotron_h",
-        "lfm2_moe",
         "deepseek_v4",
-        "glm5_next_text",
-        "qwen4_exp_text",
-    ],
+    ),
 )
 def model(request, tmp_path_factory):
     checkpoint = Checkpoint.open(make_tiny_checkpoint(request.param, tmp_path_factory.mktemp(request.param), seed=5))

@@ -141,7 +141,7 @@ def check(model, directory, *, native):
         assert ids == whole[0, len(prompt) :].tolist()
 
 
-@pytest.mark.parametrize("name", slow_except(sorted(WHOLES), *sorted(WHOLES)[:2]))
+@pytest.mark.parametrize("name", slow_except(sorted(WHOLES), *sorted(WHOLES)[:1]))
 def test_the_text_part_of_a_model_that_sees(name, tmp_path):
     parts = type(AutoConfig.for_model(name)).sub_configs
     sight = {"vision_config": SIGHT} if "vision_config" in parts else {}

@@ -27,7 +27,7 @@ UNDRAFTED = EngineLimits(drafts=OFF)
 OPTIONS = {"max_tokens": 16, "ignore_eos": True, "logprobs": 0}
 
 
-POPULAR = ("qwen3_moe", "qwen3_5_moe_text", "gpt_oss", "deepseek_v3", "gemma4_text", "glm4_moe", "nemotron_h")
+POPULAR = ("qwen3_moe", "qwen3_5_moe_text", "gpt_oss", "deepseek_v3")
 
 
 @pytest.fixture(scope="module", params=slow_except(sorted(set(FAMILIES) & set(TINY_FAMILIES)), *POPULAR))
@@ -99,7 +99,10 @@ def test_placement_changes_no_bit(family, whole):
     check_placement(family, whole, share=0.6)
 
 
-@pytest.mark.parametrize(("name", "share"), [("qwen3_moe", 0.0), ("gpt_oss", 0.6), ("nemotron_h", 0.6)])
+@pytest.mark.parametrize(
+    ("name", "share"),
+    slow_except([("qwen3_moe", 0.0), ("gpt_oss", 0.6), ("nemotron_h", 0.6)], ("qwen3_moe", 0.0), ("gpt_oss", 0.6)),
+)
 def test_a_peer_computes_the_experts_that_a_node_lacks(name, share, tmp_path):
     checkpoint = Checkpoint.open(make_tiny_checkpoint(name, tmp_path, seed=5))
     check_placement(checkpoint, partial(written, checkpoint), share)

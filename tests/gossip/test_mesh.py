@@ -14,6 +14,7 @@ from meshmoe.gossip.messages import Holdings, Load, NodeInfo
 from tests.benchmarks.gossip import rounds_to_converge, spread, talking_mesh, traffic
 from tests.gossip.workload import EDGE, Model
 from tests.membership.virtual import Path, VirtualNet
+from tests.variants import slow_except
 
 seeds = pytest.mark.parametrize("seed", range(3))
 
@@ -50,6 +51,7 @@ def test_ten_nodes_keep_within_fifteen_kilobytes_a_second():
     )
 
 
+@pytest.mark.slow
 def test_ten_nodes_keep_within_fifteen_kilobytes_a_second_though_half_of_all_messages_are_lost():
     net, nodes = talking_mesh(10, 1, loss=0.5)
     shown = traffic(net, nodes, 30)
@@ -77,7 +79,7 @@ def test_a_plain_change_waits_for_the_interval(seed):
     assert spread(net, urgent=False)[-1] < DEFAULT.interval_s + 0.05
 
 
-@pytest.mark.parametrize(("n", "rounds"), [(10, 1), (100, 8)])
+@pytest.mark.parametrize(("n", "rounds"), slow_except([(10, 1), (100, 8)], (10, 1)))
 def test_rounds_to_converge(n, rounds):
     assert all(len(rounds_to_converge(n, seed)[0]) <= rounds for seed in range(3))
 

@@ -13,6 +13,7 @@ from transformers import AutoTokenizer
 from meshmoe.lab.models.tiny import TINY_FAMILIES, TINY_VOCAB, byte_tokenizer, make_tiny_checkpoint
 from meshmoe.model.architecture import find_experts_modules
 from tests.families import compute_expert, sample_ids, stock_model
+from tests.variants import slow_except
 
 
 def test_the_same_seed_makes_the_same_files(tiny, tmp_path):
@@ -29,7 +30,7 @@ def test_making_one_leaves_the_random_state_alone(tmp_path):
     assert torch.equal(torch.rand(3), expected)
 
 
-@pytest.mark.parametrize("family", TINY_FAMILIES)
+@pytest.mark.parametrize("family", slow_except(TINY_FAMILIES, "qwen3_moe", "gpt_oss", "deepseek_v3"))
 def test_routing_uses_all_experts(tiny, family):
     model = stock_model(tiny(family))
     seen: list[set[int]] = []
@@ -65,7 +66,9 @@ def test_the_directory_is_complete(tiny):
     assert tokenizer.eos_token_id == json.loads((directory / "generation_config.json").read_text())["eos_token_id"]
 
 
-@pytest.mark.parametrize("family", TINY_FAMILIES)
+@pytest.mark.parametrize(
+    "family", slow_except(TINY_FAMILIES, "qwen3_moe", "gpt_oss", "deepseek_v3", "dbrx", "llama4_text", "nemotron_h")
+)
 def test_one_expert_computes_what_the_module_computes(tiny, family):
     model = stock_model(tiny(family))
     x = torch.randn(5, 64, generator=torch.Generator().manual_seed(1))

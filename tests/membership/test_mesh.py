@@ -20,11 +20,12 @@ from meshmoe.membership.events import (
 )
 from meshmoe.membership.messages import MemberNews, MemberState, MemberUpdate
 from tests.membership.virtual import Path, VirtualNet
+from tests.variants import slow_except
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
 SEEDS = range(3)
 
-seeds = pytest.mark.parametrize("seed", SEEDS)
+seeds = pytest.mark.parametrize("seed", slow_except(SEEDS, 0))
 
 
 @seeds

@@ -209,6 +209,7 @@ def test_a_hub_that_says_tomorrow_is_not_waited_for(hub: Hub, tmp_path: Path) ->
     assert "the hub asks to come back in 1440 minutes: run the command again to resume" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_repository_that_was_renamed(hub: Hub, tmp_path: Path) -> None:
     hub.former = "old/name"
     done = fetch(hub, tmp_path / "model", "old/name")
@@ -241,6 +242,7 @@ def test_a_proxy_that_lets_only_some_models_pass(hub: Hub, tmp_path: Path, monke
     assert f"the hub, or a proxy, refuses {REPO} (later): if it is private, set $HF_TOKEN" in done.stderr
 
 
+@pytest.mark.slow
 def test_files_of_equal_size_but_another_revision_are_fetched_anew(hub: Hub, repository: Path, tmp_path: Path) -> None:
     target = tmp_path / "model"
     assert fetch(hub, target).returncode == 0

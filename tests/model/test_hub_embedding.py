@@ -42,6 +42,7 @@ def test_pickled_weights_are_fetched_if_there_are_no_others(hub, tmp_path):
     assert "an embedding model" in CliRunner().invoke(info, [REPO]).output
 
 
+@pytest.mark.slow
 def test_a_language_model_is_fetched_as_a_reranker(hub, tmp_path):
     hub.directory = make_language_reranker(tmp_path / "source", tied=True)
     run(REPO)

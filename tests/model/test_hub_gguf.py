@@ -78,6 +78,7 @@ def test_an_assistant_is_fetched_but_not_served(tmp_path: Path) -> None:
         Checkpoint.open(tmp_path / "model")
 
 
+@pytest.mark.slow
 def test_a_part_of_one(tiny, tmp_path: Path) -> None:
     repository = tmp_path / "repository"
     repository.mkdir()

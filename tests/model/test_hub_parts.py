@@ -172,6 +172,7 @@ def test_signed_addresses_are_renewed_and_get_no_key(
     assert {host.split(":")[0] for host, _ in hub.keys} == {"127.0.0.1"}
 
 
+@pytest.mark.slow
 def test_wrong_bytes_are_refused_and_fetched_again(hub: Hub, tmp_path: Path, manifest: Path) -> None:
     files = TensorFiles(hub.directory)
     key = next(key for key in sorted(files.tensors) if ".experts.0." in key)
@@ -215,6 +216,7 @@ def test_errors_are_one_line(hub: Hub, tmp_path: Path, options: tuple[str, ...],
     assert not hub.asked
 
 
+@pytest.mark.slow
 def test_a_manifest_of_another_model_is_refused(hub: Hub, tmp_path: Path) -> None:
     other = make_tiny_checkpoint("qwen3_moe", tmp_path / "other", seed=1)  # float32: other sizes
     written = tmp_path / "other.manifest"

@@ -115,6 +115,7 @@ def test_a_commit_that_was_interrupted_is_finished(hub: Hub, revisions: dict[str
     assert visible(find_model(REPO)) == visible(revisions["sharded"])
 
 
+@pytest.mark.slow
 def test_weights_left_behind_by_an_earlier_release_are_refused_until_the_next_fetch(
     hub: Hub, revisions: dict[str, Path]
 ) -> None:
@@ -154,6 +155,7 @@ def test_an_update_keeps_the_files_that_the_user_added(
     assert visible(directory) == visible(hub.directory) | {own: b"mine"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_record", [True, False])
 def test_a_gguf_download_does_not_make_the_users_checkpoint_stale(
     hub: Hub, revisions: dict[str, Path], tmp_path: Path, has_record: bool
@@ -170,6 +172,7 @@ def test_a_gguf_download_does_not_make_the_users_checkpoint_stale(
     assert visible(target) == visible(revisions["single"]) | visible(revisions["Q4_0"])
 
 
+@pytest.mark.slow
 def test_gguf_models_share_a_directory_and_keep_their_own_encoders(hub: Hub, tmp_path: Path) -> None:
     target, (metadata, tensors) = tmp_path / "models", read_gguf(MMPROJ)
     encoders = {}
@@ -188,6 +191,7 @@ def test_gguf_models_share_a_directory_and_keep_their_own_encoders(hub: Hub, tmp
         assert find_mmproj(Checkpoint.open(find_model(url))).path.read_bytes() == encoder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--part", "1/1")])
 def test_an_index_of_another_build_is_ignored(hub: Hub, revisions: dict[str, Path], options: tuple[str, ...]) -> None:
     shutil.copytree(revisions["sharded"], hub.directory, dirs_exist_ok=True)
@@ -198,6 +202,7 @@ def test_an_index_of_another_build_is_ignored(hub: Hub, revisions: dict[str, Pat
     assert (found.manifest if options else found.manifest()) == Checkpoint.open(revisions["sharded"]).manifest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--part", "1/2")])
 def test_rope_factors_that_come_after_the_head_of_a_file(
     hub: Hub, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]

@@ -15,9 +15,10 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.experts import piece_places
 from meshmoe.model.formats.tensors import TensorSpec
 from meshmoe.model.layout import plan_layout
+from tests.variants import slow_except
 
 
-@pytest.mark.parametrize("family", TINY_FAMILIES)
+@pytest.mark.parametrize("family", slow_except(TINY_FAMILIES, *TINY_FAMILIES[::4]))
 def test_trunk_and_experts_are_everything(tiny, family):
     directory = tiny(family)
     checkpoint = Checkpoint.open(directory)

@@ -28,9 +28,10 @@ from meshmoe.model.store.manifest import (
     decode_manifest,
 )
 from meshmoe.model.store.unit_names import UnitName, digest_of
+from tests.variants import slow_except
 
 
-@pytest.mark.parametrize("family", TINY_FAMILIES)
+@pytest.mark.parametrize("family", slow_except(TINY_FAMILIES, *TINY_FAMILIES[::4]))
 def test_it_survives_the_wire_and_says_what_the_checkpoint_says(tiny, family):
     directory = tiny(family)
     checkpoint = Checkpoint.open(directory)

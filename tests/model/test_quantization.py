@@ -18,6 +18,7 @@ from meshmoe.model.formats.quantization import Quantization, count_weights
 from meshmoe.model.formats.tensors import TensorSpec
 from meshmoe.model.trunk import load_trunk
 from meshmoe.native.matrix import Scheme, dequantize
+from tests.variants import slow_except
 
 COMPRESSED = {"quant_method": "compressed-tensors"}
 GPTQ = {"quant_method": "gptq", "bits": 4}
@@ -266,7 +267,12 @@ def test_what_mlx_has_converted_without_quantising_it_is_refused(copied):
 
 
 @pytest.mark.parametrize(
-    "family", ["qwen3_moe", "mixtral", "gpt_oss", "gemma4_text", "granitemoe", "qwen3_5_moe_text", "qwen3_next"]
+    "family",
+    slow_except(
+        ["qwen3_moe", "mixtral", "gpt_oss", "gemma4_text", "granitemoe", "qwen3_5_moe_text", "qwen3_next"],
+        "qwen3_moe",
+        "gpt_oss",
+    ),
 )
 def test_a_checkpoint_as_mlx_has_it(copied, family):
     """Experts stacked, gate and up apart; bits that differ by layer; what its groups do not divide stays plain."""

@@ -20,6 +20,7 @@ from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.matrix import GGUF_BLOCKS, Scheme, dequantize
 from tests.model.gguf_support import write_gguf
 from tests.model.test_quantization import GPTQ, KINDS
+from tests.variants import slow_except
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +88,7 @@ IN_ORDER = {
 }
 
 
-@pytest.mark.parametrize("kind", KINDS | IN_ORDER)
+@pytest.mark.parametrize("kind", slow_except(KINDS | IN_ORDER, *IN_ORDER, *list(KINDS)[::4]))
 @pytest.mark.parametrize("family", [pytest.param("qwen3", marks=pytest.mark.slow), "phi3"])
 def test_quantized_weights_keep_their_numbers(family, kind, tmp_path):
     """Also where gate and up are one matrix, and where groups of inputs are in no order, which leaves one slice."""

@@ -23,6 +23,7 @@ from meshmoe.model.store.unit_names import UnitName
 from meshmoe.model.trunk import load_trunk
 from tests.families import LOGITS_TOLERANCE, NAMED_FAMILIES, install_local_experts, sample_ids, stock_model
 from tests.model.stores import fill, receive
+from tests.variants import slow_except
 
 TRUNK = UnitName("trunk")
 EXPERT = UnitName("expert", "", 1, 3)
@@ -40,7 +41,16 @@ def store(checkpoint, tmp_path):
     return PartialStore(tmp_path / "store", checkpoint.manifest())
 
 
-@pytest.mark.parametrize("family", [*NAMED_FAMILIES, "llama4_text", "dbrx", "longcat_flash", "jamba"])
+@pytest.mark.parametrize(
+    "family",
+    slow_except(
+        [*NAMED_FAMILIES, "llama4_text", "dbrx", "longcat_flash", "jamba"],
+        "qwen3_moe",
+        "gpt_oss",
+        "llama4_text",
+        "dbrx",
+    ),
+)
 def test_a_filled_store_is_the_model(tiny, tmp_path, family):
     checkpoint = Checkpoint.open(tiny(family))
     manifest = checkpoint.manifest()

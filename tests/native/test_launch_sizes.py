@@ -33,6 +33,7 @@ def too_large(gpu):
     return {name: size for name, size in gpu.most_bytes.items() if size > gpu.driver.shared_bytes}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("shared_kib", "compiled_kib"), slow_except(LIMITS, (32, 32)))
 def test_published_shapes(shared_kib, compiled_kib):
     launched = set()

@@ -199,6 +199,7 @@ def test_latent_attention(read):
 BOTH_CACHES = pytest.mark.parametrize("attend", [reference.float_attention, integer_attention])
 
 
+@pytest.mark.slow
 @BOTH_CACHES
 def test_compressed_attention(read, attend):
     native, halves = read("deepseek_v4", attend)
@@ -239,6 +240,7 @@ def gated_connection(one, wide):
     return {**found, "base": vector(one.base, wide)}
 
 
+@pytest.mark.slow
 @BOTH_CACHES
 def test_block_sparse_attention_between_gated_streams(read, attend):
     native, halves = read("qwen4_exp_text", attend)

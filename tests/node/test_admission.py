@@ -176,6 +176,7 @@ def test_expired_and_revoked_tokens_admit_nobody(tmp_path, model, monkeypatch):
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_a_member_comes_back_without_a_token_and_a_name_is_not_given_twice(tmp_path, model):
     async def main():
         async with open_test_mesh(tmp_path) as mesh:

@@ -124,6 +124,7 @@ def test_a_state_directory_that_cannot_be_written_to(tmp_path, model):
     trio.run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.mesh
 def test_other_programs_take_the_memory(tmp_path, model):
     """Requests fail with a reason while the box gives no memory, and the node serves again when it does.

@@ -56,6 +56,7 @@ def test_a_mesh_is_found_and_forgotten() -> None:
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_machines_switched_on_together_make_one_mesh() -> None:
     async def main() -> None:
         found: dict[str, str | None] = {}
@@ -132,6 +133,7 @@ def test_where_a_node_is_announced(monkeypatch: pytest.MonkeyPatch) -> None:
     assert places_now("0.0.0.0", None) == (["127.0.0.1"], ["127.0.0.1"])
 
 
+@pytest.mark.slow
 def test_names_that_dns_cannot_hold_are_found() -> None:
     name, model = "a-very.long_name-" + "x" * 46, "模型" * 100
 
@@ -166,6 +168,7 @@ def test_who_has_decided_to_start_a_mesh_goes_before_a_machine_whose_clock_says_
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_a_beacon_moves_with_its_machine() -> None:
     places = [HERE]
 

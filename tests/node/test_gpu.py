@@ -23,6 +23,7 @@ from meshmoe.transport.messages import LayerRange
 from tests.engine.support import pool_of
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 from tests.remote.test_pipelines import run_pipelines
+from tests.variants import slow_except
 
 PROMPT = (5, 17, 40, 8, 91, 23)
 BEGUN = 5
@@ -86,6 +87,7 @@ def test_a_node_serves_once_its_gpu_is_ready(tmp_path):
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_a_node_goes_on_whose_gpu_fails_while_it_is_idle(tmp_path, monkeypatch):
     """News of the mesh have it look at its card outside any pass."""
     directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
@@ -160,7 +162,7 @@ def test_a_chain_of_gpus(tmp_path):
     trio.run(main)
 
 
-@pytest.mark.parametrize("what", ["the card fails", "its node dies"])
+@pytest.mark.parametrize("what", slow_except(["the card fails", "its node dies"], "its node dies"))
 def test_layers_computed_on_a_peers_gpu(what, tmp_path):
     """A text whose layers have been computed there goes on when that ends."""
     directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model", dtype=torch.float32)

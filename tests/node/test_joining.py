@@ -41,6 +41,7 @@ def test_nodes_without_files_fetch_what_they_need(tmp_path, model):
     assert trio.run(main) == trio.run(written_alone, model, [PROMPT], [GREEDY])[0]
 
 
+@pytest.mark.slow
 def test_what_was_fetched_is_not_fetched_again_and_damage_is_mended(tmp_path, model):
     async def lives():
         async with open_test_mesh(tmp_path) as mesh:

@@ -41,7 +41,11 @@ def free_ports() -> int:
 
 @pytest.mark.parametrize(
     ("changes", "told"),
-    [({"model": 1}, "join without --model"), ({"weights": "4bit"}, "--weights published"), ({"dtype": "float16"}, "f")],
+    [
+        ({"model": 1}, "join without --model"),
+        pytest.param({"weights": "4bit"}, "--weights published", marks=pytest.mark.slow),
+        pytest.param({"dtype": "float16"}, "f", marks=pytest.mark.slow),
+    ],
     ids=["model", "weights", "dtype"],
 )
 def test_a_member_that_comes_back_otherwise_is_refused(
@@ -64,6 +68,7 @@ def test_a_member_that_comes_back_otherwise_is_refused(
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_two_that_meet_with_other_models_go_on_apart(
     tmp_path: Path, models: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:

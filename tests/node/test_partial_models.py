@@ -58,6 +58,7 @@ def test_two_parts_make_one_model(tmp_path, model):
     assert trio.run(main) == [*alone, *alone]
 
 
+@pytest.mark.slow
 def test_a_trunk_alone_begins_a_mesh_that_a_whole_copy_completes(tmp_path, model):
     trunk = part_of(model, tmp_path / "trunk", None)
 

@@ -55,6 +55,7 @@ def test_both_nodes_go_on_and_fetch_nothing_again(stored: Path) -> None:
     assert all(path.read_bytes() == content for path, content in before.items())
 
 
+@pytest.mark.slow
 def test_a_node_of_the_last_release_goes_on_by_itself_first(tmp_path: Path) -> None:
     """As after a power cut: ``b`` had got the model from ``a``, which is up later."""
     for name in ("model", "state-2"):

@@ -13,6 +13,7 @@ from meshmoe.placement.plan import best_plan, cost_s, own_choice
 from meshmoe.placement.token_time import token_times
 from tests.benchmarks.added_node_planned import TOLERANCE, before_and_after
 from tests.placement.meshes import BOXES, MESHES, graph_of, model_of
+from tests.variants import slow_except
 
 TINY = ModelBytes(np.full((5, 6), 1000), 2000, 64, 2)
 
@@ -26,7 +27,9 @@ def taken_bytes(mesh, held):
     return (held * mesh.model.expert_bytes).sum(axis=(1, 2))
 
 
-@pytest.mark.parametrize("name", ["three Pis", "two sites of two", "a card, three mini PCs"])
+@pytest.mark.parametrize(
+    "name", slow_except(["three Pis", "two sites of two", "a card, three mini PCs"], "two sites of two")
+)
 def test_plans_are_as_good_as_annealing(name):
     model = model_of()
     mesh = mesh_of(model, graph_of(model, *MESHES[name]), prompt_rows=0.0)

@@ -21,6 +21,7 @@ from meshmoe.remote.client import Client
 from meshmoe.transport.messages import LayerRange, PipelineCall, PipelineFailed, PipelineReply, SequenceRows
 from tests.model.mtp_layers import make_with_mtp
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
+from tests.variants import slow_except
 
 PROMPT = tuple(random.Random(4).choices(range(3, 200), k=300))
 
@@ -106,7 +107,7 @@ def test_all_layers_at_a_peer_and_two_requests_at_once(tmp_path, any_model):
     run(tmp_path, any_model, case)
 
 
-@pytest.mark.parametrize("fault", ["refused", "lost on the way", "no answer to this step"])
+@pytest.mark.parametrize("fault", slow_except(["refused", "lost on the way", "no answer to this step"], "refused"))
 def test_steps_that_cannot_be_relayed_go_by_python(tmp_path, model, fault, monkeypatch):
     async def case(asker, holder, layers):
         (expected,) = await written_alone(model, [PROMPT], [GREEDY])
@@ -126,7 +127,7 @@ def test_steps_that_cannot_be_relayed_go_by_python(tmp_path, model, fault, monke
 
 
 @pytest.mark.parametrize("family", ["qwen3_moe", *slow("qwen3_next", "deepseek_v4")])
-@pytest.mark.parametrize("drafts", ["off", "3"])
+@pytest.mark.parametrize("drafts", slow_except(["off", "3"], "3"))
 def test_texts_pass_the_ends_of_pages_without_a_refusal(tmp_path, tmp_path_factory, family, drafts):
     model, long = model_of(family, tmp_path_factory), msgspec.structs.replace(GREEDY, max_tokens=80)
 
@@ -142,6 +143,7 @@ def test_texts_pass_the_ends_of_pages_without_a_refusal(tmp_path, tmp_path_facto
     run(tmp_path, model, case, drafts=parse_draft_mode(drafts))
 
 
+@pytest.mark.slow
 def test_relayed_steps_pass_emulated_links(tmp_path, model):
     async def case(asker, holder, layers):
         (expected,) = await written_alone(model, [PROMPT], [GREEDY])
@@ -209,6 +211,7 @@ def test_a_request_survives_a_message_lost_on_any_hop(tmp_path, model, monkeypat
     trio.run(main)
 
 
+@pytest.mark.slow
 def test_a_slow_node_reports_progress_until_it_answers(tmp_path, model, monkeypatch):
     monkeypatch.setattr("meshmoe.remote.progress.REPORT_INTERVAL_S", 0.02)
     monkeypatch.setattr("meshmoe.node.reporting.WAIT_SHOWN_S", 0.0)
@@ -241,7 +244,7 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", slow_except(WAYS, "one after the other"))
 def test_chunks_of_a_long_prompt_follow_each_other(tmp_path, either_model, way):
     model = either_model
     prompts = [PROMPT + PROMPT[:180], PROMPT[::-1]]
@@ -410,6 +413,7 @@ def test_a_call_that_is_none_is_its_senders_fault(tmp_path, model):
     run(tmp_path, model, case)
 
 
+@pytest.mark.slow
 def test_no_range_begins_with_a_layer_that_sees_what_the_one_before_it_has_picked(tmp_path, tmp_path_factory):
     async def case(asker, holder, layers):
         asked = [msgspec.structs.replace(CALL, ranges=[LayerRange("holder", begin, 3)]) for begin in (1, 2)]

@@ -9,13 +9,17 @@ import trio
 from meshmoe.core.ids import NodeId
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from tests.node.support import GREEDY, SEEDED, open_test_mesh, written, written_alone
+from tests.variants import slow_except
 
 PROMPT = tuple(range(5, 45))
 
 
 @pytest.mark.parametrize(
     ("family", "dtype"),
-    [("qwen3_moe", torch.float32), ("llama4_text", torch.bfloat16), ("nemotron_3_super", torch.bfloat16)],
+    slow_except(
+        [("qwen3_moe", torch.float32), ("llama4_text", torch.bfloat16), ("nemotron_3_super", torch.bfloat16)],
+        ("qwen3_moe", torch.float32),
+    ),
 )
 def test_experts_of_a_peer(tmp_path, family, dtype):
     """Also where experts read something else than the layer's other parts."""

@@ -25,6 +25,7 @@ from meshmoe.transport.codec import (
 )
 from meshmoe.transport.messages import PROTOCOL_VERSION, ExpertCall, ExpertReply, ExpertRows, Hello
 from tests.transport.strategies import messages
+from tests.variants import slow_except
 
 encode, decode = CODEC.encode, CODEC.decode
 
@@ -41,17 +42,19 @@ def packed(**changes):
     return msgpack.packb({key: value for key, value in fields.items() if value is not ...})
 
 
-@given(st.data())
-@settings(deadline=None, max_examples=25)
+@pytest.mark.parametrize("examples", slow_except([5, 25], 5))
 @pytest.mark.parametrize("message_type", CODEC.message_types, ids=lambda t: t.__name__)
-def test_every_message_type_roundtrips(message_type, data):
-    message = data.draw(messages(message_type))
-    payload = data.draw(st.lists(st.binary(max_size=40), max_size=3))
-    decoded = decode(encode(message, *payload))
-    assert decoded.message == message
-    assert type(decoded.message) is message_type
-    assert [bytes(frame) for frame in decoded.payload] == payload
-    assert decoded.tensor is None
+def test_every_message_type_roundtrips(message_type, examples):
+    @given(messages(message_type), st.lists(st.binary(max_size=40), max_size=3))
+    @settings(max_examples=examples)
+    def check(message, payload):
+        decoded = decode(encode(message, *payload))
+        assert decoded.message == message
+        assert type(decoded.message) is message_type
+        assert [bytes(frame) for frame in decoded.payload] == payload
+        assert decoded.tensor is None
+
+    check()
 
 
 @given(dtype=st.sampled_from(sorted(ITEM_BYTES)), rows=st.integers(1, 20), columns=st.integers(1, 20), more=st.binary())

@@ -107,6 +107,7 @@ def test_a_server_with_workers_over_the_links(tmp_path):
         trio.run(main, wires)
 
 
+@pytest.mark.slow
 def test_a_server_that_does_not_come_up_has_its_last_words_told(tmp_path, monkeypatch):
     skip_without_namespaces()
     monkeypatch.setattr(contest, "START_S_MAX", 1.0)

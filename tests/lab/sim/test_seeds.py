@@ -28,6 +28,7 @@ def test_seed_is_clean(seed):
     assert set(outcome.settled_s) == {"membership", "custody", "gossip"}
 
 
+@pytest.mark.slow
 def test_a_seed_repeats_itself_exactly():
     first, second = [], []
     assert run_seed(5, say=first.append) == run_seed(5, say=second.append)

@@ -228,6 +228,7 @@ def test_without_a_copy_only_the_lost_layers_are_recomputed(tmp_path, family, mo
     run_mesh(tmp_path, model, case, "abc", kv_sharing="off")
 
 
+@pytest.mark.slow
 def test_concurrent_requests_fetch_a_common_prefix_once(tmp_path, model):
     async def case(mesh, a, b):
         await ask(a, SHORT)

@@ -65,6 +65,7 @@ def test_a_source_that_misbehaves_costs_only_the_recomputation(tmp_path, model, 
     run_mesh(tmp_path, model, case)
 
 
+@pytest.mark.slow
 def test_a_source_that_offers_blocks_and_sends_none_is_replaced(tmp_path, model):
     async def case(mesh, a, b, c):
         first, _ = await ask(a, SHORT), await ask(b, SHORT)
