@@ -157,9 +157,8 @@ async def rerank(request: Request) -> JsonResponse:
     embedder = await use_embedder(request, "rerank")
     if body.instruction and not embedder.takes_instruction:
         raise unsupported("instruction", "this model takes no instruction: leave it out, or use Qwen3-Reranker")
-    options: dict[str, Any] = {"document_tokens_max": body.max_tokens_per_doc, "instruction": body.instruction}
-    score = partial(embedder.rerank, body.query, texts, **options)
-    logits, tokens = await while_wanted(request, score)
+    score = partial(embedder.rerank, document_tokens_max=body.max_tokens_per_doc, instruction=body.instruction)
+    logits, tokens = await while_wanted(request, partial(score, body.query, texts))
     results = []
     for index in sorted(range(len(texts)), key=lambda index: -logits[index])[: body.top_n or body.top_k or None]:
         sent = body.documents[index]

@@ -288,7 +288,8 @@ def format_placement_reason(peer: PeerStatus, status: NodeStatus | None = None) 
         alone = [status.peers.index(peer)]
         if count := sum(experts.count(alone) for experts in status.coverage.holders_by_layer):
             return f"only holder of {plural(count, status.part)}"
-    return f"saves {format_duration(peer.saves_ms / 1000)}/token" if peer.saves_ms and peer.saves_ms > 0 else ""
+    saves_ms = 0.0 if peer.state in ("dead", "left") else peer.saves_ms or 0.0
+    return f"saves {format_duration(saves_ms / 1000)}/token" if saves_ms > 0 else ""
 
 
 def format_long_duration(duration_s: float) -> str:

@@ -280,3 +280,5 @@ def test_an_only_holder_is_one_that_no_other_node_replicates() -> None:
     assert reasons == ["only holder of 2 experts", ""]
     status.peers[1].saves_ms = 37_000.0
     assert status_view.format_placement_reason(status.peers[1], status) == "saves 37 s/token"
+    status.peers[1].state = "dead"
+    assert status_view.format_placement_reason(status.peers[1], status) == ""

@@ -53,8 +53,9 @@ export function showGroups(list, status) {
   });
   if (waited) lines.push([`This node has spent ${duration(waited)} sending and waiting in exchanges`, "muted"]);
   if (disabled && status.peers.length > 1) lines.push([`No tensor parallelism, because ${disabled}`, "muted"]);
-  for (const reason of new Set(Object.values(reasons))) {
-    const peers = Object.keys(reasons).filter((peer) => reasons[peer] === reason);
+  const present = status.peers.filter(({ node, state }) => node in reasons && !GONE.has(state)).map(({ node }) => node);
+  for (const reason of new Set(present.map((peer) => reasons[peer]))) {
+    const peers = present.filter((peer) => reasons[peer] === reason);
     lines.push([`No group with ${peers.join(", ")}: ${reason}`, blocked.includes(peers[0]) ? "word-warn" : "muted"]);
   }
   list.replaceChildren(...lines.map(([text, className]) => element("li", { text, className })));
@@ -80,7 +81,7 @@ function benefit(status, peer, index) {
   const layers = status.coverage?.holders_by_layer ?? [];
   const alone = layers.flat().filter((holders) => holders.length === 1 && holders[0] === index).length;
   if (alone) return `only holder of ${alone}`;
-  return peer.saves_ms > 0 ? `saves ${duration(peer.saves_ms / 1000)}/token` : "";
+  return peer.saves_ms > 0 && !GONE.has(peer.state) ? `saves ${duration(peer.saves_ms / 1000)}/token` : "";
 }
 
 function bar(share, name) {
