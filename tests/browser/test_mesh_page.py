@@ -94,7 +94,9 @@ def test_a_real_mesh_loses_a_node(mesh: LocalMesh, opened: Callable[..., Page]) 
 
 
 @pytest.mark.skipif("MESHMOE_SCREENSHOTS" not in os.environ, reason="it only takes the screenshots for the docs")
-@pytest.mark.parametrize("mesh", [("--model", "ibm-granite/granite-3.1-1b-a400m-instruct")], indirect=True)
+@pytest.mark.parametrize(
+    "mesh", [("--model", "ibm-granite/granite-3.1-1b-a400m-instruct", "--local-memory", "off")], indirect=True
+)
 def test_screenshots(mesh: LocalMesh, opened: Callable[..., Page]) -> None:
     page = opened(_url(mesh), viewport={"width": 1440, "height": 1000})
 
