@@ -25,6 +25,7 @@ from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.worker import Worker
 from meshmoe.node.model_source import ModelSource
 from meshmoe.node.weights.transfer import UnitServer, fetch_side_unit
+from meshmoe.transport.base import next_beat
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ async def share_mtp(network: Network, model: ModelSource, worker: Worker, server
 async def _fetch_and_load(network: Network, model: ModelSource, worker: Worker) -> MtpFiles | None:
     file, engine, pause_s = model.source.directory / MTP_NAME, worker.engine, RETRY_S
     while True:
-        await trio.sleep(LOOK_S)
+        await next_beat(LOOK_S)
         if not worker.warm or not (offers := _offers(network, model)):
             continue
         if not has_memory_for_mtp(worker.model):
