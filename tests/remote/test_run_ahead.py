@@ -216,7 +216,7 @@ def test_several_steps_are_in_flight_unless_the_model_is_recurrent(plain):
 @pytest.mark.parametrize("seed", range(2))
 def test_a_step_that_fails_while_the_next_one_is_drafted(plain, seed):
     stats, _ = check_run(plain, seed, 0.5, 0.1, 1, Pace(2, 1, 0.0, 0.0))
-    assert stats.retries > 0
+    assert stats.retries > 0 or plain[0].cache.fixed_bytes  # A recurrent model drafts with no step in flight.
 
 
 @pytest.mark.parametrize("seed", range(2))
