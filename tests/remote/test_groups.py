@@ -144,7 +144,7 @@ def test_a_request_continues_when_a_follower(tmp_path, how, family):
                 elif stage == "left out":
                     await trio.sleep(0.1)  # The request must not end before it has moved.
         assert found == await expected(model, SHORT, long)
-        assert stage == "refilled"
+        assert stage == "refilled", a.status().groups
         assert passes(follower) > before + len(found) - 100
         assert request.stats.recomputed_tokens < len(SHORT)
 

@@ -97,9 +97,6 @@ async def measurements(engine: Engine, peers: Peers, client: Client) -> AsyncIte
             best, gpu, due, pauses_s = None, False, True, deque(AGAIN_S[1:])
         if not due or not engine.pool.used_bytes:
             continue
-        with trio.move_on_after(AGAIN_S[-1]):  # A measurement would pause the requests, and this node's whole group.
-            while best is not None and engine.is_decoding():  # noqa: ASYNC110
-                await trio.sleep(PAUSE_S)
         try:
             times = await measure_experts(engine)
         except (MeshmoeError, NoBlocksError, MemoryError, PipelineError) as error:
