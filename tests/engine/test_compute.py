@@ -15,7 +15,8 @@ from meshmoe.engine.runtime.job import Priority
 from meshmoe.engine.runtime.thread import ComputeError, open_compute
 from tests.engine.support import on_trio, until
 
-pytestmark = pytest.mark.filterwarnings("error")
+# A garbage collection here also finds the sockets that earlier tests in this process have left open.
+pytestmark = pytest.mark.filterwarnings("error", "ignore::ResourceWarning")
 
 
 def test_runs_on_one_thread_without_gradients():

@@ -17,7 +17,8 @@ from meshmoe.engine.runtime.job import JobCancelled, Priority
 from meshmoe.engine.runtime.thread import ComputeError, open_compute
 from tests.engine.support import on_trio, until
 
-pytestmark = pytest.mark.filterwarnings("error")
+# A garbage collection here also finds the sockets that earlier tests in this process have left open.
+pytestmark = pytest.mark.filterwarnings("error", "ignore::ResourceWarning")
 
 
 class Held:

@@ -8,6 +8,7 @@ import random
 import select
 import socket
 import threading
+import time
 from contextlib import contextmanager
 from itertools import combinations
 from types import SimpleNamespace
@@ -151,7 +152,7 @@ def test_a_follower_without_the_kv_cache_is_left_out(qwen):
 
         def evict():
             while len(servers[0].sequences) < 2:  # the follower ends its pass a moment after the leader
-                pass
+                time.sleep(0.001)
             servers[0].sequences.reclaim()
 
         found, (first, second, _) = logits_of(leader, evict)

@@ -34,16 +34,18 @@ def in_trio(test):
 async def client_of(node, mesh) -> httpx.AsyncClient:
     """Serve a node's API until the node stops, and return a client for it."""
 
+    place = place_of(node.settings.socket_path, None)
+    client = httpx.AsyncClient(transport=async_transport_to(place), **{**place.client, "timeout": 300})
+
     async def serve(task_status):
-        async with trio.open_nursery() as nursery:
+        async with client, trio.open_nursery() as nursery:
             task_status.started(await nursery.start(serve_api, node, node.settings.socket_path))
             while not node.is_stopping:
                 await trio.sleep(0.05)
             nursery.cancel_scope.cancel()
 
     await mesh.nursery.start(serve)
-    place = place_of(node.settings.socket_path, None)
-    return httpx.AsyncClient(transport=async_transport_to(place), **{**place.client, "timeout": 300})
+    return client
 
 
 async def complete(client: httpx.AsyncClient, model: str, **more) -> httpx.Response:
