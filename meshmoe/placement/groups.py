@@ -119,7 +119,7 @@ def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int
     calling_s = np.clip(alone_s[:, None], plain_s[some], CALLS_SLOWER * plain_s[some])
     speedup = np.minimum(pipeline_s, calling_s.min(axis=0)) / group_times(mesh, held, members)
     is_forced = exchanges_s(mesh, members) == 0  # nodes with --groups always publish links that cost nothing
-    found: Floats = np.maximum(speedup, (speedup > 0) * is_forced * 1.01 * SPEEDUP_MIN)
+    found: Floats = (speedup > 0) * float(len(some)) if is_forced else speedup
     return found
 
 

@@ -81,6 +81,14 @@ def test_a_dense_model_gains_from_a_member_at_half_speed(speeds):
     assert 1.2 < speedup < 1.5
 
 
+@pytest.mark.parametrize("count", [3, 8])
+def test_groups_always_takes_every_node_however_slow_it_has_measured(count):
+    graph = graph_of(DENSE, [10e9] * (count - 1) + [0.1e9], GBE, 1.0)
+    nx.set_edge_attributes(graph, (0.0, 0.0), "exchange")
+    (group,), _ = outcome(DENSE, graph, np.ones((count, *DENSE.expert_bytes.shape), bool))
+    assert len(group.members) == count
+
+
 def test_a_node_whose_kv_cache_cannot_hold_all_requests_is_left_out():
     def wired(kv_bytes):
         views = []

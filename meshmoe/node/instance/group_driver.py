@@ -362,6 +362,7 @@ class GroupDriver:
             then = 0.0 if best is None else saving(speedups(mesh, held, plain_s, best.members)[best.layers])
             # More layers are always taken, as when the last experts have arrived. Fewer must be clearly better.
             grows = best is not None and set(self._model_layers(best.layers)) > set(leader.layers)
+            grows |= self._always and best is not None and len(best.members) > len(leader.members)
             if now > 0 and then < (1 if grows else SPEEDUP_MIN) * now:
                 return leader.members, leader.layers
         if best is None or best.members[0] != me or not (layers := self._model_layers(best.layers)):
