@@ -243,7 +243,6 @@ def prefill(**options: Any) -> None:
 @click.option("--prefill", is_flag=True, help="With tensors: use a new prompt in each turn, and time its prefill too.")
 @click.option("--streams", type=click.IntRange(1, 24), default=1, help="With tensors: concurrent requests.")
 @click.option("--against-pipeline", is_flag=True, help="With tensors: compare with --groups off, not with one node.")
-@click.option("--slow-member", is_flag=True, help="With tensors: give the last node the slowest CPU kernels.")
 @click.option("--join", default="", metavar="FLAGS", help=_JOIN)
 @click.option("--max-tokens", type=click.IntRange(2), default=128, show_default=True, help=_MAX_TOKENS)
 @click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help=_TURNS)
@@ -259,7 +258,7 @@ def chain(**options: Any) -> None:
     from meshmoe.lab.bench.meshes.tensors import Trial, run_tensors
     from meshmoe.model.bundled import bundled_model_dir
 
-    own = {name: options.pop(name) for name in ("context", "prefill", "streams", "against_pipeline", "slow_member")}
+    own = {name: options.pop(name) for name in ("context", "prefill", "streams", "against_pipeline")}
     links = options.pop("links")
     if options["split"] == "tensors":
         meshes = options["model"] or bundled_model_dir(), options["nodes"] or (2,), links or ("loopback",)

@@ -27,7 +27,6 @@ from meshmoe.core.files import cache_dir
 from meshmoe.lab.bench.openai_stream import ServerError, StreamedAnswer, ask, node_server
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.native.build import usable_kinds
 
 LINKS = {"gbe": 'rtt = "0.1ms"\nrate = "1Gbit/s"'} | {name: f'preset = "{name}"' for name in ("lan", "edge", "wifi")}
 """The emulated links, as a topology file describes them. ``gbe`` is gigabit Ethernet with 50 µs each way."""
@@ -58,7 +57,6 @@ class Trial:
     streams: int = 1
     prefill: bool = False
     against_pipeline: bool = False
-    slow_member: bool = False
 
 
 class TensorFigure(msgspec.Struct, frozen=True):
@@ -188,9 +186,7 @@ async def _start(mesh: LocalMesh, trial: Trial, count: int, link: str, mode: str
         flags += ["--links", str(mesh.directory / "links.toml")]
     for at, name in enumerate(names):
         peer = ["--peer", await mesh.join_token(names[0])] if mesh.nodes and link != APART else []
-        is_slow = trial.slow_member and count > 1 and name == names[-1]
-        environment = {"MESHMOE_PROCESSOR": usable_kinds()[-1]} if is_slow else {}
-        node = mesh.add(name, *flags, *shlex.split(trial.join), environment=environment)
+        node = mesh.add(name, *flags, *shlex.split(trial.join))
         node.start(*peer)
         node.pin(at, count)
     for together in [[name] for name in names] if link == APART else [names]:
