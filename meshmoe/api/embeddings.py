@@ -181,17 +181,21 @@ async def _read(request: Request, body_type: type[Body]) -> Body:
     return decode_json(data, body_type)
 
 
-def _prompt(body: EmbeddingsBody, prompts: Mapping[str, str]) -> str | None:
+def _prompt(body: EmbeddingsBody, prompts: Mapping[str, str | None]) -> str | None:
     """Return the prompt that ``prompt_name`` or ``input_type`` selects, or None for the model's default."""
-    if body.prompt_name is not None:
-        if body.prompt_name not in prompts:
-            raise wrong("prompt_name", f"this model's prompts are: {', '.join(prompts) or 'none'}")
-        return prompts[body.prompt_name]
-    by_kind = {name.lower().removeprefix("search_"): text for name, text in prompts.items() if text}
-    kind = (body.input_type or "").lower().removeprefix("search_")
-    found = (by_kind[name] for name in (_DOCUMENT_KINDS if kind in _DOCUMENT_KINDS else (kind,)) if name in by_kind)
-    # As in sentence-transformers, queries and documents without a prompt of their own do not get the default one.
-    return next(found, "" if kind in ("query", *_DOCUMENT_KINDS) else None)
+    field, name = "prompt_name", body.prompt_name
+    if name is None:
+        names = {name.lower().removeprefix("search_"): name for name, text in prompts.items() if text != ""}
+        field, kind = "input_type", (body.input_type or "").lower().removeprefix("search_")
+        found = (names[one] for one in (_DOCUMENT_KINDS if kind in _DOCUMENT_KINDS else (kind,)) if one in names)
+        if (name := next(found, None)) is None:
+            # As in sentence-transformers, queries and documents without their own prompt do not get the default one.
+            return "" if kind in ("query", *_DOCUMENT_KINDS) else None
+    if name not in prompts:
+        raise wrong(field, f"this model's prompts are: {', '.join(prompts) or 'none'}")
+    if prompts[name] is None:
+        raise unsupported(field, "this model leaves its prompt out of the pooling, which meshmoe cannot: omit it")
+    return prompts[name]
 
 
 def _text(document: str | dict[str, Any], fields: list[str] | None, index: int) -> str:

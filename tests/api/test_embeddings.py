@@ -11,7 +11,9 @@ import pytest
 import torch
 
 from meshmoe.api.embeddings import EmbeddingsBody, _prompt
+from meshmoe.core.errors import RequestError
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
+from meshmoe.model.embedding.directory import open_directory
 from tests.api.serving import Served
 from tests.engine.test_embedding import LONG, expected, unit
 from tests.model.embedding_models import TEXTS, TOKENS_MAX, VOCABULARY, logits, make_model, write_json
@@ -81,6 +83,17 @@ def test_prompts_and_raw_vectors(url, models, fields, text):
 def test_an_input_type_selects_its_prompt_and_an_unknown_one_keeps_the_default(input_type, prompt):
     body = EmbeddingsBody(input="a", input_type=input_type)
     assert _prompt(body, {"search_query": "q: ", "Classification": "c: "}) == prompt
+
+
+@pytest.mark.parametrize("field", ["input_type", "prompt_name"])
+def test_a_prompt_that_the_model_leaves_out_of_the_pooling_is_refused(tmp_path, field):
+    path = make_model(tmp_path / "model")
+    write_json(path / "config_sentence_transformers.json", {"prompts": {"query": "node ", "document": ""}})
+    write_json(path / "1_Pooling" / "config.json", {"pooling_mode": "mean", "include_prompt": False})
+    prompts = open_directory(path).prompts
+    assert _prompt(EmbeddingsBody(input="a", **{field: "document"}), prompts) == ""
+    with pytest.raises(RequestError, match=f"{field}: this model leaves its prompt out of the pooling"):
+        _prompt(EmbeddingsBody(input="a", **{field: "query"}), prompts)
 
 
 def test_reranking_by_fields(url, models):

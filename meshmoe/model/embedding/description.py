@@ -81,7 +81,7 @@ class EmbeddingModel:
         projections: Applied in order after pooling.
         normalizes: Whether the final vector is scaled to unit length unless a request decides that.
         prompt: Text that is put before every input or query.
-        prompts: Other such texts, by the name with which a request selects them.
+        prompts: Other such texts, by the name with which a request selects them. None if one cannot be applied.
         template: Formats a prompt and one text or a pair, special tokens included. None if there is no such format.
         dimensions_max: How many leading dimensions of a vector are kept; None for all.
         truncates_end: Whether a long input loses its end, as opposed to its start.
@@ -99,7 +99,7 @@ class EmbeddingModel:
     projections: tuple[Projection, ...] = ()
     normalizes: bool = False
     prompt: str = ""
-    prompts: Mapping[str, str] = field(default_factory=dict)
+    prompts: Mapping[str, str | None] = field(default_factory=dict)
     template: Callable[[str, Sequence[str]], str] | None = None
     dimensions_max: int | None = None
     truncates_end: bool = True

@@ -181,8 +181,8 @@ def open_directory(directory: Path) -> EmbeddingModel:
     files = PickledFiles(directory / PICKLE_FILE) if has_pickle(directory) else TensorFiles(directory)
     settings = _transformer_settings(directory)
     prompts = _read(directory / "config_sentence_transformers.json", _PromptSettings, _PromptSettings())
-    named = {name: text or "" for name, text in (prompts.prompts or {}).items()}
-    prompt = named.get(prompts.default_prompt_name or "", "")
+    named: dict[str, str | None] = {name: text or "" for name, text in (prompts.prompts or {}).items()}
+    prompt = named.get(prompts.default_prompt_name or "") or ""
     steps = _read(directory / MODULES_FILE, list[_Step], [])
     pooling: tuple[Pooling, ...] = ()
     projections = [_projection(directory, step) for step in steps if step.kind == "Dense"]
@@ -193,7 +193,8 @@ def open_directory(directory: Path) -> EmbeddingModel:
             found = _read(_step_file(directory, step, "config.json"), _PoolingSettings)
             if prompt and not found.include_prompt:
                 raise CheckpointError(f"{directory}: a default prompt that is left out of the pooling is not supported")
-            pooling, named = found.modes, named if found.include_prompt else {}
+            pooling = found.modes
+            named |= {name: None for name, text in named.items() if text and not found.include_prompt}
     wrapper = load_tokenizer(directory)
     if not hasattr(wrapper, "backend_tokenizer"):
         raise CheckpointError(
