@@ -54,6 +54,17 @@ def _precede(cls: type, name: str, first: Callable[..., object]) -> None:
     setattr(cls, name, call)
 
 
+def _hide_last_field(cls: Any) -> None:
+    """Keep a named tuple that has gained a field at its released length. The field is accessible by its name only."""
+    fields, count = cls._fields, len(cls._fields) - 1
+    cls._fields, cls.__len__ = fields[:count], count.__int__  # a built-in, because each `if step:` calls it
+    cls.__getitem__ = lambda self, index: tuple.__getitem__(self, slice(count))[index]
+    cls.__iter__ = lambda self: iter(self[:])
+    cls.__getnewargs__ = lambda self: tuple(tuple.__iter__(self))
+    cls._make = classmethod(lambda owner, values: owner(*values))
+    cls._replace = cls.__replace__ = lambda self, **new: type(self)(**{one: getattr(self, one) for one in fields} | new)
+
+
 def _adapt_served_model(module: Any) -> None:
     """Keep the attributes of a ``LocalModel`` assignable, and readable after it is closed."""
     names = "model_name", "vocabulary_size", "context_tokens", "sampling"
@@ -108,6 +119,10 @@ def _adapt_request(module: Any) -> None:
 
 ADAPTERS: dict[str, Callable[[Any], None]] = {
     "meshmoe.engine.scheduler.request": _adapt_request,
+    "meshmoe.engine.kvcache.remote": lambda module: _hide_last_field(module.Context),
+    "meshmoe.engine.remote_interface": lambda module: _hide_last_field(module.StepRows),
+    "meshmoe.engine.scheduler.scheduler": lambda module: _hide_last_field(module.Step),
+    "meshmoe.placement.token_time": lambda module: _hide_last_field(module.Times),
     "meshmoe.node.node": _adapt_node,
     "meshmoe.node.served_model": _adapt_served_model,
     "meshmoe.node.switch.driver": _adapt_switch_driver,

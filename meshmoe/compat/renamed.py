@@ -104,7 +104,7 @@ MODULES: dict[str, str] = {
     "meshmoe.node.hub_units": "meshmoe.node.weights.hub_units",
     "meshmoe.node.joining": "meshmoe.node.handshake",
     "meshmoe.node.knocking": "meshmoe.node.cluster.reachability",
-    "meshmoe.node.local.interface": "meshmoe.node.served_model",
+    "meshmoe.node.local.interface": "meshmoe.compat.protocols",
     "meshmoe.node.membership_driver": "meshmoe.node.cluster.membership_driver",
     "meshmoe.node.mesh_model": "meshmoe.node.served_model",
     "meshmoe.node.network": "meshmoe.node.cluster.network",
@@ -131,7 +131,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.api.prompt.request_body": ("meshmoe.api.prompt.encoder", "meshmoe.api.prompt.json_body"),
     "meshmoe.node.local.loading": ("meshmoe.node.served_model",),
     "meshmoe.node.node": ("meshmoe.node.arrival", "meshmoe.node.model_source"),
-    "meshmoe.node.served_model": ("meshmoe.model.embedding.description",),
+    "meshmoe.compat.protocols": ("meshmoe.model.embedding.description",),
 }
 """Current module name to the modules that have taken over some of its released names."""
 

@@ -11,7 +11,6 @@ Verification is not free: in an MoE model each extra row loads its own experts, 
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import compress
@@ -276,11 +275,12 @@ class DraftLengths:
         return mean_s - row_s * rows, row_s
 
 
-class DraftSequence(ABC):
-    """One request's state in a draft model."""
+class DraftSequence(Protocol):
+    """One request's state in a draft model. It implements `logits`, or else `guess`, which is slower."""
 
-    def note(self, begin: int, hidden: Tensor) -> None:  # noqa: B027 - a separate model needs only the tokens
+    def note(self, begin: int, hidden: Tensor) -> None:
         """Record the hidden states, ``[n, H]``, of the tokens from position ``begin`` on."""
+        return  # A separate model needs only the tokens.
 
     def logits(self, ids: Sequence[int], ahead: Sequence[int]) -> Tensor | None:
         """Predict the token after the verified tokens ``ids`` and the unverified tokens ``ahead``.
@@ -299,7 +299,6 @@ class DraftSequence(ABC):
             found.append(choose(logits, found))
         return found
 
-    @abstractmethod
     def close(self) -> None:
         """Free the sequence's KV cache."""
 

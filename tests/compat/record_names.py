@@ -1,10 +1,11 @@
 """Record the public names of a release: ``python -m tests.compat.record_names CHECKOUT > tests/compat/COMMIT.txt``.
 
 Each line is a module, then its names: ``NAME``, ``Class.attribute`` or ``function(parameter,...)``. An attribute that
-instances assign is listed as ``Class.attribute=``.
+instances assign is listed as ``Class.attribute=``, and a protocol has the attribute ``__protocol__``.
 """
 
 import ast
+import re
 import sys
 from pathlib import Path
 
@@ -30,6 +31,8 @@ def members(cls):
     fields = [name for node in cls.body if isinstance(node, ast.AnnAssign) for name in assigned(node)]
     if "TypedDict" in kind:
         return
+    if re.search(r"\bProtocol\b", kind):
+        yield "__protocol__"
     if "dataclass" in kind or "NamedTuple" in kind:
         yield f"{'__init__' if 'dataclass' in kind else '__new__'}({','.join(fields)})"
     for node in cls.body:
@@ -43,7 +46,7 @@ def members(cls):
 
 
 def is_public(name):
-    return not name.startswith("_") or name.startswith(("__init__(", "__new__("))
+    return not name.startswith("_") or name.startswith(("__init__(", "__new__(", "__protocol__"))
 
 
 def public_names(source):

@@ -1,23 +1,35 @@
 """Released objects behave as they did, where comparing names cannot show that."""
 
-from contextlib import asynccontextmanager
+import copy
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial, wraps
 from types import SimpleNamespace
+from typing import Protocol
 from unittest import mock
 
 import pytest
+import torch
 import trio
 from meshmoe.node.local.interface import ServedModel
 from meshmoe.node.mesh_model import MeshModel, PinnedModel, RequestGate
 
 from meshmoe.core.errors import NotReadyError
 from meshmoe.core.ids import NodeId
+from meshmoe.engine.generation import SamplingParams
+from meshmoe.engine.kvcache.remote import Context
+from meshmoe.engine.remote_interface import StepRows
+from meshmoe.engine.sampling.sampler import Sampler
+from meshmoe.engine.scheduler.drafter import Drafter
 from meshmoe.engine.scheduler.request import Request
+from meshmoe.engine.scheduler.scheduler import Step
 from meshmoe.engine.scheduler.transfer_state import Phase, TransferState
+from meshmoe.engine.speculative import DraftLengths, DraftSequence, parse_draft_mode
 from meshmoe.node.local.loading import LocalModel
+from meshmoe.node.local.registry import Host, ModelRegistry, Selection
 from meshmoe.node.node import Joining, Node
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.switch.driver import SwitchDriver
+from meshmoe.placement.token_time import Times
 
 
 @pytest.fixture
@@ -75,11 +87,49 @@ async def test_a_local_model_has_plain_attributes_that_outlast_it():
         model.require_ready()
 
 
-def test_a_class_may_still_declare_that_it_is_a_served_model():
-    class Mine(ServedModel):
-        model_name = "mine"
+@in_trio
+async def test_a_program_may_extend_and_implement_the_protocols_of_a_model_and_its_host():
+    class Both(ServedModel, Host, Protocol):
+        pass
 
-    assert Mine().model_name == "mine"
+    class Mine(Both):
+        def __init__(self):
+            self.model_name, self.fingerprint, self.tokenizer = "mine", "v1", "tokenizer"
+
+        def pinned(self):
+            return nullcontext(self)
+
+    mine = Mine()
+    async with ModelRegistry(mine, mine).use(Selection("mine")) as model:
+        model.require_ready()
+        assert (model, model.fingerprint, model.vision) == (mine, "v1", None)
+
+
+@pytest.mark.parametrize(
+    ("cls", "count", "added"),
+    [(Context, 3, "followers"), (StepRows, 5, "may_relay"), (Step, 4, "ahead"), (Times, 3, "groups")],
+)
+def test_a_named_tuple_that_gained_a_field_has_its_released_length(cls, count, added):
+    released = list(range(count))
+    value = cls(*released, **{added: "new"})
+    assert ([*value], len(value), value[-1], list(value._asdict().values())) == (released, count, count - 1, released)
+    assert cls(*value) == cls._make(released) != value
+    changed = copy.deepcopy(value._replace(**{cls._fields[0]: "first"}))
+    assert (*changed, getattr(changed, added)) == ("first", *released[1:], "new")
+
+
+@pytest.mark.parametrize("base", [object, DraftSequence])
+@pytest.mark.parametrize("mode", ["3", "auto"])
+def test_a_drafter_that_implements_only_guess_drafts(base, mode):
+    class Counting(base):
+        def guess(self, ids, choose, count):
+            return [choose(torch.eye(16)[ids[-1] + 1 + at], []) for at in range(count)]
+
+    lengths = DraftLengths()
+    backend = SimpleNamespace(draft_model=None, mtp=SimpleNamespace(sequence=Counting), draft_lengths=lengths)
+    drafter = Drafter(backend, parse_draft_mode(mode), Sampler(SamplingParams(temperature=0.0), ()))
+    assert [one.token for one in drafter.extend([1, 2], (), 3, lengths)] == [3, 4, 5]
+    assert [one.token for one in drafter.extend([1, 2, 3, 9], (), 2, lengths)] == [10, 11]
 
 
 @in_trio

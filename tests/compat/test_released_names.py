@@ -9,6 +9,7 @@ from functools import cache, reduce
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Protocol
 
 import pytest
 from click.testing import CliRunner
@@ -20,6 +21,12 @@ from tests.compat.record_names import public_names
 
 RELEASES = sorted(Path(__file__).parent.glob("*.txt"))
 """The public names of each release, as ``record_names.py`` lists them."""
+
+RELEASED_AGAIN_LONGER = {
+    "CardUse.__new__(name,memory_bytes,room_bytes,experts,expert_bytes)",
+    "Question.__new__(peers,expires_s,settle)",
+}
+"""Named tuples whose length differs between releases. The length of the later release is kept."""
 
 
 @cache
@@ -43,6 +50,10 @@ def is_kept(module, entry):
     owner = reduce(lambda found, part: getattr(found, part, None), owners, module)
     if owner is None:
         return False
+    if last == "__protocol__":
+        return Protocol in owner.__bases__
+    if last == "__new__" and len(owner._fields) != len(parameters.split(",")) and entry not in RELEASED_AGAIN_LONGER:
+        return False  # programs unpack named tuples
     if not hasattr(owner, last):
         last = getattr(inspect.getattr_static(owner, last, None), "current", last)
         return bool(owners) and not is_function and any(last in instance_attributes(cls) for cls in owner.__mro__)
@@ -81,7 +92,7 @@ def test_every_released_module_name_and_parameter_is_kept(release):
     released = {module: names for module, *names in map(str.split, release.read_text().splitlines())}
     assert sum(map(len, released.values())) > 5000
     lost = [f"{module}: {entry}" for module, entries in released.items() for entry in lost_names(module, entries)]
-    assert not lost, "add renamed names to meshmoe/compat/renamed.py:\n" + "\n".join(lost)
+    assert not lost, "add renamed names to meshmoe/compat/renamed.py, or adapt them:\n" + "\n".join(lost)
 
 
 def test_a_moved_module_is_the_module_that_replaced_it():

@@ -48,7 +48,7 @@ class Draft(NamedTuple):
     Attributes:
         token: Its id.
         source: Where it came from; see `DraftLengths`.
-        confidence: The probability that its model gave to it. None for prompt lookup.
+        confidence: The probability that its model gave to it. None if its source gives none, like prompt lookup.
         acceptance: The estimated probability that it is right, if the drafts before it are.
     """
 
@@ -219,9 +219,12 @@ class Drafter:
         return match
 
     def _predict(self, source: int, ids: Sequence[int], ahead: Sequence[int], lengths: DraftLengths) -> Draft | None:
-        began_s, found = perf_counter(), None
-        logits = self._models[source].logits(ids, ahead)
-        if logits is not None:
+        began_s, found, model = perf_counter(), None, self._models[source]
+        if getattr(model.guess, "__func__", None) is not DraftSequence.guess:  # It drafts whole runs of tokens.
+            tokens = model.guess(ids, self._sampler.guess, len(ahead) + 1)
+            if common_length(tokens, ahead) == len(ahead) < len(tokens):
+                found = Draft(tokens[len(ahead)], source, None, lengths.acceptance(source))
+        elif (logits := model.logits(ids, ahead)) is not None:
             try:
                 token, confidence = self._sampler.draft(logits, ahead)
                 found = Draft(token, source, confidence, lengths.acceptance(source, confidence))

@@ -97,8 +97,8 @@ class KvTransfers:
 
     def _cached_blocks(self, request: Request, first: int) -> int:
         """Return where a request's prefix ends in this node's memory, counting on from block ``first``."""
-        (long, digests), pipelines, layers, _ = request.wanted()
-        pool, own = self._backend.blocks, layers & local_layers(pipelines)
+        wanted, pool = request.wanted(), self._backend.blocks
+        (long, digests), own = wanted.prefix, wanted.layers & local_layers(wanted.pipelines)
         lacking = (at for at in range(first, len(digests)) if not pool.knows(block_name(long, digests[at]), own))
         return next(lacking, len(digests))
 

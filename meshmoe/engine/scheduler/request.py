@@ -211,7 +211,9 @@ class Request:
         """Start or restart prefill, reusing any cached prefix."""
         self._end_sequence()
         fetched = self.transfer.prefix if self.transfer.phase is Phase.FETCHED else None
-        prefix, self.pipelines, self._layers, self.followers = fetched or self.wanted()
+        context = fetched or self.wanted()
+        prefix, self.pipelines = context.prefix, context.pipelines
+        self._layers, self.followers = context.layers, context.followers
         self.sequence = self._backend.sequence(prefix.long, self.pipelines, self._layers)
         if self._asked.positions is not None:
             self.sequence.turn(0, self._asked.positions)

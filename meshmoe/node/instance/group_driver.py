@@ -212,7 +212,7 @@ class GroupDriver:
     def _shape(self, exchange: Exchange, members: Sequence[str]) -> None:
         """Apply the emulated links, if there are any, to a group's connections."""
         transport: EmulatedTransport = self._transport  # type: ignore[assignment]
-        for rank, member in enumerate(members if self._emulates else ()):
+        for rank, member in enumerate(members if self._emulates and hasattr(transport, "shape") else ()):
             if (shape := transport.shape(NodeId(member))) is not None:
                 exchange.emulate(rank, shape.rtt_s / 2 + shape.jitter_s / 2, shape.rate_bytes_per_s)
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -19,12 +19,16 @@ from meshmoe.model.embedding.description import ModelKind
 from meshmoe.model.hub.names import HubName, parse_hub_name
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.serving import Meters
+from meshmoe.node.instance.worker import Worker
 from meshmoe.node.local.catalog import Catalog, CatalogEntry, cached_repository
 from meshmoe.node.local.forwarding import Forwarding, Handler, Write
 from meshmoe.node.local.loading import ModelCard, Reserve, open_local_model, read_card
 from meshmoe.node.local.names import DEFAULT_NAME, best_match, is_among, is_default, not_found
 from meshmoe.node.local.residency import Residency
-from meshmoe.node.served_model import Host, PinnedModel, ServedModel, unused_kv_bytes
+from meshmoe.node.model_source import ModelSource
+from meshmoe.node.served_model import Host as NodeHost
+from meshmoe.node.served_model import PinnedModel, ServedModel, unused_kv_bytes
+from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status import LocalModelStatus
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.waiting import POLL_S, WaitQueue
@@ -36,6 +40,19 @@ SCAN_INTERVAL_S = 5.0
 
 REMEMBERED_S = 300.0
 """How long the models of a peer that has become unavailable get a retryable error, and not "no such model"."""
+
+
+class Host(Protocol):
+    """The node, as its registry sees it."""
+
+    settings: NodeSettings
+    phase: str
+    network: Network | None
+    model_source: ModelSource | None
+    worker: Worker | None
+
+    def pinned(self) -> AbstractContextManager[ServedModel]:
+        """Hold the mesh's current model for one request."""
 
 
 class Selection(NamedTuple):
@@ -103,7 +120,7 @@ class ModelRegistry:
 
     @property
     def _node(self) -> Host:
-        return self.host or Host()
+        return self.host or NodeHost()
 
     async def refresh(self) -> None:
         """Search the disk for models again, and announce any change."""
