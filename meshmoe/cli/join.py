@@ -10,6 +10,7 @@ import ipaddress
 import logging
 import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from meshmoe.api.http.listeners import (
     parse_origin,
     read_api_key,
 )
-from meshmoe.cli.options import MODEL, MODEL_OR_NAME, PATH, RenamedOption, socket_option
+from meshmoe.cli.options import MODEL, MODEL_OR_NAME, PATH, Command, RenamedOption, option, socket_option
 from meshmoe.core.config import parse_capacity, parse_profile
 from meshmoe.core.errors import ConfigError, StartAgainError, cause
 from meshmoe.core.files import SOCKET_NAME, is_usable, private_dir
@@ -66,6 +67,11 @@ Join it, with the token that the first node or `meshmoe token new` prints:
 """
 
 
+def _choice_option(flag: str, choices: list[str], **settings: Any) -> Callable[[Command], Command]:
+    """Return an option whose default is the first of its choices."""
+    return option(flag, type=click.Choice(choices), default=choices[0], **settings)
+
+
 @click.command(help=_HELP, context_settings={"show_default": True})
 @click.option(
     "--model",
@@ -79,13 +85,12 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     help="Start a new mesh with a new key, and keep the old membership aside in the state directory. Give it once: in "
     "a service file it would start another mesh at every restart.",
 )
-@click.option(
+@option(
     "--peer",
     "peers",
     multiple=True,
     metavar="TOKEN|ADDR",
-    help="Join the mesh that this token is for. An address is enough for a former member or with --insecure. "
-    "Can be repeated.",
+    help="Join the mesh that this token is for. An address is enough for a former member or with --insecure.",
 )
 @click.option(
     "--listen", metavar="HOST:PORT", help=f"Listen for other nodes on this address.  [default: 0.0.0.0:{DEFAULT_PORT}]"
@@ -115,40 +120,39 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     metavar="FILE",
     help="Require the API key in the first line of FILE for requests to --http.  [default: $MESHMOE_API_KEY]",
 )
-@click.option(
+@option(
     "--trust-network",
     "trusted_networks",
     multiple=True,
     metavar="NETWORK",
-    help="Let machines in NETWORK, such as 192.168.1.0/24, run inference through --http without the API key. "
-    "Can be repeated.",
+    help="Let machines in NETWORK, such as 192.168.1.0/24, run inference through --http without the API key.",
 )
 @click.option("--tls-cert", type=PATH, metavar="FILE", help="Serve HTTPS on --http, with this PEM certificate chain.")
 @click.option(
     "--tls-key", type=PATH, metavar="FILE", help="The certificate's private key, unless it is in the same file."
 )
-@click.option(
+@option(
     "--cors-origin",
     "cors_origins",
     multiple=True,
     metavar="ORIGIN",
     help="Allow web pages from ORIGIN, such as https://chat.lan, to call --http. '*' allows all origins and needs an "
-    "API key. Can be repeated.",
+    "API key.",
 )
-@click.option(
+@option(
     "--served-model-name",
     "served_model_names",
     multiple=True,
     metavar="NAME",
-    help="An additional model name that the API accepts. Can be repeated.",
+    help="An additional model name that the API accepts.",
 )
-@click.option(
+@option(
     "--local-model",
     "local_models",
     type=MODEL,
     multiple=True,
     metavar="PATH",
-    help="A further model that requests may name, beside those from `meshmoe model fetch`. Can be repeated.",
+    help="A further model that requests may name, beside those from `meshmoe model fetch`.",
 )
 @click.option(
     "--local-memory",
@@ -179,10 +183,9 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     metavar="FILE",
     help="Take the capacity and threads from a machine profile: a file, or one that `meshmoe model info` lists.",
 )
-@click.option(
+@_choice_option(
     "--device",
-    type=click.Choice(["auto", "cpu", "cuda", "vulkan"]),
-    default="auto",
+    ["auto", "cpu", "cuda", "vulkan"],
     help="Where to compute. auto uses a GPU if there is one, cpu never does, and cuda or vulkan requires one.",
 )
 @click.option(
@@ -198,10 +201,9 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     help="A small model of the same family that drafts tokens for the requests that this node receives. It is "
     "downloaded if needed.",
 )
-@click.option(
+@_choice_option(
     "--weights",
-    type=click.Choice(["published", "8bit", "4bit"]),
-    default="published",
+    ["published", "8bit", "4bit"],
     help="Quantize float weights while loading them. 4bit applies to experts, and uses 8 bits for the other weights.",
 )
 @click.option(
@@ -215,10 +217,9 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     metavar="SIZE",
     help="Size of the KV cache, which all requests share.  [default: up to a quarter of free memory]",
 )
-@click.option(
+@_choice_option(
     "--kv-cache-type",
-    type=click.Choice(["auto", "q8_0"]),
-    default="auto",
+    ["auto", "q8_0"],
     help="q8_0 quantizes the KV cache to 8 bits, so that twice as many tokens fit. All nodes must use the same type.",
 )
 @click.option(
@@ -227,23 +228,20 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     metavar="SIZE",
     help="Disk space for the KV cache of long prompts, so that prefix caching survives a restart. `off` disables it.",
 )
-@click.option(
+@_choice_option(
     "--kv-sharing",
-    type=click.Choice(["on", "offer", "receive", "off"]),
-    default="on",
+    ["on", "offer", "receive", "off"],
     help="Whether this node offers its KV cache to other nodes, receives theirs, or both (`on`). Copies spare a new "
     "prefill when a conversation moves or a node fails.",
 )
-@click.option(
+@_choice_option(
     "--decode",
-    type=click.Choice(["auto", "lean", "generic"]),
-    default="auto",
+    ["auto", "lean", "generic"],
     help="Force a backend, for debugging: lean is the native backend, and generic is the transformers backend.",
 )
-@click.option(
+@_choice_option(
     "--dtype",
-    type=click.Choice(["auto", "float32", "bfloat16", "float16"]),
-    default="auto",
+    ["auto", "float32", "bfloat16", "float16"],
     help="The dtype for computation and for hidden states sent between nodes. All nodes must use the same one.",
 )
 @click.option(
@@ -253,10 +251,9 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     help="Directory for this node's private key, the mesh's secret, fetched weights and the on-disk KV cache. "
     "Keep it private.",
 )
-@click.option(
+@_choice_option(
     "--membership",
-    type=click.Choice(["lan", "wan"]),
-    default="lan",
+    ["lan", "wan"],
     help="Timeouts for detecting failed nodes. wan tolerates slower links, but notices failures later.",
 )
 @click.option(
@@ -271,11 +268,9 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     help="Use pipeline parallelism: the nodes that hold a range of layers compute all of it. With --no-spans, this "
     "node calls remote experts at every layer instead.",
 )
-@click.option(
+@_choice_option(
     "--groups",
-    type=click.Choice(["auto", "off", "always"]),
-    default="auto",
-    show_default=True,
+    ["auto", "off", "always"],
     help="Tensor parallelism: wired CPU nodes compute the same layers together where that is faster. With 'always' on "
     "all nodes, they do so even where it is slower.",
 )
@@ -309,10 +304,9 @@ Join it, with the token that the first node or `meshmoe token new` prints:
     help="Half-life of the usage statistics that decide where experts are placed. A shorter one adapts faster.",
 )
 @click.option("--seed", type=int, metavar="N", help="Random seed for probe order and emulated jitter.")
-@click.option(
+@_choice_option(
     "--log-format",
-    type=click.Choice(["auto", "human", "json"]),
-    default="auto",
+    ["auto", "human", "json"],
     help="Format of the log. auto is human on a terminal, and JSON lines elsewhere.",
 )
 @click.option("-v", "--verbose", is_flag=True, help="Also log debug messages.")

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 from rich.console import Console
@@ -81,13 +81,9 @@ def fetch(
     name: str,
     target: Path | None,
     revision: str | None,
-    part: str | None,
-    capacity: str | None,
-    profile: str | None,
-    trunk_only: bool,
-    node: str | None,
     manifest_file: Path | None,
     as_json: bool = False,
+    **selection: Any,
 ) -> None:
     """Download or update a model from the Hugging Face hub.
 
@@ -105,7 +101,7 @@ def fetch(
       meshmoe model fetch Qwen/Qwen3-30B-A3B --part 1/3
       meshmoe model fetch Qwen/Qwen3-30B-A3B --part 2/3 --manifest qwen3.manifest
     """
-    choose = _choice(part, capacity, profile, trunk_only, node)
+    choose = _choice(**selection)
     if is_short_name(name := name.strip()):  # updates a model that was downloaded before
         found = find_named(name)
         if found is None or "/" not in found.name:

@@ -13,7 +13,7 @@ import msgspec
 
 from meshmoe.admission.status import TokenStatus
 from meshmoe.cli.client import NodeClient
-from meshmoe.cli.options import socket_option
+from meshmoe.cli.options import option, socket_option
 from meshmoe.core.errors import ConfigError, NoNodeError, raise_if_error
 from meshmoe.node.status import LeaveProgress
 
@@ -67,11 +67,10 @@ def token() -> None:
 
 @token.command()
 @socket_option
-@click.option(
+@option(
     "--for",
     "lifetime",
     default="1d",
-    show_default=True,
     metavar="TIME",
     help="How long the token is valid, such as 30m, 2h or 7d. With `ever`, it does not expire.",
 )

@@ -113,6 +113,13 @@ PATH, FILE = _PathOption(path_type=Path), _PathOption(path_type=Path, dir_okay=F
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 
+def option(*names: str, help: str, **settings: Any) -> Callable[[Command], Command]:
+    """Like `click.option`, but the help shows the default, and says whether the option can be repeated."""
+    text, mark, default = help.partition("  [default")
+    text += " Can be repeated." if settings.get("multiple") else ""
+    return click.option(*names, help=text + mark + default, show_default="default" in settings, **settings)
+
+
 def socket_option(command: Command) -> Command:
     """Add ``--socket PATH`` to a command, as the parameter ``socket_path``, which is never None."""
     return click.option(
@@ -129,7 +136,7 @@ def socket_option(command: Command) -> Command:
 
 def sampling_options(command: Command) -> Command:
     """Add the sampling flags to a command. Omitted flags are None, so that the node's defaults apply."""
-    for option in reversed(
+    for add in reversed(
         (
             click.option(
                 "--max-tokens",
@@ -179,5 +186,5 @@ def sampling_options(command: Command) -> Command:
             click.option("--ignore-eos", is_flag=True, help="Keep generating after an end-of-sequence token."),
         )
     ):
-        command = option(command)
+        command = add(command)
     return command

@@ -8,17 +8,16 @@ from typing import Any
 import click
 from rich.console import Console
 
-from meshmoe.cli.options import FILE, MODEL, MODEL_OR_NAME, PATH, socket_option
+from meshmoe.cli.options import FILE, MODEL, MODEL_OR_NAME, PATH, option, socket_option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.system import system
 from meshmoe.lab.chaos.plan import KINDS
 
 
 @click.command()
-@click.option(
+@option(
     "--topology",
     default="three-rooms",
-    show_default=True,
     metavar="FILE",
     help="The nodes and links: a topology file, or a name such as three-rooms.",
 )
@@ -28,9 +27,7 @@ from meshmoe.lab.chaos.plan import KINDS
     metavar="NAME|DIR",
     help="Use this model instead of the bundled one. A Hugging Face model is downloaded if needed.",
 )
-@click.option(
-    "--max-tokens", type=click.IntRange(1), default=64, show_default=True, metavar="N", help="Tokens per request."
-)
+@option("--max-tokens", type=click.IntRange(1), default=64, metavar="N", help="Tokens per request.")
 @click.option("--prompt", metavar="TEXT", help="Send this prompt to every node, instead of one from its domain.")
 def demo(model: Path | str | None, **options: Any) -> None:
     """Run a whole mesh on this machine and verify its output.
@@ -69,15 +66,9 @@ def plan(**options: Any) -> None:
 @click.command()
 @click.option("--seed", type=int, default=0, show_default=True, metavar="N", help="Random seed for the fault schedule.")
 @click.option("--duration", default="120s", show_default=True, metavar="TIME", help="How long to inject faults.")
-@click.option(
-    "--nodes", "count", type=click.IntRange(3, 9), default=5, show_default=True, metavar="N", help="Number of nodes."
-)
-@click.option(
-    "--clients", type=click.IntRange(1, 32), default=3, show_default=True, metavar="N", help="Concurrent clients."
-)
-@click.option(
-    "--tokens", type=click.IntRange(1, 256), default=24, show_default=True, metavar="N", help="Tokens per request."
-)
+@option("--nodes", "count", type=click.IntRange(3, 9), default=5, metavar="N", help="Number of nodes.")
+@option("--clients", type=click.IntRange(1, 32), default=3, metavar="N", help="Concurrent clients.")
+@option("--tokens", type=click.IntRange(1, 256), default=24, metavar="N", help="Tokens per request.")
 @click.option("--model", type=MODEL, metavar="DIR", help="Use this model instead of the bundled one.")
 @click.option("--join", default="", metavar="FLAGS", help="Extra `meshmoe join` flags for the nodes.")
 @click.option(
@@ -126,9 +117,7 @@ def sim(**options: Any) -> None:
 
 @click.command()
 @click.option("--out", type=FILE, required=True, metavar="FILE.npz", help="The file to write. It is overwritten.")
-@click.option(
-    "--window", type=click.IntRange(2, 512), default=64, show_default=True, metavar="N", help="Tokens per window."
-)
+@option("--window", type=click.IntRange(2, 512), default=64, metavar="N", help="Tokens per window.")
 @click.option(
     "--kind",
     metavar="NAME",

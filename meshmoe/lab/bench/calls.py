@@ -286,13 +286,9 @@ async def _echo(pipe: Connection, kind: str) -> None:
                 transport.post(_ASKER, Lane.DATA, frames)
 
 
-def _run_echo(pipe: Connection, kind: str) -> None:
-    trio.run(_echo, pipe, kind)
-
-
 async def _parcel_rounds(count: int, kind: str) -> list[float]:
     here, there = _SPAWN.Pipe()
-    process = _SPAWN.Process(target=_run_echo, args=(there, kind), daemon=True)
+    process = _SPAWN.Process(target=trio.run, args=(_echo, there, kind), daemon=True)
     process.start()
     hidden = torch.zeros(1, HIDDEN, dtype=torch.bfloat16)
     took_s = []

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 import msgspec
 
-from meshmoe.cli.options import MODEL, RenamedOption, hidden_alias
+from meshmoe.cli.options import MODEL, RenamedOption, hidden_alias, option
+from meshmoe.lab.bench.console import EXISTING, turns_option
 from meshmoe.lab.bench.engine import calls, cuda, decode, draft_cells, drafts, gpu, kernels, llama, make_model
 from meshmoe.lab.gpu_report.command import gpu_report, gpu_serve
 
@@ -22,39 +22,30 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 _JSON = "Print all results as JSON."
 _JOIN = "Extra `meshmoe join` flags for the nodes."
 _MODEL = "Use this model instead of the bundled one."
-_TURNS = "Number of repetitions. The median is reported."
 _MAX_TOKENS = "Tokens to generate per request."
 _TOPOLOGY = "The nodes and links: a topology file, or a name such as three-rooms."
 
 
 def _contest_options(command: Command) -> Command:
     """Add the options that ``prefill``, ``serve`` and ``mesh`` share."""
-    for option in reversed(
+    for add in reversed(
         (
-            click.option(
-                "--model",
-                type=click.Path(exists=True, path_type=Path),
-                metavar="DIR",
-                help=_MODEL,
-            ),
+            click.option("--model", type=EXISTING, metavar="DIR", help=_MODEL),
             click.option("--join", default="", metavar="FLAGS", help=_JOIN),
-            click.option(
-                "--compare",
-                multiple=True,
-                metavar="FLAGS",
-                help="Also measure nodes with these flags, in alternation. Can be repeated.",
+            option(
+                "--compare", multiple=True, metavar="FLAGS", help="Also measure nodes with these flags, in alternation."
             ),
-            click.option(
+            option(
                 "--against",
                 multiple=True,
                 metavar="URL",
-                help="Also send the same requests to this OpenAI-compatible server, in alternation. Can be repeated.",
+                help="Also send the same requests to this OpenAI-compatible server, in alternation.",
             ),
-            click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help=_TURNS),
+            turns_option(),
             click.option("--json", "as_json", is_flag=True, help=_JSON),
         )
     ):
-        command = option(command)
+        command = add(command)
     return command
 
 
@@ -99,12 +90,7 @@ bench.add_command(hidden_alias(gpu, "card"))
 
 
 @bench.command()
-@click.option(
-    "--trace",
-    default="edge-12m",
-    show_default=True,
-    help="The recorded routing to use: edge-12m, edge-28m or granite-3.1-1b-a400m.",
-)
+@option("--trace", default="edge-12m", help="The recorded routing to use: edge-12m, edge-28m or granite-3.1-1b-a400m.")
 def bound(trace: str) -> None:
     """Show how far policies are from the best placement that simulated annealing finds."""
     from meshmoe.lab.placement.compare import gaps
@@ -115,7 +101,7 @@ def bound(trace: str) -> None:
 
 
 @bench.command()
-@click.option("--requests", default=15, show_default=True, type=click.IntRange(1), help="Requests per server.")
+@option("--requests", default=15, type=click.IntRange(1), help="Requests per server.")
 @click.option("--json", "as_json", is_flag=True, help=_JSON)
 @click.option("--sweep", is_flag=True, help="Use other links, more servers and recorded tasks than the paper does.")
 def paper(requests: int, as_json: bool, sweep: bool) -> None:
@@ -134,22 +120,16 @@ def paper(requests: int, as_json: bool, sweep: bool) -> None:
 
 
 @bench.command()
-@click.option("--topology", default="three-rooms", show_default=True, metavar="FILE", help=_TOPOLOGY)
+@option("--topology", default="three-rooms", metavar="FILE", help=_TOPOLOGY)
 @click.option("--model", type=MODEL, metavar="DIR", help=_MODEL)
-@click.option("--seconds", type=click.FloatRange(10.0), default=120.0, show_default=True, help="Length of each phase.")
-@click.option(
-    "--half-life",
-    "half_life_s",
-    type=float,
-    default=60.0,
-    show_default=True,
-    help="Half-life of the nodes' usage statistics, in seconds.",
+@option("--seconds", type=click.FloatRange(10.0), default=120.0, help="Length of each phase.")
+@option(
+    "--half-life", "half_life_s", type=float, default=60.0, help="Half-life of the nodes' usage statistics, in seconds."
 )
-@click.option("--max-tokens", type=click.IntRange(4), default=48, show_default=True, help=_MAX_TOKENS)
-@click.option(
+@option("--max-tokens", type=click.IntRange(4), default=48, help=_MAX_TOKENS)
+@option(
     "--drafts",
     default="off",
-    show_default=True,
     help="Speculative decoding, as in `meshmoe join`. With it off, round trips reflect placement alone.",
 )
 @click.option("--json", "as_json", is_flag=True, help=_JSON)
@@ -193,16 +173,13 @@ def links(**options: Any) -> None:
 
 @bench.command()
 @_contest_options
-@click.option(
-    "--tokens", type=click.IntRange(1), multiple=True, help="Prompt length in tokens. Can be repeated.  [default: 256]"
-)
-@click.option(
+@option("--tokens", type=click.IntRange(1), multiple=True, help="Prompt length in tokens.  [default: 256]")
+@option(
     "--machines",
     "--boxes",
     cls=RenamedOption,
     type=click.IntRange(1, 16),
     default=1,
-    show_default=True,
     help="If more than one, also measure a mesh of this many nodes, each with an equal share of the experts.",
 )
 def prefill(**options: Any) -> None:
@@ -217,35 +194,29 @@ def prefill(**options: Any) -> None:
 
 @bench.command()
 @click.option("--model", type=MODEL, metavar="DIR", help=_MODEL)
-@click.option(
-    "--nodes",
-    type=click.IntRange(2, 16),
-    multiple=True,
-    help="Number of nodes in the pipeline. Can be repeated.  [default: 2, 3]",
-)
-@click.option(
+@option("--nodes", type=click.IntRange(2, 16), multiple=True, help="Number of nodes in the pipeline.  [default: 2, 3]")
+@option(
     "--split",
     type=click.Choice(["layers", "experts", "tensors"]),
     default="layers",
-    show_default=True,
     help="How to split the model. With experts, each node holds part of every layer, and all nodes compute at once. "
     "With tensors, one-thread nodes place the experts by themselves, and may form a group.",
 )
-@click.option(
+@option(
     "--link",
     "links",
     type=click.Choice(["loopback", "gbe", "lan", "edge", "wifi", "none"]),
     multiple=True,
     help="With tensors: the link between the nodes; gbe is 1 Gbit/s, 50 µs each way. With none, each node "
-    "decodes alone at the same time, which shows the most that this machine allows. Can be repeated.",
+    "decodes alone at the same time, which shows the most that this machine allows.",
 )
 @click.option("--context", type=click.IntRange(0), default=0, help="With tensors: the length of the prompt.")
 @click.option("--prefill", is_flag=True, help="With tensors: use a new prompt in each turn, and time its prefill too.")
 @click.option("--streams", type=click.IntRange(1, 24), default=1, help="With tensors: concurrent requests.")
 @click.option("--against-pipeline", is_flag=True, help="With tensors: compare with --groups off, not with one node.")
 @click.option("--join", default="", metavar="FLAGS", help=_JOIN)
-@click.option("--max-tokens", type=click.IntRange(2), default=128, show_default=True, help=_MAX_TOKENS)
-@click.option("--turns", type=click.IntRange(1), default=5, show_default=True, help=_TURNS)
+@option("--max-tokens", type=click.IntRange(2), default=128, help=_MAX_TOKENS)
+@turns_option()
 @click.option("--json", "as_json", is_flag=True, help=_JSON)
 def chain(**options: Any) -> None:
     """Compare single-request decoding on a pipeline of nodes with one node.
@@ -281,21 +252,14 @@ def chain(**options: Any) -> None:
     help="For random weights: instead of a draft model, replay the recorded hits of SmolLM2-135M for SmolLM2-1.7B, "
     "at this share of a token's time per draft. That pair takes 0.08.",
 )
-@click.option("--nodes", type=click.IntRange(1, 16), default=1, show_default=True, help="Nodes in the pipeline.")
+@option("--nodes", type=click.IntRange(1, 16), default=1, help="Nodes in the pipeline.")
 @click.option("--link", metavar="PRESET", help="Emulate lan, edge, wifi or wan between them.  [default: loopback]")
 @click.option("--join", default="", metavar="FLAGS", help=_JOIN)
 @click.option("--compare", multiple=True, metavar="FLAGS", help="Also measure a pipeline with these further flags.")
-@click.option(
-    "--drafts",
-    "modes",
-    multiple=True,
-    default=("auto",),
-    show_default=True,
-    help="A speculative decoding mode to measure. Can be repeated.",
-)
-@click.option("--streams", type=click.IntRange(1, 24), default=1, show_default=True, help="Concurrent requests.")
-@click.option("--max-tokens", type=click.IntRange(8, 128), default=128, show_default=True, help=_MAX_TOKENS)
-@click.option("--turns", type=click.IntRange(1), default=1, show_default=True, help="Number of repetitions.")
+@option("--drafts", "modes", multiple=True, default=("auto",), help="A speculative decoding mode to measure.")
+@option("--streams", type=click.IntRange(1, 24), default=1, help="Concurrent requests.")
+@option("--max-tokens", type=click.IntRange(8, 128), default=128, help=_MAX_TOKENS)
+@option("--turns", type=click.IntRange(1), default=1, help="Number of repetitions.")
 def draft_model(**options: Any) -> None:
     """Compare decoding with a draft model against one node without drafts.
 
@@ -309,19 +273,19 @@ def draft_model(**options: Any) -> None:
 
 @bench.command()
 @_contest_options
-@click.option("--rate", type=click.FloatRange(0.001), default=4.0, show_default=True, help="Requests per second.")
-@click.option("--requests", type=click.IntRange(1), default=40, show_default=True, help="Requests per repetition.")
+@option("--rate", type=click.FloatRange(0.001), default=4.0, help="Requests per second.")
+@option("--requests", type=click.IntRange(1), default=40, help="Requests per repetition.")
 @click.option(
     "--streams", type=click.IntRange(1), help="Send this many concurrent requests, instead of --rate and --requests."
 )
-@click.option("--max-tokens", type=click.IntRange(2), default=64, show_default=True, help=_MAX_TOKENS)
+@option("--max-tokens", type=click.IntRange(2), default=64, help=_MAX_TOKENS)
 @click.option(
     "--prefill",
     type=click.IntRange(0),
     default=0,
     help="Also prefill prompts of this many tokens while the other requests decode.",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for the arrival times.")
+@option("--seed", type=int, default=0, help="Random seed for the arrival times.")
 def serve(**options: Any) -> None:
     """Load-test a node that holds the whole model.
 
@@ -335,21 +299,20 @@ def serve(**options: Any) -> None:
 
 @bench.command()
 @_contest_options
-@click.option("--topology", default="three-edge-servers", show_default=True, metavar="FILE", help=_TOPOLOGY)
-@click.option(
+@option("--topology", default="three-edge-servers", metavar="FILE", help=_TOPOLOGY)
+@option(
     "--links",
     type=click.Choice(["emulated", "namespaces"]),
     default="emulated",
-    show_default=True,
     help="Emulate the links in the nodes' transport, or shape real packets between network namespaces (needs root).",
 )
-@click.option(
+@option(
     "--against-command",
     "against_commands",
     multiple=True,
     metavar="COMMAND",
     help="Start another OpenAI-compatible server in a namespace, with {host}, {port} and {workers} filled in, and "
-    "measure it in alternation. Can be repeated.",
+    "measure it in alternation.",
 )
 @click.option(
     "--against-node",
@@ -363,20 +326,19 @@ def serve(**options: Any) -> None:
     metavar="COMMAND",
     help="First run this command in every other node's namespace, with {host} and {port} filled in.",
 )
-@click.option(
+@option(
     "--streams",
     type=click.IntRange(0),
     multiple=True,
-    help="Concurrent requests per node; 0 runs only one request at a time in all. Can be repeated.  [default: 1, 4]",
+    help="Concurrent requests per node; 0 runs only one request at a time in all.  [default: 1, 4]",
 )
-@click.option("--max-tokens", type=click.IntRange(2), default=64, show_default=True, help=_MAX_TOKENS)
+@option("--max-tokens", type=click.IntRange(2), default=64, help=_MAX_TOKENS)
 @click.option("--prompt", "prompt_tokens", type=click.IntRange(0), default=0, help="Approximate tokens per prompt.")
-@click.option(
+@option(
     "--adapt",
     "adapt_s",
     type=click.FloatRange(0),
     default=120.0,
-    show_default=True,
     metavar="SECONDS",
     help="Use each mesh for up to this long before measuring, so that placement can adapt. 0 skips this.",
 )
@@ -392,22 +354,19 @@ def serve(**options: Any) -> None:
     metavar="SECONDS",
     help="Start measuring after this long even if experts are still moving. By default, that fails after some minutes.",
 )
-@click.option(
+@option(
     "--policy",
     "policies",
     multiple=True,
     metavar="NAME",
-    help="Also measure a mesh whose experts are placed by this policy, such as uniform, 'EPLB global' or DanceMoE. "
-    "Can be repeated.",
+    help="Also measure a mesh whose experts are placed by this policy, such as uniform, 'EPLB global' or DanceMoE.",
 )
-@click.option(
-    "--trace", default="edge-12m", show_default=True, metavar="FILE", help="The recorded routing that --policy uses."
-)
-@click.option(
+@option("--trace", default="edge-12m", metavar="FILE", help="The recorded routing that --policy uses.")
+@option(
     "--drafts",
     multiple=True,
     metavar="MODE",
-    help="Measure each mesh with this speculative decoding mode: auto, off, lookup or a number. Can be repeated.",
+    help="Measure each mesh with this speculative decoding mode: auto, off, lookup or a number.",
 )
 def mesh(**options: Any) -> None:
     """Load-test a mesh that runs on this machine over a topology file's links.
@@ -422,14 +381,12 @@ def mesh(**options: Any) -> None:
 
 
 @bench.command()
-@click.option("--watchers", default=50, show_default=True, type=click.IntRange(0), help="Number of status watchers.")
-@click.option("--pages", default=20, show_default=True, type=click.IntRange(0), help="Number of open web pages.")
+@option("--watchers", default=50, type=click.IntRange(0), help="Number of status watchers.")
+@option("--pages", default=20, type=click.IntRange(0), help="Number of open web pages.")
 @click.option("--topology", metavar="FILE", help=f"{_TOPOLOGY}  [default: one node that holds the whole model]")
-@click.option(
-    "--streams", default=4, show_default=True, type=click.IntRange(1), help="Concurrent requests on the watched node."
-)
-@click.option("--max-tokens", default=1500, show_default=True, type=click.IntRange(2), help=_MAX_TOKENS)
-@click.option("--turns", default=7, show_default=True, type=click.IntRange(1), help=_TURNS)
+@option("--streams", default=4, type=click.IntRange(1), help="Concurrent requests on the watched node.")
+@option("--max-tokens", default=1500, type=click.IntRange(2), help=_MAX_TOKENS)
+@turns_option(7)
 @click.option("--json", "as_json", is_flag=True, help=_JSON)
 def watchers(**options: Any) -> None:
     """Measure how much status watchers slow down a node.

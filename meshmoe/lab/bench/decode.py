@@ -5,11 +5,14 @@ It also compares one node with llama.cpp on the same GGUF file, measuring prefil
 
 from __future__ import annotations
 
+import os
 import random
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import msgspec
 import torch
@@ -89,9 +92,7 @@ def measure_decode(
         if path == "generic" or model.native is not None:
             models[path] = model
     generic = models["generic"]
-    pool = ExpertPool(1 << 50)
-    for expert in generic.experts:
-        pool.add(expert, generic.load_expert(checkpoint, expert))
+    pool = resident_pool(generic, checkpoint)
     prompt = tuple(3 + 7 * i % min(250, generic.vocabulary_size - 3) for i in range(context))
     rates, texts, read = trio.run(_in_turns, models, pool, prompt, tokens, turns, progress)
     one, other = texts["generic"], texts.get("lean", [])
@@ -137,9 +138,23 @@ async def _in_turns(
     return rates, texts, max(median(figures) for figures in bandwidths.values())
 
 
-async def write_text(engine: Engine, prompt: tuple[int, ...], tokens: int) -> tuple[list[int], GenerationStats]:
-    """Generate ``tokens`` tokens greedily, and return them with the generation statistics."""
-    request = GenerationRequest(prompt_ids=prompt, sampling=SamplingParams(max_tokens=tokens, ignore_eos=True))
+def resident_pool(model: LoadedModel, checkpoint: Checkpoint) -> ExpertPool:
+    """Load all experts of a model, with one thread per CPU."""
+    pool = ExpertPool(1 << 50)
+    with ThreadPoolExecutor(os.cpu_count()) as workers:
+        loaded = workers.map(lambda expert: model.load_expert(checkpoint, expert), model.experts)
+        for expert, weights in zip(model.experts, loaded, strict=True):
+            pool.add(expert, weights)
+    return pool
+
+
+async def write_text(
+    engine: Engine, prompt: tuple[int, ...], tokens: int, **sampling: Any
+) -> tuple[list[int], GenerationStats]:
+    """Generate ``tokens`` tokens, greedily unless ``sampling`` differs. Returns them with the statistics."""
+    request = GenerationRequest(
+        prompt_ids=prompt, sampling=SamplingParams(max_tokens=tokens, ignore_eos=True, **sampling)
+    )
     ids: list[int] = []
     async with engine.generate(request) as events:
         async for event in events:
@@ -267,10 +282,8 @@ def measure_llama(
     """
     checkpoint = Checkpoint.open(model_path)
     progress("loading")
-    model, pool = load_model(checkpoint, device=device), ExpertPool(1 << 50)
-    layers = 99 if model.gpus else 0
-    for expert in model.experts:
-        pool.add(expert, model.load_expert(checkpoint, expert))
+    model = load_model(checkpoint, device=device)
+    pool, layers = resident_pool(model, checkpoint), 99 if model.gpus else 0
 
     async def main() -> dict[tuple[str, int], tuple[list[float], list[float]]]:
         found: dict[tuple[str, int], tuple[list[float], list[float]]] = {}

@@ -26,7 +26,7 @@ from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.engine.speculative import OFF, parse_draft_mode
-from meshmoe.lab.bench.decode import write_text
+from meshmoe.lab.bench.decode import resident_pool, write_text
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.model.checkpoint import Checkpoint
 
@@ -104,57 +104,46 @@ def measure_drafts(
     checkpoint = Checkpoint.open(directory)
     progress("loading")
     model = load_model(checkpoint, decode="lean")
-    whole = ExpertPool(1 << 50)
-    for expert in model.experts:
-        whole.add(expert, model.load_expert(checkpoint, expert))
-    return trio.run(_measure, model, whole, share, rtts_ms, modes, tokens, turns, progress)
-
-
-async def _measure(
-    model: LoadedModel,
-    whole: ExpertPool,
-    share: float,
-    rtts_ms: Sequence[float],
-    modes: Sequence[str],
-    tokens: int,
-    turns: int,
-    progress: Progress,
-) -> list[DraftFigure]:
+    whole = resident_pool(model, checkpoint)
     prompts = [tuple(model.tokenizer(text).input_ids) for text in PROMPTS]
-    figures = []
-    async with open_engine(model, whole, limits=EngineLimits(drafts=OFF)) as far:
-        pools = []
-        for prompt in prompts:
-            far.routing.take()
-            await write_text(far, prompt, 256)
-            sets = np.concatenate([step.sets for step in far.routing.take() if step.decode])
-            called = (sets[:, at].ravel() for at in range(len(model.layers)))
-            used = [
-                np.bincount(experts[experts >= 0], minlength=layer.n_experts)
-                for experts, layer in zip(called, model.layers, strict=True)
-            ]
-            pools.append({held: _pool(model, whole, used, share, held) for held in ("spread", "layers")})
-        texts = [(await write_text(far, prompt, tokens))[0] for prompt in prompts]
-        for rtt_ms in rtts_ms:
-            for held in ("spread", "layers"):
-                progress(f"{rtt_ms:g} ms, {held}")
-                rates: dict[str, list[float]] = {mode: [] for mode in modes}
-                stats: dict[str, list[GenerationStats]] = {mode: [] for mode in modes}
-                same = dict.fromkeys(modes, True)
-                for _ in range(turns):
-                    for mode in modes:
-                        took_s = 0.0
-                        for prompt, pool, text in zip(prompts, pools, texts, strict=True):
-                            limits = EngineLimits(drafts=parse_draft_mode(mode))
-                            async with open_engine(model, pool[held], _Far(far, rtt_ms / 1e3), limits) as engine:
-                                await write_text(engine, prompt, WARM_TOKENS)
-                                found, finished = await write_text(engine, prompt, tokens)
-                            took_s += finished.decode_s
-                            same[mode] &= found == text
-                            stats[mode].append(finished)
-                        rates[mode].append((tokens - 1) * len(prompts) / took_s)
-                figures += [_figure(rtt_ms, held, mode, rates[mode], stats[mode], same[mode]) for mode in modes]
-    return figures
+
+    async def measure() -> list[DraftFigure]:
+        figures = []
+        async with open_engine(model, whole, limits=EngineLimits(drafts=OFF)) as far:
+            pools = []
+            for prompt in prompts:
+                far.routing.take()
+                await write_text(far, prompt, 256)
+                sets = np.concatenate([step.sets for step in far.routing.take() if step.decode])
+                called = (sets[:, at].ravel() for at in range(len(model.layers)))
+                used = [
+                    np.bincount(experts[experts >= 0], minlength=layer.n_experts)
+                    for experts, layer in zip(called, model.layers, strict=True)
+                ]
+                pools.append({held: _pool(model, whole, used, share, held) for held in ("spread", "layers")})
+            texts = [(await write_text(far, prompt, tokens))[0] for prompt in prompts]
+            for rtt_ms in rtts_ms:
+                for held in ("spread", "layers"):
+                    progress(f"{rtt_ms:g} ms, {held}")
+                    rates: dict[str, list[float]] = {mode: [] for mode in modes}
+                    stats: dict[str, list[GenerationStats]] = {mode: [] for mode in modes}
+                    same = dict.fromkeys(modes, True)
+                    for _ in range(turns):
+                        for mode in modes:
+                            took_s = 0.0
+                            for prompt, pool, text in zip(prompts, pools, texts, strict=True):
+                                limits = EngineLimits(drafts=parse_draft_mode(mode))
+                                async with open_engine(model, pool[held], _Far(far, rtt_ms / 1e3), limits) as engine:
+                                    await write_text(engine, prompt, WARM_TOKENS)
+                                    found, finished = await write_text(engine, prompt, tokens)
+                                took_s += finished.decode_s
+                                same[mode] &= found == text
+                                stats[mode].append(finished)
+                            rates[mode].append((tokens - 1) * len(prompts) / took_s)
+                    figures += [_figure(rtt_ms, held, mode, rates[mode], stats[mode], same[mode]) for mode in modes]
+        return figures
+
+    return trio.run(measure)
 
 
 def _figure(
@@ -175,15 +164,22 @@ def _figure(
 
 def _pool(model: LoadedModel, whole: ExpertPool, used: Sequence[object], share: float, held: Held) -> ExpertPool:
     """Build a pool with a share of the experts: the most used of each layer, or whole layers and one partial layer."""
-    pool, left = ExpertPool(1 << 50), round(share * len(model.experts))
+    places, left = list[tuple[int, int]](), round(share * len(model.experts))
     for at, layer in enumerate(model.layers):
         order = [int(index) for index in used[at].argsort()[::-1]]  # type: ignore[attr-defined]  # arrays
         count = round(share * layer.n_experts) if held == "spread" else min(left, layer.n_experts)
         left -= count
-        for index in order[:count]:
-            weights = whole.get(ExpertId(at, index))
-            assert weights is not None
-            pool.add(ExpertId(at, index), weights)
+        places += [(at, index) for index in order[:count]]
+    return part_of(whole, places)
+
+
+def part_of(whole: ExpertPool, places: Sequence[Sequence[int]]) -> ExpertPool:
+    """Build a pool with some experts of another, each given by its layer and its index."""
+    pool = ExpertPool(1 << 50)
+    for layer, index in places:
+        weights = whole.get(ExpertId(layer, index))
+        assert weights is not None
+        pool.add(ExpertId(layer, index), weights)
     return pool
 
 

@@ -6,66 +6,41 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
-import msgspec
-import psutil
 from rich.console import Console
 
-from meshmoe.cli.options import MODEL_OR_NAME, PATH
+from meshmoe.cli.options import MODEL_OR_NAME, PATH, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import at_home, gguf_files
+from meshmoe.lab.bench.console import EXISTING, show_figures, show_progress, turns_option
 from meshmoe.lab.topology import LINK_PRESETS
 
 # Each command imports its implementation when it runs, because importing torch takes seconds.
 
 
-def _progress(words: str) -> None:
-    click.echo(words, err=True)
-
-
-def _write(figures: Sequence[msgspec.Struct], table: str, as_json: bool) -> None:
-    if as_json:
-        sys.stdout.write(msgspec.json.encode({"load": psutil.getloadavg(), "figures": figures}).decode() + "\n")
-    else:
-        click.echo(table)
-        click.echo(f"\nload of this machine: {', '.join(f'{load:.1f}' for load in psutil.getloadavg())}")
-
-
-_turns = click.option(
-    "--turns",
-    type=click.IntRange(1),
-    default=5,
-    show_default=True,
-    help="Number of repetitions. The median is reported.",
-)
 _json = click.option("--json", "as_json", is_flag=True, help="Print all results as JSON.")
-_device = click.option(
+_device = option(
     "--device",
     type=click.Choice(["auto", "cpu", "cuda", "vulkan"]),
     default="cpu",
-    show_default=True,
     help="Where to compute, as in `meshmoe join`.",
 )
-_draft_modes = click.option(
+_draft_modes = option(
     "--drafts",
     "modes",
     multiple=True,
     default=("off", "2", "4", "6", "lookup", "auto"),
-    show_default=True,
-    help="A speculative decoding mode to measure, as in `meshmoe join`. Can be repeated.",
+    help="A speculative decoding mode to measure, as in `meshmoe join`.",
 )
 
 
 @click.command()
-@_turns
-@click.option(
-    "--pool-mib", type=click.IntRange(1), default=512, show_default=True, help="MiB of weights to cycle through."
-)
+@turns_option()
+@option("--pool-mib", type=click.IntRange(1), default=512, help="MiB of weights to cycle through.")
 @_json
 def kernels(turns: int, pool_mib: int, as_json: bool) -> None:
     """Compare the expert kernels with torch and with memory bandwidth, on one thread."""
@@ -75,56 +50,44 @@ def kernels(turns: int, pool_mib: int, as_json: bool) -> None:
 
     torch.set_num_threads(1)
     torch.set_grad_enabled(False)
-    figures = measure_kernels(turns, pool_mib << 20, SHAPES, _progress)
-    _write(figures, kernel_table(figures), as_json)
+    figures = measure_kernels(turns, pool_mib << 20, SHAPES, show_progress)
+    show_figures(figures, kernel_table(figures), as_json)
 
 
 @click.command()
-@click.option(
+@option(
     "--model",
     "models",
     multiple=True,
-    type=click.Path(exists=True, path_type=Path),
+    type=EXISTING,
     metavar="DIR",
-    help="The model to measure. Can be repeated.  [default: the bundled one]",
+    help="The model to measure.  [default: the bundled one]",
 )
-@click.option(
+@option(
     "--dtype",
     type=click.Choice(["auto", "bfloat16", "float16", "float32"]),
     default="auto",
-    show_default=True,
     help="The dtype for computation. auto is the checkpoint's own.",
 )
-@click.option("--tokens", type=click.IntRange(8), default=256, show_default=True, help="Tokens to generate per run.")
-@click.option("--context", type=click.IntRange(1), default=16, show_default=True, help="Prompt length in tokens.")
+@option("--tokens", type=click.IntRange(8), default=256, help="Tokens to generate per run.")
+@option("--context", type=click.IntRange(1), default=16, help="Prompt length in tokens.")
 @_device
-@_turns
+@turns_option()
 @_json
-def decode(
-    models: tuple[Path, ...], dtype: str, tokens: int, context: int, device: str, turns: int, as_json: bool
-) -> None:
+def decode(models: tuple[Path, ...], dtype: str, as_json: bool, **options: Any) -> None:
     """Compare the native backend's decoding with transformers and with memory bandwidth, on one thread."""
     import torch
 
-    import meshmoe.model.bundled
     from meshmoe.lab.bench.decode import decode_table, measure_decode
+    from meshmoe.model.bundled import bundled_model_dir
 
     torch.set_num_threads(1)
-    bundled = Path(meshmoe.model.bundled.__file__).parent / "edge-12m"
     number_type = None if dtype == "auto" else getattr(torch, dtype)
     figures = [
-        measure_decode(
-            directory,
-            number_type,
-            tokens=tokens,
-            context=context,
-            turns=turns,
-            progress=_progress,
-            device=device,
-        )
-        for directory in models or (bundled,)
+        measure_decode(directory, number_type, progress=show_progress, **options)
+        for directory in models or (bundled_model_dir(),)
     ]
-    _write(figures, decode_table(figures), as_json)
+    show_figures(figures, decode_table(figures), as_json)
 
 
 class _Program(click.ParamType[Path]):
@@ -143,37 +106,27 @@ class _Program(click.ParamType[Path]):
 
 @click.command()
 @click.argument("models", nargs=-1, required=True, type=MODEL_OR_NAME, metavar="FILE.gguf|NAME...")
-@click.option(
-    "--program", type=_Program(), default="llama-bench", show_default=True, help="The path of llama.cpp's llama-bench."
-)
-@click.option(
+@option("--program", type=_Program(), default="llama-bench", help="The path of llama.cpp's llama-bench.")
+@option(
     "--type",
     "kinds",
     multiple=True,
     default=("Q8_0", "Q4_0"),
-    show_default=True,
     metavar="TYPE",
-    help="The quantization type to convert a non-GGUF model to. Can be repeated.",
+    help="The quantization type to convert a non-GGUF model to.",
 )
-@click.option(
+@option(
     "--converter",
     type=PATH,
     default=Path("convert_hf_to_gguf.py"),
-    show_default=True,
     help="llama.cpp's conversion script. Its output is quantized with the llama-quantize next to --program.",
 )
-@click.option("--threads", type=click.IntRange(1, 256), default=1, show_default=True, help="Threads for each program.")
-@click.option(
-    "--length",
-    "lengths",
-    multiple=True,
-    type=click.IntRange(1),
-    default=(512, 4096),
-    show_default=True,
-    help="Prompt length in tokens. Can be repeated.",
+@option("--threads", type=click.IntRange(1, 256), default=1, help="Threads for each program.")
+@option(
+    "--length", "lengths", multiple=True, type=click.IntRange(1), default=(512, 4096), help="Prompt length in tokens."
 )
 @_device
-@_turns
+@turns_option()
 @_json
 def llama(
     models: tuple[Path | str, ...],
@@ -208,81 +161,72 @@ def llama(
         with tempfile.TemporaryDirectory(prefix="meshmoe-") as made:
             files = [path] if path.is_file() else gguf_files(path)[:1]
             for file in files or (quantised(path, kind, program, converter, Path(made)) for kind in kinds):
-                _progress(file.stem)
-                figures += measure_llama(file, program, threads, lengths, turns, _progress, device)
-    _write(figures, llama_table(figures), as_json)
+                show_progress(file.stem)
+                figures += measure_llama(file, program, threads, lengths, turns, show_progress, device)
+    show_figures(figures, llama_table(figures), as_json)
 
 
 @click.command()
-@click.option(
+@option(
     "--model",
     "models",
     multiple=True,
-    type=click.Path(exists=True, path_type=Path),
+    type=EXISTING,
     metavar="FILE",
-    help="The model to measure. Can be repeated.  [default: random weights in the architecture of --shape]",
+    help="The model to measure.  [default: random weights in the architecture of --shape]",
 )
-@click.option(
+@option(
     "--shape",
     type=click.Choice(["qwen3-30b", "qwen3.6-35b", "gpt-oss-20b", "none"]),
     default="qwen3-30b",
-    show_default=True,
     help="The architecture of the random models, or `none` to use none.",
 )
-@click.option(
+@option(
     "--type",
     "kinds",
     multiple=True,
     metavar="TYPE",
-    help="The quantization type of the random models. Can be repeated.  [default: all types of --shape]",
+    help="The quantization type of the random models.  [default: all types of --shape]",
 )
 @click.option(
     "--program",
     type=PATH,
     help="Also measure llama.cpp. Give the directory with llama-bench and llama-batched-bench, or one of the two.",
 )
-@click.option(
+@option(
     "--skip",
     multiple=True,
     type=click.Choice(["bits", "whole", "api", "long", "half"]),
     help="Skip a part: the comparison with the CPU (bits), or the measurements with all experts on the GPU (whole), "
-    "over the API (api), at 16,000 tokens and more (long) or with half of the experts on the GPU (half). "
-    "Can be repeated.",
+    "over the API (api), at 16,000 tokens and more (long) or with half of the experts on the GPU (half).",
 )
-@click.option(
+@option(
     "--row",
     "rows",
     multiple=True,
     metavar="KIND:SIZE",
     help="Measure only these rows, as in prefill:32000 or decode:16x64 (requests x context). The other kinds are "
-    "sampled (decode at temperature 1) and top-p (with top-p 0.95 too). Can be repeated.",
+    "sampled (decode at temperature 1) and top-p (with top-p 0.95 too).",
 )
 @click.option(
     "--layers", type=click.IntRange(1), help="Number of layers of the random models.  [default: all that fit in memory]"
 )
-@click.option(
+@option(
     "--family",
     "families",
     multiple=True,
     metavar="NAME",
-    help="Compare tiny models of this family only, or of no family with `none`. Can be repeated.  [default: all]",
+    help="Compare tiny models of this family only, or of no family with `none`.  [default: all]",
 )
 @click.option(
     "--threads", type=click.IntRange(1, 1024), metavar="N", help="Number of CPU threads.  [default: as in meshmoe join]"
 )
-@click.option(
-    "--turns",
-    type=click.IntRange(1),
-    default=3,
-    show_default=True,
-    help="Number of repetitions. The median is reported.",
-)
+@turns_option(3)
 @_json
-@click.option(
+@option(
     "--device",
     type=click.Choice(["auto", "cuda", "vulkan"]),
     default="auto",
-    show_default=True,
     help="The GPU API to measure. auto prefers CUDA.",
 )
 def gpu(
@@ -331,10 +275,9 @@ def gpu(
                 return [*others]
             raise
 
-    report = try_gpus(open_devices, trial, _progress if as_json else click.echo)
+    report = try_gpus(open_devices, trial, show_progress if as_json else click.echo)
     if as_json:
-        found = {"load": psutil.getloadavg(), "differences": report.differences, "figures": report.figures}
-        sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
+        show_figures(report.figures, "", as_json, differences=report.differences)
     if not report.equal:
         sys.exit(1)
 
@@ -354,8 +297,8 @@ cuda = click.Command(
 
 
 @click.command()
-@_turns
-@click.option("--rounds", type=click.IntRange(100), default=1000, show_default=True, help="Round trips per repetition.")
+@turns_option()
+@option("--rounds", type=click.IntRange(100), default=1000, help="Round trips per repetition.")
 @_json
 def calls(turns: int, rounds: int, as_json: bool) -> None:
     """Time an 8 KiB expert call on loopback, at each level from raw ZeroMQ up to two full nodes."""
@@ -364,70 +307,49 @@ def calls(turns: int, rounds: int, as_json: bool) -> None:
     from meshmoe.lab.bench.calls import call_table, measure_calls
 
     torch.set_num_threads(1)
-    figure = measure_calls(rounds, turns, _progress)
-    _write([figure], call_table(figure), as_json)
+    figure = measure_calls(rounds, turns, show_progress)
+    show_figures([figure], call_table(figure), as_json)
 
 
 @click.command()
-@click.option(
-    "--model",
-    type=click.Path(exists=True, path_type=Path),
-    metavar="DIR",
-    help="Use this model instead of the bundled one.",
+@click.option("--model", type=EXISTING, metavar="DIR", help="Use this model instead of the bundled one.")
+@option(
+    "--share", type=click.FloatRange(0.0, 1.0), default=0.4, help="The fraction of the experts that the node holds."
 )
-@click.option(
-    "--share",
-    type=click.FloatRange(0.0, 1.0),
-    default=0.4,
-    show_default=True,
-    help="The fraction of the experts that the node holds.",
-)
-@click.option(
+@option(
     "--rtt-ms",
     "rtts_ms",
     type=float,
     multiple=True,
     default=(0.3, 1.2, 5.0, 20.0),
-    show_default=True,
-    help="A round-trip time to measure, in milliseconds. Can be repeated.",
+    help="A round-trip time to measure, in milliseconds.",
 )
 @_draft_modes
-@click.option("--tokens", type=click.IntRange(8), default=128, show_default=True, help="Tokens to generate per prompt.")
-@_turns
+@option("--tokens", type=click.IntRange(8), default=128, help="Tokens to generate per prompt.")
+@turns_option()
 @_json
-def drafts(
-    model: Path | None,
-    share: float,
-    rtts_ms: tuple[float, ...],
-    modes: tuple[str, ...],
-    tokens: int,
-    turns: int,
-    as_json: bool,
-) -> None:
+def drafts(model: Path | None, as_json: bool, **options: Any) -> None:
     """Measure speculative decoding at several round-trip times.
 
     Each mode is compared with plain decoding, for two placements that give the node the same share of the experts.
     """
     import torch
 
-    import meshmoe.model.bundled
     from meshmoe.lab.bench.drafts import drafts_table, measure_drafts
+    from meshmoe.model.bundled import bundled_model_dir
 
     torch.set_num_threads(1)
-    directory = model or Path(meshmoe.model.bundled.__file__).parent / "edge-12m"
-    figures = measure_drafts(
-        directory, share=share, rtts_ms=rtts_ms, modes=modes, tokens=tokens, turns=turns, progress=_progress
-    )
-    _write(figures, drafts_table(figures), as_json)
+    figures = measure_drafts(model or bundled_model_dir(), progress=show_progress, **options)
+    show_figures(figures, drafts_table(figures), as_json)
 
 
 @click.command("draft-cells")
-@click.option(
+@option(
     "--link",
     "links",
     multiple=True,
     type=click.Choice(list(LINK_PRESETS)),
-    help="A kind of link to measure. Can be repeated.  [default: all]",
+    help="A kind of link to measure.  [default: all]",
 )
 @click.option(
     "--redundancy",
@@ -438,26 +360,11 @@ def drafts(
     help="The nodes' total capacity, as a multiple of the size of all experts. Can be repeated.",
 )
 @_draft_modes
-@click.option(
-    "--policy",
-    "policies",
-    multiple=True,
-    default=("meshmoe",),
-    show_default=True,
-    help="A placement policy to measure. Can be repeated.",
-)
-@click.option("--texts", type=click.IntRange(1), default=8, show_default=True, help="Requests on each of three nodes.")
-@click.option("--tokens", type=click.IntRange(8), default=64, show_default=True, help="Tokens to generate per request.")
+@option("--policy", "policies", multiple=True, default=("meshmoe",), help="A placement policy to measure.")
+@option("--texts", type=click.IntRange(1), default=8, help="Requests on each of three nodes.")
+@option("--tokens", type=click.IntRange(8), default=64, help="Tokens to generate per request.")
 @_json
-def draft_cells(
-    links: tuple[str, ...],
-    redundancies: tuple[float, ...],
-    policies: tuple[str, ...],
-    modes: tuple[str, ...],
-    texts: int,
-    tokens: int,
-    as_json: bool,
-) -> None:
+def draft_cells(links: tuple[str, ...], policies: tuple[str, ...], as_json: bool, **options: Any) -> None:
     """Compare speculative decoding modes across links and redundancies.
 
     The bundled model's experts are placed by the planner. Link delays are calculated instead of waited for, and
@@ -475,19 +382,18 @@ def draft_cells(
     if unknown := sorted(set(policies) - set(known)):
         raise ConfigError(f"--policy: there is no {unknown[0]}: give one of {', '.join(known)}")
     torch.set_num_threads(1)
-    wanted = DraftCells(links or tuple(LINK_PRESETS), redundancies, policies, modes, texts, tokens)
-    figures = measure_draft_cells(bundled_model_dir(), "edge-12m", wanted, _progress)
-    _write(figures, draft_cells_table(figures), as_json)
+    wanted = DraftCells(links or tuple(LINK_PRESETS), policies=policies, **options)
+    figures = measure_draft_cells(bundled_model_dir(), "edge-12m", wanted, show_progress)
+    show_figures(figures, draft_cells_table(figures), as_json)
 
 
 @click.command("make-model")
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
-@click.option(
+@option(
     "--shape",
     "name",
     type=click.Choice(["bench-1.7b", "qwen3-30b", "qwen3.6-35b", "glm-4.7-flash"]),
     default="bench-1.7b",
-    show_default=True,
     help="The architecture. bench-1.7b takes 3.1 GiB, and the others take 56 to 65 GiB.",
 )
 @click.option("--experts", type=click.IntRange(8), help="Experts per layer.  [default: as in the architecture]")

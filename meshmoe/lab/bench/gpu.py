@@ -6,13 +6,11 @@ The check covers all families and real models. Each result is reported as soon a
 from __future__ import annotations
 
 import gc
-import os
 import random
 import re
 import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -40,6 +38,7 @@ from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, Row
 from meshmoe.engine.loaded_model import LoadedModel, Rounding, load_model
 from meshmoe.engine.runtime.job import Job
 from meshmoe.engine.speculative import OFF
+from meshmoe.lab.bench.decode import resident_pool as resident_pool
 from meshmoe.lab.bench.gpu_api import Write, open_api
 from meshmoe.lab.bench.gpu_llama import LlamaBench, RowName
 from meshmoe.lab.bench.openai_stream import ServerError
@@ -335,16 +334,6 @@ def fill(residents: ResidentExperts) -> bool:
 
 
 # -- speed -----------------------------------------------------------------------------------------------------------
-
-
-def resident_pool(model: LoadedModel, checkpoint: Checkpoint) -> ExpertPool:
-    """Load all experts of a model, with one thread per CPU."""
-    pool = ExpertPool(1 << 50)
-    with ThreadPoolExecutor(os.cpu_count()) as workers:
-        loaded = workers.map(lambda expert: model.load_expert(checkpoint, expert), model.experts)
-        for expert, weights in zip(model.experts, loaded, strict=True):
-            pool.add(expert, weights)
-    return pool
 
 
 class _Trial:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
@@ -10,14 +9,12 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-import click
-import msgspec
 import numpy as np
-import psutil
 import trio
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.engine.speculative import parse_draft_mode
+from meshmoe.lab.bench.console import show_figures, show_progress
 from meshmoe.lab.bench.contest import Contestant, Rivals, Wanted, drafting_ways, in_turns, mean_rtt_ms, open_contestants
 from meshmoe.lab.bench.load import (
     LoadFigure,
@@ -45,19 +42,6 @@ ADAPT_TEXTS_FROM = 1000
 """The first number of the prompts used to adapt the placement, chosen so that no measured prompt is among them."""
 
 
-def _progress(words: str) -> None:
-    click.echo(words, err=True)
-
-
-def _write(figures: Any, table: str, as_json: bool) -> None:
-    load = psutil.getloadavg()
-    if as_json:
-        sys.stdout.write(msgspec.json.encode({"load": load, "figures": figures}).decode() + "\n")
-    else:
-        click.echo(table)
-        click.echo(f"\nload of this machine: {', '.join(f'{one:.1f}' for one in load)}")
-
-
 def run_serve(
     model: Path | None,
     join: str,
@@ -75,7 +59,7 @@ def run_serve(
     """Run ``meshmoe bench serve``. Its ``--help`` describes the arguments."""
 
     async def run() -> dict[str, LoadFigure]:
-        async with open_contestants(Wanted(model, join, compare, against), None, "", _progress) as contestants:
+        async with open_contestants(Wanted(model, join, compare, against), None, "", show_progress) as contestants:
             characters = await characters_for(prefill, contestants[0].count_tokens) if prefill else 0
             numbers = count(1)
 
@@ -95,10 +79,10 @@ def run_serve(
 
                 return await run_load(asked, beside if prefill else None)
 
-            return await in_turns(contestants, turns, load, _progress)
+            return await in_turns(contestants, turns, load, show_progress)
 
     figures = trio.run(run)
-    _write(figures, load_table(figures), as_json)
+    show_figures(figures, load_table(figures), as_json)
 
 
 def run_prefill(
@@ -116,7 +100,7 @@ def run_prefill(
     async def run() -> list[dict[str, Any]]:
         found: list[dict[str, Any]] = []
         async with open_contestants(
-            Wanted(model, join, compare, against, machines=machines), None, "", _progress
+            Wanted(model, join, compare, against, machines=machines), None, "", show_progress
         ) as contestants:
             numbers = count(1)
             for wanted in tokens or (256,):
@@ -129,8 +113,8 @@ def run_prefill(
                     read.append(outcome.answers[0].prompt_tokens)  # noqa: B023 - used within this round of the loop
                     return outcome
 
-                _progress(f"prompts of {wanted} tokens")
-                figures = await in_turns(contestants, turns, load, _progress)
+                show_progress(f"prompts of {wanted} tokens")
+                figures = await in_turns(contestants, turns, load, show_progress)
                 mean_tokens = sum(read) / len(read)
                 found += [
                     {
@@ -144,7 +128,7 @@ def run_prefill(
         return found
 
     figures = trio.run(run)
-    _write(figures, _prefill_table(figures), as_json)
+    show_figures(figures, _prefill_table(figures), as_json)
 
 
 def _prefill_table(figures: list[dict[str, Any]]) -> str:
@@ -195,7 +179,7 @@ def run_mesh(
     async def run(wires: Wires | None, placements: Mapping[str, Path]) -> list[MeshFigure]:
         wanted = Wanted(model, join, compare, against, on_every_disk, settle_s, rivals, placements=placements)
         found: list[MeshFigure] = []
-        async with open_contestants(wanted, parsed, topology, _progress, wires) as contestants:
+        async with open_contestants(wanted, parsed, topology, show_progress, wires) as contestants:
             for contestant in contestants if adapt_s else ():
                 await _adapt(contestant, parsed, adapt_s)
             contestants = drafting_ways(contestants, drafts)
@@ -208,8 +192,8 @@ def run_mesh(
                     return await _mesh_load(contestant, parsed, case, begin, max_tokens, characters)
 
                 words = f"{case} on each node" if case else "1 in all"
-                _progress(words)
-                figures = await in_turns(contestants, turns, load, _progress, wires)
+                show_progress(words)
+                figures = await in_turns(contestants, turns, load, show_progress, wires)
                 for contestant in contestants:
                     rtt_ms = await mean_rtt_ms(contestant, parsed) if contestant.nodes else 0.0
                     figure = figures[contestant.name]
@@ -222,11 +206,11 @@ def run_mesh(
         open_wires(parsed) if links == "namespaces" else nullcontext() as wires,
     ):
         if wires is not None:
-            _progress(round_trips(wires, parsed))
+            show_progress(round_trips(wires, parsed))
         figures = trio.run(run, wires, write_placements(parsed, model, policies, trace, Path(made)) if policies else {})
         if wires is not None:
-            _progress(wires.figures().words())
-    _write(figures, mesh_table(figures), as_json)
+            show_progress(wires.figures().words())
+    show_figures(figures, mesh_table(figures), as_json)
 
 
 def write_placements(
@@ -266,7 +250,7 @@ async def _adapt(contestant: Contestant, topology: Topology, most_s: float) -> N
     state = (
         f"adapted to the load after {took_s:.0f} s" if took_s is not None else f"still changing after {most_s:.0f} s"
     )
-    _progress(f"{contestant.name}: placement {state}")
+    show_progress(f"{contestant.name}: placement {state}")
 
 
 async def _mesh_load(

@@ -7,17 +7,14 @@ the result is their cost to the node and not the cost of a browser running on th
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import click
-import msgspec
-import psutil
 import trio
 
+from meshmoe.lab.bench.console import show_figures, show_progress
 from meshmoe.lab.bench.contest import Contestant, Wanted, in_turns, open_contestants
 from meshmoe.lab.bench.load import LoadFigure, LoadResult, TimedRequest, load_table, run_load
 from meshmoe.lab.bench.openai_stream import ServerError
@@ -34,14 +31,11 @@ def run_watchers(
 ) -> None:
     """Run ``meshmoe bench watchers``. Its ``--help`` describes the arguments."""
 
-    def progress(words: str) -> None:
-        click.echo(words, err=True)
-
     async def run() -> tuple[dict[str, LoadFigure], int, int]:
         events = received_bytes = 0
         parsed = parse_topology(*read_data_file("topology", topology, "--topology")) if topology is not None else None
         wanted = Wanted(None, "--http 127.0.0.1:0")
-        async with open_contestants(wanted, parsed, topology or "", progress) as (mesh,):
+        async with open_contestants(wanted, parsed, topology or "", show_progress) as (mesh,):
             node = mesh.nodes[0]
             port = await _page_port(node)
             server = mesh.servers[0]
@@ -64,17 +58,11 @@ def run_watchers(
 
             alone = Contestant("unwatched", mesh.servers[:1], mesh.nodes[:1])
             watched = Contestant(f"{watchers} watchers, {pages} pages", mesh.servers[:1], mesh.nodes[:1])
-            return await in_turns([alone, watched], turns, load, progress), events, received_bytes
+            return await in_turns([alone, watched], turns, load, show_progress), events, received_bytes
 
     figures, events, received_bytes = trio.run(run)
-    machine = psutil.getloadavg()
-    if as_json:
-        found = {"load": machine, "figures": figures, "events": events, "received_bytes": received_bytes}
-        sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
-        return
-    click.echo(load_table(figures))
-    click.echo(f"\nwatchers received {events} events, {received_bytes / 2**20:.1f} MiB with the page's files")
-    click.echo(f"load of this machine: {', '.join(f'{one:.1f}' for one in machine)}")
+    note = f"watchers received {events} events, {received_bytes / 2**20:.1f} MiB with the page's files\n"
+    show_figures(figures, load_table(figures), as_json, note, events=events, received_bytes=received_bytes)
 
 
 async def _page_port(node: LocalNode) -> int:

@@ -9,36 +9,32 @@ from pathlib import Path
 
 import click
 
-from meshmoe.cli.options import PATH
+from meshmoe.cli.options import PATH, option
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.resources import cores
+from meshmoe.lab.bench.console import EXISTING
 
 _API = click.Choice(["cuda", "vulkan"])
-_MODEL = click.Path(exists=True, path_type=Path)
 
 _RANDOM_MODELS = {"qwen3-30b": "Q4_K_M", "qwen3.6-35b": "Q4_K_M", "gpt-oss-20b": "MXFP4"}
 """The architectures that are measured by default, and the quantization type of each."""
 
 
 @click.command("gpu-report")
-@click.option(
-    "--output", type=PATH, default=Path("gpu-report.txt"), show_default=True, help="Append the report to this file."
-)
-@click.option(
-    "--device", "devices", multiple=True, type=_API, help="The GPU API. Can be repeated.  [default: all that work]"
-)
-@click.option(
+@option("--output", type=PATH, default=Path("gpu-report.txt"), help="Append the report to this file.")
+@option("--device", "devices", multiple=True, type=_API, help="The GPU API.  [default: all that work]")
+@option(
     "--part",
     "parts",
     multiple=True,
     type=click.Choice(["machine", "serve", "families", "speed", "rest"]),
-    help="Run only this part. Can be repeated.  [default: all]",
+    help="Run only this part.  [default: all]",
 )
 @click.option(
     "--model",
     "models",
     multiple=True,
-    type=_MODEL,
+    type=EXISTING,
     metavar="FILE",
     help="The model to measure. Can be repeated; the first is also served.  [default: three with random weights]",
 )
@@ -91,7 +87,7 @@ def gpu_report(
 
 @click.command("gpu-serve", hidden=True)
 @click.option("--device", type=_API, required=True, help="The GPU API.")
-@click.option("--model", type=_MODEL, metavar="FILE", help="Use this model instead of the bundled one.")
+@click.option("--model", type=EXISTING, metavar="FILE", help="Use this model instead of the bundled one.")
 def gpu_serve(device: str, model: Path | None) -> None:
     """Check that a node on the GPU passes its self-test, and generates the same tokens as a node on the CPU."""
     import trio

@@ -21,18 +21,18 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 import trio
-from numpy.typing import NDArray
 from torch import Tensor
 
 from meshmoe.api.streaming import report
 from meshmoe.core.config import LinkShape
-from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
-from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, SamplingParams, TokenEvent
+from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.engine.speculative import OFF, parse_draft_mode
+from meshmoe.lab.bench.decode import resident_pool, write_text
+from meshmoe.lab.bench.drafts import part_of
 from meshmoe.lab.bench.turns import Progress, short_prompt
 from meshmoe.lab.placement.compare import CALL_S, KINDS, Cell, setting_of_cell
 from meshmoe.lab.placement.forecast import placements
@@ -151,9 +151,7 @@ def measure_draft_cells(directory: Path, trace: str, wanted: DraftCells, progres
     checkpoint = Checkpoint.open(directory)
     progress("loading")
     model = load_model(checkpoint, decode="lean")
-    whole = ExpertPool(1 << 50)
-    for expert in model.experts:
-        whole.add(expert, model.load_expert(checkpoint, expert))
+    whole = resident_pool(model, checkpoint)
     return trio.run(_measure, model, whole, trace, wanted, progress)
 
 
@@ -167,7 +165,7 @@ async def _measure(
             for link in wanted.links:
                 found_by = placements(setting_of_cell(recorded, Cell(trace, redundancy, "equal", link)))
                 for policy in wanted.policies:
-                    pools = [_pool(whole, held) for held in found_by[policy]]
+                    pools = [part_of(whole, np.argwhere(held).tolist()) for held in found_by[policy]]
                     for mode in wanted.modes:
                         progress(f"redundancy {redundancy:g}, {link}, {policy}, drafts {mode}")
                         of = _Cell(link, redundancy, policy, mode)
@@ -197,8 +195,8 @@ async def _measure_cell(
             far.node = engine
             for number, text in enumerate(texts):
                 before_s = far.decode_s
-                written, stats = await _write(engine, text.prompt, max_tokens=len(text.right))
-                same &= written == text.right
+                written, stats = await write_text(engine, text.prompt, len(text.right))
+                same &= tuple(written) == text.right
                 if number >= WARM_TEXTS:
                     finished.append(stats)
                     link_s += far.decode_s - before_s
@@ -218,30 +216,9 @@ async def _measure_cell(
 
 async def _text(alone: Engine, kind: str, number: int, tokens: int) -> _AskedText:
     opening = tuple(alone.model.tokenizer(short_prompt(kind, number)).input_ids)
-    drawn, _ = await _write(alone, opening, max_tokens=BEGINNING_TOKENS, temperature=1.0, seed=number)
-    prompt = opening + drawn
-    return _AskedText(prompt, (await _write(alone, prompt, max_tokens=tokens))[0])
-
-
-async def _write(engine: Engine, prompt: tuple[int, ...], **sampling: float) -> tuple[tuple[int, ...], GenerationStats]:
-    params = msgspec.convert({**sampling, "ignore_eos": True}, SamplingParams)
-    ids: list[int] = []
-    async with engine.generate(GenerationRequest(prompt_ids=prompt, sampling=params)) as events:
-        async for event in events:
-            if isinstance(event, TokenEvent):
-                ids.append(event.token_id)
-            elif isinstance(event, FinishEvent):
-                return tuple(ids), event.stats
-    raise AssertionError("no finish event")
-
-
-def _pool(whole: ExpertPool, held: NDArray[np.bool_]) -> ExpertPool:
-    pool = ExpertPool(1 << 50)
-    for layer, index in zip(*(places.tolist() for places in held.nonzero()), strict=True):
-        weights = whole.get(ExpertId(layer, index))
-        assert weights is not None
-        pool.add(ExpertId(layer, index), weights)
-    return pool
+    drawn, _ = await write_text(alone, opening, BEGINNING_TOKENS, temperature=1.0, seed=number)
+    prompt = (*opening, *drawn)
+    return _AskedText(prompt, tuple((await write_text(alone, prompt, tokens))[0]))
 
 
 def draft_cells_table(cells: Sequence[DraftCell]) -> str:

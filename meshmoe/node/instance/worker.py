@@ -14,7 +14,6 @@ from random import Random
 
 import numpy as np
 import trio
-from torch import Tensor
 
 from meshmoe.core.errors import CapacityError, MeshmoeError
 from meshmoe.core.resources import memory
@@ -25,7 +24,6 @@ from meshmoe.engine.backends.native.gpu import added_capacity_bytes
 from meshmoe.engine.engine import Engine, EngineLimits, gpu_shares, open_engine
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
-from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.model.store.source import WeightSource
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.packed_files import SIZE_BYTES_MIN, TRUNK_PREFIX
@@ -188,13 +186,10 @@ async def open_worker(
     pool = make_pool(settings, source, model, limits, maps=maps)
     pool.subscribe(network.gossip.publish_change)
 
-    async def compute_here(call: LayerCall) -> dict[int, Tensor]:
-        return await engine.answer(call, deadline=math.inf)
-
     checks = None
     if settings.spot_check:
         checks = SpotChecks(settings.spot_check, Random(life.generation), nursery.start_soon)
-    home = Home(pool.__contains__, compute_here)
+    home = Home(pool.__contains__, lambda call: engine.answer(call, deadline=math.inf))
     client = Client(network.messenger, network.calls, network.peers, home=home, model=model, checks=checks)
     shares_layers = settings.spans and model.divisible
     # Spot checks compare single experts, so a node that makes them does not send layers to peers.
