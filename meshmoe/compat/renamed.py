@@ -4,35 +4,33 @@
 do. Fields of wire messages and JSON bodies are not listed, because they keep their released names.
 """
 
-
-def _moved(prefix: str, package: str, names: str) -> dict[str, str]:
-    """Return the entries for modules that were released as ``prefix`` plus a name, and now have it in ``package``."""
-    return {prefix + name: f"{package}.{name}" for name in names.split()}
-
+_MOVED = {
+    ("api.", "api.admin"): "mesh metrics",
+    ("api.", "api.http"): "app server",
+    ("api.", "api.openai"): "chat completions response_dialect response_input response_store responses",
+    ("api.", "api.prompt"): "chat_template client_tools content control_tokens grammar reasoning",
+    ("api.", "api.tools"): "call_syntax schemas",
+    ("engine.", "engine.backends.native"): "mtp relay",
+    ("engine.", "engine.sampling"): "detokenizer grammar",
+    ("engine.", "engine.scheduler"): "layer_server request",
+    ("engine.modules_", "engine.backends.transformers"): "experts model",
+    ("engine.native_", "engine.backends.native"): "compressed families gated model weights",
+    ("lab.", "lab.models"): "packers published random_checkpoint random_gguf",
+    ("model.", "model.formats"): "mlx quantization tensors",
+    ("model.", "model.store"): "manifest source unit_names",
+    ("model.gguf_", "model.gguf"): "config dense families files names tokenizer",
+    ("model.hub_", "model.hub"): "client parts",
+    ("node.", "node.cluster"): "addresses admission_driver discovery membership_driver network peers security",
+    ("node.", "node.instance"): "announcing custody_driver pipeline_routes placement_driver relay_links serving "
+    "warm_up worker",
+}
+"""The modules that have kept their names in another package, by their released prefix and that package."""
 
 MODULES: dict[str, str] = {
-    **_moved("meshmoe.api.", "meshmoe.api.admin", "mesh metrics"),
-    **_moved("meshmoe.api.", "meshmoe.api.http", "app server"),
-    **_moved("meshmoe.api.", "meshmoe.api.openai", "chat completions response_dialect response_input response_store"),
-    **_moved("meshmoe.api.", "meshmoe.api.openai", "responses"),
-    **_moved(
-        "meshmoe.api.", "meshmoe.api.prompt", "chat_template client_tools content control_tokens grammar reasoning"
-    ),
-    **_moved("meshmoe.api.", "meshmoe.api.tools", "call_syntax schemas"),
-    **_moved("meshmoe.engine.", "meshmoe.engine.backends.native", "mtp relay"),
-    **_moved("meshmoe.engine.", "meshmoe.engine.sampling", "detokenizer grammar"),
-    **_moved("meshmoe.engine.", "meshmoe.engine.scheduler", "layer_server request"),
-    **_moved("meshmoe.engine.modules_", "meshmoe.engine.backends.transformers", "experts model"),
-    **_moved("meshmoe.engine.native_", "meshmoe.engine.backends.native", "compressed families gated model weights"),
-    **_moved("meshmoe.lab.", "meshmoe.lab.models", "packers published random_checkpoint random_gguf"),
-    **_moved("meshmoe.model.", "meshmoe.model.formats", "mlx quantization tensors"),
-    **_moved("meshmoe.model.", "meshmoe.model.store", "manifest source unit_names"),
-    **_moved("meshmoe.model.gguf_", "meshmoe.model.gguf", "config dense families files names tokenizer"),
-    **_moved("meshmoe.model.hub_", "meshmoe.model.hub", "client parts"),
-    **_moved("meshmoe.node.", "meshmoe.node.cluster", "addresses admission_driver discovery membership_driver network"),
-    **_moved("meshmoe.node.", "meshmoe.node.cluster", "peers security"),
-    **_moved("meshmoe.node.", "meshmoe.node.instance", "announcing custody_driver pipeline_routes placement_driver"),
-    **_moved("meshmoe.node.", "meshmoe.node.instance", "relay_links serving warm_up worker"),
+    f"meshmoe.{prefix}{name}": f"meshmoe.{package}.{name}"
+    for (prefix, package), names in _MOVED.items()
+    for name in names.split()
+} | {
     "meshmoe.api.access": "meshmoe.api.http.listeners",
     "meshmoe.api.answer": "meshmoe.api.streaming",
     "meshmoe.api.forms": "meshmoe.api.tools.model_formats",
@@ -99,25 +97,24 @@ SPLIT: dict[str, tuple[str, ...]] = {
 }
 """Current module name to the modules that have taken over some of its released names."""
 
-
-def _reworded(old: str, new: str, names: str) -> dict[str, str]:
-    """Return the entries for identifiers in which the word ``new`` has replaced ``old``, in the same letter case."""
-    words = {case(new): case(old) for case in (str.lower, str.title, str.upper)}
-    return {name: name.replace(word, words[word]) for name in names.split() for word in words if word in name}
-
+_REWORDED = {
+    ("card", "gpu"): "CudaGpu EmulatedGpu GPU_FAMILIES GPU_ROWS_MAX GpuError GpuFigure GpuLayers GpuMemory GpuReport "
+    "GpuShare GpuShares GpuStatus GpuTrial GpuUse NO_GPU gpu gpu_byte_s gpu_bytes gpu_rate_bytes_per_s gpu_s "
+    "gpu_shares gpu_wanted gpus no_gpu on_gpus open_gpus try_gpus",
+    ("picture", "image"): "IMAGE IMAGES_MAX IMAGE_BYTES_MAX image image_file images images_from images_in open_image "
+    "with_images",
+    ("tower", "encoder"): "ENCODER ENCODER_BYTES_MAX ENCODER_NAME EncoderUnit fetch_encoder fetch_encoder_piece "
+    "unpack_encoder",
+}
+"""The identifiers in which one word has replaced another, by the released word and the current one."""
 
 NAMES: dict[str, str] = {
-    **_reworded("card", "gpu", "CudaGpu EmulatedGpu GPU_FAMILIES GPU_ROWS_MAX GpuError GpuFigure GpuLayers GpuMemory"),
-    **_reworded(
-        "card", "gpu", "GpuReport GpuShare GpuShares GpuStatus GpuTrial GpuUse NO_GPU gpu gpu_byte_s gpu_bytes"
-    ),
-    **_reworded(
-        "card", "gpu", "gpu_rate_bytes_per_s gpu_s gpu_shares gpu_wanted gpus no_gpu on_gpus open_gpus try_gpus"
-    ),
-    **_reworded("picture", "image", "IMAGE IMAGES_MAX IMAGE_BYTES_MAX image image_file images images_from images_in"),
-    **_reworded("picture", "image", "open_image with_images"),
-    **_reworded("tower", "encoder", "ENCODER ENCODER_BYTES_MAX ENCODER_NAME EncoderUnit fetch_encoder"),
-    **_reworded("tower", "encoder", "fetch_encoder_piece unpack_encoder"),
+    name: name.replace(case(current), case(released))
+    for (released, current), names in _REWORDED.items()
+    for name in names.split()
+    for case in (str.lower, str.title, str.upper)
+    if case(current) in name
+} | {
     "Announcement": "Places",
     "AnthropicMessage": "Said",
     "CallLimiter": "CallRoom",
