@@ -40,6 +40,7 @@ from meshmoe.node.cluster.returning import is_returning
 from meshmoe.node.cluster.stay_awake import stay_awake
 from meshmoe.node.paths import was_member
 from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
+from meshmoe.transport.base import next_beat
 
 if TYPE_CHECKING:
     from meshmoe.api.http.server import ApiAddresses
@@ -157,8 +158,8 @@ async def _announce_each_run(node: Node, http: tuple[str, int] | None, log: Log,
         generation = node.generation
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_announce, node, http, log.console(), beacon)
-            while node.generation == generation:  # noqa: ASYNC110 - nothing depends on noticing it at once
-                await trio.sleep(0.25)
+            while node.generation == generation:
+                await next_beat(0.25)
             nursery.cancel_scope.cancel()
         log.bind(generation=node.generation)
 
