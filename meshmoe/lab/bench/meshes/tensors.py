@@ -11,11 +11,12 @@ import random
 import shlex
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from typing import Any
 
 import click
@@ -69,6 +70,8 @@ class TensorFigure(msgspec.Struct, frozen=True):
         of_one: Its speed relative to the first mesh in the same turn.
         waited_share: The fraction of the time that the leader spent in exchanges.
         same: Whether all tokens matched those of the first mesh.
+        other_ms: The CPU time per token of the client and of the nodes' threads that do not compute. It stalls a group
+            whose members have no spare core.
     """
 
     mesh: str
@@ -77,6 +80,7 @@ class TensorFigure(msgspec.Struct, frozen=True):
     of_one: float
     waited_share: float
     same: bool
+    other_ms: float
 
 
 @dataclass(slots=True)
@@ -87,6 +91,7 @@ class _Entrant:
     mesh: LocalMesh
     token_s: list[float] = field(default_factory=list)
     ids: list[list[int]] = field(default_factory=list)
+    other_s: list[float] = field(default_factory=list)
     busy_s: float = 0.0
     apart: bool = False
 
@@ -94,8 +99,15 @@ class _Entrant:
     def home(self) -> LocalNode:
         return next(iter(self.mesh.nodes.values()))
 
+    def _threads_s(self) -> list[Counter[int]]:
+        """Return the CPU time of each thread of this process and of the nodes. macOS shows them only to root."""
+        processes = map(psutil.Process, (None, *(node.pid for node in self.mesh.nodes.values())))
+        found = (process.as_dict(["threads"])["threads"] or () for process in processes)
+        return [Counter({one.id: one.user_time + one.system_time for one in threads}) for threads in found]
+
     async def run(self, prompts: Sequence[list[int]], max_tokens: int, *, prefill: bool = False) -> None:
         asked = [(node, one) for node in (self.mesh.nodes.values() if self.apart else [self.home]) for one in prompts]
+        before = self._threads_s()
         answers, began_s = [StreamedAnswer(0.0) for _ in asked], trio.current_time()
         async with trio.open_nursery() as nursery:
             for (node, prompt), answer in zip(asked, answers, strict=True):
@@ -104,7 +116,10 @@ class _Entrant:
             raise ServerError(f"{self.name}: {error}; log: {self.home.last_words()}")
         took_s = trio.current_time() - began_s
         self.busy_s += took_s
-        whole_s = took_s / sum(len(answer.ids) for answer in answers)
+        tokens = sum(len(answer.ids) for answer in answers)
+        client, *nodes = (sorted((now - then).values()) for now, then in zip(self._threads_s(), before, strict=True))
+        self.other_s.append((sum(client) + sum(sum(threads_s[:-1]) for threads_s in nodes)) / tokens)
+        whole_s = took_s / tokens
         decode_s = max(answer.report["decode_s"] / answer.report["decode_tokens"] for answer in answers) / len(answers)
         self.token_s.append(whole_s if prefill or len(prompts) > 1 else decode_s)
         self.ids += [answer.ids for answer in answers[: len(prompts)]]
@@ -172,7 +187,7 @@ async def _run_undisturbed(entrant: _Entrant, entrants: list[_Entrant], prompts:
         await entrant.run(prompts, trial.max_tokens, prefill=trial.prefill)
         if not tries_left or others_s() - before_s < DISTURBED_SHARE * (trio.current_time() - began_s):
             return
-        del entrant.token_s[-1], entrant.ids[-len(prompts) :]
+        del entrant.token_s[-1], entrant.other_s[-1], entrant.ids[-len(prompts) :]
 
 
 async def _start(mesh: LocalMesh, trial: Trial, count: int, link: str, mode: str) -> None:
@@ -227,15 +242,16 @@ def _figure(entrant: _Entrant, before: dict[str, Any], after: dict[str, Any], fi
         of_one=median(theirs / ours for ours, theirs in zip(entrant.token_s, first.token_s, strict=True)),
         waited_share=(after["groups"]["waited_s"] - before["groups"]["waited_s"]) / entrant.busy_s,
         same=entrant.ids == first.ids,
+        other_ms=1e3 * mean(entrant.other_s),
     )
 
 
 def tensor_table(figures: Sequence[TensorFigure]) -> str:
     """Format the results as a Markdown table."""
-    lines = ["| mesh | tok/s | ratio | in exchanges | tokens | group |", "|---" * 6 + "|"]
+    lines = ["| mesh | tok/s | ratio | in exchanges | other CPU ms/token | tokens | group |", "|---" * 7 + "|"]
     lines += [
         f"| {one.mesh} | {1e3 / one.token_ms:.2f} | {one.of_one:.2f} | {one.waited_share:.0%} "
-        f"| {'the same' if one.same else 'DIFFERENT'} | {one.group} |"
+        f"| {one.other_ms:.1f} | {'the same' if one.same else 'DIFFERENT'} | {one.group} |"
         for one in figures
     ]
     return "\n".join(lines)
