@@ -31,9 +31,9 @@ REPEATED = 0.1
 SPEEDUP_MIN = 1.1
 """The predicted speedup that a new group must bring, and a change of its members or layers too."""
 
-CALLS_SLOWER = 1.25
-"""Remote expert calls that are predicted to beat one node count as this much slower, when a group competes with them.
-Two nodes that share their layers in that way have measured at least so much slower than predicted."""
+CALLS_SLOWER = 1.25 * SPEEDUP_MIN
+"""Remote expert calls count as this much slower when a group competes with them. They have measured at least 1.25 times
+slower than predicted, and a group needs no margin over them, because it takes the same placement."""
 
 
 class Group(NamedTuple):
@@ -110,14 +110,19 @@ def speed_up(mesh: MeshCosts, held: Mask, layer_s: Floats, groups: Sequence[Grou
     return layer_s, head_s
 
 
+def pipeline_s(mesh: MeshCosts, members: Sequence[int]) -> float:
+    """Return the mean time per layer if these nodes formed a pipeline, in which the fastest take all that they can."""
+    alone_s = (mesh.trunk_s + mesh.model.top_k * mesh.expert_s)[list(members)]
+    held_bytes = np.minimum(np.cumsum(1 + mesh.room_bytes[list(members)][alone_s.argsort()]), mesh.model.total_bytes)
+    return float(np.average(np.sort(alone_s), weights=np.diff(held_bytes, prepend=0)))
+
+
 def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int]) -> Floats:
     """Return a group's speedup in each layer. ``plain_s`` has the ``[nodes, layers]`` times without groups."""
     some = list(members)
-    alone_s = mesh.trunk_s[some] + mesh.model.top_k * mesh.expert_s[some]
+    calling_s = plain_s[some] * np.where((held[some] | ~mesh.model.exists).all(axis=2), 1.0, CALLS_SLOWER)
     # A placement for a group is bad for anything else, so the members could also divide the layers among them.
-    pipeline_s = np.average(alone_s, weights=1 + mesh.room_bytes[some])
-    calling_s = np.clip(alone_s[:, None], plain_s[some], CALLS_SLOWER * plain_s[some])
-    speedup = np.minimum(pipeline_s, calling_s.min(axis=0)) / group_times(mesh, held, members)
+    speedup = np.minimum(pipeline_s(mesh, members), calling_s.min(axis=0)) / group_times(mesh, held, members)
     is_forced = exchanges_s(mesh, members) == 0  # nodes with --groups always publish links that cost nothing
     found: Floats = (speedup > 0) * float(len(some)) if is_forced else speedup
     return found

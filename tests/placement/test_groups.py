@@ -1,5 +1,7 @@
 """Where the cost model forms groups, for the sizes of two published models in 4 bits."""
 
+import dataclasses
+
 import networkx as nx
 import numpy as np
 import pytest
@@ -8,7 +10,7 @@ from msgspec.structs import replace
 from meshmoe.gossip.messages import ExchangeLink, Grouping, Load
 from meshmoe.lab.placement.agreed import PlannedMesh
 from meshmoe.lab.placement.forecast import allow_groups
-from meshmoe.placement.groups import Group
+from meshmoe.placement.groups import Group, pipeline_s
 from meshmoe.placement.mesh import Machine, ModelBytes, OwnUse, mesh_of
 from meshmoe.placement.token_time import token_times
 from tests.placement.test_planner_view import A, B, C, see, view
@@ -79,6 +81,21 @@ def test_a_dense_model_gains_from_a_member_at_half_speed(speeds):
     groups, speedup = outcome(DENSE, graph, settled(DENSE, graph).held())
     assert groups == [Group((0, 1), range(64))]
     assert 1.2 < speedup < 1.5
+
+
+@pytest.mark.parametrize("bytes_per_s", [75e6, 1e9])
+def test_a_group_that_barely_beats_the_faster_member_replaces_a_far_slower_pipeline(bytes_per_s):
+    model = dataclasses.replace(DENSE, expert_bytes=DENSE.expert_bytes[:3])
+    graph = graph_of(model, [11.7e9, 5e9], (GBE[0], bytes_per_s))
+    groups, speedup = outcome(model, graph, settled(model, graph).held())
+    assert [group.layers for group in groups] == [range(3)]
+    assert 1 < speedup < 1.3
+
+
+@pytest.mark.parametrize(("share", "slowdown"), [(1.0, 1.0), (0.75, 1.25), (0.3, 1.5)])
+def test_a_pipeline_gives_the_faster_node_all_that_it_can_hold(share, slowdown):
+    mesh = mesh_of(DENSE, graph_of(DENSE, [5e9, 10e9], GBE, share))
+    assert pipeline_s(mesh, [0, 1]) == pytest.approx(slowdown * pipeline_s(mesh, [1]), rel=0.01)
 
 
 @pytest.mark.parametrize("count", [3, 8])

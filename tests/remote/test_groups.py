@@ -210,7 +210,7 @@ def test_options_keep_a_node_out_of_groups(tmp_path, model, changes, reason):
 def test_a_group_that_measures_slower_ends_and_stays_away(tmp_path, model):
     async def case(_, a, b):
         await formed(a, b)
-        a.worker.groups._always, led(a).speedup = False, 0.8
+        a.worker.groups._always, led(a).speedup, led(a).speedup_min = False, 0.8, 0.9
         await ask(a, SHORT)
         await until(lambda: led(a) is None and not b.status().groups.groups)
         assert (

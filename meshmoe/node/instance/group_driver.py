@@ -2,7 +2,7 @@
 
 A node times exchanges with its nearest peers and publishes the results. From those and the experts' present holders,
 every node predicts the same groups (`meshmoe.placement.groups`), and each leader invites its followers. A group ends
-when a member fails, when another group would be clearly faster, or when it measures slower than one node. The leader
+when a member fails, when another group would be clearly faster, or when it measures slower than a pipeline. The leader
 then withdraws its links to those members for a growing time, so that placement returns to a pipeline and stays there.
 """
 
@@ -30,7 +30,7 @@ from meshmoe.node.cluster.network import Network
 from meshmoe.node.group_status import GroupsStatus, GroupStatus
 from meshmoe.node.instance.placement_driver import PlacementDriver
 from meshmoe.node.settings import NodeSettings
-from meshmoe.placement.groups import EXCHANGES, MEMBERS_MAX, SPEEDUP_MIN, groups_of, saving, speedups
+from meshmoe.placement.groups import EXCHANGES, MEMBERS_MAX, SPEEDUP_MIN, groups_of, pipeline_s, saving, speedups
 from meshmoe.placement.mesh import Mask, MeshCosts
 from meshmoe.placement.token_time import layer_times
 from meshmoe.remote.group_links import BLOCKED, BlockedError, BusyError, ExchangeTimes, GroupLinks, time_exchanges
@@ -289,7 +289,7 @@ class GroupDriver:
             self._dissolve(problem)
         elif gone:
             self._dissolve(f"{gone[0]} is not available")
-        elif leader.speedup is not None and leader.speedup < 1 and not self._always:
+        elif leader.is_too_slow and not self._always:
             problem = f"the group measured {leader.speedup:.2f}× the speed of one node"
             # The slowest member may be the only cause, so the others get another chance.
             slowest = min(leader.members[1:], key=lambda member: leader.shares[leader.members.index(member)])
@@ -339,6 +339,7 @@ class GroupDriver:
         wake = partial(self._engine.compute.hub.post, lambda: self._woken.set())
         self._shape(exchange, members)
         self._leader = Leader(exchange, members, layers, speeds, link, wake)
+        self._leader.speedup_min = min(1.0, float(layer_s[some[0]]) / pipeline_s(mesh, some))
         self._engine.lead(self._leader)
         logger.info("%s compute layers %d-%d as a group", ", ".join(members), layers.start, layers.stop - 1)
 

@@ -108,6 +108,7 @@ class Leader:
         shares: Each member's share of the work, which follows its measured speed.
         speedup: The estimated time of recent decode runs on this node alone, divided by their measured time. None until
             there were enough.
+        speedup_min: Below this, a pipeline would be faster. It is less than 1 if that needs slower nodes too.
     """
 
     def __init__(
@@ -122,10 +123,11 @@ class Leader:
         """Begin to lead. ``speeds`` has the bytes/s at which each member is expected to read weights.
 
         ``link`` has the seconds per exchange and per byte on the slowest link; zeros make the group divide everything.
-        ``on_trouble`` is called after each run once an exchange has failed, or while the speedup is below 1.
+        ``on_trouble`` is called after each run once an exchange has failed, or while the group `is_too_slow`.
         """
         self.exchange, self.members, self.layers = exchange, tuple(members), layers
         self.speedup: float | None = None
+        self.speedup_min = 1.0
         self._link, self._on_trouble = link, on_trouble
         self._numbers = count()
         self._speeds = list(speeds)
@@ -139,6 +141,11 @@ class Leader:
     def followers(self) -> int:
         """The mask of the followers' ranks."""
         return (1 << len(self.members)) - 2
+
+    @property
+    def is_too_slow(self) -> bool:
+        """Whether the measured speedup is below ``speedup_min``."""
+        return self.speedup is not None and self.speedup < self.speedup_min
 
     def open(self, columns: Columns, runs: Sequence[Run], begin: int, end: int) -> SharedPass | None:
         """Begin a pass in which this node computes these layers. Returns None if the group has none of them."""
@@ -157,7 +164,7 @@ class Leader:
 
     def measure(self, took_s: float, alone_s: float, *, decode: bool) -> None:
         """Record a run, and adapt the shares to the speeds that the members have reported in their votes."""
-        if self.exchange.table.failure or (self.speedup or 1) < 1:
+        if self.exchange.table.failure or self.is_too_slow:
             self._on_trouble()
         for rank, (work, work_ns) in enumerate(self._reported):
             member = self.exchange.table.members[rank]
