@@ -50,7 +50,7 @@ def rows_to_send(hidden: Tensor, rows: Mapping[int, Sequence[int]]) -> tuple[Ten
 
     Args:
         hidden: ``[T, H]`` contiguous.
-        rows: For each expert its rows of ``hidden``, ascending.
+        rows: For each expert its rows of ``hidden``, in the order in which the caller expects their outputs.
 
     Returns:
         The ``[U, H]`` frame, and the experts with their rows for the message.
@@ -61,7 +61,7 @@ def rows_to_send(hidden: Tensor, rows: Mapping[int, Sequence[int]]) -> tuple[Ten
     position: dict[int, int] = {}
     for expert in experts:
         numbers = rows[expert]
-        if len(numbers) == count:  # all of them
+        if list(numbers) == distinct:  # An empty list stands for all rows, once each and in ascending order.
             wanted.append(ExpertRows(expert, []))
         else:
             position = position or {row: i for i, row in enumerate(distinct)}

@@ -27,6 +27,7 @@ from meshmoe.engine.runtime.job import Call, Job
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.source import WeightSource
 from meshmoe.placement.demand import Routed
+from meshmoe.remote.calls import rows_to_send, unpack_tensor
 
 T = TypeVar("T")
 
@@ -158,16 +159,10 @@ class Scattered:
     async def _ask(self, holder: Engine, call: LayerCall, experts: list[int], outputs: dict[int, Tensor]) -> None:
         await trio.sleep(self._random.random() * self.delay_max_s)
         # As over the wire: only the rows that this holder needs, in other memory, perhaps at an odd address.
-        needed = sorted({row for expert in experts for row in call.rows[expert]})
-        place = {row: at for at, row in enumerate(needed)}
-        rows = [(expert, [place[row] for row in call.rows[expert]]) for expert in experts]
-        width = call.hidden.shape[1]
-        buffer = torch.empty(len(needed) * width + 1, dtype=call.hidden.dtype)
-        hidden = buffer[1:].view(len(needed), width)
-        hidden.copy_(call.hidden[needed])
+        frame, wanted = rows_to_send(call.hidden, {expert: call.rows[expert] for expert in experts})
+        rows, sent = [(one.index, one.rows) for one in wanted], unpack_tensor(frame)
+        hidden = torch.empty(sent.numel() + 1, dtype=sent.dtype)[1:].view(sent.shape).copy_(sent)
         deadline = trio.current_time() + 10
         answer = await holder.compute_experts(call.layer, rows, hidden, decode=call.decode, deadline=deadline)
         await trio.sleep(self._random.random() * self.delay_max_s)
-        for (expert, numbers), output in zip(rows, answer.split([len(n) for _, n in rows]), strict=True):
-            del numbers
-            outputs[expert] = output
+        outputs.update(zip(experts, answer.split([len(call.rows[expert]) for expert in experts]), strict=True))

@@ -10,6 +10,9 @@ CALLS = [
     {7: [1, 3], 2: [0, 1, 2, 3]},
     {3: [2], 9: [0, 2]},
     {5: [3], 1: [1]},
+    {6: [3, 0, 2]},  # The transformers backend orders an expert's rows by the router's rank first.
+    {2: [1], 8: [1, 3, 0, 2]},
+    {0: [1, 1], 1: [2]},  # A token may select an expert twice.
 ]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 import torch
 import trio
@@ -39,5 +40,24 @@ def test_experts_of_a_peer(tmp_path, family, dtype):
                 assert [await written(asker, PROMPT, sampling) for sampling in (GREEDY, SEEDED)] == expected
             assert holder.worker.engine.backend.relay.pairs - before > GREEDY.max_tokens
             assert not asker.network.messenger.faults
+
+    trio.run(main)
+
+
+def test_a_peer_returns_rows_in_the_order_of_the_transformers_backend(tmp_path):
+    """With short prompts, one expert often gets all rows of a call, ordered by the router's rank and not by token."""
+    model = make_tiny_checkpoint("flex_olmo", tmp_path / "model")
+    prompts = [PROMPT[at : at + 3] for at in range(12)]
+    first = msgspec.structs.replace(GREEDY, max_tokens=1)
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            asker = await mesh.add("asker", model, 0.3, spans=False)
+            await mesh.add("holder", model, 1.0, spans=False)
+            await mesh.settle()
+            assert asker.worker.model.native is None
+            expected = await written_alone(model, prompts, [first])
+            assert [await written(asker, prompt, first) for prompt in prompts] == expected
+            assert asker.worker.client.calls_by_peer["holder"] >= len(prompts)
 
     trio.run(main)
