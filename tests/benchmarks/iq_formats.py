@@ -1,7 +1,7 @@
 """``python -m tests.benchmarks.iq_formats DIRECTORY LLAMA_BENCH [TYPE...]``: memory and decode speed of IQ formats.
 
 Random models in the shape of Qwen3-30B-A3B with a quarter of its experts are written to the directory, unless they are
-there. One thread decodes with expanded experts, with compact ones, and in llama.cpp.
+there. One thread decodes with expanded experts, with compact ones, and in llama.cpp, in turns.
 """
 
 import json
@@ -10,6 +10,7 @@ import sys
 import time
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 
 import trio
 
@@ -24,6 +25,7 @@ from meshmoe.model.checkpoint import Checkpoint
 TOKENS = 16
 WARM = 3
 LAYERS = 16
+TURNS = 5
 
 
 def random_model(directory, kind):
@@ -49,6 +51,12 @@ async def decode(model, checkpoint, compact):
     return pool.used_bytes, TOKENS / (arrived_s[WARM + TOKENS - 1] - arrived_s[WARM - 1])
 
 
+def llama_speed(program, path):
+    command = [program, "-m", str(path), "-t", "1", "-p", "0", "-n", str(TOKENS), "-r", "1", "-o", "json"]
+    (result,) = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+    return result["avg_ts"]
+
+
 def main():
     directory, program, *kinds = sys.argv[1:]
     print("| type | expanded: memory, tokens/s | compact: memory, tokens/s | llama.cpp, tokens/s |\n|---|---|---|---|")
@@ -57,13 +65,16 @@ def main():
         checkpoint = Checkpoint.open(path)
         model = load_model(checkpoint)
         file_bytes = sum(map(checkpoint.expert_bytes, checkpoint.experts()))
-        cells = [kind]
-        for compact in (False, True):
-            memory_bytes, speed = trio.run(decode, model, checkpoint, compact)
-            cells.append(f"{memory_bytes / file_bytes:.2f}×, {speed:.1f}")
-        command = [program, "-m", str(path), "-t", "1", "-p", "0", "-n", str(TOKENS), "-r", "1", "-o", "json"]
-        (theirs,) = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
-        print(f"| {' | '.join(cells)} | {theirs['avg_ts']:.1f} |", flush=True)
+        sizes = {}
+        speeds = {False: [], True: []}
+        theirs = []
+        for _ in range(TURNS):
+            for compact, found in speeds.items():
+                sizes[compact], speed = trio.run(decode, model, checkpoint, compact)
+                found.append(speed)
+            theirs.append(llama_speed(program, path))
+        cells = [f"{sizes[compact] / file_bytes:.2f}×, {median(found):.1f}" for compact, found in speeds.items()]
+        print(f"| {kind} | {' | '.join(cells)} | {median(theirs):.1f} |", flush=True)
 
 
 if __name__ == "__main__":
