@@ -95,6 +95,17 @@ async def test_a_peer_that_dies_in_the_middle_is_replaced_and_nothing_is_fetched
 
 
 @trio_test
+async def test_pieces_that_custody_requests_report_their_rate(checkpoint):
+    total = checkpoint.unit_bytes(TRUNK)
+    async with client_of(b=Disk(checkpoint)) as client:
+        async with trio.open_nursery() as nursery:
+            for _ in range(transfer.BURST_PIECES_MAX + 3):
+                nursery.start_soon(client.fetch_piece, B, TRUNK, 0, total)
+        await client.fetch_piece(B, TRUNK, total - 10, total)
+    assert sorted(told[:2] for told in client.rates) == [(B, 3 * PIECE), (B, transfer.BURST_PIECES_MAX * PIECE)]
+
+
+@trio_test
 async def test_wrong_bytes_are_thrown_away_and_fetched_from_somebody_else(checkpoint, store):
     liar = Disk(checkpoint, 3, lambda unit, offset, length: bytes(len(checkpoint.read_unit(unit, offset, length))))
     async with client_of(b=liar, c=Disk(checkpoint)) as client:

@@ -207,6 +207,7 @@ class Network:
         if isinstance(change, MemberDead | MemberLeft):
             how = "died" if isinstance(change, MemberDead) else "left"
             self.calls.fail_peer(change.member.node, how)
+            self.peers.rates.forget(change.member.node)
         self.gossip.feed(change)
 
     def _name_conflict(self, conflict: NameConflict) -> None:

@@ -22,15 +22,14 @@ from meshmoe.node.cluster.membership_driver import Ticker
 from meshmoe.placement.mesh import HOP_S
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded
+from meshmoe.transport.link_rates import LinkRates
 from meshmoe.transport.messenger import Messenger
 
 RTT_UNKNOWN_S = 0.05
 """Assumed before the first probe was answered: like a slow WAN, so that measured peers are preferred."""
 
 RATE_UNKNOWN_BYTES_PER_S = 12.5e6
-"""Assumed before the first transfer: 100 Mbit/s."""
-
-_RATE_GAIN = 0.3
+"""Assumed until a link is measured: 100 Mbit/s."""
 
 _CALLS_KEPT = 64
 
@@ -112,6 +111,7 @@ class Peers:
         view: The gossiped state of all nodes.
         changes: Signals changes of the view.
         membership: The live members and their round-trip times.
+        rates: The bandwidth to each peer, from probes and from transfers of weights and KV blocks.
         lost: Experts that, according to custody, no present node has in memory or on disk.
     """
 
@@ -121,7 +121,7 @@ class Peers:
         self.lost: set[ExpertId] = set()
         self.membership = membership
         self.changes = changes
-        self._rates: dict[NodeId, float] = {}
+        self.rates = LinkRates()
         self._besides_s = deque([2 * HOP_S], _CALLS_KEPT)
         """The overhead of recent expert calls in seconds, excluding compute time and the link's round trip."""
 
@@ -173,18 +173,16 @@ class Peers:
         return None if estimate is None else max(1e-6, estimate.min_ms / 1000 + besides_s)
 
     def rate_bytes_per_s(self, peer: NodeId) -> float | None:
-        """Bandwidth from real transfers, smoothed; None before the first."""
-        return self._rates.get(peer)
+        """Return the measured bandwidth to a peer, or None before the first probe or transfer."""
+        return self.rates.best(peer)
 
     def observe_transfer(self, peer: NodeId, size_bytes: int, took_s: float) -> None:
-        """Record a transfer of at least a few hundred kilobytes."""
-        rate = size_bytes / took_s
-        known = self._rates.get(peer, rate)
-        self._rates[peer] = known + _RATE_GAIN * (rate - known)
+        """Record a transfer of at least 32 KiB in either direction. Call it on the trio thread."""
+        self.rates.observe(peer, size_bytes, took_s)
 
     def call_time_s(self, peer: NodeId, payload_bytes: int) -> float:
         """Estimate a call's duration: round trip, transfer time, and the peer's reported queue and compute times."""
-        rate = self._rates.get(peer) or RATE_UNKNOWN_BYTES_PER_S
+        rate = self.rates.best(peer) or RATE_UNKNOWN_BYTES_PER_S
         node = self.view.nodes.get(peer)
         queue_us = node.load.queue_us if node is not None and node.load is not None else 0
         call_us = node.info.expert_call_us if node is not None and node.info is not None else 0

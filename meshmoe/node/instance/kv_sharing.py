@@ -37,7 +37,7 @@ class KvSharing:
         self._engine = engine
         self._mode = mode
         store = KvStore(engine.backend.blocks, engine.compute)
-        self._link = KvLink(network.messenger, network.calls, self, store, engine.is_decoding)
+        self._link = KvLink(network.messenger, network.calls, self, store, engine.is_decoding, network.peers.rates)
         offers = mode in ("on", "offer")
         receives = mode in ("on", "receive")
         self.exchange = KvExchange(self._link, engine.release_layers, offers=offers, receives=receives)

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -65,6 +65,19 @@ SERVED_MAX = 32
 WAITING_MAX = 512
 """The most requests that are accepted at once. One peer may use at most half."""
 
+BURST_PIECES_MAX = 64
+"""A transfer that never pauses reports its rate after this many pieces."""
+
+
+@dataclass(slots=True)
+class _Burst:
+    """Requests to one peer that overlap in time. Pauses between them would measure the pacing instead of the link."""
+
+    began_s: float
+    requested: int = 0
+    pending: int = 0
+    received_bytes: int = 0
+
 
 @dataclass(slots=True)
 class Transfer:
@@ -99,6 +112,7 @@ class UnitClient:
         self._calls = calls
         self._observe_rate = observe_rate
         self.transfers: dict[UnitName, Transfer] = {}
+        self._bursts: dict[NodeId, _Burst] = {}
         self._pace = TransferTimes()
         self._hub: HubUnits | None = None
         self._hub_sought = False
@@ -163,7 +177,7 @@ class UnitClient:
         return piece
 
     async def _piece_of_peer(self, peer: NodeId, unit: UnitName, offset: int, total_bytes: int | None) -> Frame:
-        with self._pace.measured():
+        with self._pace.measured(), self._in_burst(peer) as burst:
             call = self._calls.open(peer, "weights")
             try:
                 with trio.fail_after(PIECE_TIMEOUT_S):
@@ -171,11 +185,32 @@ class UnitClient:
                         id=call.id, unit=wire_unit(unit), offset=offset, length=CHUNK_BYTES, model=self._model
                     )
                     await self._messenger.send(peer, Lane.BULK, request)
-                    return _check(await call.answer(), peer, unit, offset, total_bytes)
+                    piece = _check(await call.answer(), peer, unit, offset, total_bytes)
+                    burst.received_bytes += len(piece)
+                    return piece
             except trio.TooSlowError:
                 raise PeerError(f"{peer} sent nothing of {unit} for {PIECE_TIMEOUT_S:.0f} s") from None
             finally:
                 self._calls.end(call.id)
+
+    @contextmanager
+    def _in_burst(self, peer: NodeId) -> Iterator[_Burst]:
+        """Add a request to the peer's current burst, and report the burst's rate when its last request has ended."""
+        burst = self._bursts.get(peer)
+        if burst is None or burst.requested == BURST_PIECES_MAX:
+            burst = _Burst(trio.current_time())
+            self._bursts[peer] = burst
+        burst.requested += 1
+        burst.pending += 1
+        try:
+            yield burst
+        finally:
+            burst.pending -= 1
+            if not burst.pending:
+                if self._bursts.get(peer) is burst:
+                    del self._bursts[peer]
+                if burst.received_bytes >= burst.requested * CHUNK_BYTES // 2:  # Small pieces measure the latency.
+                    self._observe_rate(peer, burst.received_bytes, trio.current_time() - burst.began_s)
 
     async def fetch(self, store: PartialStore, unit: UnitName, peers: Callable[[], Sequence[NodeId]]) -> None:
         """Fetch a unit into a store, resuming a partial one, and verify its digest.
@@ -205,21 +240,13 @@ class UnitClient:
         self.transfers[unit] = transfer = Transfer(unit, peer, begin_bytes, total_bytes)
         offsets = iter(range(begin_bytes, total_bytes, CHUNK_BYTES))
         stored = trio.lowlevel.ParkingLot()
-        began_s = trio.current_time()
-        peer_s = 0.0
-        peer_bytes = 0
         problems: list[MeshmoeError] = []
 
         async def fetch_pieces() -> None:
             """Repeatedly fetch the next unclaimed piece, and store it once all earlier pieces are stored."""
-            nonlocal peer_s, peer_bytes
             try:
                 for offset in offsets:
-                    piece = await self._piece_of_hub(unit, offset, total_bytes)
-                    if piece is None:  # like `fetch_piece`, but also measures the peer's rate
-                        piece = await self._piece_of_peer(peer, unit, offset, total_bytes)
-                        peer_s = trio.current_time() - began_s
-                        peer_bytes = peer_bytes + len(piece)
+                    piece = await self.fetch_piece(peer, unit, offset, total_bytes)
                     while transfer.done_bytes < offset:
                         await stored.park()
                     await trio.to_thread.run_sync(store.append, unit, offset, piece)
@@ -242,8 +269,6 @@ class UnitClient:
             raise
         finally:
             del self.transfers[unit]
-        if peer_bytes >= CHUNK_BYTES // 2 and peer_s > 0:
-            self._observe_rate(peer, peer_bytes, peer_s)
 
 
 async def fetch_side_unit(fetch_piece: Callable[[int], Awaitable[Frame]], file: Path) -> None:

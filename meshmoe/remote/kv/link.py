@@ -17,6 +17,7 @@ from meshmoe.remote.calls import CallTable
 from meshmoe.transport.base import Parcel
 from meshmoe.transport.codec import Decoded, Frame
 from meshmoe.transport.kv_messages import KvData, KvHeld, KvPulled
+from meshmoe.transport.link_rates import LinkRates
 from meshmoe.transport.messenger import Messenger
 
 STALL_S = 5.0
@@ -56,12 +57,20 @@ class KvLink:
         basis: The digest of this node's weights and arithmetic.
         formats: The format of KV blocks, and that of recurrent states. Index it with ``state``.
         decoding: Returns whether this node is generating tokens, for itself or for a peer.
+        rates: The node's table of the bandwidth to each peer.
         counts: ``sent_bytes``, ``received_bytes`` and ``rejected`` since the node started.
     """
 
     def __init__(
-        self, messenger: Messenger, calls: CallTable, peers: KvPeers, store: KvStore, decoding: Callable[[], bool]
+        self,
+        messenger: Messenger,
+        calls: CallTable,
+        peers: KvPeers,
+        store: KvStore,
+        decoding: Callable[[], bool],
+        rates: LinkRates | None = None,
     ) -> None:
+        self.rates = rates or LinkRates()
         self.messenger = messenger
         self.peers = peers
         self.store = store

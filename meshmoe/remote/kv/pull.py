@@ -138,8 +138,6 @@ class Puller:
         self._receives = receives
         self.pacer = Pacer(link.decoding)
         self.coming: dict[tuple[bool, bytes], int] = {}
-        self._rates: dict[NodeId, tuple[float, float]] = {}
-        """The bandwidth from each peer in bytes/s, and when it was measured."""
 
     async def pull(self, want: Want) -> KvProblem:
         """Fetch as much of a prefix as is worthwhile. Returns why some of it was not fetched although it exists."""
@@ -189,12 +187,11 @@ class Puller:
 
     def rate(self, peer: NodeId) -> float:
         """Return the recent bandwidth from a peer in bytes/s, or infinity if it is unknown."""
-        rate, at_s = self._rates.get(peer, (math.inf, -math.inf))
-        return rate if trio.current_time() < at_s + RATE_KEPT_S else math.inf
+        return self.link.rates.recent(peer, RATE_KEPT_S) or math.inf
 
     def measured(self, peer: NodeId, size_bytes: int, took_s: float) -> None:
         """Record a transfer."""
-        self._rates[peer] = max(1, size_bytes) / max(took_s, 1e-6), trio.current_time()
+        self.link.rates.observe(peer, size_bytes, took_s)
 
 
 class _Pull:

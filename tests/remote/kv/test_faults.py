@@ -13,6 +13,7 @@ from meshmoe.engine.scheduler.kv_transfers import KvTransfers
 from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.remote.kv.pull import Want
 from meshmoe.transport.kv_messages import KvData, KvProbe, KvRead
+from meshmoe.transport.link_rates import LinkRates
 from meshmoe.transport.messages import LayerRange
 from tests.remote.kv.support import ENDLESS, LONG, SHORT, ask, contexts, expected, full_blocks, run_mesh, until
 from tests.remote.test_pipelines import run_pipelines
@@ -117,6 +118,7 @@ def test_blocks_go_only_to_who_presents_their_digest_and_only_if_that_is_faster(
         assert not await read(prefix.digests, 0b011), "layer 1 of that block is stale memory"
         assert not await read(prefix.digests, 0b001, basis=b"another")
 
+        exchange.link.rates = LinkRates()  # without the node's probes
         exchange._puller.measured("a", 1, 1.0)
         assert await exchange._puller.pull(Want(prefix, 0b111, KvTransfers.token_s)) == "slow"
         assert not b.worker.kv.status().received_bytes
