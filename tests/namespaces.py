@@ -1,11 +1,15 @@
-"""For tests that make network namespaces with TUN devices."""
+"""For tests that make network namespaces with TUN devices or virtual cables."""
 
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.wires.namespaces import ip, require_namespaces
+from meshmoe.lab.local_mesh import LocalNode
+from meshmoe.lab.wires.namespaces import exec_prefix, ip, require_namespaces
 
 
 def skip_without_namespaces() -> None:
@@ -18,3 +22,41 @@ def skip_without_namespaces() -> None:
     ip("netns", "del", "mmtry")
     if not Path("/dev/net/tun").exists():
         pytest.skip("there is no /dev/net/tun")
+
+
+class TwoMachines:
+    """Two network namespaces, and the links between them."""
+
+    def __init__(self) -> None:
+        self.names = (f"mmA{os.getpid()}", f"mmB{os.getpid()}")
+
+    def add_link(self, device: str, network: str, rate: str = "") -> None:
+        """Connect the machines at ``NETWORK.1`` and ``NETWORK.2``. ``rate`` limits both directions, as in ``1gbit``."""
+        one, other = self.names
+        ip("link", "add", device, "netns", one, "type", "veth", "peer", "name", device, "netns", other)
+        for number, name in enumerate(self.names, 1):
+            ip("-n", name, "addr", "add", f"{network}.{number}/24", "dev", device)
+            ip("-n", name, "link", "set", device, "up")
+            if rate:
+                limit = ("tbf", "rate", rate, "burst", "128kb", "latency", "50ms")
+                ip("netns", "exec", name, "tc", "qdisc", "add", "dev", device, "root", *limit)
+
+    def place(self, *nodes: LocalNode) -> None:
+        """Have two nodes start on the two machines."""
+        for node, name in zip(nodes, self.names, strict=True):
+            node.prefix = exec_prefix(name)
+            node.listen("0.0.0.0:7337")
+
+
+@contextmanager
+def two_machines() -> Iterator[TwoMachines]:
+    """Make two network namespaces without a link, for the duration of the block."""
+    machines = TwoMachines()
+    try:
+        for name in machines.names:
+            ip("netns", "add", name)
+            ip("-n", name, "link", "set", "lo", "up")
+        yield machines
+    finally:
+        for name in machines.names:
+            ip("netns", "del", name, check=False)

@@ -94,6 +94,8 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
     """The digest of the multi-token prediction layer or assistant that peers can fetch from it."""
     compact_percent: Annotated[int, Meta(ge=1, le=100)] = 100
     """How small it can keep experts if its memory is short, in percent of the size that plans count."""
+    answers_probes: bool = False
+    """Whether it confirms the messages with which peers measure their links (`meshmoe.node.cluster.link_probes`)."""
 
 
 class Load(msgspec.Struct, frozen=True, array_like=True):
@@ -122,7 +124,7 @@ class Link(msgspec.Struct, frozen=True, array_like=True):
     peer: NodeName
     rtt_us: Micros
     rate_bytes_per_s: PerSecond = 0
-    """The bandwidth seen in real transfers, or 0 if there were none."""
+    """The bandwidth seen in probes and transfers, or 0 if there were none."""
     least_us: Micros = 0
     """The shortest recent round trip plus the usual overhead of a call, for planning. It is 0 if not reported."""
 

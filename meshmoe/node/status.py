@@ -29,7 +29,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         held_bytes: Memory that its resident experts take.
         experts_held: Number of resident experts.
         rtt_ms: Round-trip time measured by probes; None for this node, and before the first probe.
-        rate_bytes_per_s: Bandwidth measured by real transfers to or from it; None before the first transfer.
+        rate_bytes_per_s: Bandwidth measured by probes and transfers to or from it; None before the first.
         sent_bytes: Bytes sent to it since this node started.
         received_bytes: Bytes received from it since this node started.
         expert_calls: Number of (token, expert) pairs that it computed for this node.
@@ -80,7 +80,7 @@ class LinkStatus(msgspec.Struct, kw_only=True):
     Attributes:
         nodes: The two names, sorted.
         rtt_ms: Median round-trip time of probes.
-        rate_bytes_per_s: Bandwidth measured by real transfers; None before the first transfer.
+        rate_bytes_per_s: Bandwidth measured by probes and transfers; None before the first.
     """
 
     nodes: tuple[str, str]

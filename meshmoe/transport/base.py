@@ -168,6 +168,37 @@ class ThreadedTransport(Transport, Protocol):
         """Let a relay filter its messages out of the data lane. Call after `hand_data`; see `InboundLane.wait`."""
 
 
+SendParcel = Callable[[Sequence[Frame]], Awaitable[None]]
+"""Sends a parcel on one connection, like `Transport.send`."""
+
+
+@runtime_checkable
+class MultipathTransport(Transport, Protocol):
+    """A transport that lets its user choose among a peer's addresses."""
+
+    def hosts_of(self, peer: NodeId) -> list[str]:
+        """Return the IP addresses at which ``peer`` may be reached, including those in use."""
+
+    def hosts_in_use(self, peer: NodeId) -> set[str]:
+        """Return the IP addresses to which the lanes of ``peer`` are connected; empty unless all of them are."""
+
+    def open_path(self, peer: NodeId, host: str) -> AbstractAsyncContextManager[SendParcel]:
+        """Open a further connection to the bulk lane of ``peer`` at one address, for the duration of a block.
+
+        Raises:
+            UnreachableError: The peer does not answer there.
+        """
+
+    async def move(self, peer: NodeId, host: str) -> None:
+        """Connect all lanes of ``peer`` at one address, and then send on those connections.
+
+        No parcel is lost, but later ones may overtake those that are still on the old connections.
+
+        Raises:
+            UnreachableError: The peer does not answer there. The old connections stay.
+        """
+
+
 class EmulatedTransport(Transport, Protocol):
     """A transport whose links can be degraded while it runs."""
 

@@ -276,6 +276,17 @@ class UnitLacking(CallMessage, frozen=True, tag="lacking"):
     unit: Unit
 
 
+class LinkProbe(CallMessage, frozen=True, tag="link_probe"):
+    """Measures a link, with one frame of padding. Bulk lane, only to nodes that announce ``answers_probes``."""
+
+    is_last: bool = True
+    """Whether it ends a burst, and is to be confirmed."""
+
+
+class LinkProbed(CallMessage, frozen=True, tag="link_probed"):
+    """Confirms that the last `LinkProbe` of a burst has arrived. Control lane."""
+
+
 class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     """A forwarded HTTP request: its path, the local model that is to answer it, and the size of its JSON body."""
 
@@ -342,6 +353,8 @@ RUNTIME_MESSAGES = (
     UnitRequest,
     UnitChunk,
     UnitLacking,
+    LinkProbe,
+    LinkProbed,
     ForwardCall,
     ForwardReply,
     ForwardCancel,

@@ -62,7 +62,7 @@ class Dialler:
             zmq_address(name, self.port)
 
     def _literal_of(self, hosts: Sequence[str]) -> list[str]:
-        return [address_of(one, self.port) for host in hosts if is_address(host) for one in with_zone(host)]
+        return [address_of(one, self.port) for one in literal_hosts(hosts)]
 
     @property
     def has_choice(self) -> bool:
@@ -111,8 +111,8 @@ class Dialler:
 
     def _as_tried(self, address: str) -> str:
         """Normalize an address, because libzmq may spell it differently from how it was given."""
-        host, _, port = address.removeprefix("tcp://").rpartition(":")
-        host = host.strip("[]")
+        host = host_of(address)
+        port = address.rpartition(":")[2]
         return address_of(host, int(port)) if port.isdigit() and is_address(host) else address
 
     async def _looked_up(self) -> list[str]:
@@ -122,6 +122,16 @@ class Dialler:
                 results = await trio.socket.getaddrinfo(name, self.port, type=trio.socket.SOCK_STREAM)
                 found += [address_of(str(result[4][0]), self.port) for result in results]
         return found
+
+
+def literal_hosts(hosts: Sequence[str]) -> list[str]:
+    """Return the IP addresses among ``hosts``. A link-local one is listed once for each zone that it may be in."""
+    return [one for host in hosts if is_address(host) for one in with_zone(host)]
+
+
+def host_of(address: str) -> str:
+    """Return the host of a ZeroMQ address."""
+    return address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
 
 
 def address_of(host: str, port: int) -> str:

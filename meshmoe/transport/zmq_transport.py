@@ -14,7 +14,7 @@ import secrets
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -34,6 +34,7 @@ from meshmoe.transport.base import (
     PeerStats,
     QueuedParcel,
     QueueFullError,
+    SendParcel,
     UnreachableError,
     checked_parcel,
     next_beat,
@@ -41,7 +42,7 @@ from meshmoe.transport.base import (
 )
 from meshmoe.transport.codec import Frame, seal
 from meshmoe.transport.keyring import Identity, Keyring, identity_bytes
-from meshmoe.transport.zmq_dialling import Dialler
+from meshmoe.transport.zmq_dialling import Dialler, address_of, host_of, literal_hosts
 from meshmoe.transport.zmq_options import DEFAULT_KNOBS, ZmqKnobs, bind_lanes
 from meshmoe.transport.zmq_socket import InboundLane, InboundThread, ZapHandler, ZmqSocket
 
@@ -55,6 +56,12 @@ STANDSTILL_S = 1.0
 
 ANSWERS_LOOK_S = 0.25
 """Interval between checks for peers that write to one of this node's sending sockets."""
+
+PATH_CONNECT_S = 3.0
+"""How long a peer has to answer at one chosen address."""
+
+DRAIN_S = 20.0
+"""How long a lane that has been replaced may still send its parcels: as long as a requester waits for weights."""
 
 
 @asynccontextmanager
@@ -106,7 +113,7 @@ async def open_zmq_transport(
 
 
 class ZmqTransport:
-    """Implements `meshmoe.transport.base.ThreadedTransport`; made by `open_zmq_transport`.
+    """Implements `meshmoe.transport.base.ThreadedTransport` and `MultipathTransport`; made by `open_zmq_transport`.
 
     Attributes:
         thread: The thread that receives the data lane; None until `hand_data` is called.
@@ -178,26 +185,71 @@ class ZmqTransport:
         """
         self._check_open()
         self._wanted[peer] = endpoints
-        peer_key = None
-        if self._keyring is not None:
-            peer_key = self._keyring.key_of(peer)
-            if peer_key is None:
-                self._close_outbound(peer)
-                return
+        if not self._may_connect(peer):
+            self._close_outbound(peer)
+            return
         lanes = self._outbound.setdefault(peer, {})
         for lane in Lane:
-            target = Target(f"{peer} ({lane.name.lower()} lane)", endpoints.hosts, endpoints.port(lane), peer_key)
+            target = self._target(peer, lane)
             current = lanes.get(lane)
             if current is not None and not current.follow(target):
                 lanes.pop(lane).close()
                 current = None
             if current is None and target.port:
-                try:
-                    lanes[lane] = self._open_outbound(peer, lane, target)
-                except zmq.ZMQError as error:
-                    raise UnreachableError(
-                        f"no connection to {peer} can be opened: {error} (see `ulimit -n`)"
-                    ) from error
+                lanes[lane] = self._open_outbound(peer, lane, target)
+
+    def _may_connect(self, peer: NodeId) -> bool:
+        return self._keyring is None or self._keyring.key_of(peer) is not None
+
+    def _target(self, peer: NodeId, lane: Lane) -> Target:
+        endpoints = self._wanted[peer]
+        key = self._keyring.key_of(peer) if self._keyring is not None else None
+        return Target(f"{peer} ({lane.name.lower()} lane)", endpoints.hosts, endpoints.port(lane), key)
+
+    def hosts_of(self, peer: NodeId) -> list[str]:
+        """See `MultipathTransport.hosts_of`."""
+        endpoints = self._wanted.get(peer)
+        hosts = literal_hosts(endpoints.hosts) if endpoints is not None else []
+        return sorted({host_of(address_of(host, 0)) for host in hosts} | self.hosts_in_use(peer))
+
+    def hosts_in_use(self, peer: NodeId) -> set[str]:
+        """See `MultipathTransport.hosts_in_use`."""
+        lanes = self._outbound.get(peer, {}).values()
+        if not all(outbound.connected for outbound in lanes):
+            return set()
+        return {host_of(outbound.address) for outbound in lanes if outbound.address is not None}
+
+    @asynccontextmanager
+    async def open_path(self, peer: NodeId, host: str) -> AsyncIterator[SendParcel]:
+        """See `MultipathTransport.open_path`."""
+        with closing(await self._connect_at(peer, Lane.BULK, host)) as outbound:
+            yield outbound.send
+
+    async def move(self, peer: NodeId, host: str) -> None:
+        """See `MultipathTransport.move`."""
+        with ExitStack() as undo:
+            opened = {lane: undo.enter_context(closing(await self._connect_at(peer, lane, host))) for lane in Lane}
+            lanes = self._outbound.get(peer)
+            # With all of the peer's addresses, a lane can fall back to another one if this link fails.
+            if lanes is None or not all(new.follow(self._target(peer, lane)) for lane, new in opened.items()):
+                raise UnreachableError(f"{peer} has left {host} meanwhile")
+            undo.pop_all()
+        for lane, new in opened.items():
+            if (old := lanes.get(lane)) is not None:
+                self._nursery.start_soon(_drain, old)
+            lanes[lane] = new
+
+    async def _connect_at(self, peer: NodeId, lane: Lane, host: str) -> OutboundLane:
+        """Return a new connection to one of a peer's addresses, once it is established."""
+        self._lane_to(peer, lane)  # raises for a peer that is unknown or has no key
+        with ExitStack() as undo:
+            outbound = self._open_outbound(peer, lane, self._target(peer, lane)._replace(hosts=(host,)))
+            undo.callback(outbound.close)
+            with trio.move_on_after(PATH_CONNECT_S):
+                await outbound.established.wait()
+                undo.pop_all()
+                return outbound
+        raise UnreachableError(f"{peer} does not answer at {host}")
 
     def disconnect(self, peer: NodeId) -> None:
         """See `Transport.disconnect`."""
@@ -347,6 +399,16 @@ class ZmqTransport:
         return outbound
 
     def _open_outbound(self, peer: NodeId, lane: Lane, target: Target) -> OutboundLane:
+        try:
+            return self._open_sockets(peer, lane, target)
+        except zmq.ZMQError as error:
+            raise UnreachableError(f"no connection to {peer} can be opened: {error} (see `ulimit -n`)") from error
+
+    def _open_sockets(self, peer: NodeId, lane: Lane, target: Target) -> OutboundLane:
+        def lost() -> None:
+            if self._outbound.get(peer, {}).get(lane) is outbound:  # not a probe's connection, or a replaced one
+                self._lost(peer, lane)
+
         # The number is unguessable, so nobody else can take over this connection at the peer (ROUTER_HANDOVER).
         identity = Identity(lane, self._generation, secrets.randbits(62), self._node)
         own = self._keyring.own if self._keyring is not None else None
@@ -367,10 +429,16 @@ class ZmqTransport:
                 LANE_LIMITS[lane],
                 self._stats.of(peer),
                 self._nursery,
-                lambda: self._lost(peer, lane),
+                lost,
             )
             undo.pop_all()
         return outbound
+
+
+async def _drain(outbound: OutboundLane) -> None:
+    """Close a lane after its parcels have had time to leave. libzmq does not report when they have."""
+    with closing(outbound):
+        await trio.sleep(DRAIN_S)
 
 
 class RelaySocket(NamedTuple):
@@ -458,6 +526,8 @@ class OutboundLane:
         self._writer_scope = trio.CancelScope()
         self._lost = False
         self.connected = False
+        self.established = trio.Event()
+        """Set when the first connection is established."""
         self._socket = ZmqSocket(raw)
         self._monitor = ZmqSocket(monitor)
         self._dialler = Dialler(self._socket, target.hosts, target.port)
@@ -557,6 +627,7 @@ class OutboundLane:
                 if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                     if self._dialler.answers(address.decode()):
                         self.connected = True
+                        self.established.set()
                         self._lost = False
                 elif self.connected and self._dialler.breaks(address.decode()):
                     self.connected = False

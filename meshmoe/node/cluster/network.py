@@ -19,6 +19,7 @@ from meshmoe.membership.events import Doubted, MemberChange, MemberDead, MemberL
 from meshmoe.node.cluster.addresses import LOOPBACK, endpoints_now
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
 from meshmoe.node.cluster.compatibility import ModelFingerprint
+from meshmoe.node.cluster.link_probes import LinkProber, answer_probes
 from meshmoe.node.cluster.membership_driver import MembershipDriver
 from meshmoe.node.cluster.peers import GossipDriver, Peers
 from meshmoe.node.cluster.security import Security
@@ -26,7 +27,7 @@ from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
 from meshmoe.node.weights.transfer import UnitClient
 from meshmoe.placement.messages import PLAN_MESSAGES
 from meshmoe.remote.calls import CallTable
-from meshmoe.transport.base import EmulatedTransport, Parcel, Transport, next_beat
+from meshmoe.transport.base import EmulatedTransport, MultipathTransport, Parcel, Transport, next_beat
 from meshmoe.transport.codec import Decoded
 from meshmoe.transport.group_messages import GROUP_MESSAGES
 from meshmoe.transport.keyring import Keyring
@@ -150,6 +151,10 @@ class Network:
         self.gossip = GossipDriver(self.messenger, node, generation, rng)
         self.peers = Peers(node, self.gossip.view, self.gossip.changes, self.membership.machine)
         self.unit_client = UnitClient(self.messenger, self.calls, self.peers.observe_transfer)
+        answer_probes(self.messenger)
+        self._prober: LinkProber | None = None
+        if isinstance(transport, MultipathTransport):  # A probe would bypass an emulated link.
+            self._prober = LinkProber(self.messenger, transport, self.peers)
         transport.on_lost(self._connection_lost)
         for message_type in LATER_MESSAGES:
             self.messenger.on(message_type, self._not_yet)
@@ -162,7 +167,7 @@ class Network:
     async def run(self) -> None:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
-            for part in (self.messenger, self.membership, self.gossip, self.admission):
+            for part in (self.messenger, self.membership, self.gossip, self.admission, self._prober):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self._part_from_others)

@@ -51,6 +51,7 @@ def announce(
         hardware=_hardware("", 0, 0) if gpu is None else _hardware(gpu.name, gpu.memory_bytes, gpu.unified_bytes),
         mtp_digest=worker.mtp_digest if worker is not None else None,
         compact_percent=worker.compact_percent if worker is not None else 100,
+        answers_probes=True,
     )
     network.gossip.publish(info)
     if worker is None:

@@ -1,0 +1,267 @@
+"""Measures the link to each of a peer's addresses, and keeps this node's connections on the fastest one.
+
+The transport connects to whichever address answers first, and after an outage to whichever still works. That is often
+Wi-Fi although there is a cable. A *probe* opens a connection of its own to one address, sends growing amounts of
+padding, and times the peer's confirmations. It also gives the planner a bandwidth before any weights have moved.
+
+Connections are one-way, so each node chooses only for what it sends.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from dataclasses import dataclass, field
+from itertools import count
+
+import trio
+
+from meshmoe.core.errors import PeerError
+from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Lane
+from meshmoe.core.units import format_rate
+from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
+from meshmoe.transport.base import MultipathTransport, Parcel, SendParcel, next_beat
+from meshmoe.transport.codec import CODEC, Decoded
+from meshmoe.transport.link_rates import SAMPLE_BYTES_MIN
+from meshmoe.transport.messages import LinkProbe, LinkProbed
+from meshmoe.transport.messenger import Messenger
+
+logger = logging.getLogger(__name__)
+
+LOOK_S = 1.0
+
+REPEAT_S = (4.0, 16.0)
+"""The pauses before an address is probed again. The first probe competes with a node that is starting."""
+
+RETRY_S = 2.0
+RETRY_S_MAX = 30.0
+"""The first and the longest pause before an address that does not answer is tried again."""
+
+PROBE_TIMEOUT_S = 10.0
+
+PINGS = 5
+PARCEL_BYTES = 128 << 10
+"""Padding goes in parcels of this size, so that one is encrypted while another is on the wire."""
+
+BURST_BYTES_MAX = 2 << 20
+BURST_S = 0.1
+BURST_RTTS = 4
+"""The padding grows until it has this size, or takes this long and this many round trips, for TCP's slow start."""
+
+MESSAGE_BYTES = 256 << 10
+"""Paths are compared by the time for a message of this size, so that both latency and bandwidth count."""
+
+GAIN_SHARE_MIN = 0.2
+GAIN_S_MIN = 0.5e-3
+"""Connections move only if that saves this much of the time. Less is within the noise of a probe."""
+
+QUIET_S = 10.0
+"""If transfers have been much slower than the probes, the links are probed again once they have ended for this long."""
+
+
+@dataclass(slots=True)
+class Path:
+    """The best results of all probes of one address, since load only ever makes them worse.
+
+    Attributes:
+        probes: The number of probes that have succeeded.
+        is_up: Whether the last attempt to use the address has succeeded.
+        due_s: When to probe it again.
+        retry_s: The pause after the next failure.
+    """
+
+    rtt_s: float = math.inf
+    rate_bytes_per_s: float = 0.0
+    probes: int = 0
+    is_up: bool = False
+    due_s: float = -math.inf
+    retry_s: float = RETRY_S
+
+    @property
+    def message_s(self) -> float:
+        """The time for a message of `MESSAGE_BYTES`; infinite before the first probe."""
+        return self.rtt_s + MESSAGE_BYTES / self.rate_bytes_per_s if self.probes else math.inf
+
+    def measured(self, rtt_s: float, rate_bytes_per_s: float) -> None:
+        """Record a probe, and schedule the next one if there is to be one."""
+        self.rtt_s = min(self.rtt_s, rtt_s)
+        self.rate_bytes_per_s = max(self.rate_bytes_per_s, rate_bytes_per_s)
+        self.due_s = trio.current_time() + REPEAT_S[self.probes] if self.probes < len(REPEAT_S) else math.inf
+        self.probes += 1
+        self.is_up = True
+        self.retry_s = RETRY_S
+
+    def failed(self) -> None:
+        """Record that the address does not answer, and schedule another attempt."""
+        self.is_up = False
+        self.due_s = trio.current_time() + self.retry_s
+        self.retry_s = min(RETRY_S_MAX, 2 * self.retry_s)
+
+
+@dataclass(slots=True)
+class _Peer:
+    """The paths to one run of a peer by host, the host in use, and whether a task is working on them."""
+
+    generation: int
+    paths: dict[str, Path] = field(default_factory=dict)
+    host: str | None = None
+    is_busy: bool = False
+
+    def faster_than(self, hosts: set[str]) -> str | None:
+        """Return the fastest working host, if it is clearly faster than one of ``hosts``."""
+        working = (host for host, path in self.paths.items() if path.is_up)
+        best = min(working, key=lambda host: self.paths[host].message_s, default=None)
+        if best is None:
+            return None
+        now_s = max(self.paths.get(host, Path()).message_s for host in hosts)
+        return best if self.paths[best].message_s < min(now_s * (1 - GAIN_SHARE_MIN), now_s - GAIN_S_MIN) else None
+
+
+def answer_probes(messenger: Messenger) -> None:
+    """Confirm the probes of other nodes from now on."""
+
+    def confirm(parcel: Parcel, decoded: Decoded[LinkProbe]) -> None:
+        if decoded.message.is_last:
+            messenger.try_post(parcel.sender, Lane.CONTROL, LinkProbed(decoded.message.id))
+
+    messenger.on(LinkProbe, confirm)
+
+
+class LinkProber:
+    """Probes the links to all peers that answer probes. Use it only on the trio thread."""
+
+    def __init__(self, messenger: Messenger, transport: MultipathTransport, peers: Peers) -> None:
+        self._transport = transport
+        self._peers = peers
+        self._known: dict[NodeId, _Peer] = {}
+        self._turn = trio.Lock()
+        self._ids = count(1)
+        self._awaited: dict[tuple[NodeId, int], trio.Event] = {}
+        messenger.on(LinkProbed, self._confirmed)
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await next_beat(LOOK_S)
+                self._follow_members()
+                for name, peer in self._known.items():
+                    if not peer.is_busy and self._needs_work(name, peer):
+                        peer.is_busy = True
+                        nursery.start_soon(self._work, name, peer)
+
+    def _follow_members(self) -> None:
+        before = self._known
+        self._known = {}
+        for name, view in self._peers.view.nodes.items():
+            if name != self._peers.node and view.info is not None and view.info.answers_probes:
+                peer = before.get(name)
+                is_same = peer is not None and peer.generation == view.generation
+                self._known[name] = before[name] if is_same else _Peer(view.generation)
+
+    def _needs_work(self, name: NodeId, peer: _Peer) -> bool:
+        """Update what is known about a peer's addresses, and return whether there is one to probe or to move to."""
+        in_use = self._transport.hosts_in_use(name)
+        if not in_use:
+            return False
+        peer.paths = {host: peer.paths.get(host) or Path() for host in self._transport.hosts_of(name)}
+        self._follow_host(name, peer)
+        if self._is_outdated(name, peer):
+            peer.paths = {host: Path() for host in peer.paths}
+        is_due = any(path.due_s <= trio.current_time() for path in peer.paths.values())
+        return is_due or peer.faster_than(in_use) is not None
+
+    def _follow_host(self, name: NodeId, peer: _Peer) -> None:
+        """Replace the peer's bandwidth if its connections have changed to another host."""
+        in_use = self._transport.hosts_in_use(name)
+        if len(in_use) != 1 or peer.host in in_use:
+            return
+        before = peer.host
+        peer.host = in_use.pop()
+        if before is not None:
+            self._peers.rates.forget(name)
+            self._record(name, peer)
+            self._peers.changes.tell()  # The relay has connections of its own, which must follow.
+
+    def _is_outdated(self, name: NodeId, peer: _Peer) -> bool:
+        """Return whether transfers have been so slow that either they or the probes no longer describe the link."""
+        path = peer.paths.get(peer.host or "")
+        rate = self._peers.rate_bytes_per_s(name)
+        if path is None or rate is None or rate >= path.rate_bytes_per_s / 2:
+            return False
+        return self._peers.rates.recent(name, QUIET_S) is None
+
+    def _record(self, name: NodeId, peer: _Peer) -> None:
+        """Enter the bandwidth of the host in use into the table. A low one may be due to load, and needs two probes."""
+        path = peer.paths.get(peer.host or "")
+        if path is not None and (path.probes > 1 or path.rate_bytes_per_s >= RATE_UNKNOWN_BYTES_PER_S):
+            self._peers.observe_transfer(name, MESSAGE_BYTES, MESSAGE_BYTES / path.rate_bytes_per_s)
+
+    async def _work(self, name: NodeId, peer: _Peer) -> None:
+        """Probe the addresses that are due, starting with the one in use, and move the connections to the fastest."""
+        for host, path in sorted(peer.paths.items(), key=lambda item: item[0] != peer.host):
+            if path.due_s <= trio.current_time():
+                await self._probe(name, host, path)
+                if host == peer.host and path.is_up:
+                    self._record(name, peer)
+        in_use = self._transport.hosts_in_use(name)
+        if in_use and (faster := peer.faster_than(in_use)) is not None:
+            await self._move(name, peer, faster, in_use)
+        peer.is_busy = False
+
+    async def _move(self, name: NodeId, peer: _Peer, host: str, in_use: set[str]) -> None:
+        path = peer.paths[host]
+        try:
+            await self._transport.move(name, host)
+        except PeerError as error:
+            logger.debug("cannot move to a faster link: %s", error)
+            path.failed()
+            return
+        logger.info("sending to %s over the faster link to %s (%s)", name, host, format_rate(path.rate_bytes_per_s))
+        for left in in_use & (peer.paths.keys() - {host}):  # It may have looked slow because it carried the traffic.
+            peer.paths[left].due_s = min(peer.paths[left].due_s, trio.current_time() + REPEAT_S[-1])
+        self._follow_host(name, peer)
+
+    async def _probe(self, name: NodeId, host: str, path: Path) -> None:
+        try:
+            async with self._transport.open_path(name, host) as send, self._turn:
+                began_s = trio.current_time()
+                with trio.fail_after(PROBE_TIMEOUT_S):
+                    path.measured(*await self._measure(name, send))
+                # All nodes may share one Wi-Fi channel, so each takes only its share of the time.
+                await trio.sleep((trio.current_time() - began_s) * (len(self._known) - 1))
+        except (PeerError, trio.TooSlowError) as error:
+            logger.debug("cannot probe %s at %s: %s", name, host, str(error) or "no answer")
+            path.failed()
+
+    async def _measure(self, name: NodeId, send: SendParcel) -> tuple[float, float]:
+        """Return a connection's round trip in seconds and its bandwidth in bytes/s."""
+        rtt_s = min([await self._time_burst(name, send, 0) for _ in range(PINGS)])
+        size_bytes = SAMPLE_BYTES_MIN
+        while True:
+            took_s = await self._time_burst(name, send, size_bytes)
+            if size_bytes >= BURST_BYTES_MAX or took_s >= max(BURST_S, BURST_RTTS * rtt_s):
+                break
+            size_bytes *= 4
+        took_s = min(took_s, await self._time_burst(name, send, size_bytes))
+        return rtt_s, size_bytes / max(took_s - rtt_s, took_s / 2, 1e-6)
+
+    async def _time_burst(self, name: NodeId, send: SendParcel, size_bytes: int) -> float:
+        """Send padding, and return the seconds until the peer has confirmed its arrival."""
+        number = next(self._ids)
+        confirmed = trio.Event()
+        padding = bytes(min(size_bytes, PARCEL_BYTES))
+        self._awaited[name, number] = confirmed
+        began_s = trio.current_time()
+        try:
+            for left in reversed(range(max(1, size_bytes // PARCEL_BYTES))):
+                await send(CODEC.encode(LinkProbe(number, is_last=not left), padding))
+            await confirmed.wait()
+        finally:
+            del self._awaited[name, number]
+        return trio.current_time() - began_s
+
+    def _confirmed(self, parcel: Parcel, decoded: Decoded[LinkProbed]) -> None:
+        if (confirmed := self._awaited.get((parcel.sender, decoded.message.id))) is not None:
+            confirmed.set()
