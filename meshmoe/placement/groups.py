@@ -19,6 +19,9 @@ MEMBERS_MAX = 8
 EXCHANGES = 3
 """The exchanges per layer that members wait for: after attention, the output projection and the experts."""
 
+PEER_S = 30e-6
+"""The CPU time that an exchange takes for each peer: a send, a receive and a decryption, all with cold caches."""
+
 PREFILL_WIRE_SHARE = 0.5
 """The fraction of a prefill row's bytes that members wait for. The rest travel while they compute."""
 
@@ -30,6 +33,9 @@ REPEATED = 0.1
 
 SPEEDUP_MIN = 1.1
 """The predicted speedup that a new group must bring, and a change of its members or layers too."""
+
+MEMBER_GAIN = 0.02
+"""The share by which each further member must increase a group's saving, because it could also form another group."""
 
 CALLS_SLOWER = 1.25 * SPEEDUP_MIN
 """Remote expert calls count as this much slower when a group competes with them. They have measured at least 1.25 times
@@ -49,11 +55,17 @@ def exchanged_bytes(model: ModelBytes, members: int) -> float:
 
 
 def exchanges_s(mesh: MeshCosts, members: Sequence[int], rows: float = 1.0) -> float:
-    """Return the time of a group's exchanges per layer, which is infinite if two members have no wired link."""
+    """Return the time of a group's exchanges per layer, which is infinite if two members have no wired link.
+
+    A link's measured time includes the work for one peer. The delays of several links overlap, but a member does that
+    work for one peer after another. So each further member saves less than the one before it, and costs as much.
+    """
     assert mesh.wires is not None
     grid = np.ix_(members, members)
+    pair_s = mesh.wires.exchange_s[grid].max()
+    each_s = pair_s + (len(members) - 2) * min(PEER_S, pair_s)
     sent_bytes = rows * exchanged_bytes(mesh.model, len(members))
-    return float(EXCHANGES * mesh.wires.exchange_s[grid].max() + sent_bytes * mesh.wires.byte_s[grid].max())
+    return float(EXCHANGES * each_s + sent_bytes * mesh.wires.byte_s[grid].max())
 
 
 def divided_s(mesh: MeshCosts, members: Sequence[int]) -> tuple[float, Floats]:
@@ -157,8 +169,8 @@ def groups_of(mesh: MeshCosts, held: Mask, plain_s: Floats, leaders: Collection[
             layers = _longest_run(speedup > 1)  # one layer that gains little must not cut the range in two
             if saving(speedup[layers]) < len(layers) * (1 - 1 / SPEEDUP_MIN):
                 layers = _longest_run(speedup >= SPEEDUP_MIN)
-            # A further member must bring more than noise, because it could also form another group.
-            if layers and saving(speedup[layers]) > 1.02 * best_saving:
+            added = len(members) - len(best.members) if best else 0
+            if layers and saving(speedup[layers]) > (1 + MEMBER_GAIN * added) * best_saving:
                 best = Group(members, range(layers[0], layers[-1] + 1))
                 best_saving = saving(speedup[layers])
         if best is not None:

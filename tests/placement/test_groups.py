@@ -98,6 +98,36 @@ def test_a_pipeline_gives_the_faster_node_all_that_it_can_hold(share, slowdown):
     assert pipeline_s(mesh, [0, 1]) == pytest.approx(slowdown * pipeline_s(mesh, [1]), rel=0.01)
 
 
+def xeon_mesh(count):
+    """The nodes of the last table under "Groups" in docs/benchmarks.md, with 1.5 copies of the experts."""
+    model = dataclasses.replace(MOE, expert_bytes=MOE.expert_bytes[:12, :32], head_bytes=6_881_280, vocabulary=4096)
+    mesh = mesh_of(model, graph_of(model, [9e9] * count, (10e-6, 700e6), 1.5 / count), prompt_rows=0.0)
+    held = np.zeros((count, 12, 32), bool)
+    for expert in range(32):
+        held[expert % count, :, expert] = True
+        held[(expert + 1 + expert // count % (count - 1)) % count, :, expert] |= expert < 16
+    return mesh, held
+
+
+def test_the_model_has_the_measured_order_of_group_sizes():
+    measured = {2: 1.60, 4: 2.17, 8: 2.10}
+    predicted = {}
+    for count in measured:
+        mesh, held = xeon_mesh(count)
+        group_s = token_times(mesh, held, [Group(tuple(range(count)), range(12))]).token_s[0]
+        predicted[count] = token_times(mesh, held | True, []).token_s[0] / group_s
+    assert predicted[2] < predicted[8] < predicted[4]
+    assert predicted == pytest.approx(measured, rel=0.15)
+
+
+def test_a_group_leaves_out_members_that_would_not_help():
+    mesh, held = xeon_mesh(8)
+    assert [len(group.members) for group in token_times(mesh, held | True).groups] == [4, 4]
+    dense = mesh_of(DENSE, graph_of(DENSE, [9e9] * 8, (10e-6, 700e6), 1.0), prompt_rows=0.0)
+    (group,) = token_times(dense, np.ones((8, *DENSE.expert_bytes.shape), bool)).groups
+    assert len(group.members) == 8, "layers of 30 ms repay all members"
+
+
 @pytest.mark.parametrize("count", [3, 8])
 def test_groups_always_takes_every_node_however_slow_it_has_measured(count):
     graph = graph_of(DENSE, [10e9] * (count - 1) + [0.1e9], GBE, 1.0)

@@ -28,7 +28,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
 from meshmoe.node.paths import read_data_file
 from meshmoe.placement.demand import smoothed, unseen_share
-from meshmoe.placement.groups import SPEEDUP_MIN, Group, exchanged_bytes, exchanges_s, speedups
+from meshmoe.placement.groups import PEER_S, SPEEDUP_MIN, Group, exchanged_bytes, exchanges_s, speedups
 from meshmoe.placement.mesh import (
     DISK_BYTES_PER_S,
     MACHINE_KEY,
@@ -50,7 +50,7 @@ OURS = "meshmoe"
 PROMPT_TOKENS = 128
 """The prompt length for which the prefill time is reported."""
 
-EXCHANGE_S = 30e-6
+EXCHANGE_S = PEER_S
 """What an exchange in a group takes beyond the link's delay: system calls and encryption."""
 
 Calls = NDArray[np.int16]
