@@ -23,7 +23,7 @@ MEMBERS_MAX = 8
 PATIENCE_S = 2.0
 """The least time that a member waits for another's frame. It also waits ten times as long as it has just computed."""
 
-_HEAD_BYTES = 16
+_HEAD_BYTES = 72
 
 _FAILURES = (
     *("", "closed its connection", "did not answer in time"),
@@ -32,12 +32,7 @@ _FAILURES = (
 
 
 class _Direction(Structure):
-    _fields_ = (
-        ("data", c_void_p),
-        *((name, c_int64) for name in ("capacity", "bytes", "done")),
-        ("frames", c_uint64),
-        ("key", c_uint8 * 32),
-    )
+    _fields_ = (("bytes", c_int64), ("done", c_int64), ("frames", c_uint64))
 
 
 class _Member(Structure):
@@ -47,6 +42,10 @@ class _Member(Structure):
         ("byte_ns", c_double),
         ("outgoing", _Direction),
         ("incoming", _Direction),
+        ("frame", c_void_p),
+        ("frame_capacity", c_int64),
+        ("key", c_uint8 * 32),
+        ("next_number", c_uint64),
         ("work", c_int64),
         ("work_ns", c_int64),
         ("held", c_void_p),
@@ -65,7 +64,7 @@ class GroupTable(Structure):
         ("shares", c_int32 * MEMBERS_MAX),
         *((name, c_int64) for name in ("exchange_work", "byte_work")),
         *((name, c_int64) for name in ("own_work", "own_ns", "all_work", "waited_ns", "sent_bytes")),
-        ("private", c_int64 * 11),
+        ("private", c_int64 * 13),
     )
 
 
@@ -89,7 +88,7 @@ def build_digest() -> bytes:
 
 
 def derive(secret: bytes, purpose: bytes, sender: int, receiver: int) -> bytes:
-    """Derive 32 bytes for one direction of one connection from a group's secret."""
+    """Derive 32 bytes from a group's secret. What is the same for all receivers has the sender in both places."""
     return hashlib.blake2b(bytes([sender, receiver]), digest_size=32, key=secret, person=purpose).digest()
 
 
@@ -112,10 +111,9 @@ class Exchange:
         self._library = library()
         for other, connection in sockets.items():
             connection.setblocking(False)
-            member = self.table.members[other]
-            member.socket = connection.fileno()
-            member.outgoing.key[:] = derive(secret, b"frames", rank, other)
-            member.incoming.key[:] = derive(secret, b"frames", other, rank)
+            self.table.members[other].socket = connection.fileno()
+        for sender in (rank, *sockets):
+            self.table.members[sender].key[:] = derive(secret, b"frames", sender, sender)
 
     @property
     def failure(self) -> tuple[int, str] | None:
@@ -136,7 +134,7 @@ class Exchange:
         """Return the next frame from a member, or None if the group has failed."""
         if not self.trade(b"", to=0, sources=1 << other):
             return None
-        frame = self.table.members[other].incoming.data
+        frame = self.table.members[other].frame
         return ctypes.string_at(frame + _HEAD_BYTES, ctypes.c_uint32.from_address(frame).value)
 
     def poll(self, other: int, wait_s: float, stop: int) -> bool:

@@ -1,15 +1,16 @@
 """``python -m tests.benchmarks.group_members``: what each further member adds to a group's exchanges.
 
-Processes with a core each imitate decoding with the Qwen3-30B-A3B architecture: they read weights, and then exchange
-their shares of 17 KiB over loopback. Groups larger than the number of cores are left out. The last column is the time
-that a member would save if it encrypted its share once, instead of once for each peer.
+A member imitates decoding with the Qwen3-30B-A3B architecture: it reads weights, and then exchanges its share of 17 KiB
+over loopback. A process on another core stands for all of its peers, whose frames are there before the member needs
+them. So the times are the member's own work. The last column is the time that it would take to encrypt its share
+again for each further peer.
 """
 
 import ctypes
 import multiprocessing
+import select
 import socket
 import time
-from itertools import combinations
 from statistics import median
 
 import numpy as np
@@ -52,38 +53,50 @@ def encryption_s(size_bytes):
     return cold_s(encrypt, encrypt)
 
 
-def member(rank, connections, results):
-    process = psutil.Process()
-    process.cpu_affinity([process.cpu_affinity()[rank]])
-    exchange = Exchange(rank, connections, bytes(32))
-    others = sum(1 << other for other in connections)
-    share = bytes(RESULT_BYTES // (len(connections) + 1))
-    results.put(cold_s(lambda: exchange.trade(share, to=others, sources=others)))
+def pin(core):
+    psutil.Process().cpu_affinity([core])
+
+
+def peers(connections, share):
+    pin(1)
+    exchanges = [Exchange(rank, {0: connection}, bytes(32)) for rank, connection in connections.items()]
+    for _ in range(EXCHANGES):
+        for exchange in exchanges:
+            exchange.trade(share, to=1)
+        for exchange in exchanges:
+            exchange.trade(b"", to=0, sources=1)
 
 
 def exchange_s(count):
-    """Return the time that the members of a group spend in an exchange."""
-    connections = [{} for _ in range(count)]
+    """Return the time that a member of a group spends in an exchange."""
+    own = {}
+    theirs = {}
     with socket.create_server(("127.0.0.1", 0)) as server:
-        for one, other in combinations(range(count), 2):
-            connections[one][other] = socket.create_connection(server.getsockname())
-            connections[other][one] = server.accept()[0]
-            for end in connections[one][other], connections[other][one]:
-                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    spawn = multiprocessing.get_context("spawn")
-    results = spawn.Queue()
-    members = [spawn.Process(target=member, args=(rank, own, results)) for rank, own in enumerate(connections)]
-    for one in members:
-        one.start()
-    took_s = median(results.get() for _ in members)
-    for one in members:
-        one.join()
+        for rank in range(1, count):
+            own[rank] = socket.create_connection(server.getsockname())
+            theirs[rank] = server.accept()[0]
+    for connection in (*own.values(), *theirs.values()):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    share = bytes(RESULT_BYTES // count)
+    others = multiprocessing.get_context("fork").Process(target=peers, args=(theirs, share))
+    others.start()
+    exchange = Exchange(0, own, bytes(32))
+    mask = sum(1 << rank for rank in own)
+
+    def wait_for_frames():
+        for connection in own.values():
+            select.select([connection], [], [])
+
+    took_s = cold_s(lambda: exchange.trade(share, to=mask, sources=mask), wait_for_frames)
+    others.join()
+    assert exchange.failure is None
     return took_s
 
 
 if __name__ == "__main__":
     library()
-    print("| members | µs per exchange | of which repeated encryption |\n|---|---|---|")
-    for count in range(2, min(MEMBERS_MAX, len(psutil.Process().cpu_affinity())) + 1):
+    pin(0)
+    print("| members | µs per exchange | µs saved by encrypting once |\n|---|---|---|")
+    for count in range(2, MEMBERS_MAX + 1):
         repeated_s = (count - 2) * encryption_s(RESULT_BYTES // count)
         print(f"| {count} | {1e6 * exchange_s(count):.0f} | {1e6 * repeated_s:.0f} |", flush=True)

@@ -213,7 +213,7 @@ def test_a_follower_that_computes_nan_is_given_up(norm, tmp_path):
 def pass_frames(source, target, count):
     try:
         for _ in range(count):
-            if len(head := source.recv(16, socket.MSG_WAITALL)) < 16:
+            if len(head := source.recv(72, socket.MSG_WAITALL)) < 72:
                 break
             target.sendall(head + source.recv(int.from_bytes(head[:4], "little") + 16, socket.MSG_WAITALL))
         target.shutdown(socket.SHUT_RDWR)
@@ -239,9 +239,9 @@ def test_frames_are_encrypted_and_authenticated(change):
         assert sender.trade(b"the same words", to=0b10)
         frames.append(bytearray(near.recv(1000)))
     assert b"words" not in frames[0]
-    assert frames[0][16:30] != frames[1][16:30]
+    assert frames[0][72:86] != frames[1][72:86]
     if change in ("head", "content", "tag", "length"):
-        frames[1][{"head": 9, "content": 20, "tag": -1, "length": 3}[change]] ^= 0x80
+        frames[1][{"head": 33, "content": 76, "tag": -1, "length": 3}[change]] ^= 0x80
     if change == "reflected":
         near.sendall(frames[0])
         assert sender.receive(1) is None
@@ -253,6 +253,27 @@ def test_frames_are_encrypted_and_authenticated(change):
         change != "none"
     )
     for one in (sender, receiver, near, far):
+        one.close()
+
+
+@pytest.mark.parametrize(
+    ("delivered", "accepted"),
+    [([0, 2, 3], 3), ([0, 3], 1), ([2], 0), ([0, 1], 1), ([1], 0), ([0, 2, 0], 2)],
+)
+def test_a_frame_is_encrypted_once_and_a_member_accepts_only_its_own_in_order(delivered, accepted):
+    pairs = [socket.socketpair() for _ in range(3)]
+    sender = Exchange(0, {1: pairs[0][0], 2: pairs[1][0]}, SECRET)
+    receiver = Exchange(1, {0: pairs[2][0]}, SECRET)
+    frames = []
+    for to in (0b110, 0b100, 0b010, 0b110):
+        assert sender.trade(b"the same words", to=to)
+        (frame,) = {pairs[rank - 1][1].recv(1000) for rank in (1, 2) if to >> rank & 1}
+        frames.append(frame)
+    assert len({frame[72:86] for frame in frames}) == len(frames), "no nonce repeats, whoever receives"
+    pairs[2][1].sendall(b"".join(frames[at] for at in delivered))
+    received = [receiver.receive(0) for _ in delivered]
+    assert received == [b"the same words"] * accepted + [None] * (len(delivered) - accepted)
+    for one in (sender, receiver, *(far for _, far in pairs)):
         one.close()
 
 

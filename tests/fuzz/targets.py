@@ -210,7 +210,8 @@ def _received(stream: bytes) -> list[bytes]:
 
 
 def _frame(number: int, content: bytes, times: bytes = bytes(12)) -> bytes:
-    head, key = struct.pack("<I12s", len(content), times), derive(bytes(32), b"frames", 0, 1)
+    head = struct.pack("<IIQ2xH12x8s4x4s24x", len(content), 0b10, number, number, times[4:], times[:4])
+    key = derive(bytes(32), b"frames", 0, 0)
     return head + crypto_aead_chacha20poly1305_ietf_encrypt(content, head, number.to_bytes(12, "little"), key)
 
 
@@ -275,7 +276,7 @@ def seeds() -> dict[str, list[bytes]]:
     opens = GroupPass(0, 4, [("a", True, SequenceRows(1, 7, 2))], [3, -1], [False, True], True)
     valid_runs = GroupRun(1), GroupRun(1, 0, 2, [9, 5], opens=opens), GroupRun(1, 2, 4, [9, 5], hidden=bytes(8))
     return {
-        "raw_frames": [_frame(0, b"valid"), _frame(0, b"valid") * 2, struct.pack("<I12x", 256 << 20), b"\xff" * 40],
+        "raw_frames": [_frame(0, b"valid"), _frame(0, b"valid") * 2, struct.pack("<I68x", 256 << 20), b"\xff" * 40],
         "frames": [bytes(12) + b"one\xff\xffthree", b"\xff" * 12 + b"late", struct.pack("<Iq", 0, -(1 << 63))],
         "runs": list(map(msgspec.msgpack.encode, valid_runs)),
         "wire": [seal([header]) for header in headers],

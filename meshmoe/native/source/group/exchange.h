@@ -3,6 +3,9 @@
  * A member `post`s one frame to some others, and `collect`s one frame from each of some others. While it waits it
  * polls, because waking a thread takes longer than a frame needs on a wire. If a peer is late, it sleeps.
  *
+ * A frame is encrypted once, whatever the number of its receivers. Each sender has a key of its own, and the number of
+ * its earlier frames is the nonce.
+ *
  * Any error is final. It sets `failure`, and the connections are never read again, so a stream needs no
  * resynchronization. Python opens and closes the sockets, and provides the keys and libsodium's ChaCha20-Poly1305. */
 #pragma once
@@ -19,19 +22,21 @@ typedef int (*Decrypt)(uint8_t *to, void *size, void *unused, const uint8_t *fro
 
 /* It is followed by the encrypted content and a tag, which covers the head too. */
 typedef struct {
-    uint32_t bytes;    /* of the content */
-    uint32_t delay_us; /* on an emulated link, the receiver holds the frame back for this long after `sent_ns` */
+    uint32_t bytes;  /* of the content */
+    uint32_t to;     /* the mask of its receivers */
+    uint64_t number; /* the nonce */
+    /* How many earlier frames went to each member, modulo 2^16. A member does not get all numbers, so only this shows
+     * that a frame was removed. No member gets that far ahead without an answer. */
+    uint16_t earlier[MEMBERS_MAX];
+    /* On an emulated link, each receiver holds the frame back for its delay after `sent_ns`. */
     int64_t sent_ns;
+    uint32_t delay_us[MEMBERS_MAX];
 } FrameHead;
 
 typedef struct {
-    uint8_t *data;
-    int64_t capacity;
-    int64_t bytes; /* of the whole frame; 0 while an incoming head is incomplete */
-    int64_t done;  /* bytes sent or received */
-    /* The number of earlier frames, which is the nonce. Every direction of every connection has a key of its own. */
-    uint64_t frames;
-    uint8_t key[32];
+    int64_t bytes;   /* of the whole frame; 0 while an incoming head is incomplete */
+    int64_t done;    /* bytes sent or received */
+    uint64_t frames; /* before this one, on this connection */
 } Direction;
 
 typedef struct {
@@ -40,6 +45,10 @@ typedef struct {
     double byte_ns;     /* emulated */
     Direction out;
     Direction in;
+    uint8_t *frame; /* the incoming one */
+    int64_t frame_capacity;
+    uint8_t key[32];      /* of the frames that this member sends */
+    uint64_t next_number; /* the least number that its next frame may have */
     /* From the member's latest vote: the total work that it has done for the group, and how long that took. */
     int64_t work;
     int64_t work_ns;
@@ -78,6 +87,8 @@ typedef struct {
     int64_t wire_free_ns;        /* when the emulated network card has sent everything */
     uint8_t *content;            /* the next frame's, before encryption */
     int64_t content_capacity;
+    uint8_t *frame; /* the outgoing one */
+    int64_t frame_capacity;
 } Group;
 
 #define EACH_MEMBER(member, mask)                                                                                      \
@@ -105,13 +116,13 @@ static int grow_buffer(Group *g, uint8_t **data, int64_t *capacity, int64_t byte
 }
 static int64_t frame_bytes(int64_t content_bytes) { return (int64_t)sizeof(FrameHead) + content_bytes + TAG_BYTES; }
 /* Return the content of the frame that was last collected from a member. */
-static uint8_t *content_from(const Group *g, int member) { return g->members[member].in.data + sizeof(FrameHead); }
+static uint8_t *content_from(const Group *g, int member) { return g->members[member].frame + sizeof(FrameHead); }
 
 /* Send what the socket takes. Returns whether the frame is complete. */
 static int send_some(Group *g, int member) {
     Direction *out = &g->members[member].out;
     if (out->done < out->bytes) {
-        const int64_t sent = socket_send(g->members[member].socket, out->data + out->done, out->bytes - out->done);
+        const int64_t sent = socket_send(g->members[member].socket, g->frame + out->done, out->bytes - out->done);
         if (sent < 0) {
             return fail_group(g, PEER_CLOSED, member);
         }
@@ -121,20 +132,21 @@ static int send_some(Group *g, int member) {
 }
 /* Receive what has arrived of a frame with `expected` bytes of content. Returns whether the frame is complete. */
 static int receive_some(Group *g, int member, int64_t expected) {
-    Direction *in = &g->members[member].in;
+    Member *peer = g->members + member;
+    Direction *in = &peer->in;
     while (!in->bytes || in->done < in->bytes) {
         const int64_t first = expected == ANY_SIZE ? (int64_t)sizeof(FrameHead) : frame_bytes(expected);
         const int64_t wanted = in->bytes ? in->bytes : first;
-        if (!grow_buffer(g, &in->data, &in->capacity, wanted)) {
+        if (!grow_buffer(g, &peer->frame, &peer->frame_capacity, wanted)) {
             return 0;
         }
-        const int64_t got = socket_receive(g->members[member].socket, in->data + in->done, wanted - in->done);
+        const int64_t got = socket_receive(peer->socket, peer->frame + in->done, wanted - in->done);
         if (got <= 0) {
             return got ? fail_group(g, PEER_CLOSED, member) : 0;
         }
         in->done += got;
         if (!in->bytes && in->done >= (int64_t)sizeof(FrameHead)) {
-            const int64_t bytes = ((const FrameHead *)(const void *)in->data)->bytes;
+            const int64_t bytes = ((const FrameHead *)(const void *)peer->frame)->bytes;
             if (bytes > FRAME_BYTES_MAX || (expected != ANY_SIZE && bytes != expected)) {
                 return fail_group(g, BAD_FRAME, member);
             }
@@ -145,17 +157,21 @@ static int receive_some(Group *g, int member, int64_t expected) {
 }
 /* Decrypt a complete frame in place, and return when it arrives on an emulated link. */
 static int64_t open_frame(Group *g, int member) {
-    Direction *in = &g->members[member].in;
-    const FrameHead head = *(const FrameHead *)(const void *)in->data;
-    const uint64_t nonce[2] = {in->frames++, 0};
+    Member *peer = g->members + member;
+    const FrameHead head = *(const FrameHead *)(const void *)peer->frame;
+    const uint64_t nonce[2] = {head.number, 0};
+    const int is_ours = head.to >> g->rank & 1;
+    const int is_next = head.number >= peer->next_number && head.earlier[g->rank] == (uint16_t)peer->in.frames;
     uint8_t *content = content_from(g, member);
-    in->bytes = in->done = 0;
-    if (g->decrypt(content, 0, 0, content, (uint64_t)head.bytes + TAG_BYTES, &head, sizeof head, nonce, in->key)) {
+    if (!is_ours || !is_next ||
+        g->decrypt(content, 0, 0, content, (uint64_t)head.bytes + TAG_BYTES, &head, sizeof head, nonce, peer->key)) {
         return fail_group(g, BAD_FRAME, member);
     }
+    peer->next_number = head.number + 1;
+    peer->in = (Direction){0, 0, peer->in.frames + 1};
     /* On another machine, `sent_ns` is from another clock. */
     const int64_t now = now_ns();
-    return (head.sent_ns < now ? head.sent_ns : now) + 1000LL * head.delay_us;
+    return (head.sent_ns < now ? head.sent_ns : now) + 1000LL * head.delay_us[g->rank];
 }
 
 /* Bring a little more of the upcoming weights into the CPU's caches. Decoding is limited by memory bandwidth, which is
@@ -225,30 +241,38 @@ static int collect(Group *g, uint32_t from, const int64_t *expected) {
     return !g->failure;
 }
 
-/* Start sending a frame to each member in the mask `to`. The previous frames must have been sent. */
+/* Return the delay of a frame on the emulated link to a peer. All frames share one wire, and packet headers add 6%. */
+static uint32_t emulated_delay_us(Group *g, const Member *peer, const FrameHead *head) {
+    if (!peer->latency_ns && peer->byte_ns <= 0) {
+        return 0;
+    }
+    const int64_t start = g->wire_free_ns > head->sent_ns ? g->wire_free_ns : head->sent_ns;
+    g->wire_free_ns = start + (int64_t)(1.06 * peer->byte_ns * (double)frame_bytes(head->bytes));
+    return (uint32_t)((g->wire_free_ns - head->sent_ns + peer->latency_ns) / 1000);
+}
+
+/* Start sending a frame to each member in the mask `to`. The previous frame must have been sent to all of its own. */
 static void post(Group *g, uint32_t to, const uint8_t *content, int64_t bytes) {
     const int64_t began = now_ns();
     if (bytes > FRAME_BYTES_MAX) {
         fail_group(g, GROUP_NO_MEMORY, g->rank);
     }
+    if (!to || !grow_buffer(g, &g->frame, &g->frame_capacity, frame_bytes(bytes))) {
+        return;
+    }
+    Member *own = g->members + g->rank;
+    FrameHead head = {.bytes = (uint32_t)bytes, .to = to, .number = own->next_number++, .sent_ns = began};
     EACH_MEMBER(member, to) {
         Member *peer = g->members + member;
-        Direction *out = &peer->out;
-        if (!grow_buffer(g, &out->data, &out->capacity, frame_bytes(bytes))) {
-            return;
-        }
-        FrameHead head = {(uint32_t)bytes, 0, now_ns()};
-        if (peer->latency_ns || peer->byte_ns > 0) { /* all frames share one wire, and packet headers add 6% */
-            const int64_t start = g->wire_free_ns > head.sent_ns ? g->wire_free_ns : head.sent_ns;
-            g->wire_free_ns = start + (int64_t)(1.06 * peer->byte_ns * (double)frame_bytes(bytes));
-            head.delay_us = (uint32_t)((g->wire_free_ns - head.sent_ns + peer->latency_ns) / 1000);
-        }
-        const uint64_t nonce[2] = {out->frames++, 0};
-        memcpy(out->data, &head, sizeof head);
-        g->encrypt(out->data + sizeof head, 0, content, (uint64_t)bytes, &head, sizeof head, 0, nonce, out->key);
-        out->bytes = frame_bytes(bytes);
-        out->done = 0;
-        g->sent_bytes += out->bytes;
+        head.earlier[member] = (uint16_t)peer->out.frames;
+        head.delay_us[member] = emulated_delay_us(g, peer, &head);
+        peer->out = (Direction){frame_bytes(bytes), 0, peer->out.frames + 1};
+    }
+    const uint64_t nonce[2] = {head.number, 0};
+    memcpy(g->frame, &head, sizeof head);
+    g->encrypt(g->frame + sizeof head, 0, content, (uint64_t)bytes, &head, sizeof head, 0, nonce, own->key);
+    EACH_MEMBER(member, to) {
+        g->sent_bytes += frame_bytes(bytes);
         send_some(g, member);
     }
     g->waited_ns += now_ns() - began;
@@ -278,11 +302,11 @@ int meshmoe_group_ready(const Group *g, int member, int64_t wait_ns, const volat
 }
 void meshmoe_group_clear(Group *g) {
     EACH_MEMBER(member, ~0u) {
-        free(g->members[member].out.data);
-        free(g->members[member].in.data);
+        free(g->members[member].frame);
         free(g->members[member].held);
     }
     free(g->content);
+    free(g->frame);
     memset(g, 0, sizeof *g);
     g->failure = PEER_CLOSED;
 }
