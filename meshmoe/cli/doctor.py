@@ -24,7 +24,6 @@ from rich.console import Console
 from meshmoe import __version__
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
-from meshmoe.cli.views.status_summary import paging_note
 from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import check_length, user_dir
 from meshmoe.core.resources import DESCRIPTORS_MIN, descriptor_limit, memory
@@ -37,6 +36,7 @@ from meshmoe.native.vulkan import api as vulkan_api
 from meshmoe.native.vulkan.device import VulkanGpu
 from meshmoe.node.cluster.addresses import InterfaceKind, everywhere, local_addresses
 from meshmoe.node.settings import DEFAULT_PORT, auto_capacity_bytes, auto_threads
+from meshmoe.node.slowdowns import paging_note
 from meshmoe.node.status import NodeStatus, PeerStatus
 
 _MARKS = {"ok": ("ok  ", "green"), "note": ("note", "yellow"), "fail": ("FAIL", "bold red")}

@@ -26,7 +26,6 @@ from meshmoe.cli.progress import (
     wait_until_served,
     waiting,
 )
-from meshmoe.cli.views.status_summary import paging_note
 from meshmoe.core.errors import ConfigError, JoinError, NotReadyError
 from meshmoe.core.files import default_socket_path
 from meshmoe.core.messages import Endpoints
@@ -40,6 +39,7 @@ from meshmoe.node.cluster.returning import is_returning
 from meshmoe.node.cluster.stay_awake import stay_awake
 from meshmoe.node.paths import was_member
 from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
+from meshmoe.node.slowdowns import paging_note
 from meshmoe.transport.base import next_beat
 
 if TYPE_CHECKING:

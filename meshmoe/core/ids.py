@@ -7,7 +7,7 @@ wall-clock start time in milliseconds, so that messages about an earlier run nev
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple, NewType
 
 from meshmoe.core.errors import ConfigError
@@ -55,3 +55,10 @@ def in_runs(indices: Iterable[int]) -> str:
         else:
             runs.append([index, index])
     return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in runs)
+
+
+def in_words(names: Sequence[str]) -> str:
+    """Format names for a sentence, such as ``a, b and c``, or ``a, b and 4 others`` if there are more than three."""
+    if len(names) > 3:
+        return f"{', '.join(names[:2])} and {len(names) - 2} others"
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)

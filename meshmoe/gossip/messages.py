@@ -111,11 +111,13 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     context_bytes: ByteCount = 0
     """The KV cache of its running requests and its latest one, in all layers, rounded down to a power of two."""
     loading_bytes: ByteCount = 0
-    """The experts that its plan gives it and that it is still loading."""
+    """The experts that its plan gives it and that it is still loading, or the rest of the trunk while it starts."""
     loading_bytes_per_s: PerSecond = 0
     """The recent rate at which it loads them."""
     saturated: bool = False
     """Whether it has had requests of its own for most of the last minute (`meshmoe.placement.contention`)."""
+    cpu_taken_percent: Annotated[int, Meta(ge=0, le=100)] = 0
+    """The share of its compute threads for which other programs leave no core. Only for display."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True):

@@ -57,6 +57,7 @@ from meshmoe.node.removal import mark_in_use
 from meshmoe.node.reporting import model_status, with_network, with_worker
 from meshmoe.node.served_model import MeshModel, PinnedModel, switching_error
 from meshmoe.node.settings import NodeSettings, rss_bytes
+from meshmoe.node.slowdowns import find_slowdowns
 from meshmoe.node.status import LeaveProgress, NodeStatus, ServingStatus, TransferStatus
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.preparing import failure
@@ -572,6 +573,7 @@ class Node(MeshModel):
             status = with_network(status, self.network, self.worker)
             if self.worker is not None:
                 status = with_worker(status, self.network, self.worker, problem)
+        status.slowdowns = find_slowdowns(status)
         return status
 
     def join_token(self) -> str:

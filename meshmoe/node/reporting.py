@@ -11,7 +11,7 @@ from msgspec.structs import asdict, replace
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.custody.events import Adopted
-from meshmoe.gossip.messages import NodeInfo
+from meshmoe.gossip.store import NodeView
 from meshmoe.membership.messages import Member, MemberState
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.cluster.network import Network
@@ -40,6 +40,9 @@ LOST_SHOWN_MAX = 64
 
 WAIT_SHOWN_S = 1.0
 """Shorter waits for other nodes are normal, and the status leaves them out."""
+
+PAGED_SHARE_MIN = 0.05
+"""A node that exceeds its capacity by less than this share, as during a migration, does not count as paging."""
 
 
 def model_status(source: ModelSource, worker: Worker | None) -> ModelStatus:
@@ -106,10 +109,8 @@ def _peers(status: NodeStatus, network: Network, worker: Worker | None) -> list[
         capacity_bytes=worker.custody.memory_bytes if worker is not None else 0,
         held_bytes=worker.pool.used_bytes if worker is not None else 0,
         experts_held=len(worker.pool.weights()) if worker is not None else 0,
-        loading_bytes=worker.custody.loading_bytes if worker is not None else 0,
-        loading_bytes_per_s=round(worker.custody.loading_bytes_per_s) if worker is not None else 0,
     )
-    me = replace(_with_info(me, own.info if own is not None else None), software=status.software)
+    me = replace(_with_gossip(me, own), software=status.software)
     members = network.membership.machine.members
     peers = [me, *(_peer(network, members[name]) for name in sorted(members))]
     if worker is not None:
@@ -142,21 +143,28 @@ def _peer(network: Network, member: Member) -> PeerStatus:
         address=network.messenger.transport.address_of(name) or member.endpoints.address(),
         capacity_bytes=info.capacity_bytes if info else 0,
         held_bytes=load.expert_bytes_held if load else 0,
-        loading_bytes=load.loading_bytes if load else 0,
-        loading_bytes_per_s=load.loading_bytes_per_s if load else 0,
         experts_held=sum(byte.bit_count() for bitmap in view.holdings.values() for byte in bitmap) if view else 0,
         rtt_ms=round(rtt.median_ms, 3) if rtt else None,
         rate_bytes_per_s=network.peers.rate_bytes_per_s(name),
         sent_bytes=traffic.sent_bytes,
         received_bytes=traffic.received_bytes,
     )
-    return _with_info(peer, info)
+    return _with_gossip(peer, view)
 
 
-def _with_info(peer: PeerStatus, info: NodeInfo | None) -> PeerStatus:
-    """Add what a node has announced about its software, speed and hardware."""
-    if info is None:
+def _with_gossip(peer: PeerStatus, view: NodeView | None) -> PeerStatus:
+    """Add what a node has announced about its software, speed, hardware and load."""
+    if view is None or (info := view.info) is None:
         return peer
+    if (load := view.load) is not None:
+        excess_bytes = peer.held_bytes * info.compact_percent // 100 - peer.capacity_bytes
+        peer = replace(
+            peer,
+            loading_bytes=load.loading_bytes,
+            loading_bytes_per_s=load.loading_bytes_per_s,
+            paged_bytes=excess_bytes if excess_bytes > PAGED_SHARE_MIN * peer.capacity_bytes else 0,
+            cpu_taken_percent=load.cpu_taken_percent,
+        )
     speed = {"expert_call_us": info.expert_call_us, "read_bytes_per_s": info.read_bytes_per_s}
     return replace(peer, software=info.software, **speed, **asdict(info.hardware))
 

@@ -44,8 +44,11 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         gpu_name: Name of the GPU or GPUs that it computes on; empty without one.
         gpu_memory_bytes: Total memory of those GPUs.
         gpu_unified_bytes: The part of it that is also counted in ``ram_bytes``.
-        loading_bytes: Size of the experts that it is still loading.
+        loading_bytes: Size of the experts that it is still loading, or of the trunk while it joins.
         loading_bytes_per_s: The recent rate at which it loads them.
+        paged_bytes: Size of the experts that it holds beyond its memory, and so pages from disk.
+        cpu_taken_percent: The share of its compute threads for which other programs have left no core in the last
+            10 s, in steps of 25.
     """
 
     node: str
@@ -72,6 +75,8 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     gpu_unified_bytes: int = 0
     loading_bytes: int = 0
     loading_bytes_per_s: int = 0
+    paged_bytes: int = 0
+    cpu_taken_percent: int = 0
 
 
 class LinkStatus(msgspec.Struct, kw_only=True):
@@ -330,6 +335,22 @@ class SpotCheckStatus(msgspec.Struct, kw_only=True):
     disagreements: int
 
 
+class SlowdownStatus(msgspec.Struct, kw_only=True):
+    """One reason why the mesh is slow now.
+
+    Attributes:
+        cause: ``loading``, ``paging``, ``cpu`` or ``link``.
+        nodes: The nodes that are affected, or the peer at the other end of the link.
+        text: A description for people.
+        left_s: The estimated time until loading ends; None for other causes, and while it is unknown.
+    """
+
+    cause: str
+    nodes: list[str]
+    text: str
+    left_s: int | None = None
+
+
 class NodeStatus(msgspec.Struct, kw_only=True):
     """Everything that ``meshmoe status`` shows.
 
@@ -369,6 +390,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
         switch: The change of model that is in progress, or else the last one; None if there has been none.
         kv_cache: KV blocks in use, those exchanged with peers, and standby copies; None on the transformers backend.
         groups: Tensor parallelism; None until the model is loaded.
+        slowdowns: Why the mesh is slow; empty if no reason is known.
         shadows: Always None; kept for programs that read it.
     """
 
@@ -405,6 +427,7 @@ class NodeStatus(msgspec.Struct, kw_only=True):
     switch: SwitchStatus | None = None
     kv_cache: KvCacheStatus | None = None
     groups: GroupsStatus | None = None
+    slowdowns: list[SlowdownStatus] = []
     shadows: None = None
     schema: int = SCHEMA
     card: GpuStatus | None = None  # the released spelling of gpu

@@ -20,6 +20,7 @@ from meshmoe.api.prompt.content import IMAGE
 from meshmoe.model.vision.encoder import PreparedImage
 from meshmoe.node.group_status import GroupsStatus, GroupStatus
 from meshmoe.node.instance.serving import HistorySample
+from meshmoe.node.slowdowns import find_slowdowns
 from meshmoe.node.status import (
     AgreementStatus,
     ExchangeStatus,
@@ -491,6 +492,7 @@ def test_figures_tables_and_map_of_a_deep_model(url: str, opened: Opened, servic
     assert status.coverage is not None
     status.coverage.holders_by_layer = [[[0], [0, 1], [1, 2]]] * 30
     status.coverage.paged_bytes = 61 << 20
+    status.slowdowns = find_slowdowns(status)
     status.serving.decode_tokens_per_s, status.serving.tokens_per_s_now = 34.2, 0.676
     for peer in status.peers:
         peer.layers, peer.saves_ms = "0-3, 5-11, 14-29 (67% of each)", None
@@ -498,7 +500,7 @@ def test_figures_tables_and_map_of_a_deep_model(url: str, opened: Opened, servic
     page = opened(url, viewport={"width": 1440, "height": 900})
     expect(page.locator("#figure-speed")).to_have_text("34.2")
     expect(page.locator("#state")).to_have_text("serving from disk, 3 of 3 nodes")
-    expect(page.locator("#paging")).to_contain_text("61 MiB of memory is missing")
+    expect(page.locator("#slowdowns")).to_contain_text("61.0 MiB of memory is missing")
     expect(page.locator("#nodes td:nth-child(3) .detail")).to_have_text(["only holder of 30", "", ""])
     assert page.locator("#heat").evaluate("map => map.clientHeight") == 320
     for width in (1440, 1200, 1000, 700):

@@ -283,6 +283,14 @@ def test_loading_is_named_with_the_time_left() -> None:
     assert "slower until 3.00 GiB of experts are loaded on den (about 31 s left)" in summary_of(status)
 
 
+def test_a_busy_cpu_is_named_in_the_first_line() -> None:
+    status = healthy(2)
+    status.peers[1].cpu_taken_percent = 50
+    assert summary_of(status).startswith(
+        "Mesh healthy but slow: 2 of 2 nodes up; other programs keep the CPU busy on node-1 "
+    )
+
+
 def test_paging_from_disk_is_not_healthy() -> None:
     status = replace(ScriptedService().status(), custody=None)
     assert status.coverage is not None

@@ -3,7 +3,7 @@
 import { Charts } from "./charts.js";
 import { Chat } from "./chat.js";
 import { ask, follow, setKey } from "./feed.js";
-import { duration, partWord, percent, size, three } from "./format.js";
+import { duration, partWord, percent, three } from "./format.js";
 import { Graph } from "./graph.js";
 import { HeatMap } from "./heat.js";
 import { showAgreement, showGroups, showLocalModels, showMoves, showNodes } from "./tables.js";
@@ -42,11 +42,14 @@ function show(status) {
   }
   const alive = status.peers.filter((peer) => peer.state === "alive").length;
   const serving = status.serving;
-  const paged = status.coverage?.paged_bytes ?? 0;
-  find("paging").hidden = !paged;
-  find("paging").textContent = `${size(paged)} of memory is missing, so ${partWord(status)}s are paged from disk, which is slower.`;
+  const slowdowns = status.slowdowns;
+  find("slowdowns").hidden = !slowdowns.length;
+  find("slowdowns").textContent = slowdowns.map(({ text }) => `${text[0].toUpperCase()}${text.slice(1)}.`).join(" ");
+  const slowly = slowdowns.some(({ cause }) => cause === "paging") ? " from disk" : " slowly";
+  const nodes = `${alive} of ${status.peers.length} nodes`;
   if (!serving.ready) setState(serving.reason || status.phase, "bad");
-  else setState(`serving${paged ? " from disk" : ""}, ${alive} of ${status.peers.length} nodes`, paged ? "warn" : "good");
+  else if (slowdowns.length) setState(`serving${slowly}, ${nodes}`, "warn");
+  else setState(`serving, ${nodes}`, "good");
   find("figure-speed").textContent = serving.decode_tokens_per_s ? serving.decode_tokens_per_s.toFixed(1) : "–";
   find("figure-total").textContent = serving.active > 1 ? `${three(serving.tokens_per_s_now)} in total now` : "recent average";
   find("figure-rounds").textContent = serving.rounds_per_token === null ? "–" : serving.rounds_per_token.toFixed(2);

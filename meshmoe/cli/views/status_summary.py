@@ -5,7 +5,6 @@ The summary has a few labeled lines (health, model, speed, requests) and one tab
 
 from __future__ import annotations
 
-import math
 import re
 import textwrap
 from collections import Counter
@@ -14,9 +13,10 @@ from collections.abc import Iterator, Sequence
 from rich.cells import cell_len
 from rich.text import Text
 
-from meshmoe.core.ids import in_runs
+from meshmoe.core.ids import in_runs, in_words
 from meshmoe.core.units import format_duration, format_size
 from meshmoe.node.group_status import GroupStatus
+from meshmoe.node.slowdowns import find_slowdowns
 from meshmoe.node.status import LocalModelStatus, ModelStatus, NodeStatus, PeerStatus, ServingStatus, SwitchStatus
 
 WIDTH_CHARS = 80
@@ -33,13 +33,9 @@ _NUMERIC = {"RAM", "VRAM", "WEIGHTS", "CAPACITY", "EXPERTS", "SLICES", "PING", "
 _SHORTENED = ("NODE", "DEVICE", "LAYERS")
 """Columns whose cells may be cut short, but not below `_SHORTENED_CHARS_MIN`."""
 _SHORTENED_CHARS_MIN = 12
-_NAMES_SHOWN_MAX = 3
 _MODELS_SHOWN_MAX = 8
 _VENDOR_WORDS = re.compile(r"\b(NVIDIA|GeForce|AMD) ")
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f]")
-
-LOADING_BYTES_MIN = 256 << 20
-"""Less than this is loaded before a user would notice."""
 
 
 def summary_lines(status: NodeStatus, width: int, height: int | None = None, *, legend: bool = True) -> list[Text]:
@@ -90,13 +86,13 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         if groups.groups:
             yield "Groups", "; ".join(map(_group, groups.groups)), ""
         if groups.blocked:
-            yield "Warning", f"no group with {_names(groups.blocked)}: {groups.reasons[groups.blocked[0]]}", "yellow"
+            yield "Warning", f"no group with {in_words(groups.blocked)}: {groups.reasons[groups.blocked[0]]}", "yellow"
     if movement := _movement(status):
         yield "Placement", movement, "cyan"
     if status.waits:
         wait = status.waits[0]
         more = len(status.waits) - 1
-        peers = f" from {_names(wait.peers)}" if wait.peers else ""
+        peers = f" from {in_words(wait.peers)}" if wait.peers else ""
         others = f", and {plural(more, 'shorter wait')}" if more else ""
         yield "Waiting", f"{wait.waited_s:.0f} s for {wait.what}{peers}{others}", "yellow"
     if standby := _standby(status):
@@ -125,7 +121,7 @@ def _outdated(status: NodeStatus) -> str:
     if not older:
         return ""
     verb = "runs" if len(older) == 1 else "run"
-    return f"{_names(older)} {verb} an older meshmoe than {newest.node} ({newest.software})"
+    return f"{in_words(older)} {verb} an older meshmoe than {newest.node} ({newest.software})"
 
 
 def _release(peer: PeerStatus) -> tuple[int, ...]:
@@ -135,7 +131,7 @@ def _release(peer: PeerStatus) -> tuple[int, ...]:
 
 def _group(group: GroupStatus) -> str:
     speed = "" if group.speedup is None else f", {group.speedup:.2f}x one node's speed"
-    return f"{_names(group.members)} compute layers {group.layers} in parallel{speed}"
+    return f"{in_words(group.members)} compute layers {group.layers} in parallel{speed}"
 
 
 def _drafts(serving: ServingStatus) -> str:
@@ -173,38 +169,16 @@ def _health(status: NodeStatus) -> tuple[str, str]:
         problems.append(f"{plural(lost, status.part)} lost (requests that need one fail)")
     style = "red" if problems else "yellow"
     if names := [peer.node for peer in members if peer.state == "dead"]:
-        problems.append(f"{_names(names)} {'is' if len(names) == 1 else 'are'} down")
+        problems.append(f"{in_words(names)} {'is' if len(names) == 1 else 'are'} down")
     if names := [peer.node for peer in members if peer.state == "suspect"]:
-        problems.append(f"{_names(names)} {'is' if len(names) == 1 else 'are'} not responding")
-    if paging := paging_note(status):
-        problems.append(paging)
-    if loading := _loading_note(status):
-        problems.append(loading)
+        problems.append(f"{in_words(names)} {'is' if len(names) == 1 else 'are'} not responding")
+    slowdowns = find_slowdowns(status)
+    is_degraded = bool(problems) or any(one.cause in ("loading", "paging") for one in slowdowns)
+    problems += [one.text for one in slowdowns]
     if problems:
-        return f"degraded but serving: {nodes}; {'; '.join(problems)}", style
+        verdict = "degraded but serving" if is_degraded else "healthy but slow"
+        return f"{verdict}: {nodes}; {'; '.join(problems)}", style
     return f"healthy: {nodes}, the whole model is loaded", "green"
-
-
-def _loading_note(status: NodeStatus) -> str:
-    """Say which nodes are loading weights and for how much longer. Returns an empty string if hardly any are."""
-    loading = [peer for peer in status.peers if peer.state == "alive" and peer.loading_bytes]
-    total_bytes = sum(peer.loading_bytes for peer in loading)
-    if total_bytes < LOADING_BYTES_MIN:
-        return ""
-    left = ""
-    if all(peer.loading_bytes_per_s for peer in loading):
-        left_s = max(peer.loading_bytes / peer.loading_bytes_per_s for peer in loading)
-        left = f" (about {math.ceil(left_s)} s left)" if left_s < 100 else f" (about {left_s / 60:.0f} min left)"
-    names = _names([peer.node for peer in loading])
-    return f"slower until {format_size(total_bytes)} of {status.part}s are loaded on {names}{left}"
-
-
-def paging_note(status: NodeStatus) -> str:
-    """Say how much memory is missing if nodes page experts from disk. Returns an empty string if none does."""
-    if status.coverage is None or not status.coverage.paged_bytes:
-        return ""
-    missing = format_size(status.coverage.paged_bytes)
-    return f"{missing} of memory is missing, so {status.part}s are paged from disk, which is slower"
 
 
 def _model(model: ModelStatus | None) -> str:
@@ -225,9 +199,9 @@ def switch_step(switch: SwitchStatus, *, amounts: bool = True) -> str:
     if switch.stage == "preparing" and switch.done_bytes < switch.total_bytes:
         return f"copying it to the other nodes{amount}"
     if switch.stage == "preparing":
-        return f"preparing on {_names(switch.waiting_for)}" if switch.waiting_for else "checking that it is complete"
+        return f"preparing on {in_words(switch.waiting_for)}" if switch.waiting_for else "checking that it is complete"
     if switch.stage == "draining" and switch.waiting_for:
-        return f"waiting for requests to finish on {_names(switch.waiting_for)}"
+        return f"waiting for requests to finish on {in_words(switch.waiting_for)}"
     return "loading it"
 
 
@@ -238,7 +212,7 @@ def _local_models(models: Sequence[LocalModelStatus]) -> str:
         state = "loaded" if model.memory_bytes else "stored"
         places.setdefault(model.name, {}).setdefault(state, []).append(model.node)
     shown = [
-        f"{name} ({'; '.join(f'{state} on {_names(nodes)}' for state, nodes in states.items())})"
+        f"{name} ({'; '.join(f'{state} on {in_words(nodes)}' for state, nodes in states.items())})"
         for name, states in places.items()
     ][:_MODELS_SHOWN_MAX]
     return ", ".join(shown) + (f" and {len(places) - len(shown)} more" if len(places) > len(shown) else "")
@@ -263,15 +237,17 @@ def _movement(status: NodeStatus) -> str:
     incoming = {one.what.removeprefix(prefix): one.source for one in status.transfers if one.what.startswith(prefix)}
     incoming |= {each.expert: each.peer for each in status.migrations if each.direction == "taking"}
     if incoming:
-        parts.append(f"copying {plural(len(incoming), status.part)} from {_names(sorted(set(incoming.values())))}")
+        parts.append(f"copying {plural(len(incoming), status.part)} from {in_words(sorted(set(incoming.values())))}")
     if outgoing := [each.peer for each in status.migrations if each.direction == "giving"]:
-        parts.append(f"handing {plural(len(outgoing), status.part)} over to {_names(sorted(set(outgoing)))}")
+        parts.append(f"handing {plural(len(outgoing), status.part)} over to {in_words(sorted(set(outgoing)))}")
     if others := [each for each in status.transfers if not each.what.startswith(prefix)]:
         done = sum(each.done_bytes for each in others)
         total = sum(each.total_bytes for each in others)
-        parts.append(f"loading {_names([each.what for each in others])} ({format_size(done)} of {format_size(total)})")
+        parts.append(
+            f"loading {in_words([each.what for each in others])} ({format_size(done)} of {format_size(total)})"
+        )
     if not parts and status.agreement is not None and not status.agreement.equal:
-        parts.append(f"waiting for updates from {_names(status.agreement.differ)}")
+        parts.append(f"waiting for updates from {in_words(status.agreement.differ)}")
     return f"changing: {'; '.join(parts)}" if parts else ""
 
 
@@ -314,12 +290,6 @@ def held_layers(status: NodeStatus) -> list[str]:
             parts.append(f"{min(0.99, max(0.01, share)):.0%} of {in_runs(partial)}")
         described.append(" + ".join(parts).replace(", ", ","))
     return described
-
-
-def _names(names: Sequence[str]) -> str:
-    if len(names) > _NAMES_SHOWN_MAX:
-        return f"{', '.join(names[: _NAMES_SHOWN_MAX - 1])} and {len(names) - _NAMES_SHOWN_MAX + 1} others"
-    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
 
 
 # -- layout ----------------------------------------------------------------------------------------------------------

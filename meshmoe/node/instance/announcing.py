@@ -11,6 +11,7 @@ from meshmoe import __version__
 from meshmoe.core.resources import cores, memory
 from meshmoe.gossip.messages import LINKS_MAX, Hardware, Link, Links, Load, NodeInfo
 from meshmoe.node.cluster.network import Network
+from meshmoe.node.instance.cpu_contention import read_cpu_times
 from meshmoe.node.instance.worker import Worker
 from meshmoe.node.model_source import ModelSource
 
@@ -55,15 +56,27 @@ def announce(
     )
     network.gossip.publish(info)
     if worker is None:
+        left_bytes, rate = network.unit_client.progress()
+        network.gossip.publish(Load(0, 0, loading_bytes=left_bytes, loading_bytes_per_s=round(rate)))
         return
     pool = worker.pool
     stats = worker.engine.stats()
     calls = stats.peer_calls
     queue_us = round(calls * 1e6 * times.call_s) if times is not None else 0
     context_bytes = 1 << worker.engine.context_bytes.bit_length() >> 1  # A precise size would reveal prompts' lengths.
-    loading = worker.custody.loading_bytes, round(worker.custody.loading_bytes_per_s)
     worker.saturation.sample(trio.current_time(), running=stats.active > 0)
-    load = Load(pool.free_bytes, pool.used_bytes, calls, queue_us, context_bytes, *loading, worker.saturation.saturated)
+    worker.cpu.note(read_cpu_times())
+    load = Load(
+        free_bytes=pool.free_bytes,
+        expert_bytes_held=pool.used_bytes,
+        queue_calls=calls,
+        queue_us=queue_us,
+        context_bytes=context_bytes,
+        loading_bytes=worker.custody.loading_bytes,
+        loading_bytes_per_s=round(worker.custody.loading_bytes_per_s),
+        saturated=worker.saturation.saturated,
+        cpu_taken_percent=worker.cpu.taken_percent,
+    )
     network.gossip.publish(load, *_link_news(network))
 
 

@@ -32,6 +32,7 @@ from meshmoe.native.gpu import GpuError
 from meshmoe.native.packed_files import SIZE_BYTES_MIN, TRUNK_PREFIX
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.calibration import ExpertTimes, measurements
+from meshmoe.node.instance.cpu_contention import CpuContention
 from meshmoe.node.instance.custody_driver import CustodyDriver, CustodyFile
 from meshmoe.node.instance.group_driver import GroupDriver
 from meshmoe.node.instance.kv_sharing import KvSharing
@@ -84,6 +85,7 @@ class Worker:
         groups: Forms and dissolves this node's group.
         spares: Limits the unused experts on disk; None unless the weights came from peers.
         saturation: Whether this node has requests of its own nearly all the time.
+        cpu: How much of the CPU other programs take.
     """
 
     model: LoadedModel
@@ -105,6 +107,7 @@ class Worker:
     groups: GroupDriver | None = None
     spares: SpareExperts | None = None
     saturation: Saturation = field(default_factory=Saturation)
+    cpu: CpuContention = field(default_factory=CpuContention)
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -250,6 +253,7 @@ async def open_worker(
             kv=KvSharing(network, engine, settings.kv_sharing) if model.modules is None else None,
             groups=GroupDriver(settings, network, engine, placement),
             spares=spares,
+            cpu=CpuContention(settings.threads if engine.backend.gpu is None else 1),
         )
 
 

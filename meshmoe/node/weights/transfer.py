@@ -81,12 +81,14 @@ class _Burst:
 
 @dataclass(slots=True)
 class Transfer:
-    """The progress of an incoming unit, for status reports."""
+    """The progress of an incoming unit, for status reports. ``began_bytes`` were on disk at the time ``began_s``."""
 
     unit: UnitName
     peer: NodeId
     done_bytes: int
     total_bytes: int
+    began_bytes: int = 0
+    began_s: float = 0.0
 
 
 class UnitClient:
@@ -122,6 +124,13 @@ class UnitClient:
     def _settle(self, parcel: Parcel, decoded: Decoded[UnitChunk | UnitLacking]) -> None:
         if not self._calls.settle(decoded.message.id, parcel.sender, decoded):
             self._messenger.faults["late_replies"] += 1
+
+    def progress(self) -> tuple[int, float]:
+        """Return the bytes that the running calls of `fetch` still lack, and their rate so far in bytes/s."""
+        now_s = trio.current_time()
+        transfers = self.transfers.values()
+        rate = sum((one.done_bytes - one.began_bytes) / max(now_s - one.began_s, 1e-3) for one in transfers)
+        return sum(one.total_bytes - one.done_bytes for one in transfers), rate
 
     async def fetch_bytes(self, peer: NodeId, unit: UnitName, size_bytes: int) -> bytes:
         """Fetch a small unit into memory. Used for the manifest, before a store exists.
@@ -237,7 +246,8 @@ class UnitClient:
     async def _fetch_into(self, store: PartialStore, unit: UnitName, peer: NodeId) -> None:
         begin_bytes = await trio.to_thread.run_sync(store.begin, unit)
         total_bytes = store.unit_bytes(unit)
-        self.transfers[unit] = transfer = Transfer(unit, peer, begin_bytes, total_bytes)
+        transfer = Transfer(unit, peer, begin_bytes, total_bytes, begin_bytes, trio.current_time())
+        self.transfers[unit] = transfer
         offsets = iter(range(begin_bytes, total_bytes, CHUNK_BYTES))
         stored = trio.lowlevel.ParkingLot()
         problems: list[MeshmoeError] = []
