@@ -25,10 +25,12 @@ class LinkRates:
     """Keeps the last transfers to or from each peer. `best` is safe on any thread; the rest needs the trio thread.
 
     A busy CPU, a slow disk or other traffic only ever slows a transfer down, so the fastest one describes the link.
+    Weights may be slowed down on purpose for minutes, so a probe's result stays until the next probe.
     """
 
     def __init__(self) -> None:
         self._samples: dict[NodeId, deque[_Sample]] = {}
+        self._probed: dict[NodeId, float] = {}
         self._best: dict[NodeId, float] = {}
 
     def observe(self, peer: NodeId, size_bytes: int, took_s: float) -> None:
@@ -36,7 +38,17 @@ class LinkRates:
         samples = self._samples.setdefault(peer, deque(maxlen=SAMPLES_KEPT))
         samples.append(_Sample(trio.current_time(), max(1, size_bytes) / max(took_s, 1e-6)))
         if size_bytes >= SAMPLE_BYTES_MIN:
-            self._best[peer] = max(sample.bytes_per_s for sample in samples)
+            self._best[peer] = max(self._probed.get(peer, 0.0), *(sample.bytes_per_s for sample in samples))
+
+    def probed(self, peer: NodeId, bytes_per_s: float) -> None:
+        """Record the result of a probe, which replaces that of the one before."""
+        self._probed[peer] = bytes_per_s
+        self.observe(peer, SAMPLE_BYTES_MIN, SAMPLE_BYTES_MIN / bytes_per_s)
+
+    def is_doubtful(self, peer: NodeId) -> bool:
+        """Return whether all kept transfers were less than half as fast as the last probe."""
+        samples = self._samples.get(peer, ())
+        return bool(samples) and all(2 * sample.bytes_per_s < self._probed.get(peer, 0.0) for sample in samples)
 
     def best(self, peer: NodeId) -> float | None:
         """Return the bandwidth to a peer in bytes/s, or None before the first transfer."""
@@ -50,4 +62,5 @@ class LinkRates:
     def forget(self, peer: NodeId) -> None:
         """Drop a peer's samples, because it has gone or is now reached over another link."""
         self._samples.pop(peer, None)
+        self._probed.pop(peer, None)
         self._best.pop(peer, None)

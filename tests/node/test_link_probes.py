@@ -113,6 +113,7 @@ def test_a_link_is_left_only_when_it_has_become_clearly_slower():
             paths.links["one"] = (0.4e-3, rate)
             for _ in range(SAMPLES_KEPT):
                 peers.observe_transfer(B, 1_000_000, 1.0)
+            assert peers.rate_bytes_per_s(B) > 100e6, "weights that yield to inference do not change the plan"
             await trio.sleep(60)
             assert paths.moves == moves
             assert peers.rate_bytes_per_s(B) > 100e6

@@ -167,7 +167,9 @@ class LinkProber:
             return False
         peer.paths = {host: peer.paths.get(host) or Path() for host in self._transport.hosts_of(name)}
         self._follow_host(name, peer)
-        if self._is_outdated(name, peer):
+        rates = self._peers.rates
+        is_probed = peer.paths.get(peer.host or "", Path()).probes > len(REPEAT_S)
+        if is_probed and rates.is_doubtful(name) and rates.recent(name, QUIET_S) is None:
             peer.paths = {host: Path() for host in peer.paths}
         is_due = any(path.due_s <= trio.current_time() for path in peer.paths.values())
         return is_due or peer.faster_than(in_use) is not None
@@ -184,19 +186,11 @@ class LinkProber:
             self._record(name, peer)
             self._peers.changes.tell()  # The relay has connections of its own, which must follow.
 
-    def _is_outdated(self, name: NodeId, peer: _Peer) -> bool:
-        """Return whether transfers have been so slow that either they or the probes no longer describe the link."""
-        path = peer.paths.get(peer.host or "")
-        rate = self._peers.rate_bytes_per_s(name)
-        if path is None or rate is None or rate >= path.rate_bytes_per_s / 2:
-            return False
-        return self._peers.rates.recent(name, QUIET_S) is None
-
     def _record(self, name: NodeId, peer: _Peer) -> None:
         """Enter the bandwidth of the host in use into the table. A low one may be due to load, and needs two probes."""
         path = peer.paths.get(peer.host or "")
         if path is not None and (path.probes > 1 or path.rate_bytes_per_s >= RATE_UNKNOWN_BYTES_PER_S):
-            self._peers.observe_transfer(name, MESSAGE_BYTES, MESSAGE_BYTES / path.rate_bytes_per_s)
+            self._peers.rates.probed(name, path.rate_bytes_per_s)
 
     async def _work(self, name: NodeId, peer: _Peer) -> None:
         """Probe the addresses that are due, starting with the one in use, and move the connections to the fastest."""
