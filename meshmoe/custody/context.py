@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 
@@ -15,8 +16,7 @@ from meshmoe.core.rendezvous import rendezvous_scores
 from meshmoe.custody.events import CustodyEffect
 from meshmoe.custody.records import CustodyRecords, Memory
 from meshmoe.custody.rule import SLOTS_MAX, Claim, claim_of
-from meshmoe.gossip.messages import unpack_bitmap
-from meshmoe.gossip.store import NodeView
+from meshmoe.gossip.store import NodeView, flipped_bits
 from meshmoe.membership.context import Timers
 from meshmoe.membership.events import Send
 
@@ -105,23 +105,26 @@ class Survey:
         """Present nodes without this one."""
         self._claims: dict[ExpertId, dict[NodeId, tuple[int, Claim]]] = {}
         self._holders: dict[ExpertId, set[NodeId]] = {}
-        self._notes: dict[ExpertId, tuple[int, Claim, float]] = {}
-        self._unclaimed_bytes: dict[NodeId, tuple[NodeView, int]] = {}
+        self._notes: dict[ExpertId, tuple[int, Claim]] = {}
+        self._notes_end: Timers[ExpertId] = Timers()
+        self._claimed_bytes: Counter[NodeId] = Counter()
 
     def note(self, expert: ExpertId, slot: int, claim: Claim, until_s: float) -> None:
         """Trust a claim that its minter has confirmed directly, until gossip should have shown it."""
-        self._notes[expert] = (slot, claim, until_s)
+        self._notes[expert] = (slot, claim)
+        self._notes_end.set(expert, until_s)
 
     def expire(self, now_s: float) -> list[ExpertId]:
         """Forget old notes; returns their experts."""
-        old = [expert for expert, (_, _, until_s) in self._notes.items() if until_s <= now_s]
-        for expert in old:
+        old = []
+        while (expert := self._notes_end.pop_due(now_s)) is not None:
             del self._notes[expert]
+            old.append(expert)
         return old
 
     def next_s(self) -> float:
         """Return when the next note expires."""
-        return min((until_s for _, _, until_s in self._notes.values()), default=float("inf"))
+        return self._notes_end.next_s()
 
     def update(self, nodes: Mapping[NodeId, NodeView]) -> set[ExpertId]:
         """Apply a new view, and return the experts that it affects."""
@@ -129,7 +132,7 @@ class Survey:
         for node in [node for node in self.nodes if node not in nodes]:
             changed |= _stranded_of(self.nodes[node])
             changed |= self._index(self.nodes.pop(node), None)
-            self._unclaimed_bytes.pop(node, None)
+            del self._claimed_bytes[node]
         for node, view in nodes.items():
             known = self.nodes.get(node)
             if node != self._me and known is not view:
@@ -142,7 +145,7 @@ class Survey:
         """Return the other nodes' standing claims with their slots, at most one per node."""
         claims = self._claims.get(expert, {})
         if expert in self._notes:
-            slot, claim, _ = self._notes[expert]
+            slot, claim = self._notes[expert]
             view = self.nodes.get(claim.node)
             if view is not None and view.generation == claim.generation:
                 claims = {**claims, claim.node: max(claims.get(claim.node, (slot, claim)), (slot, claim), key=_claim)}
@@ -154,13 +157,8 @@ class Survey:
 
     def unclaimed_bytes(self, node: NodeId) -> int:
         """Return another node's capacity minus the experts in its custody."""
-        view = self.nodes[node]
-        known = self._unclaimed_bytes.get(node)
-        if known is None or known[0] is not view:  # asked for thousands of experts at a time
-            claimed_bytes = sum(self._expert_bytes.get(expert, 0) for expert, _ in _claims_of(view))
-            capacity_bytes = view.info.capacity_bytes if view.info is not None else 0
-            known = self._unclaimed_bytes[node] = view, capacity_bytes - claimed_bytes
-        return known[1]
+        info = self.nodes[node].info
+        return (info.capacity_bytes if info is not None else 0) - self._claimed_bytes[node]
 
     def storers(self) -> frozenset[NodeId]:
         """Other nodes that have all of the model on disk."""
@@ -191,44 +189,33 @@ class Survey:
         """Replace one node's entries; returns the experts concerned."""
         one = new if new is not None else old
         assert one is not None
-        reborn = old is not None and new is not None and old.generation != new.generation
-        if reborn or _state(old) != _state(new):  # the same entries may mean something else now
-            changed = self._remove(old) if old is not None else set()
-            return changed | (self._add(one.node, new, None) if new is not None else set())
-        return self._add(one.node, new, old)
+        nothing = NodeView(one.node, one.generation)
+        if old is not None and new is not None and (old.generation, _state(old)) == (new.generation, _state(new)):
+            return self._index_changes(old, new)
+        # The same entries may mean something else now.
+        return self._index_changes(old or nothing, nothing) | self._index_changes(nothing, new or nothing)
 
-    def _remove(self, old: NodeView) -> set[ExpertId]:
+    def _index_changes(self, old: NodeView, new: NodeView) -> set[ExpertId]:
+        """Index the claims and holdings that differ between two views of a node, and return their experts."""
         changed = set()
-        for expert, _ in _claims_of(old):
-            self._claims.get(expert, {}).pop(old.node, None)
-            changed.add(expert)
-        for expert in _holdings_of(old):
-            self._holders.get(expert, set()).discard(old.node)
-            changed.add(expert)
-        return changed
-
-    def _add(self, node: NodeId, new: NodeView | None, old: NodeView | None) -> set[ExpertId]:
-        """Index the layers of ``new`` that differ from ``old``."""
-        if new is None:
-            return self._remove(old) if old is not None else set()
-        changed = set()
-        before = dict(_claims_of(old, unlike=new)) if old is not None else {}
-        after = dict(_claims_of(new, unlike=old))
-        for expert in before.keys() | after.keys():
-            if before.get(expert) != after.get(expert):
+        for layer in _changed_layers(old.claims, new.claims):
+            before = old.claims.get(layer, {})
+            after = new.claims.get(layer, {})
+            for index in {index for index, _ in before.items() ^ after.items()}:
+                expert = ExpertId(layer, index)
                 changed.add(expert)
-                claims = self._claims.setdefault(expert, {})
-                if expert in after:
-                    claims[node] = after[expert]
+                size_bytes = self._expert_bytes.get(expert, 0)
+                self._claimed_bytes[new.node] += size_bytes * ((index in after) - (index in before))
+                if index in after:
+                    self._claims.setdefault(expert, {})[new.node] = claim_of(after[index], new.node, new.generation)
                 else:
-                    claims.pop(node, None)
-        held_before = set(_holdings_of(old, unlike=new)) if old is not None else set()
-        held = set(_holdings_of(new, unlike=old))
-        for expert in held - held_before:
-            self._holders.setdefault(expert, set()).add(node)
-        for expert in held_before - held:
-            self._holders.get(expert, set()).discard(node)
-        return changed | (held ^ held_before)
+                    del self._claims[expert][new.node]
+        for layer in _changed_layers(old.holdings, new.holdings):
+            for index in flipped_bits(old.holdings.get(layer, b""), new.holdings.get(layer, b"")):
+                expert = ExpertId(layer, index)
+                changed.add(expert)
+                self._holders.setdefault(expert, set()).symmetric_difference_update([new.node])
+        return changed
 
 
 def _claim(entry: tuple[int, Claim]) -> Claim:
@@ -243,20 +230,9 @@ def _stranded_of(view: NodeView | None) -> set[ExpertId]:
     return set() if view is None or view.info is None else {ExpertId(*expert) for expert in view.info.stranded}
 
 
-def _claims_of(view: NodeView, unlike: NodeView | None = None) -> Iterator[tuple[ExpertId, tuple[int, Claim]]]:
-    """A node's claims, without layers that are the very same in ``unlike``."""
-    for layer, stamps in view.claims.items():
-        if unlike is None or unlike.claims.get(layer) is not stamps:
-            for index, stamp in stamps.items():
-                yield ExpertId(layer, index), claim_of(stamp, view.node, view.generation)
-
-
-def _holdings_of(view: NodeView, unlike: NodeView | None = None) -> Iterator[ExpertId]:
-    """A node's residents, without layers that are the very same in ``unlike``."""
-    for layer, bitmap in view.holdings.items():
-        if unlike is None or unlike.holdings.get(layer) is not bitmap:
-            for index in unpack_bitmap(bitmap):
-                yield ExpertId(layer, index)
+def _changed_layers(old: Mapping[int, object], new: Mapping[int, object]) -> list[int]:
+    """Return the layers whose entries are not the very same."""
+    return [] if old is new else [layer for layer in old.keys() | new.keys() if old.get(layer) is not new.get(layer)]
 
 
 class SlotPlan(msgspec.Struct, frozen=True):
@@ -407,7 +383,7 @@ class Context:
         now: Time of the event.
         agenda: Experts to review.
         on_disk: Experts whose whole unit is on our disk.
-        wants: Experts that placement wants here, most wanted first.
+        wants: Experts that placement wants here, most wanted first, each with its place in that order.
         leaving: Whether this node is handing everything over.
         any_slot_will_do: Whether a leaving node releases an expert to a custodian of any slot.
         out: Effects of the event so far.
@@ -421,8 +397,8 @@ class Context:
     plan: SlotPlan
     now: float
     agenda: Agenda = field(default_factory=Agenda)
-    on_disk: frozenset[ExpertId] = frozenset()
-    wants: dict[ExpertId, None] = field(default_factory=dict)
+    on_disk: set[ExpertId] = field(default_factory=set)
+    wants: dict[ExpertId, int] = field(default_factory=dict)
     leaving: bool = False
     any_slot_will_do: bool = False
     out: list[CustodyEffect] = field(default_factory=list)

@@ -23,6 +23,7 @@ Invariant S3: nothing is loaded without memory reserved for it. A vacancy waits 
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections import Counter
 from collections.abc import Iterable
@@ -53,6 +54,8 @@ class Custodian:
         self._questions = questions
         self._vacant_since_s: dict[ExpertId, float] = {}
         self._vacant_bytes = 0
+        self._smallest_bytes = min(context.expert_bytes.values(), default=0)
+        self._largest_bytes = max(context.expert_bytes.values(), default=0)
         self.to_take_over: dict[ExpertId, float] = {}
         """Experts that this node should take over from others, and since when."""
         self.taken_over: Counter[ExpertId] = Counter()
@@ -107,7 +110,7 @@ class Custodian:
     def want(self, experts: Iterable[ExpertId]) -> None:
         """Replace the experts that placement wants here, most wanted first."""
         context = self._context
-        wants = dict.fromkeys(expert for expert in experts if expert in context.book)
+        wants = {expert: place for place, expert in enumerate(experts) if expert in context.book}
         context.agenda.add(context.wants.keys() ^ wants.keys())
         context.wants = wants if not context.leaving else {}
         self._awaited = dict.fromkeys(expert for expert in context.wants if not context.book[expert].resident)
@@ -144,6 +147,8 @@ class Custodian:
         for place, expert in enumerate(chain(needed, wanted)):
             if len(self._intakes) >= (config.loads_max if expert in context.on_disk else config.intakes_max):
                 return
+            if too_large_bytes <= self._smallest_bytes:
+                return
             if context.expert_bytes[expert] >= too_large_bytes:
                 continue  # first, for there can be thousands
             if context.book[expert].resident or expert in self._intakes or not self._has_source(expert):
@@ -166,6 +171,8 @@ class Custodian:
         """Return vacancies that are on this disk but do not fit in memory, and for which peers know no source."""
         context = self._context
         if len(context.on_disk) == len(context.expert_bytes) or context.survey.storers():
+            return ()
+        if context.memory.capacity_bytes - context.book.claimed_bytes >= self._largest_bytes:
             return ()
         waiting = (expert for expert in self._vacancies if self._is_full(expert, context.me))
         found = (expert for expert in waiting if expert in context.on_disk and not context.survey.holders(expert))
@@ -190,10 +197,10 @@ class Custodian:
     def _replicas(self) -> list[ExpertId]:
         """Return the residents that we neither claim nor are about to claim, least wanted first."""
         context = self._context
-        replicas = context.book.spare - self._vacant_since_s.keys() - self.to_take_over.keys()
-        replicas -= self._needed.keys() | context.memory.paged.keys()
-        importance = {expert: -place for place, expert in enumerate(context.wants)} if replicas else {}
-        return sorted(replicas, key=lambda expert: (importance.get(expert, -len(importance)), expert))
+        replicas = context.book.spare
+        for kept in (self._vacant_since_s, self.to_take_over, self._needed, context.memory.paged):
+            replicas = replicas.difference(kept)  # unlike `- kept.keys()`, this does not scan thousands of keys
+        return sorted(replicas, key=lambda expert: (-context.wants.get(expert, math.inf), expert))
 
     def _drop(self, expert: ExpertId) -> None:
         self._context.book.dropped(expert)

@@ -82,7 +82,7 @@ class PieceFailed(UnitEvent, frozen=True):
 
 
 class UnitLoaded(UnitEvent, frozen=True):
-    """Answer to `LoadUnit`: verified and resident."""
+    """Answer to `LoadUnit`: verified, resident, and on the local disk."""
 
 
 class UnitFailed(UnitEvent, frozen=True):

@@ -121,7 +121,7 @@ class CustodyMachine:
         """Custody in transit: experts being fetched from their custodians, and our claims that greater ones replace."""
         context = self.context
         moves = [Move(expert, peer, "giving") for expert, peer in self.questions.items()]
-        taking = [expert for expert in self._custodian.to_take_over if expert in self._intakes]
+        taking = [expert for expert in self._intakes if expert in self._custodian.to_take_over]
         return moves + [Move(expert, max(context.survey.claims(expert))[1].node, "taking") for expert in taking]
 
     @property
@@ -202,7 +202,7 @@ class CustodyMachine:
                 self._replan()
             case OnDisk():
                 context.agenda.add(event.experts ^ context.on_disk)
-                context.on_disk = event.experts
+                context.on_disk = set(event.experts)
             case UnitOpened():
                 self._intakes.opened(event)
             case PieceArrived():
@@ -236,6 +236,7 @@ class CustodyMachine:
 
     def _loaded(self, expert: ExpertId) -> None:
         context = self.context
+        context.on_disk.add(expert)
         if expert not in self._intakes:
             context.out.append(Drop(expert))  # no intake wants it, so free the memory
             return

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
+from functools import cached_property
 from typing import Annotated
 
 import msgspec
@@ -40,6 +41,14 @@ class MintedClaim(msgspec.Struct, frozen=True, array_like=True):
     standing: bool
 
 
+class _Layer(list[MintedClaim]):
+    """One layer's claims, which never change. The file is written for every new claim, but these are encoded once."""
+
+    @cached_property
+    def encoded(self) -> msgspec.Raw:
+        return msgspec.Raw(msgspec.msgpack.encode(list(self)))
+
+
 class CustodyState(msgspec.Struct, frozen=True, array_like=True):
     """The file's contents.
 
@@ -57,7 +66,8 @@ class CustodyState(msgspec.Struct, frozen=True, array_like=True):
 
     def encode(self) -> bytes:
         """Encode the file: a line that names the format, a digest of the payload, and the payload."""
-        body = msgspec.msgpack.encode(self)
+        layers = {at: minted.encoded if isinstance(minted, _Layer) else minted for at, minted in self.layers.items()}
+        body = msgspec.msgpack.encode([self.model_digest, self.node, self.generation, layers])
         return _MAGIC + hashlib.blake2b(body, digest_size=_DIGEST_BYTES).digest() + body
 
     def claims(self) -> dict[ExpertId, list[MintedClaim]]:
@@ -129,10 +139,12 @@ class CustodyRecords:
         """The total size of the experts in this node's custody."""
         self._expert_bytes = expert_bytes
         self._records = dict.fromkeys(expert_bytes, _BLANK)
-        self._minted: dict[int, list[MintedClaim]] = {}
-        self._experts_of: dict[int, list[ExpertId]] = {}
-        for expert in sorted(self._records):
-            self._experts_of.setdefault(expert.layer, []).append(expert)
+        self._minted: dict[int, dict[tuple[int, int], MintedClaim]] = {}
+        """The entries for the state file, by layer, and then by expert index and slot."""
+        self._stamps: dict[int, dict[int, int]] = {}
+        """The standing claims for gossip, by layer and expert index."""
+        self._layers: dict[int, list[MintedClaim]] = {}
+        """`_minted` as of the last flush."""
         self._changed_layers: set[int] = set()
         self._must_persist = True  # the generation, before anything is sent
         self.restored: set[ExpertId] = set()
@@ -181,7 +193,7 @@ class CustodyRecords:
         if self._records[expert].claim is None:
             self.claimed_bytes += self._expert_bytes[expert]
         self._put(expert, self.rule.mint(self._records[expert], slot, self.life))
-        self._changed_layers.add(expert.layer)
+        self._note_claims(expert)
         self._must_persist = True
 
     def ask(self, expert: ExpertId, slot: int, peer: NodeId, until_s: float) -> AskId:
@@ -207,7 +219,7 @@ class CustodyRecords:
         released = before.claim is not None and after.claim is None
         if released:
             self.claimed_bytes -= self._expert_bytes[expert]
-            self._changed_layers.add(expert.layer)
+            self._note_claims(expert)
         return released
 
     def expire(self, now_s: float) -> list[ExpertId]:
@@ -230,12 +242,12 @@ class CustodyRecords:
     def flush(self) -> tuple[CustodyState | None, tuple[Claims, ...]]:
         """Return the state to persist, and the claims to publish after that, for the changes since the last call."""
         for layer in self._changed_layers:
-            self._minted[layer] = self._minted_in(layer)
+            self._layers[layer] = _Layer(self._minted[layer].values())
         state = None
         if self._must_persist:
-            layers = {layer: minted for layer, minted in sorted(self._minted.items()) if minted}
+            layers = {layer: minted for layer, minted in sorted(self._layers.items()) if minted}
             state = CustodyState(self._model_digest, self.life.node, self.life.generation, layers)
-        claims = tuple(self._claims_of(layer) for layer in sorted(self._changed_layers))
+        claims = tuple(Claims.of(layer, self._stamps[layer]) for layer in sorted(self._changed_layers))
         self._changed_layers.clear()
         self._must_persist = False
         return state, claims
@@ -245,32 +257,27 @@ class CustodyRecords:
         (self.spare.add if record.resident and record.claim is None else self.spare.discard)(expert)
         (self._kept.discard if record.claim is None else self._kept.add)(expert)
 
-    def _minted_in(self, layer: int) -> list[MintedClaim]:
-        """Return one layer's entries for the state file."""
-        entries = []
-        for expert in self._experts_of[layer]:
-            record = self._records[expert]
-            for slot, epoch in enumerate(record.minted):
-                if epoch:
-                    stands = record.claim is not None and record.slot == slot
-                    entries.append(MintedClaim(expert.index, slot, epoch, stands))
-        return entries
-
-    def _claims_of(self, layer: int) -> Claims:
-        """Return one layer's claims for gossip."""
-        stamps = {}
-        for expert in self._experts_of[layer]:
-            record = self._records[expert]
-            if record.claim is not None:
-                stamps[expert.index] = stamp_of(record.slot, record.claim)
-        return Claims.of(layer, stamps)
+    def _note_claims(self, expert: ExpertId) -> None:
+        """Update one expert's entries for the state file and for gossip."""
+        record = self._records[expert]
+        minted = self._minted.setdefault(expert.layer, {})
+        for slot, epoch in enumerate(record.minted):
+            if epoch:
+                stands = record.claim is not None and record.slot == slot
+                minted[expert.index, slot] = MintedClaim(expert.index, slot, epoch, stands)
+        stamps = self._stamps.setdefault(expert.layer, {})
+        if record.claim is None:
+            stamps.pop(expert.index, None)
+        else:
+            stamps[expert.index] = stamp_of(record.slot, record.claim)
+        self._changed_layers.add(expert.layer)
 
     def _restore(self, expert: ExpertId, claims: list[MintedClaim]) -> None:
         minted = list(_BLANK.minted)
         for claim in claims:
             minted[claim.slot] = claim.epoch
         self._records[expert] = self.rule.restarted(Custody(minted=tuple(minted)), disk=True)
-        self._changed_layers.add(expert.layer)
+        self._note_claims(expert)
         if any(claim.standing for claim in claims):
             self.restored.add(expert)
 

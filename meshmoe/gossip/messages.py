@@ -360,11 +360,8 @@ def pack_bitmap(indices: Iterable[int]) -> bytes:
 
 def unpack_bitmap(bitmap: bytes) -> Iterator[int]:
     """The indices in a bitmap, ascending."""
-    for place, byte in enumerate(bitmap):
-        while byte:
-            low = byte & -byte
-            yield place * 8 + low.bit_length() - 1
-            byte ^= low
+    bits = np.unpackbits(np.frombuffer(bitmap, np.uint8), bitorder="little")
+    return iter(bits.nonzero()[0].tolist())
 
 
 def pack_numbers(numbers: Iterable[int]) -> bytes:
@@ -384,6 +381,9 @@ def unpack_numbers(data: bytes) -> Iterator[int]:
     Raises:
         ValueError: The last number is cut off, or one exceeds 63 bits.
     """
+    if data.isascii():  # every number has one byte, as is usual
+        yield from data
+        return
     number = shift = 0
     for byte in data:
         number |= (byte & 0x7F) << shift

@@ -499,10 +499,8 @@ class View:
         self.version += 1
 
     def _index_holdings(self, node: NodeId, layer: int, before: bytes, after: bytes) -> None:
-        bits_before = int.from_bytes(before, "little")
         bits_after = int.from_bytes(after, "little")
-        changed = bits_before ^ bits_after
-        for index in unpack_bitmap(changed.to_bytes((changed.bit_length() + 7) // 8, "little")):
+        for index in flipped_bits(before, after):
             expert = ExpertId(layer, index)
             holders = [holder for holder in self._holders.get(expert, ()) if holder != node]
             if bits_after >> index & 1:
@@ -525,6 +523,12 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "group": {"group": None},
 }
 """By key, the value that a `NodeView` field gets when its entry is removed."""
+
+
+def flipped_bits(before: bytes, after: bytes) -> Iterator[int]:
+    """Return the indices that are in only one of two bitmaps."""
+    flipped = int.from_bytes(before, "little") ^ int.from_bytes(after, "little")
+    return unpack_bitmap(flipped.to_bytes((flipped.bit_length() + 7) // 8, "little"))
 
 
 def holder_digest(nodes: Mapping[NodeId, NodeView]) -> bytes:
@@ -550,7 +554,10 @@ def _within(experts_by_layer: Sequence[int], value: Value | None) -> Value | Non
     count = experts_by_layer[value.layer]
     match value:
         case Holdings():
-            return Holdings.of(value.layer, [index for index in value.indices() if index < count])
+            bits = int.from_bytes(value.resident, "little") & (1 << count) - 1
+            return Holdings(value.layer, bits.to_bytes((bits.bit_length() + 7) // 8, "little"))
+        case Claims() if int.from_bytes(value.claimed, "little").bit_length() <= count:
+            return value
         case Claims():
             return Claims.of(value.layer, {i: epoch for i, epoch in value.epoch_of().items() if i < count})
         case Demand():

@@ -581,7 +581,6 @@ class UnitIntake:
                 # Its packed form usually replaces the file before that has even been written to the disk.
                 await trio.to_thread.run_sync(partial(self._source.finish, unit, sync=False))
                 self._on_disk |= {expert}  # listing thousands of experts would take milliseconds
-                self._feed(OnDisk(self._on_disk))
             self._pool.add(expert, await trio.to_thread.run_sync(lambda: self._load_expert(self._source, expert)))
         except MeshmoeError as error:
             self._unit_client.disable_hub()  # it may have sent wrong bytes
