@@ -239,7 +239,7 @@ class LinkProber:
                 break
             size_bytes *= 4
         took_s = min(took_s, await self._time_burst(name, send, size_bytes))
-        return rtt_s, size_bytes / max(took_s - rtt_s, took_s / 2, 1e-6)
+        return rtt_s, size_bytes / max(took_s - rtt_s, 0.8 * took_s, 1e-6)  # Load may have lengthened the pings.
 
     async def _time_burst(self, name: NodeId, send: SendParcel, size_bytes: int) -> float:
         """Send padding, and return the seconds until the peer has confirmed its arrival."""
