@@ -46,10 +46,11 @@ class CustodyConfig:
             stagger_bytes_per_s`` longer than the one before it in the order of succession. A shorter wait repairs
             sooner after a second failure, but makes more nodes load the same expert in vain.
         lost_after_s: An expert that no present node holds or stores is reported as lost after this time.
-        intakes_max: The most experts that are fetched at once.
+        intakes_max: The most experts that are fetched at once. This includes those that are being opened or packed,
+            so with fewer of them small experts leave a fast link idle.
         loads_max: The same limit for experts from this node's disk. Each waits for the custody file to be written, and
             concurrent loads share that wait.
-        credit: The pieces requested ahead by all intakes together. 4 MiB in flight fill 500 Mbit/s at 60 ms.
+        credit: The pieces requested ahead by all intakes together on a slow link. A fast one gets more.
         piece_bytes: The size of one piece, which is the most that the wire protocol allows.
         piece_timeout_s: A piece that has not arrived after this time is requested again.
         intake_tries: The consecutive lost pieces or damaged units after which an intake is abandoned.
@@ -67,7 +68,7 @@ class CustodyConfig:
     stagger_s: float = 1.0
     stagger_bytes_per_s: float = 5_000_000.0
     lost_after_s: float = 10.0
-    intakes_max: int = 4
+    intakes_max: int = 8
     loads_max: int = 12
     credit: int = 4
     piece_bytes: int = 1 << 20

@@ -16,14 +16,16 @@ Each incoming expert has one intake, whether repair, a takeover or placement wan
 
 - Pieces are stored in order (go-back-N). The stored part of a unit is always a prefix, so an attempt resumes where the
   last one ended, even after a crash.
-- At most ``credit`` pieces are outstanding over all intakes, the oldest intakes first, and a token bucket paces the
-  requests. Requested pieces delay expert calls in a slow link's queues, and must arrive before their timeout.
+- As many pieces are outstanding as have arrived in the last `AHEAD_S`, but at least ``credit``. The oldest intakes come
+  first, and a token bucket paces the requests. Requested pieces delay expert calls in a slow link's queues, and must
+  arrive before their timeout.
 - Any peer may send any piece: weights are immutable, and the whole unit's digest is verified.
 - Memory is reserved before the first step, and released only when no part of the expert can be in memory.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -51,6 +53,12 @@ RATE_MIN_BYTES_PER_S = 250_000.0
 
 RATE_MAX_BYTES_PER_S = 1.25e9
 """10 Gbit/s: as good as unlimited."""
+
+AHEAD_S = 0.1
+"""The outstanding pieces keep a fast link busy this long, such as while custody writes its file and requests none."""
+
+CREDIT_MAX = 16
+"""The most outstanding pieces, which is what a peer's send queue holds."""
 
 
 class IntakeState(Enum):
@@ -94,6 +102,7 @@ class Intakes:
         self._bucket = TokenBucket(RATE_MAX_BYTES_PER_S, self._burst_bytes, context.now)
         self._intakes: dict[ExpertId, Intake] = {}
         self._resting_until_s: dict[ExpertId, float] = {}
+        self._arrivals_s: deque[float] = deque(maxlen=CREDIT_MAX)
 
     def __contains__(self, expert: ExpertId) -> bool:
         return expert in self._intakes
@@ -155,6 +164,7 @@ class Intakes:
             self._failed(event.expert, intake)
             return
         self._context.out.append(StorePiece(event.expert, event.offset))
+        self._arrivals_s.append(self._context.now)
         intake.stored_bytes += event.length
         intake.requested_bytes = max(intake.requested_bytes, intake.stored_bytes)
         intake.tries = 0
@@ -222,7 +232,8 @@ class Intakes:
     def _has_credit(self) -> bool:
         config = self._context.config
         outstanding_bytes = sum(intake.requested_bytes - intake.stored_bytes for intake in self._intakes.values())
-        return outstanding_bytes < config.credit * config.piece_bytes
+        arrived = sum(at_s > self._context.now - AHEAD_S for at_s in self._arrivals_s)
+        return outstanding_bytes < max(config.credit, arrived) * config.piece_bytes
 
     def _request_more(self) -> None:
         """Continue the intakes that wait only for credit."""

@@ -71,7 +71,7 @@ def test_pieces_asked_for_in_advance_are_bounded_over_all_experts_and_the_first_
     assert asked == [(E0, number * mib) for number in range(4)]
     for number in range(6):
         node.feed(PieceArrived(E0, "far", number * mib, mib))
-        node.wait(0.02)  # the token bucket fills
+        node.wait(0.05)  # the token bucket fills, and the link counts as slow
     asked = [(piece.expert, piece.offset // mib) for piece in node.of(RequestPiece)]
     assert asked == [(E0, 0), (E0, 1), (E0, 2), (E0, 3), (E0, 4), (E0, 5), (E1, 0), (E1, 1), (E1, 2), (E2, 0)]
 
