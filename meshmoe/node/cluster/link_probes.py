@@ -187,9 +187,9 @@ class LinkProber:
             self._peers.changes.tell()  # The relay has connections of its own, which must follow.
 
     def _record(self, name: NodeId, peer: _Peer) -> None:
-        """Enter the bandwidth of the host in use into the table. A low one may be due to load, and needs two probes."""
+        """Enter the bandwidth of the host in use into the table. A low one may be due to load, and needs all probes."""
         path = peer.paths.get(peer.host or "")
-        if path is not None and (path.probes > 1 or path.rate_bytes_per_s >= RATE_UNKNOWN_BYTES_PER_S):
+        if path is not None and (path.probes > len(REPEAT_S) or path.rate_bytes_per_s >= RATE_UNKNOWN_BYTES_PER_S):
             self._peers.rates.probed(name, path.rate_bytes_per_s)
 
     async def _work(self, name: NodeId, peer: _Peer) -> None:
