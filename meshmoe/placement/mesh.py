@@ -13,7 +13,7 @@ import math
 import zlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -388,9 +388,14 @@ def count_calls(model: ModelBytes, calls: NDArray[np.int16]) -> Floats:
 
 def uniform_calls(model: ModelBytes, seed: int = 0) -> NDArray[np.int16]:
     """Return a routing sample in which all experts are equally likely, for use when none is known."""
-    draws = np.random.default_rng(seed).random((CALLS, *model.expert_bytes.shape))
-    order = np.argsort(np.where(model.exists, draws, 2.0), axis=2)[:, :, : model.top_k]
-    return order.astype(np.int16)
+    return _uniform_calls(model.exists.tobytes(), len(model.expert_bytes), model.top_k, seed).copy()
+
+
+@lru_cache(maxsize=4)  # routes need it twice per second while weights arrive, and a large model has a million draws
+def _uniform_calls(exists: bytes, layers: int, top_k: int, seed: int) -> NDArray[np.int16]:
+    mask = np.frombuffer(exists, bool).reshape(layers, -1)
+    draws = np.random.default_rng(seed).random((CALLS, *mask.shape))
+    return np.argsort(np.where(mask, draws, 2.0), axis=2)[:, :, :top_k].astype(np.int16)
 
 
 def _links(graph: nx.Graph[NodeId], message_bytes: int) -> tuple[Floats, Floats]:
