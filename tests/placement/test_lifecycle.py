@@ -1,0 +1,101 @@
+"""The scenarios of ``meshmoe bench lifecycle`` in virtual time, with their models' sizes, on gigabit Ethernet."""
+
+import math
+from itertools import count
+
+import networkx as nx
+import numpy as np
+
+from meshmoe.lab.placement.forecast import allow_groups
+from meshmoe.lab.placement.moving import MovingMesh
+from meshmoe.placement.mesh import DISK_BYTES_PER_S, Machine, ModelBytes, OwnUse, count_calls
+
+GIB = 1 << 30
+GPT_OSS = ModelBytes(np.full((24, 32), 13_253_760), 28_600_000, 5760, 4, 615_329_280, 1, 201_088)
+QWEN = ModelBytes(np.full((48, 128), 2_856_960), 11_665_408, 4096, 8, 255_252_480, 1, 151_936)
+HALF_QWEN = ModelBytes(QWEN.expert_bytes[:24], 11_665_408, 4096, 8, 255_252_480, 1, 151_936)
+
+RECEIVED_MAX = 1.1
+"""The experts that a node may fetch, relative to those that it ends up with."""
+
+
+class Scenario(MovingMesh):
+    """Node ``a`` has the model's file, and gets all requests. The others have nothing."""
+
+    def __init__(self, model, capacity_gib, seed, *, slow=""):
+        graph = nx.complete_graph("abc")
+        for name in graph:
+            machine = Machine(int(capacity_gib * GIB), 1 / 15e9, 1 / DISK_BYTES_PER_S, stores_model=name == "a")
+            graph.nodes[name]["box"] = machine
+        nx.set_edge_attributes(graph, 0.1e-3, "rtt_s")
+        nx.set_edge_attributes(graph, 110e6, "rate_bytes_per_s")
+        allow_groups(graph)
+        super().__init__(model, graph, noise=0.1, seed=seed)
+        self.slow = set(slow)
+        self.rng = np.random.default_rng(seed)
+        self.popularity = self.rng.normal(0, 0.7, model.expert_bytes.shape)
+        self.turns = count(1)
+        self.start("a", 20.0)
+        self.wait(20.0)
+        self.start("b", 25.0)
+        self.wait(40.0)
+
+    def serve(self, minutes):
+        """Let time pass. Every two minutes, a new sample of the same workload makes the nodes plan again."""
+        for _ in range(math.ceil(minutes / 2)):
+            luck = self.popularity + self.rng.gumbel(size=(128, *self.popularity.shape))
+            calls = np.argsort(-luck, axis=2)[:, :, : self.model.top_k].astype(np.int16)
+            self.demand["a"] = count_calls(self.model, calls) * 10 / len(calls)
+            self.used({"a": OwnUse(calls, turn=next(self.turns))})
+            self.wait(120.0)
+
+    def changes_since(self, since_s):
+        return [(at_s, name) for at_s, name, one in self.changes if at_s > since_s and (one.adds or one.drops)]
+
+    def received_share(self, name):
+        return self.received_bytes[name] / self.held_bytes(name)
+
+
+def test_start_fetches_each_expert_about_once_and_a_power_cut_moves_nothing():
+    mesh = Scenario(GPT_OSS, 6.4, seed=1)
+    mesh.serve(2)
+    assert mesh.groups() == [("a", "b")]
+    assert mesh.received_share("b") < RECEIVED_MAX
+    before = mesh.held()
+    received_bytes = mesh.received_bytes.total()
+    mesh.crash("a")
+    mesh.crash("b")
+    mesh.demand.clear()
+    mesh.start("a", 11.0)
+    mesh.start("b", 8.0)
+    mesh.wait(15.0)
+    mesh.serve(2)
+    assert (mesh.held() == before).all()
+    assert mesh.received_bytes.total() == received_bytes
+
+
+def test_change_moves_nothing_between_working_nodes_and_comes_to_rest_after_a_crash():
+    mesh = Scenario(HALF_QWEN, 4.7, seed=0)
+    mesh.serve(2)
+    assert mesh.received_share("b") < RECEIVED_MAX
+    received_bytes = mesh.received_bytes["b"]
+    mesh.start("c", 25.0)
+    mesh.serve(2)
+    assert mesh.received_bytes["b"] == received_bytes
+    assert mesh.received_share("c") < RECEIVED_MAX
+    mesh.crash("b")
+    mesh.serve(2)
+    assert mesh.held().any(axis=0).all()
+    settled_s = mesh.now
+    mesh.serve(2)
+    assert mesh.changes_since(settled_s) == []
+
+
+def test_paged_stays_as_it_is_for_ten_minutes_after_its_group_has_measured_slow():
+    mesh = Scenario(QWEN, 4.4, seed=1, slow="b")
+    mesh.serve(2)
+    (verdict_s,) = mesh.verdicts
+    mesh.serve(10)
+    assert mesh.changes_since(verdict_s) == []
+    assert mesh.verdicts == [verdict_s]
+    assert mesh.received_share("b") < RECEIVED_MAX
