@@ -136,18 +136,18 @@ class Custodian:
         needs comes before all of these, and waits for nothing.
         """
         context = self._context
-        config = self._context.config
         for expert in self._needed:
             is_absent = expert not in context.memory and not context.leaving
             if is_absent and self._has_source(expert) and self._intakes.resting_until_s(expert) <= context.now:
                 self._intakes.start(expert, may_page=True)
+        first = next(chain(self._vacancies, self._legacies, self._awaited), None)
+        if first is None or self._has_enough_intakes(first):
+            return  # as after most events, which must not copy thousands of vacancies
         needed = [*self._vacancies, *self._legacies]
         wanted = () if self._vacancies else self._awaited
         too_large_bytes = 1 << 62
         for place, expert in enumerate(chain(needed, wanted)):
-            if len(self._intakes) >= (config.loads_max if expert in context.on_disk else config.intakes_max):
-                return
-            if too_large_bytes <= self._smallest_bytes:
+            if self._has_enough_intakes(expert) or too_large_bytes <= self._smallest_bytes:
                 return
             if context.expert_bytes[expert] >= too_large_bytes:
                 continue  # first, for there can be thousands
@@ -166,6 +166,11 @@ class Custodian:
         """Return whether the weights are on this disk or on any peer."""
         survey = self._context.survey
         return expert in self._context.on_disk or bool(survey.holders(expert) or survey.disks(expert))
+
+    def _has_enough_intakes(self, expert: ExpertId) -> bool:
+        """Return whether an expert must wait for another intake to end."""
+        config = self._context.config
+        return len(self._intakes) >= (config.loads_max if expert in self._context.on_disk else config.intakes_max)
 
     def stranded(self) -> tuple[ExpertId, ...]:
         """Return vacancies that are on this disk but do not fit in memory, and for which peers know no source."""

@@ -8,6 +8,7 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from itertools import chain
 from time import perf_counter
 
 import msgspec
@@ -297,14 +298,23 @@ class Coverage:
         self._status: tuple[object, CoverageStatus] | None = None
         self._sizes = Counter(expert.layer for expert in experts)
         self._layers: dict[int, tuple[object, list[list[int]]]] = {}
+        self._layers_lacking: dict[int, tuple[object, list[ExpertId]]] = {}
 
     def lacking(self) -> list[ExpertId]:
         """Return the experts that have no holder."""
         key = self._peers.view.holders_version  # covers this node's own experts too, which are published at once
         if self._lacking[0] != key:
-            held = self._peers.view.holder_map()
-            self._lacking = key, [each for each in self._experts if each not in held]
+            self._lacking = key, list(chain.from_iterable(map(self._lacking_in, self._sizes)))
         return self._lacking[1]
+
+    def _lacking_in(self, layer: int) -> list[ExpertId]:
+        """Return one layer's part of `lacking`. Usually few layers have changed."""
+        view = self._peers.view
+        resident = [node.holdings.get(layer) for node in view.nodes.values()]
+        if layer not in self._layers_lacking or self._layers_lacking[layer][0] != resident:
+            experts = (ExpertId(layer, index) for index in range(self._sizes[layer]))
+            self._layers_lacking[layer] = resident, [expert for expert in experts if not view.holders(expert)]
+        return self._layers_lacking[layer][1]
 
     def problem(self, missing: Callable[[], int]) -> MeshmoeError | None:
         """Return the reason why a request cannot be served now, or None if it can.

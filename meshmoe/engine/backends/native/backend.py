@@ -509,9 +509,11 @@ class ResidentExperts:
             return
         self._changes = self._pool.changes  # read first, so that the next refresh sees any later change
         kept = self._pool.weights()
-        self.addresses[:] = 0
+        for expert in self._kept.keys() - kept.keys():
+            self.addresses[expert.layer, expert.index] = 0
         for expert, weights in kept.items():
-            self.addresses[expert.layer, expert.index] = weights.address
+            if self._kept.get(expert) is not weights:
+                self.addresses[expert.layer, expert.index] = weights.address
         self._kept = kept
 
     def run(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
