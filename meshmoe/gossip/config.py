@@ -32,7 +32,7 @@ class GossipConfig:
         budget_base_bytes_per_s, budget_node_bytes_per_s, budget_max_bytes_per_s: A node may send
             ``min(max, base + node * n)``, which is 15 kB/s with 10 nodes and 105 kB/s with 100. When changes need more,
             pushes wait and merge (a key's newer value replaces the waiting one), so entries get staler but no queue
-            grows. Urgent changes never wait: they overdraw the budget, and the others wait longer.
+            grows. Urgent changes never wait: they overdraw the budget by up to ``burst_s``, and the others wait.
         burst_s: Unused budget accumulates for this many seconds.
         sync_reserve: The share of the accumulated budget that pushes may not use, so that repair is never starved.
         message_bytes: The size at which a message is split. It is small enough not to delay probes on a slow link

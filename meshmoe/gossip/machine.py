@@ -322,7 +322,9 @@ class Gossip:
         """Send, and count it against the budget."""
         size_bytes = message_bytes(message)
         self.sent_bytes += size_bytes
-        self._budget.overdraw(size_bytes, self._now)
+        # Loading thousands of experts sends megabytes at once. That debt would silence everything else for minutes.
+        credit_bytes = self._budget.level(self._now) + self._budget.rate_per_s * self._config.burst_s
+        self._budget.overdraw(min(size_bytes, max(0.0, credit_bytes)), self._now)
         self._out.append(Send(peer, message))
 
     # -- receiving -----------------------------------------------------------------------------------------------------

@@ -151,3 +151,11 @@ def test_sizes_are_never_underestimated():
         GossipDelta(deltas, digests, more=True),
     ):
         assert wire_bytes(message) <= message_bytes(message)
+
+
+def test_a_flood_of_urgent_changes_delays_the_others_only_for_seconds():
+    bench = Bench(A, B)
+    for index in range(2000):
+        bench.do(Publish((Holdings.of(0, [index]),)))
+    bench.do(Publish((Load(1, 1),)))
+    assert "load" in keys(sent(bench.run(2 * DEFAULT.burst_s)))
