@@ -156,11 +156,21 @@ class Custodian:
             ready_s = self._intakes.resting_until_s(expert)
             if ready_s > context.now:
                 context.agenda.at(expert, ready_s)
-            elif (place < len(needed) and not self._make_room(expert)) or not self._intakes.start(expert):
+            elif not self._start(expert, for_custody=place < len(needed)):
                 too_large_bytes = context.expert_bytes[expert]
             else:
                 self._vacancies.pop(expert, None)
                 self._legacies.pop(expert, None)
+
+    def _start(self, expert: ExpertId, *, for_custody: bool) -> bool:
+        """Start an intake if there is memory for it, and return whether there was."""
+        # The plan fits, so an overdraft ends when the other nodes have taken over what the plan gives to them.
+        is_planned = expert in self._legacies and expert in self._context.wants
+        if is_planned and self._intakes.start(expert, overdraw=True):
+            return True
+        if for_custody and not self._make_room(expert):
+            return False
+        return self._intakes.start(expert)
 
     def _has_source(self, expert: ExpertId) -> bool:
         """Return whether the weights are on this disk or on any peer."""

@@ -117,14 +117,14 @@ class Intakes:
         """Return the time before which an abandoned intake is not tried again."""
         return self._resting_until_s.get(expert, 0.0)
 
-    def start(self, expert: ExpertId, *, may_page: bool = False) -> bool:
-        """Start an intake if the expert fits in memory or ``may_page``, and return whether one is running."""
+    def start(self, expert: ExpertId, *, may_page: bool = False, overdraw: bool = False) -> bool:
+        """Start an intake if the expert fits (see `Memory.reserve`) or ``may_page``, and return whether one runs."""
         context = self._context
         if expert in self._intakes:
             return True
         if expert in context.memory:
             return False  # still being dropped
-        if not context.memory.reserve(expert, context.expert_bytes[expert]):
+        if not context.memory.reserve(expert, context.expert_bytes[expert], overdraw=overdraw):
             if not may_page:
                 return False
             context.memory.page(expert, context.expert_bytes[expert])

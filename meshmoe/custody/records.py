@@ -289,6 +289,8 @@ class Memory:
 
     Attributes:
         paged: The experts that were admitted beyond the capacity, to be paged from disk, with their sizes.
+        overdraft_bytes: How far takeovers may exceed the capacity, on a node that can page. Two full nodes could
+            otherwise exchange only one expert at a time, and wait for gossip after each.
     """
 
     def __init__(self, capacity_bytes: int) -> None:
@@ -296,6 +298,7 @@ class Memory:
         self._taken: dict[ExpertId, int] = {}
         self.taken_bytes = 0
         self.paged: dict[ExpertId, int] = {}
+        self.overdraft_bytes = 0
 
     def __contains__(self, expert: ExpertId) -> bool:
         return expert in self._taken
@@ -305,11 +308,11 @@ class Memory:
         """The unreserved capacity; negative if the capacity was lowered below what is reserved."""
         return self.capacity_bytes - self.taken_bytes
 
-    def reserve(self, expert: ExpertId, size_bytes: int) -> bool:
+    def reserve(self, expert: ExpertId, size_bytes: int, *, overdraw: bool = False) -> bool:
         """Reserve memory for an expert, and return whether it fits. Reserving twice has no effect."""
         if expert in self._taken:
             return True
-        if size_bytes > self.free_bytes:
+        if size_bytes > self.free_bytes + (self.overdraft_bytes if overdraw else 0):
             return False
         self._taken[expert] = size_bytes
         self.taken_bytes += size_bytes

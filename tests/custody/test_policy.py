@@ -7,7 +7,7 @@ from meshmoe.custody.context import DEFAULT
 from meshmoe.custody.events import Found, Lost, Need, PieceArrived, Planned, RequestPiece, Want
 from meshmoe.custody.messages import ClaimAnswers, ClaimQuestions, Standing
 from meshmoe.custody.records import CustodyRecords
-from tests.custody.support import Alone, view
+from tests.custody.support import ME, SIZE, Alone, view
 
 E0, E1, E2 = (ExpertId(0, index) for index in range(3))
 
@@ -138,3 +138,17 @@ def test_a_full_node_loads_what_a_request_needs_and_drops_nothing_for_it():
     node.feed(Need(()))
     assert node.machine.resident == [E0]
     assert (node.machine.context.memory.free_bytes, node.machine.context.memory.paged) == (0, {})
+
+
+def test_a_full_node_takes_over_several_planned_experts_at_once_within_its_overdraft():
+    node = Alone(8, capacity=4)
+    node.machine.context.memory.overdraft_bytes = 3 * SIZE
+    mine, theirs = list(node.experts)[:4], list(node.experts)[4:]
+    other = view("a", capacity=4, claims=dict.fromkeys(range(4, 8), 0))
+    node.see(other)
+    for own, others in ((mine, theirs), (theirs, mine)):
+        node.feed(Planned(dict.fromkeys(own, (ME,)) | dict.fromkeys(others, (NodeId("a"),))))
+        node.feed(Want(tuple(own)))
+        node.wait(10)
+    assert len(node.machine.custody) == 7 and node.machine.custody.keys() > set(mine)
+    assert node.machine.context.memory.free_bytes == -3 * SIZE
