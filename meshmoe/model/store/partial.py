@@ -99,9 +99,11 @@ class PartialStore(WeightSource):
         self.directory = directory
         self.manifest = manifest
         self.model_digest = manifest.model_digest
-        self._lock = threading.Lock()  # guards the two collections below, and is only held briefly
+        self._lock = threading.Lock()  # guards the three collections below, and is only held briefly
         self._incoming: dict[UnitName, IncomingUnit] = {}
         self._whole: set[UnitName] = set()
+        self._fresh: set[UnitName] = set()
+        """The experts that were verified on arrival and are about to be packed, which need no second digest."""
         self._unrestorable: set[tuple[int, str]] = set()
         """The layers, each with a variant of packing, whose experts must stay as published."""
         self._begin_lock = threading.Lock()
@@ -193,7 +195,9 @@ class PartialStore(WeightSource):
         self._incoming_unit(unit).append(offset_bytes, chunk)
 
     def finish(self, unit: UnitName, *, sync: bool = True) -> None:
-        """Check a unit's digest and keep it. Without ``sync``, a power cut may soon afterwards damage it.
+        """Check a unit's digest and keep it.
+
+        Without ``sync``, it must be loaded next: a power cut may damage its file, and its first read is not verified.
 
         Raises:
             WireError: Bytes are missing; or the digest is wrong, and what was received is deleted.
@@ -211,6 +215,8 @@ class PartialStore(WeightSource):
         with self._lock:
             self._incoming.pop(unit, None)
             self._whole.add(unit)
+            if not sync:
+                self._fresh.add(unit)
             if unit == _TRUNK:
                 self._trunk_verified = True
 
@@ -219,6 +225,7 @@ class PartialStore(WeightSource):
         with self._lock:
             incoming = self._incoming.pop(unit, None)
             self._whole.discard(unit)
+            self._fresh.discard(unit)
         if incoming is not None:
             incoming.discard()
         path = self.directory / unit.path
@@ -295,7 +302,10 @@ class PartialStore(WeightSource):
             content = self.read_unit(unit, 0, self.unit_bytes(unit) + 1)
         except DamagedFileError:
             content = memoryview(b"")
-        if digest_of(content) != self.manifest.expert_digest(expert):
+        with self._lock:
+            is_fresh = unit in self._fresh and len(content) == self.unit_bytes(unit)
+            self._fresh.discard(unit)
+        if not is_fresh and digest_of(content) != self.manifest.expert_digest(expert):
             raise self._delete_damaged(unit)
         for piece in pieces:
             piece[:] = content[: len(piece)]
