@@ -343,15 +343,15 @@ class Engine:
         lengths = [self._latest_context_tokens, *(request.computed for request in self._running)]
         return sum(self.model.cache.bytes_for(tokens) for tokens in lengths if tokens)
 
-    def is_decoding(self) -> bool:
-        """Return whether this node generates tokens, for its own requests or for peers."""
+    def is_decoding(self, *, within_s: float = _DECODING_S) -> bool:
+        """Return whether this node generates tokens for its own requests, or has done so for peers ``within_s``."""
         server = self._layer_server
         relay = self.backend.relay
         work = (0 if server is None else server.decode_steps) + (0 if relay is None else relay.pairs + relay.steps)
         if work != self._peer_work:
             self._peer_work = work
             self._peer_work_s = perf_counter()
-        return perf_counter() < self._peer_work_s + _DECODING_S or any(one.decoding for one in self._running)
+        return perf_counter() < self._peer_work_s + within_s or any(one.decoding for one in self._running)
 
     def prepare_call(
         self, layer: int, rows_by_expert: Sequence[tuple[int, Sequence[int]]], hidden: Tensor

@@ -464,6 +464,8 @@ class PlannerView:
         use: This node's workload.
         whole: Whether all present nodes have published their properties, and the links to them are measured.
         starting: Whether a present node is still loading the model, and therefore missing from the graph.
+        timing: Whether a link on which this node could be in a group has not been timed yet.
+        moving: Whether a node is loading the experts of its plan.
     """
 
     graph: nx.Graph[NodeId]
@@ -472,6 +474,8 @@ class PlannerView:
     use: OwnUse
     whole: bool
     starting: bool = False
+    timing: bool = False
+    moving: bool = False
 
     def mesh(self, model: ModelBytes, *, prompt_rows: float | None = None) -> MeshCosts:
         """Return the cost arrays of this view."""
@@ -523,7 +527,12 @@ def planner_view_of(
     plans = {name: view.plan for name, view in serving.items() if view.plan is not None}
     whole = all(view.info is not None for view in views.values()) and None not in measured.values()
     starting = any(view.info is None or view.info.state == "starting" for view in views.values())
-    return PlannerView(graph, plans, demand, use, whole, starting)
+    return PlannerView(graph, plans, demand, use, whole, starting, moving=are_weights_moving(serving))
+
+
+def are_weights_moving(views: Mapping[NodeId, NodeView]) -> bool:
+    """Return whether any of these nodes reports that it is loading the experts of its plan."""
+    return any(view.load is not None and view.load.loading_bytes > 0 for view in views.values())
 
 
 def _add_exchanges(graph: nx.Graph[NodeId], views: Mapping[NodeId, NodeView]) -> None:

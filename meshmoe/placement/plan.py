@@ -15,17 +15,18 @@ the node already computes.
 One more candidate has no ranges: each node holds what its own requests call (`meshmoe.placement.locality`).
 
 Outcomes are ranked by `cost_s`: the time per token, a penalty for experts with only one holder, and the time to move
-the weights and their layers' KV cache, amortized over one hour of tokens.
+the weights and their layers' KV cache, amortized over one hour of tokens. Where groups can form, a plan that sends
+weights between working nodes must also clearly beat the plans that do not (`_gentle_plans`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from meshmoe.placement.groups import divided_s, wired_team
+from meshmoe.placement.groups import SPEEDUP_MIN, divided_s, wired_team
 from meshmoe.placement.locality import local_placement
 from meshmoe.placement.mesh import DISK_BYTES_PER_S, LARGE, Floats, Ints, Mask, MeshCosts, count_calls
 from meshmoe.placement.token_time import LACK_S, token_times
@@ -147,7 +148,67 @@ def best_plan(mesh: MeshCosts, today: Mask, rng: np.random.Generator) -> tuple[M
         local = local_placement(mesh, mesh.demand, copies)
         plans.append((cost_s(mesh, local, today), local))
     then_s, then = min(plans, key=lambda plan: plan[0])
-    return then, 1 - then_s / plans[0][0]
+    today_s = plans[0][0]
+    for gentle in _gentle_plans(mesh, today):
+        gentle_s = cost_s(mesh, gentle, today)
+        if gentle_s < SPEEDUP_MIN * then_s:
+            return (gentle, 1 - gentle_s / today_s) if gentle_s < today_s else (today, 0.0)
+    return then, 1 - then_s / today_s
+
+
+def _gentle_plans(mesh: MeshCosts, today: Mask) -> Iterator[Mask]:
+    """Yield plans for a group in which the working nodes fetch nothing, least disruptive first.
+
+    In the first, only nodes without experts change. In the second, so do those that have the whole model on disk.
+    """
+    if mesh.wires is None:
+        return
+    empty = np.flatnonzero(~today.any(axis=(1, 2))).tolist()
+    storing = [at for at, name in enumerate(mesh.nodes) if name in mesh.storing and at not in empty]
+    if empty:
+        yield _refilled(mesh, today, empty)
+    if storing:
+        yield _refilled(mesh, today, [*empty, *storing])
+
+
+def _refilled(mesh: MeshCosts, today: Mask, nodes: Sequence[int]) -> Mask:
+    """Return the placement in which some nodes take what the others lack, and then copies of all layers' experts."""
+    held = today.copy()
+    held[nodes] = False
+    _divide(mesh, today, held, np.array(nodes), mesh.model.exists & ~held.any(axis=0))
+    return filled(mesh, held, nodes, evenly=True)
+
+
+def first_choice(mesh: MeshCosts, today: Mask, node: int, rng: np.random.Generator) -> Mask:
+    """Return the ``[layers, experts]`` that a new node should take, without asking the others.
+
+    That is its part of the best plan if it is in a group there, and otherwise its `own_choice`.
+    """
+    held = own_choice(mesh, today, node)
+    if mesh.wires is not None and np.isfinite(mesh.wires.exchange_s[node]).sum() > 1:
+        then, _ = best_plan(mesh, today, rng)
+        fits = 0 < mesh.model.expert_bytes[then[node]].sum() <= mesh.room_bytes[node]
+        if fits and any(node in group.members for group in token_times(mesh, then).groups):
+            held = then
+    own: Mask = held[node]
+    return own
+
+
+def shrunk(mesh: MeshCosts, today: Mask, node: int) -> Mask | None:
+    """Return the experts that a node above its capacity should keep; None if some would be left without a holder."""
+    plans = [own_choice(mesh, today, node)]
+    if mesh.wires is not None:
+        plans.append(_refilled(mesh, today, [node]))
+    allowed = [
+        held
+        for held in plans
+        if (held.any(axis=0) == today.any(axis=0)).all()
+        and mesh.model.expert_bytes[held[node]].sum() <= mesh.room_bytes[node]
+    ]
+    if not allowed:
+        return None
+    own: Mask = min(allowed, key=lambda held: cost_s(mesh, held, today))[node]
+    return own
 
 
 def own_choice(mesh: MeshCosts, today: Mask, node: int) -> Mask:
@@ -496,10 +557,13 @@ def filled(mesh: MeshCosts, held: Mask, nodes: Collection[int], *, evenly: bool 
     called = count_calls(mesh.model, mesh.calls)
     for node in nodes:
         mine = np.flatnonzero(held[node].any(axis=1))
+        if evenly and not len(mine):
+            mine = layers
         far = np.abs(layers[:, None] - mine).min(axis=1) if len(mine) else layers
         layer, expert = np.nonzero(~held[node] & mesh.model.exists)
         turn = np.where(held[node], np.inf, -called).argsort(kind="stable").argsort()[layer, expert] * evenly
-        order = np.lexsort((-called[layer, expert], turn, far[layer], held[:, layer, expert].any(axis=0)))
+        copies = np.minimum(held[:, layer, expert].sum(axis=0), 2 if evenly else 1)
+        order = np.lexsort((-called[layer, expert], turn, far[layer], copies))
         order = order[np.cumsum(sizes[layer, expert][order]) <= room[node]]
         held[node, layer[order], expert[order]] = True
     return held

@@ -1,6 +1,6 @@
 """The state machine with which nodes agree on one plan. It does no I/O, and `meshmoe.placement.plan` does the search.
 
-    a new node    immediately takes the range that best complements the others, without asking them
+    a new node    has its links timed, and takes the experts that best complement the others, without asking them
     a restart     resumes the node's last plan, and waits for the other nodes to do the same
     every node    in turn, after any change, searches for the best plan for its neighborhood:
                     nothing is clearly better:   it waits for the next change
@@ -39,7 +39,7 @@ from meshmoe.placement.mesh import (
     unpack_held,
 )
 from meshmoe.placement.messages import Answer, PlanAnswer, PlanDecision, PlanProposal, PlanRow
-from meshmoe.placement.plan import best_plan, cost_s, own_choice
+from meshmoe.placement.plan import best_plan, cost_s, first_choice, shrunk
 from meshmoe.placement.token_time import layers_held, token_times, worth
 
 GAIN = 0.05
@@ -55,6 +55,9 @@ NEIGHBOURS = 12
 STEP_S = 0.5
 """The delay between new nodes' first choices, which gives gossip time to spread each choice."""
 
+TIMING_S_MAX = 6.0
+"""The longest that a new node waits for its links to be timed. They decide whether it fetches experts for a group."""
+
 CALM_S = 3.0
 RETURN_S = 15.0
 URGENT_S = 0.2
@@ -63,6 +66,11 @@ when an expert has no planned holder."""
 
 STARTING_S_MAX = 120.0
 """A node that has resumed its plan keeps it for `RETURN_S`, and for up to this long while other nodes are starting."""
+
+MOVING_S_MAX = 600.0
+MEASURING_S = 10.0
+"""While weights move, speeds are measured wrongly. A plan that works is not improved then, for up to the first of these
+times. After a long move, the nodes get the second to measure again."""
 
 TURN_S = 1.0
 """The additional delay per node, so that nodes plan in turn, in the order of their names."""
@@ -177,10 +185,15 @@ class Planner:
         self._began_s = now
         self._view: PlannerView | None = None
         self._cause: tuple[object, ...] = ()
+        self._measured: tuple[object, ...] = ()
         self._links: dict[NodeId, float] = {}
         """The round trips to peers, as of the last time that one of them changed significantly."""
         self._missed = 1.0
         """The share of this node's expert calls that its own plan lacks, as of the last time it halved or doubled."""
+        self._moved_from_s = now
+        """When weights last began to move."""
+        self._kept_until_s = now
+        """Until when a plan that works is left alone."""
         self._replan_s = self._follow_s = np.inf
         self._proposal: _Proposal | None = None
         self._promise: _Promise | None = None
@@ -233,6 +246,7 @@ class Planner:
 
     def _see(self, sight: PlannerView, now: float) -> None:
         before = set(self._rows)
+        self._watch_moves(sight, now)
         self._view = sight
         for name in [name for name in self._rows if name not in sight.plans]:
             del self._rows[name]
@@ -262,15 +276,29 @@ class Planner:
         }
         self._watch_misses(sight)
         awaits = sight.starting and self._last is not None
-        cause = machines, plans, self.version, sight.use.turn, sight.whole, awaits, self._links, wired, self._missed
+        timing = sight.timing and not self.version
+        cause = machines, plans, self.version, sight.whole, awaits, timing, sight.moving, set(wired)
+        measured = sight.use.turn, self._links, wired, self._missed
         if self._node not in machines:  # it is leaving
             self._cause = ()
             self._replan_s = np.inf
-        elif cause != self._cause:
+        elif cause != self._cause or measured != self._measured:
+            # Measurements may keep changing on a busy machine, so they do not postpone a pass that is due.
+            if cause != self._cause or self._replan_s == np.inf:
+                self._replan_s = now + self._wait_s(sight, gone=bool(before - machines.keys()), now=now)
             self._cause = cause
+            self._measured = measured
             self.quiet = False
             self._follow_s = min(self._follow_s, now + FOLLOW_S)
-            self._replan_s = now + self._wait_s(sight, gone=bool(before - machines.keys()), now=now)
+
+    def _watch_moves(self, sight: PlannerView, now: float) -> None:
+        """Notice when weights begin and stop to move."""
+        was_moving = self._view is not None and self._view.moving
+        if sight.moving and not was_moving:
+            self._moved_from_s = now
+            self._kept_until_s = now + MOVING_S_MAX
+        elif was_moving and not sight.moving:
+            self._kept_until_s = now + min(MEASURING_S, now - self._moved_from_s)
 
     def _watch_misses(self, sight: PlannerView) -> None:
         """Notice a slow drift of the workload, which a plan of the most called experts depends on."""
@@ -288,6 +316,8 @@ class Planner:
         if not self.version:
             # Wait briefly for missing nodes' properties, because the first choice cannot account for unknown nodes.
             hears_s = 0.0 if sight.whole else max(0.0, self._began_s + 3 * STEP_S - now)
+            if sight.timing:
+                hears_s = max(hears_s, self._began_s + TIMING_S_MAX - now)
             return hears_s + STEP_S * [name for name in names if name not in self._rows].index(self._node)
         placed = np.any([self.held, *(held for _, held in self._rows.values())], axis=0)
         urgent = bool((self._model.exists & ~placed).any()) and len(self._rows) + 1 == len(names)
@@ -323,10 +353,18 @@ class Planner:
             self._adopt(self._last, None, 0.0, out)
             self._see(sight, now)
             return
-        alone = own_choice(mesh, today, me) if full or not self.version else today
-        if not self.version or (full and (alone.any(axis=0) == today.any(axis=0)).all()):
-            self._adopt(alone[me], None, 0.0, out)
+        own = None
+        if not self.version:
+            own = first_choice(mesh, today, me, self._rng)
+        elif full:
+            own = shrunk(mesh, today, me)
+        if own is not None:
+            self._adopt(own, None, 0.0, out)
             self._see(sight, now)
+            return
+        works = not full and bool((today.any(axis=0) | ~self._model.exists).all())
+        if works and now < self._kept_until_s:
+            self._replan_s = self._kept_until_s
             return
         then, gain = best_plan(mesh, today, self._rng)
         if gain < GAIN:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
 
@@ -49,3 +51,29 @@ def test_a_restart_fetches_nothing_and_a_request_outlives_a_holder_that_is_not_k
     monkeypatch.setattr(PartialStore, "begin", lambda store, unit: fetched.append(unit) or begin(store, unit))
     assert [trio.run(second)] == trio.run(written_alone, model, [PROMPT], [GREEDY])
     assert len(fetched) <= 1, "custody may use the one place that a plan leaves free"
+
+
+@pytest.mark.slow
+def test_new_requests_are_accepted_while_a_lost_peers_experts_are_loaded_again(tmp_path, monkeypatch):
+    map_small_experts(monkeypatch)
+    model = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=4)
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            a = await mesh.add("a", model, 0.6)
+            b = await mesh.add("b", None, 0.6)
+            with trio.fail_after(60):
+                while a.worker.pool.used_bytes > a.worker.custody.memory_bytes or not a.worker.warm:
+                    await trio.sleep(0.05)
+            await mesh.settle()
+            # With no intakes left for the repair, only a request can bring an expert back.
+            context = a.worker.custody.machine.context
+            context.config = replace(context.config, loads_max=0)
+            await mesh.remove(b)
+            with trio.fail_after(60):
+                while not a.worker.coverage.lacking():
+                    await trio.sleep(0.05)
+            assert a.worker.problem() is None
+            return await written(a, PROMPT, GREEDY)
+
+    assert [trio.run(main)] == trio.run(written_alone, model, [PROMPT], [GREEDY])

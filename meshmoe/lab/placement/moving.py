@@ -1,15 +1,16 @@
 """Simulate a mesh's life cycle at a real model's size: planners whose weights take time to move.
 
 `PlannedMesh` shows each planner the truth at once. Here a planner sees what gossip would tell it: a node first loads
-its trunk, links are timed a little later, a bandwidth is unknown until weights have crossed the link, and a speed until
-the node has weights. Custody is left out, so a node drops an expert as soon as its plan does.
+its trunk, links are timed a little later, and a speed is unknown until the node has weights.
+Custody is left out, so a node drops an expert as soon as its plan does.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from itertools import combinations
 
@@ -25,7 +26,6 @@ from meshmoe.lab.placement.agreed import PlannedMesh
 from meshmoe.placement.mesh import (
     DISK_BYTES_PER_S,
     MACHINE_KEY,
-    UNKNOWN,
     Link,
     Machine,
     Mask,
@@ -54,7 +54,6 @@ class _Run:
     resident: Mask
     use: OwnUse
     has_speed: bool = False
-    senders: set[NodeId] = field(default_factory=set)
     credit_s: float = 0.0
     """The time that has gone into the next expert."""
 
@@ -156,7 +155,6 @@ class MovingMesh(PlannedMesh):
             if source != name:
                 self._on_disk[name][expert] = True
                 self.received_bytes[name] += size_bytes
-                run.senders.add(source)
         run.credit_s = 0.0
 
     def _judge_groups(self) -> None:
@@ -203,8 +201,7 @@ class MovingMesh(PlannedMesh):
 
     def _link(self, me: NodeId, peer: NodeId) -> Link:
         link = self._graph.edges[me, peer]
-        is_measured = me in self._runs and peer in self._runs[me].senders
-        return link["rtt_s"], link["rate_bytes_per_s"] if is_measured else UNKNOWN[1]
+        return link["rtt_s"], link["rate_bytes_per_s"]
 
     def _sight(self, me: NodeId, names: list[NodeId], plans: Mapping[NodeId, Plan]) -> PlannerView:
         views = {}
@@ -213,4 +210,7 @@ class MovingMesh(PlannedMesh):
             holdings = {at: Holdings.of(at, np.flatnonzero(row).tolist()).resident for at, row in enumerate(resident)}
             demand = {at: Demand.of(at, row.tolist()).rates for at, row in enumerate(self.demand.get(name, ()))}
             views[name] = replace(view, plan=plans.get(name), holdings=holdings, demand=demand)
-        return planner_view_of(me, self.model, views, partial(self._link, me), self._use[me])
+        sight = planner_view_of(me, self.model, views, partial(self._link, me), self._use[me])
+        wired = [peer for peer in sight.graph if "exchange" in self._graph[me].get(peer, ())]
+        untimed = [peer for peer in wired if "exchange" not in sight.graph.get_edge_data(me, peer, default={})]
+        return dataclasses.replace(sight, timing=bool(untimed))

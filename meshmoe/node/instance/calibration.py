@@ -32,6 +32,7 @@ from meshmoe.engine.kvcache.blocks import NoBlocksError, Row
 from meshmoe.engine.remote_interface import PipelineError
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.node.cluster.peers import Peers
+from meshmoe.placement.mesh import are_weights_moving
 from meshmoe.remote.client import Client
 
 logger = logging.getLogger(__name__)
@@ -45,7 +46,17 @@ FILLING_S = 10.0
 """The longest that the first measurement waits for a whole layer to become resident."""
 
 AGAIN_S = (0.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0)
-"""Pause before each full measurement. It is repeated because loading a large model keeps a node busy for minutes."""
+"""Pause before each full measurement. It is repeated because a machine may be busy at any one time."""
+
+LOOK_S = 0.25
+"""The interval at which a waiting measurement checks whether the node is idle."""
+
+DECODING_S = 0.5
+"""A repeated measurement would hold up requests for a second, so it waits until none has decoded for this long."""
+
+DECODING_S_MAX = 4.0
+MOVING_S_MAX = 600.0
+"""The longest that it waits for that, and before that for weights to stop moving."""
 
 TOKENS = 5
 """Number of tokens for which layers are timed at each moment."""
@@ -100,6 +111,8 @@ async def measurements(engine: Engine, peers: Peers, client: Client) -> AsyncIte
             gpu = False
             due = True
             pauses_s = deque(AGAIN_S[1:])
+        if due and best is not None:
+            await _wait_until_idle(engine, peers)
         if not due or not engine.pool.used_bytes:
             continue
         try:
@@ -112,6 +125,15 @@ async def measurements(engine: Engine, peers: Peers, client: Client) -> AsyncIte
         logger.debug("here a layer takes %.3g ms, an expert %.3g ms", 1e3 * best.layer_s, 1e3 * best.call_s)
         yield best
         await time_calls(engine, peers, client)
+
+
+async def _wait_until_idle(engine: Engine, peers: Peers) -> None:
+    with trio.move_on_after(MOVING_S_MAX):
+        while are_weights_moving(peers.view.nodes):
+            await peers.wait_changed()
+    with trio.move_on_after(DECODING_S_MAX):
+        while engine.is_decoding(within_s=DECODING_S):  # noqa: ASYNC110 - no event marks a pause
+            await trio.sleep(LOOK_S)
 
 
 async def time_calls(engine: Engine, peers: Peers, client: Client) -> None:

@@ -68,7 +68,7 @@ from meshmoe.node.paths import CUSTODY_FILE, EARLIER_CUSTODY
 from meshmoe.node.status import LeaveProgress
 from meshmoe.node.weights.compaction import Compaction
 from meshmoe.node.weights.transfer import UnitIntake
-from meshmoe.placement.planner import Follow
+from meshmoe.placement.planner import TIMING_S_MAX, Follow
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.codec import Decoded
 
@@ -77,11 +77,14 @@ logger = logging.getLogger(__name__)
 INBOX_MAX = 4096
 """The most messages from peers that may be queued. Further ones are dropped and counted; the protocol retries."""
 
-PLAN_S_MAX = 5.0
+PLAN_S_MAX = TIMING_S_MAX + 4.0
 """The longest that a starting node waits for its first plan."""
 
 NEED_S = 30.0
 """How long an expert that a request had to wait for is kept without a plan. By then its holder is back or dead."""
+
+OVERDRAFT_SHARE = 0.03
+"""The share of its capacity by which a node that maps its experts may exceed it while it exchanges them with peers."""
 
 MOVES_KEPT = 32
 """Number of recent custody transfers, to or from this node, that are kept for the status."""
@@ -119,8 +122,10 @@ class CustodyDriver:
         file: CustodyFile,
         life: NodeRun,
         take_call_p99_s: Callable[[], float],
+        *,
+        maps: bool = False,
     ) -> None:
-        """Start from the state on disk.
+        """Start from the state on disk. ``maps`` is whether experts are mapped from files, and so can be paged.
 
         ``take_call_p99_s`` returns the p99 latency of expert calls since it was last called, or 0 if they were too few.
         """
@@ -141,6 +146,8 @@ class CustodyDriver:
         self.machine = CustodyMachine(
             CUSTODY, life, digest, self._expert_bytes, pool.capacity_bytes, file.state_for(digest, life.node), now_s()
         )
+        if maps:
+            self.machine.context.memory.overdraft_bytes = int(OVERDRAFT_SHARE * pool.capacity_bytes)
         self._inbox: deque[CustodyEvent] = deque()
         self._moved_bytes = 0
         self._woken = trio.Event()
@@ -274,7 +281,9 @@ class CustodyDriver:
             events = list(self._inbox) or [Tick()]
             self._inbox = deque()
             effects, self.moves, self.stranded = await trio.to_thread.run_sync(self._replan, events)
-            self._paged_bytes = sum(self.machine.context.memory.paged.values())
+            memory = self.machine.context.memory
+            overdrawn_bytes = min(memory.overdraft_bytes, max(0, -memory.free_bytes))
+            self._paged_bytes = sum(memory.paged.values()) + overdrawn_bytes
             self._pool.capacity_bytes = self._capacity_bytes + self._paged_bytes
             if states := [effect.state for effect in effects if isinstance(effect, Persist)]:
                 await trio.to_thread.run_sync(self._file.write, states[-1])  # it includes the earlier ones

@@ -74,6 +74,8 @@ class GroupDriver:
         self._woken = trio.Event()
         self._connector = GroupLinks(self._node, network.messenger, network.calls, self._refusal, self._joined)
         self._timer = LinkTimer(settings, network, placement)
+        if not self.obstacle:
+            placement.is_timing = self._timer.is_timing
         self._following = Following(network, engine, self._timer)
         self._leading = Leading(
             self._peers, engine, placement, self._connector, self._timer, self._following, self._wake

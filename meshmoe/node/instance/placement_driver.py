@@ -10,6 +10,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -27,7 +28,7 @@ from meshmoe.node.instance.plan_file import PlanFile
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status import ExchangeStatus
 from meshmoe.placement.demand import DemandKeeper, Routed
-from meshmoe.placement.mesh import Link, Mask, MeshCosts, ModelBytes, PlannerView, planner_view_of
+from meshmoe.placement.mesh import Link, Mask, MeshCosts, ModelBytes, PlannerView, are_weights_moving, planner_view_of
 from meshmoe.placement.messages import PLAN_MESSAGES
 from meshmoe.placement.planner import Changed, Follow, MessageReceived, Planner, PlannerEvent, PublishPlan, Wake
 from meshmoe.transport.base import Parcel, next_beat
@@ -61,6 +62,7 @@ class PlacementDriver:
         keeper: Tracks how often this node's requests use each expert.
         changes: The most recent changes of this node's plan, with times from the monotonic clock.
         thought_s: The longest time that the planner has taken for one event.
+        is_timing: Returns `PlannerView.timing`. The group driver sets it.
     """
 
     def __init__(
@@ -92,6 +94,7 @@ class PlacementDriver:
         self.keeper = DemandKeeper(layers, experts, settings.demand_half_life_s, now_s)
         self.changes: deque[ExchangeStatus] = deque(maxlen=CHANGES_KEPT)
         self.thought_s = 0.0
+        self.is_timing: Callable[[], bool] = lambda: False
         self._inbox: deque[MessageReceived] = deque()
         self._woken = trio.Event()
         self._seen: object = None
@@ -109,7 +112,8 @@ class PlacementDriver:
     def sight(self) -> PlannerView:
         """Return a snapshot of the mesh for the planner."""
         views = dict(self._gossip.view.nodes)
-        return planner_view_of(self.peers.node, self.model, views, self._link, self.keeper.use(time.monotonic()))
+        sight = planner_view_of(self.peers.node, self.model, views, self._link, self.keeper.use(time.monotonic()))
+        return replace(sight, timing=self.is_timing())
 
     async def present(self, nodes: Collection[NodeId], prompt_rows: float | None = None) -> tuple[MeshCosts, Mask]:
         """Return the costs of those of some nodes that serve, and the experts that they hold now.
@@ -183,10 +187,11 @@ class PlacementDriver:
             (name, view.generation, view.info, view.plan and view.plan.version, view.group and view.group.links)
             for name, view in self._gossip.view.nodes.items()
         ]
+        state = seen, self.keeper.turn, are_weights_moving(self._gossip.view.nodes)
         now_s = time.monotonic()
-        if (seen, self.keeper.turn) == self._seen and now_s < self._seen_s + LOOK_S:
+        if state == self._seen and now_s < self._seen_s + LOOK_S:
             return []
-        self._seen = (seen, self.keeper.turn)
+        self._seen = state
         self._seen_s = now_s
         return [self.sight()]
 

@@ -28,6 +28,7 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.store.packed_experts import SUFFIX
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.packed_files import SIZE_BYTES_MIN, TRUNK_PREFIX
 from meshmoe.node.cluster.network import Network
@@ -59,6 +60,9 @@ _log = logging.getLogger(__name__)
 
 DISK_FREE_BYTES = 10 << 30
 """Disk space that must remain free after the packed weights are written."""
+
+DECODING_S = 0.5
+"""Outgoing weights yield for this long after a decode step for a peer."""
 
 
 @dataclass(slots=True)
@@ -136,9 +140,34 @@ class Worker:
         await warm_up(self.engine)
         self.warm = True
 
+    def should_delay(self, unit: UnitName) -> bool:
+        """Return whether a unit that a peer fetches must yield to inference.
+
+        It must not if this node is leaving, or if it is an expert without a holder, for which requests may be waiting.
+        """
+        if not self.engine.is_decoding(within_s=DECODING_S) or not self.placement.serves:
+            return False
+        peers = self.placement.peers
+        if unit.kind != "expert" or unit.expert_id in self.pool:
+            return True
+        holders = (peers.view.nodes.get(peer) for peer in peers.holders(unit.expert_id))
+        return any(holder is not None and not holder.suspect for holder in holders)
+
     def problem(self) -> MeshmoeError | None:
-        """Return the reason why the mesh cannot serve a request, or None if it can."""
-        return self.coverage.problem(self.missing_bytes)
+        """Return the reason why the mesh cannot serve a request, or None if it can.
+
+        A node that has served before does not wait for the experts of a peer that has failed, if it can load them.
+        """
+        problem = self.coverage.problem(self.missing_bytes)
+        return None if problem is not None and self.warm and self._loads_on_demand() else problem
+
+    def _loads_on_demand(self) -> bool:
+        """Return whether this node can load every expert that has no holder as soon as a request calls it."""
+        if not self.maps_experts:
+            return False
+        others = self.placement.peers.serving().values()
+        is_at_peer = any(view.info is not None and view.info.stores_model and not view.suspect for view in others)
+        return is_at_peer or self.custody.on_disk.issuperset(self.coverage.lacking())
 
     def missing_bytes(self) -> int:
         """Return the capacity that the mesh lacks in order to serve: none if this node can page experts from disk."""
@@ -224,7 +253,7 @@ async def open_worker(
         if model.modules is not None:
             releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
             engine.backend.remote_releases = releases
-        custody = CustodyDriver(network, source, model, pool, file, life, client.latency.take_p99_s)
+        custody = CustodyDriver(network, source, model, pool, file, life, client.latency.take_p99_s, maps=maps)
         if maps:
             client.on_lacking = custody.need
         known = model_bytes(model, source.source)

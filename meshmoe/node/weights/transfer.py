@@ -39,6 +39,7 @@ from meshmoe.model.store.side_unit import SIDE_UNIT_BYTES_MAX, SideUnit
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.weights.hub_units import HubUnits, TransferTimes, open_hub_units
+from meshmoe.node.weights.yielding import Yielding
 from meshmoe.remote.calls import CallTable
 from meshmoe.transport.base import Parcel, start_unless_closed
 from meshmoe.transport.codec import Decoded, Frame
@@ -308,7 +309,12 @@ def _check(answer: Decoded, peer: NodeId, unit: UnitName, at: int, total_bytes: 
 
 
 class UnitServer:
-    """Serves pieces of units. ``mtp`` is the served model's MTP layer, once this node has one."""
+    """Serves pieces of units.
+
+    Attributes:
+        mtp: The served model's MTP layer, once this node has one.
+        yielding: Delays pieces while this node decodes.
+    """
 
     def __init__(self, messenger: Messenger, source: WeightSource) -> None:
         self._messenger = messenger
@@ -318,6 +324,7 @@ class UnitServer:
         self._nursery: trio.Nursery | None = None
         self.sent_bytes = 0
         self.mtp: SideUnit | None = None
+        self.yielding = Yielding()
         messenger.on(UnitRequest, self._accept)
 
     def offer(self, digest: str, source: WeightSource) -> None:
@@ -335,6 +342,7 @@ class UnitServer:
 
     def _accept(self, parcel: Parcel, decoded: Decoded[UnitRequest]) -> None:
         request = decoded.message
+        self.yielding.note_request(parcel.sender)
         try:
             unit = unit_name(request.unit)
         except WireError:
@@ -352,9 +360,9 @@ class UnitServer:
 
     async def _serve(self, peer: NodeId, request: UnitRequest, source: WeightSource, unit: UnitName) -> None:
         try:
-            async with self._turns:
-                mtp = self.mtp if unit.kind == "mtp" else None
-                total_bytes = source.unit_bytes(unit) if mtp is None else mtp.size_bytes
+            mtp = self.mtp if unit.kind == "mtp" else None
+            total_bytes = source.unit_bytes(unit) if mtp is None else mtp.size_bytes
+            async with self.yielding.turn(peer, unit, total_bytes), self._turns:
                 read = partial(source.read_unit, unit) if mtp is None else mtp.read
                 piece = await trio.to_thread.run_sync(read, request.offset, request.length)
                 chunk = UnitChunk(id=request.id, unit=request.unit, offset=request.offset, total_bytes=total_bytes)

@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import LayerIndex, NodeName
 from meshmoe.engine.backends.base import Columns, Run, sequence_rows
+from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, Replica
 from meshmoe.native.exchange import MEMBERS_MAX, Exchange
 from meshmoe.native.library import ModelTable, WorkspaceTable
@@ -115,6 +116,8 @@ class Leader:
         speedup: The estimated time of recent decode runs on this node alone, divided by their measured time. None until
             there were enough.
         speedup_min: Below this, a pipeline would be faster. It is less than 1 if that needs slower nodes too.
+        step_times: The time of recent decode runs in which all members took part, while no weights moved.
+        trial: The comparison with a smaller group that this one has replaced, if any.
     """
 
     def __init__(
@@ -129,13 +132,16 @@ class Leader:
         """Begin to lead. ``speeds`` has the bytes/s at which each member is expected to read weights.
 
         ``link`` has the seconds per exchange and per byte on the slowest link; zeros make the group divide everything.
-        ``on_trouble`` is called after each run once an exchange has failed, or while the group `is_too_slow`.
+        ``on_trouble`` is called after each run once an exchange has failed, or while the group `is_too_slow` or has
+        failed its trial.
         """
         self.exchange = exchange
         self.members = tuple(members)
         self.layers = layers
         self.speedup: float | None = None
         self.speedup_min = 1.0
+        self.step_times = StepTimes()
+        self.trial: Trial | None = None
         self._link = link
         self._on_trouble = on_trouble
         self._numbers = count()
@@ -204,6 +210,15 @@ class Leader:
                 self._took_s -= took_s
                 self._alone_s -= alone_s
 
+    def time_step(self, rows: int, work_s: float) -> None:
+        """Record the seconds per unit of work of a decode run in which all members took part."""
+        if self._cold_runs <= 0:
+            self.step_times.add(rows, work_s)
+        if self.trial is not None:
+            self.trial.add(rows, work_s)
+            if self.trial.speed is not None:
+                self._on_trouble()
+
     def _shares(self) -> list[int]:
         fastest = max(self._speeds)
         return [max(SHARE_MIN, round(SHARE_MAX * speed / fastest)) for speed in self._speeds]
@@ -267,6 +282,8 @@ class SharedPass:
         self._keep(0 if table.failure else sum(1 << rank for rank in range(1, table.size) if table.shares[rank]))
         if found is None:
             return residents.run(workspace, begin, end)
+        if decode and total > 0 and self._followers == leader.followers:
+            leader.time_step(len(self._columns.token), took_s / total)
         self.known_layer = found
         self._next = abs(found)
         if self._next > run.end:  # Memory ran out, and the followers are in the middle of a layer.

@@ -13,6 +13,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.native.group import Leader
+from meshmoe.engine.backends.native.group_trial import Trial
 from meshmoe.engine.engine import Engine
 from meshmoe.native.exchange import Exchange
 from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
@@ -20,7 +21,7 @@ from meshmoe.node.instance.group.following import Following
 from meshmoe.node.instance.group.timing import FAILED_S, SLOWER_S, LinkTimer
 from meshmoe.node.instance.placement_driver import PlacementDriver
 from meshmoe.placement.groups import SPEEDUP_MIN, groups_of, pipeline_s, saving, speedups
-from meshmoe.placement.mesh import Mask, MeshCosts
+from meshmoe.placement.mesh import Mask, MeshCosts, are_weights_moving
 from meshmoe.placement.plan import REPAID_S
 from meshmoe.placement.token_time import layer_times
 from meshmoe.remote.group_links import BlockedError, GroupLinks
@@ -31,7 +32,7 @@ STILL_S_MAX = 3.0
 """Weights count as moving for as long after an expert's arrival as a layer's transfer takes, but at most this long."""
 
 MOVING_GAIN = 2.0
-"""While weights move, a group is only formed again if it then saves this many times as much."""
+"""While weights move, a group is only formed again if it then saves this many times as much, or has all layers."""
 
 RETRY_MOVES = 50
 """Trying a group again moves its members' experts. The pause before that is this many times as long as the move."""
@@ -71,6 +72,8 @@ class Leading:
         self._ended_waited_s = 0.0
         self._holders_version = -1
         self._moving_until_s = -math.inf
+        self._replaced: Leader | None = None
+        """The group that this node has ended for another, which must then prove faster if it has more members."""
 
     @property
     def waited_s(self) -> float:
@@ -93,14 +96,24 @@ class Leading:
             self.dissolve(problem)
         elif gone := self._timer.unavailable(leader.members):
             self.dissolve(f"{gone[0]} is not available")
-        elif leader.is_too_slow and not self._is_forced(leader.members):
-            problem = f"the group measured {leader.speedup:.2f}× the speed of one node"
+        elif self._is_forced(leader.members):
+            return
+        elif leader.trial is not None and leader.trial.speed is not None and self._replaced is not None:
+            added = [member for member in leader.members if member not in self._replaced.members]
+            problem = f"the group measured {leader.trial.speed:.2f}× its speed without {', '.join(added)}"
+            self._end_as_slow(added, problem)
+        elif leader.is_too_slow:
             # The slowest member may be the only cause, so the others get another chance.
             slowest = min(leader.members[1:], key=lambda member: leader.shares[leader.members.index(member)])
-            rate = self._peers.rate_bytes_per_s(slowest) or RATE_UNKNOWN_BYTES_PER_S
+            self._end_as_slow([slowest], f"the group measured {leader.speedup:.2f}× the speed of one node")
+
+    def _end_as_slow(self, causes: Sequence[NodeId], problem: str) -> None:
+        """End this node's group, and form none with the members that slowed it down for a good while."""
+        for member in causes:
+            rate = self._peers.rate_bytes_per_s(member) or RATE_UNKNOWN_BYTES_PER_S
             wait_s = min(REPAID_S, RETRY_MOVES * self._engine.pool.used_bytes / rate)
-            self._timer.withdraw(slowest, problem, max(SLOWER_S, wait_s))
-            self.dissolve(problem)
+            self._timer.withdraw(member, problem, max(SLOWER_S, wait_s))
+        self.dissolve(problem)
 
     def _is_forced(self, members: Sequence[NodeId]) -> bool:
         """Return whether all members of this node's group run with ``--groups always``."""
@@ -123,6 +136,7 @@ class Leading:
         """End the group that this node leads, if any, and log a reason that is not empty."""
         leader = self.leader
         self.leader = None
+        self._replaced = None
         if leader is not None:
             if reason:
                 logger.info("the group of %s has ended: %s", ", ".join(leader.members), reason)
@@ -139,10 +153,12 @@ class Leading:
         mesh, held = await self._placement.present({self._node, *self._timer.candidates()})
         current = self.leader.members if self.leader else self._following.members
         leaders = {*self._engine.backend.peer_groups, *current[:1]}
-        is_moving = trio.current_time() < self._moving_until_s
+        is_moving = trio.current_time() < self._moving_until_s or are_weights_moving(self._peers.view.nodes)
         wanted = await trio.to_thread.run_sync(self._choose, mesh, held, leaders, is_moving)
         if self.leader is not None and wanted != (self.leader.members, self.leader.layers):
+            replaced = self.leader
             self.dissolve("another arrangement is faster")
+            self._replaced = replaced
             return False
         if wanted is None or self.leader or self._following.members:
             return not (self.leader and is_moving)  # it may grow once the weights have arrived
@@ -168,6 +184,9 @@ class Leading:
         self._timer.shape(exchange, members)
         self.leader = Leader(exchange, members, layers, speeds, link, wake)
         self.leader.speedup_min = min(1.0, float(layer_s[some[0]]) / pipeline_s(mesh, some))
+        replaced = self._replaced
+        if replaced is not None and replaced.layers == layers and set(replaced.members) < set(members):
+            self.leader.trial = Trial(replaced.step_times)
         self._engine.lead(self.leader)
         logger.info("%s compute layers %d-%d as a group", ", ".join(members), layers.start, layers.stop - 1)
 
@@ -197,7 +216,8 @@ class Leading:
             grows = best is not None and set(self._model_layers(best.layers)) > set(leader.layers)
             grows |= self._timer.always and best is not None and len(best.members) > len(leader.members)
             gain_min = 1 if grows else SPEEDUP_MIN
-            if now > 0 and then < (MOVING_GAIN if is_moving else gain_min) * now:
+            is_completed = grows and best is not None and len(best.layers) == held.shape[1]
+            if now > 0 and then < (MOVING_GAIN if is_moving and not is_completed else gain_min) * now:
                 return leader.members, leader.layers
         if best is None or best.members[0] != me or not (layers := self._model_layers(best.layers)):
             return None

@@ -11,14 +11,14 @@ import trio
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.gossip.messages import ExchangeLink
+from meshmoe.gossip.messages import ExchangeLink, Grouping
 from meshmoe.native.exchange import Exchange
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.placement_driver import PlacementDriver
 from meshmoe.node.settings import NodeSettings
 from meshmoe.placement.groups import EXCHANGES, MEMBERS_MAX
 from meshmoe.placement.mesh import READ_BYTES_PER_S
-from meshmoe.remote.group_links import BlockedError, BusyError, ExchangeTimes, GroupLinks, time_exchanges
+from meshmoe.remote.group_links import PROBE_BYTES, BlockedError, BusyError, ExchangeTimes, GroupLinks, time_exchanges
 from meshmoe.transport.base import EmulatedTransport
 
 LAYER_S_MIN = 400e-6
@@ -31,6 +31,18 @@ WAIT_S_MAX = 4 * 3600.0
 """The first wait before a link is timed again, before a member that has failed is invited again, and before a group
 that was slower is tried again. Each repetition waits longer, up to the last of these."""
 
+FIRST_PROBES = 4
+PAUSE_S = 0.1
+"""A link is first timed this many times, this far apart. While weights load, one probe can be 100 times off."""
+
+FOLLOWS_S = 1.0
+"""How long a link is held back for the next of its first probes."""
+
+OVERHEAD_S = 2.5e-3
+OVERHEAD_LOADING_S = 12e-3
+"""How much of a round trip may go to Python and to waking threads, which a group's exchanges avoid: usually, and while
+either node loads weights."""
+
 COLD_S = 20e-6
 """What an exchange takes more in a forward pass than in a probe, because the weights have emptied the CPU's caches."""
 
@@ -40,6 +52,8 @@ class Link:
     """The state of the link to a peer: its measured times, when to measure again, and why it is not used until when."""
 
     times: ExchangeTimes | None = None
+    probes: int = 0
+    timed_s: float = -math.inf
     probe_at_s: float = 0.0
     probe_wait_s: float = PROBE_S
     problem: str = ""
@@ -52,6 +66,11 @@ class Link:
     def is_withdrawn(self) -> bool:
         """Whether the link must not be used now, because of its problem."""
         return trio.current_time() < self.problem_until_s
+
+    @property
+    def is_being_timed(self) -> bool:
+        """Whether more of the first probes are about to follow. An older node sends only one."""
+        return self.probes < FIRST_PROBES and trio.current_time() < self.timed_s + FOLLOWS_S
 
     def note(self, problem: str | MeshmoeError) -> None:
         """Record why the link cannot be used."""
@@ -105,10 +124,24 @@ class LinkTimer:
         layer_s = self._placement.model.layer_bytes / (own.read_bytes_per_s or READ_BYTES_PER_S)
         if layer_s < LAYER_S_MIN:
             return f"a layer takes only {1e3 * layer_s:.2f} ms" if own.read_bytes_per_s else "not measured yet"
-        # Up to 2.5 ms of this round trip go to Python and to waking threads, which a group's exchanges avoid.
-        if EXCHANGES * (estimate.min_ms - 2.5) / 2000 > layer_s / 2:
+        loads = (self._peers.view.nodes[name].load for name in (self._node, peer))
+        is_loading = not self._placement.planner.version or any(load is None or load.loading_bytes for load in loads)
+        wire_s = estimate.min_ms / 1000 - (OVERHEAD_LOADING_S if is_loading else OVERHEAD_S)
+        if EXCHANGES * wire_s / 2 > layer_s / 2:
             return f"a round trip of {estimate.min_ms:.1f} ms is too slow for layers of {1e3 * layer_s:.1f} ms"
         return ""
+
+    def is_timing(self) -> bool:
+        """Return whether a link that may carry a group is still to be timed, or to be offered by its other end."""
+        nodes = self._peers.view.nodes
+        own = nodes[self._node].group
+        others = [name for name, view in self._peers.serving().items() if view.group and not view.suspect]
+        for peer in self._peers.nearest_first(others)[: MEMBERS_MAX - 1]:
+            if self.link(peer).problem or self.hopeless(peer):
+                continue
+            if not (_offers(own, peer) and _offers(nodes[peer].group, self._node)):
+                return True
+        return False
 
     async def probe(self, connector: GroupLinks, members: Sequence[str]) -> bool:
         """Time one link that is due. Of two nodes, the first by name does that, and both learn the result.
@@ -121,7 +154,9 @@ class LinkTimer:
             if self._node > peer or now_s < link.probe_at_s or peer in members or self.hopeless(peer):
                 continue
             try:
-                await self.time(peer, await connector.invite([self._node, peer], probe=True))
+                for number in range(max(1, FIRST_PROBES - link.probes)):
+                    await trio.sleep(PAUSE_S if number else 0)
+                    await self.time(peer, await connector.invite([self._node, peer], probe=True))
             except BusyError:
                 return True
             except MeshmoeError as error:
@@ -143,9 +178,10 @@ class LinkTimer:
         if times is None:
             link.times = None
             link.note(f"the connection to {peer} failed while it was timed")
-        else:  # A busy moment must not undo an earlier, better measurement at once.
-            before = link.times or times
-            link.times = ExchangeTimes(*(min(new, 1.5 * old) for new, old in zip(times, before, strict=True)))
+        else:
+            link.probes += 1
+            link.timed_s = trio.current_time()
+            link.times = _combined(link.times or times, times, 1.0 if link.probes <= FIRST_PROBES else 1.5)
 
     def shape(self, exchange: Exchange, members: Sequence[str]) -> None:
         """Apply the emulated links, if there are any, to a group's connections."""
@@ -166,8 +202,9 @@ class LinkTimer:
         link.problem_until_s = now_s + link.problem_wait_s
 
     def next_return_s(self) -> float:
-        """Return the time until a withdrawn link may be used again; infinite if none is withdrawn."""
-        waits_s = (link.problem_until_s - trio.current_time() for link in self._links.values())
+        """Return the time until a link that is withdrawn or held back may be used; infinite if there is none."""
+        ends_s = (max(link.problem_until_s, link.timed_s + FOLLOWS_S) for link in self._links.values())
+        waits_s = (end_s - trio.current_time() for end_s in ends_s)
         return min((wait_s for wait_s in waits_s if wait_s > 0), default=math.inf)
 
     def offers(self) -> tuple[ExchangeLink, ...]:
@@ -176,7 +213,7 @@ class LinkTimer:
         self._links = {key: link for key, link in self._links.items() if key in present}
         offers = []
         for (peer, _), link in self._links.items():
-            if link.times is None or link.is_withdrawn:
+            if link.times is None or link.is_withdrawn or link.is_being_timed:
                 continue
             theirs = self._peers.view.nodes[peer].group
             if self.always and theirs is not None and theirs.has_free_links:
@@ -186,3 +223,18 @@ class LinkTimer:
                 offers.append(ExchangeLink(peer, latency_ns, round(1e12 * link.times.byte_s)))
         offers.sort(key=lambda offer: offer.latency_ns)
         return tuple(offers[: 4 * MEMBERS_MAX])
+
+
+def _offers(grouping: Grouping | None, peer: NodeId) -> bool:
+    return grouping is not None and any(link.peer == peer for link in grouping.links)
+
+
+def _combined(before: ExchangeTimes, now: ExchangeTimes, growth_max: float) -> ExchangeTimes:
+    """Return a link's times after another probe. A busy moment must not undo an earlier, better measurement at once.
+
+    The small and the large exchange are limited separately, because ``byte_s`` is only the difference between them.
+    """
+    small_s = min(now.latency_s, growth_max * before.latency_s)
+    before_s, now_s = (times.latency_s + PROBE_BYTES * times.byte_s for times in (before, now))
+    large_s = min(now_s, growth_max * before_s)
+    return ExchangeTimes(small_s, max(large_s - small_s, 1e-6) / PROBE_BYTES)

@@ -1,0 +1,70 @@
+"""Makes outgoing weights yield to inference, so that a working mesh stays fast while a new node fetches from it.
+
+Sending a piece takes CPU time and fills the link, and both delay a token. So while its node decodes, a server sends one
+piece at a time, and pauses in proportion to how long that took. A peer asks for another piece when one has arrived,
+which times the whole way without any knowledge of the link.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+
+import trio
+
+from meshmoe.core.ids import NodeId
+from meshmoe.model.store.unit_names import UnitName
+
+SHARE = 0.2
+"""The share of the time that weights get while the node decodes."""
+
+SMALL_BYTES = 256 << 10
+"""A unit that is smaller than this delays nothing, and is sent at once."""
+
+DELIVERY_S_MAX = 0.25
+"""How long to wait for a peer's next request. After its last piece, it sends none."""
+
+QUEUED_S_MAX = 5.0
+"""A piece that has waited this long is sent out of turn, well before its requester gives up."""
+
+
+class Yielding:
+    """Decides when each piece is sent. Use it only on the trio thread.
+
+    Attributes:
+        should_yield: Returns whether a unit must give way to inference now. At first, none does.
+    """
+
+    def __init__(self) -> None:
+        self.should_yield: Callable[[UnitName], bool] = lambda _: False
+        self._turn = trio.Lock()
+        self._awaited: tuple[NodeId, trio.Event] | None = None
+
+    def note_request(self, peer: NodeId) -> None:
+        """Record that a peer has asked for a piece."""
+        if self._awaited is not None and self._awaited[0] == peer:
+            self._awaited[1].set()
+
+    @asynccontextmanager
+    async def turn(self, peer: NodeId, unit: UnitName, unit_bytes: int) -> AsyncIterator[None]:
+        """Wait until a piece of a unit may be sent, which the block does. Leaving the block may take a second."""
+        has_turn = False
+        if unit_bytes >= SMALL_BYTES and self.should_yield(unit):
+            with trio.move_on_after(QUEUED_S_MAX):
+                await self._turn.acquire()
+                has_turn = True
+        if not has_turn:
+            yield
+            return
+        try:
+            began_s = trio.current_time()
+            asked = trio.Event()
+            self._awaited = peer, asked
+            yield
+            if self.should_yield(unit):
+                with trio.move_on_after(DELIVERY_S_MAX):
+                    await asked.wait()
+                took_s = min(DELIVERY_S_MAX, trio.current_time() - began_s)
+                await trio.sleep(took_s * (1 / SHARE - 1))
+        finally:
+            self._turn.release()

@@ -1,0 +1,88 @@
+"""Wired nodes fetch each expert once, and a new node does not move the experts of those that already work."""
+
+from dataclasses import replace
+
+import numpy as np
+
+from meshmoe.gossip.messages import Plan
+from meshmoe.lab.placement.agreed import PlannedMesh
+from meshmoe.membership.events import Send
+from meshmoe.placement.mesh import MACHINE_KEY, ModelBytes, OwnUse, PlannerView, mesh_of, pack_held
+from meshmoe.placement.planner import CALM_S, MEASURING_S, TIMING_S_MAX, TURN_S, Planner, Wake
+from meshmoe.placement.token_time import token_times
+from tests.placement.test_groups import GBE, graph_of, skewed_calls
+
+MODEL = ModelBytes(np.full((8, 128), 2_654_208), 11_665_408, 4096, 8, 255_252_480, 1, 151_936)
+
+
+def wired(count):
+    """Machines with memory for 56% of the experts. The first has the model's file."""
+    graph = graph_of(MODEL, [10e9] * count, GBE, 0.56)
+    for name, node in graph.nodes.items():
+        node[MACHINE_KEY] = replace(node[MACHINE_KEY], disk_s=1e-9, stores_model=name == "n00")
+    return graph
+
+
+def added(mesh, name):
+    return sum(len(change.adds) for _, node, change in mesh.changes if node == name)
+
+
+def test_a_node_fetches_only_what_it_keeps_and_a_third_moves_nothing_between_the_others():
+    graph = wired(3)
+    mesh = PlannedMesh(MODEL, graph)
+    for name in ("n00", "n01"):
+        mesh.join(name)
+        mesh.rest()
+    mesh.used({"n00": OwnUse(skewed_calls(MODEL), turn=1)})
+    mesh.rest()
+    before = mesh.held()
+    assert added(mesh, "n01") == before[1].sum()
+    (group,) = token_times(mesh_of(MODEL, graph.subgraph(["n00", "n01"]).copy()), before[:2]).groups
+    assert group.layers == range(8)
+
+    mesh.join("n02")
+    mesh.rest()
+    after = mesh.held()
+    assert (after[:2] == before[:2]).all()
+    assert added(mesh, "n02") == after[2].sum() > 0
+    assert after.sum(axis=0).max() == 2, "its copies go to experts that had only one holder"
+
+
+def test_the_first_plan_waits_for_the_links_to_be_timed_but_not_for_ever():
+    sight = PlannerView(wired(2), {}, {}, OwnUse(), whole=True, timing=True)
+    patient, told = (Planner("n00", MODEL, np.random.default_rng(0), 0.0) for _ in range(2))
+    for planner in (patient, told):
+        planner.handle(sight, 0.0)
+        assert (planner.version, planner.next_deadline()) == (0, TIMING_S_MAX)
+    told.handle(replace(sight, timing=False), 1.0)
+    patient.handle(Wake(), TIMING_S_MAX)
+    assert told.version == patient.version == 1
+
+
+def test_measurements_that_keep_changing_do_not_postpone_planning():
+    sight = PlannerView(wired(1), {}, {}, OwnUse(), whole=True)
+    planner = Planner("n00", MODEL, np.random.default_rng(0), 0.0)
+    planner.handle(sight, 0.0)
+    for second in (1, 2):
+        planner.handle(replace(sight, use=OwnUse(turn=second)), float(second))
+    assert planner.next_deadline() < CALM_S + TURN_S
+
+
+def test_what_is_measured_while_weights_move_changes_no_plan():
+    graph = wired(2)
+    mesh = PlannedMesh(MODEL, graph)
+    for name in graph:
+        mesh.join(name)
+        mesh.rest()
+    planner = mesh.planners["n00"]
+    graph.edges["n00", "n01"].update(rtt_s=5e-3, exchange=(4e-3, 1e-8))
+    plans = {name: Plan(one.version, pack_held(one.held)) for name, one in mesh.planners.items()}
+    sight = PlannerView(graph, plans, {}, OwnUse(skewed_calls(MODEL)), whole=True, moving=True)
+
+    def proposes(sight, now):
+        planner.handle(sight, now)
+        effects = planner.handle(Wake(), now + MEASURING_S)
+        return any(isinstance(effect, Send) for effect in effects)
+
+    assert not proposes(sight, mesh.now)
+    assert proposes(replace(sight, moving=False), mesh.now + 60)
