@@ -16,7 +16,7 @@ from meshmoe.lab.bench.console import EXISTING, show_figures
 
 
 @click.command()
-@click.argument("scenario", type=click.Choice(["start", "change", "paged"]))
+@click.argument("scenario", type=click.Choice(["start", "change", "refetch", "paged"]))
 @click.option(
     "--layers", type=click.IntRange(2), help="Use a model with this many layers, and machines smaller in proportion."
 )
@@ -38,9 +38,10 @@ def lifecycle(
     Linux.
 
     \b
-      start   two machines of 10 GiB get gpt-oss-20b from one file, and restart after a power cut
-      change  two machines of 7 GiB serve 24 layers of Qwen3-30B-A3B; a third joins, and the second crashes
-      paged   two machines of 7 GiB serve all of Qwen3-30B-A3B (17 GiB), and read experts from disk
+      start    two machines of 10 GiB get gpt-oss-20b from one file, and restart after a power cut
+      change   two machines of 7 GiB serve 24 layers of Qwen3-30B-A3B; a third joins, and the second crashes
+      refetch  one of those two crashes, and the other must fetch its experts from a third machine's disk
+      paged    two machines of 7 GiB serve all of Qwen3-30B-A3B (17 GiB), and read experts from disk
     """
     if system.name != "Linux":
         raise ConfigError("this benchmark limits each node's memory with a cgroup: run it on Linux")

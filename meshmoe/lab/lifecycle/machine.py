@@ -111,6 +111,18 @@ class Machine:
                 if '"ok"' in self._client.get("/health").text:
                     return
 
+    def is_loaded(self) -> bool:
+        """Return whether the node holds as many experts as its plan gives it."""
+        status = self.status()
+        return status is not None and 0 < status.experts_wanted <= status.peers[0].experts_held
+
+    def wait_until_loaded(self) -> None:
+        """Wait until the node accepts requests and `is_loaded`."""
+        self.wait_until_serving()
+        for _ in self._polls():
+            if self.is_loaded():
+                return
+
     def _polls(self) -> Iterator[None]:
         """Yield at intervals. Raises `MeshmoeError` if the node exits or takes too long."""
         assert self._process is not None

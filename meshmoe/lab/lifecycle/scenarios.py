@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.lab.bench.console import show_progress
-from meshmoe.lab.lifecycle.machine import NEWCOMER_NICENESS, Machine, drop_from_page_cache
+from meshmoe.lab.lifecycle.machine import NEWCOMER_NICENESS, START_S_MAX, Machine, drop_from_page_cache
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
 
 GIB = 1 << 30
@@ -108,25 +108,28 @@ class Lifecycle:
         c = self._machine("c")
         c.start("--peer", a.token(), niceness=NEWCOMER_NICENESS)
 
-        def end_courtesy() -> None:
-            status = c.status()
-            if status is not None and 0 < status.experts_wanted <= status.peers[0].experts_held:
-                c.restore_priority()
+        def is_loading() -> bool:
+            if not c.is_loaded():
+                return True
+            c.restore_priority()
+            return False
 
-        self._watch("joined", a, self._watch_s, end_courtesy)
-        c.restore_priority()
-        c.wait_until_serving()
+        self._watch("joined", a, self._watch_s * 2 / 3, is_loading)
         self._note_costs("joined", a, b, c)
-        pieces = []
-        times_s = []
-        for piece in a.generate("A crash", 2 * TOKENS):
-            pieces.append(piece)
-            times_s.append(time.monotonic())
-            if len(pieces) == CRASH_AFTER_TOKENS:
-                b.kill()
-        self._note(crash_pause_s=max(later_s - earlier_s for earlier_s, later_s in pairwise(times_s)))
-        self._watch("crashed", a, self._watch_s * 2 / 3)
-        self._note(crash_same_text="".join(pieces) == "".join(a.generate("A crash", 2 * TOKENS)))
+        self._crash(b, a)
+        self._note_costs("crashed", c)
+
+    def refetch(self) -> None:
+        """Two machines serve a model. One crashes, and the other must fetch its experts from a third one's disk."""
+        a, b, c = (self._machine(name) for name in "abc")
+        a.start("--model", str(self._model), "--capacity", "64MiB", "--no-spans")
+        b.start("--peer", a.token())
+        c.start("--peer", a.token())
+        for machine in (b, c):
+            machine.wait_until_loaded()
+        self._watch("first", c, self._watch_s / 3)
+        self._note_costs("first", c)
+        self._crash(b, c)
         self._note_costs("crashed", c)
 
     def paged(self) -> None:
@@ -160,15 +163,30 @@ class Lifecycle:
         self._note_costs("first", a, b)
         return a, b
 
-    def _watch(self, phase: str, machine: Machine, seconds: float, between: Callable[[], None] = lambda: None) -> None:
-        """Send requests for a while, and note their speeds. ``between`` is called after each."""
+    def _crash(self, victim: Machine, asked: Machine) -> None:
+        """Kill one machine while another generates, and note the pause and the speeds that follow."""
+        pieces = []
+        times_s = []
+        for piece in asked.generate("A crash", 2 * TOKENS):
+            pieces.append(piece)
+            times_s.append(time.monotonic())
+            if len(pieces) == CRASH_AFTER_TOKENS:
+                victim.kill()
+        self._note(crash_pause_s=max(later_s - earlier_s for earlier_s, later_s in pairwise(times_s)))
+        self._watch("crashed", asked, self._watch_s * 2 / 3)
+        self._note(crash_same_text="".join(pieces) == "".join(asked.generate("A crash", 2 * TOKENS)))
+
+    def _watch(self, phase: str, machine: Machine, seconds: float, waits: Callable[[], bool] = bool) -> None:
+        """Send requests for a while, and note their speeds. The ``seconds`` count from when ``waits`` ends."""
         began_s = time.monotonic()
+        end_s = seconds
         samples: list[tuple[float, float]] = []
-        while (at_s := time.monotonic() - began_s) < seconds or len(samples) < LAST_REQUESTS:
+        while (at_s := time.monotonic() - began_s) < end_s or len(samples) < LAST_REQUESTS:
             speed = _speed(machine, f"Request {phase} {len(samples)}")
             samples.append((at_s, speed))
             show_progress(f"{phase} {at_s:4.0f} s: {speed:5.2f} tokens/s")
-            between()
+            if waits() and at_s < START_S_MAX:
+                end_s = time.monotonic() - began_s + PAUSE_S + seconds
             time.sleep(PAUSE_S)
         final, settled_s = settling(samples)
         self._note(phase, speed=final, lowest_speed=min(speed for _, speed in samples), settled_s=settled_s)
@@ -207,5 +225,6 @@ def _speed(machine: Machine, prompt: str) -> float:
 SCENARIOS: dict[str, tuple[Callable[[Lifecycle], None], Setup]] = {
     "start": (Lifecycle.start, Setup("gpt-oss-20b", "MXFP4", 24, 10 * GIB)),
     "change": (Lifecycle.change, Setup("qwen3-30b", "Q4_K_M", 24, 7 * GIB)),
+    "refetch": (Lifecycle.refetch, Setup("qwen3-30b", "Q4_K_M", 24, 7 * GIB)),
     "paged": (Lifecycle.paged, Setup("qwen3-30b", "Q4_K_M", 48, 7 * GIB)),
 }
