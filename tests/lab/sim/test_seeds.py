@@ -78,7 +78,7 @@ def overlook_gaps(self, delta):
     return changed, False
 
 
-def reserve_without_room(self, expert, size_bytes):
+def reserve_without_room(self, expert, size_bytes, *, overdraw=False):
     """Custody that promises room that it does not have."""
     if expert not in self._taken:
         self._taken[expert] = size_bytes
