@@ -63,6 +63,11 @@ class ExchangeTimes(NamedTuple):
     latency_s: float
     byte_s: float
 
+    @property
+    def large_s(self) -> float:
+        """The time for an exchange of `PROBE_BYTES`."""
+        return self.latency_s + PROBE_BYTES * self.byte_s
+
 
 def time_exchanges(exchange: Exchange) -> ExchangeTimes | None:
     """Time exchanges between two members, which both call this. It blocks. Returns None if the connection fails."""

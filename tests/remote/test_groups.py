@@ -10,10 +10,13 @@ import torch
 import trio
 
 from meshmoe.core.ids import NodeId
+from meshmoe.engine.backends.native.group import Leader
+from meshmoe.engine.backends.native.group_trial import StepTimes
 from meshmoe.engine.generation import GenerationRequest, TokenEvent
 from meshmoe.engine.speculative import OFF, DraftMode
 from meshmoe.node.instance import group_driver
 from meshmoe.node.instance.group import timing
+from meshmoe.node.instance.group.leading import Leading
 from meshmoe.remote import group_links
 from meshmoe.transport.messages import LayerRange
 from tests.node.support import open_test_mesh
@@ -221,18 +224,62 @@ def test_a_group_is_not_judged_while_a_node_loads_weights(tmp_path, model):
     run(tmp_path, model, case)
 
 
+@pytest.fixture
+def _judged(monkeypatch):
+    """Groups form although the model is tiny, and yet end when they measure slow."""
+    monkeypatch.setattr(Leading, "_is_forced", lambda *_: False)
+
+
 @slow
+@pytest.mark.usefixtures("_judged")
 def test_a_group_that_measures_slower_ends_and_stays_away(tmp_path, model):
     async def case(_, a, b):
         await formed(a, b)
-        a.worker.groups._timer.always = False
-        led(a).speedup = 0.8
-        led(a).speedup_min = 0.9
-        await ask(a, SHORT)
-        await until(lambda: led(a) is None and not b.status().groups.groups)
-        assert (
-            a.status().groups.reasons["b"].startswith("the group measured 0.80× the speed of one node; next try in 1")
-        )
+        while (leader := led(a)) is not None:  # The leader forgets its speed whenever an expert arrives.
+            leader.speedup = 0.8
+            leader.speedup_min = 0.9
+            a.worker.groups._wake()
+            await trio.sleep(0.05)
+        await until(lambda: not b.status().groups.groups)
+        reason = a.status().groups.reasons["b"]
+        assert reason.startswith("the group measured 0.80× the speed of one node; next try in 1")
         await until(lambda: not b.worker.placement.sight().graph.edges["a", "b"].get("exchange"))
+
+    run(tmp_path, model, case)
+
+
+@slow
+@pytest.mark.usefixtures("_judged")
+def test_a_member_that_makes_a_group_slower_is_left_out(tmp_path, model, monkeypatch):
+    monkeypatch.setattr(Leader, "is_too_slow", False)
+    monkeypatch.setattr(StepTimes, "usual_s", lambda *_: 1e-15)
+
+    async def case(mesh, a, b):
+        await formed(a, b)
+        c = await mesh.add("c", model, 1.0, drafts=OFF, groups="always")
+        await formed(a, b, c)
+        tokens = await expected(model, SHORT)
+        while "c" not in a.status().groups.reasons:
+            assert (await ask(a, SHORT)).tokens == tokens
+        assert "its speed without c; next try in" in a.status().groups.reasons["c"]
+        await formed(a, b)
+        assert sorted(led(a).members) == ["a", "b"]
+        assert (await ask(a, SHORT)).tokens == tokens
+
+    run(tmp_path, model, case)
+
+
+@slow
+@pytest.mark.parametrize("mover", [0, 1], ids=["leader", "follower"])
+def test_a_group_is_formed_again_when_a_member_is_reached_at_another_address(tmp_path, model, monkeypatch, mover):
+    async def case(_, *nodes):
+        await formed(*nodes)
+        first = led(nodes[0])
+        groups = nodes[mover].worker.groups
+        monkeypatch.setattr(groups._timer._transport, "address_of", lambda _: "tcp://localhost:1")
+        groups._wake()
+        await until(lambda: any(led(node) not in (None, first) for node in nodes))
+        assert (await ask(nodes[0], SHORT)).tokens == await expected(model, SHORT)
+        assert nodes[0].status().groups.failures == 0
 
     run(tmp_path, model, case)

@@ -51,6 +51,9 @@ COLD_S = 20e-6
 class Link:
     """The state of the link to a peer: its measured times, when to measure again, and why it is not used until when."""
 
+    address: str | None = None
+    has_moved: bool = False
+    """Whether this node reached the peer at another address before. The peer does not notice that."""
     times: ExchangeTimes | None = None
     probes: int = 0
     timed_s: float = -math.inf
@@ -108,9 +111,20 @@ class LinkTimer:
         return [member for member in members if member not in able]
 
     def link(self, peer: NodeId) -> Link:
-        """Return the state of the link to a peer's current run."""
+        """Return the state of the link to a peer's current run, at the address that is in use.
+
+        Another address is another link, which is not offered until it has been timed. So a group is formed again when
+        a cable takes over from Wi-Fi, and a verdict on the one does not hold for the other.
+        """
         view = self._peers.view.nodes.get(peer)
-        return self._links.setdefault((peer, -1 if view is None else view.generation), Link())
+        key = peer, -1 if view is None else view.generation
+        link = self._links.setdefault(key, Link())
+        address = self._transport.address_of(peer)
+        if link.address is None:
+            link.address = address
+        elif address not in (None, link.address):
+            self._links[key] = Link(address, has_moved=True)
+        return self._links[key]
 
     def hopeless(self, peer: NodeId) -> str:
         """Return why a group with a peer cannot be faster, whatever a probe would measure."""
@@ -151,7 +165,8 @@ class LinkTimer:
         now_s = trio.current_time()
         for peer in self.candidates()[: MEMBERS_MAX - 1]:
             link = self.link(peer)
-            if self._node > peer or now_s < link.probe_at_s or peer in members or self.hopeless(peer):
+            is_ours = self._node < peer or (link.has_moved and link.times is None)
+            if not is_ours or now_s < link.probe_at_s or peer in members or self.hopeless(peer):
                 continue
             try:
                 for number in range(max(1, FIRST_PROBES - link.probes)):
@@ -179,6 +194,7 @@ class LinkTimer:
             link.times = None
             link.note(f"the connection to {peer} failed while it was timed")
         else:
+            self._peers.observe_transfer(peer, PROBE_BYTES, times.large_s)
             link.probes += 1
             link.timed_s = trio.current_time()
             link.times = _combined(link.times or times, times, 1.0 if link.probes <= FIRST_PROBES else 1.5)
@@ -212,7 +228,8 @@ class LinkTimer:
         present = {(name, view.generation) for name, view in self._peers.view.nodes.items()}
         self._links = {key: link for key, link in self._links.items() if key in present}
         offers = []
-        for (peer, _), link in self._links.items():
+        for peer, _ in list(self._links):
+            link = self.link(peer)
             if link.times is None or link.is_withdrawn or link.is_being_timed:
                 continue
             theirs = self._peers.view.nodes[peer].group
@@ -235,6 +252,5 @@ def _combined(before: ExchangeTimes, now: ExchangeTimes, growth_max: float) -> E
     The small and the large exchange are limited separately, because ``byte_s`` is only the difference between them.
     """
     small_s = min(now.latency_s, growth_max * before.latency_s)
-    before_s, now_s = (times.latency_s + PROBE_BYTES * times.byte_s for times in (before, now))
-    large_s = min(now_s, growth_max * before_s)
+    large_s = min(now.large_s, growth_max * before.large_s)
     return ExchangeTimes(small_s, max(large_s - small_s, 1e-6) / PROBE_BYTES)
