@@ -41,6 +41,9 @@ PROBE_BYTES = 64 << 10
 BUSY = "is busy"
 """The refusal of a node that is setting up other connections at the moment."""
 
+NOT_YET = "cannot be in a group now"
+"""The refusal of a node that gossip has not yet told that the leader takes part in groups."""
+
 BLOCKED = "no connection to"
 """How the message of a `BlockedError` begins."""
 
@@ -54,7 +57,7 @@ class BlockedError(PeerError):
 
 
 class BusyError(PeerError):
-    """A node is setting up other connections. Another attempt may succeed at once."""
+    """A node is setting up other connections, or lacks recent gossip. Another attempt may succeed at once."""
 
 
 class ExchangeTimes(NamedTuple):
@@ -119,7 +122,7 @@ class GroupLinks:
         """Connect to the members of a new group, of which this node is the first.
 
         Raises:
-            BusyError: A member is setting up other connections.
+            BusyError: A member is not ready yet.
             BlockedError: A member's port is blocked, and this node's too.
             PeerError: A member declines, or does not answer.
         """
@@ -139,7 +142,8 @@ class GroupLinks:
                         if not isinstance(answer, GroupAnswer):
                             raise WireError(f"{call.peer} answered an invitation with another message")
                         if answer.refusal:
-                            raise (BusyError if answer.refusal == BUSY else PeerError)(f"{call.peer} {answer.refusal}")
+                            kind = BusyError if answer.refusal in (BUSY, NOT_YET) else PeerError
+                            raise kind(f"{call.peer} {answer.refusal}")
                         ports.append(answer.port)
                 if len(ports) < len(members):
                     raise PeerError(f"{members[len(ports)]} did not answer in time")

@@ -1,8 +1,13 @@
-"""Probes of a link that a busy machine has disturbed."""
+"""Probes of a link that a busy machine has disturbed, and the peers whose links a first plan waits for."""
 
 import pytest
+from msgspec.structs import replace
 
-from meshmoe.node.instance.group.timing import _combined
+from meshmoe.core.ids import NodeId
+from meshmoe.core.messages import Endpoints
+from meshmoe.gossip.messages import NodeInfo, Plan
+from meshmoe.gossip.store import NodeView
+from meshmoe.node.instance.group.timing import _combined, _may_group
 from meshmoe.remote.group_links import ExchangeTimes
 
 GOOD = ExchangeTimes(25e-6, 8e-9)
@@ -17,3 +22,10 @@ def test_a_disturbed_probe_makes_a_link_neither_slower_nor_faster():
 
 def test_a_link_that_stays_slow_is_believed_step_by_step():
     assert _combined(GOOD, STALLED, 1.5) == pytest.approx([1.5 * time_s for time_s in GOOD])
+
+
+def test_the_first_plan_waits_for_a_peer_that_has_only_just_begun_to_serve():
+    new = NodeView(NodeId("b"), 1, info=NodeInfo("serving", Endpoints("10.0.0.2", 7337), "test"))
+    assert _may_group(new)
+    assert not _may_group(replace(new, plan=Plan(1, b""))), "it has planned without offering a group"
+    assert not _may_group(replace(new, info=replace(new.info, state="starting")))

@@ -29,7 +29,7 @@ from meshmoe.node.instance.group.status import groups_status
 from meshmoe.node.instance.group.timing import LinkTimer
 from meshmoe.node.instance.placement_driver import PlacementDriver
 from meshmoe.node.settings import NodeSettings
-from meshmoe.remote.group_links import BlockedError, GroupLinks
+from meshmoe.remote.group_links import NOT_YET, BlockedError, GroupLinks
 from meshmoe.transport.group_messages import GroupInvite
 from meshmoe.transport.messages import LayerRange
 
@@ -101,7 +101,7 @@ class GroupDriver:
                         views = self._peers.view.nodes.values()
                         seen = [(view.group, view.info and view.info.read_bytes_per_s) for view in views]
                         followed = self._following.exchange
-                        now = self._peers.view.holders_version, seen, followed, self._placement.keeper.turn
+                        now = self._placement.holders_turn(), seen, followed, self._placement.keeper.turn
                         # Demand changes without a notification, but only while tokens are generated.
                         is_due = trio.current_time() > decided_s + LOOK_ANYHOW_S and self._engine.is_decoding()
                         if now != cause or is_due:
@@ -149,7 +149,7 @@ class GroupDriver:
 
     def _refusal(self, leader: NodeId, invite: GroupInvite) -> str:
         if self.obstacle or leader not in self._timer.candidates():
-            return "cannot be in a group now"
+            return NOT_YET
         return "is in another group" if self._members() and not invite.probe else ""
 
     async def _joined(self, invite: GroupInvite, found: Exchange | BlockedError) -> None:

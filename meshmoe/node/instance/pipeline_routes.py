@@ -90,7 +90,7 @@ class PipelineRoutes:
         far = [(name, round(2 * math.log2(max(self._peers.rtt_s(name), 1e-6)))) for name in sorted(peers)]
         groups = [view.group for view in self._peers.view.nodes.values() if view.group and view.group.members]
         saturated = {name for name, view in self._peers.view.nodes.items() if view.load and view.load.saturated}
-        cause = (self._peers.view.holders_version, far, groups, saturated)
+        cause = (self._placement.holders_turn(), far, groups, saturated)
         now_s = trio.current_time()
         if cause == self._cause and now_s < self._updated_s + LOOK_ANYHOW_S:
             return

@@ -51,6 +51,9 @@ VIEW_S = 0.2
 LOOK_S = 10.0
 """Interval at which the planner gets fresh link and demand figures, which change without a notification."""
 
+MOVING_LOOK_S = 3.0
+"""Interval at which routes and groups follow arriving weights. Each pass takes time in proportion to all experts."""
+
 
 class PlacementDriver:
     """Connects a `Planner` to the network and to custody.
@@ -133,6 +136,13 @@ class PlacementDriver:
             return mesh, held
 
         return await trio.to_thread.run_sync(compute)
+
+    def holders_turn(self) -> int:
+        """Return a number that changes with the experts' holders, but only every `MOVING_LOOK_S` while weights move."""
+        view = self._gossip.view
+        if are_weights_moving(view.nodes):
+            return -1 - int(time.monotonic() / MOVING_LOOK_S)
+        return view.holders_version
 
     @property
     def serves(self) -> bool:

@@ -153,15 +153,16 @@ class Leading:
         mesh, held = await self._placement.present({self._node, *self._timer.candidates()})
         current = self.leader.members if self.leader else self._following.members
         leaders = {*self._engine.backend.peer_groups, *current[:1]}
-        is_moving = trio.current_time() < self._moving_until_s or are_weights_moving(self._peers.view.nodes)
-        wanted = await trio.to_thread.run_sync(self._choose, mesh, held, leaders, is_moving)
+        is_loading = are_weights_moving(self._peers.view.nodes)
+        is_settling = not is_loading and trio.current_time() < self._moving_until_s
+        wanted = await trio.to_thread.run_sync(self._choose, mesh, held, leaders, is_loading or is_settling)
         if self.leader is not None and wanted != (self.leader.members, self.leader.layers):
             replaced = self.leader
             self.dissolve("another arrangement is faster")
             self._replaced = replaced
             return False
         if wanted is None or self.leader or self._following.members:
-            return not (self.leader and is_moving)  # it may grow once the weights have arrived
+            return not (self.leader and is_settling)  # it may grow, and no further change will say when
         members, layers = wanted
         try:
             exchange = await self._connector.invite(members)

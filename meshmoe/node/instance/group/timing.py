@@ -12,6 +12,7 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
 from meshmoe.gossip.messages import ExchangeLink, Grouping
+from meshmoe.gossip.store import NodeView
 from meshmoe.native.exchange import Exchange
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.placement_driver import PlacementDriver
@@ -149,7 +150,7 @@ class LinkTimer:
         """Return whether a link that may carry a group is still to be timed, or to be offered by its other end."""
         nodes = self._peers.view.nodes
         own = nodes[self._node].group
-        others = [name for name, view in self._peers.serving().items() if view.group and not view.suspect]
+        others = [name for name, view in self._peers.serving().items() if _may_group(view)]
         for peer in self._peers.nearest_first(others)[: MEMBERS_MAX - 1]:
             if self.link(peer).problem or self.hopeless(peer):
                 continue
@@ -240,6 +241,12 @@ class LinkTimer:
                 offers.append(ExchangeLink(peer, latency_ns, round(1e12 * link.times.byte_s)))
         offers.sort(key=lambda offer: offer.latency_ns)
         return tuple(offers[: 4 * MEMBERS_MAX])
+
+
+def _may_group(view: NodeView) -> bool:
+    """Return whether a peer takes part in groups, or has begun to serve so recently that this is still unknown."""
+    is_new = view.plan is None and view.info is not None and view.info.state == "serving"
+    return not view.suspect and (view.group is not None or is_new)
 
 
 def _offers(grouping: Grouping | None, peer: NodeId) -> bool:
