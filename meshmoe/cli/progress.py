@@ -26,6 +26,8 @@ _PHASES = {
     "serving": "loading",
 }
 
+_PAUSE_S_PER_EXPERT = 1e-4
+
 _SHOWN_BYTES_MIN = 1 << 20
 """Smaller transfers finish before the user could read about them."""
 
@@ -93,7 +95,8 @@ async def show_progress(node: Node, console: Console) -> None:
         bars: dict[str, int] = {}
         printed: dict[str, int] = {}
         while True:
-            now = {step.what: step for step in steps(node.status())}
+            status = node.status()
+            now = {step.what: step for step in steps(status)}
             for what in bars.keys() - now.keys():
                 progress.remove_task(bars.pop(what))  # type: ignore[arg-type]
             for what, step in now.items():
@@ -105,7 +108,7 @@ async def show_progress(node: Node, console: Console) -> None:
                     bars[what] = progress.add_task(what, total=None, amount="")
                 bar = bars[what]
                 progress.update(bar, completed=step.done, total=step.total or None, amount=step.amount)  # type: ignore[arg-type]
-            await trio.sleep(0.2 if console.is_terminal else 1.0)
+            await trio.sleep(_pause_s(status, 0.2 if console.is_terminal else 1.0))
 
 
 async def wait_until_served(node: Node, console: Console) -> None:
@@ -118,7 +121,12 @@ async def wait_until_served(node: Node, console: Console) -> None:
             printed = True
             console.print(f"not serving yet: {status.serving.reason}", markup=False, soft_wrap=True)
             print_join_command(console, status, node.settings)
-        await trio.sleep(0.25)
+        await trio.sleep(_pause_s(status, 0.25))
+
+
+def _pause_s(status: NodeStatus, least_s: float) -> float:
+    """Return the pause after a status. With thousands of experts, each takes time that loading them needs."""
+    return max(least_s, _PAUSE_S_PER_EXPERT * status.model.experts if status.model is not None else 0.0)
 
 
 def print_join_command(console: Console, status: NodeStatus, settings: NodeSettings | None = None) -> None:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Iterable
 from functools import partial
 from itertools import chain
@@ -44,6 +44,9 @@ Claims = list[tuple[int, Claim]]
 LOOK_S = 1.0
 """How often a leaving node checks whether it is waiting in vain."""
 
+EXPERT_COST_BYTES = 200_000
+"""Fetching and claiming a tiny expert takes about as long as this many bytes take on a slow link."""
+
 
 class Custodian:
     """Applies the custody policy to each expert, for one custody machine."""
@@ -60,11 +63,14 @@ class Custodian:
         """Experts that this node should take over from others, and since when."""
         self.taken_over: Counter[ExpertId] = Counter()
         """How often each expert was taken over since the guardians last changed."""
-        self._vacancies: dict[ExpertId, None] = {}
+        # These four are queues. A plain dict takes time to skip the keys that were removed from its front.
+        self._vacancies = OrderedDict[ExpertId, None]()
         """Vacancies that we should fill, which wait for memory or for a free intake."""
-        self._legacies: dict[ExpertId, None] = {}
+        self._neglected = OrderedDict[ExpertId, None]()
+        """Vacancies that the candidates before us have not filled in time. Ours go first, as they may only be slow."""
+        self._legacies = OrderedDict[ExpertId, None]()
         """Experts that we should take over, which wait likewise."""
-        self._awaited: dict[ExpertId, None] = {}
+        self._awaited = OrderedDict[ExpertId, None]()
         """Wanted experts that are not resident, most wanted first. Scanning all wanted ones takes a millisecond."""
         self._needed: dict[ExpertId, None] = {}
         """See `Need`."""
@@ -75,8 +81,7 @@ class Custodian:
         """Decide what to do about one expert."""
         context = self._context
         record = context.book[expert]
-        self._vacancies.pop(expert, None)
-        self._legacies.pop(expert, None)
+        self._dequeue(expert)
         misplaced_since_s = self.to_take_over.pop(expert, context.now)
         if record.resident or expert not in context.wants:
             self._awaited.pop(expert, None)
@@ -113,7 +118,7 @@ class Custodian:
         wants = {expert: place for place, expert in enumerate(experts) if expert in context.book}
         context.agenda.add(context.wants.keys() ^ wants.keys())
         context.wants = wants if not context.leaving else {}
-        self._awaited = dict.fromkeys(expert for expert in context.wants if not context.book[expert].resident)
+        self._awaited = OrderedDict.fromkeys(expert for expert in context.wants if not context.book[expert].resident)
 
     def need(self, experts: Iterable[ExpertId]) -> None:
         """Replace the experts that requests need here."""
@@ -140,15 +145,14 @@ class Custodian:
             is_absent = expert not in context.memory and not context.leaving
             if is_absent and self._has_source(expert) and self._intakes.resting_until_s(expert) <= context.now:
                 self._intakes.start(expert, may_page=True)
-        first = next(chain(self._vacancies, self._legacies, self._awaited), None)
-        if first is None or self._has_enough_intakes(first):
-            return  # as after most events, which must not copy thousands of vacancies
-        needed = [*self._vacancies, *self._legacies]
-        wanted = () if self._vacancies else self._awaited
+        queues = self._vacancies, self._neglected, self._legacies
+        for_custody = sum(map(len, queues))
+        wanted = () if self._vacancies or self._neglected else self._awaited
         too_large_bytes = 1 << 62
-        for place, expert in enumerate(chain(needed, wanted)):
+        started = []
+        for place, expert in enumerate(chain(*queues, wanted)):
             if self._has_enough_intakes(expert) or too_large_bytes <= self._smallest_bytes:
-                return
+                break
             if context.expert_bytes[expert] >= too_large_bytes:
                 continue  # first, for there can be thousands
             if context.book[expert].resident or expert in self._intakes or not self._has_source(expert):
@@ -156,11 +160,16 @@ class Custodian:
             ready_s = self._intakes.resting_until_s(expert)
             if ready_s > context.now:
                 context.agenda.at(expert, ready_s)
-            elif not self._start(expert, for_custody=place < len(needed)):
+            elif not self._start(expert, for_custody=place < for_custody):
                 too_large_bytes = context.expert_bytes[expert]
             else:
-                self._vacancies.pop(expert, None)
-                self._legacies.pop(expert, None)
+                started.append(expert)
+        for expert in started:
+            self._dequeue(expert)
+
+    def _dequeue(self, expert: ExpertId) -> None:
+        for queue in (self._vacancies, self._neglected, self._legacies):
+            queue.pop(expert, None)
 
     def _start(self, expert: ExpertId, *, for_custody: bool) -> bool:
         """Start an intake if there is memory for it, and return whether there was."""
@@ -189,7 +198,7 @@ class Custodian:
             return ()
         if context.memory.capacity_bytes - context.book.claimed_bytes >= self._largest_bytes:
             return ()
-        waiting = (expert for expert in self._vacancies if self._is_full(expert, context.me))
+        waiting = (expert for expert in chain(self._vacancies, self._neglected) if self._is_full(expert, context.me))
         found = (expert for expert in waiting if expert in context.on_disk and not context.survey.holders(expert))
         return tuple(sorted(found)[:STRANDED_MAX])
 
@@ -290,7 +299,8 @@ class Custodian:
             vacant = [slot for slot in range(context.config.slots) if slot not in filled]
             self._mint(expert, vacant[place if place < missing else 0])
         elif expert not in self._intakes:
-            self._vacancies[expert] = None
+            queue = self._vacancies if place < missing or self._was_ours(expert) else self._neglected
+            queue[expert] = None
 
     def _candidates(self, expert: ExpertId, claimants: set[NodeId]) -> list[NodeId]:
         """Return the nodes that could fill a slot, including this one, in the order in which they should."""
@@ -322,7 +332,8 @@ class Custodian:
         context = self._context
         if places <= 0 or self._was_ours(expert):
             return 0.0
-        shared_bytes = self._vacant_bytes / (1 + len(context.survey.nodes))
+        vacant_bytes = max(self._vacant_bytes, len(self._vacant_since_s) * EXPERT_COST_BYTES)
+        shared_bytes = vacant_bytes / (1 + len(context.survey.nodes))
         return (
             places * context.config.stagger_of_s(context.expert_bytes[expert])
             + shared_bytes / context.config.stagger_bytes_per_s

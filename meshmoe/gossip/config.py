@@ -27,6 +27,8 @@ class GossipConfig:
             halves the traffic and leaves 14 % of the nodes to anti-entropy instead of 2 %.
         urgent_mult: An urgent change (holdings, claims, leaving) is pushed at once: to all peers if there are at most
             ``direct_max``, and otherwise to ``ceil(urgent_mult * log2(n))`` random ones, which relay it at once.
+        urgent_per_s, urgent_burst: After a burst of pushes for holdings and claims, further ones follow at this rate,
+            and carry all changes since the last. Every push wakes every peer, and a loading node changes constantly.
         sync_interval_s: Each node compares digests with one random peer per interval, which repairs every loss. A
             digest takes about ``18 n`` bytes.
         budget_base_bytes_per_s, budget_node_bytes_per_s, budget_max_bytes_per_s: A node may send
@@ -64,6 +66,8 @@ class GossipConfig:
     nodes_max: int = 2048
     keys_max: int = 4096
     node_bytes_max: int = 1 << 20
+    urgent_per_s: float = 10.0
+    urgent_burst: int = 20
 
     def budget_bytes_per_s(self, n: int) -> float:
         """Return the rate at which a node may send in a mesh of ``n`` nodes."""

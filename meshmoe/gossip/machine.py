@@ -19,6 +19,7 @@ changes, each after the `Connect` that preceded it::
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable
 from random import Random
@@ -115,6 +116,8 @@ class Gossip:
         self._agree_at_s = now
         rate = config.budget_bytes_per_s(1)
         self._budget = TokenBucket(rate, rate * config.burst_s, now)
+        self._haste = TokenBucket(config.urgent_per_s, config.urgent_burst, now)
+        self._urgent_at_s = math.inf
         self.sent_bytes = 0
         """All bytes sent so far, by the machine's own (upper) estimate."""
         self._own_once = self._own_twice = 0
@@ -134,7 +137,7 @@ class Gossip:
         """When to call `handle` with a `Tick`: for a push only if there is, or may be, something to push."""
         peers = self._store.peers
         idle = not peers or (self._own.upto <= self._own_twice and self._tells_directly(peers))
-        return self._sync_at_s if idle else min(self._push_at_s, self._sync_at_s)
+        return self._sync_at_s if idle else min(self._urgent_at_s, self._push_at_s, self._sync_at_s)
 
     def handle(self, event: GossipEvent, now: float) -> list[Send]:
         """Handle one event, and return the messages to send, in order.
@@ -152,6 +155,9 @@ class Gossip:
                 self._publish(values, urgent)
             case Tick():
                 pass
+        if now >= self._urgent_at_s:
+            self._haste.overdraw(1, now)
+            self._push_at_once()
         if now >= self._push_at_s:
             self._push_at_s = now + self._config.interval_s
             self._store.expire(now)
@@ -184,6 +190,7 @@ class Gossip:
 
     def _publish(self, values: Iterable[Value], urgent: bool | None) -> None:
         needs_haste = False
+        has_moved = False
         for value in values:
             key = key_of(value)
             data = pack(value)
@@ -193,9 +200,12 @@ class Gossip:
             self._own.write(key, data)
             self._store.show_entry(self._own, key)
             leaving = isinstance(value, NodeInfo) and value.state == "leaving"
-            needs_haste = needs_haste or leaving or isinstance(value, Holdings | Claims | Plan)
+            needs_haste = needs_haste or leaving or isinstance(value, Plan)
+            has_moved = has_moved or isinstance(value, Holdings | Claims)
         if needs_haste if urgent is None else urgent:
             self._push_at_once()
+        elif has_moved and urgent is None:
+            self._urgent_at_s = min(self._urgent_at_s, self._haste.ready_at_s(self._now))
 
     def _agree(self) -> None:
         """Publish the digest of this node's holder map, if it has changed."""
@@ -240,6 +250,7 @@ class Gossip:
 
     def _push_at_once(self) -> None:
         """Push own changes regardless of the budget. The interval's push repeats them."""
+        self._urgent_at_s = math.inf
         peers = self._store.peers
         if not peers or self._own.upto <= self._own_once:
             return

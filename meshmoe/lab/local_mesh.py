@@ -169,7 +169,7 @@ class LocalNode:
                 except httpx.TransportError:
                     pass
                 # A status with thousands of experts is costly, and would slow down the work that we are waiting for.
-                await trio.sleep(min(1.0, max(0.05, 5 * (trio.current_time() - began_s))))
+                await trio.sleep(min(3.0, max(0.05, 10 * (trio.current_time() - began_s))))
         reason = status.get("serving", {}).get("reason", "") or status.get("phase", "its socket does not answer")
         raise NodeFailedError(
             f"node {self.name} is not {what} after {timeout_s:.0f} s: {reason}; log: {self.last_words()}"

@@ -195,6 +195,7 @@ class Planner:
         self._kept_until_s = now
         """Until when a plan that works is left alone."""
         self._replan_s = self._follow_s = np.inf
+        self._followed: tuple[object, Follow] | None = None
         self._proposal: _Proposal | None = None
         self._promise: _Promise | None = None
         self._rows: dict[NodeId, tuple[Plan, Mask]] = {}
@@ -257,14 +258,9 @@ class Planner:
                     self._rows[name] = plan, unpack_held(plan.held, self._model)
                 except ValueError:
                     self._rows[name] = plan, np.zeros_like(self.held)
-        machines = {
-            name: (
-                data[MACHINE_KEY].memory_bytes,
-                data[MACHINE_KEY].spans,
-                round(2 * math.log2(data[MACHINE_KEY].read_s)),
-            )
-            for name, data in sight.graph.nodes(data=True)
-        }
+        described = nx.get_node_attributes(sight.graph, MACHINE_KEY)
+        machines = {name: (machine.memory_bytes, machine.spans) for name, machine in described.items()}
+        speeds = {name: round(2 * math.log2(machine.read_s)) for name, machine in described.items()}
         plans = {name: plan for name, (plan, _) in self._rows.items()}
         if self._node in machines:
             links = {peer: float(link["rtt_s"]) for peer, link in sight.graph[self._node].items()}
@@ -278,7 +274,7 @@ class Planner:
         awaits = sight.starting and self._last is not None
         timing = sight.timing and not self.version
         cause = machines, plans, self.version, sight.whole, awaits, timing, sight.moving, set(wired)
-        measured = sight.use.turn, self._links, wired, self._missed
+        measured = sight.use.turn, speeds, self._links, wired, self._missed
         if self._node not in machines:  # it is leaving
             self._cause = ()
             self._replan_s = np.inf
@@ -472,8 +468,11 @@ class Planner:
     # -- weights ------------------------------------------------------------
 
     def _follow(self) -> Follow:
-        rows = {name: held for name, (_, held) in self._rows.items()} | {self._node: self.held}
-        return Follow(_experts(self.held), in_order_of_succession(rows))
+        plans = self.version, {name: plan for name, (plan, _) in self._rows.items()}
+        if self._followed is None or self._followed[0] != plans:  # mostly, only measurements have changed
+            rows = {name: held for name, (_, held) in self._rows.items()} | {self._node: self.held}
+            self._followed = plans, Follow(_experts(self.held), in_order_of_succession(rows))
+        return self._followed[1]
 
 
 def in_order_of_succession(held: Mapping[NodeId, Mask]) -> dict[ExpertId, tuple[NodeId, ...]]:

@@ -135,8 +135,6 @@ async def measure(directory, options):
         show("s until settled" if calm else "s without settling", round(settled_s - began_s))
         show("CPU s until then", [round(one) for one in cpu_s])
         show("MB of gossip until then", [round(one / 1e6, 1) for one in sent_bytes])
-        await nodes[0].complete({"model": "default", "prompt": "A telescope is", "max_tokens": 32, "temperature": 1})
-        await trio.sleep(POLL_S)
         cpu_s, sent_bytes = totals(nodes)
         await trio.sleep(options.idle_s)
         later_s, later_bytes = totals(nodes)
@@ -148,6 +146,7 @@ async def measure(directory, options):
             [round((b - a) / options.idle_s) for a, b in zip(sent_bytes, later_bytes, strict=True)],
         )
         show("open files", [psutil.Process(node.pid).num_fds() for node in nodes])
+        await nodes[0].complete({"model": "default", "prompt": "A telescope is", "max_tokens": 32, "temperature": 1})
 
 
 if __name__ == "__main__":

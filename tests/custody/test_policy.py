@@ -152,3 +152,13 @@ def test_a_full_node_takes_over_several_planned_experts_at_once_within_its_overd
         node.wait(10)
     assert len(node.machine.custody) == 7 and node.machine.custody.keys() > set(mine)
     assert node.machine.context.memory.free_bytes == -3 * SIZE
+
+
+def test_thousands_of_tiny_experts_are_left_to_their_guardian_for_as_long_as_they_take():
+    node = Alone(2000, capacity=1)
+    node.feed(Planned(dict.fromkeys(node.experts, (NodeId("a"),))))
+    node.see(view("a", capacity=2000))
+    node.wait(20)
+    assert node.machine.resident == []
+    node.wait(60)
+    assert len(node.machine.resident) == 1

@@ -5,7 +5,7 @@ from itertools import pairwise
 from meshmoe.core.ids import ExpertId
 from meshmoe.gossip.config import DEFAULT
 from meshmoe.gossip.machine import Publish
-from meshmoe.gossip.messages import Claims, GossipDigest, GossipPush, Holdings, Links, Load, NodeDigest, NodeInfo
+from meshmoe.gossip.messages import Claims, GossipDigest, GossipPush, Holdings, Links, Load, NodeDigest, NodeInfo, pack
 from meshmoe.membership.events import Tick
 from tests.gossip.support import GENERATION, HERE, ME, A, B, Bench, holdings, keys, sent
 
@@ -94,3 +94,16 @@ def test_entries_of_another_life_of_this_node_are_ignored():
     for generation in (GENERATION - 1, GENERATION + 1):  # of a later one, membership tells
         assert bench.hear(A, GossipPush([holdings(ME, 1, generation=generation)])) == []
     assert bench.view.holders(ExpertId(0, 1)) == ()
+
+
+def test_a_loading_node_merges_its_changes_and_still_sends_the_last_one_soon():
+    bench = Bench(A)
+    effects = []
+    for count in range(1, 201):
+        effects += bench.do(Publish((Holdings.of(0, range(count)),)))
+        effects += bench.run(0.01)
+    effects += bench.run(2 / DEFAULT.urgent_per_s)
+    urgent = [push for push in sent(effects, GossipPush, A) if push.urgent]
+    assert DEFAULT.urgent_burst < len(urgent) <= DEFAULT.urgent_burst + 2.2 * DEFAULT.urgent_per_s
+    values = [entry.value for push in sent(effects, GossipPush, A) for delta in push.deltas for entry in delta.entries]
+    assert pack(Holdings.of(0, range(200))) in values

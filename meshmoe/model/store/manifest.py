@@ -17,6 +17,7 @@ import os
 import re
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any
@@ -127,7 +128,7 @@ class LayerEntry(_Part, frozen=True):
         return self.digests[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
 
 
-class Manifest(_Part, frozen=True):
+class Manifest(_Part, frozen=True, dict=True):
     """The description of a model.
 
     Attributes:
@@ -148,7 +149,7 @@ class Manifest(_Part, frozen=True):
         """Return the canonical encoding."""
         return msgspec.msgpack.encode(self)
 
-    @property
+    @cached_property
     def model_digest(self) -> str:
         """The digest that identifies the model, as 40 hex digits."""
         return digest_of(self.encode()).hex()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_left
-from collections import Counter, deque
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -296,24 +296,28 @@ class Coverage:
         self._part = part
         self._lacking: tuple[object, list[ExpertId]] = None, []
         self._status: tuple[object, CoverageStatus] | None = None
-        self._sizes = Counter(expert.layer for expert in experts)
+        self._by_layer: dict[int, list[ExpertId]] = {}
+        for expert in sorted(experts):
+            self._by_layer.setdefault(expert.layer, []).append(expert)
         self._layers: dict[int, tuple[object, list[list[int]]]] = {}
-        self._layers_lacking: dict[int, tuple[object, list[ExpertId]]] = {}
+        self._layers_lacking: dict[int, tuple[int, list[ExpertId]]] = {}
 
     def lacking(self) -> list[ExpertId]:
         """Return the experts that have no holder."""
         key = self._peers.view.holders_version  # covers this node's own experts too, which are published at once
         if self._lacking[0] != key:
-            self._lacking = key, list(chain.from_iterable(map(self._lacking_in, self._sizes)))
+            self._lacking = key, list(chain.from_iterable(map(self._lacking_in, self._by_layer)))
         return self._lacking[1]
 
     def _lacking_in(self, layer: int) -> list[ExpertId]:
         """Return one layer's part of `lacking`. Usually few layers have changed."""
-        view = self._peers.view
-        resident = [node.holdings.get(layer) for node in view.nodes.values()]
-        if layer not in self._layers_lacking or self._layers_lacking[layer][0] != resident:
-            experts = (ExpertId(layer, index) for index in range(self._sizes[layer]))
-            self._layers_lacking[layer] = resident, [expert for expert in experts if not view.holders(expert)]
+        experts = self._by_layer[layer]
+        bits = (1 << len(experts)) - 1
+        for node in self._peers.view.nodes.values():
+            bits &= ~int.from_bytes(node.holdings.get(layer, b""), "little")
+        if layer not in self._layers_lacking or self._layers_lacking[layer][0] != bits:
+            indices = unpack_bitmap(bits.to_bytes(len(experts) // 8 + 1, "little"))
+            self._layers_lacking[layer] = bits, [experts[index] for index in indices]
         return self._layers_lacking[layer][1]
 
     def problem(self, missing: Callable[[], int]) -> MeshmoeError | None:
@@ -324,7 +328,7 @@ class Coverage:
         """
         lacking = self.lacking()
         # Permanently lost experts must not block all requests. A request that needs one fails and names it.
-        if not lacking or self._peers.lost.issuperset(lacking):
+        if all(expert in self._peers.lost for expert in lacking):
             return None
         missing_bytes = missing()
         if missing_bytes:
@@ -349,21 +353,21 @@ class Coverage:
         view = self._peers.view
         shown = [(place, view.nodes[name].holdings) for place, name in enumerate(names) if name in view.nodes]
         by_layer = []
-        for layer in range(1 + max(self._sizes)):
+        for layer in range(1 + max(self._by_layer)):
             resident = [(place, holdings.get(layer, b"")) for place, holdings in shown]
             if layer not in self._layers or self._layers[layer][0] != resident:  # usually few layers have changed
-                holders: list[list[int]] = [[] for _ in range(self._sizes[layer])]
+                holders: list[list[int]] = [[] for _ in self._by_layer.get(layer, ())]
                 for place, bitmap in resident:
                     for index in unpack_bitmap(bitmap):
                         holders[index].append(place)
                 self._layers[layer] = resident, holders
             by_layer.append(self._layers[layer][1])
-        counts = [len(holders) for layer in by_layer for holders in layer]
-        covered = sum(count > 0 for count in counts)
+        covered = len(self._experts) - len(self.lacking())
+        copies = sum(int.from_bytes(bitmap).bit_count() for _, holdings in shown for bitmap in holdings.values())
         return CoverageStatus(
             covered=covered,
-            total=len(counts),
-            replicas_mean=sum(counts) / covered if covered else 0.0,
+            total=len(self._experts),
+            replicas_mean=copies / covered if covered else 0.0,
             missing_bytes=0,
             holder_map_digest=view.holder_digest().hex(),
             holders_by_layer=by_layer,
