@@ -18,7 +18,7 @@ rule limits what it may do. Its policy is meant to reach these goals from any st
 
 So a node leaves by announcing it: its slots count as vacant, the others fill them, and it waits (`HandingOver`).
 
-Invariant S3: nothing is loaded without memory reserved for it. A vacancy waits until there is memory.
+Invariant S3: nothing is loaded without memory reserved for it, except by a node that can page experts from its disk.
 """
 
 from __future__ import annotations
@@ -130,6 +130,7 @@ class Custodian:
         """The memory of a dropped expert is free."""
         self._dropping.discard(expert)
         self._context.memory.free(expert)
+        self._context.memory.admit_paged(self._context.wants)
         self._context.agenda.add([expert])
 
     # -- starting intakes ------------------------------------------------------------
@@ -178,8 +179,22 @@ class Custodian:
         if is_planned and self._intakes.start(expert, overdraw=True):
             return True
         if for_custody and not self._make_room(expert):
-            return False
+            may_page = expert in self._vacancies and self._pages(expert, self._context.me)
+            return may_page and self._intakes.start(expert, may_page=True)
         return self._intakes.start(expert)
+
+    def _pages(self, expert: ExpertId, node: NodeId) -> bool:
+        """Return whether a node fills a vacancy even while it is full of experts that others are to take over.
+
+        A guardian that maps its experts does. Any other node would have to fetch the weights only to pass them on.
+        """
+        context = self._context
+        if node not in context.plan.guardians.get(expert, ()):
+            return False
+        if node == context.me:
+            return context.memory.overdraft_bytes > 0
+        info = context.survey.nodes[node].info
+        return info is not None and info.maps
 
     def _has_source(self, expert: ExpertId) -> bool:
         """Return whether the weights are on this disk or on any peer."""
@@ -320,6 +335,8 @@ class Custodian:
     def _is_full(self, expert: ExpertId, node: NodeId) -> bool:
         """Whether a node could take an expert only after others have taken something over from it."""
         context = self._context
+        if self._pages(expert, node):
+            return False
         if node == context.me:
             return context.memory.capacity_bytes - context.book.claimed_bytes < context.expert_bytes[expert]
         return context.survey.unclaimed_bytes(node) < context.expert_bytes[expert]

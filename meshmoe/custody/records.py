@@ -15,7 +15,7 @@ load that expert first.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from functools import cached_property
 from typing import Annotated
 
@@ -322,6 +322,14 @@ class Memory:
         """Admit an expert that does not fit. It takes none of the capacity, so it delays no planned expert."""
         self._taken[expert] = 0
         self.paged[expert] = size_bytes
+
+    def admit_paged(self, wanted: Container[ExpertId]) -> None:
+        """Give free capacity to the paged experts that are to stay."""
+        while (expert := next((one for one in self.paged if one in wanted), None)) is not None:
+            if self.paged[expert] > self.free_bytes:
+                return
+            self._taken[expert] = self.paged.pop(expert)
+            self.taken_bytes += self._taken[expert]
 
     def free(self, expert: ExpertId) -> None:
         """Release an expert's reservation, if it has one."""

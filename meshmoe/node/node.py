@@ -319,6 +319,7 @@ class Node(MeshModel):
         self._announce(network)
         self.ready.set()
         running.unit_server.yielding.should_yield = worker.should_delay
+        worker.custody.yielding.should_yield = worker.should_delay
         async with trio.open_nursery() as working:
             working.start_soon(worker.run)
             working.start_soon(share_mtp, network, running.model_source, worker, running.unit_server)

@@ -2,6 +2,8 @@
 
 from collections import Counter
 
+import pytest
+
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.custody.context import DEFAULT
 from meshmoe.custody.events import Found, Lost, Need, PieceArrived, Planned, RequestPiece, Want
@@ -162,3 +164,31 @@ def test_thousands_of_tiny_experts_are_left_to_their_guardian_for_as_long_as_the
     assert node.machine.resident == []
     node.wait(60)
     assert len(node.machine.resident) == 1
+
+
+def test_a_full_node_pages_its_planned_vacancies_until_others_have_taken_over_the_rest():
+    node = Alone(4, capacity=2)
+    memory = node.machine.context.memory
+    memory.overdraft_bytes = 1
+    old, new = list(node.experts)[:2], list(node.experts)[2:]
+    node.see(view("a", capacity=2))
+    for own, others in ((old, new), (new, old)):
+        node.feed(Planned(dict.fromkeys(own, (ME,)) | dict.fromkeys(others, (NodeId("a"),))))
+        node.feed(Want(tuple(own)))
+        node.wait(1.5)
+    assert node.machine.custody.keys() == {*old, *new}
+    assert memory.paged.keys() == set(new)
+    node.see(view("a", capacity=2, claims={0: 0, 1: 0}, epoch=5))
+    asked = [question for _, message in node.sent(ClaimQuestions) for question in message.questions]
+    node.hear("a", ClaimAnswers(9, [Standing(0, one.index, 0, one.number, 5) for one in asked]))
+    assert node.machine.resident == new
+    assert (memory.paged, memory.free_bytes) == ({}, 0)
+
+
+@pytest.mark.parametrize("maps", [False, True])
+def test_a_vacancy_is_left_to_a_full_guardian_only_if_that_can_page(maps):
+    node = Alone(3, capacity=2)
+    node.feed(Planned({E0: (NodeId("a"),), E1: (ME,), E2: (NodeId("b"),)}))
+    node.see(view("a", capacity=1, claims={2: 0}, maps=maps), view("b", capacity=0))
+    node.wait(DEFAULT.grace_s)
+    assert (E0 in node.machine.resident) != maps

@@ -55,6 +55,19 @@ def test_a_decoding_node_leaves_the_link_free_most_of_the_time():
     assert PIECES * 0.2 / took_s == pytest.approx(SHARE, rel=0.1)
 
 
+def test_loads_from_the_disk_get_the_same_share():
+    yielding = Yielding()
+    yielding.should_yield = lambda _: True
+
+    async def main():
+        for _ in range(PIECES):
+            async with yielding.turn(None, UnitName("trunk"), SMALL_BYTES):
+                await trio.sleep(0.01)
+        return trio.current_time()
+
+    assert trio.run(main, clock=MockClock(autojump_threshold=0)) == pytest.approx(PIECES * 0.01 / SHARE)
+
+
 def test_no_piece_times_out_when_many_peers_fetch():
     _, longest_s = transfer(decodes=True, piece_s=0.2, peers=8)
     assert longest_s < PIECE_TIMEOUT_S

@@ -105,6 +105,7 @@ class CustodyDriver:
         memory_bytes: Memory for experts. The pool's capacity is larger if the mesh is short of memory and this node
             maps some experts from disk.
         compaction: Keeps experts in a smaller form while memory is short.
+        yielding: Delays loads from this node's disk while it decodes.
         loading_bytes: The planned experts that are not resident yet, while any are being loaded.
         loading_bytes_per_s: The recent rate at which they become resident.
         settled: Number of times that the weights began to follow a new set of plans.
@@ -138,7 +139,8 @@ class CustodyDriver:
         self._expert_bytes = {expert: model.expert_bytes[expert.layer] for expert in model.experts}
         self.memory_bytes = pool.capacity_bytes
         self._capacity_bytes = pool.capacity_bytes
-        self._paged_bytes = 0
+        self._admitted_bytes = 0
+        """What custody may load into the pool. That includes paged experts, and those begun before a plan shrank."""
         self._needed_until_s: dict[ExpertId, float] = {}
         self.loading_bytes = 0
         self.loading_bytes_per_s = 0.0
@@ -163,6 +165,7 @@ class CustodyDriver:
         self._model = model
         self._source = source.source
         self._intake = UnitIntake(source.source, pool, network.unit_client, self._load_expert, self.feed)
+        self.yielding = self._intake.yielding
         self.compaction = Compaction(model, pool, self._intake.reload)
         self.feed(self._intake.on_disk())
         for message_type in CUSTODY_MESSAGES:
@@ -208,7 +211,7 @@ class CustodyDriver:
         capacity_bytes = self.memory_bytes if wanted_bytes <= self.memory_bytes else wanted_bytes + place_bytes
         if capacity_bytes != self._capacity_bytes:
             self._capacity_bytes = capacity_bytes
-            self._pool.capacity_bytes = capacity_bytes + self._paged_bytes
+            self._pool.capacity_bytes = max(capacity_bytes, self._admitted_bytes)
             self.feed(SetCapacity(capacity_bytes))
 
     def need(self, experts: Iterable[ExpertId]) -> None:
@@ -217,6 +220,11 @@ class CustodyDriver:
         self._needed_until_s |= dict.fromkeys(experts, trio.current_time() + NEED_S)
         if len(self._needed_until_s) > count:
             self.feed(Need(tuple(self._needed_until_s)))
+
+    @property
+    def has_needs(self) -> bool:
+        """Whether a request has lately had to wait for an expert."""
+        return bool(self._needed_until_s)
 
     def _expire_needs(self) -> None:
         left = {expert: until_s for expert, until_s in self._needed_until_s.items() if until_s > trio.current_time()}
@@ -282,9 +290,8 @@ class CustodyDriver:
             self._inbox = deque()
             effects, self.moves, self.stranded = await trio.to_thread.run_sync(self._replan, events)
             memory = self.machine.context.memory
-            overdrawn_bytes = min(memory.overdraft_bytes, max(0, -memory.free_bytes))
-            self._paged_bytes = sum(memory.paged.values()) + overdrawn_bytes
-            self._pool.capacity_bytes = self._capacity_bytes + self._paged_bytes
+            self._admitted_bytes = max(memory.capacity_bytes, memory.taken_bytes) + sum(memory.paged.values())
+            self._pool.capacity_bytes = max(self._capacity_bytes, self._admitted_bytes)
             if states := [effect.state for effect in effects if isinstance(effect, Persist)]:
                 await trio.to_thread.run_sync(self._file.write, states[-1])  # it includes the earlier ones
             for effect in effects:

@@ -62,7 +62,7 @@ DISK_FREE_BYTES = 10 << 30
 """Disk space that must remain free after the packed weights are written."""
 
 DECODING_S = 0.5
-"""Outgoing weights yield for this long after a decode step for a peer."""
+"""Moving weights yield for this long after a decode step for a peer."""
 
 
 @dataclass(slots=True)
@@ -141,11 +141,11 @@ class Worker:
         self.warm = True
 
     def should_delay(self, unit: UnitName) -> bool:
-        """Return whether a unit that a peer fetches must yield to inference.
+        """Return whether a unit that is sent or loaded must yield to inference.
 
-        It must not if this node is leaving, or if it is an expert without a holder, for which requests may be waiting.
+        It must not if this node is leaving or its requests lack experts, or if it is an expert without a holder.
         """
-        if not self.engine.is_decoding(within_s=DECODING_S) or not self.placement.serves:
+        if not self.engine.is_decoding(within_s=DECODING_S) or not self.placement.serves or self.custody.has_needs:
             return False
         peers = self.placement.peers
         if unit.kind != "expert" or unit.expert_id in self.pool:

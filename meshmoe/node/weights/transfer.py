@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -418,6 +418,8 @@ class UnitIntake:
         self._unit_client = unit_client
         self._load_expert = load_expert
         self._feed = feed
+        self.yielding = Yielding()
+        """Delays loads from the disk while this node decodes. Fetched experts are delayed by their sender."""
         self._steps: dict[ExpertId, deque[Step]] = {}
         self._pieces: dict[tuple[ExpertId, int], Frame] = {}
         self._reported: dict[ExpertId, trio.Event] = {}
@@ -584,12 +586,16 @@ class UnitIntake:
     async def _load(self, expert: ExpertId) -> None:
         unit = UnitName.of_expert(expert)
         self._unit_client.transfers.pop(unit, None)
+        turn: AbstractAsyncContextManager[None] = nullcontext()
         try:
-            if not self._source.has_expert(expert) and isinstance(self._source, PartialStore):
+            if self._source.has_expert(expert):
+                turn = self.yielding.turn(None, unit, self._source.unit_bytes(unit))
+            elif isinstance(self._source, PartialStore):
                 # Its packed form usually replaces the file before that has even been written to the disk.
                 await trio.to_thread.run_sync(partial(self._source.finish, unit, sync=False))
                 self._on_disk |= {expert}  # listing thousands of experts would take milliseconds
-            self._pool.add(expert, await trio.to_thread.run_sync(lambda: self._load_expert(self._source, expert)))
+            async with turn:
+                self._pool.add(expert, await trio.to_thread.run_sync(self._load_expert, self._source, expert))
         except MeshmoeError as error:
             self._unit_client.disable_hub()  # it may have sent wrong bytes
             self._failed(expert, error)

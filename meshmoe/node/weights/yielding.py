@@ -1,8 +1,8 @@
-"""Makes outgoing weights yield to inference, so that a working mesh stays fast while a new node fetches from it.
+"""Makes moving weights yield to inference, so that a working mesh stays fast while a node joins or a plan changes.
 
 Sending a piece takes CPU time and fills the link, and both delay a token. So while its node decodes, a server sends one
 piece at a time, and pauses in proportion to how long that took. A peer asks for another piece when one has arrived,
-which times the whole way without any knowledge of the link.
+which times the whole way without any knowledge of the link. Loads from a node's own disk are spaced likewise.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Yielding:
     def __init__(self) -> None:
         self.should_yield: Callable[[UnitName], bool] = lambda _: False
         self._turn = trio.Lock()
-        self._awaited: tuple[NodeId, trio.Event] | None = None
+        self._awaited: tuple[NodeId | None, trio.Event] | None = None
 
     def note_request(self, peer: NodeId) -> None:
         """Record that a peer has asked for a piece."""
@@ -46,8 +46,8 @@ class Yielding:
             self._awaited[1].set()
 
     @asynccontextmanager
-    async def turn(self, peer: NodeId, unit: UnitName, unit_bytes: int) -> AsyncIterator[None]:
-        """Wait until a piece of a unit may be sent, which the block does. Leaving the block may take a second."""
+    async def turn(self, peer: NodeId | None, unit: UnitName, unit_bytes: int) -> AsyncIterator[None]:
+        """Wait until the block may send a piece to a peer, or without one, load a unit. Leaving may take a second."""
         has_turn = False
         if unit_bytes >= SMALL_BYTES and self.should_yield(unit):
             with trio.move_on_after(QUEUED_S_MAX):
@@ -62,7 +62,7 @@ class Yielding:
             self._awaited = peer, asked
             yield
             if self.should_yield(unit):
-                with trio.move_on_after(DELIVERY_S_MAX):
+                with trio.move_on_after(0 if peer is None else DELIVERY_S_MAX):
                     await asked.wait()
                 took_s = min(DELIVERY_S_MAX, trio.current_time() - began_s)
                 await trio.sleep(took_s * (1 / SHARE - 1))
