@@ -237,7 +237,8 @@ def _movement(status: NodeStatus) -> str:
     incoming = {one.what.removeprefix(prefix): one.source for one in status.transfers if one.what.startswith(prefix)}
     incoming |= {each.expert: each.peer for each in status.migrations if each.direction == "taking"}
     if incoming:
-        parts.append(f"copying {plural(len(incoming), status.part)} from {in_words(sorted(set(incoming.values())))}")
+        sources = sorted(set(filter(None, incoming.values())))  # a transfer has none until its first piece is due
+        parts.append(f"copying {plural(len(incoming), status.part)} from {in_words(sources or ['a peer'])}")
     if outgoing := [each.peer for each in status.migrations if each.direction == "giving"]:
         parts.append(f"handing {plural(len(outgoing), status.part)} over to {in_words(sorted(set(outgoing)))}")
     if others := [each for each in status.transfers if not each.what.startswith(prefix)]:

@@ -20,9 +20,6 @@ from meshmoe.node.status import NodeStatus
 START_S_MAX = 900.0
 POLL_S = 0.5
 
-NEWCOMER_NICENESS = 15
-"""The niceness of a node that joins a working mesh. On a machine of its own, it would take no CPU time from it."""
-
 _CGROUPS = Path("/sys/fs/cgroup")
 
 
@@ -54,15 +51,20 @@ class Machine:
         transport = httpx.HTTPTransport(uds=str(self._socket))
         self._client = httpx.Client(transport=transport, base_url="http://localhost", timeout=600.0)
 
-    def start(self, *flags: str, niceness: int = 0) -> None:
-        """Start the node, without waiting for it."""
+    def start(self, *flags: str, in_background: bool = False) -> None:
+        """Start the node, without waiting for it.
+
+        With ``in_background``, it runs only while a core is idle. On a machine of its own, it would take no CPU time
+        from the other nodes either.
+        """
         own = ["--name", self.name, "--listen", f"127.0.0.1:{self._port}", "--socket", str(self._socket)]
         # Random weights repeat themselves, which would flatter drafts.
         own += ["--threads", "1", "--drafts", "off", "--no-discovery", "--log-format", "human"]
 
         def enter() -> None:
             (self._cgroup / "cgroup.procs").write_text(str(os.getpid()), "ascii")
-            os.nice(niceness)
+            if in_background:
+                os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
 
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
@@ -75,12 +77,11 @@ class Machine:
             )
 
     def restore_priority(self) -> None:
-        """Give a node that was started with `NEWCOMER_NICENESS` the usual priority."""
+        """Give a node that was started in the background the usual priority."""
         assert self._process is not None
         for thread in psutil.Process(self._process.pid).threads():
             with suppress(ProcessLookupError):
-                if os.getpriority(os.PRIO_PROCESS, thread.id) == NEWCOMER_NICENESS:
-                    os.setpriority(os.PRIO_PROCESS, thread.id, 0)
+                os.sched_setscheduler(thread.id, os.SCHED_OTHER, os.sched_param(0))
 
     def kill(self) -> None:
         """End the node without warning."""

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.lab.bench.console import show_progress
-from meshmoe.lab.lifecycle.machine import NEWCOMER_NICENESS, START_S_MAX, Machine, drop_from_page_cache
+from meshmoe.lab.lifecycle.machine import START_S_MAX, Machine, drop_from_page_cache
 from meshmoe.lab.models.random_gguf import GGUF_SHAPES, make_random_gguf
 
 GIB = 1 << 30
@@ -106,16 +106,10 @@ class Lifecycle:
         """Two machines serve a model. A third joins, and later the second crashes."""
         a, b = self._form()
         c = self._machine("c")
-        c.start("--peer", a.token(), niceness=NEWCOMER_NICENESS)
-
-        def is_loading() -> bool:
-            if not c.is_loaded():
-                return True
-            c.restore_priority()
-            return False
-
-        self._watch("joined", a, self._watch_s * 2 / 3, is_loading)
+        c.start("--peer", a.token(), in_background=True)
+        self._watch("joined", a, self._watch_s * 2 / 3, lambda: not c.is_loaded())
         self._note_costs("joined", a, b, c)
+        c.restore_priority()
         self._crash(b, a)
         self._note_costs("crashed", c)
 
@@ -172,7 +166,9 @@ class Lifecycle:
             times_s.append(time.monotonic())
             if len(pieces) == CRASH_AFTER_TOKENS:
                 victim.kill()
-        self._note(crash_pause_s=max(later_s - earlier_s for earlier_s, later_s in pairwise(times_s)))
+        pauses_s = [later_s - earlier_s for earlier_s, later_s in pairwise(times_s)]
+        show_progress("s per token: " + " ".join(f"{pause_s:.1f}" for pause_s in pauses_s))
+        self._note(crash_pause_s=max(pauses_s))
         self._watch("crashed", asked, self._watch_s * 2 / 3)
         self._note(crash_same_text="".join(pieces) == "".join(asked.generate("A crash", 2 * TOKENS)))
 

@@ -195,15 +195,19 @@ def _byte_times(engine: Engine, some: Collection[ExpertId], sizes: Mapping[Exper
     for expert in some:
         by_layer[expert.layer].append(expert)
     hidden = torch.zeros(ROWS, int(engine.model.config.hidden_size), dtype=engine.model.dtype)
-    for layer, experts in random.sample(sorted(by_layer.items()), min(LAYERS_MAX, len(by_layer))):
-        called = random.sample(experts, min(len(experts), engine.backend.sizes.top_k))
-        each_s = list[float]()
-        for count in (1, ROWS):
-            rows, held = engine.prepare_call(layer, [(expert.index, []) for expert in called], hidden[:count])
-            began = time.perf_counter()
-            engine.backend.serve(layer, held, rows, hidden[:count])
-            each_s.append((time.perf_counter() - began) / sum(sizes[expert] for expert in called) / count)
-        took_s.append((each_s[0], each_s[1]))
+    layers = random.sample(list(by_layer.values()), min(LAYERS_MAX, len(by_layer)))
+    calls = [random.sample(experts, min(len(experts), engine.backend.sizes.top_k)) for experts in layers]
+
+    def byte_s(called: list[ExpertId], count: int) -> float:
+        layer = called[0].layer
+        rows, held = engine.prepare_call(layer, [(expert.index, []) for expert in called], hidden[:count])
+        began = time.perf_counter()
+        engine.backend.serve(layer, held, rows, hidden[:count])
+        return (time.perf_counter() - began) / sum(sizes[expert] for expert in called) / count
+
+    for called in calls:  # The first use of a mapped expert takes page faults, and is four times as slow.
+        byte_s(called, 1)
+    took_s += [(byte_s(called, 1), byte_s(called, ROWS)) for called in calls]
     return median(one for one, _ in took_s), median(many for _, many in took_s)
 
 

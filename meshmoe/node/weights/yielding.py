@@ -15,8 +15,8 @@ import trio
 from meshmoe.core.ids import NodeId
 from meshmoe.model.store.unit_names import UnitName
 
-SHARE = 0.2
-"""The share of the time that weights get while the node decodes."""
+SHARE = 0.1
+"""The share of the time that weights get while the node decodes. A group waits for each of its members' shares."""
 
 SMALL_BYTES = 256 << 10
 """A unit that is smaller than this delays nothing, and is sent at once."""
@@ -24,7 +24,7 @@ SMALL_BYTES = 256 << 10
 DELIVERY_S_MAX = 0.25
 """How long to wait for a peer's next request. After its last piece, it sends none."""
 
-QUEUED_S_MAX = 5.0
+QUEUED_S_MAX = 8.0
 """A piece that has waited this long is sent out of turn, well before its requester gives up."""
 
 
@@ -47,7 +47,7 @@ class Yielding:
 
     @asynccontextmanager
     async def turn(self, peer: NodeId | None, unit: UnitName, unit_bytes: int) -> AsyncIterator[None]:
-        """Wait until the block may send a piece to a peer, or without one, load a unit. Leaving may take a second."""
+        """Wait until the block may send a piece to a peer, or without one, load a unit. Leaving may take seconds."""
         has_turn = False
         if unit_bytes >= SMALL_BYTES and self.should_yield(unit):
             with trio.move_on_after(QUEUED_S_MAX):
