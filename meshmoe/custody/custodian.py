@@ -145,7 +145,7 @@ class Custodian:
         for expert in self._needed:
             is_absent = expert not in context.memory and not context.leaving
             if is_absent and self._has_source(expert) and self._intakes.resting_until_s(expert) <= context.now:
-                self._intakes.start(expert, may_page=True)
+                self._intakes.start(expert, may_page=True, urgent=True)
         queues = self._vacancies, self._neglected, self._legacies
         for_custody = sum(map(len, queues))
         wanted = () if self._vacancies or self._neglected else self._awaited

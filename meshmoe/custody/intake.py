@@ -9,25 +9,25 @@ Each incoming expert has one intake, whether repair, a takeover or placement wan
     FETCHING  the next piece arrives   FETCHING  StorePiece, RequestPiece
     FETCHING  the last piece arrives   LOADING   StorePiece, LoadUnit
     FETCHING  another piece arrives    FETCHING  -          (thrown away; it is asked for again when it is due)
-    FETCHING  peer fails, or is late   FETCHING  RequestPiece ... from the next source, after a pause
+    FETCHING  peer fails, or is late   FETCHING  RequestPiece ... from the next source, with pauses once all have failed
     LOADING   verified and resident    (over)
     LOADING   digest wrong             OPENING   OpenUnit, the next source first
     any       too many failures        (over)    AbandonUnit
 
 - Pieces are stored in order (go-back-N). The stored part of a unit is always a prefix, so an attempt resumes where the
   last one ended, even after a crash.
-- As many pieces are outstanding as have arrived in the last `AHEAD_S`, but at least ``credit``. The oldest intakes come
-  first, and a token bucket paces the requests. Requested pieces delay expert calls in a slow link's queues, and must
-  arrive before their timeout.
+- As many pieces are outstanding as have arrived in the last `AHEAD_S`, but at least ``credit``. Urgent intakes come
+  first and then the oldest, and a token bucket paces the requests. Requested pieces delay expert calls in a slow link's
+  queues, and must arrive before their timeout.
 - Any peer may send any piece: weights are immutable, and the whole unit's digest is verified.
 - Memory is reserved before the first step, and released only when no part of the expert can be in memory.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from meshmoe.core.ids import ExpertId, NodeId
@@ -78,9 +78,12 @@ class Intake:
         requested_bytes: Pieces up to here are on disk or on their way.
         total_bytes: The unit's size on disk.
         tries: Failures since the last piece.
-        turn: Failures in all; each moves on to the next source.
+        turn: Failures in all.
         ready_s: When a pause ends, or the bucket lets another request go.
         late_s: When the next piece is late.
+        source: The peer that is asked for pieces, until it fails.
+        failures: How often each peer has failed.
+        is_urgent: Whether a request is waiting for the expert.
     """
 
     state: IntakeState = IntakeState.OPENING
@@ -91,6 +94,9 @@ class Intake:
     turn: int = 0
     ready_s: float = NEVER_S
     late_s: float = NEVER_S
+    source: NodeId | None = None
+    failures: Counter[NodeId] = field(default_factory=Counter)
+    is_urgent: bool = False
 
 
 class Intakes:
@@ -117,7 +123,7 @@ class Intakes:
         """Return the time before which an abandoned intake is not tried again."""
         return self._resting_until_s.get(expert, 0.0)
 
-    def start(self, expert: ExpertId, *, may_page: bool = False, overdraw: bool = False) -> bool:
+    def start(self, expert: ExpertId, *, may_page: bool = False, overdraw: bool = False, urgent: bool = False) -> bool:
         """Start an intake if the expert fits (see `Memory.reserve`) or ``may_page``, and return whether one runs."""
         context = self._context
         if expert in self._intakes:
@@ -128,7 +134,7 @@ class Intakes:
             if not may_page:
                 return False
             context.memory.page(expert, context.expert_bytes[expert])
-        self._intakes[expert] = Intake()
+        self._intakes[expert] = Intake(is_urgent=urgent)
         context.out.append(OpenUnit(expert))
         return True
 
@@ -153,7 +159,7 @@ class Intakes:
             self._load(event.expert, intake)
         else:
             intake.state = IntakeState.FETCHING
-            self._request(event.expert, intake)
+            self._request_more()
 
     def arrived(self, event: PieceArrived) -> None:
         """Store a piece if it is the next one and complete."""
@@ -177,11 +183,7 @@ class Intakes:
     def peer_failed(self, event: PieceFailed) -> None:
         """Count a source that lacks the unit or is unreachable as a failure."""
         intake = self._intakes.get(event.expert)
-        if (
-            intake is not None
-            and intake.state is IntakeState.FETCHING
-            and event.peer == self._source(event.expert, intake)
-        ):
+        if intake is not None and intake.state is IntakeState.FETCHING and event.peer == intake.source:
             self._failed(event.expert, intake)
 
     def loaded(self, expert: ExpertId) -> None:
@@ -222,12 +224,11 @@ class Intakes:
     # -- parts ------------------------------------------------------------
 
     def _source(self, expert: ExpertId, intake: Intake) -> NodeId | None:
-        """Return the peer to request pieces from. Each failure moves on to the next one that has the expert."""
+        """Choose the peer to request pieces from: of those that have the expert, the one that has failed least."""
         survey = self._context.survey
         holders = survey.holders(expert)
         sources = list(succession(expert, holders)) + list(succession(expert, survey.disks(expert) - holders))
-        sources.sort(key=lambda node: survey.nodes[node].suspect)
-        return sources[intake.turn % len(sources)] if sources else None
+        return min(sources, key=lambda node: (intake.failures[node], survey.nodes[node].suspect), default=None)
 
     def _has_credit(self) -> bool:
         config = self._context.config
@@ -237,14 +238,16 @@ class Intakes:
 
     def _request_more(self) -> None:
         """Continue the intakes that wait only for credit."""
-        for expert, intake in list(self._intakes.items()):
+        for expert, intake in sorted(self._intakes.items(), key=lambda item: not item[1].is_urgent):
             if intake.state is IntakeState.FETCHING and intake.ready_s == NEVER_S:
                 self._request(expert, intake)
 
     def _request(self, expert: ExpertId, intake: Intake) -> None:
         """Ask for pieces as far as credit and pace allow."""
         context = self._context
-        source = self._source(expert, intake)
+        if intake.requested_bytes == intake.stored_bytes:  # with pieces in flight, their source may yet fail
+            intake.source = self._source(expert, intake)
+        source = intake.source
         if source is None:
             self._failed(expert, intake)
             return
@@ -276,6 +279,11 @@ class Intakes:
         intake.requested_bytes = intake.stored_bytes
         intake.late_s = NEVER_S
         intake.ready_s = self._context.now + PAUSE_S * intake.tries
+        if intake.source is not None:
+            intake.failures[intake.source] += 1
+            intake.source = None
+            if (other := self._source(expert, intake)) is not None and not intake.failures[other]:
+                intake.ready_s = self._context.now
 
     def _end(self, expert: ExpertId) -> None:
         del self._intakes[expert]

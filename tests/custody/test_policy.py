@@ -3,10 +3,11 @@
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.custody.context import DEFAULT
-from meshmoe.custody.events import Found, Lost, Need, PieceArrived, Planned, RequestPiece, Want
+from meshmoe.custody.events import Found, Lost, Need, PieceArrived, PieceFailed, Planned, RequestPiece, Want
 from meshmoe.custody.messages import ClaimAnswers, ClaimQuestions, Standing
 from meshmoe.custody.records import CustodyRecords
 from tests.custody.support import ME, SIZE, Alone, view
@@ -192,3 +193,26 @@ def test_a_vacancy_is_left_to_a_full_guardian_only_if_that_can_page(maps):
     node.see(view("a", capacity=1, claims={2: 0}, maps=maps), view("b", capacity=0))
     node.wait(DEFAULT.grace_s)
     assert (E0 in node.machine.resident) != maps
+
+
+@pytest.mark.parametrize("is_suspect", [False, True])
+def test_a_needed_expert_comes_from_a_disk_as_soon_as_its_holder_fails(is_suspect):
+    node = Alone(1, capacity=1, on_disk=())
+    holder = view("b", claims={0: 0})
+    disk = view("a", capacity=0, stores=True)
+    node.see(holder, disk)
+    node.feed(Need((E0,)))
+    node.see(replace(holder, suspect=is_suspect), disk)
+    node.feed(PieceFailed(E0, NodeId("b")))
+    assert [piece.peer for piece in node.of(RequestPiece)] == ["b", "a"]
+
+
+def test_a_needed_expert_overtakes_those_that_are_being_fetched():
+    mib = 1 << 20
+    node = Alone(3, capacity=20_000, on_disk=(), sizes={0: 6 * mib, 1: 3 * mib, 2: 3 * mib})
+    node.see(view("far", claims={0: 0, 1: 0, 2: 0}))
+    node.feed(Want((E0, E1)))
+    node.feed(Need((E2,)))
+    node.wait(0.05)
+    node.feed(PieceArrived(E0, "far", 0, mib))
+    assert node.of(RequestPiece)[-1].expert == E2
