@@ -27,6 +27,7 @@ _PHASES = {
 }
 
 _PAUSE_S_PER_EXPERT = 1e-4
+"""Keeps the time spent on status snapshots to a few percent, however many experts a model has."""
 
 _SHOWN_BYTES_MIN = 1 << 20
 """Smaller transfers finish before the user could read about them."""

@@ -52,9 +52,6 @@ COLD_S = 20e-6
 class Link:
     """The state of the link to a peer: its measured times, when to measure again, and why it is not used until when."""
 
-    address: str | None = None
-    has_moved: bool = False
-    """Whether this node reached the peer at another address before. The peer does not notice that."""
     times: ExchangeTimes | None = None
     probes: int = 0
     timed_s: float = -math.inf
@@ -65,6 +62,9 @@ class Link:
     """Whether the problem is that neither node can connect to the other's port."""
     problem_until_s: float = -math.inf
     problem_wait_s: float = 0.0
+    address: str | None = None
+    has_moved: bool = False
+    """Whether this node reached the peer at another address before. The peer does not notice that."""
 
     @property
     def is_withdrawn(self) -> bool:
@@ -124,7 +124,7 @@ class LinkTimer:
         if link.address is None:
             link.address = address
         elif address not in (None, link.address):
-            self._links[key] = Link(address, has_moved=True)
+            self._links[key] = Link(address=address, has_moved=True)
         return self._links[key]
 
     def hopeless(self, peer: NodeId) -> str:
