@@ -8,7 +8,6 @@ step computes at a time, but another may start while it waits for a remote exper
 from __future__ import annotations
 
 import logging
-from collections import deque
 from collections.abc import Sequence
 from time import perf_counter
 
@@ -51,7 +50,8 @@ class LayerServer:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self.sequences = RemoteSequences(backend.blocks, backend.relay)
-        self._steps: deque[PeerStep] = deque()
+        self._steps: dict[int, PeerStep] = {}
+        """The queued steps, oldest first, by `id`. Comparing a step with its retry would compare their tensors."""
         self._busy: set[SequenceKey] = set()
         self._prefills: list[Batch] = []
         """The batches that are currently in a prefill step."""
@@ -73,7 +73,7 @@ class LayerServer:
         """Close a sequence, or with None all of a home node's. Their full blocks stay in the prefix cache."""
         self.sequences.release(home, name)
         if name is None:
-            queued = [key for step in list(self._steps) if step.home == home for key in _keys(step)]
+            queued = [key for step in self._queued() if step.home == home for key in _keys(step)]
             for key in queued:
                 self.sequences.release(home, key.name)
 
@@ -95,12 +95,26 @@ class LayerServer:
                 return None  # The compute thread is stopping, and the node with it.
             except Exception:
                 _log.exception("a worker that computes layers for peers failed; restarting it")
+                compute.hub.tell(self._refuse_queued, None)
+
+    def _refuse_queued(self, _: None) -> None:
+        """Let the home nodes retry the queued steps, because one of them might make the worker fail again."""
+        for step in self._queued():
+            self._refuse(step, "this node failed to schedule the step")
+
+    def _refuse(self, step: PeerStep, reason: str) -> None:
+        del self._steps[id(step)]
+        step.answer(PipelineError(reason))
+
+    def _queued(self) -> list[PeerStep]:
+        """Return an atomic copy of the queue, to which other threads add."""
+        return list(self._steps.values())
 
     def submit(self, step: PeerStep) -> None:
         """Queue a validated step. Safe on any thread."""
         if len(self._steps) >= STEPS_MAX:
             return step.answer(OverloadedError("too many pipeline steps are queued on this node"))
-        self._steps.append(step)
+        self._steps[id(step)] = step
         return self._ring()
 
     def _on_batch_wait(self) -> None:
@@ -141,13 +155,12 @@ class LayerServer:
         now_s = perf_counter()
         group = list[PeerStep]()
         rows = 0
-        for step in [step for step in list(self._steps) if step.expires_s <= now_s]:
-            self._steps.remove(step)
-            step.answer(PipelineError("the step's deadline passed before it was computed"))
-        for step in _corrected(list(self._steps)):
-            self._steps.remove(step)
-            step.answer(PipelineError("a later step has replaced this one"))
-        waiting = list(self._steps)  # An atomic copy, because other threads append.
+        for step in self._queued():
+            if step.expires_s <= now_s:
+                self._refuse(step, "the step's deadline passed before it was computed")
+        for step in _corrected(self._queued()):
+            self._refuse(step, "a later step has replaced this one")
+        waiting = self._queued()
         order = [step for step in waiting if step.rows.decode and self._busy.isdisjoint(_keys(step))]
         if not order and all(batch.waiting for batch in self._prefills):
             order = [step for step in waiting if not step.rows.decode]
@@ -162,7 +175,7 @@ class LayerServer:
                 rows += step.rows.size
             passed.update(keys)
         for step in group:
-            self._steps.remove(step)
+            del self._steps[id(step)]
             self._busy.update(_keys(step))
         return group
 
