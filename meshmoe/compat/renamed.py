@@ -136,6 +136,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.node.instance.group_driver": ("meshmoe.node.instance.group.timing", "meshmoe.node.instance.group.leading"),
     "meshmoe.node.local.loading": ("meshmoe.node.served_model",),
     "meshmoe.node.node": ("meshmoe.node.arrival", "meshmoe.node.model_source"),
+    "meshmoe.node.weights.transfer": ("meshmoe.node.weights.unit_server", "meshmoe.node.weights.unit_intake"),
     "meshmoe.compat.protocols": ("meshmoe.model.embedding.description",),
 }
 """Current module name to the modules that have taken over some of its released names."""

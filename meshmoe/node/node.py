@@ -61,7 +61,7 @@ from meshmoe.node.slowdowns import find_slowdowns
 from meshmoe.node.status import LeaveProgress, NodeStatus, ServingStatus, TransferStatus
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.node.switch.preparing import failure
-from meshmoe.node.weights.transfer import UnitServer
+from meshmoe.node.weights.unit_server import UnitServer
 from meshmoe.switching.records import Ledger
 from meshmoe.transport.base import EmulatedTransport, next_beat
 from meshmoe.transport.messages import Hello, Welcome

@@ -61,7 +61,10 @@ def test_bits_of_attention(shape, kv_dtype, gpu):
     assert all(has_the_librarys_bits(gpu, shape, kind, kv_dtype) for kind in ("normal", "outliers", "bounds"))
 
 
-@pytest.mark.parametrize(("weights", "hidden"), [("Q4_0", 256), ("Q4_K_M", 256), ("MXFP4", 352)])
+@pytest.mark.parametrize(
+    ("weights", "hidden"),
+    [("Q4_0", 256), ("Q4_K_M", 256), ("MXFP4", 352), ("NVFP4", 320), ("Q2_0", 320), ("Q1_0", 384)],
+)
 @pytest.mark.parametrize("kv", [{}, {"kv_cache_type": "q8_0"}], ids=["float_kv", "q8_kv"])
 def test_bits_of_a_small_model(weights, hidden, kv, gpu, tmp_path):
     assert different(*small_model(tmp_path, weights, hidden, **kv), gpu, [*DECODE, [256], [256], [1], [4]]) == []

@@ -11,7 +11,7 @@ from meshmoe.core.errors import CapacityError, PeerError
 from meshmoe.core.ids import ExpertId, NodeId
 from meshmoe.custody.events import PieceArrived, PieceFailed, RequestPiece, UnitLoaded
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.node.weights.transfer import UnitIntake
+from meshmoe.node.weights.unit_intake import UnitIntake
 
 EXPERT, OTHER, PEER = ExpertId(0, 1), ExpertId(0, 2), NodeId("peer")
 PIECE = 1 << 20

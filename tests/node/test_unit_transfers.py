@@ -12,7 +12,8 @@ from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.weights import transfer
 from meshmoe.node.weights.hub_units import TransferTimes
-from meshmoe.node.weights.transfer import UnitClient, UnitServer
+from meshmoe.node.weights.transfer import UnitClient
+from meshmoe.node.weights.unit_server import UnitServer
 from meshmoe.remote.calls import CallTable
 from meshmoe.transport.messenger import Messenger
 from tests.transport.memory import MemoryHub

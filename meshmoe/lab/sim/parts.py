@@ -329,8 +329,8 @@ class PiecesInOrder:
     """Delivers the outcomes of piece requests in the order in which a node process made them.
 
     The network can reorder messages, and custody accepts only the next piece of a unit. A real node holds a piece back
-    until the outcomes of earlier ones are known (`meshmoe.node.weights.transfer`). Without the same here, a unit would
-    stall until the deadline of a piece that arrived too early.
+    until the outcomes of earlier ones are known (`meshmoe.node.weights.unit_intake`). Without the same here, a unit
+    would stall until the deadline of a piece that arrived too early.
     """
 
     def __init__(self) -> None:

@@ -67,7 +67,7 @@ from meshmoe.node.model_source import ModelSource
 from meshmoe.node.paths import CUSTODY_FILE, EARLIER_CUSTODY
 from meshmoe.node.status import LeaveProgress
 from meshmoe.node.weights.compaction import Compaction
-from meshmoe.node.weights.transfer import UnitIntake
+from meshmoe.node.weights.unit_intake import UnitIntake
 from meshmoe.placement.planner import TIMING_S_MAX, Follow
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.codec import Decoded

@@ -25,7 +25,8 @@ from meshmoe.model.store.unit_names import MTP_NAME
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.instance.worker import Worker
 from meshmoe.node.model_source import ModelSource
-from meshmoe.node.weights.transfer import UnitServer, fetch_side_unit
+from meshmoe.node.weights.transfer import fetch_side_unit
+from meshmoe.node.weights.unit_server import UnitServer
 from meshmoe.transport.base import next_beat
 
 logger = logging.getLogger(__name__)

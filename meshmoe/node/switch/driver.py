@@ -31,7 +31,7 @@ from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status import SwitchStatus
 from meshmoe.node.switch.preparing import Candidate, Preparer, describe, failure, try_model
 from meshmoe.node.waiting import WAIT_S_MAX
-from meshmoe.node.weights.transfer import UnitServer
+from meshmoe.node.weights.unit_server import UnitServer
 from meshmoe.switching.machine import (
     DEFAULT,
     Admit,

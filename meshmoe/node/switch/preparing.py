@@ -27,7 +27,8 @@ from meshmoe.node.instance.worker import Worker
 from meshmoe.node.model_source import ModelSource, fetch_model, load_for_node
 from meshmoe.node.paths import MODELS
 from meshmoe.node.settings import MEMORY_SHARE, NodeSettings
-from meshmoe.node.weights.transfer import UnitClient, UnitServer
+from meshmoe.node.weights.transfer import UnitClient
+from meshmoe.node.weights.unit_server import UnitServer
 from meshmoe.switching.machine import Failed, Prepared, SwitchEvent, SwitchMachine
 from meshmoe.switching.records import NAME_CHARS_MAX, TEXT_CHARS_MAX, ModelRef, Preparation, Switch
 
