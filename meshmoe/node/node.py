@@ -533,7 +533,7 @@ class Node(MeshModel):
         if self.worker is None:
             waits = f", and waits for {self._run.arrival.waits_for}" if self._run.arrival.waits_for else ""
             return NotReadyError(f"node {self.settings.node} is {self.phase}{waits}: try again in a moment")
-        problem = self.worker.problem()
+        problem = self.worker.refusal()
         if problem is None and not self.worker.warm and self.worker.engine.backend.gpu is not None:
             return NotReadyError(f"node {self.settings.node} is preparing its GPU: try again in a moment")
         return problem
@@ -546,6 +546,8 @@ class Node(MeshModel):
     def status(self) -> NodeStatus:
         """Return a snapshot of the node's status."""
         problem = self._problem()
+        if problem is None and self.worker is not None:
+            problem = self.worker.problem()  # requests are accepted, but must wait
         source = self.model_source
         security = self.security
         word = self.join_token()

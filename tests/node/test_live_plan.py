@@ -58,6 +58,29 @@ def test_a_mesh_serves_while_nodes_come_die_and_leave_and_no_token_changes(tmp_p
     assert status.placement.exchanges[0].partner is None and len(status.placement.exchanges[0].adds) > 100
 
 
+def test_a_request_that_arrives_while_experts_are_loaded_again_waits_for_them(tmp_path):
+    async def live():
+        async with open_test_mesh(tmp_path) as mesh:
+            ant = await mesh.add("ant", bundled_model_dir(), 1.0)
+            await mesh.settle()
+            pool = ant.worker.pool
+            weights = {expert: pool.get(expert) for expert in list(pool.experts())}
+            for expert in weights:
+                pool.evict(expert)
+            assert "still being loaded" in ant.status().serving.reason
+
+            async def restore():
+                while not ant.worker.engine.stats().active:
+                    await trio.sleep(0.01)
+                for expert, loaded in weights.items():
+                    pool.add(expert, loaded)
+
+            mesh.nursery.start_soon(restore)
+            return await written(ant, PROMPT, GREEDY)
+
+    assert [trio.run(live)] == trio.run(written_alone, bundled_model_dir(), [PROMPT], [GREEDY])
+
+
 @pytest.mark.slow
 def test_tokens_of_two_sites_do_not_cross_the_line_between_them(tmp_path):
     sites = {"ann": 0, "art": 0, "bea": 1, "bob": 1}

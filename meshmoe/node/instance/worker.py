@@ -16,7 +16,7 @@ from random import Random
 import numpy as np
 import trio
 
-from meshmoe.core.errors import CapacityError, MeshmoeError
+from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
 from meshmoe.core.resources import memory
 from meshmoe.core.units import format_size
 from meshmoe.custody.rule import NodeRun
@@ -90,6 +90,7 @@ class Worker:
         spares: Limits the unused experts on disk; None unless the weights came from peers.
         saturation: Whether this node has requests of its own nearly all the time.
         cpu: How much of the CPU other programs take.
+        was_complete: Whether this node has ever seen a holder for every expert.
     """
 
     model: LoadedModel
@@ -112,6 +113,7 @@ class Worker:
     spares: SpareExperts | None = None
     saturation: Saturation = field(default_factory=Saturation)
     cpu: CpuContention = field(default_factory=CpuContention)
+    was_complete: bool = False
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -159,11 +161,22 @@ class Worker:
         A node that has served before does not wait for the experts of a peer that has failed, if it can load them.
         """
         problem = self.coverage.problem(self.missing_bytes)
-        return None if problem is not None and self.warm and self._loads_on_demand() else problem
+        if problem is None:
+            self.was_complete = True
+            return None
+        return None if self.maps_experts and self._can_restore() else problem
 
-    def _loads_on_demand(self) -> bool:
-        """Return whether this node can load every expert that has no holder as soon as a request calls it."""
-        if not self.maps_experts:
+    def refusal(self) -> MeshmoeError | None:
+        """Return the error for a new request, or None if it may begin.
+
+        While a mesh that has served loads experts again, a new request waits for them as a running one does.
+        """
+        problem = self.problem()
+        return None if isinstance(problem, NotReadyError) and self._can_restore() else problem
+
+    def _can_restore(self) -> bool:
+        """Return whether the mesh was complete before, and a running node stores every expert that has no holder."""
+        if not self.was_complete:
             return False
         others = self.placement.peers.serving().values()
         is_at_peer = any(view.info is not None and view.info.stores_model and not view.suspect for view in others)
