@@ -8,8 +8,9 @@ home node is judged on the experts that its own requests call.
 
 Where wired nodes would form a group, its layers take the group's time on its leader (`meshmoe.placement.groups`).
 
-Requests queue at a busy node: if others keep it busy half of the time, a layer there takes twice as long. A single
-request never waits for itself.
+Steps queue at a busy node: a layer there waits for as many layers as other nodes' steps are expected there, as in mean
+value analysis. A node batches its own requests, so it has at most one step under way and never waits for itself. The
+estimate therefore changes gradually even in an overloaded mesh, where a steep one would turn noise into migrations.
 """
 
 from __future__ import annotations
@@ -28,7 +29,14 @@ from meshmoe.placement.mesh import CALLS, LARGE, OWN_CALLS_MIN, Floats, Ints, Ma
 LACK_S = 1.0
 """The penalty for a called expert that no node holds, because it must be loaded first."""
 
+QUEUES_FROM = 0.02
+"""Queues are ignored while all home nodes but the busiest have fewer steps than this under way, on average."""
+
+QUEUE_ROUNDS = 2
+"""How often each home node chooses its route. In the first round, it sees only the nodes before it."""
+
 BUSY_MAX = 0.9
+"""Has no effect. Released programs may import it."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -65,16 +73,30 @@ def token_times(mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = No
     layer_s, head_s = speed_up(mesh, held, layer_s, groups)
     mean_s = home_layer_times(mesh, layer_s)
     at, token_s = fastest_routes(mesh.hop_s, mean_s)
-    here = at[:, :, None] == np.arange(len(mesh.nodes))  # [home, layer, node]
-    asked_per_s = mesh.tokens_per_s * mesh.share
-    busy_by = asked_per_s[:, None] * np.einsum("hln,hnl->hn", here, mean_s)
-    running = np.maximum(1.0, asked_per_s * (token_s + head_s))  # concurrent requests, by Little's law
-    busy = busy_by.sum(axis=0) - (busy_by / running[:, None]).max(axis=0)
-    if busy.max() > 0.05:
-        slower = 1 / (1 - np.minimum(BUSY_MAX, busy))
-        layer_s = layer_s * slower[:, None, None]
-        at, token_s = fastest_routes(mesh.hop_s, mean_s * slower[:, None])
+    busy = np.minimum(1.0, mesh.tokens_per_s * mesh.share * token_s)
+    if busy.sum() - busy.max() > QUEUES_FROM:
+        slower = _slowdowns(mesh, mean_s, head_s)
+        layer_s = layer_s * (mesh.share @ slower)[:, None, None]
+        at, token_s = fastest_routes(mesh.hop_s, mean_s * slower[:, :, None])
     return TokenTimes(token_s + head_s, at, layer_s, groups=groups)
+
+
+def _slowdowns(mesh: MeshCosts, layer_s: Floats, head_s: Floats) -> Floats:
+    """Return the factor by which other nodes' steps lengthen each home node's layers on each node: ``[homes, nodes]``.
+
+    ``layer_s`` has the ``[homes, nodes, layers]`` times without queues. The home nodes choose their routes in turn. If
+    all chose at once, they would all move to the same idle node, and none would count the others there.
+    """
+    nodes, _, layers = layer_s.shape
+    asked_per_s = mesh.tokens_per_s * mesh.share
+    steps = np.zeros((nodes, nodes))  # the share of the time that each home node's step spends on each node
+    for home in QUEUE_ROUNDS * sorted(range(nodes), key=lambda node: (-asked_per_s[node], mesh.nodes[node])):
+        queued_s = layer_s[home] * (1 + steps.sum(axis=0) - steps[home])[:, None]
+        (route,), (route_s,) = fastest_routes(mesh.hop_s, queued_s, [home])
+        served_per_s = min(asked_per_s[home], 1 / (route_s + head_s[home]))
+        steps[home] = served_per_s * np.bincount(route, queued_s[route, np.arange(layers)], nodes)
+    slower: Floats = 1 + steps.sum(axis=0) - steps
+    return slower
 
 
 def home_layer_times(mesh: MeshCosts, layer_s: Floats) -> Floats:

@@ -14,6 +14,7 @@ from meshmoe.placement.token_time import LACK_S, best_route, fastest_routes, lay
 MODEL = ModelBytes(np.full((4, 6), 1_000_000), 2_000_000, 100, 2)
 READ_S = 1e-9
 TRUNK_S, EXPERT_S = 2e-3, 1e-3
+TOKEN_S = 4 * (TRUNK_S + 2 * EXPERT_S)
 
 
 def two(rtt_s=1e-3, *, tokens_per_s=0.0, spans=True):
@@ -69,12 +70,31 @@ def test_what_nobody_has_is_waited_for():
     assert (token_times(two(), held([0, 1], [2])).token_s > LACK_S).all()
 
 
-def test_a_busy_node_makes_others_wait_and_a_text_alone_never_waits_for_itself():
-    layers = range(4)
-    idle, one = (token_times(two(tokens_per_s=rate), held(layers, layers)).token_s for rate in (0.0, 31.25))
-    assert one == pytest.approx(idle), "each node computes its own"
-    idle, both = (token_times(two(0.01, tokens_per_s=rate), held(layers, [])).token_s for rate in (0.0, 31.25))
-    assert both[0] == pytest.approx(2 * idle[0]), "the other one's texts keep it busy half of the time"
+@pytest.mark.parametrize("tokens_per_s", [31.25, 1000.0])
+def test_a_node_never_waits_for_its_own_requests(tokens_per_s):
+    whole = held(range(4), range(4))
+    assert token_times(two(tokens_per_s=tokens_per_s), whole).token_s == pytest.approx([TOKEN_S] * 2)
+
+
+def test_a_layer_waits_for_the_steps_of_other_nodes():
+    only_a = held(range(4), [])
+    away_s = 2 * (5e-3 + HOP_S)
+    light = token_times(two(0.01, tokens_per_s=5.0), only_a).token_s
+    assert light[0] == pytest.approx(TOKEN_S / (1 - 5.0 * TOKEN_S), rel=0.01)
+    overloaded = token_times(two(0.01, tokens_per_s=1000.0), only_a).token_s
+    assert overloaded[0] == pytest.approx(TOKEN_S * (1 + 2 * TOKEN_S / (2 * TOKEN_S + away_s)), rel=0.01)
+
+
+@pytest.mark.parametrize("tokens_per_s", [20.0, 50.0, 1000.0])
+def test_a_tie_between_routes_does_not_change_the_time_under_load(tokens_per_s):
+    halves = np.zeros((2, 4, 6), bool)
+    halves[0, :, ::2] = True
+    halves[1, :, 1::2] = True
+    mesh = two(tokens_per_s=tokens_per_s)
+    mesh = replace(mesh, hop_s=mesh.hop_s / 1000)
+    factors = [1.0, 1.0], [1.0, 1.002], [1.002, 1.0]
+    times_s = [token_times(replace(mesh, trunk_s=mesh.trunk_s * each), halves).mean_s(mesh) for each in factors]
+    assert max(times_s) < 1.01 * min(times_s)
 
 
 def test_a_node_is_worth_what_it_saves():
