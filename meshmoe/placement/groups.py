@@ -133,12 +133,23 @@ def pipeline_s(mesh: MeshCosts, members: Sequence[int]) -> float:
     return float(np.average(np.sort(alone_s), weights=np.diff(held_bytes, prepend=0)))
 
 
-def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int]) -> Floats:
-    """Return a group's speedup in each layer. ``plain_s`` has the ``[nodes, layers]`` times without groups."""
+def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int], *, in_place: bool = False) -> Floats:
+    """Return a group's speedup in each layer.
+
+    Args:
+        mesh: The mesh's costs.
+        held: ``[nodes, layers, experts]``, the placement.
+        plain_s: ``[nodes, layers]``, the times without groups.
+        members: The group's nodes.
+        in_place: Whether the weights are already there. A pipeline for which they would have to move again then counts
+            as `SPEEDUP_MIN` times slower, so that the group needs no margin over it.
+    """
     some = list(members)
-    calling_s = plain_s[some] * np.where((held[some] | ~mesh.model.exists).all(axis=2), 1.0, CALLS_SLOWER)
+    is_whole = (held[some] | ~mesh.model.exists).all(axis=2)
+    calling_s = plain_s[some] * np.where(is_whole, 1.0, CALLS_SLOWER)
     # A placement for a group is bad for anything else, so the members could also divide the layers among them.
-    speedup = np.minimum(pipeline_s(mesh, members), calling_s.min(axis=0)) / group_times(mesh, held, members)
+    divided_layers_s = pipeline_s(mesh, members) * np.where(in_place & ~is_whole.any(axis=0), SPEEDUP_MIN, 1.0)
+    speedup = np.minimum(divided_layers_s, calling_s.min(axis=0)) / group_times(mesh, held, members)
     is_forced = mesh.always_grouped.issuperset(mesh.nodes[at] for at in members)
     found: Floats = (speedup > 0) * float(len(some)) if is_forced else speedup
     return found
@@ -149,7 +160,9 @@ def saving(speedup: Floats) -> float:
     return float((1 - 1 / np.maximum(speedup, 1e-3)).sum())
 
 
-def groups_of(mesh: MeshCosts, held: Mask, plain_s: Floats, leaders: Collection[int] = ()) -> list[Group]:
+def groups_of(
+    mesh: MeshCosts, held: Mask, plain_s: Floats, leaders: Collection[int] = (), *, in_place: bool = True
+) -> list[Group]:
     """Choose the groups for a placement. The arguments are as for `speedups`.
 
     The node with the most requests leads, because those then need no hop. The present ``leaders`` stay until another
@@ -165,7 +178,7 @@ def groups_of(mesh: MeshCosts, held: Mask, plain_s: Floats, leaders: Collection[
         best = None
         best_saving = 0.0
         for members in _candidates(mesh, held, leader, free):
-            speedup = speedups(mesh, held, plain_s, members)
+            speedup = speedups(mesh, held, plain_s, members, in_place=in_place)
             layers = _longest_run(speedup > 1)  # one layer that gains little must not cut the range in two
             if saving(speedup[layers]) < len(layers) * (1 - 1 / SPEEDUP_MIN):
                 layers = _longest_run(speedup >= SPEEDUP_MIN)

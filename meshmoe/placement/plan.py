@@ -77,7 +77,7 @@ def cost_s(mesh: MeshCosts, held: Mask, today: Mask) -> float:
     # Penalize every expert without a holder, even if the sample never calls it, and every node above its capacity.
     excess = np.maximum(0, (held * mesh.model.expert_bytes).sum(axis=(1, 2)) - mesh.room_bytes)
     lacking_s = LACK_S * float((copies < 1).sum() + excess.sum() / mesh.model.expert_bytes.max())
-    token_s = token_times(mesh, held).mean_s(mesh)
+    token_s = token_times(mesh, held, in_place=not moved_bytes.any()).mean_s(mesh)
     return token_s * (1 + DEATHS * once) + lacking_s + float(moved_bytes @ _move_s(mesh))
 
 
@@ -137,7 +137,7 @@ def best_plan(mesh: MeshCosts, today: Mask, rng: np.random.Generator) -> tuple[M
         # A group needs replicas to balance its steps, so it is also judged with them.
         if wired := [one for team in end.teams if 1 < len(team) == len(wired_team(mesh, team)) for one in team]:
             held = filled(mesh, held, wired, evenly=True)
-            if token_times(mesh, held).groups:
+            if token_times(mesh, held, in_place=False).groups:
                 plans.append((cost_s(mesh, held, today), held))
     _, best = min(plans[1:], key=lambda plan: plan[0])
     more = filled(mesh, best, range(len(best)))
@@ -160,6 +160,7 @@ def _gentle_plans(mesh: MeshCosts, today: Mask) -> Iterator[Mask]:
     """Yield plans for a group in which the working nodes fetch nothing, least disruptive first.
 
     In the first, only nodes without experts change. In the second, so do those that have the whole model on disk.
+    The last is today's placement, if a group works on it.
     """
     if mesh.wires is None:
         return
@@ -169,6 +170,8 @@ def _gentle_plans(mesh: MeshCosts, today: Mask) -> Iterator[Mask]:
         yield _refilled(mesh, today, empty)
     if storing:
         yield _refilled(mesh, today, [*empty, *storing])
+    if not empty and token_times(mesh, today).groups:
+        yield today
 
 
 def _refilled(mesh: MeshCosts, today: Mask, nodes: Sequence[int]) -> Mask:
@@ -188,7 +191,7 @@ def first_choice(mesh: MeshCosts, today: Mask, node: int, rng: np.random.Generat
     if mesh.wires is not None and np.isfinite(mesh.wires.exchange_s[node]).sum() > 1:
         then, _ = best_plan(mesh, today, rng)
         fits = 0 < mesh.model.expert_bytes[then[node]].sum() <= mesh.room_bytes[node]
-        if fits and any(node in group.members for group in token_times(mesh, then).groups):
+        if fits and any(node in group.members for group in token_times(mesh, then, in_place=False).groups):
             held = then
     own: Mask = held[node]
     return own

@@ -29,11 +29,11 @@ from meshmoe.placement.mesh import CALLS, LARGE, OWN_CALLS_MIN, Floats, Ints, Ma
 LACK_S = 1.0
 """The penalty for a called expert that no node holds, because it must be loaded first."""
 
-QUEUES_FROM = 0.02
-"""Queues are ignored while all home nodes but the busiest have fewer steps than this under way, on average."""
+STEPS_MIN = 0.02
+"""A mean number of steps under way that is too small to matter for queues."""
 
-QUEUE_ROUNDS = 2
-"""How often each home node chooses its route. In the first round, it sees only the nodes before it."""
+QUEUE_ROUNDS_MAX = 6
+"""How often each home node may choose its route until the queues settle."""
 
 BUSY_MAX = 0.9
 """Has no effect. Released programs may import it."""
@@ -60,21 +60,24 @@ class TokenTimes(Unpackable):
         return float(self.token_s @ mesh.share)
 
 
-def token_times(mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = None) -> TokenTimes:
+def token_times(
+    mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = None, *, in_place: bool = True
+) -> TokenTimes:
     """Predict the times for a placement.
 
     Args:
         mesh: The mesh's costs.
         held: ``[nodes, layers, experts]``, the placement.
         groups: The groups at work. The default is those that would form for this workload.
+        in_place: False for a placement that weights would have to move to. Only groups that are worth that count then.
     """
     layer_s = layer_times(mesh, held)
-    groups = groups_of(mesh, held, layer_s.mean(axis=2)) if groups is None else groups
+    groups = groups_of(mesh, held, layer_s.mean(axis=2), in_place=in_place) if groups is None else groups
     layer_s, head_s = speed_up(mesh, held, layer_s, groups)
     mean_s = home_layer_times(mesh, layer_s)
     at, token_s = fastest_routes(mesh.hop_s, mean_s)
     busy = np.minimum(1.0, mesh.tokens_per_s * mesh.share * token_s)
-    if busy.sum() - busy.max() > QUEUES_FROM:
+    if busy.sum() - busy.max() > STEPS_MIN:
         slower = _slowdowns(mesh, mean_s, head_s)
         layer_s = layer_s * (mesh.share @ slower)[:, None, None]
         at, token_s = fastest_routes(mesh.hop_s, mean_s * slower[:, :, None])
@@ -90,11 +93,16 @@ def _slowdowns(mesh: MeshCosts, layer_s: Floats, head_s: Floats) -> Floats:
     nodes, _, layers = layer_s.shape
     asked_per_s = mesh.tokens_per_s * mesh.share
     steps = np.zeros((nodes, nodes))  # the share of the time that each home node's step spends on each node
-    for home in QUEUE_ROUNDS * sorted(range(nodes), key=lambda node: (-asked_per_s[node], mesh.nodes[node])):
-        queued_s = layer_s[home] * (1 + steps.sum(axis=0) - steps[home])[:, None]
-        (route,), (route_s,) = fastest_routes(mesh.hop_s, queued_s, [home])
-        served_per_s = min(asked_per_s[home], 1 / (route_s + head_s[home]))
-        steps[home] = served_per_s * np.bincount(route, queued_s[route, np.arange(layers)], nodes)
+    busiest_first = sorted(range(nodes), key=lambda node: (-asked_per_s[node], mesh.nodes[node]))
+    for _ in range(QUEUE_ROUNDS_MAX):
+        before = steps.copy()
+        for home in busiest_first:
+            queued_s = layer_s[home] * (1 + steps.sum(axis=0) - steps[home])[:, None]
+            (route,), (route_s,) = fastest_routes(mesh.hop_s, queued_s, [home])
+            served_per_s = min(asked_per_s[home], 1 / (route_s + head_s[home]))
+            steps[home] = served_per_s * np.bincount(route, queued_s[route, np.arange(layers)], nodes)
+        if np.abs(steps - before).max() < STEPS_MIN:
+            break
     slower: Floats = 1 + steps.sum(axis=0) - steps
     return slower
 

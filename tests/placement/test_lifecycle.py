@@ -5,6 +5,7 @@ from itertools import count
 
 import networkx as nx
 import numpy as np
+import pytest
 
 from meshmoe.lab.placement.forecast import allow_groups
 from meshmoe.lab.placement.moving import MovingMesh
@@ -15,14 +16,20 @@ GPT_OSS = ModelBytes(np.full((24, 32), 13_253_760), 28_600_000, 5760, 4, 615_329
 QWEN = ModelBytes(np.full((48, 128), 2_856_960), 11_665_408, 4096, 8, 255_252_480, 1, 151_936)
 HALF_QWEN = ModelBytes(QWEN.expert_bytes[:24], 11_665_408, 4096, 8, 255_252_480, 1, 151_936)
 
-RECEIVED_MAX = 1.1
+RECEIVED_MAX = 1.05
 """The experts that a node may fetch, relative to those that it ends up with."""
 
 
-class Scenario(MovingMesh):
-    """Node ``a`` has the model's file, and gets all requests. The others have nothing."""
+def seeds(*quick):
+    """Run a test with 20 seeds. Whether a plan oscillates depends on small errors in the measured speeds."""
+    marked = [pytest.param(seed, marks=() if seed in quick else pytest.mark.slow) for seed in range(20)]
+    return pytest.mark.parametrize("seed", marked)
 
-    def __init__(self, model, capacity_gib, seed, *, slow=""):
+
+class Scenario(MovingMesh):
+    """Node ``a`` has the model's file, and the others have nothing. The ``homes`` get requests."""
+
+    def __init__(self, model, capacity_gib, seed, *, slow="", homes="a"):
         graph = nx.complete_graph("abc")
         for name in graph:
             machine = Machine(int(capacity_gib * GIB), 1 / 15e9, 1 / DISK_BYTES_PER_S, stores_model=name == "a")
@@ -32,6 +39,7 @@ class Scenario(MovingMesh):
         allow_groups(graph)
         super().__init__(model, graph, noise=0.1, seed=seed)
         self.slow = set(slow)
+        self.homes = homes
         self.rng = np.random.default_rng(seed)
         self.popularity = self.rng.normal(0, 0.7, model.expert_bytes.shape)
         self.turns = count(1)
@@ -45,8 +53,8 @@ class Scenario(MovingMesh):
         for _ in range(math.ceil(minutes / 2)):
             luck = self.popularity + self.rng.gumbel(size=(128, *self.popularity.shape))
             calls = np.argsort(-luck, axis=2)[:, :, : self.model.top_k].astype(np.int16)
-            self.demand["a"] = count_calls(self.model, calls) * 10 / len(calls)
-            self.used({"a": OwnUse(calls, turn=next(self.turns))})
+            self.demand |= dict.fromkeys(self.homes, count_calls(self.model, calls) * 10 / len(calls))
+            self.used(dict.fromkeys(self.homes, OwnUse(calls, turn=next(self.turns))))
             self.wait(120.0)
 
     def changes_since(self, since_s):
@@ -56,8 +64,9 @@ class Scenario(MovingMesh):
         return self.received_bytes[name] / self.held_bytes(name)
 
 
-def test_start_fetches_each_expert_about_once_and_a_power_cut_moves_nothing():
-    mesh = Scenario(GPT_OSS, 6.4, seed=1)
+@seeds(1)
+def test_start_fetches_each_expert_about_once_and_a_power_cut_moves_nothing(seed):
+    mesh = Scenario(GPT_OSS, 6.4, seed)
     mesh.serve(2)
     assert mesh.groups() == [("a", "b")]
     assert mesh.received_share("b") < RECEIVED_MAX
@@ -74,9 +83,11 @@ def test_start_fetches_each_expert_about_once_and_a_power_cut_moves_nothing():
     assert mesh.received_bytes.total() == received_bytes
 
 
-def test_change_moves_nothing_between_working_nodes_and_comes_to_rest_after_a_crash():
-    mesh = Scenario(HALF_QWEN, 4.7, seed=0)
+@seeds(16)
+def test_change_moves_nothing_between_working_nodes_and_comes_to_rest_after_a_crash(seed):
+    mesh = Scenario(HALF_QWEN, 4.7, seed)
     mesh.serve(2)
+    assert mesh.groups() == [("a", "b")]
     assert mesh.received_share("b") < RECEIVED_MAX
     received_bytes = mesh.received_bytes["b"]
     mesh.start("c", 25.0)
@@ -91,8 +102,10 @@ def test_change_moves_nothing_between_working_nodes_and_comes_to_rest_after_a_cr
     assert mesh.changes_since(settled_s) == []
 
 
-def test_paged_stays_as_it_is_for_ten_minutes_after_its_group_has_measured_slow():
-    mesh = Scenario(QWEN, 4.4, seed=1, slow="b")
+@seeds(5)
+@pytest.mark.parametrize("homes", ["a", "ab"])
+def test_paged_stays_as_it_is_for_ten_minutes_after_its_group_has_measured_slow(seed, homes):
+    mesh = Scenario(QWEN, 4.4, seed, slow="b", homes=homes)
     mesh.serve(2)
     (verdict_s,) = mesh.verdicts
     mesh.serve(10)
