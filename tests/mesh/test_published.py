@@ -35,6 +35,8 @@ def fetched(name: str) -> Path:
         pytest.skip(f"no hub answers at {constants.ENDPOINT} for {name}: {type(error).__name__}")
     command = [sys.executable, "-m", "meshmoe.cli.main", "model", "fetch", name]
     done = subprocess.run(command, capture_output=True, text=True, timeout=1200, check=False)
+    if f"cannot be fetched now: {constants.ENDPOINT} cannot be reached" in done.stderr:
+        pytest.skip(f"the hub stopped answering: {done.stderr.strip()}")
     assert done.returncode == 0, done.stderr
     return find_model(name)
 

@@ -175,6 +175,7 @@ def test_a_node_that_cannot_compute_any_more_ends_and_nobody_waits_for_it(tmp_pa
                 nursery.start_soon(live)
                 with trio.fail_after(60):
                     await second.ready.wait()
+                await mesh.settle(first, second)
                 engine = second.worker.engine
                 await written(second, (1, 2, 3), GREEDY)
                 monkeypatch.setattr(engine.compute.hub, "_read_inbox", lambda: 1 / 0)
