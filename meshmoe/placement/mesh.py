@@ -68,7 +68,7 @@ UNKNOWN: Link = 0.05, 12.5e6
 """The link that is assumed before anything is measured. It resembles a slow WAN."""
 
 LARGE = 16
-"""Above this many nodes the search is coarser, so that a planning pass takes less than a second."""
+"""Above this many nodes the search is coarser, so that a planning pass takes about a second at most."""
 
 
 @dataclass(frozen=True, slots=True)
