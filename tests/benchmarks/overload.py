@@ -1,7 +1,7 @@
 """``python -m tests.benchmarks.overload MODEL [FLAGS]``: two unequal nodes that both generate all the time.
 
-Each node has its own x86-64 core and the whole model. The slow one uses only SSSE3, so it first sends its layers to the
-fast one. This compares the throughput before the nodes count as saturated with that afterwards.
+Each node has its own core and the whole model. Run this under `tests.benchmarks.half_speed`, so that the second node is
+slow and first sends its layers to the other. It compares the throughput before and after the nodes count as saturated.
 ``FLAGS`` are passed to ``meshmoe join``.
 """
 
@@ -15,7 +15,6 @@ import trio
 from meshmoe.lab.bench.turns import short_prompt
 from meshmoe.lab.local_mesh import open_local_mesh
 
-SLOW = {"MESHMOE_PROCESSOR": "ssse3"}
 BEFORE_S = range(15, 55)
 AFTER_S = range(75, 115)
 
@@ -34,7 +33,7 @@ async def measure(directory, model, flags):
         for at, name in enumerate(("fast", "slow")):
             peer = ["--peer", await mesh.join_token("fast")] if at else []
             own = "--no-discovery", "--capacity", "100%", "--threads", "1", "--groups", "off"
-            node = mesh.add(name, *own, environment=SLOW if at else {})
+            node = mesh.add(name, *own)
             node.start("--model", model, "--drafts", "off", *flags, *peer)
             node.pin(at, 2)
         await mesh.wait_serving()
