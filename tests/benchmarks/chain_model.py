@@ -16,7 +16,7 @@ def main():
     parser.add_argument("experts", type=int, nargs="?", default=32, help="per layer; the published model has 128")
     parser.add_argument("--whole", action="store_true", help="keep all 48 layers and the whole vocabulary")
     parser.add_argument("--type", default="Q4_0", help="the quantization type")
-    parser.add_argument("--even", action="store_true", help="let each token call its own experts, and not much the same")
+    parser.add_argument("--even", action="store_true", help="route evenly; by default, most tokens share experts")
     options = parser.parse_args()
     shape = GGUF_SHAPES["qwen3-30b"]
     settings = {**shape.settings, "expert_count": options.experts}
