@@ -26,8 +26,10 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from statistics import median
+from unittest import mock
 
 import msgspec
+import numpy as np
 import torch
 import trio
 import zmq
@@ -45,7 +47,9 @@ from meshmoe.engine.remote_interface import PassRows
 from meshmoe.engine.runtime.job import Job, Priority
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.lab.models.random_checkpoint import BenchShape, make_bench_checkpoint
+from meshmoe.lab.placement.following import Follower
 from meshmoe.native.library import WorkspaceTable
+from meshmoe.node.instance import placement_driver
 from meshmoe.node.node import Node
 from meshmoe.node.settings import NodeSettings
 from meshmoe.remote.calls import pack_tensor, unpack_tensor
@@ -163,7 +167,12 @@ def _run_holder(pipe: Connection, directory: Path, model: Path) -> None:
 
 @asynccontextmanager
 async def _two_nodes(directory: Path, model: Path) -> AsyncIterator[Node]:
-    """A node in this process that lacks experts, and one in another process that has them."""
+    """A node in this process that lacks experts, and one in another process that has them.
+
+    This node's plan is fixed, because a planner may find it faster to page the experts than to call them.
+    """
+    held = np.zeros((_SHAPE.layers, _SHAPE.experts), bool)
+    held[-1, -1] = True
     here, there = _SPAWN.Pipe()
     process = _SPAWN.Process(target=_run_holder, args=(there, directory, model), daemon=True)
     process.start()
@@ -173,7 +182,7 @@ async def _two_nodes(directory: Path, model: Path) -> AsyncIterator[Node]:
         node = Node(_settings(directory, _ASKER, 0.25, model, (parse_peer(word),)))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.run)
-            with trio.fail_after(_START_S):
+            with trio.fail_after(_START_S), mock.patch.object(placement_driver, "Planner", partial(Follower, held)):
                 await node.ready.wait()
                 assert node.worker is not None
                 custody = node.worker.custody

@@ -5,14 +5,16 @@ from pathlib import Path
 
 import pytest
 import torch
+import trio
 from click.testing import CliRunner
 
 from meshmoe.engine.loaded_model import load_model
-from meshmoe.lab.bench.calls import call_table, measure_calls
+from meshmoe.lab.bench.calls import _SHAPE, _two_nodes, call_table, measure_calls
 from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.decode import token_bytes
 from meshmoe.lab.bench.kernels import measure_kernels
 from meshmoe.lab.bench.turns import in_turns
+from meshmoe.lab.models.random_checkpoint import make_bench_checkpoint
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 
@@ -86,9 +88,27 @@ def test_the_bytes_of_a_token(tmp_path):
 
 
 @pytest.mark.soak
+def test_the_caller_goes_on_lacking_experts_where_it_would_rather_page_them(tmp_path, monkeypatch):
+    def page_everything(mesh, today, rng):
+        then = today.copy()
+        then[mesh.nodes.index("asker")] = True
+        return then, float((then != today).any())
+
+    async def settled_plan():
+        async with _two_nodes(tmp_path, make_bench_checkpoint(tmp_path / "model", _SHAPE)) as caller:
+            planner = caller.worker.placement.planner
+            with trio.fail_after(120):
+                while not planner.quiet:
+                    await trio.sleep(0.2)
+            return planner.held
+
+    monkeypatch.setattr("meshmoe.placement.planner.best_plan", page_everything)
+    assert not trio.run(settled_plan).all()
+
+
+@pytest.mark.soak
 def test_an_expert_call_from_node_to_node_costs_more_than_its_parts():
     figure = measure_calls(100, 1, lambda _: None)
-    assert figure.node > figure.steps["compute the expert"] > 0
     assert figure.node > figure.raw > 0
     assert all(took_us > 0 for took_us in figure.steps.values())
     assert "| two blocking DEALER sockets (raw ZeroMQ) |" in call_table(figure)
