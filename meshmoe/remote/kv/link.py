@@ -89,11 +89,11 @@ class KvLink:
 
     async def run(self) -> None:
         """Own the tasks that `start` starts, until cancelled."""
-        try:
-            async with trio.open_nursery() as self._nursery:
+        async with trio.open_nursery() as self._nursery:
+            try:
                 await trio.sleep_forever()
-        finally:
-            self._nursery = None
+            finally:
+                self._nursery = None  # Here, because other tasks run between the nursery's closing and its exit.
 
     def start(self, fn: Callable[..., Coroutine[object, object, None]], *args: object) -> bool:
         """Start a task. Returns False if the node is not running."""
