@@ -301,7 +301,8 @@ def fetch(
         The model, or None for an assistant, which can be opened only with the model that it drafts for.
 
     Raises:
-        CheckpointError: The disk is too small, the hub is unreachable, or the files are not a usable checkpoint.
+        CheckpointError: The disk is too small, the hub is unreachable, the files are not a usable checkpoint, or one
+            of them would replace a file of the user's.
     """
     name = model.requested or str(HubName(model.name, model.tag))
     with translate_errors(model.name):
@@ -312,6 +313,7 @@ def fetch(
         looked_up = {"config.json", MODULES_FILE, *filter(is_index, names)} if work == directory else set()
         local.note_found(directory, HubName(model.name, model.tag), set(names) - looked_up)
         missing = _missing(model, directory, work, progress)
+        local.require_replaceable(directory, work, [*(file.local for file in missing), *stale])
         # Nothing of another revision may stay where it could look like a finished file of this one.
         outdated = [file.local for file in missing]
         outdated += stale if work == directory else [path.name for path in work.glob("[!.]*") if path.name not in names]

@@ -7,6 +7,7 @@ This module does not import torch.
 
 from __future__ import annotations
 
+import filecmp
 import json
 import logging
 import shutil
@@ -268,6 +269,26 @@ def note_found(directory: Path, model: HubName, names: Iterable[str]) -> None:
     downloaded = {file for files in record.values() for file in files}
     if found := {name for name in names if name not in downloaded and (directory / name).exists()}:
         write_whole(directory / FOUND_FILE, "\n".join(sorted(found | files_found(directory))).encode())
+
+
+def require_replaceable(directory: Path, work: Path, outdated: Collection[str]) -> None:
+    """Refuse a download that would replace or delete a file that was in the directory before it.
+
+    ``outdated`` names the files that the download replaces or deletes, besides those already staged in ``work``.
+
+    Raises:
+        CheckpointError: One of these is the user's own.
+    """
+    for name in sorted(files_found(directory)):
+        own = directory / name
+        if not own.is_file():
+            continue
+        is_restaged = (work / name).is_file() and not filecmp.cmp(own, work / name, shallow=False)
+        if name in outdated or is_restaged:
+            raise CheckpointError(
+                f"{own} is not meshmoe's download and differs from the hub's file: move it away, or choose another "
+                "directory with --to"
+            )
 
 
 def _are_plain(names: Iterable[str]) -> bool:

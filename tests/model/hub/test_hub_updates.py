@@ -124,6 +124,18 @@ def test_the_users_own_files_are_never_deleted(hub: Hub, revisions: dict[str, Pa
     assert visible(target) == visible(revisions["single"])
 
 
+@pytest.mark.parametrize("edited", ["model.safetensors", "config.json", "chat_template.jinja"])
+def test_a_fine_tune_in_the_target_directory_is_not_replaced(hub, revisions, tmp_path, edited):
+    hub.directory = revisions["single"]
+    mine = shutil.copytree(hub.directory, tmp_path / "mine")
+    (mine / edited).write_bytes((mine / edited).read_bytes()[:-1] + b" ")
+    before = visible(mine)
+    for _ in range(2):
+        with pytest.raises(CheckpointError, match=f"{edited} is not meshmoe's download"):
+            run(REPO, "--to", str(mine))
+        assert visible(mine) == before
+
+
 @pytest.mark.parametrize("has_record", [True, False])
 @pytest.mark.parametrize("own", ["preprocessor_config.json", "converted-F16.gguf"])
 @pytest.mark.slow
