@@ -3,15 +3,14 @@
 The steps are ordered so that likely failures (ports, socket, peers, model files) come before gigabytes are read. The
 network starts before the model, so that a new node takes part in membership while it is still loading.
 
-When the mesh switches its model, the node ends its `Run` and goes through these steps again. What exists when:
+When the mesh switches its model, the node ends its `Run` and repeats these steps. What exists in each `Phase`:
 
     in every phase          `Node`: settings, generation, security, models, switcher, and the API
     between two switches    `Run`: arrival, and one stage at a time
+    starting                no stage yet
     joining, fetching       `Joining`: network, greeter, nursery
     loading                 `Loading`: these, and model_source, unit_server
     serving, leaving        `Running`: these, and worker
-
-A run has no stage before it listens, while it opens the files of its model. That phase is also called ``loading``.
 """
 
 from __future__ import annotations
@@ -53,6 +52,7 @@ from meshmoe.node.local.registry import ModelRegistry
 from meshmoe.node.models.removal import mark_in_use
 from meshmoe.node.models.source import ModelSource, load_for_node
 from meshmoe.node.mtp_sharing import share_mtp
+from meshmoe.node.phase import Phase
 from meshmoe.node.reporting import model_status, with_network, with_worker
 from meshmoe.node.served_model import MeshModel, PinnedModel, switching_error
 from meshmoe.node.serving.requests import HistorySample, Meters
@@ -137,7 +137,7 @@ class Node(MeshModel):
     Attributes:
         started_s: Its start time, in seconds since 1970.
         generation: Distinguishes the current run from the node's other runs.
-        phase: ``starting``, ``joining``, ``fetching``, ``loading``, ``serving`` or ``leaving``.
+        phase: What it is doing.
         ready: Set once it serves. It is replaced by a new event when the mesh switches its model.
         security: Its keys and the member list; None before it runs, and in an insecure mesh.
         network: The network of its run's stage. Like ``model_source``, ``unit_server`` and ``worker``, it is None
@@ -166,7 +166,7 @@ class Node(MeshModel):
         self._heard = heard
         self._before_stop = before_stop
         self.custody_file = CustodyFile(settings.state_dir)
-        self.phase = "starting"
+        self.phase = Phase.STARTING
         self.ready = trio.Event()
         self.security: Security | None = None
         self.switcher = SwitchDriver(settings, self._end_run, self)
@@ -200,7 +200,6 @@ class Node(MeshModel):
             self.security = await trio.to_thread.run_sync(Security, settings.node, settings.state_dir, self._hears)
             if not settings.peers:
                 self.security.begin()
-        self.phase = "loading"
         if settings.draft_model is not None:  # it is loaded again after every switch
             await trio.to_thread.run_sync(mark_in_use, settings.draft_model, self)
         last = self.custody_file.state
@@ -278,9 +277,9 @@ class Node(MeshModel):
         """Find the mesh and get its model's trunk. The welcome is None if the node starts alone."""
         network = joining.network
         nursery = joining.nursery
-        self.phase = "joining"
+        self.phase = Phase.JOINING
         welcome = await run.arrival.greet(joining.greeter, network, partial(self._hello, network))
-        self.phase = "fetching"
+        self.phase = Phase.FETCHING
         source = await run.arrival.model(welcome, network, nursery)
         server = UnitServer(network.messenger, source.source, network.pacer)
         loading = Loading(network, joining.greeter, nursery, source, server)
@@ -297,7 +296,7 @@ class Node(MeshModel):
         settings = self.settings
         network = loading.network
         source = loading.model_source
-        self.phase = "loading"
+        self.phase = Phase.LOADING
         await trio.to_thread.run_sync(self.custody_file.turn_to, source.manifest.model_digest)
         model = await trio.to_thread.run_sync(load_for_node, settings, source)
         network.basis = ModelFingerprint(source.manifest.model_digest, arithmetic_of(settings, model))
@@ -320,7 +319,7 @@ class Node(MeshModel):
         worker = running.worker
         loading = run.stage
         self._enter(running)
-        self.phase = "serving"
+        self.phase = Phase.SERVING
         self._announce(network)
         self.ready.set()
         async with trio.open_nursery() as working:
@@ -335,7 +334,7 @@ class Node(MeshModel):
             finally:
                 if not self._stop.is_set():  # a node that stops keeps its last status
                     self._enter(loading)
-                    self.phase = "loading"
+                    self.phase = Phase.STARTING
                     self.ready = trio.Event()
             if self._stop.is_set():
                 await self._before_stop()  # notify the clients of open streams before the engine stops
@@ -363,7 +362,7 @@ class Node(MeshModel):
         """Let go of the run that has ended, and open the model that the ledger names."""
         assert self.network is not None
         self.generation = max(time.time_ns() // 1_000_000, self.generation + 1)
-        self.phase = "loading"
+        self.phase = Phase.STARTING
         self._run = Run(self._run.arrival.after(self.network))
         self._enter(None)
         self.switcher.end_run()
@@ -397,7 +396,7 @@ class Node(MeshModel):
         yield self._leave()
 
     async def _leave(self) -> AsyncIterator[LeaveProgress]:
-        self.phase = "leaving"
+        self.phase = Phase.LEAVING
         self.switcher.pause()
         stage = None if self._run.over.is_set() else self._run.stage
         if isinstance(stage, Running):
@@ -443,7 +442,7 @@ class Node(MeshModel):
         wanted = self.switcher.ledger.model
         if source is None and own is not None and hello.model_digest == own.manifest.model_digest:
             source = own  # both come back at once
-        if source is None or self.network is None or self.phase == "leaving":
+        if source is None or self.network is None or self.phase == Phase.LEAVING:
             return None
         manifest = source.manifest
         if wanted is not None and hello.model_digest == wanted.digest != manifest.model_digest:
@@ -487,7 +486,7 @@ class Node(MeshModel):
 
     def _announce(self, network: Network) -> None:
         state: State = "serving" if self.worker is not None else "starting"
-        if self.phase == "leaving":
+        if self.phase == Phase.LEAVING:
             state = "leaving"
         api = None if self.api_access is None else self.api_access(network.endpoints.hosts)
         announce(network, state, self.model_source, self.worker, api)
@@ -532,7 +531,7 @@ class Node(MeshModel):
 
     def _own_problem(self) -> MeshmoeError | None:
         """Return the reason why even a request that has begun cannot be served now, or None if it can."""
-        if self.phase == "leaving":
+        if self.phase == Phase.LEAVING:
             return NotReadyError(f"node {self.settings.node} is leaving the mesh: ask another node")
         if self.worker is None:
             waits = f", and waits for {self._run.arrival.waits_for}" if self._run.arrival.waits_for else ""
@@ -567,13 +566,13 @@ class Node(MeshModel):
             generation=self.generation,
             software=__version__,
             uptime_s=time.monotonic() - self._began_s,
-            phase=self.phase,
+            phase=str(self.phase),
             rss_bytes=rss_bytes(),
             model=model_status(source, self.worker) if source is not None else None,
             peers=[],
             coverage=None,
             serving=ServingStatus(ready=False, reason=str(problem or "")),
-            transfers=self._run.reading if self.phase == "loading" else [],
+            transfers=self._run.reading if self.phase == Phase.STARTING else [],
             experts_wanted=0,
             faults={},
             join_command=f"meshmoe join {'--insecure ' * self.settings.insecure}--peer {word}" if word else "",
