@@ -12,7 +12,6 @@ from meshmoe.core.resources import cores, memory
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.gossip.messages import DISK_PROBLEM_CHARS_MAX, LINKS_MAX, ApiAccess, Hardware, Link, Links, Load, NodeInfo
 from meshmoe.node.cluster.network import Network
-from meshmoe.node.measure.cpu_contention import read_cpu_times
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.worker import Worker
 from meshmoe.switching.fit import MemoryOffer
@@ -61,7 +60,7 @@ def announce(
         answers_probes=True,
         api=api,
         disk_bytes_per_s=worker.disk.bytes_per_s if worker is not None and worker.disk is not None else 0,
-        miss_percent=worker.routes.miss_percent if worker is not None and worker.routes is not None else 100,
+        miss_percent=worker.speeds.miss_percent(worker.routes.miss_percent) if worker and worker.routes else 100,
         memory_rows_per_s=worker.memory_rows_per_s if worker is not None else 0,
         slowdown_percent=min(100_000, round(100 * worker.slowdown.factor)) if worker is not None else 100,
         moves_kv=worker is None or worker.moves_kv,
@@ -80,7 +79,7 @@ def announce(
     queue_us = round(calls * 1e6 * times.call_s) if times is not None else 0
     context_bytes = 1 << worker.engine.context_bytes.bit_length() >> 1  # A precise size would reveal prompts' lengths.
     worker.saturation.sample(trio.current_time(), running=stats.active > 0)
-    worker.cpu.note(read_cpu_times())
+    worker.cpu.note(worker.speeds.cpu_times())
     prompt_tokens, response_tokens = worker.serving.mean_lengths()
     load = Load(
         free_bytes=pool.free_bytes,

@@ -49,6 +49,7 @@ from meshmoe.node.cluster.security import Security
 from meshmoe.node.drivers.custody.file import CustodyFile
 from meshmoe.node.handshake import JoinClient, JoinServer, keep_reconnecting
 from meshmoe.node.local.registry import ModelRegistry
+from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.models.removal import mark_in_use
 from meshmoe.node.models.source import ModelSource, load_for_node
 from meshmoe.node.mtp_sharing import share_mtp
@@ -154,15 +155,18 @@ class Node(MeshModel):
         *,
         heard: Callable[[], Iterable[Contact]] = tuple,
         before_stop: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        speeds: SpeedSource | None = None,
     ) -> None:
         """Create a node that is not running yet.
 
         ``heard`` returns the nodes that discovery has found. ``before_stop`` shuts down its users, such as the API.
+        ``speeds`` replaces the measurements of this machine.
         """
         super().__init__()
         self.settings = settings
         self.api_access: Callable[[Sequence[str]], ApiAccess] | None = None
         """Describes the API, given the node's current hosts. Set by the HTTP server once it listens."""
+        self._speeds = speeds or SpeedSource()
         self._heard = heard
         self._before_stop = before_stop
         self.custody_file = CustodyFile(settings.state_dir)
@@ -255,7 +259,7 @@ class Node(MeshModel):
         listening = open_listening(settings, self.generation, keyring, rng.getrandbits(32), self._listened)
         async with listening as (transport, self._emulated), trio.open_nursery() as nursery:
             self._listened = transport.endpoints
-            network = Network(settings, self.generation, transport, self.security, rng, self.stop)
+            network = Network(settings, self.generation, transport, self.security, rng, self.stop, self._speeds.peers)
             network.on_other_model = partial(self._adopt_peer_model, network)
             greeter = JoinClient(network.messenger, network.admission, self.switcher.receive)
             JoinServer(network.messenger, network.membership, self._welcome, nursery.start_soon, network.admission)
@@ -309,7 +313,7 @@ class Node(MeshModel):
         await self.switcher.remember(source, model)
         node_run = NodeRun(settings.node, self.generation)
         async with open_worker(
-            settings, network, source, model, self.custody_file, node_run, loading.nursery
+            settings, network, source, model, self.custody_file, node_run, loading.nursery, self._speeds
         ) as worker:
             yield Running(network, loading.greeter, loading.nursery, source, loading.unit_server, worker)
 

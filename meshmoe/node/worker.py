@@ -39,10 +39,11 @@ from meshmoe.node.drivers.group.driver import GroupDriver
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.node.drivers.plan_file import PlanFile
 from meshmoe.node.drivers.routes import PipelineRoutes
-from meshmoe.node.measure.calibration import ExpertTimes, measure_ram_rows, measurements
+from meshmoe.node.measure.calibration import ExpertTimes
 from meshmoe.node.measure.cpu_contention import CpuContention
-from meshmoe.node.measure.gpu_prefill import GpuPrefill, measure_gpu_prefill
-from meshmoe.node.measure.speed_watch import DiskWatch, later_measurements, watch_speed
+from meshmoe.node.measure.gpu_prefill import GpuPrefill
+from meshmoe.node.measure.speed_watch import DiskWatch
+from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.measure.warm_up import warm_up
 from meshmoe.node.models.needs import needs_of_loaded, placement_sizes
 from meshmoe.node.models.source import ModelSource
@@ -114,6 +115,7 @@ class Worker:
         serves_early: Whether it has accepted requests before that, and loads their experts first.
         settings: The node's options.
         trunk_bytes: The memory that the trunk takes.
+        speeds: The source of all speeds above.
     """
 
     model: LoadedModel
@@ -145,6 +147,7 @@ class Worker:
     memory_rows_per_s: int = 0
     gpu_prefill: GpuPrefill = field(default_factory=GpuPrefill)
     serves_early: bool = False
+    speeds: SpeedSource = field(default_factory=SpeedSource)
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -156,7 +159,7 @@ class Worker:
             nursery.start_soon(self.serving.keep_history)
             nursery.start_soon(self._warm_up)
             if self.placement.model.layer_bytes >= _WATCHED_LAYER_BYTES:
-                nursery.start_soon(watch_speed, self.engine, self.slowdown, self._may_probe)
+                nursery.start_soon(self.speeds.watch_slowdown, self.engine, self.slowdown, self._may_probe)
                 nursery.start_soon(self._calibrate_later)
             if self.disk is not None:
                 nursery.start_soon(self.disk.run, lambda: self.placement.is_moving, self._doubts_disk)
@@ -174,11 +177,12 @@ class Worker:
     async def _calibrate(self) -> None:
         """Measure this machine's speeds, repeatedly at first."""
         placement = self.placement
-        async for times in measurements(self.engine, placement.peers, self.client, lambda: placement.is_moving):
+        all_times = self.speeds.expert_times(self.engine, placement.peers, self.client, lambda: placement.is_moving)
+        async for times in all_times:
             await self._adopt_times(times)
 
     async def _calibrate_later(self) -> None:
-        async for times in later_measurements(self.engine, self._may_probe):
+        async for times in self.speeds.later_expert_times(self.engine, self._may_probe):
             await self._adopt_times(times.least(self.times or times))
 
     async def _adopt_times(self, times: ExpertTimes) -> None:
@@ -187,7 +191,7 @@ class Worker:
             is_faster = is_compaction_faster(self._least_percent() / 100, 1 / times.byte_s, self.disk.bytes_per_s)
             self.custody.compaction.allow(is_allowed=is_faster)
         if self.engine.backend.gpu is not None:
-            rows_per_s = 1 / (await measure_ram_rows(self.engine) * self.placement.model.mean_expert_bytes)
+            rows_per_s = 1 / (await self.speeds.ram_row_byte_s(self.engine) * self.placement.model.mean_expert_bytes)
             self.memory_rows_per_s = max(self.memory_rows_per_s, round(rows_per_s))
         if self.warm:  # Before that, the GPU's kernels are not compiled.
             await self._measure_gpu_prefill()
@@ -202,7 +206,7 @@ class Worker:
         if self.engine.backend.gpu is None:  # It may have failed.
             self.gpu_prefill = GpuPrefill()
         else:
-            measured = await measure_gpu_prefill(self.engine, self.placement.model)
+            measured = await self.speeds.gpu_prefill(self.engine, self.placement.model)
             self.gpu_prefill = self.gpu_prefill.least(measured)
 
     async def _warm_up(self) -> None:
@@ -380,12 +384,14 @@ async def open_worker(
     file: CustodyFile,
     node_run: NodeRun,
     nursery: trio.Nursery,
+    speeds: SpeedSource | None = None,
 ) -> AsyncIterator[Worker]:
     """Create the components and keep the engine running for the duration of the block.
 
     Raises:
         CapacityError: The capacity is too small for a single expert.
     """
+    speeds = speeds or SpeedSource()
     network.gossip.view.limit([layer.n_experts for layer in model.layers])
     maps = await trio.to_thread.run_sync(maps_experts, model, settings.cache_dir / PACKED, source.manifest.model_digest)
     kv_dir = weight_dirs(settings.state_dir)[0] / KV_FILES
@@ -457,10 +463,11 @@ async def open_worker(
                 network.unit_client,
                 lambda: network.peers.nearest_first(network.peers.serving()),
             ),
-            disk=DiskWatch(paging_dir) if maps else None,
+            disk=DiskWatch(paging_dir, speeds.disk_bytes_per_s) if maps else None,
             cpu=CpuContention(settings.threads if engine.backend.gpu is None else 1),
             settings=settings,
             trunk_bytes=needs_of_loaded(model).trunk_bytes,
+            speeds=speeds,
         )
         network.pacer.should_yield = worker.should_delay
         network.pacer.is_needed = lambda unit: unit.kind == "expert" and unit.expert_id in custody.needs

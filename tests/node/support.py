@@ -18,8 +18,10 @@ from meshmoe.engine.engine import open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, SamplingParams, TokenEvent
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.node.node import Node
 from meshmoe.node.settings import NodeSettings
+from tests.node.speeds import FixedSpeeds
 
 torch.set_num_threads(1)
 
@@ -43,6 +45,11 @@ def settings(directory: Path, name: str, model: Path | None, share: float, **cha
     return NodeSettings(**{**given, **changes})
 
 
+def make_node(given: NodeSettings, speeds: SpeedSource | None = None, **options) -> Node:
+    """Create a node with fixed speeds. Only tests of the measuring pass ``SpeedSource()``."""
+    return Node(given, speeds=speeds or FixedSpeeds(links=given.links), **options)
+
+
 class TestMesh:
     """Nodes that live in a nursery; each joins through the first."""
 
@@ -53,11 +60,13 @@ class TestMesh:
         self.nodes: list[Node] = []
         self.nursery = nursery
 
-    async def add(self, name: str, model: Path | None, share: float, **changes) -> Node:
+    async def add(
+        self, name: str, model: Path | None, share: float, speeds: SpeedSource | None = None, **changes
+    ) -> Node:
         """Start a node and wait until it serves (whether or not the mesh covers the model)."""
         if self.nodes and "peers" not in changes:
             changes["peers"] = (parse_peer(self.nodes[0].join_token()),)
-        node = Node(settings(self.directory, name, model, share, **changes))
+        node = make_node(settings(self.directory, name, model, share, **changes), speeds)
         self.nursery.start_soon(node.run, name=name)
         with trio.fail_after(READY_TIMEOUT_S):
             await node.ready.wait()

@@ -21,11 +21,10 @@ from meshmoe.engine.runtime.thread import ComputeError
 from meshmoe.lab.local_mesh import NodeFailedError, open_local_mesh
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.node.cluster.security import Security
-from meshmoe.node.node import Node
 from meshmoe.transport.messages import Hello
 from tests.mesh.memory_limit import WITH_FREE_HEAP, allow_memory, deny_memory
 from tests.node.cluster.admission_support import impostor
-from tests.node.support import GREEDY, open_test_mesh, settings, written
+from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written
 
 
 @pytest.fixture(scope="module")
@@ -162,7 +161,7 @@ def test_a_node_that_cannot_compute_any_more_ends_and_nobody_waits_for_it(tmp_pa
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
             first = await mesh.add("first", model, 1.0)
-            second = Node(settings(tmp_path, "second", model, 1.0, peers=(parse_peer(first.join_token()),)))
+            second = make_node(settings(tmp_path, "second", model, 1.0, peers=(parse_peer(first.join_token()),)))
             ended = []
 
             async def live():
@@ -222,7 +221,7 @@ def test_a_clock_that_was_set_back_gives_no_generation_twice(tmp_path, model, mo
 
     before = trio.run(main)
     monkeypatch.setattr(time, "time_ns", lambda: 1_000_000_000)  # 1970
-    assert Node(settings(tmp_path, "first", model, 1.0)).generation > before
+    assert make_node(settings(tmp_path, "first", model, 1.0)).generation > before
 
 
 def test_an_address_that_is_none_does_not_end_the_node(tmp_path, model):

@@ -12,9 +12,8 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.cluster.returning import is_returning
-from meshmoe.node.node import Node
 from tests.node.bad_input.support import three_free_ports
-from tests.node.support import GREEDY, open_test_mesh, settings, written, written_alone
+from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written, written_alone
 from tests.transport.support import free_port
 
 PROMPT = (5, 17, 40, 8)
@@ -212,7 +211,7 @@ def test_a_member_that_starts_before_its_peer_keeps_trying(tmp_path, model, monk
             elif given == "no files":
                 shutil.rmtree(tmp_path / "second" / "models")
 
-            second = Node(settings(tmp_path, "second", None, 1.0, peers=(peer,), **options))
+            second = make_node(settings(tmp_path, "second", None, 1.0, peers=(peer,), **options))
             mesh.nursery.start_soon(second.run)
             with trio.fail_after(60):
                 while not second.ready.is_set() and "waits for" not in second.status().serving.reason:

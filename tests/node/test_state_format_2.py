@@ -12,9 +12,8 @@ from meshmoe.model.store.partial import PartialStore
 from meshmoe.native.packed_format import origin_of
 from meshmoe.node.drivers.custody.driver import CustodyFile
 from meshmoe.node.models.history import read_history
-from meshmoe.node.node import Node
 from tests.model.store.stores import map_small_experts
-from tests.node.support import GREEDY, open_test_mesh, settings, written, written_alone
+from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written, written_alone
 
 HERE = Path(__file__).parent
 
@@ -37,7 +36,7 @@ def test_a_switched_node_keeps_its_mesh_its_model_and_its_claims(tmp_path: Path)
     assert custody.state_for(switch.previous.digest, "a").claims()
 
     async def main() -> None:
-        node = Node(settings(tmp_path, "a", tmp_path / "t-qwen3", 1.0))
+        node = make_node(settings(tmp_path, "a", tmp_path / "t-qwen3", 1.0))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.run)
             await node.ready.wait()

@@ -10,12 +10,8 @@ def slow(*families):
 
 
 def run_pipelines(node, pipelines):
-    """From now on the test says which layers peers compute for a node, and not the plan.
-
-    Long prompts take the same route. The router would choose theirs from measured speeds, which vary with the load.
-    """
+    """From now on the test says which layers peers compute for a node, and not the plan."""
     _fix(node.worker.client, "_pipelines", pipelines)
-    run_prefill_route(node, None)
 
 
 def run_prefill_route(node, route):

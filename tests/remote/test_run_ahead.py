@@ -26,7 +26,6 @@ from meshmoe.engine.scheduler.request import block_digests
 from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
 from meshmoe.engine.speculative import AUTO, DRAFT_MODEL, OFF, DraftLengths, DraftSequence
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.node.measure import calibration
 from meshmoe.transport.messages import LayerRange, SequenceRows
 from tests.engine.support import pool_of
 from tests.model.mtp_layers import make_with_mtp
@@ -259,7 +258,6 @@ def test_the_pace_follows_the_measured_times():
 def test_real_nodes_run_ahead_with_groups_as_stages(tmp_path, monkeypatch):
     model = long_model("qwen3_moe", tmp_path / "model", torch.bfloat16)
     monkeypatch.setattr(StageTimes, "pace", lambda *_: Pace(3, 2, 0.0, 0.0))
-    monkeypatch.setattr(calibration, "CALL_S_MAX", 120.0)  # On a loaded machine, its calls would be late too.
     monkeypatch.setattr("meshmoe.native.exchange.PATIENCE_S", 60.0)
 
     async def case(_, a, b, c):

@@ -14,14 +14,16 @@ from meshmoe.core.errors import JoinError, MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.custody.messages import CUSTODY_MESSAGES
+from meshmoe.gossip.store import View
 from meshmoe.membership.config import PRESETS
 from meshmoe.membership.events import Doubted, MemberChange, MemberDead, MemberLeft, Moved, NameConflict
+from meshmoe.membership.machine import Membership
 from meshmoe.node.cluster.addresses import LOOPBACK, endpoints_now
 from meshmoe.node.cluster.admission_driver import AdmissionDriver
 from meshmoe.node.cluster.compatibility import ModelFingerprint
 from meshmoe.node.cluster.link_probes import LinkProber, answer_probes
 from meshmoe.node.cluster.membership_driver import MembershipDriver
-from meshmoe.node.cluster.peers import GossipDriver, Peers
+from meshmoe.node.cluster.peers import Changes, GossipDriver, Peers
 from meshmoe.node.cluster.security import Security
 from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
 from meshmoe.node.weights.pacing import WeightPacer
@@ -121,6 +123,7 @@ class Network:
         security: Security | None,
         rng: Random,
         stop: Callable[[MeshmoeError], None],
+        make_peers: Callable[[NodeId, View, Changes, Membership], Peers] = Peers,
     ) -> None:
         """Create the parts and register their message handlers. ``security`` is None for an insecure mesh.
 
@@ -151,7 +154,7 @@ class Network:
                 security, self.messenger, self.membership, generation, rng, lambda: self.addresses, stop
             )
         self.gossip = GossipDriver(self.messenger, node, generation, rng)
-        self.peers = Peers(node, self.gossip.view, self.gossip.changes, self.membership.machine)
+        self.peers = make_peers(node, self.gossip.view, self.gossip.changes, self.membership.machine)
         self.pacer = WeightPacer()
         self.unit_client = UnitClient(self.messenger, self.calls, self.peers.observe_transfer, pacer=self.pacer)
         answer_probes(self.messenger)

@@ -185,7 +185,7 @@ class Peers:
 
     def call_time_s(self, peer: NodeId, payload_bytes: int) -> float:
         """Estimate a call's duration: round trip, transfer time, and the peer's reported queue and compute times."""
-        rate = self.rates.best(peer) or RATE_UNKNOWN_BYTES_PER_S
+        rate = self.rate_bytes_per_s(peer) or RATE_UNKNOWN_BYTES_PER_S
         node = self.view.nodes.get(peer)
         queue_us = node.load.queue_us if node is not None and node.load is not None else 0
         compute_s = 0.0

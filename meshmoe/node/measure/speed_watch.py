@@ -113,20 +113,21 @@ class DiskWatch:
         bytes_per_s: Its read rate; 0 if that is unknown.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, read_rate: Callable[[Path], int] = read_bytes_per_s) -> None:
         self._directory = directory
+        self._read_rate = read_rate
         self.bytes_per_s = 0
 
     async def run(self, is_moving: Callable[[], bool], is_in_doubt: Callable[[], bool]) -> None:
         """Work until cancelled. ``is_in_doubt`` tells whether paging costs far more than the rate explains."""
-        self.bytes_per_s = await trio.to_thread.run_sync(read_bytes_per_s, self._directory)
+        self.bytes_per_s = await trio.to_thread.run_sync(self._read_rate, self._directory)
         best_bytes_per_s = 0
         pause_s = _INTERVAL_S
         while self.bytes_per_s:
             await trio.sleep(pause_s)
             while is_moving() or not (is_in_doubt() or not 0 < best_bytes_per_s < SLOW_FACTOR * self.bytes_per_s):
                 await next_beat(1.0)
-            rate = await trio.to_thread.run_sync(read_bytes_per_s, self._directory)
+            rate = await trio.to_thread.run_sync(self._read_rate, self._directory)
             # Other reads can only lower a measurement, so a slightly lower one means nothing.
             if rate > self.bytes_per_s or 0 < rate < self.bytes_per_s / SLOW_FACTOR:
                 self.bytes_per_s = rate

@@ -17,7 +17,6 @@ from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native import packed_files
 from meshmoe.node import worker
-from meshmoe.node.measure import speed_watch
 
 
 def receive(source: WeightSource, store: PartialStore, unit: UnitName, chunk_bytes: int = 10_000) -> None:
@@ -74,6 +73,4 @@ def map_small_experts(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (packed_files, loaded_model, worker):
         monkeypatch.setattr(module, "SIZE_BYTES_MIN", 0)
     monkeypatch.setattr(worker, "DISK_FREE_BYTES", 0)
-    # Any real disk would deliver such small experts faster than a peer can answer.
-    monkeypatch.setattr(speed_watch, "read_bytes_per_s", lambda _: 100_000)
     monkeypatch.setattr(packed_files, "_FREE_BYTES_MIN", 0)

@@ -19,6 +19,7 @@ from meshmoe.core.ids import NodeId
 from meshmoe.core.token import JoinToken, Ticket, parse_peer
 from meshmoe.node.node import Node
 from meshmoe.node.settings import NodeSettings
+from tests.node.support import make_node
 
 BOUND_S = 90.0
 """For any of these commands to end; on an idle machine each takes less than a second."""
@@ -82,7 +83,7 @@ class Mesh:
             cache_dir=self.directory / "cache",
             seed=1,
         )
-        node = Node(settings)
+        node = make_node(settings)
         self.nodes.append(node)
         nursery.start_soon(node.run)
         with trio.fail_after(BOUND_S):

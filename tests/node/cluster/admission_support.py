@@ -12,7 +12,7 @@ from meshmoe.node.node import Node
 from meshmoe.transport.codec import CODEC
 from meshmoe.transport.keyring import Keyring
 from meshmoe.transport.zmq_transport import open_zmq_transport
-from tests.node.support import settings
+from tests.node.support import make_node, settings
 
 
 async def until(condition, within_s=90.0):
@@ -23,7 +23,7 @@ async def until(condition, within_s=90.0):
 
 async def refused(mesh, name, model, contact, **changes) -> str:
     """Try to join, and give the words of the refusal."""
-    node = Node(settings(mesh.directory, name, model, 0.5, peers=(contact,), **changes))
+    node = make_node(settings(mesh.directory, name, model, 0.5, peers=(contact,), **changes))
     with trio.fail_after(150):
         return await reason_of_end(node)
 

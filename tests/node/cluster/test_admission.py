@@ -23,7 +23,7 @@ from meshmoe.transport.keyring import Keyring, new_key_pair
 from meshmoe.transport.messages import CallCancel
 from meshmoe.transport.zmq_transport import open_zmq_transport
 from tests.node.cluster.admission_support import impostor, present, reason_of_end, refused, until
-from tests.node.support import READY_TIMEOUT_S, open_test_mesh, settings
+from tests.node.support import READY_TIMEOUT_S, make_node, open_test_mesh, settings
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +71,7 @@ def test_a_copy_that_was_started_alone_yields_when_it_meets_the_original(tmp_pat
         async with open_test_mesh(tmp_path) as mesh:
             if company:
                 await mesh.add("first", model, 1.0)
-            original = Node(settings(tmp_path, "second", model, 1.0, peers=()), heard=lambda: heard["original"])
+            original = make_node(settings(tmp_path, "second", model, 1.0, peers=()), heard=lambda: heard["original"])
             if company:
                 original = await mesh.add("second", model, 1.0)
                 await until(lambda: "first" in original.security.member_list.contacts)
@@ -81,7 +81,7 @@ def test_a_copy_that_was_started_alone_yields_when_it_meets_the_original(tmp_pat
                 mesh.nursery.start_soon(original.run)
                 await original.ready.wait()
             shutil.copytree(tmp_path / "second", tmp_path / "copy")
-            copy = Node(
+            copy = make_node(
                 settings(tmp_path, "second", model, 1.0, state_dir=tmp_path / "copy"), heard=lambda: heard["copy"]
             )
             if not company:  # discovery is all that they have
@@ -208,7 +208,7 @@ def test_an_expelled_member_is_out_at_once_and_everywhere(tmp_path, model):
             first = await mesh.add("first", model, 1.0)
             second = await mesh.add("second", model, 1.0)
             old_word = first.join_token()
-            out = Node(settings(tmp_path, "out", model, 1.0, peers=(parse_peer(old_word),)))
+            out = make_node(settings(tmp_path, "out", model, 1.0, peers=(parse_peer(old_word),)))
             ended = []
 
             async def live():

@@ -108,13 +108,6 @@ def test_spot_checks_name_who_computes_wrongly(tmp_path, model, add, caplog):
 def test_calls_that_do_not_fit_the_model_reach_no_kernel_and_end_in_a_cut(tmp_path, model, add, monkeypatch):
     computed = []
 
-    async def unmeasured(*_):
-        """A node measures its own experts in its first seconds, which is no call of anybody's."""
-        return
-        yield
-
-    monkeypatch.setattr("meshmoe.node.worker.measurements", unmeasured)
-
     serve = NativeBackend.serve
 
     def counted(self, *arguments):

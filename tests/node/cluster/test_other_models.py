@@ -15,8 +15,7 @@ from meshmoe.lab.models.tiny import make_tiny_checkpoint
 from meshmoe.membership.events import Learned
 from meshmoe.node import arrival
 from meshmoe.node.cluster import compatibility
-from meshmoe.node.node import Node
-from tests.node.support import GREEDY, open_test_mesh, settings, written, written_alone
+from tests.node.support import GREEDY, make_node, open_test_mesh, settings, written, written_alone
 
 PROMPT = (5, 90, 17, 44, 201, 8)
 
@@ -58,7 +57,7 @@ def test_a_member_that_comes_back_otherwise_is_refused(
             await mesh.settle()
             await mesh.remove(b)
             own = {**changes, "model": models[changes.get("model", 0)]}
-            back = Node(settings(tmp_path, "b", share=1.0, **own))
+            back = make_node(settings(tmp_path, "b", share=1.0, **own))
             with pytest.raises((JoinError, BaseExceptionGroup)) as raised, trio.fail_after(60):
                 await back.run()
             assert isinstance(cause(raised.value), JoinError)
@@ -135,7 +134,7 @@ def test_a_node_of_another_release_is_refused_before_it_fetches_anything(
             monkeypatch.setattr(compatibility, "ARITHMETIC", 99)
             monkeypatch.setattr(arrival, "model_of_mesh", None)
             with pytest.raises((JoinError, BaseExceptionGroup)) as raised, trio.fail_after(60):
-                await Node(settings(tmp_path, "b", models[0], share=1.0)).run()
+                await make_node(settings(tmp_path, "b", models[0], share=1.0)).run()
             assert str(cause(raised.value)).endswith("with arithmetic 99: upgrade meshmoe on the mesh's nodes")
 
     trio.run(main)
@@ -173,10 +172,10 @@ def test_a_node_without_files_gives_way_to_another_model(tmp_path: Path, models:
             await mesh.settle()
             await mesh.remove(a)
             await mesh.remove(b)
-            a = Node(settings(tmp_path, "a", models[1], 0.6))
+            a = make_node(settings(tmp_path, "a", models[1], 0.6))
             with pytest.raises((StartAgainError, BaseExceptionGroup)) as raised, trio.fail_after(60):
                 async with trio.open_nursery() as nursery:
-                    b = Node(settings(tmp_path, "b", None, 0.6, listen=listen))
+                    b = make_node(settings(tmp_path, "b", None, 0.6, listen=listen))
                     nursery.start_soon(b.run)
                     await b.ready.wait()
                     mesh.nursery.start_soon(a.run, name="a")

@@ -89,7 +89,7 @@ def test_tokens_of_two_sites_do_not_cross_the_line_between_them(tmp_path):
             for name, site in sites.items():
                 links = {peer: near if there == site else far for peer, there in sites.items() if peer != name}
                 await mesh.add(name, bundled_model_dir(), 0.62, links=links, emulate=open_impaired_transport)
-            with trio.fail_after(240):  # a busy box measures its links wrongly at first
+            with trio.fail_after(240):
                 while not all(map(stays, mesh.nodes)):
                     await trio.sleep(0.2)
             await mesh.settle()

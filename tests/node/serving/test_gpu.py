@@ -93,7 +93,6 @@ def test_a_node_goes_on_whose_gpu_fails_while_it_is_idle(tmp_path, monkeypatch):
     directory = make_tiny_checkpoint("qwen3_moe", tmp_path / "model")
     device = EmulatedGpu()
     monkeypatch.setattr("meshmoe.engine.backends.native.gpu.LOOK_S", 0.0)
-    monkeypatch.setattr(calibration, "AGAIN_S", (math.inf,))  # a timed pass would find the failure first
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh:

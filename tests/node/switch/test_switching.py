@@ -35,7 +35,7 @@ from meshmoe.node.switch import driver
 from meshmoe.node.switch.preparing import capacity_for
 from meshmoe.switching.machine import DEFAULT
 from meshmoe.switching.records import ModelRef
-from tests.node.support import GREEDY, READY_TIMEOUT_S, open_test_mesh, settings, written, written_alone
+from tests.node.support import GREEDY, READY_TIMEOUT_S, make_node, open_test_mesh, settings, written, written_alone
 
 PROMPT = (5, 90, 17, 44, 201, 8)
 
@@ -164,9 +164,9 @@ def test_a_node_that_was_off_follows_despite_its_service_file(
                 assert "--model names m1, but this mesh has switched to m3" in caplog.text
                 await mesh.remove(b)
             peers = (parse_peer(a.join_token()),)
-            told = await refusal(Node(settings(tmp_path, "b", models["m2"], 0.5, peers=peers, insecure=insecure)))
+            told = await refusal(make_node(settings(tmp_path, "b", models["m2"], 0.5, peers=peers, insecure=insecure)))
             assert "`meshmoe model use`" in told and "`meshmoe join --new-mesh`" in told
-            newcomer = Node(settings(tmp_path, "d", models["m1"], 0.5, peers=peers, insecure=insecure))
+            newcomer = make_node(settings(tmp_path, "d", models["m1"], 0.5, peers=peers, insecure=insecure))
             assert "this mesh serves m3" in await refusal(newcomer)
 
             await c.switcher.use(c.switcher.history.called("M1").ref)  # c has only a part of it, and no files

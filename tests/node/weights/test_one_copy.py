@@ -15,10 +15,10 @@ from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.node.drivers.custody import spare_experts
 from meshmoe.node.drivers.custody.spare_experts import surplus
-from meshmoe.node.measure import speed_watch
 from meshmoe.node.weights import compaction, packed_copy
 from meshmoe.node.weights.compaction import layers_to_compact
 from tests.model.store.stores import map_small_experts, small_gguf
+from tests.node.speeds import FixedSpeeds
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 from tests.node.weights.one_copy_support import PROMPT, until
 
@@ -73,7 +73,6 @@ def test_a_released_store_is_packed_and_only_its_damaged_expert_is_fetched(tmp_p
 @pytest.mark.slow
 def test_memory_comes_and_the_node_expands_its_experts_and_deletes_its_spares(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
-    monkeypatch.setattr(speed_watch, "read_bytes_per_s", lambda _: 1000)
     monkeypatch.setattr(compaction, "EXPAND_AFTER_S", 0.2)
     monkeypatch.setattr(spare_experts, "LOOK_S", 0.1)
     monkeypatch.setattr(spare_experts, "QUIET_S", 0.3)
@@ -117,13 +116,14 @@ def test_memory_comes_and_the_node_expands_its_experts_and_deletes_its_spares(tm
 @pytest.mark.slow
 def test_a_node_with_a_fast_disk_pages_expanded_experts(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
-    monkeypatch.setattr(speed_watch, "read_bytes_per_s", lambda _: 10**11)
     monkeypatch.setattr(compaction, "EXPAND_AFTER_S", 0.2)
     model = small_gguf(tmp_path / "m.gguf", "IQ2_XXS", layers=4)
 
     async def live():
         async with open_test_mesh(tmp_path) as mesh:
-            node = await mesh.add("a", model, 0.7, cache_dir=tmp_path / "cache-a")
+            node = await mesh.add(
+                "a", model, 0.7, FixedSpeeds(disk_rate_bytes_per_s=10**11), cache_dir=tmp_path / "cache-a"
+            )
             worker = node.worker
             await until(lambda: worker.compact_percent == 100)
             await until(lambda: worker.pool.used_bytes == worker.placement.model.total_bytes)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
 import os
 import shutil
 import subprocess
 import sys
-from contextlib import aclosing, suppress
+from contextlib import suppress
 
 import pytest
 import trio
@@ -15,8 +14,6 @@ import trio
 from meshmoe.model.store import incoming
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_format import MappedFile
-from meshmoe.node import worker
-from meshmoe.node.measure import speed_watch
 from meshmoe.node.weights import rechecks, unit_intake
 from tests.model.store.stores import map_small_experts, small_gguf
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
@@ -31,22 +28,9 @@ def flip_silently(path) -> None:
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
-def measure_only_once(monkeypatch) -> None:
-    """Keep idle nodes from computing. Reading a truncated mapping would end the process, which here is pytest."""
-    measurements = worker.measurements
-
-    async def first_only(*arguments):
-        async with aclosing(measurements(*arguments)) as all_times:
-            yield await anext(all_times)
-
-    monkeypatch.setattr(worker, "measurements", first_only)
-    monkeypatch.setattr(speed_watch, "_INTERVAL_S", math.inf)
-
-
 @pytest.mark.slow
 def test_damage_under_running_nodes_is_repaired(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
-    measure_only_once(monkeypatch)
     monkeypatch.setattr(rechecks, "_LOOK_S", 0.1)
     monkeypatch.setattr(rechecks, "_REST_S_MIN", 0.1)
     monkeypatch.setattr(unit_intake, "_PARTIAL_KEPT_S", 0.5)
@@ -65,7 +49,6 @@ def test_damage_under_running_nodes_is_repaired(tmp_path, monkeypatch):
             experts = b.worker.model.experts
             store = b.worker.model.source
             await until(lambda: len(b.worker.custody.machine.custody) == len(experts))
-            await until(lambda: a.worker.times is not None and b.worker.times is not None)
 
             def files():
                 return [MappedFile.of(one.up) for node in (a, b) for one in node.worker.pool.take(experts[-2:])]

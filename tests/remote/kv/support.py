@@ -44,7 +44,7 @@ def run_mesh(directory, model, case, names="ab", **settings):
 
     A setting named after a node is a dict of that node's own settings.
     """
-    settings = {"drafts": OFF, "groups": "off", **settings}  # Whether a group is faster depends on the machine's load.
+    settings = {"drafts": OFF, **settings}
     own = {name: settings.pop(name, {}) for name in names}
 
     async def main():

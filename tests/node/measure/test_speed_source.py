@@ -1,0 +1,45 @@
+"""A node publishes, and plans with, the speeds of its source."""
+
+import pytest
+import trio
+
+from meshmoe.core.config import LinkShape
+from meshmoe.node.measure.speeds import SpeedSource
+from tests.node.speeds import FixedSpeeds
+from tests.node.support import open_test_mesh
+from tests.remote.kv.support import until
+
+
+def published(node, name):
+    return node.network.gossip.view.nodes[name].info
+
+
+def test_a_node_measures_itself_and_its_links(tmp_path, tiny):
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            a, b = [await mesh.add(name, tiny(), 1.0, SpeedSource()) for name in "ab"]
+            with trio.fail_after(120):
+                await mesh.settle()
+                await until(lambda: published(a, "b").read_bytes_per_s and a.network.peers.link_s("b"))
+            assert published(a, "b").expert_call_us > 0
+            assert published(a, "b").expert_rows_per_s > 0
+            assert b.worker.engine.backend.prefill_token_s > 0
+
+    trio.run(main)
+
+
+def test_the_planner_sees_exactly_the_fixed_speeds(tmp_path, tiny):
+    link = LinkShape(rtt_s=0.004, rate_bytes_per_s=1e7)
+
+    async def main():
+        async with open_test_mesh(tmp_path) as mesh:
+            a = await mesh.add("a", tiny(), 1.0, FixedSpeeds(2e9, links={"b": link}))
+            await mesh.add("b", tiny(), 1.0, FixedSpeeds(8e9))
+            with trio.fail_after(120):
+                await mesh.settle()
+                await until(lambda: not a.worker.placement.planner_view().unmeasured)
+            return a.worker.placement.planner_view().graph
+
+    graph = trio.run(main)
+    assert {name: 1 / machine.read_s for name, machine in graph.nodes("box")} == pytest.approx({"a": 2e9, "b": 8e9})
+    assert graph.edges["a", "b"] == {"rtt_s": 0.004, "rate_bytes_per_s": 1e7}
