@@ -13,6 +13,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from hypothesis import HealthCheck, settings
 
 from meshmoe.core.system import system
 from tests.chance import seed_draws
+from tests.late_loop import late_loops
 from tests.skips import is_expected
 from tests.time_limit import REASON, further_parameters
 
@@ -58,11 +60,21 @@ if "PYTEST_XDIST_WORKER" in os.environ:  # it imports all that there is: see `me
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options with which CI keeps to its time, and notices that tests have not run."""
+    """Add the options with which CI keeps to its time, notices that tests have not run, and provokes races."""
     parser.addoption("--strict-skips", action="store_true", help="fail on a skip that tests/skips.py does not expect")
     parser.addoption("--expect-skip", action="append", default=[], metavar="REASON", help="expect this reason too")
     parser.addoption("--time-limit", type=float, metavar="SECONDS", help="skip the tests that would start after this")
     parser.addoption("--order-seed", default="", help="chooses which tests a time limit leaves out")
+    parser.addoption("--late-loop", metavar="SEED", help="stall trio's thread at random; see tests/late_loop.py")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    """With ``--late-loop``, stall each test's event loops in the same way, whichever tests ran before it."""
+    seed = item.config.getoption("late_loop")
+    name = item.nodeid.partition("@")[0]  # xdist appends the group
+    with nullcontext() if seed is None else late_loops(f"{seed} {name}"):
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)

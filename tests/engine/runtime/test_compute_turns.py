@@ -72,52 +72,41 @@ def test_a_checkpoint_lets_only_urgent_work_in():
     trio.run(main)
 
 
-def counting():
-    """An event that ends it, slices by name, and a job that takes slices of 2 ms until then."""
-    stop = threading.Event()
-    counts = {"low": 0, "high": 0}
+def low_share(monkeypatch, high: list[Priority], alone: int) -> float:
+    """Return a prefill job's share of 500 equal slices beside other jobs, which arrive once it has had ``alone``."""
+    slices = []
+    waiting = threading.Event()
+    all_queued = threading.Event()
+    monkeypatch.setattr("meshmoe.engine.runtime.job.perf_counter", lambda: len(slices) / 512)
 
-    def busy(job, name):
-        while not stop.is_set():
-            time.sleep(0.002)
-            counts[name] += 1
+    def busy(job):
+        while len(slices) < alone + 500:
+            if len(slices) == alone:
+                waiting.set()
+                all_queued.wait(60)
+            slices.append(job.priority)
             job.turn(job.priority)
 
-    return stop, counts, busy
-
-
-def test_no_class_starves():
     async def main():
-        stop, counts, busy = counting()
-
         async with open_compute(threads=1, jobs_max=50) as compute, trio.open_nursery() as nursery:
-            for _ in range(3):
-                nursery.start_soon(compute.run, Priority.PEER_DECODE, busy, "high")
-            nursery.start_soon(compute.run, Priority.PREFILL, busy, "low")
-            await trio.sleep(0.8)
-            stop.set()
-        share = counts["low"] / (counts["low"] + counts["high"])
-        assert 0.1 < share < 0.35, counts
+            nursery.start_soon(compute.run, Priority.PREFILL, busy)
+            await until(waiting.is_set)
+            for priority in high:
+                nursery.start_soon(compute.run, priority, busy)
+            await trio.testing.wait_all_tasks_blocked()
+            all_queued.set()
 
     trio.run(main)
+    return slices[alone:].count(Priority.PREFILL) / 500
 
 
-def test_a_long_lonely_run_does_not_count_against_its_class():
+def test_no_class_starves(monkeypatch):
+    assert low_share(monkeypatch, 3 * [Priority.PEER_DECODE], alone=0) == pytest.approx(0.2, abs=0.01)
+
+
+def test_a_long_lonely_run_does_not_count_against_its_class(monkeypatch):
     """Slices end at every turn, also where nobody else waits; otherwise a class would have to earn an age."""
-
-    async def main():
-        stop, counts, busy = counting()
-
-        async with open_compute(threads=1, jobs_max=50) as compute, trio.open_nursery() as nursery:
-            nursery.start_soon(compute.run, Priority.PREFILL, busy, "low")
-            await trio.sleep(0.5)
-            alone = counts["low"]
-            nursery.start_soon(compute.run, Priority.DECODE, busy, "high")
-            await trio.sleep(0.5)
-            stop.set()
-        assert counts["low"] - alone > 0.1 * counts["high"], (alone, counts)
-
-    trio.run(main)
+    assert low_share(monkeypatch, [Priority.DECODE], alone=250) == pytest.approx(0.5, abs=0.01)
 
 
 def test_a_computation_is_interrupted_when_another_job_needs_the_thread():
