@@ -55,21 +55,6 @@ _MARKS = (  # the longer first: UTF-32's little-endian mark begins with UTF-16's
 )
 
 
-def base_dir(variable: str, default: str) -> Path:
-    """Return the directory in an XDG variable if it is absolute, and otherwise its default under the home directory.
-
-    Raises:
-        ConfigError: It is not set, and this user has no home directory.
-    """
-    named = os.environ.get(variable)
-    if named and Path(named).is_absolute():
-        return Path(named)
-    try:
-        return Path.home() / default
-    except RuntimeError:
-        raise ConfigError(f"this user has no home directory: set $HOME or ${variable}") from None
-
-
 def user_dir(kind: UserDir) -> Path:
     """Return meshmoe's directory of a kind: under its XDG variable if that is absolute, or else the system's default.
 

@@ -411,10 +411,6 @@ class CallTable:
             self.settle(number, peer, PeerGoneError(f"{peer} {reason}"))
 
 
-CALLS_MIN = 10
-"""With fewer calls than this, a 99th percentile means nothing."""
-
-_CALLS_KEPT = 1024
 _RECENT_KEPT = 8192
 
 
@@ -427,15 +423,13 @@ class CallTimes(NamedTuple):
 
 
 class CallLatency:
-    """Records the latency of decode calls, for pacing weight transfers and for the status."""
+    """Records the latency of decode calls, for the status."""
 
     def __init__(self) -> None:
-        self._took_s: deque[float] = deque(maxlen=_CALLS_KEPT)
         self._recent: deque[tuple[float, float]] = deque(maxlen=_RECENT_KEPT)
 
     def note(self, took_s: float, now_s: float) -> None:
         """Record an answered call. Thread-safe."""
-        self._took_s.append(took_s)
         self._recent.append((now_s, took_s))
 
     def since(self, begin_s: float) -> CallTimes:
@@ -444,9 +438,3 @@ class CallLatency:
         if not took_s:
             return CallTimes(0, 0.0, 0.0)
         return CallTimes(len(took_s), took_s[len(took_s) // 2], took_s[int(0.99 * (len(took_s) - 1))])
-
-    def take_p99_s(self) -> float:
-        """Return the 99th percentile since the previous take, or 0 if there were fewer than `CALLS_MIN` calls."""
-        took_s = sorted(self._took_s)
-        self._took_s.clear()
-        return took_s[int(0.99 * (len(took_s) - 1))] if len(took_s) >= CALLS_MIN else 0.0

@@ -10,8 +10,7 @@ effect of its last action. A node builds at most ten per second, and requests th
 The status is built on the event loop, which also handles expert calls. Building one for each watcher would multiply
 that cost, and all of it would fall at the same moment of each second.
 
-The map of holders is the expensive part, so it is cached until holders, resident experts or members change. ``meshmoe
-bench watchers`` measures how much watchers slow down generation.
+The map of holders is the expensive part, so it is cached until holders, resident experts or members change.
 """
 
 from __future__ import annotations

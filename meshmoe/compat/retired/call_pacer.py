@@ -1,6 +1,11 @@
-"""The released ``custody_driver.Pacer``. Nodes use `meshmoe.transport.pacer`."""
+"""The released ``custody_driver.Pacer`` and the latencies that it took. Nodes use `meshmoe.transport.pacer`."""
 
 from __future__ import annotations
+
+from itertools import takewhile
+from typing import Any
+
+from meshmoe.compat.retired.constants import CONSTANTS
 
 _RATE_MIN_BYTES_PER_S = 250_000.0
 _RATE_MAX_BYTES_PER_S = 1.25e9
@@ -73,3 +78,16 @@ class Pacer:
             self._listened_s = 0
             self._baseline_p99_s = p99_s
             self.rate_bytes_per_s = RATE_START_BYTES_PER_S
+
+
+class ReleasedCallLatency:
+    """The released method of `meshmoe.remote.calls.CallLatency` that fed `Pacer`."""
+
+    def take_p99_s(self: Any) -> float:
+        """Return the 99th percentile since the previous take, or 0 if there were fewer than ten calls."""
+        limits = CONSTANTS["meshmoe.remote.calls"]
+        newest_first = list(self._recent)[::-1][: int(limits["CALLS_KEPT"])]
+        taken = getattr(self, "_last_taken", None)
+        self._last_taken = next(iter(newest_first), None)
+        times_s: list[float] = sorted(took_s for _, took_s in takewhile(lambda call: call is not taken, newest_first))
+        return times_s[int(0.99 * (len(times_s) - 1))] if len(times_s) >= limits["CALLS_MIN"] else 0.0

@@ -1,5 +1,7 @@
 """Released constants that have no effect. Most settings of placement are in `meshmoe.placement.settings`."""
 
+from typing import Any
+
 CONSTANTS: dict[str, dict[str, float]] = {
     "meshmoe.node.measure.calibration": {"LOOK_S": 0.25, "MOVING_S_MAX": 600.0},
     "meshmoe.node.drivers.group.leading": {"STILL_S_MAX": 3.0, "MOVING_GAIN": 2.0, "RETRY_MOVES": 50},
@@ -7,6 +9,7 @@ CONSTANTS: dict[str, dict[str, float]] = {
     "meshmoe.node.drivers.group.driver": {"LOOK_S": 0.5, "LOOK_ANYHOW_S": 10.0},
     "meshmoe.node.drivers.routes": {"LOOK_S": 0.5, "LOOK_ANYHOW_S": 5.0, "GAIN_MIN": 0.1, "AT_HOME": 0.75},
     "meshmoe.node.drivers.placement": {"LOOK_S": 10.0, "MOVING_LOOK_S": 3.0},
+    "meshmoe.remote.calls": {"CALLS_MIN": 10, "CALLS_KEPT": 1024},
     "meshmoe.placement.demand": {"RATE_FACTOR": 4.0, "UNSEEN_FACTOR": 3.0, "UNSEEN_MIN": 1e-4},
     "meshmoe.placement.cost.groups": {"SPEEDUP_MIN": 1.1, "MEMBER_GAIN": 0.02},
     "meshmoe.placement.search.plan": {"DEATHS": 0.3, "REPAID_S": 3600.0},
@@ -42,3 +45,11 @@ class ReleasedMeshCosts:
     """The released field of `meshmoe.placement.cost.inputs.MeshCosts` that has no effect."""
 
     stall_s = None
+
+
+class ReleasedCustodyDriver:
+    """The released method of `meshmoe.node.drivers.custody.driver.CustodyDriver` that ``hand_over`` has replaced."""
+
+    async def wait_leave_news(self: Any) -> None:
+        """Wait until the handover has made progress or ended."""
+        await self.leaving.changes.wait()

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from meshmoe.placement.cost.groups import group_prefill_times
 from meshmoe.placement.cost.inputs import Floats, Ints, Mask, MeshCosts, ModelBytes, count_calls
 from meshmoe.placement.cost.prefill import ComputeTimes
+from meshmoe.placement.cost.token_time import _token_weights
 
 
 class Disks(NamedTuple):
@@ -36,3 +37,8 @@ def in_memory(model: ModelBytes, calls: NDArray[np.int16], part: float) -> float
         return 1.0
     counts = np.sort(count_calls(model, calls)[model.exists])[::-1] + 1e-9
     return float(counts[: int(part * len(counts))].sum() / counts.sum())
+
+
+def home_layer_times(mesh: MeshCosts, layer_s: Floats) -> Floats:
+    """Average the result of ``layer_times`` over each home node's own tokens, as ``[homes, nodes, layers]``."""
+    return np.moveaxis(layer_s @ _token_weights(mesh), 2, 0)

@@ -11,8 +11,9 @@ import click
 import msgspec
 
 from meshmoe.cli.options import MODEL, RenamedOption, hidden_alias, option
+from meshmoe.compat.retired.bench.commands import RETIRED_COMMANDS
 from meshmoe.lab.bench.console import EXISTING, turns_option
-from meshmoe.lab.bench.cpu.command import calls, cuda, decode, draft_cells, drafts, gpu, kernels, llama, make_model
+from meshmoe.lab.bench.cpu.command import calls, cuda, decode, gpu, llama, make_model
 from meshmoe.lab.bench.gpu.report_command import gpu_report, gpu_serve, gpu_split
 from meshmoe.lab.bench.lifecycle.command import lifecycle, rivals
 
@@ -53,7 +54,7 @@ def _contest_options(command: Command) -> Command:
 
 @click.group()
 def bench() -> None:
-    """Benchmark kernels, decoding, placement or a whole mesh."""
+    """Benchmark decoding, placement or a whole mesh."""
 
 
 @bench.command()
@@ -86,7 +87,7 @@ def placement(quick: bool, as_json: bool, optimum: bool) -> None:
         click.echo("\n" + gap_table(distances))
 
 
-for command in (calls, cuda, decode, draft_cells, drafts, kernels, llama, make_model):
+for command in (calls, cuda, decode, llama, make_model, *RETIRED_COMMANDS):
     bench.add_command(command)
 for command in (gpu, gpu_report, gpu_serve, gpu_split):
     bench.add_command(command)
@@ -124,32 +125,6 @@ def paper(**options: Any) -> None:
     from meshmoe.lab.bench.placement.paper_command import run_experiment
 
     run_experiment(**options)
-
-
-@bench.command()
-@option("--topology", default="three-rooms", metavar="FILE", help=_TOPOLOGY)
-@click.option("--model", type=MODEL, metavar="DIR", help=_MODEL)
-@option("--seconds", type=click.FloatRange(10.0), default=120.0, help="Length of each phase.")
-@option(
-    "--half-life", "half_life_s", type=float, default=60.0, help="Half-life of the nodes' usage statistics, in seconds."
-)
-@option("--max-tokens", type=click.IntRange(4), default=48, help=_MAX_TOKENS)
-@option(
-    "--drafts",
-    default="off",
-    help="Speculative decoding, as in `meshmoe join`. With it off, round trips reflect placement alone.",
-)
-@click.option("--json", "as_json", is_flag=True, help=_JSON)
-def live(**options: Any) -> None:
-    """Watch placement adapt while a mesh of real processes serves requests.
-
-    Starting from a uniform placement, each node first gets prompts from its own domain, and then from its neighbor's.
-    Prints the round trips per token over time, and how far the placement is from a fresh plan for the recorded demand.
-    The run is stopped after five minutes plus twice --seconds at the latest.
-    """
-    from meshmoe.lab.bench.meshes.live import run_live
-
-    run_live(**options)
 
 
 @bench.command()
@@ -386,22 +361,3 @@ def mesh(**options: Any) -> None:
     from meshmoe.lab.bench.meshes.serving import run_mesh
 
     run_mesh(**options)
-
-
-@bench.command()
-@option("--watchers", default=50, type=click.IntRange(0), help="Number of status watchers.")
-@option("--pages", default=20, type=click.IntRange(0), help="Number of open web pages.")
-@click.option("--topology", metavar="FILE", help=f"{_TOPOLOGY}  [default: one node that holds the whole model]")
-@option("--streams", default=4, type=click.IntRange(1), help="Concurrent requests on the watched node.")
-@option("--max-tokens", default=1500, type=click.IntRange(2), help=_MAX_TOKENS)
-@turns_option(7)
-@click.option("--json", "as_json", is_flag=True, help=_JSON)
-def watchers(**options: Any) -> None:
-    """Measure how much status watchers slow down a node.
-
-    The same node is measured alternately with and without watchers. They connect before the load begins, and read what
-    the node sends without rendering it.
-    """
-    from meshmoe.lab.bench.meshes.watchers import run_watchers
-
-    run_watchers(**options)

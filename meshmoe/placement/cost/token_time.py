@@ -135,11 +135,6 @@ def queue_times(mesh: MeshCosts, held: Mask, saturated: Sequence[int]) -> Floats
     return queues(mesh, layer_costs(mesh, held, ()).choices).avoided_s
 
 
-def home_layer_times(mesh: MeshCosts, layer_s: Floats) -> Floats:
-    """Average the result of `layer_times` over each home node's own tokens, as ``[homes, nodes, layers]``."""
-    return np.moveaxis(layer_s @ _token_weights(mesh), 2, 0)
-
-
 def _simulated(mesh: MeshCosts) -> slice:
     """Return the part of the routing sample that is simulated. It is larger if each home node needs its own tokens."""
     nodes = len(mesh.nodes)

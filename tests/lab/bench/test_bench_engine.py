@@ -8,11 +8,11 @@ import torch
 import trio
 from click.testing import CliRunner
 
+from meshmoe.compat.retired.bench.kernels import measure_kernels
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.lab.bench.command import bench
 from meshmoe.lab.bench.cpu.calls import _SHAPE, _two_nodes, call_table, measure_calls
 from meshmoe.lab.bench.cpu.decode import token_bytes
-from meshmoe.lab.bench.cpu.kernels import measure_kernels
 from meshmoe.lab.bench.turns import in_turns
 from meshmoe.lab.models.random_checkpoint import make_bench_checkpoint
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
@@ -125,7 +125,7 @@ def test_files_are_made_of_a_checkpoint_for_llama_cpp(tmp_path, monkeypatch):
         (tmp_path / name).write_text(f"#!/bin/sh\n{does}\n")
         (tmp_path / name).chmod(0o755)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("meshmoe.lab.bench.cpu.kernels.READ_BYTES", 1 << 20)
+    monkeypatch.setattr("meshmoe.lab.bench.cpu.bandwidth.READ_BYTES", 1 << 20)
     not_in_path = CliRunner().invoke(bench, ["llama", "./tiny", "--program", "convert.py"])
     assert "convert.py is not a program that can be run" in not_in_path.stderr
     asked = ["llama", "./tiny", "--program", "./llama-bench", "--length", "8"]

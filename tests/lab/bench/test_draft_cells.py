@@ -7,8 +7,8 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from meshmoe.compat.retired.bench.draft_cells import DraftCell, draft_cells_table
 from meshmoe.lab.bench.command import bench
-from meshmoe.lab.bench.cpu.draft_cells import DraftCell, draft_cells_table
 from meshmoe.lab.bench.placement.compare import CALL_S
 from meshmoe.lab.topology import LINK_PRESETS
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshmoe.lab.bench.meshes.watchers import Watched, looking_on
+from meshmoe.compat.retired.bench.watchers import Watched, looking_on
 from meshmoe.lab.bench.openai_stream import ServerError
 from tests.api.scripted import ScriptedService
 from tests.api.serving import Served
@@ -29,7 +29,7 @@ def test_people_look_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_server_without_a_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshmoe.lab.bench.meshes.watchers._PAGE_PATHS", ("/nothing",))
+    monkeypatch.setattr("meshmoe.compat.retired.bench.watchers._PAGE_PATHS", ("/nothing",))
 
     async def look(served: Served) -> None:
         assert served.addresses is not None

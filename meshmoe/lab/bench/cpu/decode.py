@@ -26,7 +26,7 @@ from meshmoe.engine.engine import Engine, EngineLimits, open_engine
 from meshmoe.engine.generation import FinishEvent, GenerationRequest, GenerationStats, SamplingParams, TokenEvent
 from meshmoe.engine.loaded_model import Decode, LoadedModel, load_model
 from meshmoe.engine.speculative import OFF
-from meshmoe.lab.bench.cpu.kernels import read_bandwidth, readers
+from meshmoe.lab.bench.cpu.bandwidth import read_bandwidth, readers
 from meshmoe.lab.bench.turns import Progress
 from meshmoe.model.checkpoint import Checkpoint
 

@@ -206,10 +206,6 @@ class CustodyDriver:
         async for step in self.leaving.steps(timeout_s, part, missing_bytes):
             yield step
 
-    async def wait_leave_news(self) -> None:
-        """Wait until the handover has made progress or ended."""
-        await self.leaving.changes.wait()
-
     async def run(self) -> None:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:

@@ -24,6 +24,7 @@ import trio
 from torch import Tensor
 
 from meshmoe.api.streaming import report
+from meshmoe.compat.retired.bench.drafts import part_of
 from meshmoe.core.config import LinkShape
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine, EngineLimits, open_engine
@@ -32,7 +33,6 @@ from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.remote_interface import LayerCall
 from meshmoe.engine.speculative import OFF, parse_draft_mode
 from meshmoe.lab.bench.cpu.decode import resident_pool, write_text
-from meshmoe.lab.bench.cpu.drafts import part_of
 from meshmoe.lab.bench.placement.compare import CALL_S, KINDS, Cell, setting_of_cell
 from meshmoe.lab.bench.turns import Progress, short_prompt
 from meshmoe.lab.plan.forecast import placements
