@@ -221,6 +221,9 @@ MODULES: dict[str, str] = {
     "meshmoe.node.unit_transfers": "meshmoe.node.weights.transfer",
     "meshmoe.node.waiting": "meshmoe.node.serving.waiting",
     "meshmoe.node.warm_up": "meshmoe.node.measure.warm_up",
+    "meshmoe.node.weights.compaction": "meshmoe.compat.retired.compaction",
+    "meshmoe.node.weights.disk_space": "meshmoe.compat.retired.expert_tasks",
+    "meshmoe.node.weights.packed_copy": "meshmoe.compat.retired.packed_copy",
     "meshmoe.node.weights.yielding": "meshmoe.compat.retired.yielding",
     "meshmoe.node.weights_status": "meshmoe.node.status.weights",
     "meshmoe.placement.contention": "meshmoe.placement.cost.contention",
@@ -299,7 +302,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.placement.cost.request_time": ("meshmoe.placement.cost.chunks",),
     "meshmoe.placement.cost.routing_sample": ("meshmoe.compat.retired.gpu_costs",),
     "meshmoe.placement.cost.from_graph": ("meshmoe.compat.retired.model_sizes",),
-    "meshmoe.node.worker": ("meshmoe.compat.retired.model_sizes",),
+    "meshmoe.node.worker": ("meshmoe.compat.retired.model_sizes", "meshmoe.compat.retired.expert_tasks"),
     "meshmoe.node.serving.vision": ("meshmoe.compat.retired.cpu_images",),
     "meshmoe.lab.plan.forecast": ("meshmoe.compat.retired.model_sizes",),
     "meshmoe.placement.search.plan": ("meshmoe.placement.search.layer_ranges",),
@@ -308,7 +311,17 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.node.drivers.group.driver": ("meshmoe.node.drivers.group.timing", "meshmoe.node.drivers.group.leading"),
     "meshmoe.node.local.loading": ("meshmoe.node.served_model",),
     "meshmoe.node.node": ("meshmoe.node.arrival", "meshmoe.node.models.source"),
-    "meshmoe.node.weights.transfer": ("meshmoe.node.weights.unit_server", "meshmoe.node.weights.unit_intake"),
+    "meshmoe.node.weights.transfer": (
+        "meshmoe.node.weights.unit_server",
+        "meshmoe.node.weights.unit_intake",
+        "meshmoe.compat.retired.expert_tasks",
+    ),
+    "meshmoe.node.weights.unit_intake": ("meshmoe.compat.retired.expert_tasks",),
+    "meshmoe.node.weights.rechecks": ("meshmoe.compat.retired.expert_tasks",),
+    "meshmoe.model.store.manifest": ("meshmoe.compat.retired.store_files",),
+    "meshmoe.model.store.packed_experts": ("meshmoe.compat.retired.store_files",),
+    "meshmoe.native.packed_files": ("meshmoe.native.packed_cache",),
+    "meshmoe.placement.cost.paging": ("meshmoe.compat.retired.compaction",),
     "meshmoe.compat.protocols": ("meshmoe.model.embedding.description",),
 }
 """Current module name to the modules that have taken over some of its released names."""
@@ -605,11 +618,13 @@ DELEGATED: dict[str, dict[str, dict[str, str]]] = {
             "given": "history.given",
             "taken": "history.taken",
             "yielding": "_network.pacer",
+            "compaction": "reloader",
+            "overflow": "reloader",
         }
     },
     "meshmoe.node.drivers.group.leading": {"Leading": {"predicted": "machine.predicted"}},
     "meshmoe.placement.planner": {"Planner": {"worth_s": "report.worth_s"}},
-    "meshmoe.node.weights.unit_intake": {"UnitIntake": {"yielding": "_unit_client.pacer"}},
+    "meshmoe.node.weights.unit_intake": {"ExpertIntake": {"yielding": "_unit_client.pacer"}},
     "meshmoe.node.weights.unit_server": {"UnitServer": {"yielding": "pacer"}},
     "meshmoe.remote.kv.pull": {"Puller": {"pacer": "link.pacer"}},
     "meshmoe.node.switch.driver": {"SwitchDriver": {"worker": "_host.worker"}},
@@ -627,8 +642,10 @@ DROPPED: dict[str, dict[str, dict[str, int | None]]] = {
 
 EXTENDED: dict[str, dict[str, str]] = {
     "meshmoe.engine.backends.base": {"Backend": "meshmoe.compat.retired.constants.ReleasedBackend"},
+    "meshmoe.engine.loaded_model": {"LoadedModel": "meshmoe.compat.retired.expert_members.ReleasedModel"},
     "meshmoe.engine.scheduler.request": {"Request": "meshmoe.compat.retired.request.ReleasedRequest"},
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver": "meshmoe.compat.retired.constants.ReleasedCustodyDriver"},
+    "meshmoe.node.weights.reloader": {"Reloader": "meshmoe.compat.retired.expert_members.ReleasedReloader"},
     "meshmoe.placement.cost.inputs": {"MeshCosts": "meshmoe.compat.retired.constants.ReleasedMeshCosts"},
     "meshmoe.remote.calls": {"CallLatency": "meshmoe.compat.retired.call_pacer.ReleasedCallLatency"},
 }

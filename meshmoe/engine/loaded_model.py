@@ -34,9 +34,8 @@ from meshmoe.model.layout import MoeLayer
 from meshmoe.model.mtp import open_mtp
 from meshmoe.model.mtp_files import MtpFiles, find_mtp
 from meshmoe.model.shape import ModelShape
-from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.model.store.source import WeightSource
-from meshmoe.model.store.unit_names import UnitName
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.trunk import Trunk, load_trunk
 from meshmoe.native.cuda import CudaGpu, find_compiler, open_gpus
@@ -60,9 +59,6 @@ Rounding = Literal["published", "8bit", "4bit"]
 
 _TRUNK_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_0, "4bit": Kind.Q8_0}
 _EXPERT_KINDS: dict[Rounding, Kind | None] = {"published": None, "8bit": Kind.Q8_0, "4bit": Kind.Q4_0}
-
-_COMPACT = "-compact"
-"""Ends the names under which compact experts are stored."""
 
 ARITHMETIC = 2
 """The arithmetic id. It grows with every change after which the same weights and tokens give other bits, and nodes with
@@ -153,8 +149,8 @@ class LoadedModel:
     ) -> Expert:
         """Load an expert from this model's weights, ready to compute; on any thread.
 
-        With ``compact``, it takes only `least_expert_bytes`, and computes the same bits more slowly. With
-        ``in_ram``, the cache of packed files is neither read nor written.
+        It is mapped from a packed file where possible, unless ``in_ram`` is set. With ``compact``, it takes only
+        `least_expert_bytes` of RAM, and computes the same bits more slowly.
 
         Raises:
             CheckpointError: It is not here, damaged, or cannot be read.
@@ -166,28 +162,10 @@ class LoadedModel:
         def pack() -> Mapping[str, Matrix]:
             return Expert.of(load_expert_matrices(source, expert, dtype), self.rounded, compact=is_compact).matrices
 
-        found = None
-        if self.files is not None and isinstance(source, PartialStore) and size_bytes >= SIZE_BYTES_MIN:
-            found = source.map_expert(expert, self.files.variant + _COMPACT * is_compact, size_bytes, pack)
-        if found is None and self.files is not None and not in_ram:
-            found = self.files.load(_file_name(expert, is_compact), size_bytes, pack)
-            if self.least_expert_bytes != self.expert_bytes:
-                self.files.remove(_file_name(expert, not is_compact))
-        found = found or pack()
+        found = pack() if in_ram or is_compact else open_expert_store(source, self.files).map(expert, size_bytes, pack)
         loaded = Expert(found.get("gate"), found["up"], found["down"])
         loaded.table.up.limit = limit_of(self.layers[expert.layer].module)
         return loaded
-
-    def delete_expert(self, store: PartialStore, expert: ExpertId) -> None:
-        """Delete an expert from a store, together with its packed copies in the cache. Raises `OSError`."""
-        store.delete(UnitName.of_expert(expert))
-        self.delete_packed_copy(expert)
-
-    def delete_packed_copy(self, expert: ExpertId) -> None:
-        """Delete an expert from the cache of packed files, if it is there."""
-        if self.files is not None:
-            for is_compact in (False, True):
-                self.files.remove(_file_name(expert, is_compact))
 
     def stand_in_pool(self) -> ExpertPool:
         """Make a pool for the GPU self-test, in which one expert of each shape and quantization stands for all like it.
@@ -230,10 +208,6 @@ class LoadedModel:
     def divisible(self) -> bool:
         """Whether ranges of its layers can be computed separately, as pipeline parallelism needs."""
         return self.modules is None or self.modules.divisible
-
-
-def _file_name(expert: ExpertId, is_compact: bool) -> str:
-    return f"{expert.layer:03}-{expert.index:03}" + _COMPACT * is_compact
 
 
 def load_model(

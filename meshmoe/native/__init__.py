@@ -5,5 +5,5 @@
 - `reference` defines the same arithmetic in plain numpy.
 - `elementary` has the exp, log, pow, sine and cosine from which tables and constants are made.
 - `build` and `library` compile and load the C library; `cuda`, `vulkan` and `gpu` do so for the GPU kernels.
-- `matrix`, `packed_format` and `packed_files` convert weights to the kernels' layout, and cache the result on disk.
+- `matrix` converts weights to the kernels' layout, and the ``packed_*`` modules cache the result on disk.
 """

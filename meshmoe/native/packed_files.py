@@ -2,10 +2,7 @@
 
 Packing weights into the C library's layout takes about as long as reading them from disk, so it is done once per model.
 The operating system can page mapped files out under memory pressure, and all processes on a machine share one copy.
-
-    <root>/<model name>-<model digest>-<rounding>-<LAYOUT>/<name of the matrices>
-
-Experts from peers are packed in their store instead where possible (`meshmoe.model.store.packed_experts`).
+`meshmoe.native.packed_cache` describes the directories.
 
 Deleting the cache only costs time, even while a node runs. A directory that no process uses is removed if it has an
 older layout, has not been used for `_UNUSED_S`, or if another model needs the space. When the disk is nearly full,
@@ -25,12 +22,19 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
-from meshmoe.core.files import PACKED, cache_dir, close_with
+from meshmoe.core.files import close_with
 from meshmoe.core.system import system
 from meshmoe.native.matrix import LAYOUT, Matrix
+from meshmoe.native.packed_cache import (
+    DIGEST_CHARS,
+    PackedModel,
+    free_disk_space,
+    locked,
+    packed_models,
+    reserved_disk_bytes,
+)
 from meshmoe.native.packed_format import (
     NUMBERS,
     DamagedFileError,
@@ -51,22 +55,19 @@ SIZE_BYTES_MIN = 256 << 10
 TRUNK_PREFIX = "trunk-"
 """The beginning of the file names of `PackedFiles.move`."""
 
-_FREE_BYTES_MIN = 10 << 30
-_FREE_SHARE_MIN = 0.1
-"""The fraction of the disk to leave free, capped at `_FREE_BYTES_MIN`."""
-
 
 class _SharedLock:
     """A shared lock on a directory, which lasts as long as this object lives."""
 
     def __init__(self, directory: Path) -> None:
-        close_with(self, [_locked(directory, shared=True)])
+        close_with(self, [locked(directory, shared=True)])
 
 
 class PackedFiles:
     """One model's cache directory, which is locked against removal as long as this object lives.
 
     Attributes:
+        root: The parent of all models' directories.
         variant: Names the options that decide on the packed bytes.
     """
 
@@ -82,8 +83,9 @@ class PackedFiles:
         Raises:
             OSError: The directory cannot be created.
         """
+        self.root = root
         self.variant = f"{rounding}-{LAYOUT}"
-        ending = f"{digest[:16]}-{self.variant}"
+        ending = f"{digest[:DIGEST_CHARS]}-{self.variant}"
         name = re.sub(r"[^\w.-]+", "-", model)[:100]
         self._directory = next(iter(sorted(root.glob(f"*-{ending}"))), root / f"{name}-{ending}")
         self._digest = digest
@@ -112,11 +114,11 @@ class PackedFiles:
         found = _map(path, origin)
         if found is not None:
             return found
-        if size_bytes < SIZE_BYTES_MIN or not self._has_room(size_bytes):
+        if not self.is_worth_a_file(size_bytes) or not self._has_room(size_bytes):
             return make()
         part = path.with_name(f"{name}.part")
         try:
-            descriptor = _locked(part)
+            descriptor = locked(part)
         except OSError:
             return make()
         try:
@@ -134,6 +136,26 @@ class PackedFiles:
             with contextlib.suppress(OSError):
                 system.remove(part)
             os.close(descriptor)
+
+    def is_worth_a_file(self, size_bytes: int) -> bool:
+        """Return whether packed matrices of this size are mapped from a file."""
+        return size_bytes >= SIZE_BYTES_MIN
+
+    def expert_files(self) -> list[Path]:
+        """List the packed experts."""
+        return PackedModel(self._directory, 0.0).expert_files()
+
+    def has_space_for_experts(self, total_bytes: int) -> bool:
+        """Return whether packed experts of this size fit on the disk, counting those that are there."""
+        try:
+            for path in self.expert_files():
+                with contextlib.suppress(FileNotFoundError):  # another node has just finished and renamed it
+                    total_bytes -= path.stat().st_size
+            self.root.mkdir(parents=True, exist_ok=True)
+            usage = shutil.disk_usage(self.root)
+        except OSError:
+            return False
+        return total_bytes <= 0 or total_bytes + reserved_disk_bytes(usage.total) <= usage.free
 
     def remove(self, name: str) -> None:
         """Delete a file if it exists. Whoever has mapped it can go on using it."""
@@ -185,82 +207,6 @@ class PackedFiles:
             return free_disk_space(self._directory, wanted_bytes, self._directory.parent) >= wanted_bytes
         except OSError:
             return False
-
-
-@dataclass(frozen=True, slots=True)
-class PackedModel:
-    """A model's directory in the cache.
-
-    Attributes:
-        path: The directory.
-        used_s: The Unix time at which a node last opened it.
-    """
-
-    path: Path
-    used_s: float
-
-    @property
-    def layout(self) -> int:
-        """The `LAYOUT` version of its files."""
-        ending = self.path.name.rpartition("-")[2]
-        return int(ending) if ending.isdigit() else 0
-
-    def remove(self) -> bool:
-        """Remove the directory unless a process uses it. Returns whether it was removed."""
-        try:
-            descriptor = _locked(self.path, wait=False)
-        except OSError:
-            return False
-        try:
-            shutil.rmtree(self.path)
-        except OSError:
-            return False
-        finally:
-            os.close(descriptor)
-        return True
-
-
-def reserved_disk_bytes(total_bytes: int) -> int:
-    """Return how much of a disk is left free, rather than used for copies that a node can do without."""
-    return min(_FREE_BYTES_MIN, int(total_bytes * _FREE_SHARE_MIN))
-
-
-def free_disk_space(directory: Path, wanted_bytes: int, root: Path | None = None) -> int:
-    """Return the free bytes on a directory's disk, after removing unused packed models until there are enough.
-
-    Args:
-        directory: The directory to be written to.
-        wanted_bytes: The space needed.
-        root: The cache of packed models, or None for the current user's.
-    """
-    root = root or cache_dir() / PACKED
-    free_bytes = shutil.disk_usage(directory).free
-    for other in sorted(packed_models(root), key=lambda other: other.used_s):
-        if free_bytes >= wanted_bytes:
-            break
-        with contextlib.suppress(FileNotFoundError):  # the cache has just been deleted
-            if root.stat().st_dev == directory.stat().st_dev and other.remove():
-                free_bytes = shutil.disk_usage(directory).free
-    return free_bytes
-
-
-def packed_models(root: Path) -> list[PackedModel]:
-    """List the model directories under ``root``."""
-    try:
-        return [PackedModel(path, path.stat().st_mtime) for path in root.iterdir()]
-    except OSError:  # The root does not exist, or a directory was just removed.
-        return []
-
-
-def _locked(path: Path, *, shared: bool = False, wait: bool = True) -> int:
-    """Lock a directory or a file, creating the file if necessary. Returns the descriptor that holds the lock."""
-    descriptor = system.open_to_lock(path) if path.is_dir() else system.open_to_write(path, 0o600)
-    try:
-        system.lock(descriptor, shared=shared, wait=wait)
-    except OSError:
-        os.close(descriptor)
-        raise
-    return descriptor
 
 
 def _map(path: Path, origin: bytes) -> Mapping[str, Matrix] | None:

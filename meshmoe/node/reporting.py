@@ -231,7 +231,7 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             given=custody.history.given,
             taken=custody.history.taken,
             spare_bytes=0 if worker.spares is None else worker.spares.size_bytes,
-            compact_layers=len(custody.compaction.layers),
+            compact_layers=len(custody.reloader.conditions.compact_layers),
         ),
         placement=PlacementStatus(
             rule="exchange" if custody.settled else "guardian",

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from random import Random
 
 import numpy as np
@@ -27,7 +26,8 @@ from meshmoe.engine.engine import Engine, EngineLimits, gpu_shares, open_engine
 from meshmoe.engine.kvcache.disk import KvDisk
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.hub.local import is_download
-from meshmoe.model.store.partial import PartialStore
+from meshmoe.model.store.expert_store import ExpertStore, open_expert_store
+from meshmoe.model.store.forms import Conditions, Form, form_of
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.packed_files import SIZE_BYTES_MIN
@@ -53,11 +53,9 @@ from meshmoe.node.serving.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.node.serving.requests import Coverage, Serving
 from meshmoe.node.serving.vision import VisionService, fetch_encoder
 from meshmoe.node.settings import NodeSettings, auto_capacity_bytes, memory_offer
-from meshmoe.node.weights.disk_space import has_space_to_page
-from meshmoe.node.weights.packed_copy import PackedOverflow, announce_packed_copy
-from meshmoe.node.weights.rechecks import Rechecks
+from meshmoe.node.weights.rechecks import FileChecks
+from meshmoe.node.weights.reloader import conditions_of
 from meshmoe.placement.cost.contention import Saturation
-from meshmoe.placement.cost.paging import is_compaction_faster
 from meshmoe.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.remote.calls import Home
 from meshmoe.remote.client import Client
@@ -139,7 +137,7 @@ class Worker:
     saturation: Saturation = field(default_factory=Saturation)
     cpu: CpuContention = field(default_factory=CpuContention)
     was_complete: bool = False
-    rechecks: Rechecks | None = None
+    rechecks: FileChecks | None = None
     settings: NodeSettings | None = None
     trunk_bytes: int = 0
     slowdown: Slowdown = field(default_factory=Slowdown)
@@ -153,7 +151,7 @@ class Worker:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
             parts = self.server, self.client, self.custody, self.placement, self.routes, self.relay_links, self.kv
-            for part in (*parts, self.groups, self.spares, self.rechecks, self.custody.overflow):
+            for part in (*parts, self.groups, self.spares, self.rechecks):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self.serving.keep_history)
@@ -187,9 +185,6 @@ class Worker:
 
     async def _adopt_times(self, times: ExpertTimes) -> None:
         self.times = times
-        if self.disk is not None:
-            is_faster = is_compaction_faster(self._least_percent() / 100, 1 / times.byte_s, self.disk.bytes_per_s)
-            self.custody.compaction.allow(is_allowed=is_faster)
         if self.engine.backend.gpu is not None:
             rows_per_s = 1 / (await self.speeds.ram_row_byte_s(self.engine) * self.placement.model.mean_expert_bytes)
             self.memory_rows_per_s = max(self.memory_rows_per_s, round(rows_per_s))
@@ -318,7 +313,7 @@ class Worker:
         host = own.info.endpoints.host if own is not None and own.info is not None else None
         nodes_here = max(1, sum(info.endpoints.host == host for info in infos))
         # Linux does not count mapped files as available, and other systems do.
-        is_in_ram = not self.maps_experts or (self.custody.overflow is not None and self.custody.overflow.fits)
+        is_in_ram = not self.maps_experts or form_of(0, self.custody.reloader.conditions) is not Form.MAPPED
         resident_bytes = self.pool.used_bytes if is_in_ram else system.mapped_bytes()
         free_bytes = memory().available_bytes // nodes_here + self.trunk_bytes
         free_bytes += min(self.pool.used_bytes, resident_bytes)
@@ -332,9 +327,8 @@ class Worker:
     @property
     def compact_percent(self) -> int:
         """How small this node keeps the experts if memory is short, in percent of their full packed size."""
-        return self._least_percent() if self.custody.compaction.is_allowed else 100
-
-    def _least_percent(self) -> int:
+        if self.maps_experts:
+            return 100
         least_bytes = sum(
             size * layer.n_experts for size, layer in zip(self.model.least_expert_bytes, self.model.layers, strict=True)
         )
@@ -393,7 +387,9 @@ async def open_worker(
     """
     speeds = speeds or SpeedSource()
     network.gossip.view.limit([layer.n_experts for layer in model.layers])
-    maps = await trio.to_thread.run_sync(maps_experts, model, settings.cache_dir / PACKED, source.manifest.model_digest)
+    files = open_expert_store(source.source, model.files)
+    is_rounded = model.rounded is not None
+    maps = await trio.to_thread.run_sync(partial(files.can_page, model.expert_bytes, is_rounded=is_rounded))
     kv_dir = weight_dirs(settings.state_dir)[0] / KV_FILES
     kept = KvDisk(kv_dir, f"{source.manifest.model_digest} {settings.weights}", settings.kv_disk_bytes)
     limits = EngineLimits(
@@ -419,8 +415,18 @@ async def open_worker(
         if model.modules is not None:
             releases = SequenceReleases(network.messenger, network.peers.node, engine.release_layers)
             engine.backend.remote_releases = releases
-        custody = CustodyDriver(network, source, model, pool, file, node_run, maps=maps)
-        await _plan_packed_copy(settings, source, model, pool, custody, engine)
+        conditions = await trio.to_thread.run_sync(_conditions, settings, source, model, files, pool, maps)
+        custody = CustodyDriver(
+            network,
+            source,
+            model,
+            pool,
+            file,
+            node_run,
+            maps=maps,
+            conditions=conditions,
+            is_computing=engine.is_computing,
+        )
         if maps:
             client.on_lacking = custody.need
         known = placement_sizes(source.source, model.dtype, model.rounded)
@@ -436,9 +442,8 @@ async def open_worker(
         fetch = partial(fetch_encoder, network)
         vision = VisionService(source.source, model, fetch, limits.kv_disk, settings.images_from, settings.image_tokens)
         spares = None
-        if isinstance(source.source, PartialStore) and source.path is None:  # a download is the user's to delete
-            spares = SpareExperts(source.source, settings.spare_share, pool, custody, network.peers)
-        paging_dir = source.source.directory if isinstance(source.source, PartialStore) else settings.cache_dir
+        if files.is_from_peers and source.path is None:  # a partial download is the user's to delete
+            spares = SpareExperts(files, settings.spare_share, pool, custody, network.peers)
         worker = Worker(
             model=model,
             pool=pool,
@@ -455,15 +460,17 @@ async def open_worker(
             kv=KvSharing(network, engine, settings.kv_sharing) if model.modules is None else None,
             groups=GroupDriver(settings, network, engine, placement),
             spares=spares,
-            rechecks=Rechecks(
-                source.source,
+            rechecks=FileChecks(
+                files,
                 pool,
                 custody.intake,
                 engine,
-                network.unit_client,
-                lambda: network.peers.nearest_first(network.peers.serving()),
+                custody.reloader.mark_damaged,
+                partial(
+                    network.unit_client.fetch, files, peers=lambda: network.peers.nearest_first(network.peers.serving())
+                ),
             ),
-            disk=DiskWatch(paging_dir, speeds.disk_bytes_per_s) if maps else None,
+            disk=DiskWatch(files.directory, speeds.disk_bytes_per_s) if maps else None,
             cpu=CpuContention(settings.threads if engine.backend.gpu is None else 1),
             settings=settings,
             trunk_bytes=needs_of_loaded(model).trunk_bytes,
@@ -474,29 +481,23 @@ async def open_worker(
         yield worker
 
 
-async def _plan_packed_copy(
-    settings: NodeSettings,
-    source: ModelSource,
-    model: LoadedModel,
-    pool: ExpertPool,
-    custody: CustodyDriver,
-    engine: Engine,
-) -> None:
-    """Let a node with a download do without a packed copy where it can, or else tell the user what that costs."""
-    if model.files is None or source.path is None or isinstance(source.source, PartialStore):
-        return
-    if min(model.expert_bytes) < SIZE_BYTES_MIN:
-        return
-    # Without files, the experts on a GPU would take RAM as well.
-    if settings.packed_copy == "auto" and not model.gpus and await trio.to_thread.run_sync(is_download, source.path):
-        ram_bytes = pool.capacity_bytes
-        if settings.capacity is not None:  # it may exceed the RAM
-            trunk_bytes = needs_of_loaded(model).trunk_bytes
-            ram_bytes = min(ram_bytes, auto_capacity_bytes(trunk_bytes, trunk_bytes))
-        custody.overflow = PackedOverflow(model, pool, ram_bytes, custody.intake.reload, engine.is_computing)
-    else:
-        packed = settings.cache_dir / PACKED
-        await trio.to_thread.run_sync(announce_packed_copy, model, packed, source.manifest.model_digest)
+def _conditions(
+    settings: NodeSettings, source: ModelSource, model: LoadedModel, files: ExpertStore, pool: ExpertPool, maps: bool
+) -> Conditions:
+    """Gather what decides the forms of this node's experts. Blocks."""
+    ram_bytes = None
+    if settings.capacity is not None:  # it may exceed the RAM
+        trunk_bytes = needs_of_loaded(model).trunk_bytes
+        ram_bytes = auto_capacity_bytes(trunk_bytes, trunk_bytes)
+    return conditions_of(
+        model,
+        files,
+        pool.capacity_bytes,
+        can_page=maps,
+        packed_copy=settings.packed_copy,
+        is_download=source.path is not None and is_download(source.path),
+        ram_bytes=ram_bytes,
+    )
 
 
 def make_pool(
@@ -541,13 +542,3 @@ def _first_offer(
             gpu_bytes = trunk_bytes + max(0, added_bytes) if maps else 0
             return memory_offer(settings, free_bytes, gpu_bytes, draft_bytes + max(0, -added_bytes))
     return memory_offer(settings, free_bytes, None, draft_bytes)
-
-
-def maps_experts(model: LoadedModel, packed: Path, digest: str) -> bool:
-    """Return whether experts can be mapped from files on disk, which lets a node hold more than fits in memory.
-
-    ``packed`` has the packed weights of all models, and ``digest`` is this model's.
-    """
-    if model.files is None or min(model.expert_bytes) < SIZE_BYTES_MIN:
-        return False
-    return has_space_to_page(model, packed, digest)

@@ -14,7 +14,7 @@ from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.store.checks import UnitHash
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.native.packed_files import free_disk_space
+from meshmoe.native.packed_cache import free_disk_space
 
 _CHUNK_BYTES = 4 << 20
 

@@ -441,19 +441,6 @@ def make_manifest(source: WeightSource, trunk_digest: bytes, expert_digests: Map
     return Manifest(_MANIFEST_FORMAT, source.family, files, trunk, entries)
 
 
-def damaged_part(source: WeightSource, manifest: Manifest) -> UnitName | None:
-    """Return a small file or the trunk of a model if it differs from the manifest, and otherwise None.
-
-    Raises:
-        CheckpointError: A file cannot be read.
-    """
-    for entry in manifest.files:
-        if _file_entry(source.directory / entry.name) != entry:
-            return UnitName("file", entry.name)
-    is_intact = _digest_trunk(source, lambda _: None, UnitHash()) == manifest.trunk.digest
-    return None if is_intact else UnitName("trunk")
-
-
 def _digest_trunk(source: WeightSource, advance: Progress, state: UnitHash) -> bytes:
     for offset_bytes in range(0, source.trunk_bytes, _CHUNK_BYTES):
         chunk = source.read_trunk(offset_bytes, _CHUNK_BYTES)

@@ -17,10 +17,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from meshmoe.core.files import sync_directory
 from meshmoe.core.system import system
 from meshmoe.native.matrix import Matrix
-from meshmoe.native.packed_files import reserved_disk_bytes
+from meshmoe.native.packed_cache import reserved_disk_bytes
 from meshmoe.native.packed_format import DamagedFileError, MappedFile, Original, map_matrices, write_matrices
 
 SUFFIX = ".packed"
@@ -60,13 +59,3 @@ def write_packed(
     assert mapped_file is not None
     mapped_file.path = path
     return part, mapped
-
-
-def replace_by_packed(published: Path, matrices: Mapping[str, Matrix], original: Original) -> None:
-    """Write an expert's packed file durably, and delete its published one. Raises `OSError`, and loses nothing then."""
-    path = packed_path(published)
-    part, _ = write_packed(path, matrices, original, b"")
-    system.sync_files([part])
-    system.replace(part, path)
-    sync_directory(path.parent)
-    system.remove(published)

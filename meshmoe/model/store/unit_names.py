@@ -7,7 +7,9 @@ BLAKE2b runs at about 0.9 GB/s on one core and releases the GIL.
 from __future__ import annotations
 
 import hashlib
+import re
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Literal
 
 from meshmoe.core.errors import WireError
@@ -50,6 +52,13 @@ MTP_NAME = "mtp.bin"
 
 LAYERS_MAX = 1024
 EXPERTS_MAX = 4096
+
+_EXPERT_FILE = re.compile(r"\d+-\d+\.(bin|packed)(\.part)?\Z")
+
+
+def expert_files(store: Path) -> list[Path]:
+    """List the files of experts in a store's directory, including partial ones, sorted by name."""
+    return sorted(path for path in store.glob("experts/*") if _EXPERT_FILE.match(path.name))
 
 
 def new_digest() -> hashlib.blake2b:

@@ -359,7 +359,7 @@ class SwitchDriver:
         if candidate is None:
             return None
         weights = candidate.source.source
-        whole = not isinstance(weights, PartialStore) or len(weights.stored_experts()) == len(weights.layout.experts())
+        whole = all(map(weights.has_expert, weights.experts()))
         return replace(candidate.source, name=model.name, whole=whole)
 
     async def _find(self, model: ModelRef) -> Candidate | None:

@@ -1,8 +1,8 @@
-"""Checks a running node's weight files again, and repairs what has changed since they were loaded.
+"""Checks a running node's weight files again, to find what has changed since they were loaded.
 
 The kernels read mapped files directly, so whatever changes such a file changes the tokens. Sizes and times are compared
-every few seconds. Content is read slowly, and only while the node is idle. A damaged copy in the cache is packed again.
-A damaged file in the store is fetched again: an expert by custody, which first gives up its claim.
+every few seconds. Content is read slowly, and only while the node is idle. `meshmoe.node.weights.reloader` replaces an
+expert whose mapping is damaged. Custody fetches a lost expert again, and this module a lost trunk.
 
 With thousands of experts on a busy node, comparing sizes and times takes up to two minutes. Content is read at 16
 MiB/s, after which the node rests nine times as long. Damage on the disk shows only once the operating system has
@@ -12,22 +12,20 @@ dropped its intact copy from the page cache.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import islice
 
 import trio
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
-from meshmoe.core.ids import ExpertId, NodeId
+from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.engine import Engine
-from meshmoe.model.store.partial import PartialStore
-from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.native.packed_format import MappedFile
-from meshmoe.node.weights.transfer import UnitClient
-from meshmoe.node.weights.unit_intake import UnitIntake
+from meshmoe.node.weights.unit_intake import ExpertIntake
 
 logger = logging.getLogger(__name__)
 
@@ -50,25 +48,34 @@ _TRUNK = UnitName("trunk")
 _TRUNK_STEP_BYTES = 4 << 20
 
 
-class Rechecks:
+class FileChecks:
     """Watches the files of one model on one node."""
 
     def __init__(
         self,
-        source: WeightSource,
+        files: ExpertStore,
         pool: ExpertPool,
-        intake: UnitIntake,
+        intake: ExpertIntake,
         engine: Engine,
-        unit_client: UnitClient,
-        peers: Callable[[], Sequence[NodeId]],
+        on_damage: Callable[[ExpertId], None],
+        fetch: Callable[[UnitName], Awaitable[None]],
     ) -> None:
-        """``peers`` returns the nodes to fetch a lost trunk from, best first."""
-        self._source = source
+        """Create the checks.
+
+        Args:
+            files: The files to check.
+            pool: The resident experts.
+            intake: Reports lost experts to custody.
+            engine: Content is read only while it is idle.
+            on_damage: Receives each resident expert whose weights have changed.
+            fetch: Fetches a unit from peers into ``files``.
+        """
+        self._files = files
         self._pool = pool
         self._intake = intake
         self._engine = engine
-        self._unit_client = unit_client
-        self._peers = peers
+        self._on_damage = on_damage
+        self._fetch = fetch
 
     async def run(self) -> None:
         """Work until cancelled.
@@ -79,9 +86,9 @@ class Rechecks:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._compare_times)
             nursery.start_soon(self._read_slowly)
-            if isinstance(self._source, PartialStore):
-                nursery.start_soon(self._follow_store, self._source)
-                nursery.start_soon(self._recover, self._source)
+            if self._files.is_from_peers:
+                nursery.start_soon(self._follow_store)
+                nursery.start_soon(self._recover)
 
     def _is_idle(self) -> bool:
         return not (self._engine.is_computing(within_s=_LOOK_S) or self._intake.is_busy)
@@ -90,20 +97,20 @@ class Rechecks:
         weights = self._pool.get(expert)
         return None if weights is None else MappedFile.of(weights.up)
 
-    async def _check_mapping(self, expert: ExpertId) -> None:
-        """Verify the file that an expert is computed from, if there is one, and replace it if it is damaged."""
+    async def _check(self, expert: ExpertId) -> None:
+        """Verify the file that an expert is computed from, if there is one, and the file that it was received in."""
         file = self._file_of(expert)
         if file is not None and not await trio.to_thread.run_sync(file.is_intact) and file is self._file_of(expert):
             logger.warning("%s was damaged while in use, so recent responses may be wrong: replacing it", file.path)
-            await self._intake.reload(expert, is_usable=False)
+            self._on_damage(expert)
+        await trio.to_thread.run_sync(self._files.verify, UnitName.of_expert(expert))
 
     def _is_modified(self, expert: ExpertId) -> bool:
         """Return whether an expert's mapped file has changed, or its stored one is gone. Blocks briefly."""
         file = self._file_of(expert)
         if file is not None and file.is_modified():
             return True
-        store = self._source
-        return isinstance(store, PartialStore) and store.has_expert(expert) and not store.disk_bytes(expert)
+        return self._files.has(expert) and not self._files.disk_bytes(expert)
 
     async def _compare_times(self) -> None:
         def modified(experts: list[ExpertId]) -> list[ExpertId]:
@@ -114,24 +121,22 @@ class Rechecks:
             experts = iter(self._pool.weights().keys())
             while some := list(islice(experts, _FILES_WHEN_IDLE if self._is_idle() else _FILES_WHEN_BUSY)):
                 for expert in await trio.to_thread.run_sync(modified, some):
-                    await self._check_mapping(expert)
-                    await self._check_stored(UnitName.of_expert(expert))
+                    await self._check(expert)
                 await trio.sleep(_LOOK_S)
 
     async def _read_slowly(self) -> None:
-        source = self._source
+        files = self._files
+        source = files.source
         read_bytes = 0
         while True:
             await trio.sleep(max(_REST_S_MIN, _REST_FACTOR * read_bytes / _READ_BYTES_PER_S))
             read_bytes = 0
             for expert in source.experts():
-                is_stored = isinstance(source, PartialStore) and source.has_expert(expert)
-                if is_stored or self._file_of(expert) is not None:
+                if (files.is_from_peers and files.has(expert)) or self._file_of(expert) is not None:
                     read_bytes += source.expert_bytes(expert)
                     await self._pause_for(source.expert_bytes(expert))
-                    await self._check_mapping(expert)
-                    await self._check_stored(UnitName.of_expert(expert))
-            if isinstance(source, PartialStore) or source.table_bytes:
+                    await self._check(expert)
+            if files.is_from_peers or source.table_bytes:
                 read_bytes += source.trunk_bytes
                 await self._check_trunk()
 
@@ -141,16 +146,8 @@ class Rechecks:
         while not self._is_idle():  # noqa: ASYNC110
             await trio.sleep(_LOOK_S)
 
-    async def _check_stored(self, unit: UnitName) -> None:
-        store = self._source
-        if isinstance(store, PartialStore) and store.has_unit(unit):
-            try:
-                await trio.to_thread.run_sync(store.verify, unit)
-            except CheckpointError as error:
-                logger.warning("%s", error)
-
     async def _check_trunk(self) -> None:
-        source = self._source
+        source = self._files.source
         try:
             for offset_bytes in range(0, source.trunk_bytes, _TRUNK_STEP_BYTES):
                 await self._pause_for(_TRUNK_STEP_BYTES)
@@ -160,38 +157,30 @@ class Rechecks:
                 raise CheckpointError(f"{error}; this node computes with that file, so start it again") from error
             logger.warning("%s", error)
 
-    async def _follow_store(self, store: PartialStore) -> None:
+    async def _follow_store(self) -> None:
         """Report to custody what the store has lost or found, whichever read has shown it."""
         seen = 0
         while True:
             await trio.sleep(_LOOK_S / 4)
-            if store.surprises != seen:
-                seen = store.surprises
+            if self._files.surprises != seen:
+                seen = self._files.surprises
                 for expert in self._intake.report_changes():
-                    await self._check_mapping(expert)
+                    await self._check(expert)
 
-    async def _recover(self, store: PartialStore) -> None:
+    async def _recover(self) -> None:
         """Try to read the units that are set aside, and fetch those that custody does not."""
         pause_s = _LOOK_S
         seen = 0
         while True:
             await trio.sleep(pause_s)
-            if store.surprises == seen:
+            if self._files.surprises == seen:
                 continue
-            surprises = store.surprises
-            missing = await trio.to_thread.run_sync(_retry, store)
+            surprises = self._files.surprises
+            missing = await trio.to_thread.run_sync(self._files.recover)
             for unit in missing:
                 with suppress(MeshmoeError):
-                    await self._unit_client.fetch(store, unit, self._peers)
-            is_over = not missing and not store.set_aside()
+                    await self._fetch(unit)
+            is_over = not missing and not self._files.problem
             pause_s = _LOOK_S if is_over else min(2 * pause_s, _RETRY_S_MAX)
             if is_over:
                 seen = surprises
-
-
-def _retry(store: PartialStore) -> list[UnitName]:
-    """Take back the units that can be read again. Returns those other than experts that are still missing."""
-    for unit in store.set_aside():
-        with suppress(CheckpointError):
-            store.verify(unit)
-    return store.missing()

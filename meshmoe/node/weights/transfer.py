@@ -19,6 +19,7 @@ import trio
 from meshmoe.core.errors import MeshmoeError, PeerError, WireError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
+from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.side_unit import SIDE_UNIT_BYTES_MAX
 from meshmoe.model.store.source import WeightSource
@@ -32,6 +33,8 @@ from meshmoe.transport.messages import CHUNK_BYTES, Unit, UnitChunk, UnitLacking
 from meshmoe.transport.messenger import Messenger
 
 logger = logging.getLogger(__name__)
+
+_Store = PartialStore | ExpertStore
 
 CREDIT = 4
 """Requests in flight: 4 MiB outstanding fill 500 Mbit/s at 60 ms."""
@@ -209,7 +212,7 @@ class UnitClient:
                 if burst.received_bytes >= burst.requested * CHUNK_BYTES // 2:  # Small pieces measure the latency.
                     self._observe_rate(peer, burst.received_bytes, trio.current_time() - burst.began_s)
 
-    async def fetch(self, store: PartialStore, unit: UnitName, peers: Callable[[], Sequence[NodeId]]) -> None:
+    async def fetch(self, store: _Store, unit: UnitName, peers: Callable[[], Sequence[NodeId]]) -> None:
         """Fetch a unit into a store, resuming a partial one, and verify its digest.
 
         ``peers`` returns the nodes to try in turn, best first. It is called again for each round. An expert is durable
@@ -232,7 +235,7 @@ class UnitClient:
             await trio.sleep(0.5)
         raise PeerError(f"{unit} could not be fetched from any peer: {problem}")
 
-    async def _fetch_into(self, store: PartialStore, unit: UnitName, peer: NodeId) -> None:
+    async def _fetch_into(self, store: _Store, unit: UnitName, peer: NodeId) -> None:
         begin_bytes = await trio.to_thread.run_sync(store.begin, unit)
         total_bytes = store.unit_bytes(unit)
         transfer = Transfer(unit, peer, begin_bytes, total_bytes, begin_bytes, trio.current_time())

@@ -25,8 +25,7 @@ from meshmoe.custody.events import (
     UnitsSynced,
 )
 from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
-from meshmoe.model.store.partial import PartialStore
-from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.expert_store import ExpertStore
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.weights.transfer import Transfer, UnitClient
 from meshmoe.transport.base import start_unless_closed
@@ -46,7 +45,7 @@ _PROBLEM_SHOWN_S = 30.0
 """How long the status shows a failure of the disk. Custody retries more often, for as long as it needs the expert."""
 
 
-class UnitIntake:
+class ExpertIntake:
     """Performs the I/O that custody requests for incoming experts: open, fetch a piece, append, load, abandon.
 
     `meshmoe.custody.intake` makes the decisions and receives the outcomes as events. Pieces are fetched concurrently
@@ -56,14 +55,14 @@ class UnitIntake:
 
     def __init__(
         self,
-        source: WeightSource,
+        files: ExpertStore,
         pool: ExpertPool,
         unit_client: UnitClient,
-        load_expert: Callable[[WeightSource, ExpertId], Expert],
+        load_expert: Callable[[ExpertId], Expert],
         feed: Callable[[CustodyEvent], None],
     ) -> None:
         """Create the intake. ``load_expert`` may be called on any thread, and ``feed`` delivers an event to custody."""
-        self._source = source
+        self._files = files
         self._pool = pool
         self._unit_client = unit_client
         self._load_expert = load_expert
@@ -87,9 +86,7 @@ class UnitIntake:
     async def run(self) -> None:
         """Own the tasks, until cancelled."""
         async with trio.open_nursery() as self._nursery:
-            if isinstance(self._source, PartialStore):
-                await self._keep_synced(self._source)
-            await trio.sleep_forever()
+            await self._keep_synced()
 
     @property
     def is_busy(self) -> bool:
@@ -101,13 +98,11 @@ class UnitIntake:
         """Why this node's disk keeps it from holding experts, for the status; empty as a rule."""
         if self._problem and trio.current_time() < self._problem_s + _PROBLEM_SHOWN_S:
             return self._problem
-        store = self._source
-        return next(iter(store.set_aside().values()), "") if isinstance(store, PartialStore) else ""
+        return self._files.problem
 
     def on_disk(self) -> OnDisk:
         """Return an event that lists the experts on this node's disk."""
-        store = self._source
-        self._on_disk = store.stored_experts() if isinstance(store, PartialStore) else frozenset(store.experts())
+        self._on_disk = self._files.stored()
         return OnDisk(self._on_disk)
 
     def open(self, expert: ExpertId) -> None:
@@ -141,8 +136,7 @@ class UnitIntake:
 
         async def step() -> None:
             self._unit_client.transfers.pop(unit, None)
-            if isinstance(self._source, PartialStore):
-                self._source.pause(unit)
+            self._files.pause(unit)
 
         self._then(expert, step)
 
@@ -160,7 +154,7 @@ class UnitIntake:
         async def step() -> None:
             try:
                 if expert in self._pool:
-                    self._pool.replace(expert, await trio.to_thread.run_sync(self._load_expert, self._source, expert))
+                    self._pool.replace(expert, await trio.to_thread.run_sync(self._load_expert, expert))
                     self._has_written.set()
             except MeshmoeError as error:
                 self._failed(expert, error)
@@ -189,7 +183,7 @@ class UnitIntake:
 
         if expert not in self._steps:
             await self._in_turn(expert, step)
-        if self._source.has_expert(expert):
+        if self._files.has(expert):
             return False
         self._on_disk -= {expert}
         self._feed(OnDisk(self._on_disk))
@@ -197,9 +191,9 @@ class UnitIntake:
 
     # -- durability ---------------------------------------------------------------------------
 
-    async def _keep_synced(self, store: PartialStore) -> None:
+    async def _keep_synced(self) -> None:
         """Sync the store whenever experts have been loaded, and delete partial ones when none is expected any more."""
-        store.syncs_in_batches = True
+        self._files.sync_in_batches()
         self._busy_s = trio.current_time()
         may_have_partial = True
         while True:
@@ -211,26 +205,26 @@ class UnitIntake:
                     while self.is_busy:  # noqa: ASYNC110
                         await trio.sleep(_BATCH_S / 10)
                 self._has_written = trio.Event()
-                await self._sync(store)
+                await self._sync()
             elif self.is_busy or trio.current_time() < self._busy_s + _PARTIAL_KEPT_S:
                 may_have_partial = True
             elif may_have_partial:
                 may_have_partial = False
                 with suppress(OSError):
-                    await trio.to_thread.run_sync(store.delete_partial)
+                    await trio.to_thread.run_sync(self._files.drop_partial)
 
-    async def _sync(self, store: PartialStore) -> None:
+    async def _sync(self) -> None:
         """Make the loaded experts durable, and let custody claim them."""
         batch = sorted(self._unsynced)
         has_failed = False
         try:
-            await trio.to_thread.run_sync(_secure, store, batch)
+            await trio.to_thread.run_sync(self._files.sync, batch)
         except MeshmoeError as error:
             self._note_problem(error)
             logger.warning("%s", error)
             has_failed = True
-        safe = tuple(expert for expert in batch if not has_failed and store.is_safe(UnitName.of_expert(expert)))
-        lost = [expert for expert in batch if has_failed or not store.has_expert(expert)]
+        safe = tuple(expert for expert in batch if not has_failed and self._files.is_safe(expert))
+        lost = [expert for expert in batch if has_failed or not self._files.has(expert)]
         self._unsynced.difference_update(safe, lost)
         self._feed(UnitsSynced(safe))
         if lost:
@@ -271,14 +265,12 @@ class UnitIntake:
     async def _open(self, expert: ExpertId) -> None:
         unit = UnitName.of_expert(expert)
         try:
-            total_bytes = self._source.unit_bytes(unit)
-            if self._source.has_expert(expert):
+            total_bytes = self._files.unit_bytes(unit)
+            if self._files.has(expert):
                 offset = total_bytes
-            elif isinstance(self._source, PartialStore):
-                offset = await trio.to_thread.run_sync(self._source.begin, unit)
-                self._unit_client.transfers[unit] = Transfer(unit, NodeId(""), offset, total_bytes)
             else:
-                raise CheckpointError(f"expert {expert} is not in {self._source.directory}")
+                offset = await trio.to_thread.run_sync(self._files.begin, unit)
+                self._unit_client.transfers[unit] = Transfer(unit, NodeId(""), offset, total_bytes)
         except MeshmoeError as error:
             self._failed(expert, error)
         else:
@@ -293,7 +285,7 @@ class UnitIntake:
             transfer.peer = asked.peer
         piece: Frame | None = None
         try:
-            piece = await self._unit_client.fetch_piece(asked.peer, unit, asked.offset, self._source.unit_bytes(unit))
+            piece = await self._unit_client.fetch_piece(asked.peer, unit, asked.offset, self._files.unit_bytes(unit))
         except PeerError as error:
             logger.info("fetching %s from %s: %s", unit, asked.peer, error)
         if before is not None:
@@ -309,9 +301,8 @@ class UnitIntake:
 
     async def _append(self, expert: ExpertId, offset: int, piece: Frame) -> None:
         unit = UnitName.of_expert(expert)
-        assert isinstance(self._source, PartialStore)
         try:
-            await trio.to_thread.run_sync(self._source.append, unit, offset, piece)
+            await trio.to_thread.run_sync(self._files.append, unit, offset, piece)
         except MeshmoeError as error:
             # The unit stays incomplete and fails to load, and custody then resumes from what is on disk.
             logger.warning("storing %s: %s", unit, error)
@@ -326,14 +317,14 @@ class UnitIntake:
         self._unit_client.transfers.pop(unit, None)
         turn: AbstractAsyncContextManager[None] = nullcontext()
         try:
-            if self._source.has_expert(expert):
-                turn = self._unit_client.pacer.piece(None, unit, self._source.unit_bytes(unit))
-            elif isinstance(self._source, PartialStore):
+            if self._files.has(expert):
+                turn = self._unit_client.pacer.piece(None, unit, self._files.unit_bytes(unit))
+            else:
                 # Its packed form usually replaces the file before that has even been written to the disk.
-                await trio.to_thread.run_sync(partial(self._source.finish, unit, sync=False))
+                await trio.to_thread.run_sync(partial(self._files.finish, unit, sync=False))
                 self._on_disk |= {expert}  # listing thousands of experts would take milliseconds
             async with turn:
-                self._pool.add(expert, await trio.to_thread.run_sync(self._load_expert, self._source, expert))
+                self._pool.add(expert, await trio.to_thread.run_sync(self._load_expert, expert))
         except MeshmoeError as error:
             self._unit_client.disable_hub()  # it may have sent wrong bytes
             self._failed(expert, error)
@@ -341,7 +332,7 @@ class UnitIntake:
             self._failures = 0
             if expert == self._problem_expert:
                 self._problem = ""
-            is_durable = not isinstance(self._source, PartialStore) or self._source.is_safe(unit)
+            is_durable = self._files.is_safe(expert)
             if not is_durable:
                 self._unsynced.add(expert)
                 self._has_written.set()
@@ -360,14 +351,3 @@ class UnitIntake:
         self._note_problem(error, expert)
         self.report_changes()  # a damaged unit is deleted
         self._feed(UnitFailed(expert, str(error)))
-
-
-def _secure(store: PartialStore, experts: list[ExpertId]) -> None:
-    """Sync a store, and verify those of some experts that were loaded from the cache. Raises as `PartialStore.sync`."""
-    store.sync()
-    for unit in map(UnitName.of_expert, experts):
-        if store.has_unit(unit) and not store.is_safe(unit):
-            try:
-                store.verify(unit)
-            except CheckpointError as error:
-                logger.warning("%s", error)

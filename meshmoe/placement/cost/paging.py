@@ -12,10 +12,7 @@ import math
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import COMPACT_SLOWER, Floats, Mask, MeshCosts
-
-_PAGED_CALLS = 0.3
-"""How often a token calls an expert that is on disk, relative to the mean expert. Memory keeps the most called ones."""
+from meshmoe.placement.cost.inputs import Floats, Mask, MeshCosts
 
 
 def paged_shares(mesh: MeshCosts, held: Mask) -> Floats:
@@ -86,17 +83,3 @@ def _paged_call_s(mesh: MeshCosts, node: int, held_bytes: int) -> float:
 def in_memory_only(mesh: MeshCosts, held: Mask) -> Mask:
     """Return a placement without the layers that its nodes mostly page."""
     return held & (paged_shares(mesh, held) < 0.5)[:, :, None]
-
-
-def is_compaction_faster(compact_share: float, read_bytes_per_s: float, disk_bytes_per_s: float) -> bool:
-    """Return whether a node saves memory at less cost by keeping experts compact than by paging them.
-
-    Args:
-        compact_share: The size of a compact expert relative to an expanded one.
-        read_bytes_per_s: The rate at which the node computes expanded experts; 0 if it is unknown.
-        disk_bytes_per_s: The read rate of its disk; 0 if it is unknown, or if the node cannot page.
-    """
-    if not read_bytes_per_s or not disk_bytes_per_s:
-        return True
-    added_s = (COMPACT_SLOWER - 1) / read_bytes_per_s
-    return added_s <= (1 - compact_share) * _PAGED_CALLS / disk_bytes_per_s

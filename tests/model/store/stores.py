@@ -15,7 +15,7 @@ from meshmoe.lab.models.random_gguf import GGUF_SHAPES, _attention, _experts, _n
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.source import WeightSource
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.native import packed_files
+from meshmoe.native import packed_cache, packed_files
 from meshmoe.node import worker
 
 
@@ -73,4 +73,4 @@ def map_small_experts(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (packed_files, loaded_model, worker):
         monkeypatch.setattr(module, "SIZE_BYTES_MIN", 0)
     monkeypatch.setattr(worker, "DISK_FREE_BYTES", 0)
-    monkeypatch.setattr(packed_files, "_FREE_BYTES_MIN", 0)
+    monkeypatch.setattr(packed_cache, "_FREE_BYTES_MIN", 0)

@@ -11,14 +11,13 @@ import trio
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.model.hub.local import RECORD_FILE, is_download
+from meshmoe.model.store import expert_store
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.node.drivers.custody import spare_experts
 from meshmoe.node.drivers.custody.spare_experts import surplus
-from meshmoe.node.weights import compaction, packed_copy
-from meshmoe.node.weights.compaction import layers_to_compact
+from meshmoe.node.weights import reloader
 from tests.model.store.stores import map_small_experts, small_gguf
-from tests.node.speeds import FixedSpeeds
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
 from tests.node.weights.one_copy_support import PROMPT, until
 
@@ -29,12 +28,6 @@ def test_spares_with_the_most_copies_go_first_and_the_last_copy_never():
     assert surplus(sizes, copies.get, 50) == []
     assert [expert.index for expert in surplus(sizes, copies.get, 35)] == [1, 3]
     assert [expert.index for expert in surplus(sizes, copies.get, -100)] == [1, 3, 0]
-
-
-def test_only_as_many_layers_as_necessary_are_compact():
-    wanted = [ExpertId(layer, index) for layer in range(3) for index in range(2)]
-    chosen = [layers_to_compact(wanted, (10, 10, 10), (7, 5, 10), memory) for memory in (60, 50, 49, 0)]
-    assert chosen == [set(), {1}, {0, 1}, {0, 1}]
 
 
 @pytest.mark.slow
@@ -73,7 +66,8 @@ def test_a_released_store_is_packed_and_only_its_damaged_expert_is_fetched(tmp_p
 @pytest.mark.slow
 def test_memory_comes_and_the_node_expands_its_experts_and_deletes_its_spares(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
-    monkeypatch.setattr(compaction, "EXPAND_AFTER_S", 0.2)
+    monkeypatch.setattr(expert_store, "SPARE_BYTES", 1 << 60)  # no disk has the space to page received experts
+    monkeypatch.setattr(reloader, "_SETTLE_S", 0.2)
     monkeypatch.setattr(spare_experts, "LOOK_S", 0.1)
     monkeypatch.setattr(spare_experts, "QUIET_S", 0.3)
     model = small_gguf(tmp_path / "m.gguf", "IQ2_XXS", layers=4)
@@ -114,16 +108,14 @@ def test_memory_comes_and_the_node_expands_its_experts_and_deletes_its_spares(tm
 
 
 @pytest.mark.slow
-def test_a_node_with_a_fast_disk_pages_expanded_experts(tmp_path, monkeypatch):
+def test_a_node_that_can_page_pages_expanded_experts(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
-    monkeypatch.setattr(compaction, "EXPAND_AFTER_S", 0.2)
+    monkeypatch.setattr(reloader, "_SETTLE_S", 0.2)
     model = small_gguf(tmp_path / "m.gguf", "IQ2_XXS", layers=4)
 
     async def live():
         async with open_test_mesh(tmp_path) as mesh:
-            node = await mesh.add(
-                "a", model, 0.7, FixedSpeeds(disk_rate_bytes_per_s=10**11), cache_dir=tmp_path / "cache-a"
-            )
+            node = await mesh.add("a", model, 0.7, cache_dir=tmp_path / "cache-a")
             worker = node.worker
             await until(lambda: worker.compact_percent == 100)
             await until(lambda: worker.pool.used_bytes == worker.placement.model.total_bytes)
@@ -148,7 +140,7 @@ def test_only_what_meshmoe_has_downloaded_is_a_download(tmp_path):
 @pytest.mark.slow
 def test_a_download_has_a_packed_copy_only_while_its_experts_do_not_fit_in_ram(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
-    monkeypatch.setattr(packed_copy, "_SETTLE_S", 0.3)
+    monkeypatch.setattr(reloader, "_SETTLE_S", 0.3)
     (tmp_path / "download").mkdir()
     (tmp_path / "download" / ORIGIN_FILE).write_text("org/m@0123abc")
     model = small_gguf(tmp_path / "download" / "m.gguf", "Q4_0", layers=4)
@@ -179,7 +171,7 @@ def test_a_download_has_a_packed_copy_only_while_its_experts_do_not_fit_in_ram(t
 @pytest.mark.slow
 def test_a_packed_copy_stays_for_as_long_as_another_node_uses_it(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
-    monkeypatch.setattr(packed_copy, "_SETTLE_S", 0.1)
+    monkeypatch.setattr(reloader, "_SETTLE_S", 0.1)
     (tmp_path / ORIGIN_FILE).write_text("org/m@0123abc")
     model = small_gguf(tmp_path / "m.gguf", "Q4_0", layers=4)
 
@@ -192,7 +184,7 @@ def test_a_packed_copy_stays_for_as_long_as_another_node_uses_it(tmp_path, monke
             await until(lambda: packed_count() == 32)
             await mesh.add("b", model, 1.0)
             await mesh.settle()
-            await trio.sleep(10 * packed_copy._SETTLE_S)
+            await trio.sleep(10 * reloader._SETTLE_S)
             assert packed_count() == 32
             keeper.worker.model.files._lock = None  # as when its process ends
             await until(lambda: packed_count() == 0)
@@ -207,7 +199,7 @@ def test_a_packed_copy_stays_for_as_long_as_another_node_uses_it(tmp_path, monke
 )
 def test_a_packed_copy_is_announced_once_or_not_made(tmp_path, monkeypatch, caplog, origin, option, has_copy):
     map_small_experts(monkeypatch)
-    caplog.set_level("INFO", packed_copy.__name__)
+    caplog.set_level("INFO", reloader.__name__)
     model = small_gguf(tmp_path / "m.gguf", "Q4_0")
     (tmp_path / ORIGIN_FILE).write_text(origin)
 

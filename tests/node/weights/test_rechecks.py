@@ -88,7 +88,7 @@ def test_damage_under_running_nodes_is_repaired(tmp_path, monkeypatch):
 def test_a_node_that_is_never_idle_replaces_deleted_experts(tmp_path, monkeypatch):
     map_small_experts(monkeypatch)
     monkeypatch.setattr(rechecks, "_LOOK_S", 0.1)
-    monkeypatch.setattr(rechecks.Rechecks, "_is_idle", lambda _: False)
+    monkeypatch.setattr(rechecks.FileChecks, "_is_idle", lambda _: False)
     model = small_gguf(tmp_path / "m.gguf", "Q4_K_M")
 
     async def live():

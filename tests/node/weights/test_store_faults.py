@@ -35,12 +35,14 @@ from meshmoe.lab.models import tiny as tiny_models
 from meshmoe.lab.models.packers import gptq, pack_checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.store.durability import Unsynced
+from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import UnitName
+from meshmoe.native.matrix import LAYOUT
 from meshmoe.native.packed_files import PackedFiles
 from meshmoe.native.packed_format import arrays_of
 from meshmoe.node.weights.pacing import WeightPacer
-from meshmoe.node.weights.unit_intake import UnitIntake
+from meshmoe.node.weights.unit_intake import ExpertIntake
 from tests.model.store.stores import as_format_2, fill, map_small_experts, small_gguf
 from tests.node.weights.faulty_disk import FaultyDisk
 from tests.variants import slow_except
@@ -135,7 +137,8 @@ class Life:
         with self.disk.paused():
             self.store = self.weights.open(self.directory)
         self.pool = ExpertPool(1 << 30)
-        self.intake = UnitIntake(self.store, self.pool, self, self.load_expert, self.feed)
+        self.files = open_expert_store(self.store, self.model.files)
+        self.intake = ExpertIntake(self.files, self.pool, self, self.load_expert, self.feed)
         self.intake.on_disk()
         self.transfers.clear()
         self.pacer = WeightPacer()
@@ -158,8 +161,8 @@ class Life:
 
     # -- what the intake calls
 
-    def load_expert(self, source, expert):
-        return self.model.load_expert(source, expert, compact=self.is_compact)
+    def load_expert(self, expert):
+        return self.model.load_expert(self.store, expert, compact=self.is_compact)
 
     async def fetch_piece(self, peer, unit, offset, total_bytes):
         self.promised.discard(unit.expert_id)  # a peer has it
@@ -197,7 +200,8 @@ class Life:
             self.intake.open(expert)
 
     async def change_form(self, expert: ExpertId) -> None:
-        self.is_compact = not self.is_compact
+        self.is_compact = self.rng.random() < 0.3
+        self.model.files.variant = f"{self.rng.choice(['published', '8bit'])}-{LAYOUT}"  # the file is written again
         await self.intake.reload(expert)
 
     async def hand_over(self, expert: ExpertId) -> None:
@@ -208,7 +212,7 @@ class Life:
             self.promised.discard(expert)
             self.pool.evict(expert)
             if self.rng.random() < 0.5:
-                await self.intake.delete(expert, partial(self.model.delete_expert, self.store))
+                await self.intake.delete(expert, self.files.drop)
 
     async def prepare_switch(self, expert: ExpertId) -> None:
         """Store an expert ahead, as for the mesh's next model."""

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshmoe.placement.cost.from_graph import capacities
 from meshmoe.placement.cost.groups import group_times, wired_team
 from meshmoe.placement.cost.inputs import COMPACT_SLOWER, Wires
-from meshmoe.placement.cost.paging import is_compaction_faster, miss_times, paged_shares
+from meshmoe.placement.cost.paging import miss_times, paged_shares
 from meshmoe.placement.cost.request_time import contributions, request_times
 from meshmoe.placement.cost.routing import balanced_routes
 from meshmoe.placement.router import Router
@@ -208,11 +208,3 @@ def test_compact_experts_cost_time(memory, compact_part):
     usual_s = mesh_with(machine(1.0)).expert_s[0]
     compact_s = mesh_with(replace(machine(memory), compact_share=0.5)).expert_s[0]
     assert compact_s == pytest.approx(usual_s * (1 + (COMPACT_SLOWER - 1) * compact_part), rel=0.02)
-
-
-@pytest.mark.parametrize(
-    ("read_bytes_per_s", "disk_bytes_per_s", "is_faster"),
-    [(5e9, 90e6, True), (5e9, 3e9, False), (80e9, 3e9, True), (5e9, 0, True), (0, 3e9, True)],
-)
-def test_a_node_pages_iq_experts_if_its_disk_is_fast_for_its_cpu(read_bytes_per_s, disk_bytes_per_s, is_faster):
-    assert is_compaction_faster(0.62, read_bytes_per_s, disk_bytes_per_s) == is_faster

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Iterable
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Iterable
 
 import trio
 
@@ -46,21 +45,20 @@ from meshmoe.custody.events import (
 from meshmoe.custody.machine import CustodyMachine, Move
 from meshmoe.custody.messages import CUSTODY_MESSAGES
 from meshmoe.custody.rule import NodeRun
-from meshmoe.engine.backends.expert_pool import Expert, ExpertPool
+from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.gossip.store import NodeView
 from meshmoe.membership.events import Received, Send, Tick
-from meshmoe.model.store.partial import PartialStore
-from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.expert_store import open_expert_store
+from meshmoe.model.store.forms import Conditions
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.drivers.custody.file import CustodyFile
 from meshmoe.node.drivers.custody.history import CustodyHistory
 from meshmoe.node.drivers.custody.leaving import HandOverWatch
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.status.schema import LeaveProgress
-from meshmoe.node.weights.compaction import Compaction
-from meshmoe.node.weights.packed_copy import PackedOverflow
-from meshmoe.node.weights.unit_intake import UnitIntake
+from meshmoe.node.weights.reloader import Reloader, conditions_of
+from meshmoe.node.weights.unit_intake import ExpertIntake
 from meshmoe.placement.planner import Follow
 from meshmoe.placement.settings import SETTINGS
 from meshmoe.transport.base import Parcel, next_beat
@@ -90,9 +88,9 @@ class CustodyDriver:
         budget: The bytes of experts that this node may hold.
         needs: The experts that requests have lately had to wait for.
         loading: How far this node is with loading its plan.
+        files: The experts' files.
         intake: Fetches, stores and loads the experts.
-        compaction: Keeps experts in a smaller form while memory is short.
-        overflow: Decides which experts need a packed file; None if all have one, or none.
+        reloader: Keeps each expert in the right form, and replaces damaged ones.
         history: The changes of custody that this node took part in.
         leaving: The progress of a hand-over.
         settled: Number of times that the weights began to follow a new set of plans.
@@ -108,11 +106,15 @@ class CustodyDriver:
         node_run: NodeRun,
         *,
         maps: bool = False,
+        conditions: Conditions | None = None,
+        is_computing: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Start from the state on disk. ``maps`` is whether experts are mapped from files, and so can be paged."""
+        """Start from the state on disk.
+
+        ``maps`` is whether experts can be paged. ``conditions`` decide their forms; by default they all get files.
+        ``is_computing`` returns whether the node computes for a request.
+        """
         self._network = network
-        self._source = source.source
-        self._model = model
         self._pool = pool
         self._file = file
         sizes = {expert: model.expert_bytes[expert.layer] for expert in model.experts}
@@ -133,9 +135,10 @@ class CustodyDriver:
         self._woken = trio.Event()
         self._follows = trio.Event()
         self._planned: Follow | None = None
-        self.intake = UnitIntake(source.source, pool, network.unit_client, self._load_expert, self.feed)
-        self.compaction = Compaction(model, pool, self.intake.reload)
-        self.overflow: PackedOverflow | None = None
+        self.files = open_expert_store(source.source, model.files)
+        conditions = conditions or conditions_of(model, self.files, pool.capacity_bytes, can_page=maps)
+        self.reloader = Reloader(model, self.files, pool, conditions, is_computing)
+        self.intake = ExpertIntake(self.files, pool, network.unit_client, self.reloader.load, self.feed)
         self.feed(self.intake.on_disk())
         for message_type in CUSTODY_MESSAGES:
             network.messenger.on(message_type, self._received)
@@ -152,12 +155,7 @@ class CustodyDriver:
 
     async def delete(self, expert: ExpertId) -> bool:
         """Delete an expert from this node's store, unless it is in use. Returns whether it is gone."""
-        assert isinstance(self._source, PartialStore)
-        return await self.intake.delete(expert, partial(self._model.delete_expert, self._source))
-
-    def _load_expert(self, source: WeightSource, expert: ExpertId) -> Expert:
-        in_ram = self.overflow is not None and self.overflow.is_for_ram(expert)
-        return self._model.load_expert(source, expert, compact=expert.layer in self.compaction.layers, in_ram=in_ram)
+        return await self.intake.delete(expert, self.files.drop)
 
     def feed(self, event: CustodyEvent) -> None:
         """Queue an event for the machine."""
@@ -175,9 +173,7 @@ class CustodyDriver:
             self._planned = planned
             self._feed_all(self.budget.plan(planned.wants))
             self._pool.capacity_bytes = self.budget.pool_bytes
-            self.compaction.plan(planned.wants, self.budget.memory_bytes)
-            if self.overflow is not None:
-                self.overflow.plan(planned.wants)
+            self.reloader.plan(planned.wants)
             self.feed(Planned(planned.holders))
             self.feed(Want(planned.wants))
             self._follows.set()
@@ -212,7 +208,7 @@ class CustodyDriver:
             nursery.start_soon(self.intake.run)
             nursery.start_soon(self._follow_view)
             nursery.start_soon(self._keep_current)
-            nursery.start_soon(self.compaction.run)
+            nursery.start_soon(self.reloader.run, self.intake)
             await self._work()
 
     async def _work(self) -> None:

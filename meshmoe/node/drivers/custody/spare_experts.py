@@ -17,8 +17,8 @@ import trio
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import ExpertPool
-from meshmoe.model.store.partial import PartialStore
-from meshmoe.native.packed_files import reserved_disk_bytes
+from meshmoe.model.store.expert_store import ExpertStore
+from meshmoe.native.packed_cache import reserved_disk_bytes
 from meshmoe.node.cluster.peers import Peers
 from meshmoe.node.drivers.custody.driver import CustodyDriver
 from meshmoe.transport.base import next_beat
@@ -59,7 +59,7 @@ class SpareExperts:
     """
 
     def __init__(
-        self, store: PartialStore, share: float, pool: ExpertPool, custody: CustodyDriver, peers: Peers
+        self, store: ExpertStore, share: float, pool: ExpertPool, custody: CustodyDriver, peers: Peers
     ) -> None:
         """Keep spare experts of up to ``share`` times the size of those in the pool."""
         self._store = store

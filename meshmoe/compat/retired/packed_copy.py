@@ -1,8 +1,4 @@
-"""Decides whether a node that has a model's files also keeps its experts on disk in packed form.
-
-Without that copy, the experts are packed into RAM at every start. The operating system cannot page those out, so they
-still go into files for as long as the node has to hold more than fits. The model's own files are only ever read.
-"""
+"""The released task that moved experts between RAM and packed files. See `form_of` instead."""
 
 from __future__ import annotations
 
@@ -16,9 +12,10 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.core.units import format_size
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.model.store.expert_store import open_expert_store
 from meshmoe.native.packed_format import MappedFile
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("meshmoe.node.weights.packed_copy")
 
 _SETTLE_S = 15.0
 """How long the resident experts must stay the same before they are moved between RAM and files."""
@@ -120,7 +117,7 @@ class PackedOverflow:
         """
         if self._model.files is None or self._model.files.is_shared():
             return False
-        for expert in self._model.experts:
-            if self.fits and not self._is_mapped(expert):
-                self._model.delete_packed_copy(expert)
+        assert self._model.source is not None
+        unused = (expert for expert in self._model.experts if self.fits and not self._is_mapped(expert))
+        open_expert_store(self._model.source, self._model.files).drop_copies(unused)
         return True

@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from meshmoe.node.weights.packed_copy import PackedOverflow
 from trio.testing import MockClock
 
 from meshmoe.core.ids import ExpertId
 from meshmoe.node.weights import packed_copy
-from meshmoe.node.weights.packed_copy import PackedOverflow
 
 
 @pytest.mark.parametrize("is_busy", [False, True])

@@ -1,9 +1,4 @@
-"""Keeps experts in IQ formats compact while a node's memory is short (``native/source/quant/expand.h``).
-
-Plans and custody count every expert at its full packed size, which is the same on all nodes. If a plan gives this node
-more than fits, it keeps as many layers compact as necessary. That is slower than expanded experts in memory, so a node
-whose disk is fast for its CPU pages them instead (`meshmoe.placement.cost.paging.is_compaction_faster`).
-"""
+"""The released task that kept experts compact, and the rule that switched it on and off. See `form_of` instead."""
 
 from __future__ import annotations
 
@@ -16,11 +11,29 @@ import trio
 from meshmoe.core.ids import ExpertId
 from meshmoe.engine.backends.expert_pool import ExpertPool
 from meshmoe.engine.loaded_model import LoadedModel
+from meshmoe.placement.cost.inputs import COMPACT_SLOWER
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("meshmoe.node.weights.compaction")
 
 EXPAND_AFTER_S = 30.0
 """How long the plan must be unchanged before experts are expanded again. Each change of form rewrites their files."""
+
+_PAGED_CALLS = 0.3
+"""How often a token calls an expert that is on disk, relative to the mean expert. Memory keeps the most called ones."""
+
+
+def is_compaction_faster(compact_share: float, read_bytes_per_s: float, disk_bytes_per_s: float) -> bool:
+    """Return whether a node saves memory at less cost by keeping experts compact than by paging them.
+
+    Args:
+        compact_share: The size of a compact expert relative to an expanded one.
+        read_bytes_per_s: The rate at which the node computes expanded experts; 0 if it is unknown.
+        disk_bytes_per_s: The read rate of its disk; 0 if it is unknown, or if the node cannot page.
+    """
+    if not read_bytes_per_s or not disk_bytes_per_s:
+        return True
+    added_s = (COMPACT_SLOWER - 1) / read_bytes_per_s
+    return added_s <= (1 - compact_share) * _PAGED_CALLS / disk_bytes_per_s
 
 
 def layers_to_compact(

@@ -1,0 +1,270 @@
+"""Owns the files of a node's experts: lists, receives, maps, verifies and deletes them.
+
+    the node has            published bytes                    the packed file of a mapped expert
+    ----------------------  ---------------------------------  ------------------------------------------------
+    the model's own files   in those, which are only read      in the cache (`meshmoe.native.packed_files`)
+    a `PartialStore`        ``experts/LLL-EEE.bin`` in that    replaces that file, unless packing loses bytes;
+                                                               then in the cache
+
+`meshmoe.model.store.forms` says which experts are mapped. Such an expert stays in RAM all the same if it is smaller
+than 256 KiB, or if the disk is nearly full.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.core.ids import ExpertId
+from meshmoe.model.store.packed_experts import SUFFIX
+from meshmoe.model.store.partial import SPARE_BYTES, PartialStore
+from meshmoe.model.store.source import WeightSource
+from meshmoe.model.store.unit_names import UnitName, expert_files
+from meshmoe.native.matrix import Matrix
+from meshmoe.native.packed_files import PackedFiles
+
+logger = logging.getLogger(__name__)
+
+_COMPACT = "-compact"
+"""Ends the names of the files that earlier releases wrote for compact experts. They are deleted."""
+
+_Pack = Callable[[], Mapping[str, Matrix]]
+"""Reads an expert and packs its matrices into RAM."""
+
+
+class ExpertStore:
+    """The experts in a model's own files, and their packed copies. Thread-safe; most methods block.
+
+    Such a store has every expert, so it receives nothing. Every read is checked, and damage cannot be repaired.
+
+    Attributes:
+        source: Reads the published bytes.
+        is_from_peers: Whether the node has received the weights, and may therefore replace and delete their files.
+    """
+
+    is_from_peers = False
+
+    def __init__(self, source: WeightSource, cache: PackedFiles | None) -> None:
+        """Use `open_expert_store`."""
+        self.source = source
+        self._cache = cache
+
+    def has(self, expert: ExpertId) -> bool:
+        """Return whether an expert is complete on disk."""
+        return self.source.has_expert(expert)
+
+    def stored(self) -> frozenset[ExpertId]:
+        """Return the experts that are complete on disk."""
+        return frozenset(self.source.experts())
+
+    def unit_bytes(self, unit: UnitName) -> int:
+        """Return a unit's published size. Raises `CheckpointError` if the model has no such unit."""
+        return self.source.unit_bytes(unit)
+
+    def disk_bytes(self, expert: ExpertId) -> int:
+        """Return the disk space that an expert takes, without a packed copy in the cache."""
+        return self.source.expert_bytes(expert)
+
+    # -- packed files --------------------------------------------------------------------------------------------------
+
+    @property
+    def directory(self) -> Path:
+        """A directory on the disk that experts are mapped from."""
+        return self.source.directory if self._cache is None else self._cache.root.parent
+
+    def map(self, expert: ExpertId, size_bytes: int, pack: _Pack) -> Mapping[str, Matrix]:
+        """Map an expert's packed file, which is written first if necessary. Falls back to the result of ``pack``.
+
+        Raises:
+            CheckpointError: The expert is not here, is damaged, or cannot be read.
+        """
+        if self._cache is None:
+            return pack()
+        self._cache.remove(_copy_name(expert) + _COMPACT)
+        return self._cache.load(_copy_name(expert), size_bytes, pack)
+
+    def can_page(self, packed_bytes: Sequence[int], *, is_rounded: bool) -> bool:
+        """Return whether every expert could have a packed file, since any of them may come to this node.
+
+        Args:
+            packed_bytes: The size of a packed expert, by layer.
+            is_rounded: Whether ``--weights`` quantizes plain weights.
+        """
+        if self._cache is None or not self._cache.is_worth_a_file(min(packed_bytes)):
+            return False
+        return self._cache.has_space_for_experts(sum(packed_bytes[expert.layer] for expert in self.source.experts()))
+
+    def has_copies(self) -> bool:
+        """Return whether the cache has a packed copy of any expert."""
+        return self._cache is not None and bool(self._cache.expert_files())
+
+    def are_copies_shared(self) -> bool:
+        """Return whether another node may be using the packed copies."""
+        return self._cache is not None and self._cache.is_shared()
+
+    def drop_copies(self, experts: Iterable[ExpertId]) -> None:
+        """Delete the packed copies of some experts from the cache."""
+        if self._cache is None:
+            return
+        for name in map(_copy_name, experts):
+            self._cache.remove(name)
+            self._cache.remove(name + _COMPACT)
+
+    def drop(self, expert: ExpertId) -> None:
+        """Delete the files of an expert that the node has written. Raises `OSError`."""
+        self.drop_copies([expert])
+
+    # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def begin(self, unit: UnitName) -> int:
+        """Start or resume receiving a unit. See `PartialStore.begin`."""
+        raise CheckpointError(f"{unit} is not in {self.source.directory}")
+
+    def append(self, unit: UnitName, offset_bytes: int, chunk: bytes | bytearray | memoryview) -> None:
+        """Write the next bytes of a unit. See `PartialStore.append`."""
+        raise CheckpointError(f"{unit} is not being received")
+
+    def finish(self, unit: UnitName, *, sync: bool = True) -> None:
+        """Check a unit's digest and keep it. See `PartialStore.finish`."""
+        raise CheckpointError(f"{unit} is not being received")
+
+    def pause(self, unit: UnitName) -> None:
+        """Close a partial unit, which can be resumed until `drop_partial` is called."""
+
+    def drop_partial(self) -> None:
+        """Delete the partial experts that are not being received. Raises `OSError`."""
+
+    def sync_in_batches(self) -> None:
+        """Leave it to `sync` to make new files durable."""
+
+    def sync(self, experts: Iterable[ExpertId]) -> None:
+        """Make all new files durable, and verify those of these experts that are not `is_safe` then."""
+
+    def is_safe(self, expert: ExpertId) -> bool:
+        """Return whether an expert is verified and would survive a power cut, which a claim needs."""
+        return True
+
+    # -- damage --------------------------------------------------------------------------------------------------------
+
+    @property
+    def surprises(self) -> int:
+        """The number of times that a unit was lost, or came back after it could not be read."""
+        return 0
+
+    @property
+    def problem(self) -> str:
+        """Why a unit's file cannot be read; empty as a rule."""
+        return ""
+
+    def verify(self, unit: UnitName) -> None:
+        """Read a received unit again. If it is damaged, log that and count it as missing."""
+
+    def recover(self) -> list[UnitName]:
+        """Take back the units that can be read again. Returns those other than experts that are still missing."""
+        return []
+
+
+class _PeerStore(ExpertStore):
+    """The experts that a node has received. A damaged one counts as missing, so that it is fetched again."""
+
+    is_from_peers = True
+    source: PartialStore
+
+    def stored(self) -> frozenset[ExpertId]:
+        return self.source.stored_experts()
+
+    def disk_bytes(self, expert: ExpertId) -> int:
+        return self.source.disk_bytes(expert)
+
+    @property
+    def directory(self) -> Path:
+        return self.source.directory
+
+    def map(self, expert: ExpertId, size_bytes: int, pack: _Pack) -> Mapping[str, Matrix]:
+        found = None
+        if self._cache is not None and self._cache.is_worth_a_file(size_bytes):
+            found = self.source.map_expert(expert, self._cache.variant, size_bytes, pack)
+        return found or super().map(expert, size_bytes, pack)
+
+    def can_page(self, packed_bytes: Sequence[int], *, is_rounded: bool) -> bool:
+        if self._cache is None or not self._cache.is_worth_a_file(min(packed_bytes)):
+            return False
+        try:
+            if not self._is_packed_in_place(is_rounded=is_rounded):
+                return super().can_page(packed_bytes, is_rounded=is_rounded)
+            lacking_bytes = sum(packed_bytes[expert.layer] for expert in set(self.source.experts()) - self.stored())
+            return not lacking_bytes or lacking_bytes + SPARE_BYTES <= shutil.disk_usage(self.directory).free
+        except OSError:
+            return False
+
+    def _is_packed_in_place(self, *, is_rounded: bool) -> bool:
+        """Return whether the experts are known to need no space in the cache."""
+        if is_rounded and any(layer.plain for layer in self.source.layers):
+            return False
+        is_gguf = self.source.layout.gguf is not None
+        return is_gguf or any(path.suffix == SUFFIX for path in expert_files(self.directory))
+
+    def drop(self, expert: ExpertId) -> None:
+        self.source.delete(UnitName.of_expert(expert))
+        super().drop(expert)
+
+    def begin(self, unit: UnitName) -> int:
+        return self.source.begin(unit)
+
+    def append(self, unit: UnitName, offset_bytes: int, chunk: bytes | bytearray | memoryview) -> None:
+        self.source.append(unit, offset_bytes, chunk)
+
+    def finish(self, unit: UnitName, *, sync: bool = True) -> None:
+        self.source.finish(unit, sync=sync)
+
+    def pause(self, unit: UnitName) -> None:
+        self.source.pause(unit)
+
+    def drop_partial(self) -> None:
+        self.source.delete_partial()
+
+    def sync_in_batches(self) -> None:
+        self.source.syncs_in_batches = True
+
+    def sync(self, experts: Iterable[ExpertId]) -> None:
+        self.source.sync()
+        for expert in experts:
+            if not self.is_safe(expert):  # it was loaded from the cache
+                self.verify(UnitName.of_expert(expert))
+
+    def is_safe(self, expert: ExpertId) -> bool:
+        return self.source.is_safe(UnitName.of_expert(expert))
+
+    @property
+    def surprises(self) -> int:
+        return self.source.surprises
+
+    @property
+    def problem(self) -> str:
+        return next(iter(self.source.set_aside().values()), "")
+
+    def verify(self, unit: UnitName) -> None:
+        try:
+            if self.source.has_unit(unit):
+                self.source.verify(unit)
+        except CheckpointError as error:
+            logger.warning("%s", error)
+
+    def recover(self) -> list[UnitName]:
+        for unit in self.source.set_aside():
+            with suppress(CheckpointError):
+                self.source.verify(unit)
+        return self.source.missing()
+
+
+def open_expert_store(source: WeightSource, cache: PackedFiles | None) -> ExpertStore:
+    """Return the store for a source's experts. Without a ``cache``, it writes no packed files."""
+    return (_PeerStore if isinstance(source, PartialStore) else ExpertStore)(source, cache)
+
+
+def _copy_name(expert: ExpertId) -> str:
+    return f"{expert.layer:03}-{expert.index:03}"

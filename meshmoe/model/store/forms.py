@@ -1,0 +1,92 @@
+"""Chooses the form in which a node keeps each of its experts. No I/O.
+
+`form_of` is the whole rule. `meshmoe.model.store.expert_store` writes the files of the mapped ones, and
+`meshmoe.node.weights.reloader` converts resident experts when the answer changes. A local model has no plan, and all
+of its experts are mapped unless ``--packed-copy`` is off.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import cached_property
+from operator import mul
+from typing import Literal
+
+
+class Form(Enum):
+    """How a resident expert is kept. Every form computes the same bits."""
+
+    RAM = auto()
+    """Packed into memory at every start. It needs no disk space, and cannot be paged out."""
+
+    MAPPED = auto()
+    """Packed once into a file, which is memory-mapped. The operating system can page it out."""
+
+    COMPACT = auto()
+    """In memory at its published size. Only IQ formats are smaller that way, and they decode half as fast."""
+
+
+@dataclass(frozen=True)
+class Conditions:
+    """Everything that decides the forms of one node's experts. The tuples have an item for each MoE layer.
+
+    Attributes:
+        origin: Where the experts come from. A partial download counts as ``peers``.
+        packed_copy: The value of ``--packed-copy``.
+        has_gpu: Whether the node computes on a GPU.
+        can_page: Whether its disk has the space for a packed file of every expert.
+        packed_bytes: The size of a packed expert.
+        compact_bytes: The size of a compact expert.
+        capacity_bytes: The node's capacity for experts.
+        ram_bytes: The part of that capacity that the machine's RAM can provide.
+        planned: The number of experts that the current plan gives to the node.
+    """
+
+    origin: Literal["peers", "download", "user"]
+    packed_copy: Literal["auto", "on", "off"]
+    has_gpu: bool
+    can_page: bool
+    packed_bytes: tuple[int, ...]
+    compact_bytes: tuple[int, ...]
+    capacity_bytes: int
+    ram_bytes: int
+    planned: tuple[int, ...] = ()
+
+    @cached_property
+    def planned_bytes(self) -> int:
+        """The packed size of the planned experts."""
+        return sum(map(mul, self.planned, self.packed_bytes))
+
+    @cached_property
+    def compact_layers(self) -> frozenset[int]:
+        """The fewest layers that must be compact for the plan to fit. Paging is faster, if the node is able to."""
+        excess_bytes = 0 if self.can_page else self.planned_bytes - self.capacity_bytes
+        layers = range(len(self.planned))
+        chosen = set()
+        for layer in sorted(layers, key=lambda layer: self.compact_bytes[layer] / self.packed_bytes[layer]):
+            saved_bytes = self.planned[layer] * (self.packed_bytes[layer] - self.compact_bytes[layer])
+            if excess_bytes > 0 and saved_bytes > 0:
+                chosen.add(layer)
+                excess_bytes -= saved_bytes
+        return frozenset(chosen)
+
+
+def form_of(layer: int, node: Conditions, held_bytes: int = 0) -> Form:
+    """Return the form for an expert of a layer.
+
+    ``held_bytes`` is the size of the resident experts with this one. It exceeds the plan while a node stands in for a
+    peer that has failed.
+    """
+    if layer in node.compact_layers:
+        return Form.COMPACT
+    if node.origin == "peers":  # the packed file replaces the received one, so it costs no space
+        return Form.MAPPED
+    if node.packed_copy == "off":
+        return Form.RAM
+    if node.packed_copy == "on" or node.origin == "user":
+        return Form.MAPPED
+    if node.has_gpu:  # without files, the experts on the GPU would take RAM as well
+        return Form.MAPPED
+    fits = max(node.planned_bytes, held_bytes) <= node.ram_bytes
+    return Form.RAM if fits else Form.MAPPED
