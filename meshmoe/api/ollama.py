@@ -45,6 +45,7 @@ from meshmoe.api.prompt.request_body import (
     TOP_LOGPROBS_MAX,
     GenerationFields,
     JsonObjectFormat,
+    defaults_of,
     read_request,
     sampling_params,
     schema_of,
@@ -150,7 +151,9 @@ async def generate(request: Request) -> ASGIApp:
     is_chat = body.template is not None or body.system or body.images or body.context or body.format
     at_end_of_file = body.suffix == "" and not is_chat and can_infill(service.tokenizer)
     if body.prompt and (body.raw or at_end_of_file or not service.tokenizer.chat_template):
-        instructions = str(without_billing_line(body.system or ""))
+        is_verbatim = body.raw or at_end_of_file or body.context
+        default = "" if is_verbatim else defaults_of(request).system_prompt
+        instructions = str(without_billing_line(body.system or default))
         return await _continue(request, body, "\n\n".join(filter(None, (instructions, body.prompt))))
     system = [ChatMessage("system", body.system)] if body.system else []
     return await _answer(request, body, [*system, ChatMessage("user", body.prompt or "", images=body.images)])
@@ -160,13 +163,16 @@ async def _load_or_unload(request: Request, body: OllamaBody) -> JsonResponse:
     """Answer a request without a prompt, which is Ollama's way to load or unload a model. The mesh's stays loaded."""
     selection = selection_of(request)
     residency = registry_of(request).residency
+    answer = _loaded(selection.name, body)
     if selection.is_mesh_model:
         model_of(request).require_ready()
     elif not _unloads(body):
         await load_selected(request)
+        if selection.kind == "generate":  # its context depends on the memory that was free
+            answer["context_length"] = model_of(request).context_tokens
     elif residency is not None:
         await residency.unload(selection.name)
-    return JsonResponse(_loaded(selection.name, body))
+    return JsonResponse(answer)
 
 
 def _loaded(model: str, body: OllamaBody) -> dict[str, Any]:

@@ -121,6 +121,9 @@ async def show(request: Request) -> JsonResponse:
     else:
         card = await registry_of(request).read_card(selection.entry)
         modified_s = selection.entry.modified_s
+        own = next((model for model in registry_of(request).status() if model.name == selection.name), None)
+        if own is not None and own.context_tokens:  # it is loaded, and its KV cache may hold less than its file allows
+            card = card._replace(context_tokens=own.context_tokens)
     return JsonResponse(
         {
             "modelfile": "",

@@ -23,9 +23,9 @@ from meshmoe.core.errors import NotReadyError, cause
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
 from meshmoe.node.served_model import ServedModel
 
-HEADERS_S_MAX = 1.0
-"""A stream's headers are sent with its first event, or after this time. That is long enough for a refusal (full queue,
-missing capacity, invalid prompt) to be an ordinary error response. Later failures are reported inside the stream."""
+HEADERS_S_MAX = 10.0
+"""A stream's headers are sent with its first event, or after this time. Until then, a failure is an ordinary error
+response with an HTTP status. Later failures are reported inside the stream."""
 
 SILENCE_S_MAX = 15.0
 """The keep-alive interval. Some proxies and clients drop a connection after as little as 30 s of silence."""

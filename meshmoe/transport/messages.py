@@ -290,6 +290,14 @@ class LinkProbed(CallMessage, frozen=True, tag="link_probed"):
     """Confirms that the last `LinkProbe` of a burst has arrived. Control lane."""
 
 
+class ForwardedDefaults(msgspec.Struct, array_like=True, frozen=True):
+    """The fields of `meshmoe.node.settings.RequestDefaults`."""
+
+    system_prompt: str
+    reasoning: ShortText | None
+    sampling: Annotated[dict[ShortText, int | float], Meta(max_length=32)]
+
+
 class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     """A forwarded HTTP request: its path, the local model that is to answer it, and the size of its JSON body."""
 
@@ -298,6 +306,8 @@ class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     body_bytes: ByteCount
     response_id: ShortText = ""
     """The id that the response must have, because the client may know it before the response begins."""
+    defaults: ForwardedDefaults | None = None
+    """The defaults of the node that the client talks to. An older node sends none, and the receiver's own apply."""
 
 
 class ResponseHead(msgspec.Struct, array_like=True, frozen=True):

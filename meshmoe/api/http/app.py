@@ -49,6 +49,7 @@ from meshmoe.api.errors import ErrorAnswer, JsonResponse, error_response
 from meshmoe.api.http.dispatch import model_route, serve_forwarded
 from meshmoe.api.http.lan import Network
 from meshmoe.api.http.middleware import Gate
+from meshmoe.api.http.vector_queue import VectorQueue
 from meshmoe.api.infill import InfillBody, infill
 from meshmoe.api.openai.chat import chat_completions
 from meshmoe.api.openai.completions import CompletionBody, completions
@@ -93,6 +94,7 @@ def build_app(
     app.state.responses = ResponseStore()
     app.state.has_api_key = api_key is not None
     app.state.api_key = api_key
+    app.state.vector_queue = VectorQueue()
     app.state.downloads = set()
     app.state.tokenizers = WeakKeyDictionary()
     # Anything that implements `ServedModel` can be served too, without local models.
@@ -302,8 +304,8 @@ _ROUTES = [
     model_route("/v1/responses/input_tokens", input_tokens),
     Route("/v1/responses/{id}", stored_response, methods=["GET", "DELETE"]),
     Route("/v1/responses/{id}/input_items", input_items),
-    model_route("/v1/embeddings", embeddings),
-    *(model_route(path, rerank) for path in ("/v1/rerank", "/v2/rerank", "/rerank")),
+    model_route("/v1/embeddings", embeddings, is_queued=True),
+    *(model_route(path, rerank, is_queued=True) for path in ("/v1/rerank", "/v2/rerank", "/rerank")),
     model_route("/infill", infill),
     model_route("/v1/messages", messages),
     model_route("/v1/messages/count_tokens", count_tokens),
@@ -315,8 +317,8 @@ _ROUTES = [
     model_route("/api/show", ollama_models.show),
     model_route("/api/chat", ollama.chat),
     model_route("/api/generate", ollama.generate),
-    model_route("/api/embed", ollama_embed),
-    model_route("/api/embeddings", ollama_embeddings),
+    model_route("/api/embed", ollama_embed, is_queued=True),
+    model_route("/api/embeddings", ollama_embeddings, is_queued=True),
     Route("/mesh/status", mesh_status),
     Route("/mesh/address", mesh_address),
     Route("/mesh/fallbacks", mesh_fallbacks),

@@ -7,8 +7,7 @@ it through the same `_ModelRoute`, for exactly the model that this node selected
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -20,20 +19,22 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshmoe.api.errors import ClientGoneError, error_response
-from meshmoe.api.http.early_stream import EarlyStream, preamble_of
+from meshmoe.api.http.early_stream import PREAMBLES, EarlyStream, preamble_of
+from meshmoe.api.http.precheck import Handler as Handler
+from meshmoe.api.http.precheck import with_precheck
 from meshmoe.api.models import Lease, registry_of
 from meshmoe.api.prompt.json_body import decode_json
+from meshmoe.api.prompt.request_body import GenerationFields, defaults_of
 from meshmoe.api.streaming import stream_error, watching, while_wanted
 from meshmoe.core.errors import CapacityError, MeshmoeError, PeerError, RequestError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.local.forwarding import Output, Write
 from meshmoe.node.local.names import DEFAULT_NAME
 from meshmoe.node.local.registry import Selection
-from meshmoe.transport.messages import RequestHead, ResponseHead
+from meshmoe.node.settings import RequestDefaults
+from meshmoe.transport.messages import ForwardedDefaults, RequestHead, ResponseHead
 
 logger = logging.getLogger("meshmoe.api")
-
-Handler = Callable[[Request], Awaitable[ASGIApp]]
 
 _NODE_HEADER = b"x-meshmoe-node"
 """Names the node that answered a forwarded request."""
@@ -51,16 +52,20 @@ class ModelFields(msgspec.Struct):
     stream: Any = None
 
 
-def model_route(path: str, handler: Handler) -> Route:
-    """Build a POST route whose JSON body names a model. Its handler may call `use_model` or `use_embedder`."""
-    return Route(path, _ModelRoute(handler), methods=["POST"], name=path)
+def model_route(path: str, handler: Handler, *, is_queued: bool = False) -> Route:
+    """Build a POST route whose JSON body names a model. Its handler may call `use_model` or `use_embedder`.
+
+    With ``is_queued``, its requests wait in the node's `VectorQueue`.
+    """
+    return Route(path, _ModelRoute(handler, is_queued=is_queued), methods=["POST"], name=path)
 
 
 class _ModelRoute:
     """The ASGI application of such a route."""
 
-    def __init__(self, handler: Handler) -> None:
+    def __init__(self, handler: Handler, *, is_queued: bool = False) -> None:
         self._handler = handler
+        self._is_queued = is_queued
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request. The node that the client talks to keeps a stream alive until the response begins."""
@@ -68,7 +73,9 @@ class _ModelRoute:
         fields = decode_json(await request.body(), ModelFields)
         preamble = preamble_of(scope["path"], fields.stream, fields.model or DEFAULT_NAME)
         if preamble is None or "forwarded_model" in scope:
-            await self._answer(request, fields, send)
+            turn = request.app.state.vector_queue.turn(request, fields.model or "") if self._is_queued else None
+            async with turn or nullcontext():
+                await self._answer(request, fields, send)
         else:
             scope["response_id"] = preamble.response_id
             await EarlyStream(preamble, send).run(partial(self._answer, request, fields))
@@ -88,7 +95,7 @@ class _ModelRoute:
                 if selection.is_mesh_model:  # held at once, so that the mesh cannot switch to a model of another name
                     scope["model"] = await stack.enter_async_context(registry.use(selection))
                 try:
-                    response = await self._handler(request)
+                    response = await self._handle(request, selection)
                 except CapacityError:
                     if not selection.peers:
                         raise
@@ -96,6 +103,13 @@ class _ModelRoute:
                     await response(scope, request.receive, send)
                     return
         await _forward(request, selection, send)
+
+    async def _handle(self, request: Request, selection: Selection) -> ASGIApp:
+        residency = registry_of(request).residency
+        can_stream = request.scope["path"] in PREAMBLES and selection.kind == "generate"
+        if can_stream and selection.entry is not None and residency is not None and residency.delays(selection.entry):
+            return await with_precheck(request, self._handler, selection.entry)
+        return await self._handler(request)
 
 
 async def _select(request: Request, name: str | None) -> Selection:
@@ -147,7 +161,10 @@ class _Relay:
         forwarding = registry_of(self._request).forwarding
         body = await self._request.body()
         assert forwarding is not None
-        head = RequestHead(self._request.url.path, model, len(body), self._request.scope.get("response_id", ""))
+        own = defaults_of(self._request)
+        defaults = ForwardedDefaults(own.system_prompt, own.reasoning, dict(own.sampling))
+        response_id = self._request.scope.get("response_id", "")
+        head = RequestHead(self._request.url.path, model, len(body), response_id, defaults)
         async with forwarding.request(self._peer, head, body) as read:
             output = await read()
             if output.head is None:
@@ -183,6 +200,13 @@ class _Relay:
             await self._send(message)
 
 
+def _checked_defaults(sent: ForwardedDefaults) -> Any:
+    """Validate a peer's defaults like the fields of a request. Raises `RequestError`."""
+    fields = decode_json(msgspec.json.encode(sent.sampling), GenerationFields)
+    sampling = {name: getattr(fields, name) for name in sent.sampling if name in fields.__struct_fields__}
+    return RequestDefaults(sent.system_prompt, sent.reasoning, sampling)
+
+
 async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write) -> None:
     """Answer a request that a peer has forwarded. Only routes that name a model can be reached this way."""
     # The request ends by cancellation when its client disconnects, so this event is never set.
@@ -212,6 +236,8 @@ async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write
         if not isinstance(route, _ModelRoute):
             what = f"the node that has {head.model} does not support {head.path}: upgrade it"
             raise RequestError(what, code="unknown_url", http_status=404)
+        if head.defaults is not None:
+            scope["defaults"] = _checked_defaults(head.defaults)
         with suppress(ClientGoneError):
             await route(scope, receive, send)
     except Exception as group:

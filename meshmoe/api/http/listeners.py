@@ -30,7 +30,8 @@ from meshmoe.core.tcp import has_listener
 
 LOCK_WAIT_S_MAX = 3.0
 _PROBE_S_MAX = 1.0
-BACKLOG = 128
+BACKLOG = 4096
+"""Programs that index documents open hundreds of connections at once. The operating system may allow fewer."""
 
 _KEY_VARIABLE = "MESHMOE_API_KEY"
 _KEY_CHARS_MIN = 16

@@ -39,11 +39,14 @@ from meshmoe.api.http.listeners import listen_http, listening_unix_socket
 from meshmoe.api.http.local_handshake import admit
 from meshmoe.core.errors import ConfigError, RequestError, cause
 from meshmoe.core.local_socket import find_port, uses_port
+from meshmoe.core.resources import descriptor_limit
 from meshmoe.core.system import system
 from meshmoe.node.node import Node
 from meshmoe.transport.base import next_beat
 
-CONNECTIONS_MAX = 512
+CONNECTIONS_MAX = 16_384
+"""The most connections. They also take at most half of the files that the process may open."""
+
 KEEP_ALIVE_S = 75.0
 """How long to wait for the next request on a connection, and for the complete headers of any request."""
 
@@ -151,6 +154,7 @@ class _Server:
         self._context = WorkerContext(None)
         self._connections: dict[Connection, Http1Server] = {}
         """Oldest first."""
+        self._descriptors_max = descriptor_limit()
         self._all_closed = trio.Event()
 
     async def host_handlers(self, *, task_status: trio.TaskStatus[trio.Nursery]) -> None:
@@ -198,7 +202,7 @@ class _Server:
     ) -> None:
         """Serve one connection. ``is_local`` says that it came through the socket, and so from this user."""
         connection = Connection(stream, is_local=is_local, tls=tls)
-        if len(self._connections) >= CONNECTIONS_MAX:
+        if len(self._connections) >= min(CONNECTIONS_MAX, self._descriptors_max // 2):
             idle = next((connection for connection, server in self._connections.items() if not server.answering), None)
             if idle is None:
                 with trio.move_on_after(1), suppress(trio.BrokenResourceError):

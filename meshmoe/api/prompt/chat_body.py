@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from meshmoe.api.errors import unsupported, wrong
 from meshmoe.api.prompt.content import Content, attachments_of, with_attached
-from meshmoe.api.prompt.reasoning import ON, effort_of, switches_in
+from meshmoe.api.prompt.reasoning import ON, effort_of, sets_reasoning, switches_in
 from meshmoe.api.prompt.request_body import TOP_LOGPROBS_MAX, GenerationFields
+from meshmoe.node.settings import RequestDefaults
 
 ToolName = Annotated[str, Meta(pattern=r"^[\w.-]{1,128}$")]
 
@@ -246,6 +247,13 @@ class ChatFields(GenerationFields, kw_only=True):
     chat_template_kwargs: dict[str, Any] | None = None
     extra_body: Any = None
     """An argument of OpenAI's library that some clients send as a field. Only its reasoning switches are read."""
+
+    def with_defaults(self, defaults: RequestDefaults) -> Self:
+        """Also fill in the node's reasoning effort. Raises as `for_chat`."""
+        filled = super().with_defaults(defaults)
+        if not defaults.reasoning or sets_reasoning(self.chat_template_kwargs or {}):
+            return filled
+        return filled if self.for_chat()["reasoning_effort"] else replace(filled, reasoning_effort=defaults.reasoning)
 
     def for_chat(self, effort: str | None = None) -> dict[str, Any]:
         """Return these fields as arguments of `ChatBody`. ``effort`` is the level from the endpoint's own field.

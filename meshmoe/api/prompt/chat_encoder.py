@@ -14,12 +14,10 @@ from meshmoe.api.prompt.chat_template import ChatImages, Prompt, last_user_messa
 from meshmoe.api.prompt.content import ContentPart, images_in
 from meshmoe.api.prompt.encoder import PromptEncoder
 from meshmoe.api.prompt.image_files import image_file
-from meshmoe.api.prompt.reasoning import effort_of, switches_in
 from meshmoe.core.errors import MeshmoeError, RequestError
 from meshmoe.model.vision.encoder import BLIND, PreparedImage
 from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.vision import VisionService
-from meshmoe.node.settings import RequestDefaults
 
 ANSWER_SHARE = 0.25
 """The share of the context that truncation leaves free for the answer."""
@@ -46,7 +44,9 @@ async def encode_chat(
     Raises:
         RequestError: The chat cannot be represented for this model, or does not fit into the context.
     """
-    body = _with_defaults(body, service, is_continued=bool(context))
+    has_system = bool(context) or any(message.role in ("system", "developer") for message in body.messages)
+    if encoder.system_prompt and not has_system:
+        body = replace(body, messages=[ChatMessage("system", encoder.system_prompt), *body.messages])
     new = last_user_message(body.messages)
     repeated = new is not None and encoder.refusals.were_sent_before(body.messages[new].content)
     images = _ImageLoader(service, body.messages, None if repeated else new, follows_urls=encoder.follows_urls)
@@ -85,17 +85,6 @@ async def encode_chat(
             fits = False
         low, high = (low, middle) if fits else (middle + 1, high)
     return await encode_from(turns[_stable_cut(low, len(turns))])
-
-
-def _with_defaults(body: ChatBody, service: ServedModel, *, is_continued: bool) -> ChatBody:
-    """Add the node's system prompt and reasoning effort, unless the chat has its own."""
-    defaults = getattr(service, "defaults", RequestDefaults())  # a program's own service may have none
-    has_system = is_continued or any(message.role in ("system", "developer") for message in body.messages)
-    if defaults.system_prompt and not has_system:
-        body = replace(body, messages=[ChatMessage("system", defaults.system_prompt), *body.messages])
-    if defaults.reasoning and body.reasoning_effort is None and not switches_in(body.chat_template_kwargs or {}):
-        body = replace(body, reasoning_effort=effort_of(defaults.reasoning, "reasoning_effort"))
-    return body
 
 
 async def count_chat(service: ServedModel, encoder: PromptEncoder, body: ChatBody, *, truncate: bool = False) -> int:

@@ -13,6 +13,7 @@ from starlette.requests import Request
 from meshmoe.api.errors import context_exceeded, wrong
 from meshmoe.api.prompt.content import Refusals
 from meshmoe.api.prompt.control_tokens import encode_escaped
+from meshmoe.api.prompt.request_body import defaults_of
 from meshmoe.core.errors import RequestError
 from meshmoe.node.served_model import ServedModel
 
@@ -47,6 +48,7 @@ def encoder_of(request: Request, model: ServedModel) -> PromptEncoder:
     states: WeakKeyDictionary[Any, TokenizerState] = request.app.state.tokenizers
     encoder = PromptEncoder(model, states.setdefault(model.tokenizer, TokenizerState()))
     encoder.follows_urls = "forwarded_model" not in request.scope
+    encoder.system_prompt = defaults_of(request).system_prompt
     return encoder
 
 
@@ -58,8 +60,10 @@ class PromptEncoder:
         follows_urls: Whether images may be loaded from the places of ``--images-from``. Those are meant for this node's
             own clients, and not for those of a peer that forwards a request.
         counts_only: Whether prompts are only counted, so that they need not fit into the context.
+        system_prompt: The node's system prompt, for chats that have none.
     """
 
+    system_prompt = ""
     follows_urls = True
     counts_only = False
 

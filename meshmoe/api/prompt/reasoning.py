@@ -70,6 +70,11 @@ def switches_in(variables: dict[str, Any]) -> dict[str, bool]:
     return {name: effort == ON for name, effort in efforts.items() if effort in (ON, "none")}
 
 
+def sets_reasoning(variables: dict[str, Any]) -> bool:
+    """Return whether a request's template variables switch reasoning or choose its level."""
+    return any(variables.get(name) is not None for name in (*_SWITCHES, *_LEVEL_NAMES))
+
+
 def reasoning_variables(template: str, effort: str) -> dict[str, Any]:
     """Return the template variables for a reasoning effort, which is one of OpenAI's levels or `ON`."""
     try:

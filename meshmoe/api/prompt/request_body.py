@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, Self, TypeVar, cast
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 from starlette.requests import Request
 
 from meshmoe.api.errors import wrong
@@ -19,6 +20,7 @@ from meshmoe.engine.generation import LOGIT_BIAS_MAX, STOP_STRINGS_MAX, TEMPERAT
 from meshmoe.engine.speculative import DraftMode, parse_draft_mode
 from meshmoe.node.local.names import best_match, is_default, not_found
 from meshmoe.node.served_model import ServedModel
+from meshmoe.node.settings import RequestDefaults
 
 CHOICES_MAX = 128
 TOP_LOGPROBS_MAX = 20
@@ -117,12 +119,19 @@ class GenerationFields(msgspec.Struct, kw_only=True):
     response_format: TextFormat | JsonObjectFormat | JsonSchemaFormat | None = None
     meshmoe: Extensions | None = None
 
+    def with_defaults(self, defaults: RequestDefaults) -> Self:
+        """Return the request as if it had sent the node's defaults in the fields that it leaves out."""
+        missing = {name: value for name, value in defaults.sampling.items() if getattr(self, name) is None}
+        return replace(self, **missing)
+
 
 Body = TypeVar("Body", bound=GenerationFields)
 
 
 async def read_request(request: Request, body_type: type[Body]) -> Body:
-    """Parse a request's body. On a route that has not selected a model, it must name the mesh's.
+    """Parse a request's body, and fill in the node's defaults.
+
+    On a route that has not selected a model, the request must name the mesh's.
 
     Raises:
         RequestError: See `decode_body` and `require_model`.
@@ -130,7 +139,14 @@ async def read_request(request: Request, body_type: type[Body]) -> Body:
     body = decode_body(await request.body(), body_type)
     if "lease" not in request.scope:
         require_model(request.app.state.service, body.model)
-    return body
+    return body.with_defaults(defaults_of(request))
+
+
+def defaults_of(request: Request) -> RequestDefaults:
+    """Return the defaults of the node that the client talks to, even if a peer answers for it."""
+    own = getattr(request.app.state.service, "defaults", RequestDefaults())  # a program's own service may have none
+    defaults: RequestDefaults = request.scope.get("defaults", own)
+    return defaults
 
 
 def require_model(service: ServedModel, name: str | None) -> None:

@@ -155,7 +155,6 @@ async def _open_generator(
         serving = Serving(engine, vision)
         serving.meters = meters
         local = ServedModel(entry.name, engine, serving)
-        local.defaults = settings.defaults
         nursery.start_soon(_raise_on_failure, engine)
         try:
             yield local

@@ -13,7 +13,7 @@ WAIT_S_MAX = 300.0
 """How long a request waits for its model. A longer wait delays the error if the model never loads."""
 
 WAITING_MAX = 256
-"""How many requests may wait. This leaves half of the server's connections to other requests."""
+"""How many requests may wait."""
 
 POLL_S = 0.05
 

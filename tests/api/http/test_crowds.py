@@ -40,7 +40,8 @@ def connect(path, data: bytes = b"") -> socket.socket:
     return client
 
 
-def test_a_crowd_that_says_nothing_keeps_nobody_out(service: ScriptedService, tmp_path) -> None:
+def test_a_crowd_that_says_nothing_keeps_nobody_out(service: ScriptedService, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 512)
     with Served(service, tmp_path / "m.sock") as served:
         crowd = [connect(served.path) for _ in range(CROWD)]
         with closing(connect(served.path, b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")) as client:
