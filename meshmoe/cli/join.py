@@ -24,7 +24,7 @@ from meshmoe.api.http.listeners import (
     parse_origin,
     read_api_key,
 )
-from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, join_options, keys_from_settings
+from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, is_dry_run, join_options, keys_from_settings
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.core.config import parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, StartAgainError, cause
@@ -143,7 +143,7 @@ def join(  # noqa: D103 - the help text stands above
         raise ConfigError(f"--drafts {drafts} does not use a --draft-model: give only one of them")
     if socket_path == private_dir() / SOCKET_NAME and not is_usable(socket_path.parent):
         socket_path = state / SOCKET_NAME
-    if (elsewhere := settle(state)) is not None:
+    if not is_dry_run() and (elsewhere := settle(state)) is not None:
         warnings.append(elsewhere)
     local_memory_bytes = None
     if local_memory is not None:
@@ -184,6 +184,9 @@ def join(  # noqa: D103 - the help text stands above
     named = None if model is None or is_outdated or peers_have_it else MODEL_OR_NAME.convert(model, None, None)
     if links is not None:
         settings = _on_emulated_links(settings, links)
+    if is_dry_run():  # only the hosts can be checked, because a running node may hold the ports
+        _check_ports(settings.http and (settings.http[0], 0), (settings.listen[0], 0))
+        return
     if discovery is None:
         discovery = not is_here_only(settings.listen[0])
     _allow_descriptors()
@@ -307,21 +310,25 @@ def _check_places(settings: NodeSettings) -> None:
     Raises:
         ConfigError: A port or the socket is in use or cannot be bound.
     """
+    with listening_unix_socket(settings.socket_path):
+        _check_ports(settings.http, settings.listen)
+
+
+def _check_ports(http: tuple[str, int] | None, listen: tuple[str, int | None]) -> None:
     import zmq
 
     from meshmoe.transport.zmq_options import DEFAULT_KNOBS, bind_lanes
 
-    with listening_unix_socket(settings.socket_path):
-        if settings.http is not None:
-            listen_http(*settings.http, keyed=settings.api_key is not None or bool(settings.trusted_networks)).close()
-        context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(2)
-        try:
-            host, port = settings.listen
-            _, bound = bind_lanes(context, host, port or 0, DEFAULT_KNOBS, None)
-            for raw in bound.values():
-                raw.close()
-        finally:
-            context.term()
+    if http is not None:
+        listen_http(*http, keyed=True).close()  # parsing has checked for the key
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(2)
+    try:
+        host, port = listen
+        _, bound = bind_lanes(context, host, port or 0, DEFAULT_KNOBS, None)
+        for raw in bound.values():
+            raw.close()
+    finally:
+        context.term()
 
 
 def _on_emulated_links(settings: NodeSettings, topology: str) -> NodeSettings:

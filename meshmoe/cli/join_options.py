@@ -16,6 +16,7 @@ from meshmoe.core.files import NO_SETTINGS_VARIABLE, settings_path
 from meshmoe.node.settings import DEFAULT_PORT
 
 _Decorator = Callable[[Any], Any]
+_DRY_RUN = object()
 
 SAMPLING_DEFAULTS = (
     "temperature",
@@ -50,6 +51,18 @@ class JoinCommand(click.Command):
             if keys := [key for key in keys_from_settings(ctx) if re.search(rf"--{key}(?![\w-])", str(error))]:
                 raise ConfigError(f"{error} ({keys[0]} is set in {settings_path()})") from None
             raise
+
+
+def dry_run(command: click.Command, values: dict[str, Any]) -> None:
+    """Let ``meshmoe join`` check the values of its parameters, and start nothing. Raises what a start would."""
+    with command.make_context("join", ["--no-settings"], default_map=values, obj=_DRY_RUN) as context:
+        click.Command.invoke(command, context)
+
+
+def is_dry_run() -> bool:
+    """Return whether the running command was called by `dry_run`."""
+    context = click.get_current_context(silent=True)
+    return context is not None and context.obj is _DRY_RUN
 
 
 def keys_from_settings(context: click.Context) -> list[str]:

@@ -184,3 +184,34 @@ def test_a_nodes_defaults_yield_to_the_request(invoke, tmp_path):
         (False, False),
     ]
     assert [request.sampling.presence_penalty for request in service.requests] == [1.5, 0]
+
+
+@pytest.mark.parametrize(
+    ("before", "change", "named"),
+    [
+        ("", "set http 0.0.0.0:11434", "api-key-file"),
+        ("", "set trust-network 192.168.1.0/24", "first set http"),
+        ("", "set api-key-file ~/absent", "cannot read"),
+        ("http = 8080", "set tls-cert ~/absent", "tls-cert"),
+        ("http = 8080", "set cors-origin *", "every web page"),
+        ("", "set advertise host:1", "without a port"),
+        ("", "set profile absent", "absent"),
+        ("", "set model /absent", "/absent"),
+        ("", "set temperature nan", "nan"),
+        ("drafts = 'off'", "set draft-model a/b", "only one"),
+        ("http = '0.0.0.0:1'\ntrust-network = ['10.0.0.0/8']", "unset trust-network", "without a key"),
+    ],
+)
+def test_a_change_that_the_next_start_would_refuse_is_refused(invoke, file, before, change, named):
+    file.write_text(before)
+    result = invoke("settings", *change.split())
+    (line,) = result.stderr.splitlines()
+    assert (result.exit_code != 0, named in line, file.read_text()) == (True, True, before), line
+
+
+def test_settings_that_do_not_start_can_be_repaired_one_key_at_a_time(invoke, file):
+    file.write_text("http = '0.0.0.0:1'\nadvertise = 'host:1'\nmisspelled = 1\n")
+    assert "warning: no node starts" in invoke("settings", "set", "seed", "1").stderr
+    for change in ("unset misspelled", "set advertise host", "set trust-network 10.0.0.0/8"):
+        assert invoke("settings", *change.split()).exit_code == 0, change
+    assert not invoke("settings", "set", "seed", "2").stderr

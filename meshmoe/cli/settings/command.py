@@ -11,11 +11,11 @@ from typing import Any
 
 import click
 
-from meshmoe.cli.join_options import join_parameters
+from meshmoe.cli.join_options import dry_run, join_parameters
 from meshmoe.cli.options import PATH
-from meshmoe.cli.settings.schema import checked_settings, checked_value, option_for, options_by_key
+from meshmoe.cli.settings.schema import PLACES, checked_settings, checked_value, option_for, options_by_key
 from meshmoe.core.config import parse_settings, setting_key
-from meshmoe.core.errors import ConfigError
+from meshmoe.core.errors import ConfigError, MeshmoeError
 from meshmoe.core.files import (
     at_home,
     forget_settings,
@@ -76,6 +76,7 @@ def set_value(key: str, values: tuple[str, ...]) -> None:
         raise ConfigError(f"{key} {error}") from None
     if key == "storage" and not is_usable(at_home(value)):
         raise ConfigError(f"storage {value} cannot be created or written: mount its drive, or fix its permissions")
+    _require_start(key, value)
     earlier = _storage()
     _replace(key, f"{key} = {_toml(value)}")
     click.echo(f"set {key} in {settings_path()}; a running node uses it after a restart")
@@ -92,10 +93,52 @@ def unset(key: str) -> None:
     key = setting_key(key)
     if all(setting.key != key for setting in read_settings()):
         raise ConfigError(f"{key} is not set in {settings_path()}: `meshmoe settings` shows what is")
+    _require_start(key, None)
     earlier = _storage()
     _replace(key, None)
     click.echo(f"removed {key} from {settings_path()}; a running node keeps it until a restart")
     _warn_of_left_weights(earlier)
+
+
+def _require_start(key: str, value: Any) -> None:
+    """Raise `ConfigError` if a new value, or None for no value, would keep the next node from starting.
+
+    A problem that the file already has does not count, so that it can be repaired one key at a time.
+    """
+    if key in PLACES:
+        return
+    before = {setting.key: setting.value for setting in read_settings() if not setting.problem}
+    others = {name: one for name, one in before.items() if name != key}
+    problem = _start_problem(others if value is None else others | {key: value})
+    if problem is None:
+        return
+    if problem != _start_problem(others if value is not None else before):
+        raise ConfigError(f"{key} is unchanged, because no node would start: {_as_settings(problem)}")
+    click.echo(f"warning: no node starts with the other settings: {_as_settings(problem)}", err=True)
+
+
+def _start_problem(given: dict[str, Any]) -> str | None:
+    """Return the error with which ``meshmoe join`` would refuse these settings. Invalid keys are left out."""
+    from meshmoe.cli.join import join  # too slow to import for showing the settings
+
+    options = options_by_key(join.params)
+    values = {}
+    for key in given.keys() - set(PLACES):
+        with suppress(ConfigError):
+            option = option_for(key, options)
+            values[str(option.name)] = checked_value(key, given[key], option)
+    try:
+        dry_run(join, values)
+    except (MeshmoeError, click.ClickException) as error:
+        return str(error)
+    return None
+
+
+def _as_settings(problem: str) -> str:
+    """Reword an error about flags for the settings file."""
+    # Without a key or a trusted network, a first port can only be on loopback.
+    problem = problem.replace("add --http 0.0.0.0:11434", "first set http to 127.0.0.1:11434, and widen it afterwards")
+    return re.sub(r"(?<![\w-])--(?=[a-z])", "", problem)
 
 
 def _storage() -> Path | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -38,7 +39,7 @@ _PARSERS: dict[str, Callable[[str], object]] = {
     "peer": parse_peer,
     "trust-network": parse_network,
 }
-"""The checks for the flags that click takes as plain text. Only a start checks whether they fit together."""
+"""The checks for the flags that click takes as plain text. `meshmoe join` checks whether they fit together."""
 
 
 def options_by_key(flags: Iterable[click.Parameter]) -> dict[str, click.Option]:
@@ -79,6 +80,8 @@ def checked_value(key: str, value: str | bool | list[str], option: click.Option)
                 _PARSERS[key](str(one))
         except (click.BadParameter, MeshmoeError) as error:
             raise ConfigError(f"has an invalid value: {error}") from None
+        if isinstance(converted[-1], float) and not math.isfinite(converted[-1]):
+            raise ConfigError(f"has an invalid value: {one} is not a finite number")
     return converted if option.multiple else converted[0]
 
 
