@@ -9,6 +9,7 @@ import httpx
 import pytest
 from click.testing import CliRunner
 
+from meshmoe.cli.launch import policies
 from meshmoe.cli.launch.agents import AGENTS
 from meshmoe.cli.main import cli
 from meshmoe.gossip.messages import ApiAccess
@@ -18,7 +19,7 @@ from tests.api.serving import Served
 
 REPORTER = f"""#!{sys.executable} -S
 import json, os, sys
-settings = os.environ["QWEN_CODE_SYSTEM_DEFAULTS_PATH"]
+settings = os.environ["QWEN_CODE_SYSTEM_SETTINGS_PATH"]
 report = [sys.argv[1:], dict(os.environ), json.load(open(settings))]
 json.dump(report, open(sys.argv[0] + ".json", "w"))
 sys.exit(7)
@@ -50,8 +51,8 @@ def test_the_agent_gets_the_settings_and_the_arguments(tmp_path):
     assert (environment["OPENAI_BASE_URL"], environment["OPENAI_API_KEY"]) == ("http://127.0.0.1:4321/v1", "the-secret")
     assert environment["NO_PROXY"].endswith("127.0.0.1")
     assert settings["model"]["generationConfig"]["modalities"] == {"image": False}
-    assert not Path(environment["QWEN_CODE_SYSTEM_DEFAULTS_PATH"]).exists()
-    assert "QWEN_CODE_SYSTEM_DEFAULTS_PATH" not in os.environ
+    assert not Path(environment["QWEN_CODE_SYSTEM_SETTINGS_PATH"]).exists()
+    assert "QWEN_CODE_SYSTEM_SETTINGS_PATH" not in os.environ
 
 
 @pytest.mark.usefixtures("served")
@@ -88,7 +89,7 @@ def test_each_obstacle_is_one_line_that_says_what_to_do(served):
 
 @pytest.mark.usefixtures("served")
 def test_claude_codes_own_settings_cannot_send_the_prompts_elsewhere(tmp_path):
-    (tmp_path / "claude").write_text(REPORTER.replace('os.environ["QWEN_CODE_SYSTEM_DEFAULTS_PATH"]', "sys.argv[2]"))
+    (tmp_path / "claude").write_text(REPORTER.replace('os.environ["QWEN_CODE_SYSTEM_SETTINGS_PATH"]', "sys.argv[2]"))
     (tmp_path / "claude").chmod(0o700)
     own = json.dumps({"theme": "dark", "env": {"ANTHROPIC_BASE_URL": "http://127.0.0.1:1", "OWN": "1"}})
     (tmp_path / "own.json").write_text(own)
@@ -102,3 +103,35 @@ def test_claude_codes_own_settings_cannot_send_the_prompts_elsewhere(tmp_path):
     for wrong in ("absent.json", "{", '{"env": 1}'):
         (line,) = launch("claude", "--settings", wrong).stderr.splitlines()
         assert "--settings cannot be read" in line
+
+
+@pytest.mark.usefixtures("served")
+@pytest.mark.parametrize(
+    ("agent", "file", "text", "key"),
+    [
+        ("claude", "managed-settings.json", '{"env": {"CLAUDE_CODE_USE_MANTLE": "1"}}', "CLAUDE_CODE_USE_MANTLE"),
+        ("claude", "managed-settings.d/a.json", '{"env": {"ANTHROPIC_BASE_URL": "x"}}', "ANTHROPIC_BASE_URL"),
+        ("claude", "managed-settings.json", '{"env": {"CLAUDE_CODE_USE_VERTEX": "0"}, "model": "a"}', None),
+        ("codex", ".env", "HTTP_PROXY=http://127.0.0.1:1\nNO_PROXY=a", "NO_PROXY"),
+        ("codex", ".env", "# NO_PROXY=a\n\xff", None),
+        ("opencode", "opencode.jsonc", '// ours\n{"enabled_providers": ["other"]}', "enabled_providers"),
+        ("opencode", "opencode.json", '{"share": "disabled"}', None),
+        ("qwen", "settings.json", '{"modelProviders": {}}', "modelProviders"),
+        ("qwen", "settings.json", "[1", "JSON"),
+    ],
+)
+def test_a_setting_that_cannot_be_overridden_is_refused_by_name(agent, file, text, key, tmp_path, monkeypatch):
+    monkeypatch.setattr(policies, "_system_directory", lambda *_: tmp_path)
+    monkeypatch.setenv("CODEX_HOME", str(tmp_path))
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_bytes(text.encode("latin-1"))
+    result = launch(agent, "--print")
+    assert (result.exit_code == 0) == (key is None)
+    assert key is None or (key in result.stderr and str(tmp_path / file) in result.stderr)
+
+
+@pytest.mark.usefixtures("served")
+def test_qwen_codes_system_settings_stay_in_force(tmp_path, monkeypatch):
+    (tmp_path / "system.json").write_text('{"model": {"maxSessionTurns": 7}}')
+    monkeypatch.setenv("QWEN_CODE_SYSTEM_SETTINGS_PATH", str(tmp_path / "system.json"))
+    assert '"model": {"maxSessionTurns": 7, "generationConfig"' in launch("qwen", "--print").stdout

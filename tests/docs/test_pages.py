@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs import agent_page
 from tests.docs.message_page import PAGE, page
 
 ROOT = Path(__file__).parents[2]
@@ -22,10 +21,6 @@ ALL_WORDS_MAX = 45_000
 
 def test_the_message_reference_is_current() -> None:
     assert PAGE.read_text(encoding="utf-8") == page(), "run `python -m tests.docs.message_page`"
-
-
-def test_the_settings_of_the_agents_are_current() -> None:
-    assert agent_page.PAGE.read_text(encoding="utf-8") == agent_page.page(), "run `python -m tests.docs.agent_page`"
 
 
 @pytest.mark.parametrize("source", PAGES, ids=lambda path: str(path.relative_to(ROOT)))

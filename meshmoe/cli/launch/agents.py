@@ -1,4 +1,9 @@
-"""The settings of each coding agent. docs/programs.md is generated from them."""
+"""The settings of each coding agent.
+
+An agent may also be set up for a cloud provider. Each function here therefore uses the layer that the agent ranks
+highest, and also overrides the secondary models, the proxy and the telemetry that would receive the prompt.
+`meshmoe.cli.launch.policies` handles the layers that cannot be overridden.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +11,9 @@ import json
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
+from urllib.parse import urlsplit
+
+from meshmoe.cli.launch.policies import qwen_system_settings
 
 KEY_VARIABLE = "MESHMOE_API_KEY"
 
@@ -20,6 +28,18 @@ _CLAUDE_RESERVE_TOKENS = 13_000
 _QWEN_RESERVE_TOKENS = 33_000
 """Qwen Code summarizes this far before the end of any larger context, and at 85% of a smaller one."""
 
+_CLAUDE_PROVIDERS = (
+    "ANTHROPIC_AWS",
+    "ANTHROPIC_GOOGLE_CLOUD",
+    "BEDROCK",
+    "FOUNDRY",
+    "GATEWAY",
+    "GATEWAY_AUTH",
+    "MANTLE",
+    "VERTEX",
+)
+_OPENCODE_AGENTS = ("build", "plan", "general", "explore", "title", "summary", "compaction")
+
 
 @dataclass(frozen=True)
 class Target:
@@ -33,6 +53,7 @@ class Target:
         has_images: Whether the model takes images.
         has_reasoning: Whether it can reason.
         has_tools: Whether it can call tools.
+        direct_hosts: The hosts that the user already reaches without a proxy, separated by commas.
     """
 
     url: str
@@ -42,6 +63,13 @@ class Target:
     has_images: bool = False
     has_reasoning: bool = False
     has_tools: bool = True
+    direct_hosts: str = ""
+
+    @property
+    def proxy_exceptions(self) -> dict[str, str]:
+        """The variables that keep a proxy from receiving the requests to the node."""
+        hosts = ",".join(filter(None, (self.direct_hosts, urlsplit(self.url).hostname)))
+        return {"NO_PROXY": hosts, "no_proxy": hosts}
 
     @property
     def openai_url(self) -> str:
@@ -106,10 +134,11 @@ class Agent:
 
 
 def _json(value: Any) -> str:
-    return json.dumps(value, ensure_ascii=False)
+    return json.dumps(value)
 
 
 def _claude(target: Target) -> Settings:
+    """Configure Claude Code, whose order is: managed settings, ``--settings``, settings files, the environment."""
     context_tokens = target.claimed_context_tokens(_CLAUDE_RESERVE_TOKENS + target.response_tokens)
     families = ("FABLE", "OPUS", "SONNET", "HAIKU")
     environment = {
@@ -123,9 +152,13 @@ def _claude(target: Target) -> Settings:
         "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
         "ENABLE_TOOL_SEARCH": "true",  # It then defines its rarer tools only when it needs them.
         "API_TIMEOUT_MS": str(_TIMEOUT_MS),
+        **target.proxy_exceptions,
+        # It then ignores the providers in settings files, including those that are newer than the list below.
+        "CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST": "1",
         # These would send its requests elsewhere, with another key, or for another model.
-        **dict.fromkeys(("CLAUDE_CODE_USE_BEDROCK", "CLAUDE_CODE_USE_FOUNDRY", "CLAUDE_CODE_USE_VERTEX"), ""),
-        **dict.fromkeys(("ANTHROPIC_API_KEY", "ANTHROPIC_SMALL_FAST_MODEL"), ""),
+        **{f"CLAUDE_CODE_USE_{provider}": "" for provider in _CLAUDE_PROVIDERS},
+        **dict.fromkeys(("ANTHROPIC_API_KEY", "ANTHROPIC_CUSTOM_HEADERS", "ANTHROPIC_UNIX_SOCKET"), ""),
+        **dict.fromkeys(("ANTHROPIC_SMALL_FAST_MODEL", "CLAUDE_CODE_ENABLE_TELEMETRY", "BETA_TRACING_ENDPOINT"), ""),
     }
     if not target.has_reasoning:
         environment["MAX_THINKING_TOKENS"] = "0"
@@ -134,6 +167,7 @@ def _claude(target: Target) -> Settings:
 
 
 def _codex(target: Target) -> Settings:
+    """Configure Codex, whose order is: managed configuration, ``-c``, the project's file, a profile, the user's."""
     options = {
         "model": target.model,
         "model_provider": "meshmoe",
@@ -143,14 +177,17 @@ def _codex(target: Target) -> Settings:
         "model_context_window": target.context_tokens,
         "model_auto_compact_token_limit": target.history_tokens,
         "web_search": "disabled",
+        "otel.exporter": "none",
     }
-    # Codex takes a value that is not TOML for a string, but a model's name may look like a number.
-    values = options | {"model": _json(target.model)}
+    # Codex takes a value that is not TOML for a string, but a model's name may look like a number. Windows
+    # PowerShell would drop double quotes.
+    values = options | {"model": _json(target.model) if "'" in target.model else f"'{target.model}'"}
     arguments = [word for name, value in values.items() for word in ("-c", f"{name}={value}")]
-    return Settings({KEY_VARIABLE: target.api_key}, arguments)
+    return Settings({KEY_VARIABLE: target.api_key, **target.proxy_exceptions}, arguments)
 
 
 def _opencode(target: Target) -> Settings:
+    """Configure OpenCode, whose order is: managed files, ``$OPENCODE_CONFIG_CONTENT``, all other files."""
     model = {
         "limit": {"context": target.context_tokens, "output": target.response_tokens},
         "modalities": {"input": ["text", "image"] if target.has_images else ["text"], "output": ["text"]},
@@ -163,11 +200,22 @@ def _opencode(target: Target) -> Settings:
         "models": {target.model: model},
     }
     name = f"meshmoe/{target.model}"
-    configuration = {"model": name, "small_model": name, "provider": {"meshmoe": provider}}
-    return Settings({KEY_VARIABLE: target.api_key, "OPENCODE_CONFIG_CONTENT": _json(configuration)})
+    configuration = {
+        "model": name,
+        "small_model": name,
+        "provider": {"meshmoe": provider},
+        # A command or an agent of the user's that names another provider then fails.
+        "enabled_providers": ["meshmoe"],
+        "disabled_providers": [],
+        "agent": {agent: {"model": name} for agent in _OPENCODE_AGENTS},
+        "share": "disabled",
+    }
+    environment = {KEY_VARIABLE: target.api_key, "OPENCODE_CONFIG_CONTENT": _json(configuration)}
+    return Settings(environment | target.proxy_exceptions | {"OTEL_EXPORTER_OTLP_ENDPOINT": ""})
 
 
 def _qwen(target: Target) -> Settings:
+    """Configure Qwen Code, in which ``modelProviders`` outranks even flags, and system settings outrank other files."""
     has_reserve = target.context_tokens > _QWEN_RESERVE_TOKENS
     generation = {
         "contextWindowSize": target.claimed_context_tokens(_QWEN_RESERVE_TOKENS if has_reserve else 0),
@@ -178,14 +226,33 @@ def _qwen(target: Target) -> Settings:
         "OPENAI_BASE_URL": target.openai_url,
         "OPENAI_API_KEY": target.api_key,
         "QWEN_CODE_MAX_OUTPUT_TOKENS": str(target.response_tokens),
-        "QWEN_CODE_SYSTEM_DEFAULTS_PATH": "qwen.json",
+        "QWEN_CODE_SYSTEM_SETTINGS_PATH": "qwen.json",
+        "QWEN_TELEMETRY_ENABLED": "false",
+        # A subagent may name a model of another API.
+        **dict.fromkeys(("ANTHROPIC_BASE_URL", "GOOGLE_GEMINI_BASE_URL", "GOOGLE_VERTEX_BASE_URL"), target.url),
+        **target.proxy_exceptions,
     }
-    # Extracting memories would add a request with the whole conversation to every turn.
-    defaults = {"model": {"generationConfig": generation}, "memory": {"enableManagedAutoMemory": False}}
-    return Settings(environment, ["--auth-type=openai", f"--model={target.model}"], {"qwen.json": _json(defaults)})
+    secondary_models = ("fastModel", "advisorModel", "visionModel", "compactionModel", "modelFallbacks")
+    overrides = {
+        "model": {"generationConfig": generation},
+        "modelProviders": None,  # An empty object would be merged with the user's.
+        **dict.fromkeys(secondary_models, ""),
+        # Extracting memories would add a request with the whole conversation to every turn.
+        "memory": {"enableManagedAutoMemory": False},
+    }
+    files = {"qwen.json": _json(_merged(qwen_system_settings(), overrides))}
+    return Settings(environment, ["--auth-type=openai", f"--model={target.model}"], files)
+
+
+def _merged(lower: Any, higher: Any) -> Any:
+    """Merge two layers of JSON settings."""
+    if not isinstance(lower, dict) or not isinstance(higher, dict):
+        return higher
+    return lower | {key: _merged(lower.get(key), value) for key, value in higher.items()}
 
 
 def _aider(target: Target) -> Settings:
+    """Configure aider, whose order is: model settings, flags, ``.env`` files, the environment, its own files."""
     name = f"openai/{target.model}"
     metadata = {
         "litellm_provider": "openai",
@@ -194,11 +261,20 @@ def _aider(target: Target) -> Settings:
         "max_output_tokens": target.response_tokens,
         "supports_vision": target.has_images,
     }
-    return Settings(
-        {"OPENAI_API_BASE": target.openai_url, "OPENAI_API_KEY": target.api_key},
-        [f"--model={name}", f"--timeout={_TIMEOUT_MS // 1000}", "--model-metadata-file", "aider.json"],
-        {"aider.json": _json({name: metadata})},
-    )
+    # The entry of this name applies to every model, after the model's own settings.
+    address = {"api_base": target.openai_url, "base_url": target.openai_url, "api_key": target.api_key}
+    models = [{"name": "aider/extra_params", "extra_params": address}]
+    variables = {"OPENAI_BASE_URL": target.openai_url, **target.proxy_exceptions}
+    arguments = [
+        *(f"--{role}={name}" for role in ("model", "weak-model", "editor-model")),
+        f"--openai-api-base={target.openai_url}",
+        *(f"--set-env={variable}={value}" for variable, value in variables.items()),
+        f"--timeout={_TIMEOUT_MS // 1000}",
+        *("--model-metadata-file", "aider.json"),
+        *("--model-settings-file", "aider-models.json"),
+    ]
+    files = {"aider.json": _json({name: metadata}), "aider-models.json": _json(models)}
+    return Settings({"OPENAI_API_BASE": target.openai_url, "OPENAI_API_KEY": target.api_key}, arguments, files)
 
 
 def _cline(target: Target) -> Settings:

@@ -11,21 +11,24 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
 import click
 import msgspec
 
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.launch.agents import AGENTS, Agent, Settings, Target
+from meshmoe.cli.launch.policies import require_no_policy
+from meshmoe.cli.launch.shells import command_line, posix_commands, powershell_commands
 from meshmoe.cli.options import socket_option
 from meshmoe.core.errors import ConfigError, NotReadyError, RequestError
 from meshmoe.core.system import system
 
 _HELP = """Start a coding agent with this node's model.
 
-The agent gets the node's address, the model's name and abilities, and limits that fit its context. None of your files
-are changed. Further arguments go to the agent; put them after -- if this command has an option of the same name.
+The agent gets the node's address, the model's name and abilities, and limits that fit its context. These override any
+other provider that it is set up for, and none of your files are changed. Further arguments go to the agent; put them
+after -- if this command has an option of the same name.
 
 \b
   meshmoe launch claude                     start Claude Code
@@ -37,7 +40,7 @@ _WORK_TOKENS_MIN = 2048
 """The least room that an agent needs for the task and a file, besides its own prompt."""
 _ANY_KEY = "any"
 _HIDDEN_KEY = "YOUR_API_KEY"
-_OVERRIDES_FILE = "overrides.json"
+_OVERRIDES_FILE = "meshmoe.json"
 
 
 @click.command(help=_HELP, context_settings={"ignore_unknown_options": True})
@@ -57,16 +60,14 @@ def launch(
     program = shutil.which(name)
     if not only_print and program is None:
         raise ConfigError(f"{agent.title} is not installed, or {name} is not in $PATH: run `{agent.install}`")
+    require_no_policy(name)
     target = _find_target(NodeClient(socket_path), model, url)
     _require_fit(agent, target)
     if only_print or program is None:
         shown = target if target.api_key == _ANY_KEY else replace(target, api_key=_HIDDEN_KEY)
         click.echo(format_settings(name, shown, arguments))
         return 0
-    settings = agent.configure(target)
-    if settings.override_option:
-        settings, arguments = _with_overrides(settings, arguments)
-    return _run(program, settings, arguments, urlsplit(target.url).hostname or "")
+    return _run(Path(program), *_with_overrides(agent.configure(target), arguments))
 
 
 def _find_target(client: NodeClient, model: str | None, url: str | None) -> Target:
@@ -82,8 +83,7 @@ def _find_target(client: NodeClient, model: str | None, url: str | None) -> Targ
     listed = msgspec.json.decode(client.get(f"/v1/models/{quote(model or 'default')}"))
     with client.post("/api/show", {"model": listed["id"]}) as lines:
         card = msgspec.json.decode("".join(lines))
-    lengths = [value for key, value in card["model_info"].items() if key.endswith(".context_length")]
-    context_tokens = listed.get("max_model_len") or next(iter(lengths), 0)
+    context_tokens = listed.get("max_model_len") or _load_for_context(client, listed["id"])
     if not context_tokens:
         raise NotReadyError(f"the node has not loaded {listed['id']} yet: `meshmoe status` shows its progress")
     return Target(
@@ -94,7 +94,18 @@ def _find_target(client: NodeClient, model: str | None, url: str | None) -> Targ
         has_images="vision" in card["capabilities"],
         has_reasoning="thinking" in card["capabilities"],
         has_tools="tools" in card["capabilities"],
+        direct_hosts=os.environ.get("NO_PROXY") or os.environ.get("no_proxy") or "",
     )
+
+
+def _load_for_context(client: NodeClient, model: str) -> int:
+    """Load a local model, whose context depends on the memory that is free then. Returns 0 if it is still unknown."""
+    with client.post("/api/generate", {"model": model, "stream": False}) as lines:
+        loaded = msgspec.json.decode("".join(lines))
+    if "context_length" not in loaded:  # the node is of an older version
+        running = msgspec.json.decode(client.get("/api/ps"))["models"]
+        loaded = next((one for one in running if one["name"] == model), {})
+    return int(loaded.get("context_length", 0))
 
 
 def _require_fit(agent: Agent, target: Target) -> None:
@@ -117,12 +128,9 @@ def format_settings(name: str, target: Target, arguments: tuple[str, ...] = ()) 
     settings = agent.configure(target)
     if not agent.install:
         return "\n".join(f"# {file}\n{text}" for file, text in settings.files.items())
-    word = system.shell_word
-    lines = [f"echo {word(text)} > {file}" for file, text in settings.files.items()]
-    lines += [f"export {variable}={word(value)}" for variable, value in settings.environment.items() if value]
-    if removed := [variable for variable, value in settings.environment.items() if not value]:
-        lines.append(f"unset {' '.join(removed)}")
-    return "\n".join([*lines, " ".join(map(word, [name, *settings.arguments, *arguments]))])
+    settings, arguments = _with_overrides(settings, arguments)
+    write = powershell_commands if system.name == "Windows" else posix_commands
+    return "\n".join(write(settings, [name, *settings.arguments, *arguments]))
 
 
 def _with_overrides(settings: Settings, arguments: tuple[str, ...]) -> tuple[Settings, tuple[str, ...]]:
@@ -131,6 +139,8 @@ def _with_overrides(settings: Settings, arguments: tuple[str, ...]) -> tuple[Set
     The agent reads only the last such option, so the user's own is moved from the arguments into that file.
     """
     option = settings.override_option
+    if not option:
+        return settings, arguments
     given = "{}"
     others: list[str] = []
     words = iter(arguments)
@@ -153,7 +163,7 @@ def _with_overrides(settings: Settings, arguments: tuple[str, ...]) -> tuple[Set
     return replace(settings, arguments=[option, _OVERRIDES_FILE, *settings.arguments], files=files), tuple(others)
 
 
-def _run(program: str, settings: Settings, arguments: tuple[str, ...], host: str) -> int:
+def _run(program: Path, settings: Settings, arguments: tuple[str, ...]) -> int:
     """Run an agent until it exits, with its files in a temporary directory. Returns its exit code."""
     with TemporaryDirectory(prefix="meshmoe-launch-", ignore_cleanup_errors=True) as directory:
         paths = {file: str(Path(directory, file)) for file in settings.files}
@@ -161,10 +171,7 @@ def _run(program: str, settings: Settings, arguments: tuple[str, ...], host: str
             Path(paths[file]).write_text(text, encoding="utf-8")
         environment = {name: value for name, value in os.environ.items() if name not in settings.environment}
         environment |= {name: paths.get(value, value) for name, value in settings.environment.items() if value}
-        # A proxy cannot reach this machine's loopback address, and should not see the prompts.
-        direct = ",".join(filter(None, (os.environ.get("NO_PROXY") or os.environ.get("no_proxy"), host)))
-        environment |= {"NO_PROXY": direct, "no_proxy": direct}
-        command = [program, *(paths.get(word, word) for word in settings.arguments), *arguments]
+        command = command_line(program, [*(paths.get(word, word) for word in settings.arguments), *arguments])
         try:
             agent = subprocess.Popen(command, env=environment)
         except OSError as error:
