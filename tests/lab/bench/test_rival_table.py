@@ -4,7 +4,7 @@ import pytest
 
 from meshmoe.core.errors import ConfigError
 from meshmoe.lab.bench.lifecycle.llama import find_llama
-from meshmoe.lab.bench.lifecycle.rival_table import ALONE, LIMIT, MESHMOE, RivalFigures, rivals_table
+from meshmoe.lab.bench.lifecycle.rival_table import ALONE, LIMIT, LLAMA_DEFAULTS, MESHMOE, RivalFigures, rivals_table
 
 
 def figures(setting, program, cost, speed):
@@ -23,6 +23,23 @@ def test_the_lowest_cost_and_the_highest_speed_count():
     assert "| restart until a token, s | 6.0 / 3.0, 2.00x | 7.0 / - |" in lines
     assert "| decode, tokens/s | 10.0 / 8.0, 1.25x | 15.0 / - |" in lines
     assert "| decode | 1.80x | 1.50x |" in lines
+
+
+def test_only_measured_rows_are_shown_and_llamas_defaults_stand_beside_its_best():
+    found = [
+        RivalFigures(ALONE, MESHMOE, restart_s=6.0, restart_cpu_s=9.0, burst_tokens_per_s=10.0),
+        RivalFigures(ALONE, LLAMA_DEFAULTS, restart_s=5.0, restart_cpu_s=4.5),
+        RivalFigures(ALONE, "llama.cpp (without repacking)", restart_s=3.0, restart_cpu_s=1.0),
+        RivalFigures("gbe", MESHMOE, burst_tokens_per_s=17.0, prefill_tokens_per_s=90.0, grouped=True),
+    ]
+    found[-1].pipeline_prefill_tokens_per_s = 100.0
+    text = rivals_table(found).replace("\N{MULTIPLICATION SIGN}", "x")
+    lines = text.splitlines()
+    assert "| restart until a token, s | 6.0 / 3.0, 2.00x | 6.0 / 5.0, 1.20x | - |" in lines
+    assert "| CPU time of a restart, s | 9.0 / 1.0, 9.00x | 9.0 / 4.5, 2.00x | - |" in lines
+    assert "| burst of 6 requests | 1.70x |" in lines
+    assert lines[-2:] == ["| prefill, tokens/s | 90.0 / 100.0, 0.90x |", "| the nodes were a group | yes |"]
+    assert "decode" not in text
 
 
 def test_a_build_needs_a_server_but_no_rpc_server(tmp_path):

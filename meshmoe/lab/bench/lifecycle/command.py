@@ -16,6 +16,8 @@ from meshmoe.core.files import cache_dir, is_usable
 from meshmoe.core.system import system
 from meshmoe.lab.bench.console import EXISTING, show_figures, turns_option
 
+_RIVALS_ROWS = ("start", "restart", "prefill", "decode", "concurrent", "threads", "burst", "pipeline")
+
 
 @click.command()
 @click.argument(
@@ -72,7 +74,10 @@ def lifecycle(
 
 @click.command()
 @click.argument("model", type=EXISTING)
-@click.option("--program", type=EXISTING, required=True, metavar="DIR", help="llama.cpp's build/bin.")
+@click.option("--program", type=EXISTING, metavar="DIR", help="llama.cpp's build/bin. Without it, only meshmoe runs.")
+@click.option(
+    "--row", "rows", type=click.Choice(_RIVALS_ROWS), multiple=True, help="Measure only this row. Can be repeated."
+)
 @option(
     "--link",
     "links",
@@ -85,8 +90,9 @@ def lifecycle(
 @option("--tokens", "prompt_tokens", type=click.IntRange(1), default=1024, help="Length of the long prompt.")
 @option("--max-tokens", "response_tokens", type=click.IntRange(1), default=96, help="Length of each response.")
 @turns_option(3)
-@option("--seconds", "settle_s", type=click.FloatRange(0), default=75.0, help="Time for two nodes to settle.")
+@option("--seconds", "settle_s", type=click.FloatRange(0), default=75.0, help="Longest wait for nodes to settle.")
 @click.option("--join", default="", metavar="FLAGS", help="Further flags of `meshmoe join` for every node.")
+@click.option("--meshmoe", "other", type=EXISTING, metavar="FILE", help="Measure this other installation's command.")
 @click.option(
     "--directory",
     type=PATH,
@@ -95,18 +101,41 @@ def lifecycle(
 )
 @click.option("--json", "as_json", is_flag=True, help="Print all results as JSON.")
 def rivals(
-    program: Path, links: tuple[str, ...], join: str, directory: Path | None, as_json: bool, **options: Any
+    program: Path | None,
+    links: tuple[str, ...],
+    join: str,
+    directory: Path | None,
+    as_json: bool,
+    rows: tuple[str, ...] = (),
+    other: Path | None = None,
+    **options: Any,
 ) -> None:
     """Compare start-up, disk space and speed with llama.cpp, on the CPUs of one machine and of two.
 
     MODEL is a GGUF file, which meshmoe treats as a download. Each of two machines has memory for two thirds of it,
     which needs root on Linux. llama.cpp runs in several ways, and its best result counts for each figure. For two
     machines it must be built with -DGGML_RPC=ON. Build it on this machine, because generic builds are far slower.
+
+    \b
+    Rows:
+      start       the first start, which is timed once, and the disk space
+      restart     a restart with an empty page cache, with its CPU time and the bytes read
+      prefill     one long prompt
+      decode      one response
+      concurrent  four responses at once
+      threads     the chosen ones of those three speeds, on one machine with twice the threads
+      burst       six requests at one of two nodes that both hold the model and form no group
+      pipeline    the prefill of two nodes, against the same with --groups off
     """
     _require_linux()
     from meshmoe.lab.bench.lifecycle.llama import cpu_features, find_llama
 
-    llama = find_llama(program)
+    links = tuple(link for link in dict.fromkeys(links) if link != "none")
+    if "pipeline" in rows and not links:
+        raise ConfigError("--row pipeline needs two machines: choose another --link than none")
+    if "threads" in rows and not {"prefill", "decode", "concurrent"} & set(rows):
+        raise ConfigError("--row threads repeats other rows: add --row prefill, --row decode or --row concurrent")
+    llama = None if program is None else find_llama(program)
     try:
         flags = shlex.split(join)
     except ValueError as error:
@@ -119,15 +148,19 @@ def rivals(
 
     contest = Contest(
         llama=llama,
-        command=[sys.executable, "-m", "meshmoe"],
+        command=[sys.executable, "-m", "meshmoe"] if other is None else [str(other.absolute())],
         join_flags=flags,
         directory=directory,
-        links=[link for link in dict.fromkeys(links) if link != "none"],
+        links=links,
+        rows=rows or [row for row in _RIVALS_ROWS if links or row not in ("threads", "burst")],
         **options,
     )
     figures = Rivals(contest).run()
-    features = cpu_features(llama.server)
-    note = f"llama.cpp was built with: {features or 'unknown'}\nthe logs are in {directory}\n"
+    features = ""
+    note = f"the logs are in {directory}\n"
+    if llama is not None:
+        features = cpu_features(llama.server)
+        note = f"llama.cpp was built with: {features or 'unknown'}\n{note}"
     show_figures(figures, rivals_table(figures), as_json, note, llama_features=features)
 
 

@@ -143,6 +143,15 @@ class Host:
             raise MeshmoeError(f"{self.name} did not generate {tokens} tokens: {response.text[:200]}")
         return took_s
 
+    def read_bytes(self) -> int:
+        """Return how much the running programs have read from the disk."""
+        return sum(psutil.Process(process.pid).io_counters().read_bytes for process in self._processes)
+
+    def cpu_s(self) -> float:
+        """Return the CPU time of the running programs, and of their children that have ended."""
+        times = (psutil.Process(process.pid).cpu_times() for process in self._processes)
+        return float(sum(one.user + one.system + one.children_user + one.children_system for one in times))
+
     def disk_bytes(self) -> int:
         """Return the disk space that the machine's files take."""
         total_bytes = 0
@@ -225,10 +234,6 @@ class Machine(Host):
                     # A chunk without logprobs only keeps the connection alive, or ends the stream.
                     if any(choice.get("logprobs") or choice["text"] for choice in event["choices"]):
                         yield "".join(choice["text"] for choice in event["choices"])
-
-    def read_bytes(self) -> int:
-        """Return how much the node has read from the disk."""
-        return int(psutil.Process(self._processes[-1].pid).io_counters().read_bytes)
 
 
 def drop_from_page_cache(*paths: Path) -> None:

@@ -1,14 +1,15 @@
-"""The figures of ``meshmoe bench rivals``, and the table that compares meshmoe with llama.cpp's best."""
+"""The figures of ``meshmoe bench rivals``, and their tables."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
 from meshmoe.lab.bench.placement.tables import table
 
 MESHMOE = "meshmoe"
+LLAMA_DEFAULTS = "llama.cpp (defaults)"
 
 ALONE = "one machine"
 LIMIT = "one machine with twice the threads"
@@ -16,19 +17,25 @@ LIMIT = "one machine with twice the threads"
 
 
 class RivalFigures(msgspec.Struct):
-    """One program's figures in one setting. Each start finds an empty page cache.
+    """One program's figures in one setting. Each start finds an empty page cache. What was not measured is 0.
 
     Attributes:
         setting: `ALONE`, `LIMIT`, or the link between two machines.
         program: `MESHMOE`, or one way to run llama.cpp.
         first_start_s: The time from the first start until all machines serve and one token has been generated.
         first_response_s: The same, until a whole response has followed.
-        restart_s: Like ``first_start_s``, after a power cut. 0 for `LIMIT`.
-        restart_response_s: Like ``first_response_s``, after a power cut. 0 for `LIMIT`.
+        restart_s: Like ``first_start_s``, after a power cut.
+        restart_response_s: Like ``first_response_s``, after a power cut.
         disk_gib: The disk space of the machine that has the model's file, with that file.
         prefill_tokens_per_s: The prefill speed of one long prompt.
         decode_tokens_per_s: The decode speed of one request.
         concurrent_tokens_per_s: The throughput of four concurrent requests.
+        restart_cpu_s: The CPU time of all machines during ``restart_s``.
+        restart_read_gib: What they read from their disks during it.
+        burst_tokens_per_s: The generated tokens per second of six requests that arrive together at one node, prefill
+            included. Of two machines, each holds the whole model, and they form no group.
+        pipeline_prefill_tokens_per_s: Like ``prefill_tokens_per_s``, with ``--groups off``.
+        grouped: Whether two nodes were a group during all timed prefills.
     """
 
     setting: str
@@ -41,6 +48,11 @@ class RivalFigures(msgspec.Struct):
     prefill_tokens_per_s: float = 0.0
     decode_tokens_per_s: float = 0.0
     concurrent_tokens_per_s: float = 0.0
+    restart_cpu_s: float = 0.0
+    restart_read_gib: float = 0.0
+    burst_tokens_per_s: float = 0.0
+    pipeline_prefill_tokens_per_s: float = 0.0
+    grouped: bool = False
 
 
 _COSTS = {
@@ -48,35 +60,65 @@ _COSTS = {
     "first_response_s": "and until a response, s",
     "restart_s": "restart until a token, s",
     "restart_response_s": "and until a response, s",
+    "restart_cpu_s": "CPU time of a restart, s",
+    "restart_read_gib": "read by a restart, GiB",
     "disk_gib": "disk with the download, GiB",
 }
 _SPEEDS = {
     "prefill_tokens_per_s": "prefill, tokens/s",
     "decode_tokens_per_s": "decode, tokens/s",
     "concurrent_tokens_per_s": "4 concurrent requests, tokens/s",
+    "burst_tokens_per_s": "burst of 6 requests, tokens/s",
 }
 
 
 def rivals_table(figures: Sequence[RivalFigures]) -> str:
-    """Compare meshmoe with the best way to run llama.cpp for each figure, and two nodes with one."""
+    """Compare meshmoe with llama.cpp, two nodes with one, and a group with a pipeline, as far as they were measured."""
     ours = {one.setting: one for one in figures if one.program == MESHMOE}
-    settings = [setting for setting in ours if setting != LIMIT]
-    theirs = {at: [one for one in figures if one.setting == at and one.program != MESHMOE] for at in settings}
-    header = ["meshmoe / llama.cpp", *map(_title, settings)]
+    theirs = [one for one in figures if one.program != MESHMOE]
+    tables = _against_llama(ours, theirs), _against_one_node(ours), _against_pipeline(ours)
+    return "\n\n".join(filter(None, tables))
+
+
+def _against_llama(ours: Mapping[str, RivalFigures], theirs: Sequence[RivalFigures]) -> str:
+    """Return the table with llama.cpp's best way for each figure, and with its defaults."""
+    columns: dict[str, tuple[RivalFigures, list[RivalFigures]]] = {}
+    for setting, own in ours.items():
+        ways = [one for one in theirs if one.setting == setting]
+        if setting != LIMIT:
+            columns[_title(setting)] = own, ways
+        if defaults := [one for one in ways if one.program == LLAMA_DEFAULTS]:
+            columns[f"{_title(setting)}, llama.cpp's defaults"] = own, defaults
     rows = [
-        [label, *(_cell(name, ours[at], theirs[at]) for at in settings)] for name, label in (_COSTS | _SPEEDS).items()
+        [label, *(_cell(name, own, ways) for own, ways in columns.values())]
+        for name, label in (_COSTS | _SPEEDS).items()
+        if any(getattr(own, name) for own in ours.values())
     ]
-    others = [setting for setting in ours if setting != ALONE]
-    if not others:
-        return table(header, rows)
-    gains = [
-        [
-            label.removesuffix(", tokens/s"),
-            *(_ratio(getattr(ours[at], name), getattr(ours[ALONE], name)) for at in others),
-        ]
+    return table(["meshmoe / llama.cpp", *columns], rows)
+
+
+def _against_one_node(ours: Mapping[str, RivalFigures]) -> str:
+    others = [one for setting, one in ours.items() if setting != ALONE]
+    if ALONE not in ours or not others:
+        return ""
+    rows = [
+        [label.removesuffix(", tokens/s"), *(_ratio(getattr(one, name), alone) for one in others)]
         for name, label in _SPEEDS.items()
+        if (alone := getattr(ours[ALONE], name))
     ]
-    return f"{table(header, rows)}\n\n{table(['meshmoe against one node', *map(_title, others)], gains)}"
+    return table(["meshmoe against one node", *(_title(one.setting) for one in others)], rows) if rows else ""
+
+
+def _against_pipeline(ours: Mapping[str, RivalFigures]) -> str:
+    pairs = [one for one in ours.values() if one.pipeline_prefill_tokens_per_s]
+    if not pairs:
+        return ""
+    speeds = [_pair(one.prefill_tokens_per_s, one.pipeline_prefill_tokens_per_s) for one in pairs]
+    rows = [
+        [_SPEEDS["prefill_tokens_per_s"], *speeds],
+        ["the nodes were a group", *("yes" if one.grouped else "no" for one in pairs)],
+    ]
+    return table(["meshmoe / with --groups off", *(_title(one.setting) for one in pairs)], rows)
 
 
 def _title(setting: str) -> str:
@@ -84,12 +126,16 @@ def _title(setting: str) -> str:
 
 
 def _cell(name: str, ours: RivalFigures, theirs: Sequence[RivalFigures]) -> str:
-    own = getattr(ours, name)
-    if not theirs:
-        return f"{own:.1f} / -"
-    best = (max if name in _SPEEDS else min)(getattr(one, name) for one in theirs)
-    return f"{own:.1f} / {best:.1f}, {_ratio(own, best)}"
+    measured = [value for one in theirs if (value := getattr(one, name))]
+    best = (max if name in _SPEEDS else min)(measured, default=0.0)
+    return _pair(getattr(ours, name), best)
+
+
+def _pair(own: float, other: float) -> str:
+    if not own:
+        return "-"
+    return f"{own:.1f} / {other:.1f}, {_ratio(own, other)}" if other else f"{own:.1f} / -"
 
 
 def _ratio(value: float, base: float) -> str:
-    return f"{value / base:.2f}\N{MULTIPLICATION SIGN}"
+    return f"{value / base:.2f}\N{MULTIPLICATION SIGN}" if value else "-"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -12,23 +12,25 @@ from pathlib import Path
 from random import Random
 from statistics import median
 from tempfile import TemporaryDirectory
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from meshmoe.core.errors import CheckpointError, MeshmoeError
 from meshmoe.lab.bench.console import show_progress
 from meshmoe.lab.bench.lifecycle.llama import LlamaMachine, LlamaPrograms, LlamaWay, llama_ways
-from meshmoe.lab.bench.lifecycle.machine import Host, Machine, drop_from_page_cache, free_port
+from meshmoe.lab.bench.lifecycle.machine import POLL_S, Host, Machine, drop_from_page_cache, free_port
 from meshmoe.lab.bench.lifecycle.rival_table import ALONE, LIMIT, MESHMOE, RivalFigures
 from meshmoe.lab.emulation.wires.wires import Wires, open_wires
 from meshmoe.lab.topology import parse_topology
 from meshmoe.model.gguf.files import GgufFiles, find_gguf
 from meshmoe.model.store.unit_names import ORIGIN_FILE
+from meshmoe.node.status.schema import NodeStatus
 
 _AnyHost = TypeVar("_AnyHost", bound=Host)
 
 _PROCESS_BYTES = 1 << 30
-_MEMORY_FACTORS = {1: 2.5, 2: 2 / 3}
-"""A machine's memory besides `_PROCESS_BYTES`, relative to the model, by the number of machines. A single one has room
+_WHOLE_MEMORY = 2.5
+_PART_MEMORY = 2 / 3
+"""A machine's memory besides `_PROCESS_BYTES`, relative to the model. One that holds the whole model also has memory
 for a repacked copy and the page cache."""
 
 _GIGABIT = """
@@ -43,6 +45,20 @@ _SHORT_PROMPT_TOKENS = 8
 _CONCURRENT_REQUESTS = 4
 _CONTEXT_TOKENS_MIN = 8192
 
+_BURST_REQUESTS = 6
+_BURST_PROMPT_TOKENS = 128
+_BURST_RESPONSE_TOKENS = 48
+
+_WARM_UP_TOKENS = 128
+"""The length of an untimed prompt, from which the nodes learn which experts are called."""
+
+_QUIET_S = 6.0
+"""Nodes have settled once their plans and groups have not changed for this long, and no weights move."""
+
+_COMPARED_ROWS = frozenset({"start", "restart", "prefill", "decode", "concurrent"})
+_SPEED_ROWS = frozenset({"prefill", "decode", "concurrent"})
+"""The rows that llama.cpp has too, and those of them that more threads or machines are to improve."""
+
 
 @dataclass(frozen=True)
 class Contest:
@@ -51,11 +67,14 @@ class Contest:
     Attributes:
         command: Runs meshmoe.
         join_flags: Further flags for its nodes.
+        llama: None to measure only meshmoe.
         directory: Receives the logs, which are kept, and the machines' files.
+        settle_s: The longest wait for nodes to settle.
+        rows: What to measure. ``threads`` repeats the chosen speeds on one machine with twice the threads.
     """
 
     model: Path
-    llama: LlamaPrograms
+    llama: LlamaPrograms | None
     command: Sequence[str]
     join_flags: Sequence[str]
     directory: Path
@@ -65,6 +84,7 @@ class Contest:
     response_tokens: int
     turns: int
     settle_s: float
+    rows: Collection[str] = (*sorted(_COMPARED_ROWS), "threads", "burst", "pipeline")
 
 
 class Rivals:
@@ -82,43 +102,67 @@ class Rivals:
         if not self._layers or not self._vocabulary:
             raise CheckpointError(f"{contest.model} has no layers or no vocabulary: give a model that generates text")
         self._model_bytes = sum(file.stat().st_size for file in self._files)
+        self._rows = frozenset(contest.rows)
 
     def run(self) -> list[RivalFigures]:
-        """Measure both programs on one machine, and on two over each link. Raises `MeshmoeError` if meshmoe fails."""
+        """Measure the chosen rows on one machine, and on two over each link. Raises `MeshmoeError` if meshmoe fails."""
         contest = self._contest
-        found = [self._meshmoe(ALONE, None, contest.threads), *self._llamas(ALONE, None)]
-        if contest.links:
-            found.append(self._meshmoe(LIMIT, None, 2 * contest.threads))
+        found = []
+        if rows := self._rows & {*_COMPARED_ROWS, "burst"}:
+            found += [self._meshmoe(ALONE, None, rows), *self._llamas(ALONE, None)]
+        if "threads" in self._rows and (rows := self._rows & _SPEED_ROWS):
+            found.append(self._meshmoe(LIMIT, None, rows, "--threads", str(2 * contest.threads)))
         for link in contest.links:
             with ExitStack() as cleanup:
                 wires = None
                 if link == "gbe":
                     wires = cleanup.enter_context(open_wires(parse_topology(_GIGABIT, link), "--link gbe"))
-                found += [self._meshmoe(link, wires, contest.threads), *self._llamas(link, wires)]
+                found += [self._two_nodes(link, wires), *self._llamas(link, wires)]
         return found
 
-    def _meshmoe(self, setting: str, wires: Wires | None, threads: int) -> RivalFigures:
-        def make(name: str, home: Path, memory_bytes: int) -> Machine:
-            return Machine(name, self._contest.command, home, free_port(), memory_bytes)
+    def _two_nodes(self, link: str, wires: Wires | None) -> RivalFigures:
+        """Measure two nodes. The pipeline and the burst each need a mesh of their own."""
+        rows = self._rows & _COMPARED_ROWS
+        if "pipeline" in self._rows:
+            rows |= {"prefill"}
+        figures = self._meshmoe(link, wires, rows) if rows else RivalFigures(link, MESHMOE)
+        if "pipeline" in self._rows:
+            pipeline = self._meshmoe(link, wires, {"prefill"}, "--groups", "off")
+            figures.pipeline_prefill_tokens_per_s = pipeline.prefill_tokens_per_s
+        if "burst" in self._rows:
+            figures.burst_tokens_per_s = self._meshmoe(link, wires, {"burst"}, "--groups", "off").burst_tokens_per_s
+        return figures
 
-        with self._machines(setting, wires, make) as machines:
-            first, *others = machines
-            flags = ["--threads", str(threads), "--device", "cpu", *self._contest.join_flags]
-            model = self._as_download(first.home / "download")
+    def _meshmoe(self, setting: str, wires: Wires | None, rows: Collection[str], *own_flags: str) -> RivalFigures:
+        """Measure some rows in one mesh. For a burst, every machine has the model's file and memory for all of it."""
+        contest = self._contest
+        flags = ["--threads", str(contest.threads), "--device", "cpu", *contest.join_flags, *own_flags]
+        figures = RivalFigures(setting, MESHMOE)
+        show_progress(" ".join([f"{setting}: {MESHMOE}", *own_flags]))
+
+        def make(name: str, home: Path, memory_bytes: int) -> Machine:
+            return Machine(name, contest.command, home, free_port(), memory_bytes)
+
+        with self._machines(setting, wires, make, replicated="burst" in rows) as machines:
+            first = machines[0]
+            owners = machines if "burst" in rows else [first]
+            models = {one.name: ["--model", str(self._as_download(one.home / "download"))] for one in owners}
 
             def start(is_first: bool) -> None:
-                first.start("--model", str(model), *flags)
-                for other in others:
-                    other.start(*flags, *(["--peer", first.token()] if is_first else []))
+                for machine in machines:
+                    peer = ["--peer", first.token()] if is_first and machine is not first else []
+                    machine.start(*models.get(machine.name, ()), *flags, *peer)
                 for machine in machines:
                     machine.wait_until_serving()
 
             def settle() -> None:
-                for machine in machines:
-                    machine.wait_until_loaded()
-                time.sleep(self._contest.settle_s * len(others))
+                _settle(machines, contest.settle_s)
 
-            return self._measure(RivalFigures(setting, MESHMOE), machines, start, settle)
+            def is_grouped() -> bool:
+                return bool(_groups(first.status()))
+
+            timer = _Timer(contest, self._files, self._vocabulary, machines, start)
+            return timer.measure(figures, rows, settle, is_grouped)
 
     def _as_download(self, directory: Path) -> Path:
         """Link the model's files into a directory that a node takes for a download. Returns the first of them."""
@@ -130,15 +174,18 @@ class Rivals:
 
     def _llamas(self, setting: str, wires: Wires | None) -> Iterator[RivalFigures]:
         """Measure llama.cpp in each way that works with this build and this model."""
+        programs = self._contest.llama
+        if programs is None or not self._rows & _COMPARED_ROWS:
+            return
         for way in llama_ways(_machine_count(setting), self._layers):
             try:
-                yield self._llama(setting, wires, way)
+                yield self._llama(programs, setting, wires, way)
             except MeshmoeError as error:
                 show_progress(f"llama.cpp ({way.name}) is left out: {error}")
 
-    def _llama(self, setting: str, wires: Wires | None, way: LlamaWay) -> RivalFigures:
+    def _llama(self, programs: LlamaPrograms, setting: str, wires: Wires | None, way: LlamaWay) -> RivalFigures:
         contest = self._contest
-        server, rpc_server = contest.llama
+        server, rpc_server = programs
         if way.rpc_machines and rpc_server is None:
             raise MeshmoeError(f"{server.parent} has no RPC server: build it with -DGGML_RPC=ON")
         context_tokens = max(_CONTEXT_TOKENS_MIN, _CONCURRENT_REQUESTS * (contest.prompt_tokens + 1))
@@ -157,15 +204,19 @@ class Rivals:
                 machines[0].start_server(server, [*remote, *flags])
                 machines[0].wait_until_serving()
 
-            return self._measure(RivalFigures(setting, f"llama.cpp ({way.name})"), machines, start, lambda: None)
+            figures = RivalFigures(setting, f"llama.cpp ({way.name})")
+            show_progress(f"{setting}: {figures.program}")
+            timer = _Timer(contest, self._files, self._vocabulary, machines, start)
+            return timer.measure(figures, self._rows & _COMPARED_ROWS, lambda: None, lambda: False)
 
     @contextmanager
     def _machines(
-        self, setting: str, wires: Wires | None, make: Callable[[str, Path, int], _AnyHost]
+        self, setting: str, wires: Wires | None, make: Callable[[str, Path, int], _AnyHost], *, replicated: bool = False
     ) -> Iterator[list[_AnyHost]]:
         """Create the empty machines of a setting. ``make`` takes a machine's name, its directory and its memory."""
         count = _machine_count(setting)
-        memory_bytes = _PROCESS_BYTES + round(_MEMORY_FACTORS[count] * self._model_bytes)
+        share = _WHOLE_MEMORY if replicated or count == 1 else _PART_MEMORY
+        memory_bytes = _PROCESS_BYTES + round(share * self._model_bytes)
         machines = []
         with ExitStack() as cleanup:
             for name in "ab"[:count]:
@@ -177,52 +228,151 @@ class Rivals:
                 machines.append(machine)
             yield machines
 
-    def _measure(
-        self, figures: RivalFigures, machines: Sequence[Host], start: Callable[[bool], None], settle: Callable[[], None]
+
+class _Start(NamedTuple):
+    """The seconds from a start until a token and until a response, and the costs until that token."""
+
+    token_s: float
+    response_s: float
+    cpu_s: float
+    read_gib: float
+
+
+class _Timer:
+    """Starts the programs of some machines, and times requests to the first machine."""
+
+    def __init__(
+        self,
+        contest: Contest,
+        files: Sequence[Path],
+        vocabulary: int,
+        machines: Sequence[Host],
+        start: Callable[[bool], None],
+    ) -> None:
+        """``start`` takes whether it is the first start, and returns once the machines serve."""
+        self._contest = contest
+        self._files = files
+        self._vocabulary = vocabulary
+        self._machines = machines
+        self._start = start
+        self._rng = Random(0)  # every program gets the same prompts, and none twice
+
+    def measure(
+        self, figures: RivalFigures, rows: Collection[str], settle: Callable[[], None], is_grouped: Callable[[], bool]
     ) -> RivalFigures:
-        """Start some machines, time requests to the first one, and start them again as after a power cut."""
+        """Fill in the figures of some rows. The first start is timed once, and all else once in each turn."""
         contest = self._contest
-        first = machines[0]
-        rng = Random(0)  # every program gets the same prompts, and none twice
-
-        def request_s(prompt_tokens: int, tokens: int) -> float:
-            prompt = [rng.randrange(self._vocabulary // 4, self._vocabulary // 2) for _ in range(prompt_tokens)]
-            return first.time_completion(prompt, tokens)
-
-        def start_s(*, is_first: bool) -> tuple[float, float]:
-            drop_from_page_cache(*self._files, *(machine.home for machine in machines))
-            began_s = time.monotonic()
-            start(is_first)
-            request_s(_SHORT_PROMPT_TOKENS, 1)
-            token_s = time.monotonic() - began_s
-            return token_s, token_s + request_s(_SHORT_PROMPT_TOKENS, contest.response_tokens)
-
-        def decode_rate() -> float:
-            whole_s = request_s(_SHORT_PROMPT_TOKENS, contest.response_tokens + 1)
-            return contest.response_tokens / max(1e-6, whole_s - request_s(_SHORT_PROMPT_TOKENS, 1))
-
-        def concurrent_rate() -> float:
-            lengths = _CONCURRENT_REQUESTS * [_SHORT_PROMPT_TOKENS]
-            with ThreadPoolExecutor(_CONCURRENT_REQUESTS) as clients:
-                times_s = clients.map(lambda length: request_s(length, contest.response_tokens), lengths)
-                return _CONCURRENT_REQUESTS * contest.response_tokens / max(times_s)
-
-        show_progress(f"{figures.setting}: {figures.program}")
-        figures.first_start_s, figures.first_response_s = start_s(is_first=True)
+        if "start" in rows:
+            first = self._cold_start(is_first=True)
+            figures.first_start_s = first.token_s
+            figures.first_response_s = first.response_s
+        else:
+            self._start(True)
+        _divide_cores(self._machines, contest.threads)
         settle()
-        _divide_cores(machines, contest.threads)
-        turns = range(contest.turns)
-        figures.prefill_tokens_per_s = contest.prompt_tokens / median(
-            request_s(contest.prompt_tokens, 1) for _ in turns
-        )
-        figures.decode_tokens_per_s = median(decode_rate() for _ in turns)
-        figures.concurrent_tokens_per_s = median(concurrent_rate() for _ in turns)
-        figures.disk_gib = (self._model_bytes + first.disk_bytes()) / (1 << 30)
-        if figures.setting != LIMIT:
-            for machine in machines:
-                machine.kill()
-            figures.restart_s, figures.restart_response_s = start_s(is_first=False)
+        if set(rows) - {"start", "restart"}:
+            self._request_s(min(_WARM_UP_TOKENS, contest.prompt_tokens), 1)
+            if len(self._machines) > 1:
+                settle()
+        if "prefill" in rows:
+            figures.grouped = is_grouped()
+            figures.prefill_tokens_per_s = self._median("prefill", self._prefill_rate)
+            figures.grouped &= is_grouped()
+        if "decode" in rows:
+            figures.decode_tokens_per_s = self._median("decode", self._decode_rate)
+        if "concurrent" in rows:
+            figures.concurrent_tokens_per_s = self._median("concurrent", self._concurrent_rate)
+        if "burst" in rows:
+            figures.burst_tokens_per_s = self._median("burst", self._burst_rate)
+        if "start" in rows:
+            model_bytes = sum(file.stat().st_size for file in self._files)
+            figures.disk_gib = (model_bytes + self._machines[0].disk_bytes()) / (1 << 30)
+        if "restart" in rows:
+            restarts = [self._cold_start(is_first=False) for _ in range(contest.turns)]
+            figures.restart_s = median(one.token_s for one in restarts)
+            figures.restart_response_s = median(one.response_s for one in restarts)
+            figures.restart_cpu_s = median(one.cpu_s for one in restarts)
+            figures.restart_read_gib = median(one.read_gib for one in restarts)
         return figures
+
+    def _median(self, row: str, rate: Callable[[], float]) -> float:
+        rates = [rate() for _ in range(self._contest.turns)]
+        show_progress(f"  {row}: {', '.join(f'{one:.1f}' for one in rates)} tokens/s")
+        return median(rates)
+
+    def _cold_start(self, *, is_first: bool) -> _Start:
+        """Start the machines as after a power cut."""
+        for machine in self._machines:
+            machine.kill()
+        drop_from_page_cache(*self._files, *(machine.home for machine in self._machines))
+        began_s = time.monotonic()
+        self._start(is_first)
+        self._request_s(_SHORT_PROMPT_TOKENS, 1)
+        token_s = time.monotonic() - began_s
+        cpu_s = sum(machine.cpu_s() for machine in self._machines)
+        read_gib = sum(machine.read_bytes() for machine in self._machines) / (1 << 30)
+        show_progress(f"  {'start' if is_first else 'restart'}: {token_s:.1f} s")
+        response_s = token_s + self._request_s(_SHORT_PROMPT_TOKENS, self._contest.response_tokens)
+        return _Start(token_s, response_s, cpu_s, read_gib)
+
+    def _prompt(self, tokens: int) -> list[int]:
+        return [self._rng.randrange(self._vocabulary // 4, self._vocabulary // 2) for _ in range(tokens)]
+
+    def _request_s(self, prompt_tokens: int, tokens: int) -> float:
+        return self._machines[0].time_completion(self._prompt(prompt_tokens), tokens)
+
+    def _prefill_rate(self) -> float:
+        return self._contest.prompt_tokens / self._request_s(self._contest.prompt_tokens, 1)
+
+    def _decode_rate(self) -> float:
+        tokens = self._contest.response_tokens
+        whole_s = self._request_s(_SHORT_PROMPT_TOKENS, tokens + 1)
+        return tokens / max(1e-6, whole_s - self._request_s(_SHORT_PROMPT_TOKENS, 1))
+
+    def _concurrent_rate(self) -> float:
+        return self._throughput(_CONCURRENT_REQUESTS, _SHORT_PROMPT_TOKENS, self._contest.response_tokens)
+
+    def _burst_rate(self) -> float:
+        prompt_tokens = min(_BURST_PROMPT_TOKENS, self._contest.prompt_tokens)
+        tokens = min(_BURST_RESPONSE_TOKENS, self._contest.response_tokens)
+        return self._throughput(_BURST_REQUESTS, prompt_tokens, tokens)
+
+    def _throughput(self, requests: int, prompt_tokens: int, tokens: int) -> float:
+        """Return the generated tokens per second of requests that arrive together."""
+        prompts = [self._prompt(prompt_tokens) for _ in range(requests)]
+        with ThreadPoolExecutor(requests) as clients:
+            times_s = clients.map(lambda prompt: self._machines[0].time_completion(prompt, tokens), prompts)
+            return requests * tokens / max(times_s)
+
+
+def _groups(status: NodeStatus | None) -> list[tuple[list[str], str]]:
+    """Return the members and the layers of each group that a node knows."""
+    if status is None or status.groups is None:
+        return []
+    return [(group.members, group.layers) for group in status.groups.groups]
+
+
+def _settle(machines: Sequence[Machine], longest_s: float) -> None:
+    """Wait until the nodes have loaded their experts, and then until they are quiet or ``longest_s`` has passed."""
+    for machine in machines:
+        machine.wait_until_loaded()
+    changed_s = time.monotonic()
+    deadline_s = changed_s + longest_s
+    before = None
+    while time.monotonic() < min(deadline_s, changed_s + _QUIET_S):
+        statuses = [machine.status() for machine in machines]
+        plans = [status and status.placement and status.placement.plan_version for status in statuses]
+        state = plans, _groups(statuses[0])
+        if state != before or any(map(_is_moving, statuses)):
+            changed_s = time.monotonic()
+        before = state
+        time.sleep(POLL_S)
+
+
+def _is_moving(status: NodeStatus | None) -> bool:
+    if status is None:
+        return True
+    return bool(status.transfers or status.migrations) or status.peers[0].experts_held < status.experts_wanted
 
 
 def _divide_cores(machines: Sequence[Host], threads: int) -> None:
