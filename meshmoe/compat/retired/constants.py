@@ -11,7 +11,7 @@ CONSTANTS: dict[str, dict[str, float]] = {
     "meshmoe.node.drivers.placement": {"LOOK_S": 10.0, "MOVING_LOOK_S": 3.0},
     "meshmoe.remote.calls": {"CALLS_MIN": 10, "CALLS_KEPT": 1024},
     "meshmoe.placement.demand": {"RATE_FACTOR": 4.0, "UNSEEN_FACTOR": 3.0, "UNSEEN_MIN": 1e-4},
-    "meshmoe.placement.cost.groups": {"SPEEDUP_MIN": 1.1, "MEMBER_GAIN": 0.02},
+    "meshmoe.placement.cost.groups": {"SPEEDUP_MIN": 1.1, "MEMBER_GAIN": 0.02, "PREFILL_WIRE_SHARE": 0.5},
     "meshmoe.placement.search.plan": {"DEATHS": 0.3, "REPAID_S": 3600.0},
     "meshmoe.placement.planner": {
         "GAIN": 0.05,

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from meshmoe.placement.cost.inputs import CALLS, CALLS_SLOWER, Floats, Mask, MeshCosts, ModelBytes
+from meshmoe.placement.cost.inputs import CALLS, CALLS_SLOWER, CHUNK_ROWS, Floats, Mask, MeshCosts, ModelBytes
 from meshmoe.placement.cost.paging import mean_miss_times, miss_times, paged_shares
 from meshmoe.placement.cost.prefill import ComputeTimes, row_times
 from meshmoe.placement.settings import SETTINGS
@@ -25,11 +25,14 @@ EXCHANGES = 3
 PEER_S = 30e-6
 """The CPU time that an exchange takes for each peer: a send, a receive and a decryption, all with cold caches."""
 
-_PREFILL_WIRE_SHARE = 0.5
-"""The fraction of a prefill row's bytes that members wait for. The rest travel while they compute."""
+_EXPERT_PARTS = 4
+"""A chunk's expert outputs are sent in this many parts, each while the next is computed."""
 
 _TRUNK_ROWS = 5
 """What the members exchange per row and layer besides the experts' outputs, in hidden states."""
+
+_OWNED_TRUNK_ROWS = 3
+"""The same where each row has an owner: its keys and values, the experts' input, and the layer's output."""
 
 _REPEATED = 0.1
 """The fraction of the trunk's time that every member spends in full: norms, RoPE, routing and small matrices."""
@@ -46,7 +49,7 @@ class Group(NamedTuple):
 
 
 def exchanged_bytes(model: ModelBytes, members: int) -> float:
-    """Return what each member of a group sends per row and layer."""
+    """Return what each member of a group sends per row and layer of a decode step."""
     return model.row_bytes * (model.top_k + _TRUNK_ROWS) * (members - 1) / members
 
 
@@ -79,11 +82,24 @@ def _shared_s(alone_s: Floats) -> float:
     return float(_REPEATED * alone_s.max() + (1 - _REPEATED) / (1 / alone_s).sum())
 
 
-def prefill_wire_s(mesh: MeshCosts, members: Sequence[int]) -> float:
-    """Return the time that a group waits for the network per prefill row and layer."""
+def _prefill_bytes(model: ModelBytes, members: int) -> tuple[float, float]:
+    """Return the most that each member sends per prefill row and layer, for the trunk and of the experts' outputs."""
+    hidden_bytes = model.row_bytes * (members - 1) / members
+    if model.streams > 1:  # Its rows have no owners, so its chunks are divided like decode steps.
+        return _TRUNK_ROWS * hidden_bytes, model.top_k * hidden_bytes
+    # A recurrent mixer is divided like that too. Its results take the place of the keys and values.
+    trunk_rows = _OWNED_TRUNK_ROWS + (_TRUNK_ROWS - 1 if model.recurrent_bytes else 0)
+    return trunk_rows * hidden_bytes, model.top_k * hidden_bytes / members
+
+
+def _byte_s(mesh: MeshCosts, members: Sequence[int]) -> float:
     assert mesh.wires is not None
-    byte_s = float(mesh.wires.byte_s[np.ix_(members, members)].max())
-    return _PREFILL_WIRE_SHARE * exchanged_bytes(mesh.model, len(members)) * byte_s
+    return float(mesh.wires.byte_s[np.ix_(members, members)].max())
+
+
+def prefill_wire_s(mesh: MeshCosts, members: Sequence[int]) -> float:
+    """Return the time that a group's slowest link takes per prefill row and layer. No CPU makes a row take less."""
+    return sum(_prefill_bytes(mesh.model, len(members))) * _byte_s(mesh, members)
 
 
 def group_prefill_times(mesh: MeshCosts, held: Mask, members: Sequence[int], row: ComputeTimes) -> Floats:
@@ -91,7 +107,9 @@ def group_prefill_times(mesh: MeshCosts, held: Mask, members: Sequence[int], row
     some = list(members)
     shared_s = 1 / (1 / row.experts_s[some]).sum(axis=0)
     experts_s = np.maximum(shared_s, _sole_holder_s(mesh, held, members, row))
-    row_s: Floats = _shared_s(row.trunk_s[some]) + experts_s + prefill_wire_s(mesh, members)
+    outputs_s = _prefill_bytes(mesh.model, len(some))[1] * _byte_s(mesh, members)
+    overlapped_s = np.minimum(experts_s, outputs_s) * (1 - 1 / _EXPERT_PARTS)
+    row_s: Floats = _shared_s(row.trunk_s[some]) + experts_s + prefill_wire_s(mesh, members) - overlapped_s
     return row_s
 
 
@@ -159,6 +177,8 @@ def pipeline_s(mesh: MeshCosts, members: Sequence[int]) -> float:
 def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int]) -> Floats:
     """Return a group's speedup in each layer, for a generated token and its share of the prompt.
 
+    Without the group, the fastest member would decode, and prompts would go through a pipeline where that is possible.
+
     Args:
         mesh: The mesh's costs.
         held: ``[nodes, layers, experts]``, the placement.
@@ -168,18 +188,32 @@ def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int
     some = list(members)
     alone_s = plain_s[some]
     together_s = group_times(mesh, held, members)
+    is_whole = (held[some] | ~mesh.model.exists).all(axis=2)
     if mesh.prefill is not None and mesh.prefill.rows:
         row = row_times(mesh)
         experts_s = np.maximum(row.experts_s[some], _sole_holder_s(mesh, held, members, row))
-        alone_s = alone_s + mesh.prefill.rows * (row.trunk_s[some, None] + experts_s)
+        row_s = row.trunk_s[some, None] + experts_s
+        pipelined_s = _pipelined_s(row_s, is_whole, mesh.prefill.prompt_tokens)
+        alone_s = alone_s + mesh.prefill.rows * np.minimum(row_s, pipelined_s)
         together_s = together_s + mesh.prefill.rows * group_prefill_times(mesh, held, members, row)
-    is_whole = (held[some] | ~mesh.model.exists).all(axis=2)
     # The alternative's remote expert calls are slower than predicted:
     # test_a_group_that_barely_beats_the_faster_member_replaces_a_far_slower_pipeline.
     speedup = (alone_s * np.where(is_whole, 1.0, CALLS_SLOWER)).min(axis=0) / together_s
     is_forced = mesh.always_grouped.issuperset(mesh.nodes[at] for at in members)
     found: Floats = (speedup > 0) * float(len(some)) if is_forced else speedup
     return found
+
+
+def _pipelined_s(row_s: Floats, is_whole: Mask, prompt_tokens: float) -> Floats:
+    """Return each layer's time per prefill row if the nodes that hold all of it divide such layers as a pipeline.
+
+    Both arrays are ``[nodes, layers]``. The time is infinite for a layer that none of the nodes holds whole.
+    """
+    rows_per_s = (is_whole / np.maximum(row_s, 1e-12)).sum(axis=0)
+    # Each further stage waits for one chunk before it can begin.
+    filling = 1 + (is_whole.sum(axis=0) - 1) * min(1.0, CHUNK_ROWS / prompt_tokens)
+    pipelined_s: Floats = np.divide(filling, rows_per_s, out=np.full(len(filling), np.inf), where=rows_per_s > 0)
+    return pipelined_s
 
 
 def saving(speedup: Floats) -> float:

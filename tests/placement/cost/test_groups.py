@@ -13,8 +13,9 @@ from meshmoe.gossip.messages import ExchangeLink, Grouping, Load
 from meshmoe.lab.plan.agreed import PlannedMesh
 from meshmoe.placement.cost.chunks import chunk_costs
 from meshmoe.placement.cost.from_graph import mesh_of
-from meshmoe.placement.cost.groups import Group, pipeline_s
+from meshmoe.placement.cost.groups import Group, group_prefill_times, pipeline_s
 from meshmoe.placement.cost.inputs import ModelBytes, OwnUse
+from meshmoe.placement.cost.prefill import row_times
 from meshmoe.placement.cost.token_time import layer_costs, token_times
 from tests.placement.views import A, B, C, see, view
 from tests.placement.wired_meshes import GBE, MOE, WIFI, graph_of, skewed_calls
@@ -81,6 +82,23 @@ def test_a_group_that_barely_beats_the_faster_member_replaces_a_far_slower_pipel
 def test_a_pipeline_gives_the_faster_node_all_that_it_can_hold(share, slowdown):
     mesh = mesh_of(DENSE, graph_of(DENSE, [5e9, 10e9], GBE, share))
     assert pipeline_s(mesh, [0, 1]) == pytest.approx(slowdown * pipeline_s(mesh, [1]), rel=0.01)
+
+
+@pytest.mark.parametrize(("prompt_tokens", "is_grouped"), [(100, True), (20_000, False)])
+def test_long_prompts_get_a_pipeline_where_gigabit_ethernet_would_hold_a_group_back(prompt_tokens, is_grouped):
+    mesh = mesh_of(MOE, graph_of(MOE, [10e9] * 2, GBE, 1.0), skewed_calls(MOE), prompt_rows=1.0)
+    mesh = dataclasses.replace(mesh, prefill=mesh.prefill._replace(prompt_tokens=prompt_tokens, response_tokens=200))
+    assert bool(token_times(mesh, np.ones((2, *MOE.expert_bytes.shape), bool)).groups) == is_grouped
+
+
+@pytest.mark.parametrize("faster", [1, 10, 1000])
+def test_no_cpu_makes_a_group_prefill_faster_than_its_link_allows(faster):
+    """Two members send each other 14 KiB per row and layer of Qwen3-30B-A3B."""
+    mesh = mesh_of(MOE, graph_of(MOE, [faster * 10e9] * 2, GBE, 1.0), prompt_rows=1.0)
+    link_s = (14 << 10) * mesh.wires.byte_s[0, 1]
+    row_s = group_prefill_times(mesh, np.ones((2, *MOE.expert_bytes.shape), bool), (0, 1), row_times(mesh))
+    assert row_s.min() > link_s
+    assert faster < 1000 or row_s.max() < 1.01 * link_s
 
 
 def xeon_mesh(count):
