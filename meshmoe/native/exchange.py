@@ -14,6 +14,7 @@ from contextlib import suppress
 from ctypes import Structure, addressof, c_double, c_int32, c_int64, c_uint8, c_uint64, c_void_p
 from functools import cache
 from importlib import import_module
+from types import ModuleType
 
 from meshmoe.native.build import source_files
 from meshmoe.native.library import library
@@ -21,9 +22,11 @@ from meshmoe.native.library import library
 MEMBERS_MAX = 8
 
 PATIENCE_S = 2.0
-"""The least time that a member waits for another's frame. It also waits ten times as long as it has just computed."""
+"""The least time that a member waits for another's frame. It also waits ten times its longest step of the run."""
 
 _HEAD_BYTES = 72
+_AEGIS_TAG_BYTES = 32
+_CHACHA_TAG_BYTES = 16
 
 _FAILURES = (
     *("", "closed its connection", "did not answer in time"),
@@ -32,7 +35,7 @@ _FAILURES = (
 
 
 class _Direction(Structure):
-    _fields_ = (("bytes", c_int64), ("done", c_int64), ("frames", c_uint64))
+    _fields_ = (("bytes", c_int64), ("done", c_int64), ("frames", c_uint64), ("at", c_int64))
 
 
 class _Member(Structure):
@@ -59,23 +62,44 @@ class GroupTable(Structure):
         ("members", _Member * MEMBERS_MAX),
         ("encrypt", c_void_p),
         ("decrypt", c_void_p),
+        ("tag_bytes", c_int64),
         *((name, c_int32) for name in ("rank", "size", "failure", "culprit")),
         ("patience_ns", c_int64),
         ("shares", c_int32 * MEMBERS_MAX),
-        *((name, c_int64) for name in ("exchange_work", "byte_work")),
+        *((name, c_int64) for name in ("exchange_work", "byte_work", "by_rows")),
         *((name, c_int64) for name in ("own_work", "own_ns", "all_work", "waited_ns", "sent_bytes")),
-        ("private", c_int64 * 13),
+        ("private", c_int64 * 19),
     )
 
 
-@cache
-def cipher() -> tuple[int, int]:
-    """Return the addresses of the functions that encrypt and decrypt. Raises `ImportError` without PyNaCl."""
+def _sodium() -> ModuleType:
     import_module("nacl.bindings")  # initializes libsodium, which then picks the fastest code for this CPU
-    sodium = import_module("nacl._sodium")
+    return import_module("nacl._sodium")
+
+
+@cache
+def has_fast_aegis() -> bool:
+    """Return whether this CPU has AES instructions and PyNaCl has AEGIS-256, which is then the faster cipher."""
+    try:
+        functions = _sodium().lib
+        # libsodium offers AES-GCM only with those instructions, whereas its AEGIS falls back to slow software.
+        return hasattr(functions, "crypto_aead_aegis256_encrypt") and functions.crypto_aead_aes256gcm_is_available() > 0
+    except (ImportError, AttributeError):
+        return False
+
+
+@cache
+def cipher(*, aegis: bool = False) -> tuple[int, int]:
+    """Return the addresses of the functions that encrypt and decrypt, with AEGIS-256 or else ChaCha20-Poly1305.
+
+    Raises:
+        ImportError: PyNaCl is missing.
+    """
+    sodium = _sodium()
+    prefix = "crypto_aead_aegis256" if aegis else "crypto_aead_chacha20poly1305_ietf"
 
     def address(name: str) -> int:
-        function = sodium.ffi.addressof(sodium.lib, f"crypto_aead_chacha20poly1305_ietf_{name}")
+        function = sodium.ffi.addressof(sodium.lib, f"{prefix}_{name}")
         return int(sodium.ffi.cast("uintptr_t", function))
 
     return address("encrypt"), address("decrypt")
@@ -101,10 +125,15 @@ class Exchange:
         sockets: The connections, by the other member's rank.
     """
 
-    def __init__(self, rank: int, sockets: Mapping[int, socket.socket], secret: bytes) -> None:
-        """Take over the sockets. ``secret`` must never be used for other connections, or nonces would repeat."""
-        encrypt, decrypt = cipher()
+    def __init__(self, rank: int, sockets: Mapping[int, socket.socket], secret: bytes, *, aegis: bool = False) -> None:
+        """Take over the sockets.
+
+        ``secret`` must never be used for other connections, or nonces would repeat. ``aegis`` chooses the `cipher`, and
+        must be the same on all members.
+        """
+        encrypt, decrypt = cipher(aegis=aegis)
         self.table = GroupTable(encrypt=encrypt, decrypt=decrypt, rank=rank, size=len(sockets) + 1)
+        self.table.tag_bytes = _AEGIS_TAG_BYTES if aegis else _CHACHA_TAG_BYTES
         self.table.patience_ns = round(1e9 * PATIENCE_S)
         self.address = addressof(self.table)
         self.sockets = sockets

@@ -21,7 +21,7 @@ import trio
 from meshmoe.core.errors import PeerError, WireError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Lane
-from meshmoe.native.exchange import Exchange, build_digest, derive
+from meshmoe.native.exchange import Exchange, build_digest, derive, has_fast_aegis
 from meshmoe.remote.calls import CallTable
 from meshmoe.transport.base import Parcel, start_unless_closed
 from meshmoe.transport.codec import Decoded
@@ -108,7 +108,7 @@ class GroupLinks:
         self._joined = joined
         self._nursery: trio.Nursery | None = None
         self._busy = False
-        self._awaited: dict[tuple[NodeId, int], trio.MemorySendChannel[list[int]]] = {}
+        self._awaited: dict[tuple[NodeId, int], trio.MemorySendChannel[GroupConnect]] = {}
         messenger.on(GroupInvite, self._invited)
         messenger.on(GroupAnswer, self._answered)
         messenger.on(GroupConnect, self._told_to_connect)
@@ -133,6 +133,7 @@ class GroupLinks:
         try:
             with self._listening() as listener:
                 ports = [listener.getsockname()[1]]
+                aegis = has_fast_aegis()
                 for call in asked:
                     invite = GroupInvite(call.id, list(members), secret, self._basis(), probe)
                     self._messenger.post(call.peer, Lane.CONTROL, invite)
@@ -145,11 +146,12 @@ class GroupLinks:
                             kind = BusyError if answer.refusal in (_BUSY, NOT_YET) else PeerError
                             raise kind(f"{call.peer} {answer.refusal}")
                         ports.append(answer.port)
+                        aegis = aegis and answer.aegis
                 if len(ports) < len(members):
                     raise PeerError(f"{members[len(ports)]} did not answer in time")
                 for call in asked:
-                    self._messenger.post(call.peer, Lane.CONTROL, GroupConnect(call.id, ports))
-                return await self._connect(members, ports, secret, listener)
+                    self._messenger.post(call.peer, Lane.CONTROL, GroupConnect(call.id, ports, aegis))
+                return await self._connect(members, ports, secret, listener, aegis=aegis)
         finally:
             for call in asked:
                 self._calls.end(call.id)
@@ -162,7 +164,7 @@ class GroupLinks:
 
     def _told_to_connect(self, parcel: Parcel, decoded: Decoded[GroupConnect]) -> None:
         if (channel := self._awaited.pop((parcel.sender, decoded.message.id), None)) is not None:
-            channel.send_nowait(decoded.message.ports)
+            channel.send_nowait(decoded.message)
 
     def _invited(self, parcel: Parcel, decoded: Decoded[GroupInvite]) -> None:
         invite = decoded.message
@@ -185,16 +187,18 @@ class GroupLinks:
         if refusal := self._reason_to_decline(leader, invite):
             self._messenger.try_post(leader, Lane.CONTROL, GroupAnswer(invite.id, refusal=refusal))
             return
-        self._awaited[leader, invite.id], channel = trio.open_memory_channel[list[int]](1)
+        self._awaited[leader, invite.id], channel = trio.open_memory_channel[GroupConnect](1)
         found: Exchange | BlockedError
         try:
             with self._listening() as listener:
-                self._messenger.post(leader, Lane.CONTROL, GroupAnswer(invite.id, listener.getsockname()[1]))
+                answer = GroupAnswer(invite.id, listener.getsockname()[1], aegis=has_fast_aegis())
+                self._messenger.post(leader, Lane.CONTROL, answer)
                 with trio.fail_after(ANSWER_S + 1):
-                    ports = await channel.receive()
-                if len(ports) != len(invite.members):
+                    terms = await channel.receive()
+                if len(terms.ports) != len(invite.members) or (terms.aegis and not answer.aegis):
                     return
-                found = await self._connect(list(map(NodeId, invite.members)), ports, invite.secret, listener)
+                members = list(map(NodeId, invite.members))
+                found = await self._connect(members, terms.ports, invite.secret, listener, aegis=terms.aegis)
         except BlockedError as error:
             found = error
         except (PeerError, trio.TooSlowError):
@@ -223,7 +227,7 @@ class GroupLinks:
             self._busy = False
 
     async def _connect(
-        self, members: Sequence[NodeId], ports: Sequence[int], secret: bytes, listener: socket.socket
+        self, members: Sequence[NodeId], ports: Sequence[int], secret: bytes, listener: socket.socket, *, aegis: bool
     ) -> Exchange:
         """Get one connection to each other member. Of a pair's two attempts, the lower rank picks one."""
         rank = members.index(self._node)
@@ -278,7 +282,7 @@ class GroupLinks:
                 if other not in found:
                     where = f"TCP port {ports[other]} of {members[other]} or port {ports[rank]} of {self._node}"
                     raise BlockedError(members[other], where)
-            return Exchange(rank, found, secret)
+            return Exchange(rank, found, secret, aegis=aegis)
         except BaseException:
             for connection in found.values():
                 connection.close()

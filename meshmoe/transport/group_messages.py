@@ -30,12 +30,16 @@ class GroupAnswer(CallMessage, frozen=True, tag="group_answer"):
 
     port: Port = 0
     refusal: ShortText = ""
+    aegis: bool = False
+    """Whether the sender has AES instructions, with which AEGIS-256 is faster than ChaCha20-Poly1305."""
 
 
 class GroupConnect(CallMessage, frozen=True, tag="group_connect"):
     """Tells a node that has accepted a `GroupInvite` to connect to the other members, at these ports."""
 
     ports: Annotated[list[Port], Meta(min_length=2, max_length=8)]
+    aegis: bool = False
+    """Whether the frames are encrypted with AEGIS-256, which all members have offered."""
 
 
 GROUP_MESSAGES = (GroupInvite, GroupAnswer, GroupConnect)

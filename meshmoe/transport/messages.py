@@ -192,7 +192,7 @@ class SequenceRows(msgspec.Struct, array_like=True, frozen=True):
     """The index of the first block in ``digests``."""
     digests: Annotated[list[Annotated[bytes, Meta(min_length=16, max_length=16)]], Meta(max_length=1 << 16)] = []
     """The digests of full KV blocks of 32 tokens, for prefix caching."""
-    turned: Annotated[list[Annotated[int, Meta(ge=0, lt=1 << 31)]], Meta(max_length=3 * STEP_ROWS_MAX)] = []
+    turned: Annotated[list[Annotated[int, Meta(ge=0, lt=1 << 31)]], Meta(max_length=3 * CHUNK_ROWS_MAX)] = []
     """The rows' RoPE positions, if they differ from their indices in the sequence: the first components of all rows,
     then the second and the third. If the positions are consecutive, only the first row's are sent."""
 

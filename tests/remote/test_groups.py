@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextvars import ContextVar
 
 import msgspec
 import pytest
@@ -74,6 +75,27 @@ def test_two_nodes_form_a_group_that_serves_both(tmp_path, model, monkeypatch):
         assert passes(a) == len(tokens) - 1
 
     run(tmp_path, model, case)
+
+
+@slow
+@pytest.mark.skipif(not group_links.has_fast_aegis(), reason="this CPU has no AES instructions")
+@pytest.mark.parametrize(("offers", "tag_bytes"), [(True, 32), (False, 16)])
+def test_a_group_uses_aegis_only_if_every_member_offers_it(tmp_path, model, monkeypatch, offers, tag_bytes):
+    async def accept(links, leader, invite):
+        of_c.set(links._node == "c")
+        await accept_as_usual(links, leader, invite)
+
+    of_c = ContextVar("of_c", default=False)
+    accept_as_usual = group_links.GroupLinks._accept
+    monkeypatch.setattr(group_links.GroupLinks, "_accept", accept)
+    monkeypatch.setattr(group_links, "has_fast_aegis", lambda: offers or not of_c.get())
+
+    async def case(_, a, b, c):
+        await formed(a, b, c)
+        assert (await ask(a, SHORT)).tokens == await expected(model, SHORT)
+        assert (led(a).exchange.table.tag_bytes, led(a).exchange.failure) == (tag_bytes, None)
+
+    run(tmp_path, model, case, "abc")
 
 
 @slow

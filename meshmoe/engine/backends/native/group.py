@@ -27,6 +27,7 @@ from meshmoe.core.messages import LayerIndex, NodeName
 from meshmoe.engine.backends.base import Columns, Run, sequence_rows
 from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, Replica
+from meshmoe.gossip.messages import CHUNK_ROWS_MAX
 from meshmoe.native.exchange import MEMBERS_MAX, Exchange
 from meshmoe.native.library import ModelTable, WorkspaceTable
 from meshmoe.transport.messages import STEP_ROWS_MAX, SequenceRows
@@ -45,6 +46,9 @@ _WINDOW_STEPS = 32
 _GAIN_STEPS = 256
 """The gain of whole decode steps is reported for this many of the latest, once there are `_WINDOW_STEPS`."""
 
+_OWNED_ROWS_MIN = 16
+"""The rows per member from which a prefill is divided by rows. Each member then reads the whole trunk."""
+
 _Work = Annotated[int, Meta(ge=0, lt=1 << 32)]
 
 
@@ -55,8 +59,8 @@ class GroupPass(msgspec.Struct, array_like=True, frozen=True):
     end: LayerIndex
     sequences: Annotated[list[tuple[NodeName, bool, SequenceRows]], Meta(min_length=1, max_length=STEP_ROWS_MAX)]
     """Each with its home node, and whether the group sees it for the first time."""
-    tokens: Annotated[list[Annotated[int, Meta(ge=-1)]], Meta(max_length=STEP_ROWS_MAX)]
-    logits: Annotated[list[bool], Meta(max_length=STEP_ROWS_MAX)]
+    tokens: Annotated[list[Annotated[int, Meta(ge=-1)]], Meta(max_length=CHUNK_ROWS_MAX)]
+    logits: Annotated[list[bool], Meta(max_length=CHUNK_ROWS_MAX)]
     decode: bool
 
 
@@ -74,6 +78,8 @@ class GroupRun(msgspec.Struct, array_like=True, frozen=True):
     """Sent with a pass's first run."""
     hidden: bytes = b""
     """The float32 input of layer ``begin``, unless the followers have computed it themselves."""
+    by_rows: bool = False
+    """Whether the members divide the rows instead of the matrices; see ``native/source/group/rows.h``."""
 
 
 class Layers(Protocol):
@@ -95,6 +101,7 @@ def compute_run(exchange: Exchange, residents: Layers, workspace: WorkspaceTable
     table.shares[: table.size] = run.shares
     table.exchange_work = run.exchange_work
     table.byte_work = run.byte_work
+    table.by_rows = run.by_rows
     voted = exchange.vote(addressof(residents.model), run.begin, run.end, takes_part=workspace is not None)
     if not voted or workspace is None or not any(table.shares[1 : table.size]):
         return None
@@ -317,6 +324,7 @@ class SharedPass:
             *leader.terms(self._followers),
             opens,
             b"" if begin == self.known_layer else hidden().tobytes(),
+            not decode and len(self._columns.token) >= _OWNED_ROWS_MIN * (1 + self._followers.bit_count()),
         )
         began_s = perf_counter()
         before = (table.own_work, table.all_work, table.own_ns, table.waited_ns)
@@ -354,8 +362,7 @@ class SharedPass:
         leader = self._leader
         columns = self._columns
         key = (self._layers.start, self._layers.stop)
-        # A large chunk may have been under way when the group formed.
-        followers = 0 if any(columns.ahead) or len(columns.token) > STEP_ROWS_MAX else leader.followers
+        followers = 0 if any(columns.ahead) else leader.followers
         sequences: list[tuple[str, bool, SequenceRows]] = []
         for sequence, first, last, position in self._runs:
             replica = sequence.replicas.get(key)

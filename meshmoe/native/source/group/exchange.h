@@ -7,11 +7,12 @@
  * its earlier frames is the nonce.
  *
  * Any error is final. It sets `failure`, and the connections are never read again, so a stream needs no
- * resynchronization. Python opens and closes the sockets, and provides the keys and libsodium's ChaCha20-Poly1305. */
+ * resynchronization. Python opens and closes the sockets, and provides the keys and one of libsodium's ciphers. */
 #pragma once
 #include "system.h"
 
-enum { MEMBERS_MAX = 8, TAG_BYTES = 16, FRAME_BYTES_MAX = 256 << 20, ANY_SIZE = -1 };
+enum { MEMBERS_MAX = 8, FRAME_BYTES_MAX = 1 << 30, ANY_SIZE = -1 };
+enum { NONCE_WORDS = 4 }; /* enough for the cipher with the longest nonce */
 enum { NO_FAILURE, PEER_CLOSED, PEER_LATE, BAD_FRAME, GROUP_NO_MEMORY, NOT_FINITE };
 enum { POLL_NS_MIN = 50000, POLL_NS_MAX = 1000000 }; /* a member polls this long, and longer after much work */
 
@@ -37,6 +38,7 @@ typedef struct {
     int64_t bytes;   /* of the whole frame; 0 while an incoming head is incomplete */
     int64_t done;    /* bytes sent or received */
     uint64_t frames; /* before this one, on this connection */
+    int64_t at;      /* where an outgoing frame begins in the group's buffer */
 } Direction;
 
 typedef struct {
@@ -65,6 +67,7 @@ typedef struct {
     Member members[MEMBERS_MAX];
     Encrypt encrypt;
     Decrypt decrypt;
+    int64_t tag_bytes;
     int32_t rank; /* this member's index; the leader's is 0 */
     int32_t size;
     int32_t failure;
@@ -74,6 +77,7 @@ typedef struct {
     int32_t shares[MEMBERS_MAX]; /* relative; 0 for a member that takes no part */
     int64_t exchange_work;       /* the work that takes as long as an exchange of a few bytes */
     int64_t byte_work;           /* the same for each further byte on the wire */
+    int64_t by_rows;             /* whether the members divide the rows: see rows.h */
     /* Totals. */
     int64_t own_work;
     int64_t own_ns;
@@ -82,13 +86,19 @@ typedef struct {
     int64_t sent_bytes;
     /* Python does not read the remaining fields. */
     int64_t collected_ns; /* when the last exchange ended */
+    int64_t moved_bytes;  /* sent or received */
+    int64_t longest_ns;   /* the longest time between two exchanges of this run */
     int64_t poll_ns;
     Span upcoming[UPCOMING_MAX]; /* weights that are read right after the next exchange */
     int64_t wire_free_ns;        /* when the emulated network card has sent everything */
     uint8_t *content;            /* the next frame's, before encryption */
     int64_t content_capacity;
-    uint8_t *frame; /* the outgoing one */
+    uint8_t *frame; /* the outgoing ones */
     int64_t frame_capacity;
+    uint8_t *owned; /* the buffers of RowOwners */
+    int64_t owned_capacity;
+    uint8_t *member_of; /* the buffer of an Assignment */
+    int64_t member_of_capacity;
 } Group;
 
 #define EACH_MEMBER(member, mask)                                                                                      \
@@ -114,7 +124,9 @@ static int grow_buffer(Group *g, uint8_t **data, int64_t *capacity, int64_t byte
     }
     return !g->failure;
 }
-static int64_t frame_bytes(int64_t content_bytes) { return (int64_t)sizeof(FrameHead) + content_bytes + TAG_BYTES; }
+static int64_t frame_bytes(const Group *g, int64_t content_bytes) {
+    return (int64_t)sizeof(FrameHead) + content_bytes + g->tag_bytes;
+}
 /* Return the content of the frame that was last collected from a member. */
 static uint8_t *content_from(const Group *g, int member) { return g->members[member].frame + sizeof(FrameHead); }
 
@@ -122,11 +134,13 @@ static uint8_t *content_from(const Group *g, int member) { return g->members[mem
 static int send_some(Group *g, int member) {
     Direction *out = &g->members[member].out;
     if (out->done < out->bytes) {
-        const int64_t sent = socket_send(g->members[member].socket, g->frame + out->done, out->bytes - out->done);
+        const uint8_t *rest = g->frame + out->at + out->done;
+        const int64_t sent = socket_send(g->members[member].socket, rest, out->bytes - out->done);
         if (sent < 0) {
             return fail_group(g, PEER_CLOSED, member);
         }
         out->done += sent;
+        g->moved_bytes += sent;
     }
     return out->done == out->bytes;
 }
@@ -135,7 +149,7 @@ static int receive_some(Group *g, int member, int64_t expected) {
     Member *peer = g->members + member;
     Direction *in = &peer->in;
     while (!in->bytes || in->done < in->bytes) {
-        const int64_t first = expected == ANY_SIZE ? (int64_t)sizeof(FrameHead) : frame_bytes(expected);
+        const int64_t first = expected == ANY_SIZE ? (int64_t)sizeof(FrameHead) : frame_bytes(g, expected);
         const int64_t wanted = in->bytes ? in->bytes : first;
         if (!grow_buffer(g, &peer->frame, &peer->frame_capacity, wanted)) {
             return 0;
@@ -145,12 +159,13 @@ static int receive_some(Group *g, int member, int64_t expected) {
             return got ? fail_group(g, PEER_CLOSED, member) : 0;
         }
         in->done += got;
+        g->moved_bytes += got;
         if (!in->bytes && in->done >= (int64_t)sizeof(FrameHead)) {
             const int64_t bytes = ((const FrameHead *)(const void *)peer->frame)->bytes;
             if (bytes > FRAME_BYTES_MAX || (expected != ANY_SIZE && bytes != expected)) {
                 return fail_group(g, BAD_FRAME, member);
             }
-            in->bytes = frame_bytes(bytes);
+            in->bytes = frame_bytes(g, bytes);
         }
     }
     return 1;
@@ -159,12 +174,13 @@ static int receive_some(Group *g, int member, int64_t expected) {
 static int64_t open_frame(Group *g, int member) {
     Member *peer = g->members + member;
     const FrameHead head = *(const FrameHead *)(const void *)peer->frame;
-    const uint64_t nonce[2] = {head.number, 0};
+    const uint64_t nonce[NONCE_WORDS] = {head.number};
+    const uint64_t sealed_bytes = head.bytes + (uint64_t)g->tag_bytes;
     const int is_ours = head.to >> g->rank & 1;
     const int is_next = head.number >= peer->next_number && head.earlier[g->rank] == (uint16_t)peer->in.frames;
     uint8_t *content = content_from(g, member);
     if (!is_ours || !is_next ||
-        g->decrypt(content, 0, 0, content, (uint64_t)head.bytes + TAG_BYTES, &head, sizeof head, nonce, peer->key)) {
+        g->decrypt(content, 0, 0, content, sealed_bytes, &head, sizeof head, nonce, peer->key)) {
         return fail_group(g, BAD_FRAME, member);
     }
     peer->next_number = head.number + 1;
@@ -192,15 +208,19 @@ static void prefetch_some(Group *g) {
  * content, or is null if any size will do. Returns 0 if the group has failed. */
 static int collect(Group *g, uint32_t from, const int64_t *expected) {
     const int64_t began = now_ns();
-    /* A peer's work takes about as long as this member's, however large the batch is. */
     const int64_t worked_ns = g->collected_ns ? began - g->collected_ns : 0;
-    const int64_t deadline = began + g->patience_ns + 10 * worked_ns;
+    /* A peer's work takes about as long as this member's, however large the batch is. The last step alone does not show
+     * that, because this member may hold none of the selected experts. */
+    g->longest_ns = g->collected_ns && g->longest_ns > worked_ns ? g->longest_ns : worked_ns;
+    const int64_t patience_ns = g->patience_ns + 10 * g->longest_ns;
+    int64_t deadline = began + patience_ns;
     const int64_t poll_ns = g->poll_ns + worked_ns / 4;
     uint32_t sending = (1u << g->size) - 1;
     int64_t arrival = 0;
     int64_t now = began;
     while (!g->failure) {
         SocketWait waits[2 * MEMBERS_MAX];
+        const int64_t moved_bytes = g->moved_bytes;
         int count = 0;
         EACH_MEMBER(member, sending) {
             if (send_some(g, member)) {
@@ -222,6 +242,9 @@ static int collect(Group *g, uint32_t from, const int64_t *expected) {
         now = now_ns();
         if (g->failure || (!count && now >= arrival)) {
             break;
+        }
+        if (g->moved_bytes > moved_bytes) { /* a large frame on a slow link is not silence */
+            deadline = now + patience_ns;
         }
         if (now > deadline) {
             fail_group(g, PEER_LATE, count ? __builtin_ctz(from | sending) : g->culprit);
@@ -247,17 +270,22 @@ static uint32_t emulated_delay_us(Group *g, const Member *peer, const FrameHead 
         return 0;
     }
     const int64_t start = g->wire_free_ns > head->sent_ns ? g->wire_free_ns : head->sent_ns;
-    g->wire_free_ns = start + (int64_t)(1.06 * peer->byte_ns * (double)frame_bytes(head->bytes));
+    g->wire_free_ns = start + (int64_t)(1.06 * peer->byte_ns * (double)frame_bytes(g, head->bytes));
     return (uint32_t)((g->wire_free_ns - head->sent_ns + peer->latency_ns) / 1000);
 }
 
-/* Start sending a frame to each member in the mask `to`. The previous frame must have been sent to all of its own. */
+/* Start sending a frame to each member in the mask `to`. All earlier frames to those must have been sent. */
 static void post(Group *g, uint32_t to, const uint8_t *content, int64_t bytes) {
     const int64_t began = now_ns();
     if (bytes > FRAME_BYTES_MAX) {
         fail_group(g, GROUP_NO_MEMORY, g->rank);
     }
-    if (!to || !grow_buffer(g, &g->frame, &g->frame_capacity, frame_bytes(bytes))) {
+    int64_t at = 0; /* after the frames that are still being sent to other members */
+    EACH_MEMBER(member, ~0u) {
+        const Direction *out = &g->members[member].out;
+        at = out->done < out->bytes && out->at + out->bytes > at ? out->at + out->bytes : at;
+    }
+    if (!to || !grow_buffer(g, &g->frame, &g->frame_capacity, at + frame_bytes(g, bytes))) {
         return;
     }
     Member *own = g->members + g->rank;
@@ -266,13 +294,13 @@ static void post(Group *g, uint32_t to, const uint8_t *content, int64_t bytes) {
         Member *peer = g->members + member;
         head.earlier[member] = (uint16_t)peer->out.frames;
         head.delay_us[member] = emulated_delay_us(g, peer, &head);
-        peer->out = (Direction){frame_bytes(bytes), 0, peer->out.frames + 1};
+        peer->out = (Direction){frame_bytes(g, bytes), 0, peer->out.frames + 1, at};
     }
-    const uint64_t nonce[2] = {head.number, 0};
-    memcpy(g->frame, &head, sizeof head);
-    g->encrypt(g->frame + sizeof head, 0, content, (uint64_t)bytes, &head, sizeof head, 0, nonce, own->key);
+    const uint64_t nonce[NONCE_WORDS] = {head.number};
+    memcpy(g->frame + at, &head, sizeof head);
+    g->encrypt(g->frame + at + sizeof head, 0, content, (uint64_t)bytes, &head, sizeof head, 0, nonce, own->key);
     EACH_MEMBER(member, to) {
-        g->sent_bytes += frame_bytes(bytes);
+        g->sent_bytes += frame_bytes(g, bytes);
         send_some(g, member);
     }
     g->waited_ns += now_ns() - began;
@@ -307,6 +335,8 @@ void meshmoe_group_clear(Group *g) {
     }
     free(g->content);
     free(g->frame);
+    free(g->owned);
+    free(g->member_of);
     memset(g, 0, sizeof *g);
     g->failure = PEER_CLOSED;
 }

@@ -3,6 +3,7 @@
  * A peer is like another thread. Each member computes its share of a step's outputs (panels of a matmul, attention
  * heads, or experts), and all exchange their results. No sum is split, so the bits are those of a single node. Every
  * decision depends only on the batch and on the terms that the leader has sent, so all members make the same ones.
+ * Prefill chunks are divided by rows instead, where the layer allows it: see rows.h.
  *
  * Every member has the whole trunk and the whole KV cache of these layers. So when an exchange fails, a member computes
  * the missing shares itself, and carries on alone. */

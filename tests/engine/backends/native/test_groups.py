@@ -26,7 +26,7 @@ from meshmoe.engine.scheduler.follower import Follower, read_run
 from meshmoe.engine.scheduler.layer_server import LayerServer
 from meshmoe.lab.models import tiny
 from meshmoe.model.checkpoint import Checkpoint
-from meshmoe.native.exchange import Exchange
+from meshmoe.native.exchange import Exchange, has_fast_aegis
 from meshmoe.native.matrix import PANEL
 from meshmoe.transport.messages import SequenceRows
 from tests.engine.batches import IDS, Bench, NoJob, digests_of
@@ -55,7 +55,7 @@ def exchanges(size):
     sockets = [{} for _ in range(size)]
     for one, other in combinations(range(size), 2):
         sockets[one][other], sockets[other][one] = socket.socketpair()
-    made = [Exchange(rank, own, SECRET) for rank, own in enumerate(sockets)]
+    made = [Exchange(rank, own, SECRET, aegis=size % 2 and has_fast_aegis()) for rank, own in enumerate(sockets)]
     for one in made:
         one.table.patience_ns *= 30  # for a busy machine
     return made
@@ -147,6 +147,57 @@ def test_any_range_of_layers_and_any_choice_of_what_to_divide(qwen, size, how):
     check(*qwen, size, **how)
 
 
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
+def test_rows_can_be_divided_in_any_proportion(qwen, seed, monkeypatch):
+    """Chunks hold parts of two prompts, and a member may own a single row."""
+    monkeypatch.setattr("meshmoe.engine.backends.native.group._OWNED_ROWS_MIN", 1)
+    rng = random.Random(seed)
+    size = rng.choice([2, 3, 4, 8])
+    chunks = [(rng.randint(1, 40), rng.randint(0, 9)) for _ in range(3)]
+
+    def prefill(bench):
+        first, second = bench.engine.sequence(), bench.engine.sequence()
+        found = []
+        for one, other in chunks:
+            if bench.engine.group is not None:
+                bench.engine.group.shares = [rng.choice([30, 333, 1000]) for _ in range(size)]
+            rows = bench.rows(first, IDS[first.length :][:one]) + bench.rows(second, IDS[50 + second.length :][:other])
+            found.append(bench.batch.forward([row._replace(decode=False) for row in rows]))
+            found.append(torch.from_numpy(bench.batch._chosen().copy()))
+        return found
+
+    expected = prefill(Bench(qwen[1], pool_of(*qwen, qwen[1].experts)))
+    with group_of(*qwen, size, whole_leader=seed % 2) as (leader, _, links):
+        found = prefill(leader)
+        assert links[0].failure is None
+    assert all(map(torch.equal, found, expected))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("killed", [False, True])
+def test_a_chunk_of_2048_rows(killed, tmp_path, monkeypatch):
+    checkpoint, model = tiny_model("qwen3_moe", tmp_path, num_hidden_layers=4, max_position_embeddings=4096)
+    tokens = random.Random(0).choices(IDS, k=2048)
+
+    def generate(bench):
+        sequence = bench.engine.sequence()
+        return torch.cat([bench.read(sequence, tokens, decode=False), bench.read(sequence, IDS[:1])])
+
+    def vote_and_die(exchange, model, begin, end, *, takes_part):
+        voted = vote(exchange, model, begin, end, takes_part=takes_part)
+        if killed and exchange.table.rank == 2 and begin == 2:
+            exchange.interrupt()
+        return voted
+
+    vote = Exchange.vote
+    monkeypatch.setattr(Exchange, "vote", vote_and_die)
+    expected = generate(Bench(model, pool_of(checkpoint, model, model.experts)))
+    with group_of(checkpoint, model, 3, whole_leader=True) as (leader, _, links):
+        assert torch.equal(generate(leader), expected)
+        assert (links[0].failure is not None) == killed
+        assert links[0].table.own_work < links[0].table.all_work
+
+
 def test_a_group_divides_the_output_head(qwen):
     with group_of(*qwen, 2) as (leader, _, links):
         table = links[0].table
@@ -185,15 +236,22 @@ def test_a_follower_without_the_kv_cache_is_left_out(qwen):
     assert torch.equal(found, expected)
 
 
-@pytest.mark.parametrize("family", ["qwen3_moe", pytest.param("qwen3_next", marks=pytest.mark.slow), "deepseek_v3"])
-def test_the_leader_finishes_alone_whichever_exchange_fails(family, qwen, tmp_path):
-    """The connection is cut after each number of frames in turn."""
+@pytest.mark.parametrize(
+    ("family", "rows"),
+    [
+        *[("qwen3_moe", 2), ("qwen3_moe", 33), ("deepseek_v3", 2)],
+        *(pytest.param(*one, marks=pytest.mark.slow) for one in [("qwen3_next", 2), ("qwen3_next", 33)]),
+        pytest.param("deepseek_v3", 33, marks=pytest.mark.slow),
+    ],
+)
+def test_the_leader_finishes_alone_whichever_exchange_fails(family, rows, qwen, tmp_path):
+    """The connection is cut after each number of frames in turn. The larger passes are divided by rows."""
     checkpoint, model = qwen if family == "qwen3_moe" else tiny_model(family, tmp_path)
     pool = pool_of(checkpoint, model, model.experts)
 
     def decode(bench):
         sequence = bench.engine.sequence()
-        return torch.cat([bench.read(sequence, IDS[at : at + 2]) for at in (0, 2)])
+        return torch.cat([bench.read(sequence, IDS[at : at + rows], decode=rows == 2) for at in (0, rows)])
 
     expected, follower_bench, frames = decode(Bench(model, pool)), Bench(model, pool), 0
     while True:
@@ -254,10 +312,11 @@ def test_a_silent_member_is_given_up():
     other.close()
 
 
+@pytest.mark.parametrize("aegis", sorted({False, has_fast_aegis()}))
 @pytest.mark.parametrize("change", ["none", "head", "content", "tag", "length", "repeated", "reflected"])
-def test_frames_are_encrypted_and_authenticated(change):
+def test_frames_are_encrypted_and_authenticated(change, aegis):
     (ours, near), (far, theirs) = socket.socketpair(), socket.socketpair()
-    sender, receiver = Exchange(0, {1: ours}, SECRET), Exchange(1, {0: theirs}, SECRET)
+    sender, receiver = Exchange(0, {1: ours}, SECRET, aegis=aegis), Exchange(1, {0: theirs}, SECRET, aegis=aegis)
     frames = []
     for _ in range(2):
         assert sender.trade(b"the same words", to=0b10)
