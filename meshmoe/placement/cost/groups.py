@@ -188,7 +188,7 @@ def speedups(mesh: MeshCosts, held: Mask, plain_s: Floats, members: Sequence[int
     some = list(members)
     alone_s = plain_s[some]
     together_s = group_times(mesh, held, members)
-    is_whole = (held[some] | ~mesh.model.exists).all(axis=2)
+    is_whole = np.asarray((held[some] | ~mesh.model.exists).all(axis=2))
     if mesh.prefill is not None and mesh.prefill.rows:
         row = row_times(mesh)
         experts_s = np.maximum(row.experts_s[some], _sole_holder_s(mesh, held, members, row))
