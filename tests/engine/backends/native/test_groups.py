@@ -71,10 +71,13 @@ def tiny_model(family, directory, dtype=torch.bfloat16, weights="4bit", **change
 
 
 @contextmanager
-def group_of(checkpoint, model, size, *, whole_leader=False, layers=None, link=(0.0, 0.0), theirs=None):
+def group_of(
+    checkpoint, model, size, *, whole_leader=False, whole_followers=False, layers=None, link=(0.0, 0.0), theirs=None
+):
     """Yield the leader's bench and the followers' servers. Every expert has one or two holders; shares are unequal."""
     rng = random.Random(size)
-    holders = {expert: rng.choices(range(size), k=2) + [0] * whole_leader for expert in model.experts}
+    whole = [0] * whole_leader + list(range(1, size)) * whole_followers
+    holders = {expert: rng.choices(range(size), k=2) + whole for expert in model.experts}
     for expert in model.experts:  # outside the group, the leader has to compute alone
         if layers is not None and model.sizes.moe.index(expert.layer) not in layers:
             holders[expert].append(0)
@@ -196,6 +199,62 @@ def test_a_chunk_of_2048_rows(killed, tmp_path, monkeypatch):
         assert torch.equal(generate(leader), expected)
         assert (links[0].failure is not None) == killed
         assert links[0].table.own_work < links[0].table.all_work
+
+
+def test_other_passes_can_run_between_the_layers_of_a_chunk(qwen):
+    def generate(bench):
+        long, short = bench.engine.sequence(), bench.engine.sequence()
+        found = []
+
+        def checkpoint():
+            rows = 1 if len(found) % 2 else 35
+            found.append(bench.read(short, IDS[short.length :][:rows], decode=rows == 1))
+
+        if bench.engine.group is None:  # A single node has one checkpoint per call of the library.
+            for _ in range(3):
+                checkpoint()
+        batch = bench.engine.batch(SimpleNamespace(stop=None, checkpoint=checkpoint))
+        last = batch.forward(bench.rows(long, IDS[100:300], decode=False))
+        batch.close()
+        return torch.cat([*found, last, bench.read(long, IDS[:1])]), (long, short)
+
+    expected, _ = generate(Bench(qwen[1], pool_of(*qwen, qwen[1].experts)))
+    with group_of(*qwen, 2) as (leader, _, links):
+        found, sequences = generate(leader)
+        assert links[0].failure is None
+        assert not any(map(leader.engine.group.lacks, sequences))
+    assert torch.equal(found, expected)
+
+
+def test_a_group_computes_a_chunk_for_a_peer_as_stages_of_any_layers(qwen):
+    def in_stages(bench):
+        hidden = []
+        for begin, end in ((0, 1), (1, 3), (3, 4)):
+            rows = bench.rows(bench.engine.sequence(), IDS[:70], decode=False, logits=False)
+            hidden = [bench.batch.compute_layers(rows, begin, end, hidden).hidden]
+        return hidden[0]
+
+    expected = in_stages(Bench(qwen[1], pool_of(*qwen, qwen[1].experts)))
+    with group_of(*qwen, 2) as (leader, _, links):
+        assert torch.equal(in_stages(leader), expected)
+        assert links[0].failure is None
+
+
+def test_a_chunk_sends_an_experts_output_only_to_the_rows_owner(qwen):
+    """Both members hold every expert here, so each computes nearly all for its own rows."""
+    checkpoint, model = qwen
+    sent_bytes = {}
+    for decode in (True, False):
+        with group_of(checkpoint, model, 2, whole_leader=True, whole_followers=True) as (leader, _, links):
+            leader.engine.group._shares = lambda: [1000, 1000]
+            leader.engine.group.shares = [1000, 1000]
+            leader.read(leader.engine.sequence(), IDS[:256], decode=decode, logits=False)
+            sent_bytes[decode] = links[0].table.sent_bytes
+    layer = model.native.layers[0]
+    row_bytes = 4 * (layer.k.outputs + layer.v.outputs) + 2 * 2 * model.sizes.hidden + 4 * model.sizes.top_k
+    trunk_bytes = len(model.sizes.moe) * 128 * row_bytes
+    output_bytes = len(model.sizes.moe) * 128 * model.sizes.top_k * 2 * model.sizes.hidden
+    assert trunk_bytes < sent_bytes[False] < trunk_bytes + output_bytes / 2 < sent_bytes[True]
 
 
 def test_a_group_divides_the_output_head(qwen):
