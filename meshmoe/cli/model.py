@@ -21,10 +21,11 @@ from meshmoe.cli.model_fetch import fetch
 from meshmoe.cli.model_fit import MeshFit, machine_fit, mesh_fit, on_hub, shared_options
 from meshmoe.cli.options import MODEL, PATH, socket_option
 from meshmoe.core.config import Profile, parse_profile
-from meshmoe.core.errors import MeshmoeError, NoNodeError
+from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError, WireError
 from meshmoe.core.files import PACKED, cache_dir, write_whole
 from meshmoe.core.units import format_size
 from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.model.store.unit_names import TRUNK_NAME
 from meshmoe.node.local.names import is_among
 from meshmoe.node.local.short_names import find_in_ollama, is_short_name
 from meshmoe.node.paths import (
@@ -237,11 +238,27 @@ def manifest(directory: str | None, target: Path | None, socket_path: Path | Non
     path = _named_or_served(directory, socket_path)
     from meshmoe.model.store.partial import PartialStore, open_model
 
+    if target is not None:
+        _require_manifest_or_nothing(target)
     source = open_model(path, cache_dir())
     found = source.manifest if isinstance(source, PartialStore) else source.manifest(cache_dir=cache_dir())
     if target is not None:
         write_whole(target, found.encode())
     click.echo(found.model_digest)
+
+
+def _require_manifest_or_nothing(target: Path) -> None:
+    """Refuse to write a manifest over any other file, or over the manifest that a partial download depends on."""
+    from meshmoe.model.store.manifest import MANIFEST_BYTES_MAX, decode_manifest
+
+    for path in filter(os.path.lexists, (target, Path(f"{target}.part"))):  # the second is written first
+        with suppress(OSError, WireError):
+            is_plain = path.is_file() and not path.is_symlink() and path.stat().st_size <= MANIFEST_BYTES_MAX
+            if is_plain and not path.with_name(TRUNK_NAME).exists():
+                if content := path.read_bytes():
+                    decode_manifest(content)
+                continue
+        raise ConfigError(f"--to: {path} exists and is not replaced: delete it, or give another file")
 
 
 model.add_command(fetch)

@@ -104,8 +104,8 @@ def remove(name: str, state: Path | None, force: bool = False) -> None:
     """Delete a model that meshmoe has fetched to this machine.
 
     NAME is a model's name on the hub, or a name or directory from `meshmoe model list`. The download, the weights that
-    nodes received from peers and the packed copies are deleted. Your own files are never deleted, and neither is a
-    model that is in use or, without --force, one that a mesh needs.
+    nodes received from peers and the packed copies are deleted. Your own files and those that you have changed are
+    never deleted, and neither is a model that is in use or, without --force, one that a mesh needs.
 
     \b
       meshmoe model rm HuggingFaceTB/SmolLM2-135M-Instruct
@@ -126,6 +126,8 @@ def remove(name: str, state: Path | None, force: bool = False) -> None:
         raise
     for removed in deleted:
         kept = "; other files in it were kept" if Path(removed.path).exists() else ""
+        if removed.kept:
+            kept = f"; kept {', '.join(removed.kept)}, which you have changed or put there"
         click.echo(f"deleted {format_size(removed.size_bytes)} ({removed.kind}) in {removed.path}{kept}")
 
 

@@ -35,12 +35,15 @@ from meshmoe.core.errors import CheckpointError, ConfigError, WireError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.units import format_size
-from meshmoe.model.hub.names import AmbiguousModelError
+from meshmoe.model.hub.names import AmbiguousModelError, HubName, parse_hub_name
+from meshmoe.model.hub.ownership import adopt, require_ours
+from meshmoe.model.store.unit_names import STORE_FILES
 from meshmoe.node.local.short_names import find_named, is_short_name
 from meshmoe.node.paths import (
     fetched_into,
     is_unfinished,
     needs_download,
+    own_pointer,
     place_for,
     read_data_file,
     remember,
@@ -205,6 +208,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
         from meshmoe.model.hub.digests import fetch_with_digests
         from meshmoe.model.hub.download import look_up
 
+        adopt(directory, parse_hub_name(name) or HubName(name), own_pointer(name, directory))
         wanted = look_up(name, revision, directory)
     _remember_unfinished(name, directory)
     skipped = f", {format_size(wanted.skipped_bytes)} of other files left out" if wanted.skipped_bytes else ""
@@ -281,8 +285,11 @@ def _fetch_parts(
         manifest = _manifest_from(manifest_file)
         if manifest is None and is_store(directory):
             manifest = PartialStore.open(directory).manifest
-        probe = directory / ".hub"
-        probe.mkdir(exist_ok=True)
+        if not is_store(directory):
+            require_ours(directory, {*STORE_FILES, *(f"experts/{one.name}" for one in directory.glob("experts/*.bin"))})
+        probe = work_dir(directory, "0")
+        shutil.rmtree(probe, ignore_errors=True)
+        probe.mkdir()
         model = look_up(name, revision, probe)
         _remember_unfinished(name, directory)
         work = work_dir(directory, model.commit)

@@ -309,6 +309,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.placement.cost.token_time": ("meshmoe.placement.cost.routing", "meshmoe.compat.retired.gpu_costs"),
     "meshmoe.remote.kv.pull": ("meshmoe.compat.retired.kv_pacer",),
     "meshmoe.node.drivers.group.driver": ("meshmoe.node.drivers.group.timing", "meshmoe.node.drivers.group.leading"),
+    "meshmoe.model.hub.local": ("meshmoe.model.hub.ownership", "meshmoe.compat.retired.model_files"),
     "meshmoe.node.local.loading": ("meshmoe.node.served_model",),
     "meshmoe.node.node": ("meshmoe.node.arrival", "meshmoe.node.models.source"),
     "meshmoe.node.weights.transfer": (

@@ -422,6 +422,13 @@ def fetched_into(directory: Path, named: str) -> Path | None:
     return local.fetched_model(directory, _hub_name(named))
 
 
+def own_pointer(named: str, directory: Path) -> Path | None:
+    """Return the pointer from a model's name to a directory, if that is a directory which meshmoe has chosen."""
+    name = _hub_name(named)
+    is_chosen_by_us = directory.resolve().parent in map(Path.resolve, download_dirs())
+    return _link(name) if is_chosen_by_us and _linked(name) == directory.resolve() else None
+
+
 def remember(named: str, directory: Path) -> None:
     """Let `find_model` find a downloaded model by its name. Does nothing if the data directory is not writable."""
     with suppress(OSError, ConfigError):

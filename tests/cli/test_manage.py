@@ -54,10 +54,10 @@ def in_ollama(manifest, *kinds):
 def downloaded(name, directory=None):
     directory = directory or place_for(name)
     files = [file.name for file in bundled_model_dir().iterdir()]
+    for file in files:
+        write(directory / file, b"" if file.endswith(".safetensors") else (bundled_model_dir() / file).read_bytes())
     write(directory / RECORD_FILE, json.dumps({name: files}).encode())
     write(directory / ORIGIN_FILE, f"{name}@{'0' * 40}".encode())
-    for file in files:
-        (directory / file).symlink_to(bundled_model_dir() / file)
     remember(name, directory)
     return directory
 

@@ -5,11 +5,13 @@ only the files that a node uses are downloaded, since repositories often hold th
 
 Downloads resume. A partial file is named after the digest of its content, and only its missing range is requested. A
 finished file is recognized by its digest too, because files of other revisions often have the same size. An update
-replaces the previous revision only when it is complete: see `meshmoe.model.hub.local`.
+replaces the previous revision only when it is complete, and never a file of the user's: see
+`meshmoe.model.hub.ownership`. A file that is elsewhere on this machine is reused: see `meshmoe.model.hub.reuse`.
 """
 
 from __future__ import annotations
 
+import filecmp
 import hashlib
 import io
 import logging
@@ -20,7 +22,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -36,7 +38,7 @@ from meshmoe.model.embedding.description import EmbeddingModel
 from meshmoe.model.embedding.directory import MODULES_FILE, check_settings, files_to_download, kind_of_directory
 from meshmoe.model.embedding.files import kind_of, open_embedding_model
 from meshmoe.model.gguf.files import GgufFiles, read_header
-from meshmoe.model.hub import local
+from meshmoe.model.hub import local, ownership
 from meshmoe.model.hub.client import RangeReader, translate_errors, use_patient_client
 from meshmoe.model.hub.names import (
     INDEX_FILE,
@@ -57,6 +59,7 @@ from meshmoe.model.hub.names import (
     stem_of,
 )
 from meshmoe.model.hub.names import USUAL as USUAL
+from meshmoe.model.hub.reuse import Stock
 from meshmoe.model.store.unit_names import MODEL_FILES, ORIGIN_FILE, PROCESSOR_FILES
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.native.packed_files import free_disk_space
@@ -124,6 +127,7 @@ class HubModel:
         mmproj: The vision encoder of a GGUF model.
         requested: The name that the user gave, in the form of `HubName`.
         mtp: The multi-token prediction layer of a GGUF model, if that is a file of its own.
+        stock: The files on this machine that may stand in for downloads.
     """
 
     name: str
@@ -134,6 +138,7 @@ class HubModel:
     mmproj: HubFile | None = None
     requested: str = ""
     mtp: HubFile | None = None
+    stock: Stock = field(default_factory=Stock, compare=False)
 
     @property
     def origin(self) -> str:
@@ -156,16 +161,18 @@ class HubModel:
         return self.files[0].name.lower().endswith(".gguf")
 
 
-def look_up(name: str, revision: str | None, directory: Path) -> HubModel:
+def look_up(name: str, revision: str | None, directory: Path, stock: Stock | None = None) -> HubModel:
     """Download a model's configuration and determine which other files it needs.
 
     Args:
         name: A name or URL that `parse_hub_name` accepts.
         revision: A branch, git tag or commit. None for the one in the name, or else the main branch.
         directory: Where the model will be stored.
+        stock: See `HubModel`.
 
     Raises:
-        CheckpointError: The model does not exist or is not supported, or the name is ambiguous.
+        CheckpointError: The model does not exist or is not supported, the name is ambiguous, or a file of the
+            user's is in the way.
         ConfigError: The name specifies a different revision.
     """
     use_patient_client(threading.Event())
@@ -181,11 +188,13 @@ def look_up(name: str, revision: str | None, directory: Path) -> HubModel:
             for file in info.siblings or ()
         }
         reader = RangeReader(str(info.id), str(info.sha))
+        stock = stock or Stock()
+        ownership.adopt(directory, wanted)
         if wanted.tag or not (_is_safetensors(files) or is_pickled(files)):
             found = _gguf_model(reader, files, wanted.tag)
         else:
-            found = _safetensors_model(reader, files, local.download_dir(directory))
-        return replace(found, requested=str(wanted))
+            found = _safetensors_model(reader, files, directory, stock)
+        return replace(found, requested=str(wanted), stock=stock)
 
 
 def _is_safetensors(files: Collection[str]) -> bool:
@@ -198,13 +207,21 @@ def _is_safetensors(files: Collection[str]) -> bool:
     return INDEX_FILE in files or (bool(weights) and "config.json" in files)
 
 
-def _safetensors_model(reader: RangeReader, files: dict[str, HubFile], work: Path) -> HubModel:
+def _safetensors_model(reader: RangeReader, files: dict[str, HubFile], directory: Path, stock: Stock) -> HubModel:
     if "config.json" not in files:
         raise CheckpointError(f"{reader.name} has no config.json: it is not a checkpoint in Hugging Face's layout")
-    fetch_one(reader, files["config.json"], work)
+    work = _work_dir(directory)
+
+    def obtain(file: HubFile) -> None:
+        if file.digest and _is_there(file, directory, reader.commit):
+            _use_unchanged(file.local, directory, work)
+        elif not stock.supply(work / file.local, file.size_bytes, file.digest):
+            fetch_one(reader, file, work)
+
+    obtain(files["config.json"])
     steps = files_to_download(files)
     if steps:
-        fetch_one(reader, files[MODULES_FILE], work)
+        obtain(files[MODULES_FILE])
     if kind_of_directory(work) == "generate":
         if not is_assistant(work):
             Architecture(load_config(work), reader.name)  # raises for an unsupported model
@@ -214,7 +231,7 @@ def _safetensors_model(reader: RangeReader, files: dict[str, HubFile], work: Pat
     wanted = [file for file in files if file in _SMALL_FILES and file != "config.json"] + list(steps)
     entry = choose_entry(files, local.configured_weights(work))
     if is_index(entry):
-        fetch_one(reader, files[entry], work)
+        obtain(files[entry])
         wanted.append(entry)
     stored = [file for file in files if file.endswith(".safetensors")]
     weights = choose_safetensors(reader.name, stored, local.indexed_shards(work, entry), entry)
@@ -306,27 +323,66 @@ def fetch(
     """
     name = model.requested or str(HubName(model.name, model.tag))
     with translate_errors(model.name):
-        work = local.download_dir(directory)
+        ownership.adopt(directory, parse_hub_name(name) or HubName(name))
+        work = _work_dir(directory)
         model = _keep_other_mmproj(model, name, directory)
         names = [file.local for file in model.all_files] + ([] if model.is_gguf else ["config.json"])
-        stale = local.stale_files(directory, name, names, is_gguf=model.is_gguf)
-        looked_up = {"config.json", MODULES_FILE, *filter(is_index, names)} if work == directory else set()
-        local.note_found(directory, HubName(model.name, model.tag), set(names) - looked_up)
+        stale = ownership.stale_files(directory, name, names, is_gguf=model.is_gguf)
         missing = _missing(model, directory, work, progress)
-        local.require_replaceable(directory, work, [*(file.local for file in missing), *stale])
+        ownership.note_verified(directory, {one.local: one.digest for one in model.all_files if one not in missing})
+        staged = _drop_unneeded(names, directory, work)
+        ownership.require_ours(directory, [*(file.local for file in missing), *staged, *stale])
         # Nothing of another revision may stay where it could look like a finished file of this one.
-        outdated = [file.local for file in missing]
-        outdated += stale if work == directory else [path.name for path in work.glob("[!.]*") if path.name not in names]
-        for file_name in outdated:
+        for file_name in [file.local for file in missing] + (stale if work == directory else []):
             system.remove(work / file_name)
         (work / ORIGIN_FILE).write_text(model.origin, "utf-8")
-        _download(model, missing, directory, work, progress, on_weights)
-        if work != directory and (missing or stale):
+        _download(model, _not_in_stock(model, missing, work, progress), directory, work, progress, on_weights)
+        if work != directory and (missing or staged or stale):
             _check_staged(model, names, directory, work)
-        local.commit(directory, name, names, model.origin, stale)
+        ownership.commit(directory, name, names, model.origin, stale)
         for path in local.partial_files(directory):  # left by revisions that were never finished
             system.remove(path)
     return _open(directory / names[0] if model.is_gguf else directory)
+
+
+def _work_dir(directory: Path) -> Path:
+    """Return `local.download_dir`, without the links that `_link_unchanged` has left there."""
+    work = local.download_dir(directory)
+    written = ownership.written_digests(work)
+    for path in work.glob("[!.]*") if work != directory else ():
+        if path.name not in written and system.is_linked_file(path):
+            system.remove(path)
+    return work
+
+
+def _use_unchanged(name: str, directory: Path, work: Path) -> None:
+    """Have the staging directory show a file that is in place, instead of another revision's."""
+    if work != directory:
+        ownership.unstage(work, name)
+        _link_unchanged([name], directory, work)
+
+
+def _drop_unneeded(names: Collection[str], directory: Path, work: Path) -> list[str]:
+    """Delete the staged files that are another revision's or equal those in place. Returns the names of the others."""
+    staged = []
+    for path in sorted(work.glob("[!.]*")) if work != directory else ():
+        current = directory / path.name
+        if path.name in names and not (current.is_file() and filecmp.cmp(current, path, shallow=False)):
+            staged.append(path.name)
+        else:
+            ownership.unstage(work, path.name)
+    return staged
+
+
+def _not_in_stock(model: HubModel, missing: list[HubFile], work: Path, progress: Progress) -> list[HubFile]:
+    """Take files from elsewhere on this machine. Returns those that must be downloaded."""
+    rest = []
+    for file in missing:
+        if model.stock.supply(work / file.local, file.size_bytes, file.digest):
+            progress("reusing files on this machine", file.size_bytes, file.size_bytes)
+        else:
+            rest.append(file)
+    return rest
 
 
 def _open(path: Path) -> Checkpoint | EmbeddingModel | None:
@@ -355,8 +411,10 @@ def _missing(model: HubModel, directory: Path, work: Path, progress: Progress) -
         for file, path in paths.items():
             is_there = _is_there(file, path.parent, model.commit)
             if not is_there and path.parent != directory:  # staged for another revision
-                system.remove(path)
+                ownership.unstage(work, file.local)
                 is_there = _is_there(file, directory, model.commit)
+            elif is_there and path.parent != directory:  # an earlier release may have staged it
+                ownership.note_staged(path, file.digest)
             if is_there:
                 advance(file.size_bytes)
             else:
@@ -495,15 +553,14 @@ def fetch_one(
     part = _part(file, directory, reader.commit)
     with _Growing(part) as out:
         reader.append_to(out, file.name, advance)
-        out.seek(0)
-        digest = out.sha256.hexdigest() if len(file.digest) == 64 else file.digest and _digest(out, file)
-        if digest != file.digest:
+        digest = ownership.file_digest(part, file.digest) if len(file.digest) == 40 else out.sha256.hexdigest()
+        if file.digest not in ("", digest):
             part.unlink()
             raise CheckpointError(
                 f"{reader.name}: {file.name} arrived damaged and was deleted: the same command fetches it again"
             )
         system.sync(out.fileno())  # or a power cut could leave a model of the right size with wrong weights
-    system.replace(part, directory / file.local)
+    ownership.put(part, directory / file.local, digest)
 
 
 class _Growing(io.FileIO):
@@ -543,16 +600,7 @@ def _is_there(file: HubFile, directory: Path, commit: str) -> bool:
         with suppress(FileNotFoundError):
             return (directory / ORIGIN_FILE).read_text("utf-8", "replace").endswith(f"@{commit}")
         return True
-    with path.open("rb") as whole:
-        return _digest(whole, file) == file.digest
-
-
-def _digest(whole: io.BufferedReader | io.FileIO, file: HubFile) -> str:
-    """Compute a file's digest as the hub does."""
-    if len(file.digest) == 64:
-        return hashlib.file_digest(whole, "sha256").hexdigest()
-    head = f"blob {file.size_bytes}\0".encode()  # git's header for a blob
-    return hashlib.sha1(head + whole.read(), usedforsecurity=False).hexdigest()
+    return ownership.file_digest(path, file.digest) == file.digest
 
 
 def require_disk_space(name: str, directory: Path, needed_bytes: int, instead: str = "") -> None:

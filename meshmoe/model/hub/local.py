@@ -1,4 +1,4 @@
-"""Downloaded models on disk: whether one is complete, which files a name stands for, and how an update is committed.
+"""Downloaded models on disk: whether one is complete, which files a name stands for, and how an update is finished.
 
 A directory that already holds a complete model is updated through `STAGING`, so the old revision can be served until
 the new one is complete. The switch is journaled: if a process dies in the middle, the next one to look finishes it.
@@ -7,18 +7,18 @@ This module does not import torch.
 
 from __future__ import annotations
 
-import filecmp
 import json
 import logging
 import shutil
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 import msgspec
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.core.files import decode_text, gguf_files, sync_directory, write_whole
+from meshmoe.core.files import decode_text, gguf_files, sync_directory
 from meshmoe.core.system import system
 from meshmoe.model.hub.names import (
     INDEX_FILE,
@@ -36,7 +36,7 @@ from meshmoe.model.hub.names import (
     parse_hub_name,
     shards_of,
 )
-from meshmoe.model.store.unit_names import MANIFEST_NAME, MODEL_FILES, ORIGIN_FILE, PROCESSOR_FILES
+from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
 
 logger = logging.getLogger(__name__)
 
@@ -46,10 +46,10 @@ STAGING = ".update"
 RECORD_FILE = ".fetched"
 """Lists the files that were downloaded for each name, since several GGUF models may share a directory."""
 
-FOUND_FILE = ".found"
-"""Lists the files that were in the directory before their model was downloaded. They are the user's own."""
+WRITTEN_FILE = ".written"
+"""Lists the files that meshmoe wrote, with their digests; see `meshmoe.model.hub.ownership`."""
 
-_JOURNAL_FILE = ".commit"
+JOURNAL_FILE = ".commit"
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model", "tiktoken.model")
 
 
@@ -57,11 +57,12 @@ class _Index(msgspec.Struct):
     weight_map: dict[str, str]
 
 
-class _Journal(msgspec.Struct):
-    """The files to move out of the staging directory, and the files to delete."""
+class Journal(msgspec.Struct):
+    """The files to move out of the staging directory, those to delete, and the `file_state` of each that they end."""
 
     moved: list[str]
     deleted: list[str]
+    replaced: dict[str, list[int]] = {}
 
 
 def read_index(path: Path) -> dict[str, str]:
@@ -87,7 +88,7 @@ def configured_weights(directory: Path) -> str:
     except (OSError, ValueError, KeyError, TypeError, RecursionError):  # loading the configuration reports its damage
         return ""
     is_weights = isinstance(name, str) and (name.endswith(".safetensors") or is_index(name))
-    return name if is_weights and _are_plain([name]) else ""
+    return name if is_weights and are_plain([name]) else ""
 
 
 def entry_in(directory: Path) -> str:
@@ -248,50 +249,12 @@ def read_record(directory: Path) -> dict[str, list[str]]:
     """Return the downloaded files by model name. Empty for a directory without a readable `RECORD_FILE`."""
     with suppress(OSError, msgspec.MsgspecError):
         record = msgspec.json.decode((directory / RECORD_FILE).read_bytes(), type=dict[str, list[str]])
-        return {name: files for name, files in record.items() if files and _are_plain(files)}
+        return {name: files for name, files in record.items() if files and are_plain(files)}
     return {}
 
 
-def files_found(directory: Path) -> set[str]:
-    """Return the names in a directory's `FOUND_FILE`."""
-    try:
-        return set((directory / FOUND_FILE).read_text("utf-8", "replace").splitlines())
-    except FileNotFoundError:
-        return set()
-
-
-def note_found(directory: Path, model: HubName, names: Iterable[str]) -> None:
-    """Before a download, record which of the model's files are in the directory without having been downloaded."""
-    record = read_record(directory)
-    origin = origin_of(directory)
-    if not record and origin is not None and origin.repository == model.repository and origin.tag in ("", model.tag):
-        return  # an interrupted download of this model, or one by the first release, which kept no record
-    downloaded = {file for files in record.values() for file in files}
-    if found := {name for name in names if name not in downloaded and (directory / name).exists()}:
-        write_whole(directory / FOUND_FILE, "\n".join(sorted(found | files_found(directory))).encode())
-
-
-def require_replaceable(directory: Path, work: Path, outdated: Collection[str]) -> None:
-    """Refuse a download that would replace or delete a file that was in the directory before it.
-
-    ``outdated`` names the files that the download replaces or deletes, besides those already staged in ``work``.
-
-    Raises:
-        CheckpointError: One of these is the user's own.
-    """
-    for name in sorted(files_found(directory)):
-        own = directory / name
-        if not own.is_file():
-            continue
-        is_restaged = (work / name).is_file() and not filecmp.cmp(own, work / name, shallow=False)
-        if name in outdated or is_restaged:
-            raise CheckpointError(
-                f"{own} is not meshmoe's download and differs from the hub's file: move it away, or choose another "
-                "directory with --to"
-            )
-
-
-def _are_plain(names: Iterable[str]) -> bool:
+def are_plain(names: Iterable[str]) -> bool:
+    """Return whether names from a file stay within one directory."""
     return all(Path(name).name == name and name not in ("", "..") for name in names)
 
 
@@ -316,6 +279,8 @@ def fetched_model(directory: Path, name: HubName) -> Path | None:
         found = directory / files[0] if files[0].lower().endswith(".gguf") else directory
     elif (directory / MANIFEST_NAME).exists():
         return directory
+    elif not record and (directory / WRITTEN_FILE).exists():
+        return None  # it has not been committed
     elif record and (origin is None or origin.repository != name.repository or name.revision or not name.tag):
         return None  # another model has replaced it
     elif (chosen := _model_in(directory, name.tag, name.repository)) is None:
@@ -331,90 +296,45 @@ def download_dir(directory: Path) -> Path:
     if is_unfinished(directory):
         return directory
     (directory / STAGING).mkdir(exist_ok=True)
-    for link in filter(system.is_linked_file, (directory / STAGING).iterdir()):  # files that an earlier attempt reused
-        system.remove(link)
     return directory / STAGING
 
 
-def stale_files(directory: Path, name: str, files: Collection[str], *, is_gguf: bool) -> list[str]:
-    """Return the files of an earlier download that must go when a new revision is committed.
-
-    ``files`` and ``is_gguf`` describe the new revision. The user's own files in ``directory`` are never listed.
-
-    Raises:
-        CheckpointError: Files that were not downloaded by meshmoe would be loaded as part of the model. In an update,
-            a small file such as the user's own chat template only causes a warning.
-    """
-    record = read_record(directory)
-    origin = origin_of(directory)
-    present = {path.name for path in directory.glob("*") if path.is_file()}
-    weights = {INDEX_FILE, SINGLE_FILE, *(path.name for path in directory.glob("model-*-of-*.safetensors"))} & present
-    earlier = set(record.get(name, ()))
-    is_update = origin is not None and (name in record or str(HubName(origin.repository, origin.tag)) == name)
-    if is_update and not record:
-        # Without a record, a second format may be the user's own conversion of the download, or its source.
-        models = gguf_models({file for file in present if file.endswith(".gguf") and not NO_MODEL.search(file)})
-        if not weights and len(models) == 1:
-            earlier = set(*models.values())
-        elif not is_gguf or not (models or ":" in name):
-            earlier = weights
-    earlier -= {file for other, theirs in record.items() if other != name for file in theirs}
-    if not is_gguf:
-        loaded = (weights | present & {*MODEL_FILES, *PROCESSOR_FILES}) - set(files)
-        earlier |= loaded & {file for theirs in record.values() for file in theirs}
-        for file in sorted(loaded - earlier):
-            problem = f"{directory} has {file}, which is not part of {name} but would be loaded with it"
-            if file in weights or not is_update:
-                raise CheckpointError(f"{problem}: remove the file, or choose another directory with --to")
-            logger.warning("%s: remove the file unless you added it", problem)
-    return sorted((earlier & present) - set(files))
-
-
-def commit(directory: Path, name: str, files: list[str], origin: str, stale: list[str]) -> None:
-    """Make a downloaded revision the current one, by moving the staged files into place and deleting stale ones.
-
-    Args:
-        directory: Where the model is stored.
-        name: The model's name, for the record.
-        files: The files of the revision, with the first GGUF file first. Each is either staged or in place already.
-        origin: ``owner/name[:tag]@commit``.
-        stale: The result of `stale_files`.
-    """
-    staging = directory / STAGING
-    moved = [file for file in files if (staging / file).is_file() and not system.is_linked_file(staging / file)]
-    changed = {*moved, *stale}
-    record = {
-        other: theirs
-        for other, theirs in read_record(directory).items()
-        if not any(file in changed and not is_optional(file) for file in theirs)
-    }
-    write_whole(staging / RECORD_FILE, msgspec.json.encode(record | {name: files}))
-    write_whole(staging / ORIGIN_FILE, origin.encode())
-    write_whole(staging / _JOURNAL_FILE, msgspec.json.encode(_Journal([*moved, RECORD_FILE, ORIGIN_FILE], stale)))
-    finish_commit(directory)
+def file_state(path: Path) -> list[int]:
+    """Return the size in bytes and the modification time in ns of a file or link, or nothing if it does not exist."""
+    with suppress(FileNotFoundError):
+        return [path.lstat().st_size, path.lstat().st_mtime_ns]
+    return []
 
 
 def finish_commit(directory: Path) -> None:
     """Carry out a journaled commit, if there is one. Safe to repeat.
+
+    A file that the user has changed after the commit was interrupted is kept, with ``.kept`` added to its name.
 
     Raises:
         CheckpointError: The directory cannot be written.
     """
     staging = directory / STAGING
     try:
-        journal = msgspec.json.decode((staging / _JOURNAL_FILE).read_bytes(), type=_Journal)
+        journal = msgspec.json.decode((staging / JOURNAL_FILE).read_bytes(), type=Journal)
     except (OSError, msgspec.MsgspecError):
         return
-    if not _are_plain([*journal.moved, *journal.deleted]):
+    if not are_plain([*journal.moved, *journal.deleted, *journal.replaced]):
         return
     try:
+        for file, state in journal.replaced.items():
+            is_pending = file in journal.deleted or (staging / file).exists()
+            if is_pending and file_state(directory / file) not in (state, []):
+                kept = next(one for at in count(1) if not file_state(one := directory / (file + at * ".kept")))
+                system.replace(directory / file, kept)
+                logger.warning("%s was changed during an update, and is now %s", directory / file, kept.name)
         for file in journal.deleted:
             system.remove(directory / file)
         for file in journal.moved:
             with suppress(FileNotFoundError):  # moved before the interruption
                 system.replace(staging / file, directory / file)
         sync_directory(directory)
-        (staging / _JOURNAL_FILE).unlink(missing_ok=True)
+        (staging / JOURNAL_FILE).unlink(missing_ok=True)
     except OSError as error:
         raise CheckpointError(f"cannot finish the update of {directory}: {error.strerror}") from error
     shutil.rmtree(staging, ignore_errors=True)

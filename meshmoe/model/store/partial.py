@@ -39,6 +39,7 @@ from meshmoe.model.formats.tensors import (
     view_as,
 )
 from meshmoe.model.hub.local import entry_in
+from meshmoe.model.hub.ownership import edited_in_store
 from meshmoe.model.layout import Layout, plan_layout
 from meshmoe.model.store.checks import UnitChecks
 from meshmoe.model.store.durability import Unsynced
@@ -149,6 +150,8 @@ class PartialStore(WeightSource):
         else:
             write_whole(path, manifest.encode())
         try:
+            if not _DIGEST_NAME.match(directory.name) and (edited := edited_in_store(directory, manifest)):
+                raise CheckpointError(f"{edited[0]} has been changed or damaged: move or delete it, and fetch it again")
             self._scan()
         except OSError as error:
             raise CheckpointError(f"{error.filename or directory} cannot be read: {error.strerror}") from error

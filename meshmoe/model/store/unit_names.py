@@ -50,6 +50,9 @@ TRUNK_NAME = "trunk.bin"
 ENCODER_NAME = "tower.safetensors"
 MTP_NAME = "mtp.bin"
 
+STORE_FILES = (TRUNK_NAME, MTP_NAME, *MODEL_FILES)
+"""The files that a store may have beside its manifest and its subdirectories."""
+
 LAYERS_MAX = 1024
 EXPERTS_MAX = 4096
 

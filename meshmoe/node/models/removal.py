@@ -1,8 +1,8 @@
 """Deletes models that meshmoe has fetched, and keeps the records that protect the ones that are needed.
 
-Only files that meshmoe is known to have written are deleted, each by its name, and links are never followed. A fetched
-directory has a subdirectory `USERS` with a lock that every process holds while it has the model open, and with a note
-from each node that has used the model for its mesh. This module does not import torch.
+Only files that meshmoe has written and that are unchanged are deleted (`meshmoe.model.hub.ownership`), and links are
+never followed. A fetched directory has a subdirectory `USERS` with a lock that every process holds while it has the
+model open, and with a note from each node that has used the model for its mesh. This module does not import torch.
 """
 
 from __future__ import annotations
@@ -20,19 +20,17 @@ from urllib.parse import unquote
 
 import msgspec
 
-from meshmoe.core.errors import CheckpointError, MeshmoeError, RequestError
+from meshmoe.core.errors import CheckpointError, MeshmoeError, RequestError, WireError
 from meshmoe.core.files import PACKED, at_home, close_with, write_whole
 from meshmoe.core.system import system
 from meshmoe.custody.records import decode_state
-from meshmoe.model.hub import local
-from meshmoe.model.hub.names import INDEX_FILE, NO_MODEL, HubName, gguf_models, parse_hub_name
+from meshmoe.model.hub import local, ownership
+from meshmoe.model.hub.names import HubName, parse_hub_name
 from meshmoe.model.store.unit_names import (
     MANIFEST_NAME,
     MODEL_FILES,
-    MTP_NAME,
     ORIGIN_FILE,
-    PROCESSOR_FILES,
-    TRUNK_NAME,
+    STORE_FILES,
 )
 from meshmoe.node.cluster.security import member_keys
 from meshmoe.node.models.history import read_history
@@ -44,6 +42,7 @@ from meshmoe.node.paths import (
     data_dir,
     download_dirs,
     name_of_store,
+    own_pointer,
     state_dirs,
     stores_of,
 )
@@ -55,11 +54,10 @@ _DIGEST = re.compile(r"[0-9a-f]{40}\Z")
 _DIGEST_CHARS_MIN = 12
 """The shortest start of a digest that names a model."""
 
-_WORK_DIRECTORY = re.compile(r"\.hub(-[0-9a-f]+)?\Z")
+_WORK_DIRECTORY = re.compile(r"\.hub-[0-9a-f]+\Z")
 """Matches the directories that ``meshmoe model fetch --part`` works in."""
 
 _EXPERT = re.compile(r"\d+-\d+\.(bin|packed)(\.part)?\Z")
-_STORE_FILES = (TRUNK_NAME, MTP_NAME, NAME_FILE, *MODEL_FILES, *PROCESSOR_FILES)
 
 
 class Removed(msgspec.Struct, frozen=True):
@@ -69,11 +67,13 @@ class Removed(msgspec.Struct, frozen=True):
         kind: ``fetched``, ``peers`` or ``packed``, as in ``meshmoe model list``.
         path: The folder. It still exists if it has other files.
         size_bytes: The size of the deleted files.
+        kept: The names of the model's files that stay, because they are the user's or have been changed.
     """
 
     kind: Literal["fetched", "peers", "packed"]
     path: str
     size_bytes: int
+    kept: tuple[str, ...] = ()
 
 
 class _Note(msgspec.Struct):
@@ -238,6 +238,8 @@ def remove_model(name: str, node_state: Path | None = None, *, force: bool = Fal
             if not force:
                 for copy in copies:
                     _require_not_in_custody(copy)
+            for copy in copies:
+                _require_known_files(copy)
             doomed = [(copy, _files_of(copy)) for copy in copies]
             removed = [_delete(copy, files) for copy, files in doomed]
         for copy in copies:
@@ -254,7 +256,7 @@ def removal_obstacle(directory: str) -> str:
             with ExitStack() as locks:
                 _lock_unused(copy.directory, locks)
                 _require_not_in_custody(copy)
-                _files_of(copy)
+                _require_known_files(copy)
     except MeshmoeError as error:
         return str(error).replace(directory, "it", 1)
     except OSError as error:
@@ -323,52 +325,69 @@ def _require_not_in_custody(copy: _Copy) -> None:
             )
 
 
-def _files_of(copy: _Copy) -> list[Path]:
-    """List the files that meshmoe wrote for a copy, and that no other model in its directory needs."""
+def _require_known_files(copy: _Copy) -> None:
+    """Refuse a download whose files cannot be told from the user's."""
     directory = copy.directory
-    if _is_store(directory):
-        folders = [directory / name for name in ("experts", "tower") if not (directory / name).is_symlink()]
-        inner = [one for part in folders for one in part.glob("*") if part.name == "tower" or _EXPERT.match(one.name)]
-        outer = [directory / (name + ending) for name in _STORE_FILES for ending in ("", ".part")]
-        return [*inner, *outer, directory / MANIFEST_NAME]  # the manifest last, so that a failed deletion can be redone
+    if copy.name is None or _is_store(directory):
+        return
     local.finish_commit(directory)
-    record = local.read_record(directory)
-    names = set(record.pop(str(copy.name), None) or _unrecorded_files(copy, shared=bool(record)))
-    names -= {name for theirs in record.values() for name in theirs} | local.files_found(directory)
-    unfinished = [] if record else local.partial_files(directory)
-    return [*(directory / name for name in sorted(names)), *unfinished]
-
-
-def _unrecorded_files(copy: _Copy, *, shared: bool) -> set[str]:
-    """Infer the files of a download that is unfinished or was made by the first release, which kept no record."""
-    directory = copy.directory
-    present = {path.name for path in directory.glob("*") if path.is_file() and not path.is_symlink()}
-    safetensors = {name for name in present if re.fullmatch(r"model(-\d+-of-\d+)?\.safetensors", name)}
-    entry = local.entry_in(directory)
-    with suppress(CheckpointError):
-        safetensors |= present & {entry, *local.indexed_shards(directory, entry)}
-    ggufs = gguf_models({name for name in present if name.endswith(".gguf") and not NO_MODEL.search(name)})
-    is_ours = directory.parent in map(Path.resolve, download_dirs()) and (directory / ORIGIN_FILE).is_file()
-    if shared or not is_ours or len(ggufs) + bool(safetensors) > 1:
+    if record := local.read_record(directory):
+        is_known = str(copy.name) in record
+    elif (directory / local.WRITTEN_FILE).exists() or not any(directory.glob("[!.]*")):
+        is_known = True
+    else:
+        is_known = bool(ownership.earlier_files(directory, copy.name, own_pointer(str(copy.name), directory)))
+    if not is_known:
         raise RequestError(
             f"{directory} has no record of which files were downloaded, so nothing is deleted: remove it yourself",
             http_status=409,
         )
-    if ggufs:
-        return {*next(iter(ggufs.values())), *(name for name in present if re.fullmatch(r".*mmproj.*\.gguf", name))}
-    return safetensors | present & {INDEX_FILE, *MODEL_FILES, *PROCESSOR_FILES}
+
+
+def _files_of(copy: _Copy) -> list[Path]:
+    """List the files of a copy that no other model in its directory needs."""
+    directory = copy.directory
+    if _is_store(directory):
+        folders = [directory / name for name in ("experts", "tower") if not (directory / name).is_symlink()]
+        inner = [one for part in folders for one in part.glob("*") if part.name == "tower" or _EXPERT.match(one.name)]
+        named = [*STORE_FILES, *([NAME_FILE] if copy.kind == "peers" else [])]
+        outer = [directory / (name + ending) for name in named for ending in ("", ".part")]
+        return [*inner, *outer, directory / MANIFEST_NAME]  # the manifest last, so that a failed deletion can be redone
+    if copy.name is not None:
+        ownership.adopt(directory, copy.name, own_pointer(str(copy.name), directory))
+    record = local.read_record(directory)
+    names = {*record.pop(str(copy.name), ()), *ownership.written_digests(directory)}
+    names -= {name for files in record.values() for name in files}
+    return [directory / name for name in sorted(names)]
+
+
+def _users_files(copy: _Copy, files: list[Path]) -> list[Path]:
+    """Select the files of a copy that must stay. Large ones are read if they have been touched."""
+    if not _is_store(copy.directory):
+        return [path for path in files if os.path.lexists(path) and not ownership.is_ours(path)]
+    if copy.kind == "peers":
+        return []
+    from meshmoe.model.store.manifest import decode_manifest  # imports torch
+
+    try:
+        manifest = decode_manifest((copy.directory / MANIFEST_NAME).read_bytes())
+    except WireError:
+        return [path for path in files if path.name in MODEL_FILES and path.exists()]
+    listed = {unit.path for unit in manifest.units()}
+    added = [path for path in files if path.name in MODEL_FILES - listed and path.exists()]
+    return [*added, *ownership.edited_in_store(copy.directory, manifest)]
 
 
 def _delete(copy: _Copy, files: list[Path]) -> Removed:
+    kept = _users_files(copy, files)
+    is_last = not local.read_record(copy.directory).keys() - {str(copy.name)}
     size_bytes = 0
-    for path in files:
-        if path.is_symlink() or path.is_file():
+    for path in [*files, *(local.partial_files(copy.directory) if is_last else ())]:
+        if path not in kept and (path.is_symlink() or path.is_file()):
             size_bytes += path.lstat().st_size
             system.remove(path)
-    record = local.read_record(copy.directory)
-    if record.pop(str(copy.name), None) is not None:
-        write_whole(copy.directory / local.RECORD_FILE, msgspec.json.encode(record))
-    return Removed(copy.kind, str(copy.directory), size_bytes)
+    ownership.forget(copy.directory, str(copy.name), [path.name for path in files])
+    return Removed(copy.kind, str(copy.directory), size_bytes, tuple(path.name for path in kept))
 
 
 def _tidy(copy: _Copy) -> None:
@@ -377,7 +396,7 @@ def _tidy(copy: _Copy) -> None:
     if copy.pointer is not None:
         system.remove(copy.pointer)
     if not local.read_record(directory):
-        for name in (local.RECORD_FILE, local.FOUND_FILE, ORIGIN_FILE):
+        for name in (local.RECORD_FILE, local.WRITTEN_FILE, ownership.FOUND_FILE, ORIGIN_FILE):
             system.remove(directory / name)
         unfinished = [path for path in directory.glob(".hub*") if _WORK_DIRECTORY.match(path.name)]
         for folder in (directory / USERS, directory / local.STAGING, *unfinished):

@@ -255,7 +255,7 @@ def test_files_of_equal_size_but_another_revision_are_fetched_anew(hub: Hub, rep
     assert fetch(hub, target).returncode == 0
     assert (target / changed.name).read_bytes() == changed.read_bytes()
     asked = {path.rsplit("/", 1)[-1] for method, path, _ in hub.asked[before:] if method == "GET"}
-    assert asked == {"tiny-moe", changed.name, "config.json", "model.safetensors.index.json"}
+    assert asked == {"tiny-moe", changed.name}
 
 
 @pytest.mark.slow

@@ -212,6 +212,12 @@ def test_a_download_that_fills_the_disk_says_what_to_do_and_resumes(hub: Hub, mo
 
 @pytest.mark.slow
 def test_a_download_without_a_sync_would_be_noticed(hub: Hub, monkeypatch) -> None:
-    monkeypatch.setattr(Crashes, "_sync", lambda *_: None)
+    sync = Crashes._sync
+
+    def sync_all_but_weights(crashes: Crashes, descriptor: int) -> None:
+        sync(crashes, descriptor)
+        crashes._synced = {content for content in crashes._synced if not content.startswith(b"GGUF")}
+
+    monkeypatch.setattr(Crashes, "_sync", sync_all_but_weights)
     with pytest.raises(AssertionError, match="a finished download has wrong bytes"):
         test_a_crash_never_leaves_a_wrong_model_and_the_download_resumes(hub, "gguf", monkeypatch)

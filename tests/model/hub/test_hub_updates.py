@@ -20,7 +20,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.hub import local
 from meshmoe.model.store.partial import open_model
 from meshmoe.model.vision.mmproj import find_mmproj
-from meshmoe.node.paths import find_model, needs_download
+from meshmoe.node.paths import find_model, needs_download, remember
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
 from tests.model.hub.hub_commands import hub as hub
 from tests.model.hub.hub_commands import run
@@ -41,6 +41,11 @@ def revisions(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         (root / name).mkdir()
         found[name] = shutil.copyfile(SMOLVLM, root / name / f"m-{name}.gguf").parent
     return found
+
+
+def as_first_release(directory: Path) -> None:
+    for name in (local.RECORD_FILE, local.WRITTEN_FILE):
+        (directory / name).unlink()
 
 
 def visible(directory: Path) -> dict[str, bytes]:
@@ -108,8 +113,9 @@ def test_weights_left_behind_by_an_earlier_release_are_refused_until_the_next_fe
     hub.directory = revisions["sharded"]
     run(REPO)
     directory = find_model(REPO)
-    (directory / local.RECORD_FILE).unlink()
+    as_first_release(directory)
     os.utime(shutil.copy(revisions["single"] / "model.safetensors", directory), (0, 0))
+    remember(REPO, directory)
     with pytest.raises(CheckpointError, match="has the weights of two revisions"):
         Checkpoint.open(directory)
     run(REPO)
@@ -147,7 +153,7 @@ def test_an_update_keeps_the_files_that_the_user_added(
     directory = find_model(REPO)
     (directory / own).write_bytes(b"mine")
     if not has_record:
-        (directory / local.RECORD_FILE).unlink()
+        as_first_release(directory)
     hub.directory = revisions["retrained"]
     run(REPO)
     assert visible(directory) == visible(hub.directory) | {own: b"mine"}
@@ -162,7 +168,7 @@ def test_a_gguf_download_does_not_make_the_users_checkpoint_stale(
     hub.directory = revisions["Q4_0"]
     run(f"{REPO}:Q4_0", "--to", target)
     if not has_record:
-        (target / local.RECORD_FILE).unlink()
+        as_first_release(target)
     run(f"{REPO}:Q4_0", "--to", target)
     hub.directory = revisions["sharded"]
     with pytest.raises(CheckpointError, match="is not part of org/tiny-moe but would be loaded with it"):

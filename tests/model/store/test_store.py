@@ -279,7 +279,9 @@ def test_truncated_and_damaged_files_are_fetched_again(checkpoint, store):
     path = store.directory / EXPERT.path
     path.write_bytes(path.read_bytes()[:-1])
     flip(store.directory / "tokenizer.json")
-    again = PartialStore.open(store.directory)
+    with pytest.raises(CheckpointError, match=r"tokenizer\.json has been changed"):  # perhaps by the user
+        PartialStore.open(store.directory)
+    again = PartialStore.open(shutil.copytree(store.directory, store.directory.with_name(store.model_digest)))
     assert not again.has_unit(EXPERT)
     assert again.missing() == [UnitName("file", "tokenizer.json")]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import hashlib
 import json
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from meshmoe.core.errors import RequestError
 from meshmoe.core.files import cache_dir, lock_directory
 from meshmoe.core.ids import NodeId
 from meshmoe.custody.records import CustodyState
-from meshmoe.model.hub import local
+from meshmoe.model.hub import local, ownership
 from meshmoe.model.hub.names import parse_hub_name
 from meshmoe.node.cluster.security import Security
 from meshmoe.node.models.history import ModelHistory, write_history
@@ -38,12 +39,18 @@ def fetched(name: str, files=FILES, directory: Path | None = None) -> Path:
     """Lay out a download as `meshmoe model fetch` leaves it."""
     directory = directory or place_for(name)
     directory.mkdir(parents=True, exist_ok=True)
-    local.note_found(directory, parse_hub_name(name), files)
+    ownership.adopt(directory, parse_hub_name(name))
     for file in files:
-        (directory / file).write_bytes(b"12345")
-    local.commit(directory, name, list(files), f"{name}@0123456789", [])
+        (directory / ".part").write_bytes(b"12345")
+        ownership.put(directory / ".part", directory / file, hashlib.sha256(b"12345").hexdigest())
+    ownership.commit(directory, name, list(files), f"{name}@0123456789", [])
     remember(name, directory)
     return directory
+
+
+def as_first_release(directory: Path) -> None:
+    for name in (local.RECORD_FILE, local.WRITTEN_FILE):
+        (directory / name).unlink()
 
 
 def received(state: Path, digest: str, name: str) -> Path:
@@ -115,8 +122,9 @@ def test_the_users_own_files_and_the_targets_of_links_stay(tmp_path: Path) -> No
     (directory / "model.safetensors").unlink()
     (directory / "model.safetensors").symlink_to(own / "model.safetensors")
     remove_model("Org/Tiny")
-    assert [path.name for path in directory.iterdir()] == ["notes.txt"]
+    assert sorted(path.name for path in directory.iterdir()) == ["model.safetensors", "notes.txt"]
 
+    (own / "model.safetensors").write_bytes(b"12345")
     fetched("Org/Again", directory=own)
     remove_model("Org/Again")
     assert [path.name for path in own.iterdir()] == ["model.safetensors"]
@@ -126,7 +134,7 @@ def test_the_users_own_files_and_the_targets_of_links_stay(tmp_path: Path) -> No
 def test_the_users_own_files_stay_in_a_directory_with_an_earlier_download(tmp_path: Path, has_record: bool) -> None:
     directory = fetched("Org/Tiny:Q4_0", ["t-Q4_0.gguf"], tmp_path / "shared")
     if not has_record:
-        (directory / local.RECORD_FILE).unlink()
+        as_first_release(directory)
     (directory / "t-Q8_0.gguf").write_bytes(b"12345")
     (directory / ".hubconfig").mkdir()
     fetched("Org/Tiny:Q8_0", ["t-Q8_0.gguf", "mmproj.gguf"], directory)
@@ -150,9 +158,10 @@ def test_models_that_share_a_directory_keep_each_others_files(tmp_path: Path) ->
 def test_a_download_without_a_record_is_deleted_only_if_its_files_are_certain(tmp_path: Path) -> None:
     directory, elsewhere = fetched("Org/Tiny"), fetched("Org/Else", directory=tmp_path / "else")
     for place in (directory, elsewhere):
-        (place / local.RECORD_FILE).unlink()
+        as_first_release(place)
     refused("Org/Else", "no record")
     (directory / "converted.gguf").write_bytes(b"mine")
+    remember("Org/Tiny", directory)
     refused("Org/Tiny", "no record")
     (directory / "converted.gguf").rename(directory / ".model.safetensors.0123456789abcdef.part")
     remove_model("Org/Tiny")
