@@ -39,7 +39,8 @@ from meshmoe.core.units import parse_keep_alive_s, parse_size
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.model.hub.ollama import ollama_dirs
 from meshmoe.node.cluster.addresses import everywhere, is_here_only
-from meshmoe.node.models.history import ModelHistory, log_following, log_using_peers, read_history
+from meshmoe.node.models.finding import Flags, Start, choose_model
+from meshmoe.node.models.history import absolute_path, log_following, log_using_peers, read_history
 from meshmoe.node.paths import (
     cache_dir,
     data_dir,
@@ -135,9 +136,6 @@ def join(  # noqa: D103 - the help text stands above
         raise ConfigError(f"{'--trust-network' if networks else '--tls-cert'} needs a port: add --http 0.0.0.0:11434")
     flag = parse_capacity(capacity) if capacity is not None else None
     state = state or state_dir(node)
-    # A model that the mesh has switched away from may have been deleted since, and must not be downloaded again.
-    history = _history(state, has_peers=bool(peers))
-    is_outdated = model is not None and not new_mesh and history.is_outdated(model)
     warnings = list[str]()
     if draft_model is not None and parse_draft_mode(drafts).kind in ("off", "lookup"):
         raise ConfigError(f"--drafts {drafts} does not use a --draft-model: give only one of them")
@@ -180,8 +178,8 @@ def join(  # noqa: D103 - the help text stands above
         cache_dir=cache_dir(),
         **unparsed,  # flags that need no parsing and have the same names as their settings
     )
-    peers_have_it = model is not None and not new_mesh and history.is_current(model) and _is_returning(settings)
-    named = None if model is None or is_outdated or peers_have_it else MODEL_OR_NAME.convert(model, None, None)
+    start = Start(None) if model is None else _start(model, settings, new_mesh=new_mesh)
+    named = None if start.model is None or start.is_optional else MODEL_OR_NAME.convert(start.model, None, None)
     if links is not None:
         settings = _on_emulated_links(settings, links)
     if is_dry_run():  # only the hosts can be checked, because a running node may hold the ports
@@ -209,14 +207,11 @@ def join(  # noqa: D103 - the help text stands above
     with own_state(state, socket_path), checked_thread_starts(), starting_note(socket_path) as note:
         if not settings.insecure:
             own_key_pair(state)  # report an unwritable directory now, before the slow import of torch
-        if is_outdated and model is not None and history.ledger.model is not None:
-            if settings.peers and not _is_returning(settings):  # another mesh, which may well serve that model
-                named = MODEL_OR_NAME.convert(model, None, None)
-            else:
-                log_following(model, history.ledger.model)
+        if model is not None and start.follows is not None:
+            log_following(model, start.follows)
         settings = dataclasses.replace(settings, model=fetched(named, log.console(), note))
-        if model is not None and peers_have_it:
-            settings = _with_model_if_available(settings, model, log.console(), note)
+        if start.model is not None and start.is_optional:
+            settings = _with_model_if_available(settings, start.model, log.console(), note)
         if draft_model is not None:
             settings = _with_draft_model(settings, draft_model, log.console(), note)
         note("")
@@ -233,20 +228,21 @@ def join(  # noqa: D103 - the help text stands above
             system.restart()
 
 
-def _history(state: Path, *, has_peers: bool) -> ModelHistory:
-    """Read the model history as the node will see it. A node that is alone returns to the model that the user chose."""
-    history = read_history(state)
-    if history.choice is None or has_peers:
-        return history
-    from meshmoe.node.cluster.security import member_keys
-
-    return history if len(member_keys(state)) > 1 else history.with_choice_restored()
-
-
-def _is_returning(settings: NodeSettings) -> bool:
+def _start(model: str, settings: NodeSettings, *, new_mesh: bool) -> Start:
+    """Read what `choose_model` needs, and call it."""
+    history = read_history(settings.state_dir)
+    if not history.models:
+        return Start(model)
     from meshmoe.node.cluster.returning import is_returning
+    from meshmoe.node.cluster.security import member_keys
+    from meshmoe.node.models.places import list_copies
 
-    return is_returning(settings)
+    if not settings.peers and len(member_keys(settings.state_dir)) <= 1:  # it returns to the model that the user chose
+        history = history.with_choice_restored()
+    path = absolute_path(model)
+    is_on_disk = path is not None and not is_absent(path)
+    flags = Flags(model, path, is_on_disk, new_mesh, bool(settings.peers), is_returning(settings))
+    return choose_model(flags, history, list_copies(settings.state_dir))
 
 
 def _with_model_if_available(

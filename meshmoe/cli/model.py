@@ -27,15 +27,8 @@ from meshmoe.core.units import format_size
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.unit_names import TRUNK_NAME
 from meshmoe.node.local.names import is_among
-from meshmoe.node.local.short_names import find_in_ollama, is_short_name
-from meshmoe.node.paths import (
-    model_name,
-    name_of_store,
-    needs_download,
-    read_data_file,
-    repository_of,
-    shipped_names,
-)
+from meshmoe.node.models.places import is_short_name, needs_download, repository_of
+from meshmoe.node.paths import model_name, name_of_store, read_data_file, shipped_names
 from meshmoe.node.status.schema import NodeStatus
 from meshmoe.switching.fit import ModelNeeds
 
@@ -129,8 +122,6 @@ def show_model(directory: str | None, socket_path: Path | None, *, as_json: bool
     status = None
     with suppress(MeshmoeError):  # the description does not depend on a node
         status = _status(socket_path)
-    if directory is not None and "/" in directory and (in_ollama := find_in_ollama(directory)) is not None:
-        directory = str(in_ollama.path)
     if directory is not None and needs_download(directory):
         found, needs = _describe_on_hub(repository_of(directory), status)
     else:

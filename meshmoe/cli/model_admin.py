@@ -19,9 +19,9 @@ from meshmoe.core.errors import CheckpointError, MeshmoeError, NoNodeError, Requ
 from meshmoe.core.files import PACKED
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
-from meshmoe.model.store.unit_names import ORIGIN_FILE
-from meshmoe.node.local.short_names import DIGEST_CHARS, find_in_ollama, find_named, is_short_name
-from meshmoe.node.paths import cache_dirs, download_dirs, downloads_elsewhere, name_of_store, state_dirs, stores_of
+from meshmoe.node.models.finding import DIGEST_CHARS
+from meshmoe.node.models.places import downloads, find_in_ollama, find_named, is_short_name
+from meshmoe.node.paths import MODELS, cache_dirs, data_dir, name_of_store, state_dirs, stores_of
 from meshmoe.node.status.schema import SwitchStatus
 from meshmoe.switching.machine import FILES_MISSING
 
@@ -56,7 +56,7 @@ def use(name: str, socket_path: Path, force: bool) -> None:
             raise
         model = name
         unusable = error
-    if unusable is None and is_short_name(name) and (found := find_named(name)) is not None and found.is_from_peers:
+    if unusable is None and is_short_name(name) and (found := find_named(name)) is not None and found.place == "peers":
         _switch(client, {"name": found.name, "force": force}, console)  # other nodes have the rest of its weights
         return
     if not isinstance(model, Path):
@@ -201,13 +201,8 @@ def folders() -> Iterator[Folder]:
     """Yield the folders in which meshmoe keeps weights."""
     from meshmoe.node.models.removal import is_locked
 
-    downloads = {path.resolve(): path for root in download_dirs() for path in _directories(root, "*")}
-    for place in downloads_elsewhere():
-        downloads.setdefault(place, place)
-    for path in downloads.values():
-        is_download = any((path / name).exists() for name in ("manifest.msgpack", ORIGIN_FILE))  # even if unfinished
-        if is_download or any(path.rglob("*.safetensors")) or any(path.rglob("*.gguf")):
-            yield _removable(Folder(path.name, "fetched", directory_bytes(path), str(path), path.name))
+    for path in dict.fromkeys(copy.directory for copy in downloads(data_dir() / MODELS)):
+        yield _removable(Folder(path.name, "fetched", directory_bytes(path), str(path), path.name))
     for path in [store for state in state_dirs() for store in stores_of(state) if store.is_dir()]:
         digest = path.name[:DIGEST_CHARS]
         yield _removable(Folder(digest, "peers", directory_bytes(path), str(path), name_of_store(path) or digest))

@@ -35,21 +35,24 @@ from meshmoe.core.errors import CheckpointError, ConfigError, WireError
 from meshmoe.core.files import cache_dir
 from meshmoe.core.ids import ExpertId, node_id
 from meshmoe.core.units import format_size
+from meshmoe.model.hub.local import is_unfinished
 from meshmoe.model.hub.names import AmbiguousModelError, HubName, parse_hub_name
 from meshmoe.model.hub.ownership import adopt, require_ours
-from meshmoe.model.store.unit_names import STORE_FILES
-from meshmoe.node.local.short_names import find_named, is_short_name
-from meshmoe.node.paths import (
+from meshmoe.model.store.unit_names import ORIGIN_FILE, STORE_FILES
+from meshmoe.node.models.places import (
     fetched_into,
-    is_unfinished,
+    find_named,
+    is_short_name,
     needs_download,
     own_pointer,
     place_for,
-    read_data_file,
     remember,
     repository_of,
     require_mounted,
+    stock_for,
+    warn_unsure,
 )
+from meshmoe.node.paths import read_data_file
 from meshmoe.node.settings import capacity_of, default_node_name
 
 if TYPE_CHECKING:
@@ -70,7 +73,7 @@ _BAR_S = 0.5
 @click.command()
 @click.argument("name")
 @click.option("--to", "target", type=PATH, metavar="DIR", help="Directory to download into.")
-@click.option("--revision", metavar="REV", help="Branch, tag or commit.  [default: the main branch]")
+@click.option("--revision", metavar="REV", help="Branch, tag or commit, as in NAME@REV.  [default: the main branch]")
 @click.option("--part", metavar="K/N", help="Keep the trunk and part K of N of the experts; 2-3/4 is two of four.")
 @click.option("--capacity", metavar="SIZE", help="Keep the trunk and the experts that fit SIZE, such as 6GiB or 40%.")
 @click.option("--profile", metavar="FILE", help="Like --capacity, with the capacity of this machine profile.")
@@ -120,7 +123,7 @@ def fetch(
                 "A name from Ollama's library works once `ollama pull` has downloaded it"
             )
         name = found.name
-    name = repository_of(name)
+    name = _with_revision(repository_of(name), revision)
     directory = target or place_for(name)
     console = Console(stderr=True, highlight=False, soft_wrap=True)
     if choose is not None and as_json:
@@ -154,6 +157,14 @@ def fetch(
         else:
             console.print(f"a node on this machine now answers {ROUTES[kind]} for this model name:")
             click.echo(name)
+
+
+def _with_revision(name: str, revision: str | None) -> str:
+    """Make ``--revision`` part of the name, so that its files are never taken for those of the main branch."""
+    parsed = parse_hub_name(name)
+    if not revision or parsed is None or parsed.revision:
+        return name
+    return str(parse_hub_name(f"{name}@{revision}") or name)
 
 
 def _choice(
@@ -209,7 +220,7 @@ def _fetch_whole(name: str, revision: str | None, directory: Path, progress: Pro
         from meshmoe.model.hub.download import look_up
 
         adopt(directory, parse_hub_name(name) or HubName(name), own_pointer(name, directory))
-        wanted = look_up(name, revision, directory)
+        wanted = look_up(name, revision, directory, stock_for(directory))
     _remember_unfinished(name, directory)
     skipped = f", {format_size(wanted.skipped_bytes)} of other files left out" if wanted.skipped_bytes else ""
     count = len(wanted.all_files)
@@ -263,7 +274,16 @@ def fetched(model: Path | str | None, console: Console, note: Callable[[str], No
     note(f"downloading {model}")
     progress = ProgressBars(console, lambda amount: note(f"downloading {model}: {amount}"))
     lock_directory(directory, progress, lambda: progress.say(f"another process is downloading {model}: waiting"))
-    return fetched_into(directory, model) or _fetch_whole(model, None, directory, progress)
+    try:
+        return fetched_into(directory, model) or _fetch_whole(model, None, directory, progress)
+    except CheckpointError as error:
+        has_answered = (directory / ORIGIN_FILE).exists()
+        if has_answered or (copy := find_named(model)) is None:
+            raise
+        warn_unsure(copy, error)
+        with suppress(OSError):
+            directory.rmdir()
+        return copy.path
 
 
 def _fetch_parts(

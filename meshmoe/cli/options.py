@@ -11,7 +11,6 @@ import click
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import SOCKET_VARIABLE, at_home, default_socket_path, gguf_files, is_gguf, require_whole
-from meshmoe.node.paths import find_model, needs_download, repository_of
 
 
 class RenamedOption(click.Option):
@@ -55,15 +54,11 @@ class _Model(click.ParamType[Path]):
 
 
 def _path_of(text: str) -> Path:
-    from meshmoe.node.local import short_names  # too slow to import for commands without a model
+    from meshmoe.node.models.places import find_model  # too slow to import for commands without a model
 
     if not text.strip():
         raise CheckpointError("the model's name is empty: give a path, or OWNER/NAME on Hugging Face")
-    if not short_names.is_short_name(text):
-        return find_model(text)
-    if (found := short_names.find_named(text)) is None:
-        raise short_names.unknown_name(text)
-    return found.path
+    return find_model(text)
 
 
 def _require_weights(path: Path) -> None:
@@ -93,12 +88,10 @@ class _ModelOrName(click.ParamType[Path | str]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path | str:
         """Return the model's path, or its name on the hub if it is not complete on this machine."""
-        name = value.strip() if isinstance(value, str) else ""
-        if not needs_download(name):
-            return MODEL.convert(name or value, param, ctx)
-        from meshmoe.node.local.short_names import find_in_ollama
+        from meshmoe.node.models.places import name_to_download
 
-        return repository_of(name) if (found := find_in_ollama(name)) is None else found.path
+        name = value.strip() if isinstance(value, str) else ""
+        return (name and name_to_download(name)) or MODEL.convert(name or value, param, ctx)
 
 
 MODEL_OR_NAME = _ModelOrName()

@@ -211,6 +211,7 @@ MODULES: dict[str, str] = {
     "meshmoe.node.peers": "meshmoe.node.cluster.peers",
     "meshmoe.node.pipeline_routes": "meshmoe.node.drivers.routes",
     "meshmoe.node.placement_driver": "meshmoe.node.drivers.placement",
+    "meshmoe.node.local.short_names": "meshmoe.compat.retired.model_files",
     "meshmoe.node.places": "meshmoe.node.paths",
     "meshmoe.node.relay_links": "meshmoe.node.serving.relay_links",
     "meshmoe.node.removal": "meshmoe.node.models.removal",
@@ -309,7 +310,12 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "meshmoe.placement.cost.token_time": ("meshmoe.placement.cost.routing", "meshmoe.compat.retired.gpu_costs"),
     "meshmoe.remote.kv.pull": ("meshmoe.compat.retired.kv_pacer",),
     "meshmoe.node.drivers.group.driver": ("meshmoe.node.drivers.group.timing", "meshmoe.node.drivers.group.leading"),
-    "meshmoe.model.hub.local": ("meshmoe.model.hub.ownership", "meshmoe.compat.retired.model_files"),
+    "meshmoe.node.paths": ("meshmoe.node.models.places", "meshmoe.compat.retired.model_files"),
+    "meshmoe.model.hub.local": (
+        "meshmoe.model.hub.ownership",
+        "meshmoe.model.hub.cache",
+        "meshmoe.compat.retired.model_files",
+    ),
     "meshmoe.node.local.loading": ("meshmoe.node.served_model",),
     "meshmoe.node.node": ("meshmoe.node.arrival", "meshmoe.node.models.source"),
     "meshmoe.node.weights.transfer": (
@@ -647,6 +653,7 @@ EXTENDED: dict[str, dict[str, str]] = {
     "meshmoe.engine.scheduler.request": {"Request": "meshmoe.compat.retired.request.ReleasedRequest"},
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver": "meshmoe.compat.retired.constants.ReleasedCustodyDriver"},
     "meshmoe.node.weights.reloader": {"Reloader": "meshmoe.compat.retired.expert_members.ReleasedReloader"},
+    "meshmoe.node.models.history": {"ModelHistory": "meshmoe.compat.retired.model_history.ReleasedModelHistory"},
     "meshmoe.placement.cost.inputs": {"MeshCosts": "meshmoe.compat.retired.constants.ReleasedMeshCosts"},
     "meshmoe.remote.calls": {"CallLatency": "meshmoe.compat.retired.call_pacer.ReleasedCallLatency"},
 }

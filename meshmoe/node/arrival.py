@@ -6,22 +6,25 @@ import dataclasses
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 import msgspec
 import trio
 
-from meshmoe.core.errors import CheckpointError, JoinError
+from meshmoe.core.errors import CheckpointError, JoinError, MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import Contact
 from meshmoe.membership.events import Learned
 from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.model.store.partial import is_store
 from meshmoe.node.cluster.compatibility import require_same_release
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.returning import is_returning, remember_join
 from meshmoe.node.handshake import JoinClient, NoAnswerError, RefusedError, contact_of, former_members, rejoin
+from meshmoe.node.models.finding import DIGEST_CHARS, find, paths_of
 from meshmoe.node.models.history import Choice, log_following, log_using_peers
+from meshmoe.node.models.places import list_copies
 from meshmoe.node.models.source import ModelSource, Progress, model_of_mesh, open_last_model, open_model
+from meshmoe.node.paths import store_for
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.switch.driver import SwitchDriver
 from meshmoe.switching.machine import ModelChosen
@@ -76,7 +79,9 @@ class Arrival:
     async def open_first_model(
         self, last_digest: str | None, progress: Progress, *, is_member: bool, has_company: bool
     ) -> None:
-        """Open the model of ``--model``, else the one that the mesh has switched to, the last one or the bundled one.
+        """Open the model of ``--model``, else the one that the mesh has switched to, or else the last one.
+
+        Only a node that has never had a model starts with the bundled one.
 
         Args:
             last_digest: The model in the custody file, if there is one.
@@ -85,7 +90,7 @@ class Arrival:
             has_company: Whether the node's mesh has other members.
 
         Raises:
-            CheckpointError: The model of ``--model`` is not usable, and no peer can supply it.
+            CheckpointError: The model is missing or not usable, and no peer can supply it.
         """
         settings = self._settings
         switcher = self._switcher
@@ -93,6 +98,8 @@ class Arrival:
         self._has_company = has_company
         is_alone = not has_company and not settings.peers
         last_digest = self._restore_choice(last_digest, is_alone=is_alone)
+        if last_digest is None and is_alone:  # it may have been killed before it had claimed any expert
+            last_digest = next((known.ref.digest for known in switcher.history.models[-1:] if known.path), None)
         self._last_digest = last_digest
         if not is_member:
             switcher.forget_ledger()
@@ -113,7 +120,9 @@ class Arrival:
             self.own = await switcher.open_known(wanted)
         elif not settings.peers:
             self.own = await self._open_last()
-        if self.own is None and (is_alone or (not settings.peers and wanted is None and last_digest is None)):
+        if self.own is None and not settings.peers and wanted is None and last_digest is None:
+            self.own = await open_model(bundled_model_dir(), settings.cache_dir, progress)
+        elif self.own is None and is_alone:
             self.own = await self._open_replacement(named, progress)
         elif named is not None and wanted is not None:
             log_following(named.name, wanted)
@@ -156,23 +165,26 @@ class Arrival:
         return await open_last_model(self._settings, self._last_digest)
 
     async def _open_replacement(self, named: ModelSource | None, progress: Progress) -> ModelSource:
-        """Open a model for a node whose last one is gone or has been updated, and that has no peer to get it from."""
-        history = self._switcher.history
+        """Open the update of a lone node's model, or else its ``--model``. Raises `CheckpointError` without either."""
         switch = self._switcher.ledger.decided
-        cache_dir = self._settings.cache_dir
-        last = history.of_digest(self._wanted.digest if self._wanted is not None else self._last_digest or "")
+        digest = self._wanted.digest if self._wanted is not None else self._last_digest or ""
+        last = self._switcher.history.of_digest(digest)
+        copies = await trio.to_thread.run_sync(list_copies, self._settings.state_dir)
+        name = last.ref.name if last is not None else f"this node's last model ({digest[:DIGEST_CHARS]})"
+        problem = f"the files of {name} are missing" + (f" from {last.path}" if last is not None and last.path else "")
         source = None
+        for path in paths_of(last, copies)[:1] if last is not None else ():
+            try:
+                source = await open_model(path, self._settings.cache_dir, progress)
+            except CheckpointError as error:
+                problem = f"the files of {name} cannot be used ({error})"
         choice = None
-        if last is not None and last.has_files():
-            with suppress(CheckpointError):
-                source = await open_model(Path(last.path), cache_dir, progress)
         if source is None:
-            source = named or (await self._switcher.open_known(switch.previous) if switch is not None else None)
-            source = source or await open_model(bundled_model_dir(), cache_dir, progress)
-            if last is not None or self._last_digest is not None:
-                what = last.ref.name if last is not None else "the last model"
-                logger.warning("the files of %s are gone or damaged: serving %s instead", what, source.name)
-            if last is not None and last.path and last.ref.digest != source.manifest.model_digest:
+            if named is None:
+                raise CheckpointError(f"{problem}: mount their drive or restore them, or choose a model with --model")
+            logger.warning("%s: serving %s, which --model names", problem, named.name)
+            source = named
+            if last is not None and last.path:
                 choice = Choice(last.ref, self._switcher.ledger)  # its drive may be back at the next start
         self._switcher.keep_choice(choice)
         if switch is not None:
@@ -238,6 +250,7 @@ class Arrival:
                 source = source or await self._switcher.open_known(wanted)
             elif (known := self._switcher.history.of_digest(welcome.model_digest)) is not None and known.path:
                 source = source or await self._switcher.open_known(known.ref)
+            source = source or await self._open_same_revision(welcome)
             if wanted is not None and self.is_member:  # the mesh has downloaded this model from the hub already
                 welcome = msgspec.structs.replace(welcome, model_origin="")
             try:
@@ -248,6 +261,16 @@ class Arrival:
         if wanted is None or wanted.digest != source.manifest.model_digest:
             return source
         return dataclasses.replace(source, name=wanted.name, hub_name=wanted.hub_name)
+
+    async def _open_same_revision(self, welcome: Welcome) -> ModelSource | None:
+        """Open this machine's copy of the commit that the mesh has downloaded, unless it has weights from peers."""
+        if not welcome.model_origin or store_for(self._settings.state_dir, welcome.model_digest).exists():
+            return None
+        with suppress(MeshmoeError, OSError):
+            copy = find(welcome.model_origin, await trio.to_thread.run_sync(list_copies))
+            if copy is not None and not await trio.to_thread.run_sync(is_store, copy.path):
+                return await open_model(copy.path, self._settings.cache_dir, lambda *_: None)
+        return None
 
     async def _start_alone(self) -> None:
         own = self.own

@@ -8,23 +8,19 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import socket
 import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from urllib.parse import quote, unquote
 
-from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError
+from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import PACKED as PACKED
 from meshmoe.core.files import at_home, decode_text, is_usable, path_setting, storage_dir, user_dir
 from meshmoe.core.files import cache_dir as cache_dir
 from meshmoe.core.system import system
-from meshmoe.model.hub import local
-from meshmoe.model.hub.local import is_unfinished as is_unfinished
-from meshmoe.model.hub.names import AmbiguousModelError, HubName, parse_hub_name, stem_of
+from meshmoe.model.hub.cache import is_snapshot
 from meshmoe.model.hub.ollama import ollama_models
 from meshmoe.node.settings import default_node_name
 
@@ -177,14 +173,6 @@ def download_dirs() -> list[Path]:
     return [root / MODELS for root in (storage, data_dir()) if root is not None]
 
 
-def downloads_elsewhere() -> list[Path]:
-    """List the directories that models were downloaded into with ``--to``, or with an earlier ``storage``."""
-    owners = [path for path in (data_dir() / MODELS).glob("*") if local.origin_of(path) is None]
-    places = {system.read_pointer(link) for owner in owners for link in owner.glob("*")}
-    usual = [root.resolve() for root in download_dirs()]
-    return sorted(place for place in places if place is not None and place.is_dir() and place.parent not in usual)
-
-
 def cache_dirs() -> list[Path]:
     """List the cache directory, and the usual one too if ``storage`` has replaced it."""
     found = [cache_dir()]
@@ -280,133 +268,7 @@ def shipped_folder(kind: str) -> Path:
     return installed if installed.is_dir() else _PACKAGE.parent / kind
 
 
-# -- models by name ----------------------------------------------------------------------------------------------------
-
-
-_CACHED = "models--"
-"""The prefix of folders in the hub's cache, as in ``models--Qwen--Qwen3-30B-A3B/snapshots/COMMIT``."""
-
-
-def repository_of(named: str) -> str:
-    """Convert a hub URL to the form ``owner/name[:tag][@revision]``. Any other text is only stripped."""
-    return str(parse_hub_name(named) or named.strip())
-
-
-def find_model(named: str) -> Path:
-    """Resolve ``--model`` to a path on this machine.
-
-    The argument is tried as a path, as ``DIRECTORY:TAG``, as the name or URL of a downloaded model, and as that of a
-    model in the hub's cache, in this order. A complete model is preferred to a partial download.
-
-    Raises:
-        CheckpointError: The name is ambiguous, no such model is on this machine, or the path is not valid UTF-8.
-    """
-    if "\N{REPLACEMENT CHARACTER}" in os.fsencode(named).decode("utf-8", "replace"):
-        raise CheckpointError(
-            f"{ascii(os.fsencode(named))[1:]} is not UTF-8 text, as the path of a model must be: rename it"
-        )
-    if (on_disk := _split_path(named)) is not None:
-        return _model_at(*on_disk)
-    name = parse_hub_name(named)
-    if name is None:
-        return at_home(named)  # opening it reports what is missing
-    if (found := _complete_model(name)) is not None:
-        return found
-    begun = [] if name.tag else local.snapshots(_cache_folder(name), name.revision)
-    if (fetched := _linked(name)) is not None and is_unfinished(fetched):
-        begun.insert(0, fetched)
-    if not begun:
-        raise CheckpointError(
-            f"there is no directory {named}, and no such model was fetched: `meshmoe model fetch {named}` gets it"
-        )
-    return begun[0]
-
-
-def _split_path(named: str) -> tuple[Path, str] | None:
-    """Split ``PATH`` or ``DIRECTORY:TAG`` into path and tag. Returns None if the path does not exist."""
-    directory, _, tag = named.rpartition(":")
-    with suppress(OSError):  # a URL may be longer than a file name can be
-        if at_home(named).exists():
-            return at_home(named), ""
-        if directory and tag and not tag.startswith(("/", "\\")) and at_home(directory).is_dir():
-            return at_home(directory), tag
-    return None
-
-
-def _model_at(path: Path, tag: str) -> Path:
-    """Select the model at a path, which may be a folder of the hub's cache."""
-    local.finish_commit(path)
-    snapshots = [] if (path / "config.json").exists() else local.snapshots(path)
-    if snapshots and (found := local.cached_model(path, HubName(str(path), tag))) is not None:
-        return found
-    place = snapshots[0] if snapshots else path
-    return local.gguf_in(place, tag, str(path)) if tag else place
-
-
-def _complete_model(name: HubName) -> Path | None:
-    fetched = _linked(name)
-    found = None if fetched is None else local.fetched_model(fetched, name)
-    return found or local.cached_model(_cache_folder(name), name)
-
-
-def _cache_folder(name: HubName) -> Path:
-    from huggingface_hub import constants
-
-    return Path(constants.HF_HUB_CACHE) / (_CACHED + name.repository.replace("/", "--"))
-
-
-def needs_download(named: str) -> bool:
-    """Return whether ``--model`` names a model on the hub that is not complete on this machine.
-
-    Raises:
-        CheckpointError: The name fits several models on this machine.
-    """
-    name = parse_hub_name(named) if _split_path(named) is None else None
-    if name is None:
-        return False
-    try:
-        return _complete_model(name) is None
-    except AmbiguousModelError:
-        from huggingface_hub import constants
-
-        if name.tag or constants.is_offline_mode():
-            raise
-        return True  # the hub may have the default quantization, which is not among those in the cache
-
-
-def place_for(named: str) -> Path:
-    """Return the directory for a model from the hub: the one that it is already in, or one that no other model uses."""
-    models = download_dirs()[0]
-    name = _hub_name(named)
-    if (fetched := _linked(name)) is not None:
-        return fetched
-    owner, _, short = name.repository.rpartition("/")
-    words = [stem_of(name.tag)] if name.tag.lower().endswith(".gguf") else [short, name.tag]
-    plain = re.sub(r"[^\w.-]+", "-", "-".join(filter(None, [*words, name.revision])))
-    taken = set(map(system.read_pointer, (data_dir() / MODELS).glob("*/*")))
-    for place in (models / plain, models / f"{owner}-{plain}"):
-        origin = local.origin_of(place)
-        if place.resolve() not in taken and (origin is None or origin.repository == name.repository):
-            return place
-    return models / f"{owner}-{plain}-{hashlib.sha256(str(name).encode()).hexdigest()[:8]}"
-
-
-def require_mounted(named: str) -> None:
-    """Refuse to download a model again that was fetched to a drive which does not seem to be mounted now.
-
-    That is so if its directory is an empty mount point, or if the directory above it is missing or empty.
-
-    Raises:
-        CheckpointError: The model's name leads to such a place.
-    """
-    place = system.read_pointer(_link(_hub_name(named)))
-    if place is None or any(place.is_relative_to(root.resolve()) for root in download_dirs()):
-        return
-    if is_absent(place if place.exists() else place.parent):
-        raise CheckpointError(
-            f"{named} was fetched to {place}, which is missing: mount its drive, or download it again with "
-            f"`meshmoe model fetch {named}`"
-        )
+# -- models ------------------------------------------------------------------------------------------------------------
 
 
 def is_absent(path: Path) -> bool:
@@ -415,52 +277,6 @@ def is_absent(path: Path) -> bool:
         return not path.is_file() and not any(path.iterdir())
     except (OSError, ValueError):
         return True
-
-
-def fetched_into(directory: Path, named: str) -> Path | None:
-    """Return the complete model that was downloaded into a directory under a name, or None."""
-    return local.fetched_model(directory, _hub_name(named))
-
-
-def own_pointer(named: str, directory: Path) -> Path | None:
-    """Return the pointer from a model's name to a directory, if that is a directory which meshmoe has chosen."""
-    name = _hub_name(named)
-    is_chosen_by_us = directory.resolve().parent in map(Path.resolve, download_dirs())
-    return _link(name) if is_chosen_by_us and _linked(name) == directory.resolve() else None
-
-
-def remember(named: str, directory: Path) -> None:
-    """Let `find_model` find a downloaded model by its name. Does nothing if the data directory is not writable."""
-    with suppress(OSError, ConfigError):
-        link = _link(_hub_name(named))
-        link.parent.mkdir(parents=True, exist_ok=True)
-        system.write_pointer(link, directory)
-
-
-def fetched_models(models: Path) -> dict[str, Path]:
-    """Return the complete models that were downloaded, by name, given the directory that `remember` writes to."""
-    found = {}
-    with suppress(OSError):
-        for link in sorted(models.glob("*/*")):
-            with suppress(OSError, CheckpointError):
-                name = parse_hub_name(f"{link.parent.name}/{unquote(link.name)}")
-                directory = system.read_pointer(link) if name is not None else None
-                if name and directory and directory.is_dir() and (model := local.fetched_model(directory, name)):
-                    found[str(name)] = model
-    for name, directory in _stored_downloads():
-        with suppress(OSError, CheckpointError):
-            if str(name) not in found and (model := local.fetched_model(directory, name)):
-                found[str(name)] = model
-    return found
-
-
-def _stored_downloads() -> list[tuple[HubName, Path]]:
-    """List the downloads in ``storage`` by their own records, because the user may have moved them there."""
-    with suppress(OSError, MeshmoeError):  # its drive may be gone while a node runs
-        if (storage := storage_dir()) is not None:
-            directories = sorted((storage / MODELS).resolve().glob("*"))
-            return [(_hub_name(name), one) for one in directories if one.is_dir() for name in local.read_record(one)]
-    return []
 
 
 def model_name(directory: Path) -> str:
@@ -474,7 +290,7 @@ def model_name(directory: Path) -> str:
             return next((one.rpartition("/")[2] for one, blob in in_ollama.items() if blob == directory), name)
         return name
     place = directory.resolve()
-    if place.parent.name == "snapshots" and place.parents[1].name.startswith(_CACHED):
+    if is_snapshot(place):
         return place.parents[1].name.rsplit("--", 1)[-1]
     return place.name
 
@@ -484,30 +300,3 @@ def name_of_store(store: Path) -> str:
     with suppress(OSError, ValueError):
         return (store / NAME_FILE).read_text(encoding="utf-8").strip()
     return ""
-
-
-def _hub_name(named: str) -> HubName:
-    return parse_hub_name(named) or HubName(named)
-
-
-def _linked(name: HubName) -> Path | None:
-    """Return the directory that a model was downloaded into, if it still exists."""
-    place = system.read_pointer(_link(name)) or _link(name).resolve()
-    if place.exists():
-        return place
-    for stored, directory in _stored_downloads():
-        if str(stored).lower() == str(name).lower():
-            return directory
-    moved = data_dir() / MODELS / place.name  # pointers are absolute, and the data directory may have been moved
-    if place.parent.name != MODELS or (origin := local.origin_of(moved)) is None:
-        return None
-    return moved if origin.repository == name.repository else None
-
-
-def _link(name: HubName) -> Path:
-    """Return the pointer, a symbolic link where there are such, from a model's name to its directory."""
-    owner, _, rest = str(name).partition("/")
-    link = data_dir() / MODELS / owner / system.file_name(quote(rest, safe=":@"))
-    # The hub ignores letter case, so another spelling must not become a second download.
-    spellings = (one for one in link.parent.parent.glob("*/*") if str(one).lower() == str(link).lower())
-    return link if os.path.lexists(link) else next(spellings, link)

@@ -16,8 +16,9 @@ from meshmoe.model.hub.local import RECORD_FILE
 from meshmoe.model.hub.ollama import ollama_dirs, ollama_models
 from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.node.local.catalog import Catalog
+from meshmoe.node.models.places import place_for, remember
 from meshmoe.node.models.removal import note_custody
-from meshmoe.node.paths import model_name, own_state, place_for, remember, state_dir
+from meshmoe.node.paths import model_name, own_state, state_dir
 from meshmoe.node.status.schema import LocalModelStatus
 from tests.model.store.stores import small_gguf
 

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
 from meshmoe.core.errors import RequestError
 from meshmoe.model.bundled import bundled_model_dir
-from meshmoe.node.paths import data_dir, remember, state_dir
+from meshmoe.node.models.places import remember
+from meshmoe.node.paths import data_dir, state_dir
 from meshmoe.switching.fit import MemoryOffer
 
 
@@ -45,7 +46,9 @@ def test_the_names_that_model_list_prints_work_everywhere(invoke):
 
 def test_the_bundled_model_and_the_hubs_cache_have_names(tmp_path):
     snapshot = checkpoint(tmp_path / "hub/models--Org--Cached/snapshots/0123456789")
-    assert MODEL_OR_NAME.convert("cached", None, None) == snapshot
+    (snapshot.parents[1] / "refs").mkdir()
+    (snapshot.parents[1] / "refs/main").write_text(snapshot.name)
+    assert MODEL.convert("cached", None, None) == snapshot
     assert MODEL_OR_NAME.convert("Edge-12M", None, None) == bundled_model_dir()
 
 

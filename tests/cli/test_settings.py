@@ -13,7 +13,8 @@ from meshmoe.core.config import parse_settings
 from meshmoe.core.files import cache_dir, default_socket_path, forget_settings
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.hub.local import RECORD_FILE
-from meshmoe.node.paths import data_dir, fetched_models, find_model, place_for, remember, state_dir, store_for
+from meshmoe.node.models.places import fetched_models, find_model, place_for, remember
+from meshmoe.node.paths import data_dir, state_dir, store_for
 from meshmoe.node.settings import RequestDefaults
 from tests.api.chatting import ChattingService
 from tests.api.serving import Served

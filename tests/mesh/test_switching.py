@@ -18,7 +18,7 @@ import trio
 
 from meshmoe.lab.local_mesh import LocalMesh, LocalNode, open_local_mesh
 from meshmoe.lab.models.tiny import make_tiny_checkpoint
-from meshmoe.node.paths import find_model
+from meshmoe.node.models.places import find_model
 from tests import forked
 from tests.mesh.published_models import fetched
 from tests.model.hub.hub_support import REPO, open_hub

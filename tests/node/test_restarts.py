@@ -10,21 +10,23 @@ from rich.console import Console
 from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
 from meshmoe.api.prompt.chat_template import render_chat
 from meshmoe.cli.model_fetch import fetched
-from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, RequestError
+from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, RequestError, cause
 from meshmoe.model.hub.local import RECORD_FILE
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.model.store.unit_names import ORIGIN_FILE
 from meshmoe.model.tokenizer import load_tokenizer, template_problem
 from meshmoe.node.local.catalog import Catalog
+from meshmoe.node.models.finding import Flags, choose_model
 from meshmoe.node.models.history import ModelHistory, read_history
-from meshmoe.node.paths import find_model, place_for, remember, require_mounted
+from meshmoe.node.models.places import find_model, list_copies, place_for, remember, require_mounted
+from meshmoe.node.node import Node
 from meshmoe.node.switch import preparing
 from meshmoe.switching.records import ModelRef
 from tests.model.gguf.gguf_support import plain_tensors, write_gguf
 from tests.node.local.serving_support import until
 from tests.node.local.support import client_of, complete, in_trio, install, tokens_of
 from tests.node.locks import is_unlocked
-from tests.node.support import open_test_mesh
+from tests.node.support import open_test_mesh, settings
 
 BROKEN = "{% for m in messages %}{{ m.content }{% endfor %}"
 
@@ -49,22 +51,29 @@ async def restarted(mesh, model=None):
     return node
 
 
+def start_of(state, model):
+    return choose_model(Flags(str(model), model, model.exists()), read_history(state), list_copies(state))
+
+
+async def refused(tmp_path):
+    """Start a lone node without a model, and return why it refuses."""
+    with pytest.raises(Exception) as raised:
+        await Node(settings(tmp_path, "a", None, 1.0)).run()
+    assert isinstance(cause(raised.value), CheckpointError)
+    return str(cause(raised.value))
+
+
 @pytest.mark.slow
 @in_trio
-async def test_a_model_on_a_late_drive_is_served_again_until_the_user_chooses_another(tiny, tmp_path):
+async def test_a_missing_model_is_reported_and_served_again_when_it_is_back(tiny, tmp_path):
     chosen = shutil.copytree(tiny(), tmp_path / "chosen")
     away = tmp_path / "away"
     async with open_test_mesh(tmp_path) as mesh:
-        await restarted(mesh, chosen)
+        await mesh.remove(await restarted(mesh, chosen))
         chosen.rename(away)
-        assert (await restarted(mesh)).model_name == "edge-12m"
+        assert f"the files of chosen are missing from {chosen}" in await refused(tmp_path)
         away.rename(chosen)
         assert (await restarted(mesh)).model_name == "chosen"
-        chosen.rename(away)
-        a = await restarted(mesh)
-        await a.switcher.use(a.model_source.path)
-        assert a.status().model_warning == ""
-        assert read_history(tmp_path / "a").choice is None
 
 
 @pytest.mark.slow
@@ -122,26 +131,25 @@ def test_models_keep_their_names_in_a_moved_data_directory(tmp_path, monkeypatch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_named", [True, False])
 @in_trio
-async def test_a_lone_node_serves_the_earlier_model_while_the_new_one_is_missing(tiny, tmp_path, caplog, is_named):
+async def test_a_lone_node_serves_its_named_model_while_the_new_one_is_missing(tiny, tmp_path, caplog):
     first, second = (shutil.copytree(tiny(seed=seed), tmp_path / f"m{seed}") for seed in (1, 2))
-    named = first if is_named else None
     async with open_test_mesh(tmp_path) as mesh:
         a = await mesh.add("a", first, 1.0)
         await a.switcher.use(second)
         await mesh.remove(a)
-        assert read_history(tmp_path / "a").is_outdated(str(first))
+        assert start_of(tmp_path / "a", first).model is None
         away = second.rename(tmp_path / "away")
-        assert not read_history(tmp_path / "a").is_outdated(str(first))
+        assert start_of(tmp_path / "a", first).model == str(first)
+        assert "the files of m2 are missing" in await refused(tmp_path)
         for _ in range(2):
-            a = await restarted(mesh, named)
+            a = await restarted(mesh, first)
             assert (a.model_name, read_history(tmp_path / "a").ledger.model) == ("m1", None)
             assert a.status().model_warning.startswith("the files of m2 were missing")
         away.rename(second)
-        a = await restarted(mesh, named)
+        a = await restarted(mesh, first)
         assert (a.model_name, a.status().model_warning) == ("m2", "")
-    assert "the files of m2 are gone or damaged: serving m1 instead" in caplog.text
+    assert "serving m1, which --model names" in caplog.text
 
 
 @pytest.mark.skipif(os.name == "nt", reason="links need a privilege")

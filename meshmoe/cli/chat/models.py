@@ -39,7 +39,7 @@ def available_name(client: Client, text: str) -> str | None:
     try:
         describe(client, text)
     except RequestError:
-        from meshmoe.node.local.short_names import find_named
+        from meshmoe.node.models.places import find_named
 
         found = find_named(text)
         return available_name(client, found.name) if found is not None and found.name != text else None
@@ -63,7 +63,7 @@ def chosen_model(client: Client, prompt: str) -> str | None:
         return None
     if (name := available_name(client, prompt)) is not None:
         return name
-    from meshmoe.node.local.short_names import find_named
+    from meshmoe.node.models.places import find_named
 
     if find_named(prompt) is not None:
         raise ConfigError(f"the mesh does not serve {prompt}: switch to it with `meshmoe model use {prompt}`")

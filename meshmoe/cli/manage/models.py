@@ -22,7 +22,7 @@ from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.hub.names import shards_of
-from meshmoe.node.local.short_names import find_in_ollama, models_by_source
+from meshmoe.node.models.places import find_in_ollama, list_copies
 from meshmoe.node.status.schema import NodeStatus
 
 _SOURCES = {
@@ -33,7 +33,7 @@ _SOURCES = {
     "peers": "copied from the mesh",
     "bundled": "bundled test model",
 }
-"""The sources of `models_by_source` that are listed, in this order, with their descriptions."""
+"""The places of `list_copies`, in this order, with their descriptions."""
 
 
 class _Listed(NamedTuple):
@@ -83,15 +83,17 @@ def list_models(socket_path: Path) -> None:
 
 
 def _on_this_machine() -> list[_Listed]:
-    sources = models_by_source()
+    copies = [copy for copy in list_copies() if copy.is_complete]
+    bundled = {copy.name for copy in copies if copy.place == "bundled"}
     found: list[_Listed] = []
-    for source, where in _SOURCES.items():
-        earlier = {one.path for one in found}  # Ollama may have several names for one file, which are all listed
-        for model in dict.fromkeys(sources[source].values()):
-            is_bundled = source != "bundled" and model.name in sources["bundled"]
+    for place, where in _SOURCES.items():
+        earlier = {one.path for one in found}  # one place may have several names for a file, which are all listed
+        for copy in (copy for copy in copies if copy.place == place):
+            is_repeated = any((one.name, one.where) == (copy.name, where) for one in found)
+            is_bundled = place != "bundled" and copy.name in bundled
             with suppress(OSError):  # it has just been deleted
-                if model.path.resolve() not in earlier and not is_bundled:
-                    found.append(_Listed(model.name, _size_bytes(model.path), where, model.path.resolve()))
+                if copy.path.resolve() not in earlier and not is_repeated and not is_bundled:
+                    found.append(_Listed(copy.name, _size_bytes(copy.path), where, copy.path.resolve()))
     return found
 
 

@@ -50,7 +50,6 @@ WRITTEN_FILE = ".written"
 """Lists the files that meshmoe wrote, with their digests; see `meshmoe.model.hub.ownership`."""
 
 JOURNAL_FILE = ".commit"
-_TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model", "tiktoken.model")
 
 
 class _Index(msgspec.Struct):
@@ -170,7 +169,7 @@ def _has_checkpoint(directory: Path) -> bool:
     return bool(weights or has_pickle(directory)) and not is_mixed and (directory / "config.json").is_file()
 
 
-def _model_in(directory: Path, tag: str, where: str) -> Path | None:
+def model_in(directory: Path, tag: str, where: str) -> Path | None:
     """Find the complete model that a tag selects in a copy of a repository, by the rules that apply on the hub.
 
     Returns:
@@ -191,37 +190,21 @@ def _model_in(directory: Path, tag: str, where: str) -> Path | None:
 
 def gguf_in(directory: Path, tag: str, where: str) -> Path:
     """Return the first file of the GGUF model that a tag selects below a directory. Raises as `choose_gguf`."""
+    return directory / choose_gguf(where, visible_files(directory), tag)[0]
+
+
+def visible_files(directory: Path) -> list[str]:
+    """Return the relative paths of the files below a directory, without hidden ones."""
     files = [path.relative_to(directory) for path in directory.rglob("*") if path.is_file()]
-    visible = [path.as_posix() for path in files if not any(part.startswith(".") for part in path.parts)]
-    return directory / choose_gguf(where, visible, tag)[0]
+    return [path.as_posix() for path in files if not any(part.startswith(".") for part in path.parts)]
 
 
-def cached_model(folder: Path, name: HubName) -> Path | None:
-    """Find a complete model in a repository's folder of the hub's cache. Returns and raises as `_model_in`."""
-    for snapshot in snapshots(folder, name.revision):
-        found = _model_in(snapshot, name.tag, name.repository)
-        if found is not None and (found.is_file() or any((found / file).is_file() for file in _TOKENIZER_FILES)):
-            return found if name.tag else _as_directory(snapshot, found)
-    return None
-
-
-def _as_directory(directory: Path, model: Path) -> Path:
+def as_directory(directory: Path, model: Path) -> Path:
     """Return the directory instead of a GGUF file if that is its only model. A model is listed under this name."""
     if model == directory or model.parent != directory:
         return model
     others = {path.name for path in gguf_files(directory) if not NO_MODEL.search(path.name)} - {*shards_of(model.name)}
     return model if others or has_safetensors(directory) or (directory / MANIFEST_NAME).exists() else directory
-
-
-def snapshots(folder: Path, revision: str = "") -> list[Path]:
-    """Return the cached snapshots of a revision. Without a revision, return all: the main branch, then the newest."""
-    found = [path for path in folder.glob("snapshots/*") if path.is_dir()]
-    commit = revision
-    with suppress(OSError, ValueError):
-        commit = (folder / "refs" / (revision or "main")).read_text("utf-8-sig").strip()
-    if revision:
-        return [path for path in found if len(commit) >= 7 and path.name.startswith(commit)]
-    return sorted(found, key=lambda path: (path.name != commit, -path.stat().st_mtime))
 
 
 def snapshot_of(file: Path) -> Path | None:
@@ -283,11 +266,11 @@ def fetched_model(directory: Path, name: HubName) -> Path | None:
         return None  # it has not been committed
     elif record and (origin is None or origin.repository != name.repository or name.revision or not name.tag):
         return None  # another model has replaced it
-    elif (chosen := _model_in(directory, name.tag, name.repository)) is None:
+    elif (chosen := model_in(directory, name.tag, name.repository)) is None:
         return None
     else:
         found = chosen
-    return _as_directory(directory, found)
+    return as_directory(directory, found)
 
 
 def download_dir(directory: Path) -> Path:

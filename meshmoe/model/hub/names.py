@@ -28,6 +28,9 @@ INDEX_FILE = "model.safetensors.index.json"
 USUAL = ("Q4_K_M", "MXFP4", "MXFP4_MOE", "Q4_0")
 """The quantizations that a name without a tag selects, in order of preference."""
 
+COMMIT_CHARS_MIN = 7
+"""The shortest start of a commit that names a revision."""
+
 _DRAFTER = re.compile(r"(?:^|/)(?:mtp-|(?:dflash|dspark|eagle3)[-/])", re.IGNORECASE)
 """Matches the prefixes that llama.cpp reserves for drafters, and folders of those names."""
 

@@ -6,6 +6,7 @@ A node has no such file until it is given a model's files or its mesh switches. 
 from __future__ import annotations
 
 import logging
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,6 +24,13 @@ _MODELS_MAX = 256
 """The number of models that a node remembers."""
 
 
+def absolute_path(text: str) -> Path | None:
+    """Return a user's text as the history would store it if it were a model's path. None if it cannot be a path."""
+    with suppress(OSError, ValueError):  # a URL may be longer than a file name can be
+        return model_path(at_home(text))
+    return None
+
+
 class KnownModel(msgspec.Struct, frozen=True):
     """A model that this node has served or prepared for. ``path`` is empty if its weights came from peers."""
 
@@ -38,11 +46,15 @@ class KnownModel(msgspec.Struct, frozen=True):
 
     def is_called(self, text: str) -> bool:
         """Return whether a user's text is the model's path, its listed name or its name on the hub, in any case."""
-        with suppress(OSError, ValueError):  # a URL may be longer than a file name can be
-            if self.path and at_home(text).resolve() == Path(self.path).resolve():
-                return True
-            if at_home(text).exists():
-                return False
+        path = absolute_path(text)
+        return self.is_named(text, path, is_on_disk=path is not None and os.path.exists(path))  # noqa: PTH110
+
+    def is_named(self, text: str, path: Path | None, *, is_on_disk: bool) -> bool:
+        """Do what `is_called` does without I/O, given the text's `absolute_path` and whether that exists."""
+        if self.path and path == Path(self.path):
+            return True
+        if is_on_disk:
+            return False
         on_hub = parse_hub_name(text)
         if on_hub is None:
             return text.strip().lower() == self.ref.name.lower()
@@ -50,7 +62,7 @@ class KnownModel(msgspec.Struct, frozen=True):
 
 
 class Choice(msgspec.Struct, frozen=True):
-    """The model that the user chose for a mesh of one node, which has had to serve another for lack of its files.
+    """The model that the user chose for a mesh of one node, which serves its ``--model`` for lack of those files.
 
     ``ledger`` is the one that the node had until then. It is empty if the mesh was started with the model.
     """
@@ -84,18 +96,6 @@ class ModelHistory(msgspec.Struct, frozen=True):
     def called(self, text: str) -> KnownModel | None:
         """Return the most recent model that a user's text names; see `KnownModel.is_called`."""
         return next((known for known in reversed(self.models) if known.is_called(text)), None)
-
-    def is_outdated(self, text: str) -> bool:
-        """Return whether a ``--model`` can be ignored, because the mesh has switched away from it.
-
-        It cannot if it is still on disk while the new model's files are gone, as the node may have to return to it.
-        """
-        wanted = self.ledger.model
-        named = {known.ref.digest: known for known in self.models if known.is_called(text)}
-        if wanted is None or not named or wanted.digest in named:
-            return False
-        new = self.of_digest(wanted.digest)
-        return new is None or not new.path or new.has_files() or not any(map(KnownModel.has_files, named.values()))
 
     def with_model(self, ref: ModelRef, path: Path | None = None) -> ModelHistory:
         """Return the history with this model as the most recent one. A path or hub name that was known is kept."""

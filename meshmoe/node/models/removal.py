@@ -11,12 +11,9 @@ import hashlib
 import os
 import re
 import shutil
-from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
-from urllib.parse import unquote
 
 import msgspec
 
@@ -25,7 +22,6 @@ from meshmoe.core.files import PACKED, at_home, close_with, write_whole
 from meshmoe.core.system import system
 from meshmoe.custody.records import decode_state
 from meshmoe.model.hub import local, ownership
-from meshmoe.model.hub.names import HubName, parse_hub_name
 from meshmoe.model.store.unit_names import (
     MANIFEST_NAME,
     MODEL_FILES,
@@ -33,26 +29,17 @@ from meshmoe.model.store.unit_names import (
     STORE_FILES,
 )
 from meshmoe.node.cluster.security import member_keys
+from meshmoe.node.models.finding import Copy, removable
 from meshmoe.node.models.history import read_history
+from meshmoe.node.models.places import USERS as USERS
+from meshmoe.node.models.places import Note, list_copies, notes_in, own_pointer
 from meshmoe.node.paths import (
     CUSTODY_FILE,
-    MODELS,
     NAME_FILE,
     cache_dirs,
-    data_dir,
-    download_dirs,
-    name_of_store,
-    own_pointer,
-    state_dirs,
-    stores_of,
 )
 
-USERS = ".users"
 _LOCK_FILE = "lock"
-
-_DIGEST = re.compile(r"[0-9a-f]{40}\Z")
-_DIGEST_CHARS_MIN = 12
-"""The shortest start of a digest that names a model."""
 
 _WORK_DIRECTORY = re.compile(r"\.hub-[0-9a-f]+\Z")
 """Matches the directories that ``meshmoe model fetch --part`` works in."""
@@ -74,13 +61,6 @@ class Removed(msgspec.Struct, frozen=True):
     path: str
     size_bytes: int
     kept: tuple[str, ...] = ()
-
-
-class _Note(msgspec.Struct):
-    """Says that the node with this state directory has used a directory's model, and which digest that has."""
-
-    state_dir: str
-    digest: str
 
 
 # -- protecting a model ------------------------------------------------------------------------------------------------
@@ -107,7 +87,7 @@ def note_custody(path: Path, node_state: Path, digest: str) -> None:
     with suppress(MeshmoeError, OSError, UnicodeError):
         if users is not None:
             name = hashlib.sha256(os.fsencode(place) + digest.encode()).hexdigest()[:16]
-            write_whole(users / f"{name}.json", msgspec.json.encode(_Note(place, digest)))
+            write_whole(users / f"{name}.json", msgspec.json.encode(Note(place, digest)))
 
 
 def _users_of(path: Path) -> Path | None:
@@ -119,98 +99,6 @@ def _users_of(path: Path) -> Path | None:
 
 def _is_store(directory: Path) -> bool:
     return (directory / MANIFEST_NAME).is_file() and not local.has_safetensors(directory)
-
-
-# -- finding a model ---------------------------------------------------------------------------------------------------
-
-
-@dataclass(slots=True)
-class _Copy:
-    """A model's weights in one directory.
-
-    Attributes:
-        kind: Where they came from.
-        directory: The resolved directory.
-        name: The model's name on the hub, if it is known.
-        pointer: The pointer from that name to the directory, if there is one.
-        aliases: Further names for it, in lower case.
-        state: The state directory of the node that received it from peers.
-    """
-
-    kind: Literal["fetched", "peers"]
-    directory: Path
-    name: HubName | None = None
-    pointer: Path | None = None
-    aliases: set[str] = field(default_factory=set)
-    state: Path | None = None
-
-    def is_called(self, text: str) -> bool:
-        """Return whether a user's text names this copy: in any case, and with or without owner and tag."""
-        if self.kind == "peers" and len(text) >= _DIGEST_CHARS_MIN and self.directory.name.startswith(text.lower()):
-            return True
-        names = set(self.aliases)
-        if self.name is not None:
-            full = {str(self.name).lower(), self.name.repository.lower()}
-            names |= full | {name.partition("/")[2] for name in full}
-        return str(parse_hub_name(text) or text).lower().removesuffix(":latest") in names
-
-
-def _fetched_copies() -> Iterator[_Copy]:
-    root = data_dir() / MODELS
-    pointed = set()
-    for pointer in sorted(root.glob("*/*")):
-        if (pointer.parent / ORIGIN_FILE).exists() or _is_store(pointer.parent) or pointer.parent.is_symlink():
-            continue  # a model's directory, and not an owner's
-        directory = system.read_pointer(pointer)
-        name = parse_hub_name(f"{pointer.parent.name}/{unquote(pointer.name)}")
-        if directory is not None and name is not None and directory.is_dir():
-            pointed.add(directory)
-            yield _Copy("fetched", directory, name, pointer, {directory.name.lower()})
-    for directory in sorted(path for downloads in download_dirs() for path in downloads.glob("*")):
-        origin = local.origin_of(directory)
-        if origin is not None and not directory.is_symlink() and directory.resolve() not in pointed:
-            name = HubName(origin.repository, origin.tag)
-            yield _Copy("fetched", directory.resolve(), name, None, {directory.name.lower()})
-
-
-def _peer_copies(node_state: Path | None) -> Iterator[_Copy]:
-    states = {path.resolve() for path in (node_state, *state_dirs()) if path is not None}
-    for state in sorted(states):
-        history = read_history(state)
-        for directory in stores_of(state):
-            if _DIGEST.match(directory.name) and not directory.is_symlink() and _is_store(directory):
-                known = history.of_digest(directory.name)
-                aliases = {name_of_store(directory).lower(), known.ref.name.lower() if known is not None else ""} - {""}
-                name = parse_hub_name(known.ref.hub_name) if known is not None else None
-                yield _Copy("peers", directory.resolve(), name, None, aliases, state)
-
-
-def _find(text: str, node_state: Path | None) -> list[_Copy]:
-    """Return the copies of the one model that a text names."""
-    copies = [*_fetched_copies(), *_peer_copies(node_state)]
-    text = text.strip()
-    found = [copy for copy in copies if text and copy.is_called(text)]
-    exact = [copy for copy in found if copy.name is not None and str(copy.name).lower() == text.lower()]
-    with suppress(OSError, ValueError):
-        if not found and text and at_home(text).exists():
-            found = [copy for copy in copies if copy.directory == at_home(text).resolve()]
-            if not found:
-                raise RequestError(
-                    f"{text} was not fetched by meshmoe, so it is not deleted: remove it yourself", http_status=409
-                )
-    if not found:
-        raise RequestError(
-            f"no model named {text[:200]!r} was fetched: `meshmoe model list` shows those that were",
-            code="model_not_found",
-            http_status=404,
-        )
-    found = exact or found
-    names = sorted({str(copy.name) for copy in found if copy.name is not None})
-    digests = sorted({copy.directory.name[:16] for copy in found if copy.kind == "peers"})
-    for several in (names, digests):
-        if len(several) > 1:
-            raise RequestError(f"{text} fits several models: give one of {', '.join(several)}", http_status=409)
-    return found
 
 
 # -- deleting a model --------------------------------------------------------------------------------------------------
@@ -298,15 +186,19 @@ def _lock_unused(directory: Path, locks: ExitStack) -> None:
             ) from None
 
 
-def _notes(copy: _Copy) -> list[_Note]:
-    notes = [] if copy.state is None else [_Note(str(copy.state), copy.directory.name)]
-    for path in (copy.directory / USERS).glob("*.json"):
-        with suppress(OSError, msgspec.MsgspecError):
-            notes.append(msgspec.json.decode(path.read_bytes(), type=_Note))
-    return notes
+def _find(text: str, node_state: Path | None) -> list[Copy]:
+    text = text.strip()
+    path = None
+    with suppress(OSError, ValueError):
+        path = at_home(text).resolve(strict=True) if text else None
+    return removable(text, path, list_copies(node_state))
 
 
-def _require_not_in_custody(copy: _Copy) -> None:
+def _notes(copy: Copy) -> list[Note]:
+    return notes_in(copy.directory) + ([] if copy.state is None else [Note(str(copy.state), copy.directory.name)])
+
+
+def _require_not_in_custody(copy: Copy) -> None:
     """Refuse weights that a mesh counts on, even if the node that keeps them is not running."""
     for note in _notes(copy):
         state = Path(note.state_dir)
@@ -325,18 +217,18 @@ def _require_not_in_custody(copy: _Copy) -> None:
             )
 
 
-def _require_known_files(copy: _Copy) -> None:
+def _require_known_files(copy: Copy) -> None:
     """Refuse a download whose files cannot be told from the user's."""
     directory = copy.directory
-    if copy.name is None or _is_store(directory):
+    if copy.hub_name is None or _is_store(directory):
         return
     local.finish_commit(directory)
     if record := local.read_record(directory):
-        is_known = str(copy.name) in record
+        is_known = str(copy.hub_name) in record
     elif (directory / local.WRITTEN_FILE).exists() or not any(directory.glob("[!.]*")):
         is_known = True
     else:
-        is_known = bool(ownership.earlier_files(directory, copy.name, own_pointer(str(copy.name), directory)))
+        is_known = bool(ownership.earlier_files(directory, copy.hub_name, own_pointer(str(copy.hub_name), directory)))
     if not is_known:
         raise RequestError(
             f"{directory} has no record of which files were downloaded, so nothing is deleted: remove it yourself",
@@ -344,28 +236,28 @@ def _require_known_files(copy: _Copy) -> None:
         )
 
 
-def _files_of(copy: _Copy) -> list[Path]:
+def _files_of(copy: Copy) -> list[Path]:
     """List the files of a copy that no other model in its directory needs."""
     directory = copy.directory
     if _is_store(directory):
         folders = [directory / name for name in ("experts", "tower") if not (directory / name).is_symlink()]
         inner = [one for part in folders for one in part.glob("*") if part.name == "tower" or _EXPERT.match(one.name)]
-        named = [*STORE_FILES, *([NAME_FILE] if copy.kind == "peers" else [])]
+        named = [*STORE_FILES, *([NAME_FILE] if copy.place == "peers" else [])]
         outer = [directory / (name + ending) for name in named for ending in ("", ".part")]
         return [*inner, *outer, directory / MANIFEST_NAME]  # the manifest last, so that a failed deletion can be redone
-    if copy.name is not None:
-        ownership.adopt(directory, copy.name, own_pointer(str(copy.name), directory))
+    if copy.hub_name is not None:
+        ownership.adopt(directory, copy.hub_name, own_pointer(str(copy.hub_name), directory))
     record = local.read_record(directory)
-    names = {*record.pop(str(copy.name), ()), *ownership.written_digests(directory)}
+    names = {*record.pop(str(copy.hub_name), ()), *ownership.written_digests(directory)}
     names -= {name for files in record.values() for name in files}
     return [directory / name for name in sorted(names)]
 
 
-def _users_files(copy: _Copy, files: list[Path]) -> list[Path]:
+def _users_files(copy: Copy, files: list[Path]) -> list[Path]:
     """Select the files of a copy that must stay. Large ones are read if they have been touched."""
     if not _is_store(copy.directory):
         return [path for path in files if os.path.lexists(path) and not ownership.is_ours(path)]
-    if copy.kind == "peers":
+    if copy.place == "peers":
         return []
     from meshmoe.model.store.manifest import decode_manifest  # imports torch
 
@@ -378,19 +270,24 @@ def _users_files(copy: _Copy, files: list[Path]) -> list[Path]:
     return [*added, *ownership.edited_in_store(copy.directory, manifest)]
 
 
-def _delete(copy: _Copy, files: list[Path]) -> Removed:
+def _delete(copy: Copy, files: list[Path]) -> Removed:
     kept = _users_files(copy, files)
-    is_last = not local.read_record(copy.directory).keys() - {str(copy.name)}
+    is_last = not local.read_record(copy.directory).keys() - {str(copy.hub_name)}
     size_bytes = 0
     for path in [*files, *(local.partial_files(copy.directory) if is_last else ())]:
         if path not in kept and (path.is_symlink() or path.is_file()):
             size_bytes += path.lstat().st_size
             system.remove(path)
-    ownership.forget(copy.directory, str(copy.name), [path.name for path in files])
-    return Removed(copy.kind, str(copy.directory), size_bytes, tuple(path.name for path in kept))
+    ownership.forget(copy.directory, str(copy.hub_name), [path.name for path in files])
+    return Removed(
+        "peers" if copy.place == "peers" else "fetched",
+        str(copy.directory),
+        size_bytes,
+        tuple(path.name for path in kept),
+    )
 
 
-def _tidy(copy: _Copy) -> None:
+def _tidy(copy: Copy) -> None:
     """Remove the bookkeeping of a deleted copy, and the directories that have become empty."""
     directory = copy.directory
     if copy.pointer is not None:

@@ -23,7 +23,9 @@ from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.partial import PartialStore
 from meshmoe.node.cluster.network import Network
-from meshmoe.node.models.history import HISTORY_FILE, Choice, ModelHistory, read_history, write_history
+from meshmoe.node.models.finding import candidates_for
+from meshmoe.node.models.history import HISTORY_FILE, Choice, KnownModel, ModelHistory, read_history, write_history
+from meshmoe.node.models.places import list_copies
 from meshmoe.node.models.removal import note_custody
 from meshmoe.node.models.source import ModelSource, open_last_model, open_model
 from meshmoe.node.served_model import MeshModel, RequestGate
@@ -362,18 +364,24 @@ class SwitchDriver:
         whole = all(map(weights.has_expert, weights.experts()))
         return replace(candidate.source, name=model.name, whole=whole)
 
+    def paths_to_try(self, known: KnownModel) -> list[Path]:
+        """Return the path that a model was served from, or if its files are gone, where else they may be. Blocks."""
+        if known.has_files():
+            return [Path(known.path)]
+        return candidates_for(known, list_copies(self._settings.state_dir)) if known.path else []
+
     async def _find(self, model: ModelRef) -> Candidate | None:
         if model.digest in self._candidates:
             return self._candidates[model.digest]
         known = self._history.of_digest(model.digest)
-        if known is not None and known.path:
+        for path in await trio.to_thread.run_sync(self.paths_to_try, known) if known is not None else ():
             try:
-                source = await open_model(Path(known.path), self._settings.cache_dir, lambda *_: None)
+                source = await open_model(path, self._settings.cache_dir, lambda *_: None)
                 if source.manifest.model_digest == model.digest:
                     return Candidate(source)
-                logger.info("%s holds other weights than when it was %s", known.path, model.name)
+                logger.info("%s holds other weights than %s", path, model.name)
             except (MeshmoeError, OSError) as error:
-                logger.info("the files of %s are gone from this machine: %s", model.name, error)
+                logger.info("the files of %s cannot be used: %s", model.name, error)
         stored = await open_last_model(self._settings, model.digest)
         return Candidate(stored) if stored is not None else None
 

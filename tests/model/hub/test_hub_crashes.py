@@ -22,7 +22,7 @@ from meshmoe.model import checkpoint
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.hub import digests, download
 from meshmoe.model.store.unit_names import UnitName
-from meshmoe.node.paths import find_model, needs_download, place_for
+from meshmoe.node.models.places import find_model, needs_download, place_for
 from tests.model.hub.hub_commands import hub as hub
 from tests.model.hub.hub_commands import run
 from tests.model.hub.hub_support import REPO, Hub

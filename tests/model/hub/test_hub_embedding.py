@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from meshmoe.cli.model import info
 from meshmoe.core.errors import CheckpointError
 from meshmoe.node.local.catalog import Catalog
-from meshmoe.node.paths import find_model
+from meshmoe.node.models.places import find_model
 from tests.engine.embedding_support import embed, rerank
 from tests.model.embedding.embedding_models import (
     TEXTS,

@@ -20,7 +20,7 @@ from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.hub import local
 from meshmoe.model.store.partial import open_model
 from meshmoe.model.vision.mmproj import find_mmproj
-from meshmoe.node.paths import find_model, needs_download, remember
+from meshmoe.node.models.places import find_model, needs_download, remember
 from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
 from tests.model.hub.hub_commands import hub as hub
 from tests.model.hub.hub_commands import run

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.node.paths import find_model, model_name, needs_download, place_for, remember, repository_of
+from meshmoe.node.models.places import find_model, needs_download, place_for, remember, repository_of
+from meshmoe.node.paths import model_name
 
 NAME = "Qwen/Tiny-A1B"
 
@@ -20,17 +21,18 @@ def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "data" / "meshmoe" / "models"
 
 
-def cached(root: Path, commit: str) -> Path:
+def cached(root: Path, commit: str, branch: str = "main") -> Path:
     snapshot = root / "hub" / "models--Qwen--Tiny-A1B" / "snapshots" / commit
     snapshot.mkdir(parents=True)
+    (snapshot.parents[1] / "refs").mkdir(exist_ok=True)
+    (snapshot.parents[1] / "refs" / branch).write_text(commit)
     return snapshot
 
 
 def test_a_model_of_the_hubs_cache(tmp_path: Path) -> None:
     old, main = cached(tmp_path, "a" * 40), cached(tmp_path, "b" * 40)
     folder = main.parents[1]
-    (folder / "refs").mkdir()
-    (folder / "refs" / "main").write_text("b" * 40)
+    touch(main, "config.json", "tokenizer.json", "model.safetensors")
     assert find_model(NAME) == find_model(str(folder)) == find_model(str(main)) == main
     assert find_model(str(old)) == old
     assert model_name(main) == "Tiny-A1B"
@@ -102,18 +104,21 @@ def test_the_hub_decides_between_cached_quantizations_unless_offline(
         needs_download(NAME)
 
 
-def test_a_complete_snapshot_is_preferred_to_a_newer_partial_download(tmp_path: Path, data: Path) -> None:
-    old, main = cached(tmp_path, "a" * 40), cached(tmp_path, "b" * 40)
-    touch(main.parents[1], "refs/main")
-    (main.parents[1] / "refs" / "main").write_text("b" * 40)
+def test_a_snapshot_counts_only_if_it_is_the_revision_and_complete(tmp_path: Path, data: Path) -> None:
+    old, main = cached(tmp_path, "a" * 40, "step1000"), cached(tmp_path, "b" * 40)
     touch(old, "config.json", "tokenizer.json", "model.safetensors", "T-Q8_0.gguf")
     touch(main, "config.json", "model-00001-of-00002.safetensors", "T-Q8_0-00001-of-00002.gguf")
     touch(data / "Tiny-A1B", "config.json", ".model.safetensors.0123.part")
     remember(NAME, data / "Tiny-A1B")
-    assert not needs_download(NAME)
-    assert find_model(NAME) == find_model(str(old.parents[1])) == old
-    assert find_model(f"{NAME}:Q8_0") == old / "T-Q8_0.gguf"
+    assert needs_download(NAME)
+    assert needs_download(f"{NAME}:Q8_0")
+    assert find_model(f"{NAME}@step1000") == find_model(str(old.parents[1])) == old
+    assert find_model(f"{NAME}:Q8_0@step1000") == old / "T-Q8_0.gguf"
     touch(main, "model-00002-of-00002.safetensors", "tokenizer.json")
+    touch(main.parents[1], f"trees/{main.name}.json")
+    (main.parents[1] / f"trees/{main.name}.json").write_text('{"files": {"chat_template.jinja": {}}}')
+    assert needs_download(NAME)
+    touch(main, "chat_template.jinja")
     assert find_model(NAME) == main
     assert find_model(f"{NAME}@aaaaaaa") == old
     touch(data / "Tiny-A1B", "model.safetensors")

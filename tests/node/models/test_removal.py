@@ -17,8 +17,9 @@ from meshmoe.model.hub import local, ownership
 from meshmoe.model.hub.names import parse_hub_name
 from meshmoe.node.cluster.security import Security
 from meshmoe.node.models.history import ModelHistory, write_history
+from meshmoe.node.models.places import needs_download, place_for, remember
 from meshmoe.node.models.removal import mark_in_use, note_custody, remove_model
-from meshmoe.node.paths import needs_download, place_for, remember, state_dir
+from meshmoe.node.paths import state_dir
 from meshmoe.switching.records import Ledger, ModelRef, Switch
 
 DIGEST, OTHER = "ab" * 20, "cd" * 20

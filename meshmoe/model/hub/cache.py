@@ -1,0 +1,115 @@
+"""Reads the cache of Hugging Face's own library. Its files are only ever read.
+
+A repository's folder, such as ``models--Qwen--Qwen3-30B-A3B``, has ``snapshots/COMMIT`` with the files that some
+program has asked for, and ``refs/BRANCH`` with a branch's commit. ``trees/COMMIT.json`` may list all files of a commit,
+and ``.no_exist/COMMIT`` some that it does not have. This module does not import torch.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from meshmoe.model.hub import local
+from meshmoe.model.hub.names import COMMIT_CHARS_MIN, USUAL, HubName, is_mmproj
+from meshmoe.model.store.unit_names import MODEL_FILES, PROCESSOR_FILES
+
+_TOKENIZER_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "spiece.model", "tiktoken.model")
+
+
+class _Tree(msgspec.Struct):
+    files: dict[str, msgspec.Raw]
+
+
+def folders() -> list[Path]:
+    """List the folders of all cached repositories."""
+    from huggingface_hub import constants
+
+    return sorted(Path(constants.HF_HUB_CACHE).glob("models--*--*"))
+
+
+def is_offline() -> bool:
+    """Return whether the user has turned the hub off."""
+    from huggingface_hub import constants
+
+    return constants.is_offline_mode()
+
+
+def repository_of_folder(folder: Path) -> str:
+    """Return ``owner/name`` for one of the `folders`."""
+    return folder.name.removeprefix("models--").replace("--", "/", 1)
+
+
+def is_snapshot(directory: Path) -> bool:
+    """Return whether a directory is a snapshot, by its path alone."""
+    return directory.match("models--*/snapshots/*")
+
+
+def snapshots(folder: Path, revision: str = "") -> list[Path]:
+    """Return the cached snapshots of a revision. Without a revision, return all: the main branch, then the newest."""
+    found = [path for path in folder.glob("snapshots/*") if path.is_dir()]
+    if revision:
+        is_commit = len(revision) >= COMMIT_CHARS_MIN
+        return [one for one in found if revision in branches_of(one) or (is_commit and one.name.startswith(revision))]
+    return sorted(found, key=lambda path: ("" not in branches_of(path), -path.stat().st_mtime))
+
+
+def branches_of(snapshot: Path) -> tuple[str, ...]:
+    """Return the branches and git tags that were at a snapshot's commit when last seen. The main branch is empty."""
+    refs = snapshot.parents[1] / "refs"
+    found = []
+    for ref in sorted(refs.rglob("*")):
+        with suppress(OSError, ValueError):
+            if ref.is_file() and ref.read_text("utf-8-sig").strip() == snapshot.name:
+                name = ref.relative_to(refs).as_posix()
+                found.append("" if name == "main" else name)
+    return tuple(found)
+
+
+def cached_model(folder: Path, name: HubName) -> Path | None:
+    """Find a complete model in the first of a folder's `snapshots` that has one. Raises as `model_in_snapshot`."""
+    found = (model_in_snapshot(snapshot, name.tag, name.repository) for snapshot in snapshots(folder, name.revision))
+    return next(filter(None, found), None)
+
+
+def model_in_snapshot(snapshot: Path, tag: str, where: str) -> Path | None:
+    """Find a model of which no file is known to be missing. Returns and raises as `local.model_in`."""
+    found = local.model_in(snapshot, tag, where)
+    if found is None or tag:
+        return found
+    if found == snapshot:
+        wanted = (_published_files(snapshot) or set()) & {*MODEL_FILES, *PROCESSOR_FILES, "modules.json"}
+        present = {path.name for path in snapshot.iterdir() if path.is_file()}
+        return found if present.intersection(_TOKENIZER_FILES) and wanted <= present else None
+    return local.as_directory(snapshot, found)
+
+
+def unsure_files(snapshot: Path) -> tuple[str, ...]:
+    """List the files that a snapshot lacks, that the hub may have, and that would change the output.
+
+    For a checkpoint, these have its stop tokens and its chat template. For GGUF models, they are the vision encoder,
+    and the quantization that a name without a tag prefers.
+    """
+    published = _published_files(snapshot)
+    if not local.has_safetensors(snapshot) and not local.has_pickle(snapshot):
+        present = local.visible_files(snapshot)
+        lacking = [] if any(map(is_mmproj, present)) or not any(map(is_mmproj, published or ())) else ["mmproj"]
+        is_usual = any(USUAL[0].lower() in name.lower() for name in present)
+        return (*lacking, *(() if is_usual else (USUAL[0],)))
+    if published is not None:
+        return ()
+    wanted = ["generation_config.json", "tokenizer_config.json", "chat_template.jinja"]
+    with suppress(OSError):
+        if (snapshot / "chat_template.json").is_file() or b'"chat_template"' in (snapshot / wanted[1]).read_bytes():
+            wanted.pop()
+    absent = snapshot.parents[1] / ".no_exist" / snapshot.name
+    return tuple(name for name in wanted if not (snapshot / name).is_file() and not (absent / name).exists())
+
+
+def _published_files(snapshot: Path) -> set[str] | None:
+    with suppress(OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
+        tree = snapshot.parents[1] / "trees" / f"{snapshot.name}.json"
+        return set(msgspec.json.decode(tree.read_bytes(), type=_Tree).files)
+    return None

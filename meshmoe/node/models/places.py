@@ -1,0 +1,406 @@
+"""Lists the models on this machine for `meshmoe.node.models.finding`, and chooses the directory for a download.
+
+The places are meshmoe's downloads (in the data directory, in ``storage``, or wherever ``--to`` has put them), Hugging
+Face's cache, Ollama's store, and the files that nodes have served or received. A download describes itself, so it is
+found after a move. This module does not import torch.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import quote, unquote
+
+import msgspec
+
+from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError
+from meshmoe.core.files import at_home
+from meshmoe.core.system import system
+from meshmoe.model.bundled import bundled_model_dir
+from meshmoe.model.hub import cache, local
+from meshmoe.model.hub.names import AmbiguousModelError, HubName, listed, parse_hub_name, stem_of
+from meshmoe.model.hub.ollama import ollama_dirs, ollama_models
+from meshmoe.model.hub.reuse import Stock
+from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
+from meshmoe.node.local.names import NAME_CHARS_MAX
+from meshmoe.node.models.finding import DIGEST_CHARS, Copy, find, of_repository
+from meshmoe.node.models.history import read_history
+from meshmoe.node.paths import MODELS, data_dir, download_dirs, is_absent, name_of_store, state_dirs, stores_of
+
+logger = logging.getLogger(__name__)
+
+USERS = ".users"
+"""The subdirectory of a download with a `Note` from each node that has used it for its mesh."""
+
+
+class Note(msgspec.Struct):
+    """Says that the node with this state directory has used a directory's model, and which digest that has."""
+
+    state_dir: str
+    digest: str
+
+
+def notes_in(directory: Path) -> list[Note]:
+    """Read the notes in a directory's `USERS`."""
+    notes = []
+    for path in (directory / USERS).glob("*.json"):
+        with suppress(OSError, msgspec.MsgspecError):
+            notes.append(msgspec.json.decode(path.read_bytes(), type=Note))
+    return notes
+
+
+# -- the listing -------------------------------------------------------------------------------------------------------
+
+
+def list_copies(state: Path | None = None) -> list[Copy]:
+    """List all models on this machine, except those that cannot be read. ``state`` is a further state directory."""
+    bundled = bundled_model_dir()
+    found = [Copy("bundled", bundled.name, bundled, bundled)]
+    with suppress(ConfigError):  # a user without a home directory has no downloads
+        found += downloads(data_dir() / MODELS)
+    states = list(dict.fromkeys(path.resolve() for path in (state, *state_dirs()) if path is not None))
+    for one in states:
+        with suppress(OSError):
+            found += _of_node(one)
+    for folder in cache.folders():
+        with suppress(OSError):
+            found += _of_cache(folder)
+    return found + [Copy("ollama", name, path, path.parent) for name, path in ollama_models(ollama_dirs()).items()]
+
+
+def downloads(models: Path) -> list[Copy]:
+    """List the downloads, given the directory that `remember` writes to. Those that a pointer leads to come first."""
+    roots = [models]
+    with suppress(OSError, MeshmoeError):  # the drive of `storage` may be gone while a node runs
+        roots += download_dirs()[:-1]
+    named: dict[tuple[str, Path], Path | None] = {}
+    for name, directory, link in _pointed(roots):
+        named.setdefault((name, directory), link)
+    own = []
+    for path in (path for root in roots for path in sorted(root.glob("*"))):
+        with suppress(OSError):
+            directory = path.resolve()
+            taken = {name.lower() for name, other in named if other == directory}
+            names = list(local.read_record(directory))
+            if not names and not taken and (origin := local.origin_of(directory)) is not None:
+                names = [str(HubName(origin.repository, origin.tag))]
+            named |= {(name, directory): None for name in names if name.lower() not in taken}
+            if not names and not taken and directory.is_dir() and not local.is_unfinished(directory):
+                own.append(Copy("served", path.name, directory, directory))
+    found = []
+    for (name, directory), pointer in named.items():
+        with suppress(OSError, CheckpointError):
+            if (parsed := parse_hub_name(name)) is not None:
+                found.append(_download(parsed, directory, pointer))
+    return found + own
+
+
+def _pointed(roots: Sequence[Path]) -> Iterator[tuple[str, Path, Path]]:
+    """Yield the name, the directory and the pointer of each download that a pointer leads to."""
+    for pointer in (pointer for root in roots for pointer in sorted(root.glob("*/*"))):
+        with suppress(OSError, CheckpointError):
+            owner = pointer.parent
+            if owner.is_symlink() or (owner / ORIGIN_FILE).exists() or (owner / MANIFEST_NAME).exists():
+                continue  # a model's directory
+            name = parse_hub_name(f"{owner.name}/{unquote(pointer.name)}")
+            if name is None or (place := system.read_pointer(pointer)) is None:
+                continue
+            moved = owner.parent / place.name  # pointers are absolute, and may have been moved with their directories
+            if not place.exists() and place.parent.name == MODELS:
+                origin = local.origin_of(moved)
+                place = moved.resolve() if origin is None or origin.repository == name.repository else place
+            if place.is_dir():
+                yield str(name), place, pointer
+
+
+def _download(name: HubName, directory: Path, pointer: Path | None) -> Copy:
+    path = None
+    with suppress(AmbiguousModelError):  # no record says which of several models it is
+        path = local.fetched_model(directory, name)
+    files = local.read_record(directory).get(str(name), ())
+    origin = local.origin_of(directory)
+    if origin is not None and origin.tag != name.tag and stem_of(origin.tag) != stem_of(name.tag):
+        origin = HubName(origin.repository)  # the commit is that of another model in the directory
+    return Copy(
+        "fetched",
+        str(name),
+        path or directory,
+        directory,
+        is_complete=path is not None,
+        aliases=(directory.name,),
+        origin=origin,
+        ggufs=tuple(file for file in files if file.lower().endswith(".gguf")),
+        digests=frozenset(note.digest for note in notes_in(directory)),
+        pointer=pointer,
+    )
+
+
+def _of_node(state: Path) -> Iterator[Copy]:
+    history = read_history(state)
+    for known in reversed(history.models):
+        if known.has_files():
+            path = Path(known.path)
+            directory = path.parent if path.is_file() else path
+            yield Copy("served", known.ref.name, path, directory, digests=frozenset({known.ref.digest}))
+    for store in stores_of(state):
+        if re.fullmatch("[0-9a-f]{40}", store.name) and not store.is_symlink() and (store / MANIFEST_NAME).is_file():
+            seen = history.of_digest(store.name)
+            aliases = (store.name[:DIGEST_CHARS], *([seen.ref.name] if seen is not None else []))
+            origin = parse_hub_name(seen.ref.hub_name) if seen is not None else None
+            name = name_of_store(store) or aliases[0]
+            yield Copy("peers", name, store, store.resolve(), aliases=aliases, origin=origin, state=state)
+
+
+def _of_cache(folder: Path) -> Iterator[Copy]:
+    repository = cache.repository_of_folder(folder)
+    for snapshot in cache.snapshots(folder):
+        branches = cache.branches_of(snapshot)
+        path = None
+        with suppress(AmbiguousModelError):  # a tag may select one
+            path = cache.model_in_snapshot(snapshot, "", repository)
+        yield Copy(
+            "hub cache",
+            str(HubName(repository, "", min(branches, default=snapshot.name[:12]))),
+            path or snapshot,
+            snapshot,
+            is_complete=path is not None,
+            unsure=cache.unsure_files(snapshot),
+            origin=HubName(repository, "", snapshot.name),
+            branches=branches,
+            ggufs=tuple(file for file in local.visible_files(snapshot) if file.lower().endswith(".gguf")),
+        )
+
+
+def fetched_models(models: Path) -> dict[str, Path]:
+    """Return the complete models that were downloaded, by name, given the directory that `remember` writes to."""
+    found: dict[str, Path] = {}
+    for copy in downloads(models):
+        if copy.place == "fetched" and copy.is_complete:
+            found.setdefault(copy.name, copy.path)
+    return found
+
+
+def stock_for(directory: Path) -> Stock:
+    """Collect the files that a download into a directory need not get from the hub.
+
+    In a directory of the user's choice they are copied, because the user may go on to change them.
+    """
+    files = [blob for ollama in ollama_dirs() for blob in ollama.glob("blobs/sha256-*")]
+    for place in dict.fromkeys(one.directory for one in list_copies() if one.place in ("fetched", "hub cache")):
+        files += [place / name for name in local.visible_files(place)] if cache.is_snapshot(place) else place.glob("*")
+    return Stock(files, may_link=_is_our_choice(directory))
+
+
+# -- from a command's argument to a path -------------------------------------------------------------------------------
+
+
+def repository_of(named: str) -> str:
+    """Convert a hub URL to the form ``owner/name[:tag][@revision]``. Any other text is only stripped."""
+    return str(parse_hub_name(named) or named.strip())
+
+
+def is_short_name(text: str) -> bool:
+    """Return whether an argument can only be a name without an owner, and not a path (existing or not) or a URL."""
+    is_word = re.fullmatch(r"\w[^/\\]*", text) is not None and not text.lower().endswith(".gguf")
+    return is_word and not any(os.path.lexists(at_home(part)) for part in (text, text.rpartition(":")[0] or text))
+
+
+def find_named(text: str) -> Copy | None:
+    """Return the model on this machine that a name stands for, or None. Raises as `find`."""
+    return find(text, list_copies())
+
+
+def find_in_ollama(text: str) -> Copy | None:
+    """Return the model that ``ollama list`` shows under exactly this name."""
+    wanted = (text.lower(), f"{text.lower()}:latest")
+    return next((copy for copy in list_copies() if copy.place == "ollama" and copy.name.lower() in wanted), None)
+
+
+def find_model(named: str) -> Path:
+    """Resolve a model argument to a path: as a path, as ``DIRECTORY:TAG``, or else by `find`.
+
+    An unfinished download is returned if there is nothing else, because opening it reports what is missing.
+
+    Raises:
+        CheckpointError: The name is ambiguous, no such model is on this machine, or the path is not valid UTF-8.
+    """
+    if "\N{REPLACEMENT CHARACTER}" in os.fsencode(named).decode("utf-8", "replace"):
+        raise CheckpointError(
+            f"{ascii(os.fsencode(named))[1:]} is not UTF-8 text, as the path of a model must be: rename it"
+        )
+    if (on_disk := _split_path(named)) is not None:
+        return _model_at(*on_disk)
+    name = parse_hub_name(named)
+    if name is None and not is_short_name(named):
+        return at_home(named)
+    copies = list_copies()
+    if (found := find(named, copies)) is not None:
+        return found.path
+    if name is None:
+        raise unknown_name(named)
+    for copy in of_repository(name, copies):
+        if copy.name.lower() == str(name).lower() and local.is_unfinished(copy.directory):
+            return copy.directory
+    raise CheckpointError(
+        f"there is no directory {named}, and no such model was fetched: `meshmoe model fetch {named}` gets it"
+        + _other_copies(name, copies)
+    )
+
+
+def name_to_download(named: str, *, unless_unsure: bool = False) -> str | None:
+    """Return the name to ask the hub for, or None if a model argument needs nothing from there.
+
+    A copy that may lack files is completed from the hub, except in offline mode or with ``unless_unsure``.
+
+    Raises:
+        CheckpointError: The name fits several models here, or in offline mode only other revisions.
+    """
+    name = parse_hub_name(named)
+    if _split_path(named) is not None or (name is None and not is_short_name(named)):
+        return None
+    copies = list_copies()
+    try:
+        found = find(named, copies)
+    except AmbiguousModelError:
+        if name is None or name.tag or cache.is_offline():
+            raise
+        return str(name)  # the hub may have the default quantization, which is not among those in the cache
+    if found is not None and found.unsure and not unless_unsure:
+        if not cache.is_offline():
+            return str(name or found.name)
+        warn_unsure(found, "$HF_HUB_OFFLINE is set")
+    if found is not None or name is None:
+        return None
+    if cache.is_offline() and (others := _other_copies(name, copies)):
+        raise CheckpointError(f"{name} is not complete on this machine: unset $HF_HUB_OFFLINE to download it{others}")
+    return str(name)
+
+
+def needs_download(named: str) -> bool:
+    """Return whether a model argument names a model on the hub of which this machine has no complete copy."""
+    return name_to_download(named, unless_unsure=True) is not None
+
+
+def warn_unsure(copy: Copy, why: object) -> None:
+    """Tell the user that a copy is used although the hub could not be asked whether it has all files."""
+    logger.warning("using %s without %s, which the hub may have: %s", copy.path, " and ".join(copy.unsure), why)
+
+
+def unknown_name(text: str) -> CheckpointError:
+    """Build the error for a short name that `find` does not know, such as one from Ollama's library."""
+    names = {copy.name for copy in list_copies() if copy.is_complete}
+    return CheckpointError(
+        f"no model named {text[:NAME_CHARS_MAX]!r} is on this machine: to download one, give its OWNER/NAME on Hugging "
+        f"Face, such as ibm-granite/granite-3.1-1b-a400m-instruct; or give a path, or one of {listed(names)}"
+    )
+
+
+def _other_copies(name: HubName, copies: Sequence[Copy]) -> str:
+    others = {copy.name for copy in of_repository(name, copies) if copy.is_complete}
+    return f"; this machine has {listed(others)}" if others else ""
+
+
+def _split_path(named: str) -> tuple[Path, str] | None:
+    """Split ``PATH`` or ``DIRECTORY:TAG`` into path and tag. Returns None if the path does not exist."""
+    directory, _, tag = named.rpartition(":")
+    with suppress(OSError):  # a URL may be longer than a file name can be
+        if at_home(named).exists():
+            return at_home(named), ""
+        if directory and tag and not tag.startswith(("/", "\\")) and at_home(directory).is_dir():
+            return at_home(directory), tag
+    return None
+
+
+def _model_at(path: Path, tag: str) -> Path:
+    """Select the model at a path, which may be a folder of the hub's cache."""
+    local.finish_commit(path)
+    snapshots = [] if (path / "config.json").exists() else cache.snapshots(path)
+    if snapshots and (found := cache.cached_model(path, HubName(str(path), tag))) is not None:
+        return found
+    place = snapshots[0] if snapshots else path
+    return local.gguf_in(place, tag, str(path)) if tag else place
+
+
+# -- where a download goes ---------------------------------------------------------------------------------------------
+
+
+def place_for(named: str) -> Path:
+    """Return the directory for a model from the hub: the one that it is already in, or one that no other model uses."""
+    models = download_dirs()[0]
+    name = _hub_name(named)
+    copies = [copy for copy in downloads(data_dir() / MODELS) if copy.place == "fetched"]
+    if own := [copy for copy in copies if copy.name.lower() == str(name).lower()]:
+        return min(own, key=lambda copy: not copy.is_complete).directory
+    owner, _, short = name.repository.rpartition("/")
+    words = [stem_of(name.tag)] if name.tag.lower().endswith(".gguf") else [short, name.tag]
+    plain = re.sub(r"[^\w.-]+", "-", "-".join(filter(None, [*words, name.revision])))
+    taken = {*map(system.read_pointer, (data_dir() / MODELS).glob("*/*")), *(copy.directory for copy in copies)}
+    taken.discard(system.read_pointer(_pointer_of(name)))
+    for place in (models / plain, models / f"{owner}-{plain}"):
+        if place.resolve() not in taken:
+            return place
+    return models / f"{owner}-{plain}-{hashlib.sha256(str(name).encode()).hexdigest()[:8]}"
+
+
+def require_mounted(named: str) -> None:
+    """Refuse to download a model again that was fetched to a drive which does not seem to be mounted now.
+
+    That is so if its directory is an empty mount point, or if the directory above it is missing or empty.
+
+    Raises:
+        CheckpointError: The model's name leads to such a place.
+    """
+    place = system.read_pointer(_pointer_of(_hub_name(named)))
+    if place is None or any(place.is_relative_to(root.resolve()) for root in download_dirs()):
+        return
+    if is_absent(place if place.exists() else place.parent):
+        raise CheckpointError(
+            f"{named} was fetched to {place}, which is missing: mount its drive, or download it again with "
+            f"`meshmoe model fetch {named}`"
+        )
+
+
+def fetched_into(directory: Path, named: str) -> Path | None:
+    """Return the complete model that was downloaded into a directory under a name, or None."""
+    return local.fetched_model(directory, _hub_name(named))
+
+
+def remember(named: str, directory: Path) -> None:
+    """Let `find_model` find a downloaded model by its name. Does nothing if the data directory is not writable."""
+    with suppress(OSError, ConfigError):
+        pointer = _pointer_of(_hub_name(named))
+        pointer.parent.mkdir(parents=True, exist_ok=True)
+        system.write_pointer(pointer, directory)
+
+
+def own_pointer(named: str, directory: Path) -> Path | None:
+    """Return the pointer from a model's name to a directory, if that is a directory which meshmoe has chosen."""
+    with suppress(ConfigError):  # a user without a home directory
+        for copy in downloads(data_dir() / MODELS) if _is_our_choice(directory) else ():
+            if (copy.name.lower(), copy.directory) == (named.lower(), directory.resolve()):
+                return copy.pointer
+    return None
+
+
+def _is_our_choice(directory: Path) -> bool:
+    with suppress(ConfigError):  # a user without a home directory
+        return directory.resolve().parent in map(Path.resolve, download_dirs())
+    return False
+
+
+def _hub_name(named: str) -> HubName:
+    return parse_hub_name(named) or HubName(named)
+
+
+def _pointer_of(name: HubName) -> Path:
+    """Return the pointer, a symbolic link where there are such, from a model's name to its directory."""
+    owner, _, rest = str(name).partition("/")
+    link = data_dir() / MODELS / owner / system.file_name(quote(rest, safe=":@"))
+    # The hub ignores letter case, so another spelling must not become a second download.
+    spellings = (one for one in link.parent.parent.glob("*/*") if str(one).lower() == str(link).lower())
+    return link if os.path.lexists(link) else next(spellings, link)
