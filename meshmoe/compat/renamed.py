@@ -211,6 +211,7 @@ MODULES: dict[str, str] = {
     "meshmoe.node.peers": "meshmoe.node.cluster.peers",
     "meshmoe.node.pipeline_routes": "meshmoe.node.drivers.routes",
     "meshmoe.node.placement_driver": "meshmoe.node.drivers.placement",
+    "meshmoe.node.local.names": "meshmoe.node.models.names",
     "meshmoe.node.local.short_names": "meshmoe.compat.retired.model_files",
     "meshmoe.node.places": "meshmoe.node.paths",
     "meshmoe.node.relay_links": "meshmoe.node.serving.relay_links",

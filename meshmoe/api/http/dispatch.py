@@ -29,8 +29,8 @@ from meshmoe.api.streaming import stream_error, watching, while_wanted
 from meshmoe.core.errors import CapacityError, MeshmoeError, PeerError, RequestError, cause
 from meshmoe.core.ids import NodeId
 from meshmoe.node.local.forwarding import Output, Write
-from meshmoe.node.local.names import DEFAULT_NAME
 from meshmoe.node.local.registry import Selection
+from meshmoe.node.models.names import DEFAULT_NAME
 from meshmoe.node.settings import RequestDefaults
 from meshmoe.transport.messages import ForwardedDefaults, RequestHead, ResponseHead
 

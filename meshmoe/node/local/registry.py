@@ -21,8 +21,8 @@ from meshmoe.node.cluster.network import Network
 from meshmoe.node.local.catalog import Catalog, CatalogEntry, cached_repository
 from meshmoe.node.local.forwarding import Forwarding, Handler, Write
 from meshmoe.node.local.loading import ModelCard, Reserve, open_local_model, read_card
-from meshmoe.node.local.names import DEFAULT_NAME, best_match, is_among, is_default, not_found
 from meshmoe.node.local.residency import Residency
+from meshmoe.node.models.names import DEFAULT_NAME, best_match, is_among, is_default, not_found
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, unused_kv_bytes
 from meshmoe.node.serving.requests import Meters

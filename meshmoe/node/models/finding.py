@@ -29,8 +29,8 @@ from meshmoe.model.hub.names import (
     quantization_of,
     stem_of,
 )
-from meshmoe.node.local.names import best_match
 from meshmoe.node.models.history import KnownModel, ModelHistory
+from meshmoe.node.models.names import best_match
 from meshmoe.switching.records import ModelRef
 
 Place = Literal["bundled", "fetched", "served", "hub cache", "ollama", "peers"]

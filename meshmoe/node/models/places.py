@@ -27,9 +27,9 @@ from meshmoe.model.hub.names import AmbiguousModelError, HubName, listed, parse_
 from meshmoe.model.hub.ollama import ollama_dirs, ollama_models
 from meshmoe.model.hub.reuse import Stock
 from meshmoe.model.store.unit_names import MANIFEST_NAME, ORIGIN_FILE
-from meshmoe.node.local.names import NAME_CHARS_MAX
 from meshmoe.node.models.finding import DIGEST_CHARS, Copy, find, of_repository
 from meshmoe.node.models.history import read_history
+from meshmoe.node.models.names import NAME_CHARS_MAX
 from meshmoe.node.paths import MODELS, data_dir, download_dirs, is_absent, name_of_store, state_dirs, stores_of
 
 logger = logging.getLogger(__name__)
