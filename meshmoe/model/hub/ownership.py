@@ -211,9 +211,9 @@ def earlier_files(directory: Path, name: HubName, pointer: Path | None) -> list[
 def _older(directory: Path, names: Iterable[str], mark: Path) -> list[str]:
     """Select the files that have not changed after ``mark`` was written."""
     end = mark.lstat()
-    end_ns = end.st_ctime_ns if mark.is_symlink() else system.changed_ns(mark)
+    end_ns = system.changed_ns(mark) if mark.exists() else 0
     # The status time also shows a file that was moved in with an old date, but only until the directory is copied.
-    is_in_place = end_ns - end.st_mtime_ns < _SAME_WRITE_NS
+    is_in_place = not mark.is_symlink() and end_ns - end.st_mtime_ns < _SAME_WRITE_NS
     entries = {name: _entry(directory / name, "") for name in names}
     unmodified = {name: one for name, one in entries.items() if one.modified_ns <= end.st_mtime_ns}
     return [name for name, one in unmodified.items() if not is_in_place or one.changed_ns <= end_ns]

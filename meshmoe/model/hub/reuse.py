@@ -63,5 +63,5 @@ def _link(part: Path, source: Path) -> bool:
         return True
     with suppress(OSError):
         if is_blob:  # on another drive, or of another user
-            part.symlink_to(target)
-    return part.is_symlink()
+            system.link_file(part, target)
+    return part.exists()
