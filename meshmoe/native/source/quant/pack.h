@@ -493,6 +493,78 @@ INLINE_FN void pack_panel(const int scheme, const int kind, const Published *p, 
     }
 }
 
+/* One 32-bit word of each of a panel's rows. */
+typedef uint32_t RowWords[PANEL];
+
+/* Write the two scale bytes of block `at` for all rows. `w` has the rows' super-blocks. */
+INLINE_FN void put_k_scales(const int kind, const RowWords *w, int at, uint8_t *to) {
+    uint8_t scales[2][PANEL];
+    for (int l = 0; l < PANEL; l++) {
+        if (kind == Q6_K) {
+            const uint32_t both = w[48 + at / 2][l] >> 16 * (at % 2);
+            scales[0][l] = (uint8_t)both;
+            scales[1][l] = (uint8_t)(both >> 8);
+        } else {
+            const uint32_t scale = w[1][l] >> 8 * (at % 4);
+            const uint32_t least = w[2][l] >> 8 * (at % 4);
+            const uint32_t rest = w[3][l] >> 8 * (at % 4);
+            scales[0][l] = (uint8_t)(at < 4 ? scale & 63 : (rest & 15) | (scale >> 2 & 48));
+            scales[1][l] = (uint8_t)(at < 4 ? least & 63 : (rest >> 4 & 15) | (least >> 2 & 48));
+        }
+    }
+    memcpy(to, scales, sizeof scales);
+}
+
+/* Write the codes of block `at` for all rows. */
+INLINE_FN void put_k_codes(const int kind, const RowWords *w, int at, uint8_t *to) {
+    const RowWords *low = kind == Q6_K ? w + 16 * (at / 4) + 8 * (at % 2) : w + (kind == Q5_K ? 12 : 4) + 8 * (at / 2);
+    const int shift = kind == Q6_K ? 4 * (at % 4 / 2) : 4 * (at % 2);
+    RowWords codes[6];
+    for (int l = 0; l < PANEL; l++) {
+        uint32_t high[2] = {0};
+#pragma GCC unroll 8
+        for (int g = 0; g < 8; g++) {
+            const uint32_t nibbles = low[g][l] >> shift & 0x0f0f0f0fu;
+            codes[g / 2][l] = g % 2 ? codes[g / 2][l] | nibbles << 4 : nibbles;
+            if (kind == Q5_K) {
+                high[0] |= (w[4 + g][l] >> at & 0x01010101u) << g;
+            } else if (kind == Q6_K) {
+                high[g / 4] |= (w[32 + 8 * (at / 4) + g][l] >> 2 * (at % 4) & 0x03030303u) << 2 * (g % 4);
+            }
+        }
+        codes[4][l] = high[0];
+        codes[5][l] = high[1];
+    }
+    memcpy(to, codes, (size_t)code_bytes(form_of(kind)));
+}
+
+/* Like `pack_panel`, for a full panel in one of the formats that most GGUF files consist of. The super-blocks of its
+ * rows are transposed first, so that the compiler can vectorize the rest across the rows. */
+INLINE_FN void pack_k_panel(const int kind, const uint8_t *rows, int64_t row_bytes, int inputs, uint8_t *to) {
+    const int super_bytes = kind == Q4_K ? 144 : kind == Q5_K ? 176 : 210;
+    for (int begin = 0; begin < inputs / 256 * super_bytes; begin += super_bytes) {
+        RowWords w[52];
+        for (int l = 0; l < PANEL; l++) {
+            const uint8_t *in = rows + l * row_bytes + begin;
+#pragma GCC unroll 52
+            for (int i = 0; i < super_bytes / 4; i++) {
+                memcpy(&w[i][l], in + 4 * i, 4);
+            }
+            memcpy(to + 2 * l, kind == Q6_K ? in + 208 : in, 2);
+            if (kind != Q6_K) {
+                to[32 + 2 * l] = in[2];
+                to[33 + 2 * l] = in[3] ^ 0x80;
+            }
+        }
+        to += head_bytes(kind);
+#pragma GCC unroll 8
+        for (int at = 0; at < 8; at++, to += block_bytes(kind)) {
+            put_k_scales(kind, w, at, to);
+            put_k_codes(kind, w, at, to + scale_bytes(kind));
+        }
+    }
+}
+
 /* Fill the panels of a matrix. The last panel is padded with zeros. */
 static void pack(const Published *p, const Matrix *m, uint8_t *to) {
     const int inputs = m->inputs;
@@ -538,15 +610,23 @@ static void pack(const Published *p, const Matrix *m, uint8_t *to) {
     case scheme:                                                                                                       \
         pack_panel(scheme, kind, p, m, first, lanes, to);                                                              \
         break
+#define FROM_K(scheme, kind)                                                                                           \
+    case scheme:                                                                                                       \
+        if (lanes == PANEL) {                                                                                          \
+            pack_k_panel(kind, p->codes + first * p->row_bytes, p->row_bytes, inputs, to);                             \
+        } else {                                                                                                       \
+            pack_panel(scheme, kind, p, m, first, lanes, to);                                                          \
+        }                                                                                                              \
+        break
         switch (p->scheme) {
             FROM(FROM_Q4_0, Q4_0);
             FROM(FROM_Q4_1, Q4_1);
             FROM(FROM_Q5_0, Q5_0);
             FROM(FROM_Q5_1, Q5_1);
             FROM(FROM_Q8_0, Q8_0);
-            FROM(FROM_Q4_K, Q4_K);
-            FROM(FROM_Q5_K, Q5_K);
-            FROM(FROM_Q6_K, Q6_K);
+            FROM_K(FROM_Q4_K, Q4_K);
+            FROM_K(FROM_Q5_K, Q5_K);
+            FROM_K(FROM_Q6_K, Q6_K);
             FROM(FROM_GGUF_MXFP4, MXFP4);
             FROM(FROM_MXFP4, MXFP4);
             FROM(FROM_GGUF_NVFP4, NVFP4);
@@ -568,6 +648,7 @@ static void pack(const Published *p, const Matrix *m, uint8_t *to) {
             pack_panel(p->scheme, m->kind, p, m, first, lanes, to); /* float weights to be quantized */
         }
 #undef FROM
+#undef FROM_K
     }
 }
 
