@@ -11,6 +11,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from typing import BinaryIO
 
@@ -26,6 +27,47 @@ _CHUNK_BYTES = 256 << 10
 """Files are read in parts that fit in a CPU's cache."""
 
 _LIST_FILE = ".checksums"
+
+_STATE_ALIGNMENT_BYTES = 64
+_ZEROS = bytes(16)
+"""BLAKE2b's default salt and personalization."""
+
+
+class Blake2b:
+    """Computes the digests of ``hashlib.blake2b``, twice as fast with libsodium's SIMD code. It releases the GIL."""
+
+    def __init__(self, digest_size: int) -> None:
+        import_module("nacl.bindings")  # initializes libsodium, which then picks the fastest code for this CPU
+        sodium = import_module("nacl._sodium")  # PyNaCl's own wrapper takes only `bytes`, which would need a copy
+        self.digest_size = digest_size
+        self._ffi = sodium.ffi
+        self._lib = sodium.lib
+        self._state_bytes = self._lib.crypto_generichash_statebytes()
+        self._memory = self._ffi.new("char[]", self._state_bytes + _STATE_ALIGNMENT_BYTES)
+        self._state = self._memory + -int(self._ffi.cast("uintptr_t", self._memory)) % _STATE_ALIGNMENT_BYTES
+        self._lib.crypto_generichash_blake2b_init_salt_personal(self._state, b"", 0, digest_size, _ZEROS, _ZEROS)
+
+    def update(self, content: bytes | bytearray | memoryview) -> None:
+        """Add the next bytes."""
+        with self._ffi.from_buffer("unsigned char[]", content) as data:
+            self._lib.crypto_generichash_blake2b_update(self._state, data, len(data))
+
+    def copy(self) -> Blake2b:
+        """Return an independent object in the same state."""
+        other = Blake2b(self.digest_size)
+        self._ffi.memmove(other._state, self._state, self._state_bytes)
+        return other
+
+    def digest(self) -> bytes:
+        """Return the digest of the bytes so far."""
+        final = self.copy()
+        digest = self._ffi.new("unsigned char[]", self.digest_size)
+        self._lib.crypto_generichash_blake2b_final(final._state, digest, self.digest_size)
+        return bytes(digest)
+
+    def hexdigest(self) -> str:
+        """Return `digest` in hex."""
+        return self.digest().hex()
 
 
 def new_checksum(content: bytes = b"") -> xxh3_128:

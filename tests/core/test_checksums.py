@@ -34,3 +34,15 @@ def test_only_the_damaged_file_of_a_directory_is_replaced(tmp_path, caplog, name
     assert f"{directory} is damaged" in caplog.text
     generated_directory(directory, lambda _: pytest.fail("generated again"))
     assert list(directory.parent.iterdir()) == [directory]
+
+
+@pytest.mark.parametrize("digest_size", [16, 20, 64])
+def test_libsodium_gives_the_digests_of_hashlib(digest_size):
+    rng = Random(digest_size)
+    ours = Blake2b(digest_size)
+    theirs = hashlib.blake2b(digest_size=digest_size)
+    for size_bytes in (0, 1, 127, 128, 0, 129, 256, 100_001):
+        content = rng.choice([bytes, bytearray, memoryview])(rng.randbytes(size_bytes))
+        ours.update(content)
+        theirs.update(content)
+        assert ours.hexdigest() == theirs.hexdigest()

@@ -1,7 +1,6 @@
 """Names and digests of units. A unit is a part of a model that nodes transfer and verify as a whole.
 
 All content is identified by a 20-byte BLAKE2b digest: units, files, and the model itself, by its encoded manifest.
-BLAKE2b runs at about 0.9 GB/s on one core and releases the GIL.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from meshmoe.core.checksums import Blake2b
 from meshmoe.core.errors import WireError
 from meshmoe.core.ids import ExpertId
 
@@ -64,9 +64,9 @@ def expert_files(store: Path) -> list[Path]:
     return sorted(path for path in store.glob("experts/*") if _EXPERT_FILE.match(path.name))
 
 
-def new_digest() -> hashlib.blake2b:
+def new_digest() -> Blake2b:
     """Return a hash object for computing a digest incrementally."""
-    return hashlib.blake2b(digest_size=DIGEST_BYTES)
+    return Blake2b(DIGEST_BYTES)
 
 
 def digest_of(data: bytes | bytearray | memoryview) -> bytes:
