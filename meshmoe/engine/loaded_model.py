@@ -30,6 +30,7 @@ from meshmoe.engine.backends.transformers.model import CacheTraits, Transformers
 from meshmoe.model.architecture import ExpertsModule
 from meshmoe.model.config_file import brief
 from meshmoe.model.experts import expert_shapes, load_expert_matrices
+from meshmoe.model.formats.tensors import scratch_buffer
 from meshmoe.model.layout import MoeLayer
 from meshmoe.model.mtp import open_mtp
 from meshmoe.model.mtp_files import MtpFiles, find_mtp
@@ -160,7 +161,8 @@ class LoadedModel:
         is_compact = size_bytes < self.expert_bytes[expert.layer]
 
         def pack() -> Mapping[str, Matrix]:
-            return Expert.of(load_expert_matrices(source, expert, dtype), self.rounded, compact=is_compact).matrices
+            published = load_expert_matrices(source, expert, dtype, scratch_buffer)
+            return Expert.of(published, self.rounded, compact=is_compact).matrices
 
         found = pack() if in_ram or is_compact else open_expert_store(source, self.files).map(expert, size_bytes, pack)
         loaded = Expert(found.get("gate"), found["up"], found["down"])

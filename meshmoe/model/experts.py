@@ -14,7 +14,7 @@ from __future__ import annotations
 import dataclasses
 import threading
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -43,9 +43,15 @@ _PLACES: WeakKeyDictionary[Architecture, dict[Any, tuple[int, ...] | None]] = We
 _ROWS: WeakKeyDictionary[Architecture, dict[Any, torch.Tensor]] = WeakKeyDictionary()
 _ROWS_MAX = 1 << 24
 
+_Allocate = Callable[[int], torch.Tensor]
 
-def load_expert(source: WeightSource, expert: ExpertId, dtype: torch.dtype | None = None) -> ExpertWeights:
+
+def load_expert(
+    source: WeightSource, expert: ExpertId, dtype: torch.dtype | None = None, allocate: _Allocate = aligned_buffer
+) -> ExpertWeights:
     """Load one expert in the layout that the model computes with, in ``dtype`` or else the checkpoint's own.
+
+    ``allocate`` provides the memory for the result.
 
     Returns:
         Contiguous tensors by parameter name (``gate_up_proj``, ``down_proj``, biases), without the expert axis. They
@@ -57,7 +63,7 @@ def load_expert(source: WeightSource, expert: ExpertId, dtype: torch.dtype | Non
     layer = source.layout.layer_of(expert)
     target = dtype or source.dtype
     specs = [TensorSpec(DTYPE_CODES[target], shape) for shape in layer.parameters.values()]
-    weights: ExpertWeights = dict(zip(layer.parameters, aligned_views(specs), strict=True))
+    weights: ExpertWeights = dict(zip(layer.parameters, aligned_views(specs, allocate), strict=True))
     if not layer.plain:
         form = source.architecture.experts[layer.ordinal].form
         matrices = load_expert_matrices(source, expert)
@@ -80,7 +86,9 @@ def load_expert(source: WeightSource, expert: ExpertId, dtype: torch.dtype | Non
     return weights
 
 
-def load_expert_matrices(source: WeightSource, expert: ExpertId, dtype: torch.dtype | None = None) -> ExpertMatrices:
+def load_expert_matrices(
+    source: WeightSource, expert: ExpertId, dtype: torch.dtype | None = None, allocate: _Allocate = aligned_buffer
+) -> ExpertMatrices:
     """Load one expert's matrices in their published format. Quantized weights stay quantized.
 
     Arguments and errors are those of `load_expert`. ``dtype`` applies only to unquantized weights.
@@ -88,9 +96,9 @@ def load_expert_matrices(source: WeightSource, expert: ExpertId, dtype: torch.dt
     layer = source.layout.layer_of(expert)
     form = source.architecture.experts[layer.ordinal].form
     if layer.plain:
-        found = plain_matrices(form, load_expert(source, expert, dtype))
+        found = plain_matrices(form, load_expert(source, expert, dtype, allocate))
     else:
-        stored = aligned_views([piece.spec for piece in layer.pieces])
+        stored = aligned_views([piece.spec for piece in layer.pieces], allocate)
         source.read_expert_into(expert, [bytes_of(tensor) for tensor in stored])
         try:
             found = _stored_matrices(source.architecture, layer, expert.index, stored)

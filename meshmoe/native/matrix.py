@@ -368,7 +368,7 @@ def pack(
     compact: bool = False,
     threads: int = 1,
 ) -> Matrix:
-    """Pack a matrix into the C library's layout.
+    """Pack a matrix into the C library's layout. The result shares no memory with ``published`` or ``bias``.
 
     Args:
         published: The matrix. Its values are preserved exactly, unless ``rounded`` applies.
@@ -384,7 +384,7 @@ def pack(
     size_bytes = int(table.panel_bytes) * -(-published.outputs // PANEL)
     panels = torch.empty(size_bytes, dtype=torch.uint8) if room is None else room
     assert panels.nbytes == size_bytes
-    bias = None if bias is None else bias.float().contiguous()
+    bias = None if bias is None else bias.float().contiguous().clone()
     table.panels = panels.data_ptr()
     table.bias = _address(bias)
     threads = min(threads, size_bytes // _THREAD_BYTES_MIN)
@@ -415,7 +415,7 @@ def described(
     kind = packed_kind(published.scheme, rounded)
     group = published.group or published.inputs
     size_bytes = packed_bytes(kind, published.outputs, published.inputs, group)
-    perm = None if published.perm is None else published.perm.to(torch.int32).contiguous()
+    perm = None if published.perm is None else published.perm.to(torch.int32).contiguous().clone()
     table = MatrixTable(
         perm=_address(perm),
         panel_bytes=size_bytes // -(-published.outputs // PANEL),

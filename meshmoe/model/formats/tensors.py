@@ -19,6 +19,7 @@ import ctypes
 import math
 import mmap
 import os
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -40,6 +41,8 @@ from meshmoe.native.matrix import GGUF_BLOCKS
 ALIGNMENT_BYTES = 64
 
 _MAPPED_BYTES_MIN = 64 << 10
+
+_scratch = threading.local()
 
 DTYPES: dict[str, torch.dtype] = {
     "F64": torch.float64,
@@ -181,14 +184,29 @@ def mapped_tensor(path: Path, begin_bytes: int, spec: TensorSpec, *, writable: b
     return torch.frombuffer(buffer, dtype=spec.torch_dtype).view(spec.torch_shape)
 
 
-def aligned_views(specs: Sequence[TensorSpec]) -> list[torch.Tensor]:
-    """Allocate several uninitialized tensors in one new buffer, each 64-byte aligned."""
+def scratch_buffer(size_bytes: int) -> torch.Tensor:
+    """Like `aligned_buffer`, but the memory belongs to this thread, whose next call returns it again.
+
+    The operating system has to clear fresh memory, which takes longer than reading an expert from the page cache.
+    """
+    buffer: torch.Tensor | None = getattr(_scratch, "buffer", None)
+    if buffer is None or len(buffer) < size_bytes:
+        with torch.inference_mode(False):  # a later call may be outside of that mode
+            buffer = aligned_buffer(size_bytes)
+        _scratch.buffer = buffer
+    return buffer[:size_bytes]
+
+
+def aligned_views(
+    specs: Sequence[TensorSpec], allocate: Callable[[int], torch.Tensor] = aligned_buffer
+) -> list[torch.Tensor]:
+    """Allocate several uninitialized tensors in one buffer, each 64-byte aligned."""
     offsets = []
     end_bytes = 0
     for spec in specs:
         offsets.append(end_bytes)
         end_bytes += -(-spec.size_bytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
-    buffer = aligned_buffer(end_bytes)
+    buffer = allocate(end_bytes)
     return [view_as(buffer[at : at + spec.size_bytes], spec) for at, spec in zip(offsets, specs, strict=True)]
 
 

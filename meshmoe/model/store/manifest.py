@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import threading
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
@@ -31,7 +30,7 @@ from meshmoe.core.ids import ExpertId
 from meshmoe.core.resources import cores
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
-from meshmoe.model.formats.tensors import BLOCKS, TensorSpec, aligned_buffer, bytes_of, read_range
+from meshmoe.model.formats.tensors import BLOCKS, TensorSpec, bytes_of, read_range, scratch_buffer
 from meshmoe.model.layout import INDEX_MARK, Layout, MoeLayer, split_axis
 from meshmoe.model.store.checks import UnitChecks, UnitHash
 from meshmoe.model.store.source import Progress, WeightSource
@@ -395,16 +394,14 @@ def compute_manifest(
         return hashes[unit]
 
     digests: dict[ExpertId, bytes] = {}
-    own = threading.local()
 
     def digest_expert(expert: ExpertId) -> bytes:
-        if not hasattr(own, "buffer"):  # fresh memory for each expert would cost as much as hashing it
-            own.buffer = bytes_of(aligned_buffer(max(layer.expert_bytes for layer in layout.layers)))
         layer = layout.layer_of(expert)
-        pieces = [own.buffer[piece.offset_bytes :][: piece.spec.size_bytes] for piece in layer.pieces]
+        unit = bytes_of(scratch_buffer(layer.expert_bytes))
+        pieces = [unit[piece.offset_bytes :][: piece.spec.size_bytes] for piece in layer.pieces]
         source.read_expert_into(expert, pieces)
         state = hash_of(UnitName.of_expert(expert))
-        state.update(own.buffer[: layer.expert_bytes])
+        state.update(unit)
         return state.digest()
 
     pool = ThreadPoolExecutor(min(_WORKERS_MAX, _WORKERS_PER_CORE * cores()), thread_name_prefix="meshmoe-digest")
