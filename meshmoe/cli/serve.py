@@ -8,7 +8,7 @@ import logging
 import signal
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -94,7 +94,9 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
     elif known and settings.listen[0] not in WILDCARDS and not is_loopback_name(settings.listen[0]):
         await _wait_for_network(console)  # an address that the machine does not have yet cannot be bound
     # The imports take seconds. Meanwhile, threads read the weights and listen for other nodes.
-    with waiting(console, "starting"), interruptible(), reading_ahead(settings):
+    reading = ExitStack()
+    reading.enter_context(reading_ahead(settings))
+    with waiting(console, "starting"), interruptible():
         gc.disable()
         import meshmoe.transport.zmq_transport  # a short import, but long enough to discover a node with our name
 
@@ -133,11 +135,16 @@ async def _live_announced(settings: NodeSettings, beacon: Beacon | None, log: Lo
         api_scope.cancel()
         await api_ended.wait()
 
+    async def end_reading() -> None:
+        with reading:
+            await node.ready.wait()  # from then on, the plan says which experts to read
+
     node = Node(settings, heard=beacon.members if beacon is not None else tuple, before_stop=stop_api)
     log.bind(generation=node.generation)
     async with trio.open_nursery() as nursery:
         addresses: ApiAddresses = await nursery.start(api)
         remove_note(settings.socket_path)
+        nursery.start_soon(end_reading)
         nursery.start_soon(_handle_signals, node, console, nursery)
         if settings.links_file is not None and system.hangup_signal is not None:
             nursery.start_soon(_reload_links_on_hangup, node, settings.links_file, system.hangup_signal)

@@ -19,6 +19,8 @@ from typing import IO, Literal, NamedTuple, NoReturn
 UserDir = Literal["state", "cache", "data", "config"]
 Advice = Literal["random", "willneed", "dontneed"]
 
+_PREFETCH_BYTES = 4 << 20
+
 TRANSFER_BYTES_MAX = 1 << 30
 """The most that one system call reads or writes. macOS rejects 2 GiB and more, and Windows counts in 32 bits."""
 
@@ -112,6 +114,12 @@ class System(ABC):
         """Read up to ``size_bytes``. The result is empty at the end of the file."""
         out = memoryview(bytearray(size_bytes))
         return bytes(out[: self.read_into_at(descriptor, out, offset_bytes)])
+
+    def prefetch(self, descriptor: int, offset_bytes: int, size_bytes: int) -> None:
+        """Bring part of a file into the page cache, and wait for that without the GIL."""
+        with self.map_memory(min(size_bytes, _PREFETCH_BYTES)) as memory, memoryview(memory) as buffer:
+            for at in range(offset_bytes, offset_bytes + size_bytes, len(buffer)):
+                self.read_into_at(descriptor, buffer, at)
 
     def write_at(self, descriptor: int, data: bytes | memoryview, offset_bytes: int) -> None:
         """Write all of ``data``, on any thread."""

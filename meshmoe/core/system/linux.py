@@ -92,6 +92,10 @@ class Linux(Posix):
             raise OSError("ZFS may answer from its own cache, which the kernel's counters do not show")
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_DIRECT, 0o600)
 
+    def prefetch(self, descriptor: int, offset_bytes: int, size_bytes: int) -> None:
+        with open(os.devnull, "wb") as nowhere:  # noqa: PTH123
+            os.sendfile(nowhere.fileno(), descriptor, offset_bytes, size_bytes)  # copies nothing
+
     def device_read_bytes(self) -> int | None:
         return 512 * resource.getrusage(resource.RUSAGE_THREAD).ru_inblock
 

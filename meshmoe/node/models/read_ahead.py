@@ -1,4 +1,4 @@
-"""Reads a starting node's weights into the page cache while it imports its libraries, and its disk would be idle.
+"""Reads a starting node's weights into the page cache while it imports its libraries and builds the model.
 
 Nothing is kept or trusted: whatever uses the weights later reads and verifies them itself. This module does not import
 torch.
@@ -19,28 +19,29 @@ from meshmoe.core.resources import memory
 from meshmoe.core.system import system
 from meshmoe.custody.records import decode_state
 from meshmoe.model.hub.names import shards_of
-from meshmoe.model.store.unit_names import MANIFEST_NAME, TRUNK_NAME
+from meshmoe.model.store.unit_names import MANIFEST_NAME, TRUNK_NAME, expert_files
+from meshmoe.native.packed_cache import packed_models
 from meshmoe.node.models.history import read_history
 from meshmoe.node.paths import CUSTODY_FILE, store_for
 from meshmoe.node.settings import NodeSettings
 
 _THREADS = 3
-"""Each waits for the importing thread's GIL after every read, so one alone would not keep the disk busy."""
+"""Each waits for the importing thread's GIL after every chunk, so one alone would not keep the disk busy."""
 
-_CHUNK_BYTES = 8 << 20
-_CHUNKS_PER_THREAD_MIN = 16
+_CHUNK_BYTES = 32 << 20
+_BYTES_PER_THREAD_MIN = 128 << 20
 
-_MEMORY_SHARE = 0.6
-"""The share of the available memory to fill. More would push the first files out of the page cache again."""
+_MEMORY_SHARE = 0.4
+"""The share of the available memory to fill. Packing takes as much again, which must not evict what is still unused."""
 
 
 @contextmanager
 def reading_ahead(settings: NodeSettings) -> Iterator[None]:
     """Read the weights that a node will probably load, in the background and until the block ends."""
-    chunks = deque[tuple[Path, int]]()
+    chunks = deque[tuple[Path, int, int]]()
     with suppress(OSError, MeshmoeError):  # opening the model reports what is wrong with it
         chunks.extend(_chunks(_weight_files(settings), int(_MEMORY_SHARE * memory().available_bytes)))
-    for _ in range(min(_THREADS, len(chunks) // _CHUNKS_PER_THREAD_MIN)):
+    for _ in range(min(_THREADS, sum(size_bytes for *_, size_bytes in chunks) // _BYTES_PER_THREAD_MIN)):
         threading.Thread(target=_read, args=(chunks,), name="meshmoe-read-ahead", daemon=True).start()
     try:
         yield
@@ -61,35 +62,34 @@ def _weight_files(settings: NodeSettings) -> list[Path]:
 
 
 def _packed_files(settings: NodeSettings, digest: str) -> list[Path]:
-    """List a model's packed files if they include experts. An MTP layer is packed even without those."""
-    files = sorted((settings.cache_dir / PACKED).glob(f"*-{digest[:16]}-*/*"))
-    return files if any(file.name[0].isdigit() for file in files) else []
+    """List a model's packed experts in the cache."""
+    return [file for model in packed_models(settings.cache_dir / PACKED, digest) for file in model.expert_files()]
 
 
 def _files_of(model: Path) -> list[Path]:
     if model.is_file():
         return [model.with_name(name) for name in shards_of(model.name)]
     if (model / MANIFEST_NAME).exists():
-        return [model / TRUNK_NAME, *sorted(model.glob("experts/*"))]
+        return [model / TRUNK_NAME, *expert_files(model)]
     return sorted(model.glob("*.safetensors")) or gguf_files(model)
 
 
-def _chunks(paths: Sequence[Path], limit_bytes: int) -> Iterator[tuple[Path, int]]:
-    """Yield the file and the offset of each chunk, for the first ``limit_bytes`` of some files."""
+def _chunks(paths: Sequence[Path], limit_bytes: int) -> Iterator[tuple[Path, int, int]]:
+    """Yield the file, the offset and the size of each chunk, for the first ``limit_bytes`` of some files."""
     for path in filter(Path.is_file, paths):
         size_bytes = min(path.stat().st_size, limit_bytes)
         limit_bytes -= size_bytes
-        yield from ((path, offset_bytes) for offset_bytes in range(0, size_bytes, _CHUNK_BYTES))
+        for offset_bytes in range(0, size_bytes, _CHUNK_BYTES):
+            yield path, offset_bytes, min(_CHUNK_BYTES, size_bytes - offset_bytes)
 
 
-def _read(chunks: deque[tuple[Path, int]]) -> None:
+def _read(chunks: deque[tuple[Path, int, int]]) -> None:
     """Read chunks until none is left, or one cannot be read."""
     with suppress(IndexError, OSError):
-        buffer = memoryview(system.map_memory(_CHUNK_BYTES))
         while True:
-            path, offset_bytes = chunks.popleft()
+            path, offset_bytes, size_bytes = chunks.popleft()
             descriptor = system.open_to_read(path)
             try:
-                system.read_into_at(descriptor, buffer, offset_bytes)
+                system.prefetch(descriptor, offset_bytes, size_bytes)
             finally:
                 os.close(descriptor)

@@ -23,9 +23,10 @@ DIGEST = "ab" * 20
 def read_bytes(tmp_path, monkeypatch):
     """Returns a function that reads ahead to the end for a model and some free memory, and counts the bytes."""
     counts = []
-    read = system.read_into_at
+    prefetch = system.prefetch
+    monkeypatch.setattr(read_ahead, "_BYTES_PER_THREAD_MIN", 1000)
     monkeypatch.setattr(read_ahead, "_CHUNK_BYTES", 100)
-    monkeypatch.setattr(system, "read_into_at", lambda *arguments: counts.append(read(*arguments)))
+    monkeypatch.setattr(system, "prefetch", lambda *arguments: prefetch(*arguments) or counts.append(arguments[2]))
 
     def count(model, free_bytes=1 << 30):
         counts.clear()
@@ -44,7 +45,7 @@ def test_a_first_start_reads_all_shards_and_a_restart_the_packed_experts(tmp_pat
     for shard in shards:
         shard.write_bytes(bytes(5000))
     assert read_bytes(shards[0]) == 10_000
-    assert read_bytes(shards[0], free_bytes=10_000) == 6000
+    assert read_bytes(shards[0], free_bytes=10_000) == 4000
     known = ModelRef(DIGEST, "m", "", 1, None, 1, 1, 1, 1)
     write_history(tmp_path / "a", ModelHistory().with_model(known, shards[0]))
     packed = tmp_path / "cache" / "packed" / f"m-{DIGEST[:16]}-float32-1"
@@ -52,7 +53,7 @@ def test_a_first_start_reads_all_shards_and_a_restart_the_packed_experts(tmp_pat
     (packed / "mtp-0123").write_bytes(bytes(2000))
     assert read_bytes(shards[0]) == 10_000, "a download's experts are packed from its own files"
     (packed / "000-000").write_bytes(bytes(3000))
-    assert read_bytes(shards[0]) == 5000
+    assert read_bytes(shards[0]) == 3000
 
 
 def test_weights_from_peers_are_found_in_storage(tmp_path, read_bytes, monkeypatch):
