@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
+from random import Random
+
 import pytest
 
-from meshmoe.core.checksums import checked, generated_directory, with_checksum
+from meshmoe.core.checksums import Blake2b, checked, generated_directory, with_checksum
 
 
 def test_any_changed_byte_is_noticed():
