@@ -131,7 +131,7 @@ class PackedFiles:
                 system.replace(part, path)
             except OSError:  # The disk is full after all, or the directory was removed.
                 return made
-            return _map(path, origin) or made
+            return _map(path, origin, is_new=True) or made
         finally:
             with contextlib.suppress(OSError):
                 system.remove(part)
@@ -209,11 +209,11 @@ class PackedFiles:
             return False
 
 
-def _map(path: Path, origin: bytes) -> Mapping[str, Matrix] | None:
+def _map(path: Path, origin: bytes, *, is_new: bool = False) -> Mapping[str, Matrix] | None:
     """Map the matrices of a file. Returns None if that is not possible, and deletes a damaged file."""
     with contextlib.suppress(OSError, ForeignFileError):
         try:
-            return map_matrices(path, origin)
+            return map_matrices(path, origin, is_new=is_new)
         except DamagedFileError as error:
             logger.warning("%s: packing these weights again", error)
             system.remove(path)

@@ -152,7 +152,8 @@ def write_matrices(
     descriptor: int, matrices: Mapping[str, Matrix], original: Original | None = None, origin: bytes = b""
 ) -> None:
     """Replace the content of an open file with these matrices. ``origin`` identifies the weights. Raises `OSError`."""
-    os.ftruncate(descriptor, 0)
+    if os.fstat(descriptor).st_size:  # ext4 writes a truncated file out when it is closed, which delays every sync
+        os.ftruncate(descriptor, 0)
     checksum = new_checksum()
     with os.fdopen(os.dup(descriptor), "wb") as file:
 
@@ -227,15 +228,14 @@ def origin_of(path: Path) -> bytes:
 def verify_file(path: Path) -> None:
     """Verify a file's checksum. Raises as `map_matrices`."""
     with _opened(path) as (file, _):
-        _verified_checksum(file, path)
+        _verify_checksum(file, path)
 
 
-def _verified_checksum(file: BinaryIO, path: Path) -> bytes:
+def _verify_checksum(file: BinaryIO, path: Path) -> None:
     file.seek(0)
     checksum = checksum_of(file, os.fstat(file.fileno()).st_size - CHECKSUM_BYTES)
     if checksum != file.read():
         raise DamagedFileError(f"{path} is damaged")
-    return checksum
 
 
 def read_original(path: Path, offset_bytes: int, length_bytes: int) -> memoryview:
@@ -316,8 +316,10 @@ class MappedFile:
         return checksum.digest() == self._checksum
 
 
-def map_matrices(path: Path, origin: bytes | None = None) -> Mapping[str, Matrix]:
+def map_matrices(path: Path, origin: bytes | None = None, *, is_new: bool = False) -> Mapping[str, Matrix]:
     """Verify a file, and map its matrices. It must have been written with this ``origin``, unless that is None.
+
+    A file that this process has just written (``is_new``) is not read again, since that would only test the page cache.
 
     Raises:
         DamagedFileError: Its checksum is wrong.
@@ -328,7 +330,9 @@ def map_matrices(path: Path, origin: bytes | None = None) -> Mapping[str, Matrix
         if origin not in (None, index.origin):
             raise ForeignFileError(f"{path} has other weights than its name says")
         status = os.fstat(file.fileno())
-        checksum = _verified_checksum(file, path)
+        checksum = _read(file, status.st_size - CHECKSUM_BYTES, CHECKSUM_BYTES)
+        if not is_new:
+            _verify_checksum(file, path)
         mapping = system.map_file(file.fileno())
     mapped = MappedFile(path, status, mapping, checksum)
     memory = np.frombuffer(mapping, np.uint8)

@@ -50,7 +50,7 @@ def write_packed(
     try:
         with os.fdopen(system.open_to_write(part, 0o644), "wb") as file:
             write_matrices(file.fileno(), matrices, original, digest)
-        mapped = map_matrices(part, digest)
+        mapped = map_matrices(part, digest, is_new=True)
     except (OSError, DamagedFileError):
         with suppress(OSError):
             system.remove(part)
