@@ -19,6 +19,7 @@ from meshmoe.core.errors import CheckpointError, MeshmoeError, NoNodeError, Requ
 from meshmoe.core.files import PACKED
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
+from meshmoe.native.packed_cache import PackedModel
 from meshmoe.node.models.finding import DIGEST_CHARS
 from meshmoe.node.models.places import downloads, find_in_ollama, find_named, is_short_name
 from meshmoe.node.paths import MODELS, cache_dirs, data_dir, name_of_store, state_dirs, stores_of
@@ -143,8 +144,6 @@ def _remove_packed(name: str) -> bool:
 
 def remove_packed(folder: Folder) -> None:
     """Delete a packed copy unless a node has begun to use it, and say which happened."""
-    from meshmoe.native.packed_files import PackedModel  # imports torch
-
     is_removed = PackedModel(Path(folder.directory), 0.0).remove()
     click.echo(f"{'deleted' if is_removed else 'kept'} {format_size(folder.size_bytes)} (packed) in {folder.directory}")
 

@@ -85,9 +85,9 @@ def free_disk_space(directory: Path, wanted_bytes: int, root: Path | None = None
     return free_bytes
 
 
-def packed_models(root: Path, digest: str = "") -> list[PackedModel]:
+def packed_models(root: Path, digest: str | None = None) -> list[PackedModel]:
     """List the model directories under ``root``: all, or those of the model with this digest."""
-    mark = f"-{digest[:DIGEST_CHARS]}-" if digest else ""
+    mark = "" if digest is None else f"-{digest[:DIGEST_CHARS]}-"
     try:
         return [PackedModel(path, path.stat().st_mtime) for path in sorted(root.iterdir()) if mark in path.name]
     except OSError:  # The root does not exist, or a directory was just removed.

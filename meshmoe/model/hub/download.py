@@ -62,7 +62,7 @@ from meshmoe.model.hub.names import USUAL as USUAL
 from meshmoe.model.hub.reuse import Stock
 from meshmoe.model.store.unit_names import MODEL_FILES, ORIGIN_FILE, PROCESSOR_FILES
 from meshmoe.model.tokenizer import load_tokenizer
-from meshmoe.native.packed_files import free_disk_space
+from meshmoe.native.packed_cache import free_disk_space
 
 logger = logging.getLogger(__name__)
 

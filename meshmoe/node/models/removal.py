@@ -27,7 +27,9 @@ from meshmoe.model.store.unit_names import (
     MODEL_FILES,
     ORIGIN_FILE,
     STORE_FILES,
+    expert_files,
 )
+from meshmoe.native.packed_cache import packed_models
 from meshmoe.node.cluster.security import member_keys
 from meshmoe.node.models.finding import Copy, removable
 from meshmoe.node.models.history import read_history
@@ -43,8 +45,6 @@ _LOCK_FILE = "lock"
 
 _WORK_DIRECTORY = re.compile(r"\.hub-[0-9a-f]+\Z")
 """Matches the directories that ``meshmoe model fetch --part`` works in."""
-
-_EXPERT = re.compile(r"\d+-\d+\.(bin|packed)(\.part)?\Z")
 
 
 class Removed(msgspec.Struct, frozen=True):
@@ -240,8 +240,7 @@ def _files_of(copy: Copy) -> list[Path]:
     """List the files of a copy that no other model in its directory needs."""
     directory = copy.directory
     if _is_store(directory):
-        folders = [directory / name for name in ("experts", "tower") if not (directory / name).is_symlink()]
-        inner = [one for part in folders for one in part.glob("*") if part.name == "tower" or _EXPERT.match(one.name)]
+        inner = [one for one in (*expert_files(directory), *directory.glob("tower/*")) if not one.parent.is_symlink()]
         named = [*STORE_FILES, *([NAME_FILE] if copy.place == "peers" else [])]
         outer = [directory / (name + ending) for name in named for ending in ("", ".part")]
         return [*inner, *outer, directory / MANIFEST_NAME]  # the manifest last, so that a failed deletion can be redone
@@ -306,13 +305,12 @@ def _tidy(copy: Copy) -> None:
 
 def _remove_packed(digests: set[str]) -> list[Removed]:
     """Delete the packed copies of these models that no process uses."""
-    patterns = [f"{PACKED}/*-{digest[:16]}-*" for digest in sorted(digests)]
-    paths = [path for cache in cache_dirs() for pattern in patterns for path in cache.glob(pattern)]
+    models = [
+        one for cache in cache_dirs() for digest in sorted(digests) for one in packed_models(cache / PACKED, digest)
+    ]
     removed = []
-    for path in paths:
-        from meshmoe.native.packed_files import PackedModel  # imports torch, which only a packed copy is worth
-
-        size_bytes = sum(file.lstat().st_size for file in path.glob("*"))
-        if not path.is_symlink() and PackedModel(path, 0.0).remove():
-            removed.append(Removed("packed", str(path), size_bytes))
+    for model in models:
+        size_bytes = sum(file.lstat().st_size for file in model.path.glob("*"))
+        if not model.path.is_symlink() and model.remove():
+            removed.append(Removed("packed", str(model.path), size_bytes))
     return removed
