@@ -26,7 +26,7 @@ def answer_yes(node, peer, slot, epoch):
 
 
 def test_who_leaves_answers_that_its_claims_stand_no_more():
-    """Seed 305228 of the simulator: somebody was relieved by a leaver, who then left with the expert in its hands."""
+    """Otherwise a peer would drop its copy, and the node would then leave with the last one."""
     node = custodian()
     node.hear("a", ClaimQuestions(7, [Question(0, 0, 0, 1)]))
     node.feed(HandOver())

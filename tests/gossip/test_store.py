@@ -73,7 +73,7 @@ def test_entries_ahead_of_membership_wait_for_it():
 
 
 def test_the_first_entries_received_may_be_of_a_later_run():
-    """Found by chaos: a node was shown in one life with the entries of the next."""
+    """The view must not show one run of a node with the entries of its next run."""
     bench = Bench(A, B)
     bench.hear(A, GossipPush([holdings(B, 2, generation=2)]))
     assert B not in bench.view.nodes

@@ -147,7 +147,7 @@ def test_after_a_pause_nobody_is_accused_on_stale_clocks():
 
 @pytest.mark.parametrize("state", [SUSPECT, DEAD])
 def test_an_accusation_of_a_later_run_is_ignored_without_its_address(state):
-    """Seed 107677 of the simulator: the accused kept its earlier life's place for ever, and heard no answer again."""
+    """Otherwise the accused would keep its earlier run's address forever, and never receive an answer again."""
     bench = DrivenMachine(A, B)
     placeless = MemberUpdate(B, 2, 0, state, None, [A])
     bench.news(placeless)

@@ -156,7 +156,7 @@ def test_other_programs_take_the_memory(tmp_path, model):
 
 @pytest.mark.slow
 def test_a_node_that_cannot_compute_any_more_ends_and_nobody_waits_for_it(tmp_path, model, monkeypatch):
-    """Found by taking its memory: requests hung for ever, and the node went on promising its experts."""
+    """Otherwise requests would hang forever, and the node would go on offering its experts."""
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
@@ -225,7 +225,7 @@ def test_a_clock_that_was_set_back_gives_no_generation_twice(tmp_path, model, mo
 
 
 def test_an_address_that_is_none_does_not_end_the_node(tmp_path, model):
-    """Found by reading: a hello with such an address raised in a task of the node, which ended it."""
+    """A hello with such an address must not raise in a task of the node, which would end it."""
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh:

@@ -41,7 +41,8 @@ def test_each_node_expects_other_layers_on_its_gpu():
 
 def test_nodes_that_page_keep_the_same_layers_in_ram_and_on_the_gpu():
     costs = request_times(mesh_with(pc(0.25, 0.5), pc(0.25, 0.5)), holding(WHOLE, WHOLE)).costs
-    assert costs.on_gpu.tolist() == (0.5 * (1 - costs.paged)).tolist()
+    by_node = sorted(zip(costs.paged.tolist(), costs.on_gpu.tolist(), strict=True))
+    assert by_node == [([0] * 4 + [1] * 4, [0.5] * 4 + [0] * 4), ([1] * 4 + [0] * 4, [0] * 4 + [0.5] * 4)]
 
 
 def test_a_node_leaves_layers_that_are_in_its_ram_to_a_peers_gpu_for_a_small_gain():
