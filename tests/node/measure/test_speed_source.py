@@ -37,7 +37,7 @@ def test_the_planner_sees_exactly_the_fixed_speeds(tmp_path, tiny):
             await mesh.add("b", tiny(), 1.0, FixedSpeeds(8e9))
             with trio.fail_after(120):
                 await mesh.settle()
-                await until(lambda: not a.worker.placement.planner_view().unmeasured)
+                await until(lambda: all((info := published(a, name)) and info.read_bytes_per_s for name in "ab"))
             return a.worker.placement.planner_view().graph
 
     graph = trio.run(main)
