@@ -1,69 +1,66 @@
 """``python -m tests.lab.sim.ablation [NAME...]``: whether a test needs each rule for moving weights.
 
-Each rule of `tests.lab.sim.rules` is disabled in the memory of a forked process. That runs the test which the rule
-names, and the other tests of placement if it passes. A rule without which nothing fails should be removed.
+Each rule of `tests.lab.sim.rules` is disabled in the memory of a forked process, which then runs the tests that the
+rule names. If they pass, either remove the rule or name the test that needs it.
 """
 
 import argparse
 import gc
+import multiprocessing
 import os
+import re
 import sys
 from pathlib import Path
 
+import hypothesis  # noqa: F401 - imported once, for all forked processes
 import pytest
 
-import meshmoe.lab.sim.lifecycle  # noqa: F401 - imported once, for all forked processes
-from tests.lab.planting import forked, plant
+import meshmoe.lab.sim.lifecycle  # noqa: F401
+import tests.forked  # noqa: F401
+from tests.lab.planting import plant
 from tests.lab.sim.rules import RULES
 
-TESTS = (
-    "placement",
+_TESTS = Path(__file__).parents[2]
+_PATTERNS = (
+    "placement/**/test_*.py",
     "core/test_slowdown.py",
     "node/weights/test_weight_pacer.py",
     "custody/test_policy.py",
-    "lab/sim/test_lifecycle.py",
-    "lab/sim/test_rebalancing.py",
+    "lab/sim/test_*.py",
 )
 
 
-class Trial:
-    """A pytest plugin that runs one test function first, and keeps the name of the first test that fails."""
-
-    def __init__(self, first):
-        self._first = first
-        self.failed = ""
-
-    @pytest.hookimpl(trylast=True)
-    def pytest_collection_modifyitems(self, items):
-        items.sort(key=lambda item: self._first not in item.name)
-
-    def pytest_runtest_logreport(self, report):
-        if report.failed:
-            self.failed = self.failed or report.nodeid
+def _named_tests(rule):
+    paths = sorted(path for pattern in _PATTERNS for path in _TESTS.glob(pattern))
+    functions = {path: re.findall(r"^def (test_\w+)", path.read_text(encoding="utf-8"), re.M) for path in paths}
+    return [f"{path}::{name}" for path, names in functions.items() for name in names if rule.needed_by in name]
 
 
-def failure_without(name):
+def _is_needed(name):
     rule = RULES[name]
+    named = _named_tests(rule)
+    assert named, f"{name}: no test's name contains {rule.needed_by}"
     plant(rule.file, rule.text, rule.without)
-    trial = Trial(rule.needed_by)
-    paths = [str(Path(__file__).parents[2] / path) for path in TESTS]
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    code = pytest.main(["-x", "--tb=no", "-m", "not soak", "-p", "no:cacheprovider", *paths], [trial])
-    assert code in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED), f"pytest ended with {code!r}"
-    return trial.failed
+    code = pytest.main(["-x", "--tb=no", "--assert=plain", "-m", "not soak", "-p", "no:cacheprovider", *named])
+    assert code in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED), f"{name}: pytest ended with {code!r}"
+    return code == pytest.ExitCode.TESTS_FAILED
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME")
-    names = parser.parse_args().names or list(RULES)
+    parser.add_argument("--jobs", type=int, default=1, help="number of processes")
+    options = parser.parse_args()
+    names = options.names or list(RULES)
+    os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # They take longer to import than most of these tests to run.
     gc.freeze()
     needed = 0
-    for name in names:
-        failed = forked(failure_without, name)
-        needed += bool(failed)
-        sys.stdout.write(f"{name}: {failed or 'NO TEST FAILS'}\n")
-        sys.stdout.flush()
+    with multiprocessing.get_context("fork").Pool(options.jobs, maxtasksperchild=1) as pool:
+        for name, is_needed in zip(names, pool.imap(_is_needed, names), strict=True):
+            needed += is_needed
+            sys.stdout.write(f"{name}: {'needed' if is_needed else 'NO TEST FAILS'}\n")
+            sys.stdout.flush()
     sys.stdout.write(f"{needed} of {len(names)} rules are needed\n")
     sys.exit(needed < len(names))
 
