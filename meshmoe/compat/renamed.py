@@ -630,7 +630,9 @@ DELEGATED: dict[str, dict[str, dict[str, str]]] = {
             "overflow": "reloader",
         }
     },
+    "meshmoe.lab.sim.serving": {"ServingNode": {"moving": "observer.moving"}},
     "meshmoe.node.drivers.group.leading": {"Leading": {"predicted": "machine.predicted"}},
+    "meshmoe.node.drivers.placement": {"PlacementDriver": {"holders_version": "observer.holders_version"}},
     "meshmoe.placement.planner": {"Planner": {"worth_s": "report.worth_s"}},
     "meshmoe.node.weights.unit_intake": {"ExpertIntake": {"yielding": "_unit_client.pacer"}},
     "meshmoe.node.weights.unit_server": {"UnitServer": {"yielding": "pacer"}},
@@ -655,6 +657,7 @@ EXTENDED: dict[str, dict[str, str]] = {
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver": "meshmoe.compat.retired.constants.ReleasedCustodyDriver"},
     "meshmoe.node.weights.reloader": {"Reloader": "meshmoe.compat.retired.expert_members.ReleasedReloader"},
     "meshmoe.node.models.history": {"ModelHistory": "meshmoe.compat.retired.model_history.ReleasedModelHistory"},
+    "meshmoe.lab.sim.serving": {"ServingNode": "meshmoe.compat.retired.constants.ReleasedServingNode"},
     "meshmoe.placement.cost.inputs": {"MeshCosts": "meshmoe.compat.retired.constants.ReleasedMeshCosts"},
     "meshmoe.remote.calls": {"CallLatency": "meshmoe.compat.retired.call_pacer.ReleasedCallLatency"},
 }

@@ -53,3 +53,16 @@ class ReleasedCustodyDriver:
     async def wait_leave_news(self: Any) -> None:
         """Wait until the handover has made progress or ended."""
         await self.leaving.changes.wait()
+
+
+class ReleasedServingNode:
+    """The released method of `meshmoe.lab.sim.serving.ServingNode` that ``observer`` has replaced."""
+
+    def is_due(self: Any, task: str, cause: object) -> bool:
+        """Return whether a decision's inputs have changed, or whether it has not been made for 20 s."""
+        decisions = vars(self).setdefault("_decisions", {})
+        last_cause, due_s = decisions.get(task, (None, 0.0))
+        if cause == last_cause and self.world.clock.now < due_s:
+            return False
+        decisions[task] = cause, self.world.clock.now + 20.0
+        return True

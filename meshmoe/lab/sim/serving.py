@@ -1,8 +1,9 @@
 """Nodes of the simulated mesh that serve requests, so that all rules for moving weights act together.
 
 A `ServingNode` adds to the protocols of `SimNode` what a real node decides while it serves: its budget for paging,
-experts on demand, the pace of transfers, the signal that weights move, its routes and its group. Tokens are not
-computed. A node's measurements come from its true speeds, and are disturbed whenever weights really move.
+experts on demand, the pace of transfers, the signal that weights move, its routes and its group. It uses the
+same `MeshObserver` and state machines as a real node's drivers, in virtual time. Tokens are not computed. A node's
+measurements come from its true speeds, and are disturbed whenever weights really move.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ from meshmoe.placement.group_machine import (
     Withdraw,
     next_wait_s,
 )
+from meshmoe.placement.observer import MeshObserver
 from meshmoe.placement.router import Router
-from meshmoe.placement.view import MovingSignal, PlannerView, planner_view_of, resident_experts
 
 _LINK: Link = 0.1e-3, 4e6
 """Every link. Weights and hidden states are smaller than real ones, and its bandwidth is lower in proportion."""
@@ -50,10 +51,9 @@ _LINK: Link = 0.1e-3, 4e6
 _DISTURBANCE = 3.0
 """How many times as long everything measures while weights move."""
 
-_REFRESH_S = 20.0
 _PROBE_S = 10.0
 _SAMPLE_S = 60.0
-"""The intervals at which a node looks at the mesh without any news, probes its speed, and gets a new routing sample."""
+"""The intervals at which a node probes its speed, and gets a new routing sample."""
 
 _VERDICT_STEPS = 5
 """The seconds of decode steps over which a group measures its speed."""
@@ -151,7 +151,7 @@ class ServingNode(SimNode):
     Attributes:
         router: Chooses the routes of its own requests, if it has any.
         grouping: Its part in groups.
-        moving: The signal that weights are moving.
+        observer: Prepares the inputs of its plans, routes and groups.
     """
 
     world: ServingWorld
@@ -168,13 +168,12 @@ class ServingNode(SimNode):
         self._error = float(np.exp(world.rng.gauss(0, world.truth.noise)))
         self._slowdown = Slowdown()
         self._use = OwnUse()
-        self._due_s = dict.fromkeys(("plan", "route", "probe", "sample"), 0.0)
-        self._causes: dict[str, object] = {}
+        self._due_s = dict.fromkeys(("probe", "sample"), 0.0)
         layers = range(len(world.model.expert_bytes))
         self.router = Router(name, layers)
-        self.moving = MovingSignal()
         self.grouping = _GroupPart(self, name, layers)
         super().__init__(world, name, generation, endpoints, self._machine.memory_bytes, disk, 1.0)
+        self.observer = MeshObserver(name, world.model, self.mesh.gossip.view, self._link, lambda: self.process.now_s)
 
     @property
     def limit_bytes(self) -> int:
@@ -184,25 +183,11 @@ class ServingNode(SimNode):
     @property
     def is_moving(self) -> bool:
         """Whether estimates must hold still."""
-        view = self.mesh.gossip.view
-        self.moving.observe(view.nodes, view.holders_version, self.process.now_s)
-        return self.moving.is_set(self.process.now_s)
+        return self.observer.is_moving
 
     def costs(self) -> tuple[MeshCosts, Mask]:
         """Return the costs of the nodes that this one trusts, and the experts that they have published as resident."""
-        views = self.mesh.gossip.view.nodes
-        mesh = self._planner_view().pessimistic().mesh(self.world.model)
-        mesh = mesh.part([at for at, name in enumerate(mesh.nodes) if not views[name].suspect])
-        return mesh, np.stack([resident_experts(self.world.model, views[name]) for name in mesh.nodes])
-
-    def is_due(self, task: str, cause: object) -> bool:
-        """Return whether a decision's inputs have changed, or whether it has not been made for a while."""
-        now_s = self.world.clock.now
-        if cause == self._causes.get(task) and now_s < self._due_s.get(task, 0.0):
-            return False
-        self._causes[task] = cause
-        self._due_s[task] = now_s + _REFRESH_S
-        return True
+        return self.observer.prepare_costs(self._use, {self.name, *self.observer.trusted_peers()})()
 
     # -- starting and publishing -------------------------------------------------------------------------------------
 
@@ -291,7 +276,6 @@ class ServingNode(SimNode):
     def _serve_requests(self) -> None:
         assert self.custody is not None
         world = self.world
-        view = self.mesh.gossip.view
         now_s = world.clock.now
         if now_s >= self._due_s["sample"]:
             self._due_s["sample"] = now_s + _SAMPLE_S
@@ -300,11 +284,10 @@ class ServingNode(SimNode):
             rows_per_s = 10 * (1 + world.truth.lengths[0] / world.truth.lengths[1])
             rates = count_calls(world.model, self._use.calls) * rows_per_s / len(self._use.calls)
             self.mesh.publish(*(Demand.of(layer, own.tolist()) for layer, own in enumerate(rates)))
-        groups = [node.group for node in view.nodes.values() if node.group and node.group.members]
-        holders = self.moving.lasted_s(self.process.now_s) // 10 or view.holders_version
-        if self.is_due("route", (holders, groups, [(node.info, node.suspect) for node in view.nodes.values()])):
+        if self.observer.take_route_news(lambda _: _LINK[0]):
             before = self.router.routes.decode
-            world.counts["routes"] += int(self.router.update(*self.costs(), groups).decode != before)
+            routes = self.router.update(*self.costs(), self.observer.groups())
+            world.counts["routes"] += int(routes.decode != before)
         resident = set().union(*(node.custody.resident for node in world.serving().values() if node.custody))
         lacking = [expert for expert in world.expert_bytes if expert not in resident][: world.model.top_k]
         events = self._needs.expire(now_s)
@@ -324,17 +307,12 @@ class ServingNode(SimNode):
         self._plan()
 
     def _plan(self) -> None:
-        views = self.mesh.gossip.view.nodes.values()
-        seen = [(view.node, view.generation, view.info, view.plan, view.group and view.group.links) for view in views]
-        if self.placement is not None and self.is_due("plan", (seen, self.is_moving)):
-            self.placement.feed(self._planner_view())
-
-    def _planner_view(self) -> PlannerView:
-        views = dict(self.mesh.gossip.view.nodes)
-        view = planner_view_of(self.name, self.world.model, views, self._link, self._use)
+        if self.placement is None or not self.observer.take_plan_news(self._use.version):
+            return
+        view = self.observer.planner_view(self._use, timing=False)
         peers = (peer for peer in view.graph if peer != self.name and self.name in view.graph)
         timing = self.world.truth.is_wired and any("exchange" not in view.graph.edges[self.name, one] for one in peers)
-        return dataclasses.replace(view, timing=timing, moving=self.is_moving)
+        self.placement.feed(dataclasses.replace(view, timing=timing))
 
     def _link(self, peer: NodeId) -> Link | None:
         return _LINK[0] * self.world.disturbance**2, _LINK[1]
@@ -415,11 +393,12 @@ class _GroupPart:
             self._carry_out(self._machine.handle(self._observed(group)))
         view = node.mesh.gossip.view
         leaders = {name for name, one in view.nodes.items() if one.group and one.group.members}
-        holders = node.moving.lasted_s(node.process.now_s) // 10 or view.holders_version
-        seen = [(one.group, one.info, one.suspect) for one in view.nodes.values()]
-        if node.is_due("group", (holders, seen, node.is_moving, self.members)):
-            placed = Placed(*node.costs(), leaders, self._is_follower(node.name), node.is_moving)
-            self._carry_out(self._machine.handle(placed))
+        is_follower = self._is_follower(node.name)
+        if node.observer.take_group_news(is_follower, decodes=node.world.decodes(node.name)):
+            effects = self._machine.handle(Placed(*node.costs(), leaders, is_follower, node.is_moving))
+            self._carry_out(effects)
+            if effects and not self.members:
+                node.observer.retry_group()
         own = Grouping(self._offers(), 1 << 30)
         if (group := self._machine.group) is not None:
             own = replace(own, members=group.members, begin=group.layers.start, end=group.layers.stop)

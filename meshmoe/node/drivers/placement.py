@@ -10,7 +10,6 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Collection
-from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -30,6 +29,7 @@ from meshmoe.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes
 from meshmoe.placement.cost.request_time import Contributions
 from meshmoe.placement.demand import DemandKeeper, Routed
 from meshmoe.placement.messages import PLAN_MESSAGES
+from meshmoe.placement.observer import MeshObserver
 from meshmoe.placement.planner import (
     Changed,
     Follow,
@@ -40,7 +40,7 @@ from meshmoe.placement.planner import (
     PublishPlan,
     Wake,
 )
-from meshmoe.placement.view import MovingSignal, PlannerView, planner_view_of, resident_experts
+from meshmoe.placement.view import PlannerView
 from meshmoe.transport.base import Parcel, next_beat
 from meshmoe.transport.codec import Decoded
 
@@ -58,12 +58,6 @@ _OBSERVE_S = 1.0
 _VIEW_S = 0.2
 """The shortest interval at which a change of the gossip state wakes the planner."""
 
-_REFRESH_S = 10.0
-"""Interval at which the planner gets fresh link and demand figures, which change without a notification."""
-
-_MOVING_REFRESH_S = 3.0
-"""Interval at which routes and groups follow arriving weights. Each pass takes time in proportion to all experts."""
-
 
 class PlacementDriver:
     """Connects a `Planner` to the network and to custody.
@@ -72,6 +66,7 @@ class PlacementDriver:
         peers: This node's peers.
         model: The sizes of the model's weights.
         planner: The state machine that makes the decisions.
+        observer: Prepares the inputs of plans, routes and groups.
         keeper: Tracks how often this node's requests use each expert.
         changes: The most recent changes of this node's plan, with times from the monotonic clock.
         longest_pass_s: The longest time that the planner has taken for one event.
@@ -110,12 +105,10 @@ class PlacementDriver:
         self.longest_pass_s = 0.0
         self.worth_s: dict[NodeId, float | None] = {}
         self.contributions: Contributions | None = None
-        self._moving = MovingSignal()
+        self.observer = MeshObserver(node_run.node, model, self._gossip.view, self._link, time.monotonic)
         self.is_timing: Callable[[], bool] = lambda: False
         self._inbox: deque[MessageReceived] = deque()
         self._woken = trio.Event()
-        self._seen: object = None
-        self._seen_s = 0.0
         for message_type in PLAN_MESSAGES:
             self._messenger.on(message_type, self._received)
 
@@ -128,38 +121,20 @@ class PlacementDriver:
 
     def planner_view(self) -> PlannerView:
         """Return a snapshot of the mesh for the planner."""
-        views = dict(self._gossip.view.nodes)
-        view = planner_view_of(self.peers.node, self.model, views, self._link, self.keeper.use(time.monotonic()))
-        return replace(view, timing=self.is_timing(), moving=self.is_moving)
+        return self.observer.planner_view(self.keeper.use(time.monotonic()), timing=self.is_timing())
 
     async def present(self, nodes: Collection[NodeId], prompt_rows: float | None = None) -> tuple[MeshCosts, Mask]:
         """Return the costs of those of some nodes that serve, and the experts that they hold now.
 
         ``nodes`` must include this node, which must serve. ``prompt_rows`` is as for `PlannerView.mesh`.
         """
-        view = self.planner_view()
-        views = dict(self._gossip.view.nodes)
-
-        def compute() -> tuple[MeshCosts, Mask]:
-            mesh = view.pessimistic().mesh(self.model, prompt_rows=prompt_rows)
-            mesh = mesh.part([at for at, name in enumerate(mesh.nodes) if name in nodes])
-            return mesh, np.stack([resident_experts(self.model, views[name]) for name in mesh.nodes])
-
+        compute = self.observer.prepare_costs(self.keeper.use(time.monotonic()), nodes, prompt_rows)
         return await trio.to_thread.run_sync(compute)
-
-    def holders_version(self) -> int:
-        """Return a number that changes with the experts' holders, but only every few seconds during a long move."""
-        now_s = time.monotonic()
-        if self._moving.lasted_s(now_s) > _MOVING_REFRESH_S:
-            return -1 - int(now_s / _MOVING_REFRESH_S)
-        return self._gossip.view.holders_version
 
     @property
     def is_moving(self) -> bool:
         """Whether weights are moving, so that estimates must hold still; see `MovingSignal`."""
-        now_s = time.monotonic()
-        self._moving.observe(self._gossip.view.nodes, self._gossip.view.holders_version, now_s)
-        return self._moving.is_set(now_s)
+        return self.observer.is_moving
 
     @property
     def serves(self) -> bool:
@@ -183,7 +158,9 @@ class PlacementDriver:
         report = planner.report
         while True:
             # Gossip first: a proposal is for what nodes hold by now.
-            events: list[PlannerEvent] = [*self._news()]
+            events: list[PlannerEvent] = []
+            if self.observer.take_plan_news(self.keeper.version):
+                events.append(self.planner_view())
             if self._inbox:
                 events.append(self._inbox.popleft())
             elif planner.next_deadline() <= time.monotonic():
@@ -211,20 +188,6 @@ class PlacementDriver:
                 with trio.move_on_after(max(0.0, planner.next_deadline() - time.monotonic())):
                     await self._woken.wait()
                 self._woken = trio.Event()
-
-    def _news(self) -> list[PlannerView]:
-        """Return a new snapshot if the mesh has changed. Checking for a change is much cheaper than a snapshot."""
-        seen = [
-            (name, view.generation, view.info, view.plan and view.plan.version, view.group and view.group.links)
-            for name, view in self._gossip.view.nodes.items()
-        ]
-        state = seen, self.keeper.version, self.is_moving
-        now_s = time.monotonic()
-        if state == self._seen and now_s < self._seen_s + _REFRESH_S:
-            return []
-        self._seen = state
-        self._seen_s = now_s
-        return [self.planner_view()]
 
     async def _observe(self) -> None:
         """Collect demand from the engine and publish it to the mesh."""

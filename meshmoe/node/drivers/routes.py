@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Sequence
 from itertools import groupby
 from statistics import fmean, median
@@ -16,6 +15,7 @@ from meshmoe.engine.kvcache.remote import PrefillRoute
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.gossip.messages import MISS_PERCENT_MAX
 from meshmoe.node.drivers.placement import PlacementDriver
+from meshmoe.placement.observer import ROUTE_REFRESH_S
 from meshmoe.placement.router import Router, Routes
 from meshmoe.remote.client import Client
 from meshmoe.transport.messages import LayerRange
@@ -23,8 +23,7 @@ from meshmoe.transport.messages import LayerRange
 logger = logging.getLogger("meshmoe.node.instance.pipeline_routes")
 
 _INTERVAL_S_MIN = 0.5
-_INTERVAL_S_MAX = 5.0
-"""Limits of the interval between two route computations. Demand and peers' links change without a notification."""
+"""The shortest interval between two route computations."""
 
 STEPS_MIN = 16
 """Number of decode steps needed before their measured time is used."""
@@ -56,9 +55,6 @@ class PipelineRoutes:
         tied = engine.model.native.tied if engine.model.native else ()
         self.router = Router(self._peers.node, engine.backend.sizes.moe, tied)
         self._overhead_s = _BESIDES_S
-        self._cause: object = None
-        """The inputs of the last route computation."""
-        self._updated_s = -math.inf
         self._logged: tuple[tuple[Pipeline, ...], tuple[Pipeline, ...] | None] = (), None
         self.expected_s = 0.0
         self.is_disk_in_doubt = False
@@ -68,24 +64,17 @@ class PipelineRoutes:
         """Work until cancelled."""
         while True:
             await self._update()
-            with trio.move_on_after(_INTERVAL_S_MAX):
+            with trio.move_on_after(ROUTE_REFRESH_S):
                 await self._peers.wait_changed()
             await trio.sleep(_INTERVAL_S_MIN)
 
     async def _update(self) -> None:
-        peers = sorted(name for name, view in self._peers.serving().items() if not view.suspect)
-        views = self._peers.view.nodes
-        groups = [view.group for view in views.values() if view.group and view.group.members]
-        # Gossip changes constantly but rarely affects the route, and computing a route takes milliseconds.
-        published = [(view.info, view.load and view.load.saturated) for view in views.values()]
-        far = [round(2 * math.log2(max(self._peers.rtt_s(name), 1e-6))) for name in peers]
-        cause = self._placement.holders_version(), peers, far, groups, published
-        now_s = trio.current_time()
-        if not self._placement.serves or (cause == self._cause and now_s < self._updated_s + _INTERVAL_S_MAX):
+        observer = self._placement.observer
+        if not self._placement.serves or not observer.take_route_news(self._peers.rtt_s):
             return
-        self._cause = cause
-        self._updated_s = now_s
-        own = views[self._peers.node].info
+        peers = observer.trusted_peers()
+        groups = observer.groups()
+        own = self._peers.view.nodes[self._peers.node].info
         before = self.router.routes
         mesh, held = await self._placement.present({*peers, self._peers.node})
         routes = await trio.to_thread.run_sync(self.router.update, mesh, held, groups)

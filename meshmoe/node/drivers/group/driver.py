@@ -6,7 +6,6 @@ those which group it leads, and it follows a leader that invites it.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from random import Random
 
@@ -27,14 +26,14 @@ from meshmoe.node.drivers.group.timing import LinkTimer
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status.groups import GroupsStatus
+from meshmoe.placement.observer import GROUP_REFRESH_S
 from meshmoe.placement.settings import SETTINGS
 from meshmoe.remote.group_links import NOT_YET, BlockedError, GroupLinks
 from meshmoe.transport.group_messages import GroupInvite
 from meshmoe.transport.messages import LayerRange
 
 _INTERVAL_S_MIN = 0.5
-_INTERVAL_S_MAX = 10.0
-"""The shortest and the longest interval between two decisions."""
+"""The shortest interval between two decisions."""
 
 
 def obstacle(settings: NodeSettings, engine: Engine) -> str:
@@ -83,32 +82,26 @@ class GroupDriver:
     async def run(self) -> None:
         """Work until cancelled."""
         rng = Random(self._node)
-        cause = None
-        decided_s = -math.inf
+        observer = self._placement.observer
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._connector.run)
             nursery.start_soon(self._follow_view)
             try:
                 while True:
                     self._woken = trio.Event()
+                    is_decided = True
                     if not self.obstacle:
                         self._following.check_members()
                         self._leading.check_members()
                         if await self._timer.probe(self._connector, self._members()):
                             self._woken.set()
                         self._publish()
-                        views = self._peers.view.nodes.values()
-                        seen = [(view.group, view.info) for view in views]
-                        followed = self._following.exchange
-                        now = self._placement.holders_version(), seen, followed, self._placement.is_moving
-                        # Demand changes without a notification, but only while tokens are generated.
-                        is_due = trio.current_time() > decided_s + _INTERVAL_S_MAX and self._engine.is_decoding()
-                        if now != cause or is_due:
-                            cause = now
-                            decided_s = trio.current_time()
-                            cause = cause if await self._leading.decide() else None
+                        if observer.take_group_news(self._following.exchange, decodes=self._engine.is_decoding()):
+                            is_decided = await self._leading.decide()
+                            if not is_decided:
+                                observer.retry_group()
                             self._publish()
-                    with trio.move_on_after(self._sleep_s() if cause or self.obstacle else 0):
+                    with trio.move_on_after(self._sleep_s() if is_decided else 0):
                         await self._woken.wait()
                     await trio.sleep(_INTERVAL_S_MIN * rng.uniform(1, 1.5))  # two busy nodes must not collide again
             finally:
@@ -117,7 +110,7 @@ class GroupDriver:
     def _sleep_s(self) -> float:
         """Return the time until a withdrawn link may be used again, or until the next decision is due anyhow."""
         # A group may change once weights have stopped moving, and no news marks that moment.
-        longest_s = _INTERVAL_S_MIN if self._leading.leader and self._placement.is_moving else _INTERVAL_S_MAX
+        longest_s = _INTERVAL_S_MIN if self._leading.leader and self._placement.is_moving else GROUP_REFRESH_S
         return min(longest_s, self._timer.next_return_s())
 
     async def _follow_view(self) -> None:

@@ -1,0 +1,146 @@
+"""Turns the gossip state into the inputs of plans, routes and groups, and decides when each is due. It does no I/O.
+
+A node's drivers and the life-cycle simulator both use it, so the simulator decides when and on what a node does.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from meshmoe.core.ids import NodeId
+from meshmoe.gossip.messages import Grouping
+from meshmoe.gossip.store import NodeView, View
+from meshmoe.placement.cost.inputs import Link, Mask, MeshCosts, ModelBytes, OwnUse
+from meshmoe.placement.view import MovingSignal, PlannerView, planner_view_of, resident_experts
+
+_PLAN_REFRESH_S = 10.0
+"""Interval at which the planner gets fresh link and demand figures, which change without a notification."""
+
+ROUTE_REFRESH_S = 5.0
+GROUP_REFRESH_S = 10.0
+"""The same for routes and for groups."""
+
+_MOVING_REFRESH_S = 3.0
+"""Interval at which routes and groups follow arriving weights. Each pass takes time in proportion to all experts."""
+
+
+@dataclass
+class _Decision:
+    """The inputs and the time of a decision's last pass."""
+
+    inputs: object = None
+    made_s: float = -math.inf
+
+    def renew(self, inputs: object, now_s: float, refresh_s: float) -> bool:
+        """Return whether another pass is due, and if so record it."""
+        if inputs == self.inputs and now_s < self.made_s + refresh_s:
+            return False
+        self.inputs = inputs
+        self.made_s = now_s
+        return True
+
+
+class MeshObserver:
+    """One node's observations of its mesh. Each ``take_`` method that returns True expects the decision to follow.
+
+    Attributes:
+        moving: The signal that weights are moving.
+    """
+
+    def __init__(
+        self,
+        node: NodeId,
+        model: ModelBytes,
+        view: View,
+        link: Callable[[NodeId], Link | None],
+        clock: Callable[[], float],
+    ) -> None:
+        """``link`` returns this node's measurement of a link, if any, and ``clock`` returns monotonic seconds."""
+        self.moving = MovingSignal()
+        self._node = node
+        self._model = model
+        self._view = view
+        self._link = link
+        self._clock = clock
+        self._plan = _Decision()
+        self._routes = _Decision()
+        self._group = _Decision()
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether weights are moving, so that estimates must hold still; see `MovingSignal`."""
+        now_s = self._clock()
+        self.moving.observe(self._view.nodes, self._view.holders_version, now_s)
+        return self.moving.is_set(now_s)
+
+    def holders_version(self) -> int:
+        """Return a number that changes with the experts' holders, but only every few seconds during a long move."""
+        now_s = self._clock()
+        if self.moving.lasted_s(now_s) > _MOVING_REFRESH_S:
+            return -1 - int(now_s / _MOVING_REFRESH_S)
+        return self._view.holders_version
+
+    def trusted_peers(self) -> list[NodeId]:
+        """Return the peers that routes may use, by name."""
+        return sorted(name for name, view in self._view.nodes.items() if name != self._node and _is_trusted(view))
+
+    def groups(self) -> list[Grouping]:
+        """Return the mesh's groups."""
+        return [view.group for view in self._view.nodes.values() if view.group and view.group.members]
+
+    def planner_view(self, use: OwnUse, *, timing: bool) -> PlannerView:
+        """Return a snapshot of the mesh. The arguments are the attributes of `PlannerView` that gossip lacks."""
+        view = planner_view_of(self._node, self._model, dict(self._view.nodes), self._link, use)
+        return replace(view, timing=timing, moving=self.is_moving)
+
+    def prepare_costs(
+        self, use: OwnUse, nodes: Collection[NodeId], prompt_rows: float | None = None
+    ) -> Callable[[], tuple[MeshCosts, Mask]]:
+        """Take a snapshot, and return a function for any thread that computes some nodes' costs and resident experts.
+
+        ``nodes`` must include this node, which must serve. ``prompt_rows`` is as for `PlannerView.mesh`.
+        """
+        view = self.planner_view(use, timing=False)
+        views = dict(self._view.nodes)
+
+        def compute() -> tuple[MeshCosts, Mask]:
+            mesh = view.pessimistic().mesh(self._model, prompt_rows=prompt_rows)
+            mesh = mesh.part([at for at, name in enumerate(mesh.nodes) if name in nodes])
+            return mesh, np.stack([resident_experts(self._model, views[name]) for name in mesh.nodes])
+
+        return compute
+
+    def take_plan_news(self, demand_version: int) -> bool:
+        """Return whether the planner needs a new snapshot. Checking for a change is much cheaper than a snapshot."""
+        seen = [
+            (name, view.generation, view.info, view.plan and view.plan.version, view.group and view.group.links)
+            for name, view in self._view.nodes.items()
+        ]
+        return self._plan.renew((seen, demand_version, self.is_moving), self._clock(), _PLAN_REFRESH_S)
+
+    def take_route_news(self, rtt_s: Callable[[NodeId], float]) -> bool:
+        """Return whether routes are due. Gossip changes constantly, but rarely affects them."""
+        peers = self.trusted_peers()
+        published = [(view.info, view.load and view.load.saturated) for view in self._view.nodes.values()]
+        distances = [round(2 * math.log2(max(rtt_s(name), 1e-6))) for name in peers]
+        inputs = self.holders_version(), peers, distances, self.groups(), published
+        return self._routes.renew(inputs, self._clock(), ROUTE_REFRESH_S)
+
+    def take_group_news(self, own_part: object, *, decodes: bool) -> bool:
+        """Return whether this node's group is due. ``own_part`` changes with the node's part in groups."""
+        seen = [(view.group, view.info) for view in self._view.nodes.values()]
+        inputs = self.holders_version(), seen, own_part, self.is_moving
+        # Demand changes without a notification, but only while tokens are generated.
+        return self._group.renew(inputs, self._clock(), GROUP_REFRESH_S if decodes else math.inf)
+
+    def retry_group(self) -> None:
+        """Make the group due again, because the last decision could not be carried out."""
+        self._group.inputs = None
+
+
+def _is_trusted(view: NodeView) -> bool:
+    return view.info is not None and view.info.state != "leaving" and not view.suspect
