@@ -8,7 +8,7 @@ ALL_CORES := -n auto --dist loadgroup --no-loadscope-reorder
 # A test that hangs prints its threads' stacks and fails.
 DEADLINE := -o faulthandler_timeout=900 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 
-.PHONY: demo test test-replicas test-agents test-windows test-vulkan slow lint types check benchmarks journeys soak load sim sim-engine failover audit fuzz sanitize gpu card chaos wheels clean help
+.PHONY: demo test test-late ablation test-replicas test-agents test-windows test-vulkan slow lint types check benchmarks journeys soak load sim sim-engine failover audit fuzz sanitize gpu card chaos wheels clean help
 
 help:           ## Show this list
 	@grep -E '^[a-z-]+: .*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | sort
@@ -21,6 +21,22 @@ test: .venv/dev  ## Run the default test suite on all cores
 
 slow: .venv/dev  ## Run the tests that take many seconds each; CI runs them within a time limit (OPTIONS=--time-limit=600)
 	@$(BIN)/python -m pytest -m slow $(ALL_CORES) $(DEADLINE) $(SKIPS) $(OPTIONS)
+
+# These tests depend most on the order of events between threads and between nodes.
+LATE_TESTS := tests/engine/runtime tests/engine/test_engine.py \
+	tests/engine/backends/test_peer_calls.py tests/engine/backends/native/test_draft_model.py \
+	tests/engine/scheduler/test_admission.py tests/engine/scheduler/test_concurrent_steps.py \
+	tests/node/test_bounds.py tests/node/test_joining.py tests/node/cluster/test_hostile_members.py \
+	tests/node/drivers/test_custody_driver.py tests/node/serving/test_draft_model.py tests/node/switch/test_switching.py \
+	tests/remote/kv/test_faults.py tests/remote/kv/test_prefill_route.py
+# The default seed changes whenever the source does.
+LATE_SEED = $(or $(SEED),$(shell git rev-parse --short=7 HEAD:meshmoe 2>/dev/null),1)
+test-late: .venv/dev  ## Run tests of the engine and the node with a randomly late event loop; CI runs it too (SEED=1 LATE_TESTS=tests/node)
+	@echo "replay: make test-late SEED=$(LATE_SEED)"
+	@$(BIN)/python -m pytest --late-loop=$(LATE_SEED) $(ALL_CORES) $(DEADLINE) $(SKIPS) $(LATE_TESTS)
+
+ablation: .venv/dev  ## Disable each rule for moving weights in turn, and check that its test then fails
+	@$(BIN)/python -m tests.lab.sim.ablation --jobs 2
 
 # Several meshes share the cores here, so a benchmark that fails gets a second chance alone.
 BENCHMARKS = $(BIN)/python -m pytest -m soak $(DEADLINE) $(SKIPS) tests/benchmarks
