@@ -9,8 +9,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.system import system
-from meshmoe.model.hub.ownership import file_digest, is_ours, put, written_digests
+from meshmoe.model.hub.local import read_record
+from meshmoe.model.hub.names import HubName
+from meshmoe.model.hub.ownership import adopt, file_digest, is_ours, put, written_digests
 
 _BLOB = re.compile(r"(?:sha256-)?([0-9a-f]{64})")
 """Matches the names that Hugging Face's cache and Ollama give to large files, which are their digests."""
@@ -56,6 +59,9 @@ def _link(part: Path, source: Path) -> bool:
     """Link to a file that nobody is expected to edit. Returns False if it is the user's own, or cannot be linked."""
     target = source.resolve()
     is_blob = _BLOB.fullmatch(target.name) is not None
+    if read_record(source.parent):
+        with suppress(MeshmoeError):  # first, because a link changes the time by which an older download is judged
+            adopt(source.parent, HubName(""))
     if not is_blob and not is_ours(source) and not any(one.match("models--*/snapshots") for one in target.parents):
         return False
     with suppress(OSError):

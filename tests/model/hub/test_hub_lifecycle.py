@@ -294,6 +294,16 @@ def test_weights_that_another_name_or_program_has_are_stored_once(user) -> None:
     assert next(one.root.glob(f"to-*/{GGUF}")).stat().st_nlink == 1, "the user may edit it"
 
 
+def test_a_download_of_an_earlier_release_is_shared_and_stays_deletable(user) -> None:
+    one = user("gguf")
+    one.pull(name=REPO)
+    (find_model(REPO) / local.WRITTEN_FILE).unlink()
+    one.pull(name=f"{REPO}:Q4_K_M")
+    assert (find_model(REPO) / GGUF).stat().st_nlink == 2
+    assert one._run("rm", *one.names).exit_code == 0
+    assert not list(one.root.rglob("*.gguf"))
+
+
 @pytest.mark.slow
 def test_a_cached_copy_without_its_stop_tokens_is_completed(user, caplog) -> None:
     from rich.console import Console
