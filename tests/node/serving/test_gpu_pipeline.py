@@ -10,7 +10,7 @@ import trio
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
 from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.emulation.gpu import EmulatedGpu
-from meshmoe.node.measure.gpu_prefill import measure_gpu_prefill
+from meshmoe.node.measure.speeds import SpeedSource
 from meshmoe.placement import view
 from meshmoe.transport.messages import LayerRange
 from tests.node.support import GREEDY, open_test_mesh, written, written_alone
@@ -61,15 +61,16 @@ def record_chunks(node, on_chunk=lambda: None):
 @pytest.mark.skipif(shutil.which("g++") is None, reason="emulated GPUs need g++")
 @pytest.mark.usefixtures("offloading_speeds")
 def test_two_gpus_prefill_in_large_chunks_and_survive_a_kill(tmp_path, model):
+    """These nodes measure, because only a large pass reveals how many rows fit on a GPU."""
     expected = trio.run(written_alone, model, PROMPTS, [GREEDY])
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh, trio.open_nursery() as of_peer:
             settings = {"kv_cache_bytes": 16 << 20, "drafts": parse_draft_mode("off")}
-            home = await mesh.add("a", model, 1.0, device=EmulatedGpu(), **settings)
+            home = await mesh.add("a", model, 1.0, SpeedSource(), device=EmulatedGpu(), **settings)
             others = mesh.nursery
             mesh.nursery = of_peer
-            peer = await mesh.add("b", model, 1.0, device=EmulatedGpu(number=1), **settings)
+            peer = await mesh.add("b", model, 1.0, SpeedSource(), device=EmulatedGpu(number=1), **settings)
             mesh.nursery = others
             await mesh.settle()
             backend = home.worker.engine.backend
@@ -86,8 +87,7 @@ def test_two_gpus_prefill_in_large_chunks_and_survive_a_kill(tmp_path, model):
             sizes = record_chunks(peer, kill_in_second_prompt)
             assert await written(home, PROMPTS[0], GREEDY) == expected[0]
             assert sizes == [CHUNK_ROWS, CHUNK_ROWS, 40]
-            measured = await measure_gpu_prefill(home.worker.engine, home.worker.placement.model)
-            assert measured.row_byte_s < float("inf")
+            assert home.worker.gpu_prefill.row_byte_s < float("inf")
             with trio.CancelScope(shield=True):
                 assert await written(home, PROMPTS[1], GREEDY) == expected[1]
             assert of_peer.cancel_scope.cancel_called
