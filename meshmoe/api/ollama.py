@@ -45,10 +45,10 @@ from meshmoe.api.prompt.request_body import (
     TOP_LOGPROBS_MAX,
     GenerationFields,
     JsonObjectFormat,
-    defaults_of,
     read_request,
     sampling_params,
     schema_of,
+    system_prompt_of,
     tokens_max,
 )
 from meshmoe.api.pulling import pull as pull
@@ -152,7 +152,7 @@ async def generate(request: Request) -> ASGIApp:
     at_end_of_file = body.suffix == "" and not is_chat and can_infill(service.tokenizer)
     if body.prompt and (body.raw or at_end_of_file or not service.tokenizer.chat_template):
         is_verbatim = body.raw or at_end_of_file or body.context
-        default = "" if is_verbatim else defaults_of(request).system_prompt
+        default = "" if is_verbatim else system_prompt_of(request, service)
         instructions = str(without_billing_line(body.system or default))
         return await _continue(request, body, "\n\n".join(filter(None, (instructions, body.prompt))))
     system = [ChatMessage("system", body.system)] if body.system else []

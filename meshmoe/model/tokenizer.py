@@ -17,13 +17,17 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 from jinja2 import TemplateError, TemplateSyntaxError
-from tokenizers import Regex, decoders, pre_tokenizers
+from tokenizers import Regex, decoders, pre_tokenizers, processors
 from transformers import AutoTokenizer
+from transformers.integrations.gguf.gguf_tokenizer_mapping import GGUF_PRE_TOKENIZER_SPLITS
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import decode_text
 from meshmoe.model.architecture import quiet_transformers
+from meshmoe.model.chat_formats import format_of, own_template
 from meshmoe.model.config_file import brief, in_utf8, require_json
+
+_LLAMA3_TOKENS = {128_006: "<|start_header_id|>", 128_009: "<|eot_id|>"}
 
 _UPPER, _LOWER = (rf"[{kinds}\p{{Lm}}\p{{Lo}}\p{{M}}&&[^\p{{Han}}]]" for kinds in (r"\p{Lu}\p{Lt}", r"\p{Ll}"))
 _WORD = r"[^\r\n\p{L}\p{N}]?%s(?i:'s|'t|'re|'ve|'m|'ll|'d)?"
@@ -75,14 +79,47 @@ def load_tokenizer(directory: Path) -> Any:
             f"{directory} has no tokenizer: put the model's tokenizer.json (or tokenizer.model) beside its weights"
         )
     if split is not None:
-        tokenizer.backend_tokenizer.pre_tokenizer = pre_tokenizers.Sequence(
-            [
-                pre_tokenizers.Split(Regex(split), behavior="isolated"),
-                pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
-            ]
-        )
+        tokenizer.backend_tokenizer.pre_tokenizer = _byte_level(split)
     _hide_filler_tokens(tokenizer)
+    if (config := _generated_config(directory)) is not None:
+        _repair_early_llama3(tokenizer)
+        if not tokenizer.chat_template and (name := format_of(tokenizer)) is not None:
+            tokenizer.chat_template = own_template(name, tokenizer, config)
     return tokenizer
+
+
+def _generated_config(directory: Path) -> dict[str, Any] | None:
+    """Return a config.json that was generated from a GGUF file. One that transformers has saved names its version."""
+    try:
+        config = dict(json.loads((directory / "config.json").read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return None
+    return config if "transformers_version" not in config and (directory / "tokenizer.json").is_file() else None
+
+
+def _repair_early_llama3(tokenizer: Any) -> None:
+    """Give Llama 3's vocabulary its pre-tokenizer and BOS token if its GGUF file names no pre-tokenizer.
+
+    The tokenizer's files have GPT-2's then, and cannot change, because they are part of the model's digest.
+    """
+    backend = tokenizer.backend_tokenizer
+    is_llama3 = all(backend.id_to_token(number) == token for number, token in _LLAMA3_TOKENS.items())
+    if not is_llama3 or backend.pre_tokenizer is None or len(backend.pre_tokenizer.pre_tokenize_str("1234")) > 1:
+        return
+    backend.pre_tokenizer = _byte_level(GGUF_PRE_TOKENIZER_SPLITS["llama-bpe"])
+    backend.model.ignore_merges = True
+    if (bos := tokenizer.bos_token) is None:
+        return
+    special = [(bos, tokenizer.bos_token_id)]
+    backend.post_processor = processors.TemplateProcessing([bos, "$A"], [bos, "$A", bos, "$B"], special)
+    template = tokenizer.chat_template
+    if isinstance(template, str) and "bos_token" not in template and bos not in template:
+        tokenizer.chat_template = "{{ bos_token }}" + template
+
+
+def _byte_level(split: str) -> pre_tokenizers.PreTokenizer:
+    bytewise = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    return pre_tokenizers.Sequence([pre_tokenizers.Split(Regex(split), behavior="isolated"), bytewise])
 
 
 def _hide_filler_tokens(tokenizer: Any) -> None:

@@ -85,7 +85,7 @@ class ServedModel:
     Attributes:
         worker: Has the engine that runs the model; None while the model is not loaded.
         model_aliases: Other names under which it is listed.
-        defaults: What its node fills in where a request says nothing.
+        defaults: What is filled in where a request says nothing: the node's, or those of a local model's Modelfile.
         fingerprint: Identifies the version, the arithmetic and the rounding options, which determine an answer's bits.
     """
 

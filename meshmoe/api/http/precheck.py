@@ -19,6 +19,7 @@ from meshmoe.api.models import registry_of
 from meshmoe.core.errors import MeshmoeError, RequestError, cause
 from meshmoe.node.local.catalog import CatalogEntry
 from meshmoe.node.local.loading import ModelCard
+from meshmoe.node.settings import RequestDefaults
 
 Handler = Callable[[Request], Awaitable[ASGIApp]]
 
@@ -38,6 +39,7 @@ class _UnloadedModel:
         self.tokenizer = card.tokenizer
         self.context_tokens = card.context_tokens
         self.sampling = card.sampling
+        self.defaults = RequestDefaults()
         self.vision = _UnloadedEncoder() if card.has_vision else None
 
     def require_ready(self) -> None:

@@ -17,6 +17,7 @@ import hashlib
 import inspect
 import itertools
 import json
+import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -31,6 +32,7 @@ from meshmoe.api.prompt.template_clock import clock_options
 from meshmoe.api.tools.model_formats import ToolCallFormat, template_of, tool_format_of
 from meshmoe.api.tools.partial_calls import json_text
 from meshmoe.core.errors import CheckpointError, RequestError
+from meshmoe.model.chat_formats import chat_token
 from meshmoe.model.tokenizer import per_tokenizer, template_problem
 from meshmoe.model.vision.encoder import BLIND, PreparedImage
 
@@ -147,6 +149,7 @@ def _written(
     tokenizer: Any, body: ChatBody, messages: Messages, tools: list[dict[str, Any]], mark: str, *, going_on: bool
 ) -> Prompt:
     if not tokenizer.chat_template:
+        _warn_of_transcript(tokenizer)
         return _transcript(messages, body, bool(tools))
     template = template_of(tokenizer)
     form = tool_format_of(tokenizer)
@@ -391,6 +394,17 @@ def _variables(tokenizer: Any, template: str, body: ChatBody) -> dict[str, Any]:
     # An agent's turn has many steps, all of which would be prefilled again without their reasoning.
     kept = {name: value for name, value in _KEEP_REASONING.items() if body.tools and name in template}
     return {**kept, **reasoning, **variables, **switches_in(variables)}
+
+
+@per_tokenizer
+def _warn_of_transcript(tokenizer: Any) -> None:
+    """Warn, once for each model, if it may have been trained on a chat format that its files do not describe."""
+    if (token := chat_token(tokenizer)) is not None:
+        logging.getLogger("meshmoe.api").warning(
+            "a model has the chat token %s but no chat template, so its chats are sent as a plain transcript: unless "
+            "it is a base model, use a download that has the template",
+            token,
+        )
 
 
 def _transcript(messages: list[dict[str, Any]], body: ChatBody, tools: bool) -> Prompt:

@@ -13,7 +13,7 @@ from starlette.requests import Request
 from meshmoe.api.errors import context_exceeded, wrong
 from meshmoe.api.prompt.content import Refusals
 from meshmoe.api.prompt.control_tokens import encode_escaped
-from meshmoe.api.prompt.request_body import defaults_of
+from meshmoe.api.prompt.request_body import system_prompt_of
 from meshmoe.core.errors import RequestError
 from meshmoe.node.served_model import ServedModel
 
@@ -48,7 +48,7 @@ def encoder_of(request: Request, model: ServedModel) -> PromptEncoder:
     states: WeakKeyDictionary[Any, TokenizerState] = request.app.state.tokenizers
     encoder = PromptEncoder(model, states.setdefault(model.tokenizer, TokenizerState()))
     encoder.follows_urls = "forwarded_model" not in request.scope
-    encoder.system_prompt = defaults_of(request).system_prompt
+    encoder.system_prompt = system_prompt_of(request, model)
     return encoder
 
 

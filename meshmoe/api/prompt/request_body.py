@@ -149,6 +149,11 @@ def defaults_of(request: Request) -> RequestDefaults:
     return defaults
 
 
+def system_prompt_of(request: Request, model: ServedModel) -> str:
+    """Return the system prompt for a chat that has none: the node's, or else the model's own."""
+    return defaults_of(request).system_prompt or getattr(model, "defaults", RequestDefaults()).system_prompt
+
+
 def require_model(service: ServedModel, name: str | None) -> None:
     """Check that ``name`` refers to the given model.
 

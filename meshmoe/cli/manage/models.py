@@ -16,12 +16,13 @@ from meshmoe.cli.chat.models import available_name, describe
 from meshmoe.cli.client import NodeClient
 from meshmoe.cli.options import socket_option
 from meshmoe.cli.views.status_summary import Row, cell, table
-from meshmoe.core.errors import ConfigError, MeshmoeError, NoNodeError
+from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, NoNodeError
 from meshmoe.core.files import require_intact_blob
 from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size
 from meshmoe.model.hub.names import shards_of
+from meshmoe.model.hub.ollama import REPLACEMENTS, read_modelfile
 from meshmoe.node.models.places import find_in_ollama, list_copies
 from meshmoe.node.status.schema import NodeStatus
 
@@ -93,8 +94,18 @@ def _on_this_machine() -> list[_Listed]:
             is_bundled = place != "bundled" and copy.name in bundled
             with suppress(OSError):  # it has just been deleted
                 if copy.path.resolve() not in earlier and not is_repeated and not is_bundled:
-                    found.append(_Listed(copy.name, _size_bytes(copy.path), where, copy.path.resolve()))
+                    note = _ollama_note(copy.name, copy.path) if place == "ollama" else ""
+                    found.append(_Listed(copy.name, _size_bytes(copy.path), where + note, copy.path.resolve()))
     return found
+
+
+def _ollama_note(name: str, path: Path) -> str:
+    """Return what to add to the row of one of Ollama's models if it cannot be served."""
+    try:
+        replacement = REPLACEMENTS.get(read_modelfile(name, path).family)
+    except CheckpointError:
+        return ", damaged"
+    return f", not supported: use {replacement}" if replacement else ""
 
 
 def _size_bytes(path: Path) -> int:

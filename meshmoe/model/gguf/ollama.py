@@ -11,7 +11,7 @@ from typing import Any
 
 from meshmoe.core.errors import CheckpointError
 
-_ARCHITECTURES = frozenset({"gemma3", "gemma4", "mistral3", "qwen35", "qwen35moe"})
+_ARCHITECTURES = frozenset({"gemma3", "gemma4", "mistral3", "qwen35", "qwen35moe", "qwen3next"})
 """The architectures whose text weights Ollama is known to store as llama.cpp does."""
 
 _BUNDLED = ("v.", "mm.", "a.", "mtp.")

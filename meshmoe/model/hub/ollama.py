@@ -11,9 +11,11 @@ import re
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
+from meshmoe.core.errors import CheckpointError
 from meshmoe.core.files import at_home, path_setting
 
 _DEFAULT_DIRS = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
@@ -21,6 +23,9 @@ _DEFAULT_DIRS = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
 
 _LIBRARY_HOSTS = ("registry.ollama.ai", "ollama.com")
 _MANIFEST_BYTES_MAX = 1 << 20
+
+REPLACEMENTS = {"gptoss": "ggml-org/gpt-oss-20b-GGUF", "glm4moelite": "unsloth/GLM-4.7-Flash-GGUF"}
+"""The architectures that only Ollama's files have and that are not supported, each with a download that works."""
 
 
 class _Layer(msgspec.Struct, rename="camel"):
@@ -30,6 +35,32 @@ class _Layer(msgspec.Struct, rename="camel"):
 
 class _Manifest(msgspec.Struct):
     layers: list[_Layer]
+    config: _Layer | None = None
+
+
+class _Config(msgspec.Struct):
+    model_family: str = ""
+    renderer: str = ""
+
+
+class Modelfile(NamedTuple):
+    """The layers of a model other than its weights. Each is empty if the model lacks it.
+
+    Attributes:
+        name: The model's name.
+        family: The architecture of its GGUF file.
+        renderer: The name of the code in Ollama that formats its chats.
+        template: The Go template that does so otherwise.
+        system: The default system prompt.
+        parameters: The default options, as a JSON object.
+    """
+
+    name: str
+    family: str = ""
+    renderer: str = ""
+    template: str = ""
+    system: str = ""
+    parameters: str = ""
 
 
 def ollama_dirs() -> tuple[Path, ...]:
@@ -50,6 +81,34 @@ def ollama_models(directories: Iterable[Path]) -> dict[str, Path]:
                     if (blob := _weights_of(manifest, directory)) is not None:
                         found.setdefault(_name_of(manifest), blob)
     return found
+
+
+def read_modelfile(name: str, weights: Path) -> Modelfile:
+    """Read the other layers of one of `ollama_models`. Raises `CheckpointError` if one is missing or damaged."""
+    directory = weights.parent.parent
+    try:
+        path = next((one for one in sorted(directory.glob("manifest*/*/*/*/*")) if _name_of(one) == name), None)
+        if path is None:  # its blobs are a link to another place
+            return Modelfile(name)
+        manifest = msgspec.json.decode(path.read_bytes(), type=_Manifest)
+        layers = {layer.media_type.rpartition(".")[2]: layer for layer in manifest.layers}
+        texts = [_text_of(layers.get(kind), directory) for kind in ("template", "system", "params")]
+        config = _Config()
+        with suppress(FileNotFoundError):
+            config = msgspec.json.decode(_text_of(manifest.config, directory) or "{}", type=_Config)
+    except (OSError, ValueError, msgspec.MsgspecError) as error:
+        raise CheckpointError(f"Ollama's {name} is damaged ({error}): run `ollama pull {name}`") from None
+    return Modelfile(name, config.model_family, config.renderer, *texts)
+
+
+def _text_of(layer: _Layer | None, directory: Path) -> str:
+    if layer is None:
+        return ""
+    name = layer.digest.replace(":", "-")
+    blob = directory / "blobs" / name
+    if not re.fullmatch(r"sha256-[0-9a-f]+", name) or blob.stat().st_size > _MANIFEST_BYTES_MAX or not blob.is_file():
+        raise ValueError(f"{name[:80]!r} is not a small file")
+    return blob.read_text(encoding="utf-8")
 
 
 def _name_of(manifest: Path) -> str:

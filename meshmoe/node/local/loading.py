@@ -16,8 +16,10 @@ from meshmoe.engine.embedding import Embedder, memory_needed
 from meshmoe.engine.engine import STATES_MIN, Engine, EngineLimits, open_engine
 from meshmoe.engine.loaded_model import LoadedModel, load_model
 from meshmoe.engine.runtime.thread import ComputeError
+from meshmoe.model.chat_formats.modelfile import apply_template, sampling_of
 from meshmoe.model.checkpoint import Checkpoint
 from meshmoe.model.embedding.files import open_embedding_model
+from meshmoe.model.hub.ollama import read_modelfile
 from meshmoe.model.tokenizer import load_tokenizer
 from meshmoe.model.vision.encoder import unsupported_reason
 from meshmoe.model.vision.mmproj import find_mmproj
@@ -30,7 +32,7 @@ from meshmoe.node.paths import PACKED
 from meshmoe.node.served_model import ServedModel
 from meshmoe.node.serving.requests import Meters, Serving
 from meshmoe.node.serving.vision import VisionService
-from meshmoe.node.settings import NodeSettings
+from meshmoe.node.settings import NodeSettings, RequestDefaults
 
 OVERHEAD_BYTES = 64 << 20
 """Counted for every model beside its weights and KV cache: the tokenizer, activations and a compute thread."""
@@ -73,7 +75,18 @@ def read_card(entry: CatalogEntry, cache_dir: Path) -> ModelCard:
     has_vision = False
     with suppress(CheckpointError):
         has_vision = find_mmproj(source) is not None or not unsupported_reason(source)
-    return ModelCard(source.family, source.context_length, load_tokenizer(source.directory), {}, has_vision)
+    tokenizer = load_tokenizer(source.directory)
+    sampling = _apply_modelfile(entry, tokenizer).sampling
+    return ModelCard(source.family, source.context_length, tokenizer, sampling, has_vision)
+
+
+def _apply_modelfile(entry: CatalogEntry, tokenizer: Any) -> RequestDefaults:
+    """Give one of Ollama's models its chat format, and return its own defaults. Raises `CheckpointError`."""
+    if not entry.is_ollamas:
+        return RequestDefaults()
+    modelfile = read_modelfile(entry.name, entry.path)
+    apply_template(modelfile, tokenizer)
+    return RequestDefaults(modelfile.system, None, sampling_of(modelfile))
 
 
 class Reserve(Protocol):
@@ -133,6 +146,7 @@ async def _open_generator(
     place = None if settings.packed_copy == "off" else files
     load = partial(load_model, source.source, files=place, mtp=settings.drafts.kind in ("auto", "fixed"))
     model = await trio.to_thread.run_sync(load, abandon_on_cancel=True)
+    defaults = await trio.to_thread.run_sync(_apply_modelfile, entry, model.tokenizer)
     kv_bytes = _kv_cache_bytes(model, spare_bytes)
     pool = ExpertPool(sum(model.expert_bytes[expert.layer] for expert in model.experts))
     spare_bytes = await reserve(source.source.trunk_bytes + pool.capacity_bytes + OVERHEAD_BYTES + kv_bytes)
@@ -155,6 +169,7 @@ async def _open_generator(
         serving = Serving(engine, vision)
         serving.meters = meters
         local = ServedModel(entry.name, engine, serving)
+        local.defaults = defaults
         nursery.start_soon(_raise_on_failure, engine)
         try:
             yield local

@@ -18,7 +18,7 @@ BUNDLED = {
 }
 
 
-@pytest.mark.parametrize("fixture", ["qwen35moe-*", "gemma3-*"])
+@pytest.mark.parametrize("fixture", ["qwen35moe-*", "gemma3-*", "qwen3next-*"])
 def test_the_text_model_has_the_same_digest(tmp_path: Path, fixture: str) -> None:
     file = min(FIXTURES.glob(f"{fixture}.gguf"))
     metadata, tensors = read_gguf(file)

@@ -1,0 +1,66 @@
+"""Reads what an Ollama model has beside its weights: the template, system prompt and parameters of its Modelfile."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from meshmoe.core.errors import CheckpointError
+from meshmoe.model.chat_formats import adds_bos, format_of, is_format_of, is_own_template
+from meshmoe.model.chat_formats.go_templates import jinja_of
+from meshmoe.model.hub.ollama import Modelfile
+
+_Share = Annotated[float, Meta(ge=0, le=1)]
+_Penalty = Annotated[float, Meta(ge=-2, le=2)]
+
+
+class _Parameters(msgspec.Struct, rename={"repetition_penalty": "repeat_penalty"}):
+    temperature: Annotated[float, Meta(ge=0, le=100)] | None = None
+    top_k: Annotated[int, Meta(ge=-1, lt=1 << 31)] | None = None
+    top_p: _Share | None = None
+    min_p: _Share | None = None
+    repetition_penalty: Annotated[float, Meta(ge=0, le=10)] | None = None
+    frequency_penalty: _Penalty | None = None
+    presence_penalty: _Penalty | None = None
+
+
+def sampling_of(modelfile: Modelfile) -> dict[str, float]:
+    """Return the sampling parameters by the names of their request fields. Raises `CheckpointError`."""
+    try:
+        parameters = msgspec.json.decode(modelfile.parameters or "{}", type=_Parameters)
+    except msgspec.DecodeError as error:
+        raise CheckpointError(f"Ollama's {modelfile.name} has invalid parameters ({error}): pull it again") from None
+    parameters.repetition_penalty = parameters.repetition_penalty or None  # 0 means none
+    return {name: value for name, value in msgspec.structs.asdict(parameters).items() if value is not None}
+
+
+def apply_template(modelfile: Modelfile, tokenizer: Any) -> None:
+    """Give a tokenizer the chat format that Ollama would use, unless its GGUF file has a template.
+
+    If that format cannot be written, the tokenizer gets a template that refuses every chat with the reason.
+    """
+    if tokenizer.chat_template and not is_own_template(tokenizer.chat_template):
+        return
+    own = format_of(tokenizer) if tokenizer.chat_template else None
+    template = modelfile.template
+    if modelfile.renderer:
+        if own is None:
+            tokenizer.chat_template = _refusal(modelfile, f"its built-in renderer {modelfile.renderer}")
+    elif "".join(template.split()) == "{{.Prompt}}":  # a base model
+        tokenizer.chat_template = None
+    elif template and (translated := jinja_of(template)) is not None:
+        lacks_bos = adds_bos(tokenizer) and not template.lstrip().startswith(tokenizer.bos_token)
+        tokenizer.chat_template = "{{ bos_token }}" * lacks_bos + translated
+    elif template and (own is None or not is_format_of(own, template)):
+        tokenizer.chat_template = _refusal(modelfile, "a Go template that meshmoe cannot translate")
+
+
+def _refusal(modelfile: Modelfile, means: str) -> str:
+    reason = (
+        f"Ollama formats the chats of {modelfile.name} with {means}, and its file has no chat template; download the "
+        "model from Hugging Face with `meshmoe pull OWNER/NAME`"
+    )
+    return f"{{{{ raise_exception({json.dumps(reason)}) }}}}"

@@ -1,0 +1,114 @@
+"""Models whose GGUF files have no chat template, as many of Ollama's."""
+
+import json
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from meshmoe.api.prompt.chat_body import ChatBody, ChatMessage
+from meshmoe.api.prompt.chat_template import render_chat
+from meshmoe.core.errors import CheckpointError, RequestError
+from meshmoe.lab.models.tiny import byte_tokenizer
+from meshmoe.model.chat_formats import format_of, own_template
+from meshmoe.model.chat_formats.modelfile import apply_template, sampling_of
+from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.hub.ollama import Modelfile, read_modelfile
+from meshmoe.model.tokenizer import load_tokenizer
+from tests.model.gguf.gguf_rewriting import read_gguf, rewrite_gguf
+
+FIXTURES = Path(__file__).with_name("gguf_fixtures")
+CHAT = [("system", "S"), ("user", "a"), ("assistant", "b"), ("user", "c")]
+GEMMA = ["<start_of_turn>", "<end_of_turn>"]
+GEMMA_PROMPT = (
+    "<start_of_turn>user\nS\n\na<end_of_turn>\n<start_of_turn>model\nb<end_of_turn>\n"
+    "<start_of_turn>user\nc<end_of_turn>\n<start_of_turn>model\n"
+)
+
+
+def prompt_of(tokenizer):
+    text = render_chat(tokenizer, ChatBody(messages=[ChatMessage(*message) for message in CHAT])).text
+    return text.removeprefix(tokenizer.bos_token or "")
+
+
+def tokenizer_with(tokens):
+    tokenizer = byte_tokenizer()
+    tokenizer.add_special_tokens({"additional_special_tokens": tokens})
+    name = format_of(tokenizer)
+    tokenizer.chat_template = name and own_template(name, tokenizer, {})
+    return tokenizer
+
+
+def test_a_gguf_file_without_a_template_gets_that_of_its_vocabulary(tmp_path):
+    metadata, tensors = read_gguf(FIXTURES / "llama-Q8_0.gguf")
+    metadata.pop("tokenizer.chat_template", None)
+    metadata["tokenizer.ggml.tokens"][-2:] = GEMMA
+    metadata["tokenizer.ggml.token_type"][-2:] = [3, 3]
+    source = Checkpoint.open(rewrite_gguf(tmp_path / "a.gguf", metadata, tensors))
+    assert prompt_of(load_tokenizer(source.directory)) == GEMMA_PROMPT
+
+
+def test_a_transcript_for_a_model_with_chat_tokens_comes_with_one_warning(caplog):
+    for tokens in ([], ["<|START_OF_TURN_TOKEN|>", "<|USER_TOKEN|>"]):
+        tokenizer = tokenizer_with(tokens)
+        assert prompt_of(tokenizer) == prompt_of(tokenizer) == "S\n\nUser: a\nAssistant: b\nUser: c\nAssistant:"
+        assert caplog.text.count("<|USER_TOKEN|> but no chat template") == bool(tokens)
+
+
+@pytest.mark.parametrize(
+    ("template", "prompt"),
+    [
+        ("[I] {{ if .System }}<{{ .System }}> {{ end }}{{ .Prompt }} [/I]", "[I] <S> a [/I]b[I] c [/I]"),
+        ("{{ .System }}\n {{- if .Prompt }}Q: {{ .Prompt }}{{ end -}}\n A: {{ .Response }}.", "SQ: aA: b.Q: cA: "),
+        ('{% " {{ .Prompt }}{{ if .Response }}{{ .Response }}{{ else }}?{{ end }}', '{% " S\n\nab{% " c'),
+        ("{{ range .Messages }}<start_of_turn>{{ end }}", GEMMA_PROMPT),
+        ("{{ .Prompt }}", "S\n\nUser: a\nAssistant: b\nUser: c\nAssistant:"),
+    ],
+)
+def test_the_modelfiles_template_decides(template, prompt):
+    tokenizer = tokenizer_with(GEMMA)
+    apply_template(Modelfile("m:1", template=template), tokenizer)
+    assert prompt_of(tokenizer) == prompt
+
+
+@pytest.mark.parametrize(
+    ("tokens", "layers"),
+    [
+        ([], {"renderer": "new", "template": "{{ .Prompt }}"}),
+        (GEMMA, {"template": "{{ range .Messages }}### {{ .Content }}{{ end }}"}),
+        ([], {"template": "{{ if .System }}"}),
+    ],
+)
+def test_a_format_that_cannot_be_written_is_refused(tokens, layers):
+    tokenizer = tokenizer_with(tokens)
+    apply_template(Modelfile("m:1", **layers), tokenizer)
+    with pytest.raises(RequestError, match=r"Ollama formats the chats of m:1 .* `meshmoe pull"):
+        prompt_of(tokenizer)
+
+
+def test_the_layers_of_a_manifest_are_read_and_damage_is_named(tmp_path):
+    def layer(kind, text):
+        digest = sha256(text.encode()).hexdigest()
+        (tmp_path / "blobs" / f"sha256-{digest}").write_text(text)
+        return {"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{digest}"}
+
+    (tmp_path / "blobs").mkdir()
+    manifest = tmp_path / "manifests/registry.ollama.ai/library/m/1"
+    manifest.parent.mkdir(parents=True)
+    layers = [layer("system", "Be brief."), layer("params", '{"stop": ["a"], "top_k": 64, "repeat_penalty": 1.1}')]
+    manifest.write_text(json.dumps({"layers": layers, "config": layer("json", '{"renderer": "gemma4"}')}))
+    modelfile = read_modelfile("m:1", tmp_path / "blobs/weights")
+    assert (modelfile.system, modelfile.renderer) == ("Be brief.", "gemma4")
+    assert sampling_of(modelfile) == {"top_k": 64, "repetition_penalty": 1.1}
+    with pytest.raises(CheckpointError, match="top_p"):
+        sampling_of(Modelfile("m:1", parameters='{"top_p": 2}'))
+    (tmp_path / "blobs" / layers[0]["digest"].replace(":", "-")).unlink()
+    with pytest.raises(CheckpointError, match="ollama pull m:1"):
+        read_modelfile("m:1", tmp_path / "blobs/weights")
+
+
+def test_ollamas_own_architectures_name_a_file_that_works(tmp_path):
+    metadata, tensors = read_gguf(FIXTURES / "gpt-oss-MXFP4.gguf")
+    metadata = {key.replace("gpt-oss", "gptoss"): value for key, value in metadata.items()}
+    with pytest.raises(CheckpointError, match="meshmoe pull ggml-org/gpt-oss"):
+        Checkpoint.open(rewrite_gguf(tmp_path / "a.gguf", metadata | {"general.architecture": "gptoss"}, tensors))
