@@ -151,7 +151,12 @@ class Architecture:
                 f"{origin} has neither experts nor feed-forward blocks that can be cut into slices ({self.family}); "
                 "choose another model"
             )
-        self.shape = model_shape(model)
+        try:
+            self.shape = model_shape(model)
+        except AttributeError as error:
+            raise CheckpointError(
+                f"{origin} has attention layers of an unknown kind ({self.family}); choose another model"
+            ) from error
 
     @property
     def part(self) -> str:
