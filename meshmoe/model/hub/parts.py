@@ -24,7 +24,6 @@ Limits:
 
 from __future__ import annotations
 
-import hashlib
 import os
 import re
 import shutil
@@ -39,6 +38,7 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from meshmoe.core.checksums import Blake2b
 from meshmoe.core.config import Capacity
 from meshmoe.core.errors import CheckpointError, ConfigError, WireError
 from meshmoe.core.files import write_whole
@@ -438,7 +438,7 @@ def _stream_unit(
     return state.digest()
 
 
-def _verified_prefix(file: int, marks: dict[int, bytes]) -> tuple[hashlib.blake2b, int]:
+def _verified_prefix(file: int, marks: dict[int, bytes]) -> tuple[Blake2b, int]:
     """Return the hash state and length of the file's longest prefix that matches the journal."""
     state = new_digest()
     done = 0
