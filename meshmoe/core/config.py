@@ -9,6 +9,7 @@ from __future__ import annotations
 import difflib
 import re
 import tomllib
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -140,7 +141,7 @@ _TYPOGRAPHIC = str.maketrans({"\N{NO-BREAK SPACE}": " "} | dict.fromkeys("\u201c
 def read_toml(text: str, where: str, cls: type[Any], *inner: type[Any]) -> Any:
     """Parse a user-written TOML file into a struct.
 
-    ``where`` names the file in messages. Keys of the nested structs ``inner`` are suggested for misspelled ones too.
+    ``where`` names the file in messages. ``inner`` is ignored: the nested structs are found from ``cls``.
 
     Raises:
         ConfigError: One line that names file, key and what to do.
@@ -155,7 +156,7 @@ def read_toml(text: str, where: str, cls: type[Any], *inner: type[Any]) -> Any:
     try:
         return msgspec.convert(_as_text(data), cls, strict=False)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"{where}: {_explain(str(error), (cls, *inner))}") from None
+        raise ConfigError(f"{where}: {_explain(str(error), cls, data)}") from None
 
 
 def _as_text(value: Any) -> Any:
@@ -167,18 +168,37 @@ def _as_text(value: Any) -> Any:
     return value if isinstance(value, bool) else str(value).strip()
 
 
-def _explain(message: str, classes: tuple[type[Any], ...]) -> str:
-    """Reword a msgspec error, and suggest the nearest known key for an unknown one."""
+def _explain(message: str, cls: type[Any], data: dict[str, Any]) -> str:
+    """Reword a msgspec error. For an unknown key, suggest the nearest one that its own table takes."""
     head, _, path = message.partition(" - at `$")
     place = path.rstrip("`").strip(".")
-    at = f" in {place}" if place else ""
     if head.startswith("Object contains unknown field"):
-        key = head.split("`")[1]
-        known = sorted({name for cls in classes for name in cls.__struct_fields__})
-        near = difflib.get_close_matches(key, known, 1)
-        hint = f"did you mean {near[0]!r}?" if near else f"known keys: {', '.join(known)}"
-        return f"unknown key {key!r}{at}: {hint}"
-    return f"{head[0].lower()}{head[1:]}{at}"
+        for key, table, known in _unknown_keys(msgspec.inspect.type_info(cls), data, ""):
+            near = difflib.get_close_matches(key, known, 1)
+            hint = f"did you mean {near[0]!r}?" if near else f"known keys: {', '.join(known)}"
+            return f"unknown key {key!r}{table and f' in {table[1:]}'}: {hint}"
+    return f"{head[0].lower()}{head[1:]}{place and f' in {place}'}"
+
+
+def _unknown_keys(kind: msgspec.inspect.Type, value: Any, path: str) -> Iterator[tuple[str, str, list[str]]]:
+    """Yield each key that its table does not take, with the table's path and the keys that it does take."""
+    match kind, value:
+        case msgspec.inspect.UnionType(types=types), _:
+            for one in types:
+                yield from _unknown_keys(one, value, path)
+        case msgspec.inspect.ListType(item_type=item), list():
+            for index, inner in enumerate(value):
+                yield from _unknown_keys(item, inner, f"{path}[{index}]")
+        case msgspec.inspect.DictType(value_type=item), dict():
+            for key, inner in value.items():
+                yield from _unknown_keys(item, inner, f"{path}.{key}")
+        case msgspec.inspect.StructType(fields=fields), dict():
+            known = {field.encode_name: field.type for field in fields}
+            for key, inner in value.items():
+                if key in known:
+                    yield from _unknown_keys(known[key], inner, f"{path}.{key}")
+                else:
+                    yield key, path, sorted(known)
 
 
 def parse_profile(text: str, where: str) -> Profile:

@@ -181,7 +181,7 @@ def parse_topology(text: str, where: str) -> Topology:
     Raises:
         ConfigError: One line that names file, key and what to do.
     """
-    raw: TopologyFile = read_toml(text, where, TopologyFile, TopologyNode, LinkEntry)
+    raw: TopologyFile = read_toml(text, where, TopologyFile)
     if not raw.nodes:
         raise ConfigError(f"{where}: a topology needs at least one node: add [nodes.NAME]")
     try:

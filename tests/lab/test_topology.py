@@ -6,7 +6,7 @@ import pytest
 
 from meshmoe.core.config import LinkShape
 from meshmoe.core.errors import ConfigError
-from meshmoe.lab.topology import LINK_PRESETS, TopologyNode, links_of, parse_topology
+from meshmoe.lab.topology import LINK_PRESETS, LinkEntry, LinkTable, TopologyNode, links_of, parse_topology
 
 ROOT = Path(__file__).parents[2]
 
@@ -91,3 +91,23 @@ def test_nodes_that_give_their_ram_are_on_a_lan_unless_they_name_a_link():
     topology = parse_topology('[nodes.a]\nram = "8GB"\n[nodes.b]\nmemory = "8GB"\n[nodes.c]\nlink = "wifi"', "a.toml")
     assert topology.nodes["a"] == topology.nodes["b"]
     assert topology.links_of("a") == {"b": LINK_PRESETS["lan"], "c": LINK_PRESETS["wifi"]}
+
+
+@pytest.mark.parametrize("key", ["description", "cores", "betwen", "rtt", "rma", "nodes", "presets"])
+@pytest.mark.parametrize(
+    ("text", "place", "table"),
+    [
+        ('[nodes.pc]\nram = "8GB"\n', " in nodes.pc", TopologyNode),
+        ('[nodes.pc]\nram = "8GB"\n[default_link]\n', " in default_link", LinkTable),
+        ('[[links]]\nbetween = ["a", "b"]\n', " in links[0]", LinkEntry),
+    ],
+)
+def test_an_error_suggests_only_keys_of_the_same_table(text, place, table, key):
+    if key in table.__struct_fields__:
+        key += "x"
+    with pytest.raises(ConfigError) as raised:
+        parse_topology(f'{text}{key} = "1"', "lab.toml")
+    start, _, hint = str(raised.value).partition(f"{place}: ")
+    assert start == f"lab.toml: unknown key {key!r}"
+    suggested = hint.removeprefix("known keys: ").removeprefix("did you mean ").strip("'?").split(", ")
+    assert set(suggested) <= set(table.__struct_fields__)
