@@ -14,6 +14,7 @@ from meshmoe.node.models.needs import placement_sizes
 from meshmoe.placement.cost.from_graph import mesh_of
 from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine
 from meshmoe.placement.cost.request_time import request_times
+from tests.benchmarks.placement.consumer_gpus import PUBLISHED, predicted
 from tests.model.sparse_models import write_gguf
 
 CELLS = [  # model, share of the experts on the GPU, rows of the step or the prompt, tokens/s
@@ -60,3 +61,11 @@ def predicted_tokens_per_s(name, on_gpu, rows):
 @pytest.mark.parametrize(("name", "on_gpu", "rows", "measured"), CELLS)
 def test_the_prediction_for_an_h200_is_close_to_the_measurement(name, on_gpu, rows, measured):
     assert measured / 1.5 <= predicted_tokens_per_s(name, on_gpu, rows) <= 1.5 * measured
+
+
+@pytest.mark.parametrize("case", PUBLISHED, ids=lambda case: f"{case.gpu}, {case.model}")
+@pytest.mark.slow
+def test_no_consumer_gpu_is_predicted_to_reach_only_a_fraction_of_llama_cpps_speed(case):
+    decode, prefill = predicted(case)
+    assert decode > 0.85 * case.decode
+    assert prefill > 0.5 * (case.prefill or 0)
