@@ -57,6 +57,7 @@ def demo(model: Path | str | None, **options: Any) -> None:
     metavar="FILE",
     help="Expert routing recorded for the model with `meshmoe trace`.  [default: edge-12m if it fits, else uniform]",
 )
+@click.option("-v", "--verbose", is_flag=True, help="Add the placement, the groups, and other placement policies.")
 @click.option("--json", "as_json", is_flag=True, help="Print the prediction as JSON.")
 @click.option("--graph", type=FILE, metavar="FILE.svg", help="Draw the placement into this file.")
 def plan(topology: str | None, model: Path | str | None, named: str | None = None, **options: Any) -> None:

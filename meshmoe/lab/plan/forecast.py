@@ -356,9 +356,9 @@ def _of_home(mesh: MeshCosts, held: Mask, times: TokenTimes, home: int) -> tuple
     return float(times.token_s[home]), float(np.quantile(every_s, 0.99)), float(rounds), hit, float(wire_bytes)
 
 
-def forecast(setting: Setting) -> list[tuple[Forecast, Mask]]:
-    """Predict the mesh's performance under each policy. meshmoe's policy comes last."""
-    return [(_forecast(setting, name, held), held) for name, held in placements(setting).items()]
+def forecast(setting: Setting, policies: Sequence[Policy] | None = None) -> list[tuple[Forecast, Mask]]:
+    """Predict the mesh's performance under some policies, by default all. meshmoe's own policy follows them."""
+    return [(_forecast(setting, name, held), held) for name, held in placements(setting, policies).items()]
 
 
 def _forecast(setting: Setting, policy: str, held: Mask) -> Forecast:

@@ -20,7 +20,7 @@ from meshmoe.cli.model_fit import on_hub
 from meshmoe.core.config import LinkShape, Profile, parse_profile
 from meshmoe.core.errors import ConfigError
 from meshmoe.core.files import cache_dir
-from meshmoe.core.ids import NodeId
+from meshmoe.core.ids import NodeId, in_words
 from meshmoe.core.units import format_duration, format_rate, format_size
 from meshmoe.lab.plan.forecast import (
     Forecast,
@@ -44,7 +44,8 @@ from meshmoe.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.switching.fit import ModelNeeds
 
 _TRUST = (
-    "These are estimates from data sheets, for one request at a time and without speculative decoding. A running mesh "
+    "These are estimates from data sheets, for one request at a time and without speculative decoding. The first "
+    f"token is that after a prompt of {REPORTED_PROMPT_TOKENS:,} tokens. A running mesh "
     "measures its machines: see `meshmoe status -v`."
 )
 _CPU_TRUST = "A CPU's speed is an upper limit, because it assumes the memory's peak bandwidth."
@@ -55,12 +56,17 @@ _GPU_TRUST = (
 
 
 class _Model(NamedTuple):
-    """What a prediction needs to know about a model. ``parts`` is the word for its experts."""
+    """What a prediction needs to know about a model. ``parts`` is the word for its experts.
+
+    ``title`` has its name and size, and ``is_default`` is whether the user has named no model.
+    """
 
     sizes: ModelBytes
     needs: ModelNeeds
     recorded: Recorded
     parts: str
+    title: str
+    is_default: bool
 
 
 class _ProfileForecast(msgspec.Struct, frozen=True):
@@ -73,28 +79,39 @@ class _ProfileForecast(msgspec.Struct, frozen=True):
 
 
 def run_plan(
-    topology: str | None, model: Path | str | None, trace: str | None, as_json: bool, graph: Path | None
+    topology: str | None,
+    model: Path | str | None,
+    trace: str | None,
+    as_json: bool,
+    graph: Path | None,
+    verbose: bool = False,
 ) -> None:
     """Run ``meshmoe plan``. Its ``--help`` describes the arguments. A ``model`` that is a string is on the hub."""
     if topology is None:
-        _survey(_read_model(model, trace), as_json=as_json)
+        _survey(_read_model(model, trace, verbose=verbose or as_json), as_json=as_json)
         return
     parsed = parse_topology(*read_data_file("topology", topology, "TOPOLOGY"))
     profiles = profiles_of(parsed)
-    known = _read_model(model, trace)
-    setting = setting_of(parsed, profiles, known.sizes, known.recorded, known.needs)
+    known = _read_model(model, trace, verbose=verbose or as_json)
+    try:
+        setting = setting_of(parsed, profiles, known.sizes, known.recorded, known.needs)
+    except ConfigError as error:
+        raise ConfigError(f"cannot plan for {known.title}: {error}") from None
     allow_groups(setting.graph)
-    found = forecast(setting)
+    found = forecast(setting, None if verbose or as_json else ())
     if graph is not None:
         graph.write_text(svg(parsed, setting, *found[-1]), encoding="utf-8")
     if as_json:
         sys.stdout.write(msgspec.json.encode([one for one, _ in found]).decode() + "\n")
     else:
-        has_gpu = bool(setting.mesh().has_gpu.any())
-        _show(parsed.name, [one for one, _ in found], known.parts, has_gpu=has_gpu)
+        console = Console(highlight=False, markup=False)
+        _show_answer(console, found[-1][0], known)
+        if verbose:
+            _show_details(console, parsed.name, [one for one, _ in found], known.parts)
+        console.print(" ".join([_TRUST, _CPU_TRUST, *([_GPU_TRUST] if setting.mesh().has_gpu.any() else [])]))
 
 
-def _read_model(model: Path | str | None, trace: str | None) -> _Model:
+def _read_model(model: Path | str | None, trace: str | None, *, verbose: bool) -> _Model:
     """Read a model's headers, from the hub if it is not on this machine."""
     recorded = load_recorded(trace or "edge-12m")
     with ExitStack() as stack:
@@ -107,9 +124,15 @@ def _read_model(model: Path | str | None, trace: str | None) -> _Model:
         dense = source.architecture.dense
     if trace is None and not recorded.fits(sizes):
         recorded = even_use(sizes)
-        if not dense:  # in a dense model every token uses all slices anyway
+        if verbose and not dense:  # in a dense model every token uses all slices anyway
             click.echo("assuming that all experts are used equally: pass --trace FILE for the real routing", err=True)
-    return _Model(sizes, needs, recorded, "slices" if dense else "experts")
+    size = format_size(needs.trunk_bytes + needs.expert_bytes)
+    title = f"the bundled test model edge-12m ({size})" if model is None else f"{_name(model)} ({size})"
+    return _Model(sizes, needs, recorded, "slices" if dense else "experts", title, is_default=model is None)
+
+
+def _name(model: Path | str) -> str:
+    return model if isinstance(model, str) else model.absolute().name
 
 
 def _survey(model: _Model, *, as_json: bool) -> None:
@@ -124,6 +147,8 @@ def _survey(model: _Model, *, as_json: bool) -> None:
         sys.stdout.write(msgspec.json.encode(found).decode() + "\n")
         return
     console = Console(highlight=False, markup=False)
+    fitting = sum(one.speeds is not None and not one.speeds.pages for one in found)
+    console.print(f"{model.title} fits in the memory of {fitting} of these {len(found)} typical machines.")
     for has_gpu, title in ((True, "one machine with a GPU"), (False, "one machine on its CPU: upper limits")):
         rows = {one.profile: one.speeds for one in found if one.has_gpu == has_gpu}
         console.print(_speeds_table(title, "profile", rows))
@@ -141,10 +166,36 @@ def _speeds_alone(model: _Model, name: str, profile: Profile) -> SpeedsForecast 
         return None
 
 
-def _show(name: str, found: list[Forecast], parts: str, *, has_gpu: bool) -> None:
-    console = Console(highlight=False, markup=False)
+def _show_answer(console: Console, ours: Forecast, model: _Model) -> None:
+    """Say whether the model fits and how fast it is, and then what each machine adds."""
+    home = ours.nodes[0]
+    machines = in_words([node.node for node in ours.nodes])
+    title = f"T{model.title[1:]}" if model.is_default else model.title
+    if paged_bytes := sum(node.paged_bytes for node in ours.nodes):
+        console.print(f"{title} runs on {machines}, but {format_size(paged_bytes)} of it is read from disk.")
+    else:
+        console.print(f"{title} fits in the memory of {machines}.")
+    first_token = f"{format_duration(home.first_token_s or 0.0)} to the first token"
+    console.print(f"Requests at {home.node}: about {1e3 / home.token_ms:,.1f} tokens/s, and {first_token}.")
+    if model.is_default:
+        console.print("To plan for a real model, name it: meshmoe plan TOPOLOGY OWNER/NAME")
+    console.print()
+    if len(ours.nodes) > 1:
+        console.print(_contributions(ours))
+    for node in ours.nodes:
+        if node.paged_bytes:
+            what = f"{format_size(node.paged_bytes)} of its {model.parts}"
+            console.print(f"paging: {node.node} has no memory for {what}, and reads them from its disk")
+        if node.standby:
+            console.print(f"{node.node} computes nothing for the others, because {node.standby}")
+    for notes, names in _by_text((node.node, "; ".join(node.notes)) for node in ours.nodes).items():
+        console.print(f"{names}: {notes}")
+
+
+def _show_details(console: Console, name: str, found: list[Forecast], parts: str) -> None:
     ours = found[-1]
     console.print(_placement_table(name, ours, parts))
+    console.print("benefit: the mesh's gain from the node. rounds: network round trips per generated token.")
     for group in ours.groups:
         gain = f"{group.speedup:.2f}x as fast, with {group.waited_ms:.2f} ms/token in exchanges"
         console.print(f"group: {', '.join(group.members)} compute layers {group.layers} in parallel, {gain}")
@@ -152,16 +203,6 @@ def _show(name: str, found: list[Forecast], parts: str, *, has_gpu: bool) -> Non
         console.print(f"no group for {names}: {reason}")
     if len(ours.nodes) > 1:
         console.print(_policy_table(found))
-    console.print(_contributions(ours))
-    for node in ours.nodes:
-        if node.paged_bytes:
-            size = format_size(node.paged_bytes)
-            console.print(f"paging: {node.node} has no memory for {size} of its {parts}, and reads them from its disk")
-        if node.standby:
-            console.print(f"standby: {node.node} computes nothing for the others, because {node.standby}")
-    for notes, names in _by_text((node.node, "; ".join(node.notes)) for node in ours.nodes).items():
-        console.print(f"{names}: {notes}")
-    console.print(" ".join([_TRUST, _CPU_TRUST, *([_GPU_TRUST] if has_gpu else [])]))
 
 
 def _by_text(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
@@ -226,15 +267,15 @@ def _contributions(forecast: Forecast) -> Table:
 def _speeds_table(title: str, heading: str, rows: Mapping[str, SpeedsForecast | None]) -> Table:
     table = Table(title=title)
     table.add_column(heading)
-    table.add_column(f"first token after {REPORTED_PROMPT_TOKENS:,}", justify="right")
+    table.add_column("first token", justify="right")
     table.add_column("decode", justify="right")
-    table.add_column("pages")
+    table.add_column("fits in memory")
     for name, speeds in rows.items():
         if speeds is None:
             table.add_row(name, "does not fit")
         else:
-            pages = "yes" if speeds.pages else "no"
-            table.add_row(name, format_duration(speeds.first_token_s), f"{speeds.tokens_per_s:.1f} tokens/s", pages)
+            fits = "no, reads from disk" if speeds.pages else "yes"
+            table.add_row(name, format_duration(speeds.first_token_s), f"{speeds.tokens_per_s:.1f} tokens/s", fits)
     return table
 
 

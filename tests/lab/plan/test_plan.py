@@ -48,12 +48,22 @@ def test_plan_predicts_for_every_policy_and_draws(tmp_path: Path) -> None:
     assert len(bars) == 2 * 8
 
 
+def test_plan_begins_with_the_model_whether_it_fits_and_its_speed(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "500")
+    (tmp_path / "two.toml").write_text(TWO)
+    output = invoke("plan", str(tmp_path / "two.toml")).stdout
+    fits, speed, *_ = output.splitlines()
+    assert fits.startswith("The bundled test model edge-12m (") and fits.endswith("fits in the memory of a and b.")
+    assert speed.startswith("Requests at a: about") and "tokens/s" in speed
+    assert "policy" not in output and "rounds" not in output
+
+
 @pytest.mark.slow
 def test_plan_shows_the_group_of_slow_wired_cpus(tmp_path: Path) -> None:
     (tmp_path / "slow.toml").write_text('memory_rate = "100MB/s"\ncapacity = "100%"')
     nodes = "".join(f"[nodes.{name}]\nprofile = '{tmp_path / 'slow.toml'}'\n" for name in "ab")
     (tmp_path / "two.toml").write_text(f'[default_link]\npreset = "lan"\n{nodes}')
-    result = invoke("plan", str(tmp_path / "two.toml"))
+    result = invoke("plan", str(tmp_path / "two.toml"), "-v")
     assert result.exit_code == 0, result.output
     assert "group: a, b compute layers 0-7 in parallel, 1." in result.stdout and "no group" not in result.stdout
 
