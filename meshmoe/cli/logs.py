@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import json
 import logging
+import re
 import sys
 import time
 from typing import IO, Any, cast
@@ -19,6 +20,11 @@ from rich.console import Console
 from meshmoe.cli.failures import make_nonblocking
 
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+
+_ABOUT_ONE_UNIT = re.compile(r"\b(expert|slice) \d+/\d+|\bdamaged\b")
+
+_QUIET_S = 60.0
+"""How long similar messages about single experts are left out after the first two."""
 
 log = logging.getLogger("meshmoe.join")
 
@@ -32,7 +38,10 @@ class Log:
         # Logs and progress bars share one console, so that log lines appear above the bars.
         self._people = Console(stderr=True, highlight=False)
         make_nonblocking()
-        logging.basicConfig(level=logging.WARNING, handlers=[self._handler()])
+        handler = self._handler()
+        if not verbose:
+            handler.addFilter(RepeatFilter())
+        logging.basicConfig(level=logging.WARNING, handlers=[handler])
         logging.getLogger("meshmoe").setLevel(logging.DEBUG if verbose else logging.INFO)
         # zeroconf logs a traceback for each address that the machine loses, although discovery handles that.
         logging.getLogger("zeroconf").setLevel(logging.WARNING if verbose else logging.ERROR)
@@ -61,6 +70,31 @@ class Log:
             handler = logging.StreamHandler()
             handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
         return handler
+
+
+class RepeatFilter(logging.Filter):
+    """Keeps one event, such as a full disk or a failed peer, from printing a line for each expert that it affects."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._seen: dict[tuple[str, int], tuple[float, int]] = {}
+        """By logging call: when it last began to log about experts, and how often it has since."""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Return whether to show a record. The last one that is shown says that more may be left out."""
+        message = record.getMessage()
+        if not _ABOUT_ONE_UNIT.search(message):
+            return True
+        call = record.pathname, record.lineno
+        since_s, count = self._seen.get(call, (record.created, 0))
+        if not 0 <= record.created - since_s < _QUIET_S:
+            since_s = record.created
+            count = 0
+        self._seen[call] = since_s, count + 1
+        if count == 1:
+            record.msg = f"{message} (further messages like this one are left out for a minute; -v shows all)"
+            record.args = None
+        return count < 2
 
 
 class _JsonFormatter(logging.Formatter):

@@ -1,9 +1,12 @@
 from __future__ import annotations
 
 import json
+import logging
 import subprocess
 import sys
 from typing import Any
+
+from meshmoe.cli.logs import RepeatFilter
 
 PROGRAM = """
 import logging, sys
@@ -56,3 +59,22 @@ def test_a_pipe_gets_json_and_may_have_words() -> None:
     human = run("human")
     assert human[0].endswith("INFO meshmoe.node.instance.custody_driver: migration of 3/17")
     assert human[1] == "desk serves"
+
+
+def test_no_event_prints_a_line_for_each_expert():
+    repeats = RepeatFilter()
+
+    def shown(template, at_s, line):
+        records = [
+            logging.LogRecord("meshmoe", logging.WARNING, "f.py", line, template, (i,), None) for i in range(126)
+        ]
+        for record in records:
+            record.created = at_s
+        return [record.getMessage() for record in records if repeats.filter(record)]
+
+    first, second = shown("storing expert 3/%d: the disk is full", 0.0, 1)
+    assert first == "storing expert 3/0: the disk is full" and second.endswith("-v shows all)")
+    assert not shown("storing expert 4/%d: the disk is full", 59.0, 1)
+    assert len(shown("cannot serve expert 4/%d", 59.0, 2)) == 2
+    assert len(shown("storing expert 5/%d: the disk is full", 61.0, 1)) == 2
+    assert len(shown("node%d is here", 61.0, 3)) == 126

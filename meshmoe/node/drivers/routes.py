@@ -108,13 +108,13 @@ class PipelineRoutes:
         last_decode, last_prefill = self._logged
         self._logged = decode, prefill
         if decode != last_decode:
-            logger.info("layers computed elsewhere: %s", _described(decode) or "none")
+            logger.debug("layers computed elsewhere: %s", _described(decode) or "none")
         if prefill == last_prefill:
             return
         if prefill is None:
-            logger.info("long prompts take the same route as other requests")
+            logger.debug("long prompts take the same route as other requests")
         else:
-            logger.info("layers of long prompts computed elsewhere: %s", _described(prefill) or "none")
+            logger.debug("layers of long prompts computed elsewhere: %s", _described(prefill) or "none")
 
     def _measure_paging(self, routes: Routes, used_percent: int) -> None:
         """Correct the cost of paging, which depends on the system's page cache, from steps that no peer took part in.

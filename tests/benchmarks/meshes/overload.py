@@ -34,7 +34,7 @@ async def measure(directory, model, flags):
             peer = ["--peer", await mesh.join_token("fast")] if at else []
             own = "--no-discovery", "--capacity", "100%", "--threads", "1", "--groups", "off"
             node = mesh.add(name, *own)
-            node.start("--model", model, "--drafts", "off", *flags, *peer)
+            node.start("--model", model, "--drafts", "off", "-v", *flags, *peer)
             node.pin(at, 2)
         await mesh.wait_serving()
         await mesh.wait_settled()

@@ -8,7 +8,7 @@ from meshmoe.transport.messages import LayerRange
 
 
 def test_a_route_is_logged_once_and_only_after_the_weights_have_stopped_moving(caplog):
-    caplog.set_level("INFO", routes.logger.name)
+    caplog.set_level("DEBUG", routes.logger.name)
     taken = []
     placement = SimpleNamespace(peers=SimpleNamespace(node="a", serving=dict), is_moving=True)
     backend = SimpleNamespace(sizes=SimpleNamespace(moe=[True] * 3), steps_s=[])
