@@ -58,11 +58,12 @@ _SECTIONS = {
     },
     "Managing machines": {
         "token": _Lazy("meshmoe.cli.node", "token", "Create, list and revoke the tokens that let machines join."),
+        "forget": _Lazy("meshmoe.cli.node", "forget", "Stop listing a machine that is off and will not return."),
         "expel": _Lazy("meshmoe.cli.node", "expel", "Remove a node from the mesh permanently."),
         "doctor": _Lazy("meshmoe.cli.doctor", "doctor", "Diagnose problems with this machine or its mesh."),
         "disk": _Lazy("meshmoe.cli.manage.disk", "disk", "List or delete everything that meshmoe keeps on disk."),
         "setup": _Lazy("meshmoe.cli.setup", "setup", "Install the systemd unit, shell completions and man page."),
-        "plan": _Lazy("meshmoe.lab.commands", "plan", "Predict a mesh's speed under each placement policy."),
+        "plan": _Lazy("meshmoe.lab.commands", "plan", "Predict whether a model fits your machines, and its speed."),
     },
     "For developers": {
         "demo": _Lazy("meshmoe.lab.commands", "demo", "Run a whole mesh on this machine and verify its output."),

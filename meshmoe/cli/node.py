@@ -1,4 +1,4 @@
-"""``meshmoe leave``, ``token`` and ``expel``: administrative requests to this machine's node."""
+"""``meshmoe leave``, ``token``, ``forget`` and ``expel``: administrative requests to this machine's node."""
 
 from __future__ import annotations
 
@@ -130,6 +130,18 @@ def expel(socket_path: Path, node: str) -> None:
     """Remove NODE from the mesh permanently, and give the other nodes a new secret."""
     _post(socket_path, "/mesh/expel", {"node": node})
     click.echo(f"{node} was expelled; all earlier tokens are invalid")
+
+
+@click.command()
+@socket_option
+@click.argument("node", metavar="NODE")
+def forget(socket_path: Path, node: str) -> None:
+    """Remove NODE, which is off, from the status of all nodes. They forget it by themselves after a month.
+
+    NODE keeps its key, and is a member again if it is started. To lock it out, use `meshmoe expel`.
+    """
+    _post(socket_path, "/mesh/forget", {"node": node})
+    click.echo(f"{node} is forgotten; it rejoins if it is started again")
 
 
 def _post(socket_path: Path, path: str, body: Any) -> Any:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from rich.console import Console
 
 from meshmoe.core.files import read_settings
+from meshmoe.core.ids import in_words
 from meshmoe.core.system import system
 from meshmoe.core.units import format_size, format_time_left
 from meshmoe.node.cluster.addresses import is_here_only
@@ -81,9 +82,14 @@ def steps(status: NodeStatus) -> list[Step]:
     ]
     coverage = status.coverage
     if coverage is not None and coverage.covered < coverage.total:
-        what = "waiting for another node" if coverage.missing_bytes else _PHASES["serving"]
+        needed = [peer.node for peer in status.peers if peer.needed_experts]
+        what = _PHASES["serving"]
+        if needed or coverage.missing_bytes:
+            what = f"waiting for {in_words(needed) or 'another node'}"
         amount = f"{coverage.covered} of {coverage.total} {status.part}s"
         found.append(Step(what, coverage.covered, coverage.total, amount))
+    if status.phase in ("joining", "fetching") and len(status.peers) < 2:  # There is no mesh to speak of yet.
+        return found or [Step(_PHASES["starting"])]
     return found or [Step(_PHASES.get(status.phase, status.phase))]
 
 
@@ -218,7 +224,8 @@ async def wait_until_served(node: Node, console: Console) -> None:
         if not printed and status.coverage is not None and status.coverage.missing_bytes:
             printed = True
             console.print(f"not serving yet: {status.serving.reason}", markup=False, soft_wrap=True)
-            print_join_command(console, status, node.settings)
+            if not any(peer.needed_experts for peer in status.peers):
+                print_join_command(console, status, node.settings)
         await trio.sleep(_pause_s(status, 0.25))
 
 

@@ -633,6 +633,7 @@ DELEGATED: dict[str, dict[str, dict[str, str]]] = {
     "meshmoe.lab.sim.serving": {"ServingNode": {"moving": "observer.moving"}},
     "meshmoe.node.drivers.group.leading": {"Leading": {"predicted": "machine.predicted"}},
     "meshmoe.node.drivers.placement": {"PlacementDriver": {"holders_version": "observer.holders_version"}},
+    "meshmoe.node.worker": {"Worker": {"refusal": "problem"}},
     "meshmoe.placement.planner": {"Planner": {"worth_s": "report.worth_s"}},
     "meshmoe.node.weights.unit_intake": {"ExpertIntake": {"yielding": "_unit_client.pacer"}},
     "meshmoe.node.weights.unit_server": {"UnitServer": {"yielding": "pacer"}},

@@ -108,6 +108,14 @@ def format_time_left(left_s: float) -> str:
     return f"about {whole_s} s left" if whole_s < 100 else f"about {whole_s / 60:.0f} min left"
 
 
+def format_age(age_s: float) -> str:
+    """Write how long ago something happened: ``40 s ago``, ``5 min ago``, ``3 h ago``, ``12 days ago``."""
+    for unit, unit_s, least_s in (("days", 86400, 2 * 86400), ("h", 3600, 3600), ("min", 60, 60)):
+        if age_s >= least_s:
+            return f"{int(age_s // unit_s)} {unit} ago"
+    return f"{max(0, int(age_s))} s ago"
+
+
 def format_duration(duration_s: float) -> str:
     """Write a duration with three digits: ``1.20 ms``, ``35 us``, ``2.5 s``, ``1430 s``."""
     for unit, scale in (("s", 1.0), ("ms", 1e-3)):

@@ -32,6 +32,7 @@ from meshmoe.core.messages import (
     NodeName,
     ShortText,
 )
+from meshmoe.gossip.whereabouts import Absent, Stored
 from meshmoe.switching.fit import MemoryOffer
 from meshmoe.switching.records import Ledger, SwitchReport
 
@@ -321,6 +322,8 @@ Value = (
     | Ledger
     | SwitchReport
     | Grouping
+    | Stored
+    | Absent
 )
 
 _SINGLE: dict[str, type[Value]] = {
@@ -333,6 +336,8 @@ _SINGLE: dict[str, type[Value]] = {
     "ledger": Ledger,
     "group": Grouping,
     "switch": SwitchReport,
+    "stored": Stored,
+    "absent": Absent,
 }
 _LAYERED: dict[str, type[Holdings | Claims | Demand]] = {
     "holdings": Holdings,

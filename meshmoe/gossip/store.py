@@ -46,6 +46,7 @@ from meshmoe.gossip.messages import (
     unpack,
     unpack_bitmap,
 )
+from meshmoe.gossip.whereabouts import Absent, Stored
 from meshmoe.switching.records import Ledger, SwitchReport
 
 V = TypeVar("V")
@@ -353,6 +354,8 @@ class NodeView(msgspec.Struct, frozen=True):
         ledger: Its copy of the mesh's model switches; None if there has been none.
         switch: Its part in a switch.
         group: Its links for tensor parallelism, and the group that it leads; None if it can be in none.
+        stored: The experts on its disk; None if it does not report them.
+        absent: Its records of the members that are not running.
     """
 
     node: NodeId
@@ -370,6 +373,8 @@ class NodeView(msgspec.Struct, frozen=True):
     ledger: Ledger | None = None
     switch: SwitchReport | None = None
     group: Grouping | None = None
+    stored: Stored | None = None
+    absent: Absent | None = None
 
 
 class View:
@@ -474,7 +479,7 @@ class View:
         match value:
             case NodeInfo():
                 changed = msgspec.structs.replace(shown, info=value)
-            case Load() | Plan() | Ledger() | SwitchReport() | Grouping():
+            case Load() | Plan() | Ledger() | SwitchReport() | Grouping() | Stored() | Absent():
                 changed = msgspec.structs.replace(shown, **{key_of(value): value})
             case Links():
                 links = {NodeId(link.peer): link for link in value.links}
@@ -521,6 +526,8 @@ _UNTOLD: dict[str, dict[str, Any]] = {
     "ledger": {"ledger": None},
     "switch": {"switch": None},
     "group": {"group": None},
+    "stored": {"stored": None},
+    "absent": {"absent": None},
 }
 """By key, the value that a `NodeView` field gets when its entry is removed."""
 

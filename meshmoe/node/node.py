@@ -31,7 +31,15 @@ from numpy.typing import NDArray
 
 from meshmoe import __version__
 from meshmoe.core.config import LinkShape
-from meshmoe.core.errors import JoinError, MeshmoeError, NotReadyError, RequestError, StartAgainError, cause
+from meshmoe.core.errors import (
+    ExpertUnavailableError,
+    JoinError,
+    MeshmoeError,
+    NotReadyError,
+    RequestError,
+    StartAgainError,
+    cause,
+)
 from meshmoe.core.ids import NodeId
 from meshmoe.core.messages import Endpoints, Lane
 from meshmoe.core.token import Contact
@@ -139,7 +147,8 @@ class Node(MeshModel):
         started_s: Its start time, in seconds since 1970.
         generation: Distinguishes the current run from the node's other runs.
         phase: What it is doing.
-        ready: Set once it serves. It is replaced by a new event when the mesh switches its model.
+        ready: Set once its engine runs, and replaced when the mesh switches its model. Experts may still be missing:
+            `require_ready` says whether a request would be served.
         security: Its keys and the member list; None before it runs, and in an insecure mesh.
         network: The network of its run's stage. Like ``model_source``, ``unit_server`` and ``worker``, it is None
             while the stage does not have that part.
@@ -540,7 +549,7 @@ class Node(MeshModel):
         if self.worker is None:
             waits = f", and waits for {self._run.arrival.waits_for}" if self._run.arrival.waits_for else ""
             return NotReadyError(f"node {self.settings.node} is {self.phase}{waits}: try again in a moment")
-        problem = self.worker.refusal()
+        problem = self.worker.problem()
         if problem is None and not self.worker.warm and self.worker.engine.backend.gpu is not None:
             return NotReadyError(f"node {self.settings.node} is preparing its GPU: try again in a moment")
         return problem
@@ -552,15 +561,13 @@ class Node(MeshModel):
 
     @property
     def loss(self) -> str:
-        """Why requests are likely to fail although they are accepted; empty as a rule."""
-        count = 0 if self.worker is None else len(self.worker.placement.peers.lost)
-        return f"no running node has {count} of the model's experts: start the node that had them" if count else ""
+        """Why requests are refused, if that is because no running node has some experts; otherwise empty."""
+        problem = self._problem()
+        return str(problem) if isinstance(problem, ExpertUnavailableError) else ""
 
     def status(self) -> NodeStatus:
         """Return a snapshot of the node's status."""
         problem = self._problem()
-        if problem is None and self.worker is not None:
-            problem = self.worker.problem()  # requests are accepted, but must wait
         source = self.model_source
         security = self.security
         word = self.join_token()

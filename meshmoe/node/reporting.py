@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from pathlib import Path
 
 import trio
@@ -12,17 +13,20 @@ from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
 from meshmoe.custody.events import Adopted
 from meshmoe.gossip.store import NodeView
+from meshmoe.gossip.whereabouts import MemberRecord, Standing
 from meshmoe.membership.messages import Member, MemberState
 from meshmoe.model.store.unit_names import UnitName
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.drivers.custody.driver import now_s
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.served_model import usable_context
+from meshmoe.node.status.availability import OwnState
 from meshmoe.node.status.schema import (
     AgreementStatus,
     CustodyStatus,
     GpuStatus,
     LinkStatus,
+    LocalModelStatus,
     MigrationEndStatus,
     MigrationStatus,
     ModelStatus,
@@ -35,6 +39,7 @@ from meshmoe.node.status.schema import (
 )
 from meshmoe.node.worker import Worker
 from meshmoe.placement.cost.request_time import Contributions
+from meshmoe.placement.settings import SETTINGS
 
 _LOST_SHOWN_MAX = 64
 """The status names at most this many lost experts, but counts all of them."""
@@ -114,7 +119,13 @@ def _peers(status: NodeStatus, network: Network, worker: Worker | None) -> list[
     )
     me = replace(_with_gossip(me, own), software=status.software)
     members = network.membership.machine.members
-    peers = [me, *(_peer(network, members[name]) for name in sorted(members))]
+    absent = {record.node: record for record in network.peers.roster.absent(network.gossip.view.nodes)}
+    peers = [me]
+    for name in network.peers.listed():
+        peers.append(_peer(network, members[name]) if name in members else _absent_peer(absent[name]))
+        if name in absent:
+            peers[-1].last_seen_s = absent[name].seen_s
+    _add_only_models(peers, status.local_models)
     if worker is not None:
         planner = worker.placement.planner
         for peer in peers:
@@ -128,6 +139,25 @@ def _peers(status: NodeStatus, network: Network, worker: Worker | None) -> list[
                 peer.sent_bytes += sent_bytes
                 peer.received_bytes += received_bytes
     return peers
+
+
+def _absent_peer(record: MemberRecord) -> PeerStatus:
+    """Describe a member that only the roster knows."""
+    return PeerStatus(
+        node=record.node,
+        state="left" if record.standing is Standing.LEFT else "dead",
+        is_self=False,
+        address=record.address,
+        capacity_bytes=0,
+        held_bytes=0,
+        experts_held=0,
+    )
+
+
+def _add_only_models(peers: list[PeerStatus], models: list[LocalModelStatus]) -> None:
+    copies = Counter(model.name for model in models)
+    for peer in peers:
+        peer.only_models = [model.name for model in models if model.node == peer.node and copies[model.name] == 1]
 
 
 def _add_contribution(peer: PeerStatus, found: Contributions | None) -> None:
@@ -209,7 +239,14 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
     view = network.gossip.view
     placement = worker.placement
     planner = worker.placement.planner
-    lost = network.peers.lost
+    lost = custody.availability.lost(view.nodes, OwnState(custody.on_disk, network.peers.lost))
+    absent_total, needs = custody.availability.needs(view.nodes, custody.on_disk)
+    effects = custody.availability.switch_off(view.nodes, _slowdowns_without(network.peers.node, worker))
+    for peer in status.peers:
+        peer.needed_experts = needs.get(peer.node, 0)
+        if (effect := effects.get(NodeId(peer.node))) is not None:
+            peer.switch_off = effect.cost
+            peer.switch_off_note = effect.note
     gpu = worker.engine.backend.gpu
     others = (node for node in view.disagreeing() if node != network.peers.node)  # its own digest is published late
     differ = [str(node) for node in others]
@@ -226,8 +263,9 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             experts=len(machine.context.book.standing()),
             intakes=machine.intakes,
             migrations=len(custody.moves),
-            lost=[str(expert) for expert in sorted(lost)[:_LOST_SHOWN_MAX]],
+            lost=[str(expert) for expert in lost[:_LOST_SHOWN_MAX]],
             lost_total=len(lost),
+            absent_total=absent_total,
             given=custody.history.given,
             taken=custody.history.taken,
             spare_bytes=0 if worker.spares is None else worker.spares.size_bytes,
@@ -256,6 +294,21 @@ def with_worker(status: NodeStatus, network: Network, worker: Worker, problem: M
             made=checks.made, differing_bits=checks.differing_bits, disagreements=checks.disagreements
         ),
     )
+
+
+def _slowdowns_without(me: NodeId, worker: Worker) -> dict[NodeId, float]:
+    """Return the nodes without which requests would be noticeably slower, each with the predicted factor."""
+    found = worker.placement.contributions
+    if found is None:
+        return {}
+    now = found.together
+    factors = {
+        NodeId(node): max(speeds.token_s / now.token_s, speeds.first_token_s / now.first_token_s)
+        for node, speeds in found.without.items()
+        if speeds is not None
+    }
+    factors[me] = 1 + (worker.placement.worth_s.get(me) or 0.0) / now.token_s  # for the other nodes' requests
+    return {node: factor for node, factor in factors.items() if SETTINGS.is_faster(1.0, factor)}
 
 
 def _paged_bytes(status: NodeStatus, worker: Worker) -> int:

@@ -8,7 +8,7 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import trio
 
-from meshmoe.core.errors import MeshmoeError, NotReadyError
+from meshmoe.core.errors import ExpertUnavailableError, MeshmoeError, NotReadyError
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import GenerationEvent, GenerationRequest
 from meshmoe.engine.loaded_model import FINGERPRINT
@@ -142,10 +142,11 @@ class ServedModel:
         return 0 if self.worker is None else unused_kv_bytes(self.worker.engine)
 
     def require_ready(self) -> None:
-        """Return if a request would be served now.
+        """Return if a request would be served now. Requests, ``/health``, the status and the metrics all ask this.
 
         Raises:
             CapacityError: The mesh cannot hold the model; the message says how many bytes are missing.
+            ExpertUnavailableError: No running node has some weights; the message names the members that do.
             MeshmoeError: The model has been unloaded, or the node is starting, switching its model or leaving.
         """
         if (problem := self._problem()) is not None:
@@ -190,6 +191,9 @@ class ServedModel:
             try:
                 async with serving.generate(request) as events:
                     yield events
+            except ExpertUnavailableError:
+                self.require_ready()  # Its error says which machine to start.
+                raise
             finally:
                 self._gate.generations.discard(scope)
         if scope.cancelled_caught:

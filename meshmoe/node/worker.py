@@ -13,7 +13,7 @@ from random import Random
 import numpy as np
 import trio
 
-from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
+from meshmoe.core.errors import CapacityError, MeshmoeError
 from meshmoe.core.ids import ExpertId
 from meshmoe.core.resources import memory
 from meshmoe.core.slowdown import Slowdown
@@ -53,6 +53,7 @@ from meshmoe.node.serving.relay_links import PAUSE_S, RelayLinks, open_relay
 from meshmoe.node.serving.requests import Coverage, Serving
 from meshmoe.node.serving.vision import VisionService, fetch_encoder
 from meshmoe.node.settings import NodeSettings, auto_capacity_bytes, memory_offer
+from meshmoe.node.status.availability import OwnState
 from meshmoe.node.weights.rechecks import FileChecks
 from meshmoe.node.weights.reloader import conditions_of
 from meshmoe.placement.cost.contention import Saturation
@@ -227,33 +228,20 @@ class Worker:
         return any(holder is not None and not holder.suspect for holder in holders)
 
     def problem(self) -> MeshmoeError | None:
-        """Return the reason why the mesh cannot serve a request, or None if it can.
+        """Return why the mesh lacks the weights for a request, or None if it has them.
 
         A node that has served before does not wait for the experts of a peer that has failed, if it can load them.
         Nor does a starting node wait for those on its own disk.
         """
-        problem = self.coverage.problem(self.missing_bytes)
-        if problem is None:
+        if not self.coverage.lacking():
             self.was_complete = True
             self.client.before_call = None
             return None
-        if self.maps_experts and (self._can_restore() or self._can_serve_early()):
+        if self.maps_experts and self._can_serve_early():
             return None
-        if isinstance(problem, NotReadyError) and self.custody.intake.problem:
-            return self._disk_error() or problem
-        return problem
-
-    def _disk_error(self) -> NotReadyError | None:
-        """Return the error for experts that wait for this node's failing disk, if there are any.
-
-        It names no file, because ``/health`` shows it to clients without an API key.
-        """
-        count = len(set(self.custody.wanted).intersection(self.coverage.lacking()))
-        if not count:
-            return None
-        part = "expert" if self.model.source is None else self.model.source.architecture.part
-        node = self.placement.peers.node
-        return NotReadyError(f"{count} {part}s are missing, because of a problem with the files or the disk of {node}")
+        blocked = self.custody.wanted if self.custody.intake.problem else ()
+        own = OwnState(self.custody.on_disk, has_served=self.was_complete, can_page=self.maps_experts, blocked=blocked)
+        return self.coverage.problem(self.missing_bytes, own)
 
     def _can_serve_early(self) -> bool:
         """Return whether a starting node lacks only experts that it is about to load from its own disk.
@@ -282,22 +270,6 @@ class Worker:
             self.custody.need(experts)
             with trio.move_on_after(1.0):
                 await peers.wait_changed()
-
-    def refusal(self) -> MeshmoeError | None:
-        """Return the error for a new request, or None if it may begin.
-
-        While a mesh that has served loads experts again, a new request waits for them as a running one does.
-        """
-        problem = self.problem()
-        return None if isinstance(problem, NotReadyError) and self._can_restore() else problem
-
-    def _can_restore(self) -> bool:
-        """Return whether the mesh was complete before, and a running node stores every expert that has no holder."""
-        if not self.was_complete:
-            return False
-        others = self.placement.peers.serving().values()
-        is_at_peer = any(view.info is not None and view.info.stores_model and not view.suspect for view in others)
-        return is_at_peer or self.custody.on_disk.issuperset(self.coverage.lacking())
 
     def missing_bytes(self) -> int:
         """Return the capacity that the mesh lacks in order to serve: none if this node can page experts from disk."""
@@ -449,7 +421,7 @@ async def open_worker(
             pool=pool,
             engine=engine,
             serving=Serving(engine, vision),
-            coverage=Coverage(network.peers, model.experts, source.source.architecture.part),
+            coverage=Coverage(network.peers, model.experts, availability=custody.availability),
             client=client,
             server=server,
             custody=custody,

@@ -14,7 +14,7 @@ from rich.console import Console
 
 from meshmoe.cli import serve
 from meshmoe.cli.join import join
-from meshmoe.cli.progress import first_request, print_join_command, show_loading
+from meshmoe.cli.progress import Step, first_request, print_join_command, show_loading, steps
 from meshmoe.custody.budget import LoadingProgress
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status.context import context_note
@@ -159,3 +159,10 @@ def test_a_context_that_has_changed_since_the_last_start_is_explained(tmp_path):
         f"context: 3,000 tokens (4,000 at the last start){why}",
         f"context: 3,000 tokens{why}",
     ]
+
+
+@pytest.mark.parametrize("phase", ["joining", "fetching"])
+def test_a_lone_node_does_not_speak_of_a_mesh(phase):
+    status = replace(ScriptedService().status(), phase=phase, coverage=None, transfers=[])
+    assert "mesh" in steps(status)[0].what
+    assert steps(replace(status, peers=status.peers[:1])) == [Step("starting")]

@@ -69,7 +69,7 @@ def test_details_are_under_verbose(served: Served, invoke: Invoke) -> None:
         "layer 1 lacks expert 3",
         "1 arriving, 2 migrations in progress",
         "3 handed over and 4 taken over",
-        "1 lost, because no running node has a copy: 1/3",
+        "1 lost, because no known member has a copy: 1/3",
         "10.0.0.2:7337",
         "500 Mbit/s",
         "777",

@@ -11,6 +11,7 @@ import torch
 import trio
 
 from meshmoe.core.config import Capacity
+from meshmoe.core.errors import MeshmoeError, NotReadyError
 from meshmoe.core.ids import NodeId
 from meshmoe.core.token import parse_peer
 from meshmoe.engine.backends.expert_pool import ExpertPool
@@ -50,6 +51,17 @@ def make_node(given: NodeSettings, speeds: SpeedSource | None = None, **options)
     return Node(given, speeds=speeds or FixedSpeeds(links=given.links), **options)
 
 
+def is_on_its_way(node: Node) -> bool:
+    """Whether a node refuses requests for a reason that passes by itself."""
+    try:
+        node.require_ready()
+    except NotReadyError:
+        return not node.is_stopping and not (node.worker is not None and node.worker.custody.intake.problem)
+    except MeshmoeError:
+        pass
+    return False
+
+
 class TestMesh:
     """Nodes that live in a nursery; each joins through the first."""
 
@@ -61,15 +73,27 @@ class TestMesh:
         self.nursery = nursery
 
     async def add(
-        self, name: str, model: Path | None, share: float, speeds: SpeedSource | None = None, **changes
+        self,
+        name: str,
+        model: Path | None,
+        share: float,
+        speeds: SpeedSource | None = None,
+        *,
+        wait: bool = True,
+        **changes,
     ) -> Node:
-        """Start a node and wait until it serves (whether or not the mesh covers the model)."""
+        """Start a node, and wait until it would serve a request or needs another node for that.
+
+        Without ``wait``, return as soon as its engine runs, for tests of what happens before that.
+        """
         if self.nodes and "peers" not in changes:
             changes["peers"] = (parse_peer(self.nodes[0].join_token()),)
         node = make_node(settings(self.directory, name, model, share, **changes), speeds)
         self.nursery.start_soon(node.run, name=name)
         with trio.fail_after(READY_TIMEOUT_S):
             await node.ready.wait()
+            while wait and is_on_its_way(node):
+                await trio.sleep(0.01)
         self.nodes.append(node)
         return node
 

@@ -102,17 +102,14 @@ def _model(request: Request, name: str) -> dict[str, Any]:
 async def health(request: Request) -> JsonResponse:
     """Answer ``GET /health``: 200 if the node can serve a request now, and otherwise 503 with the reason.
 
-    A node still takes requests but answers 503 here while experts are lost, and for a minute after its scheduler has
-    stalled.
+    For a minute after the scheduler has failed a request for lack of progress, the reason of a 200 says so.
     """
     service: Node = request.app.state.service
     try:
         service.require_ready()
     except MeshmoeError as error:
         return JsonResponse({"status": "unavailable", "reason": str(error)}, status_code=503)
-    if reason := getattr(service, "stall", "") or getattr(service, "loss", ""):  # A program's own may have neither.
-        return JsonResponse({"status": "unavailable", "reason": reason}, status_code=503)
-    return JsonResponse({"status": "ok", "reason": ""})
+    return JsonResponse({"status": "ok", "reason": getattr(service, "stall", "")})  # A program's own may have none.
 
 
 async def mesh_leave(request: Request) -> ASGIApp:
@@ -151,7 +148,7 @@ class NewTokenBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ExpelBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Body of ``POST /mesh/expel``."""
+    """Body of ``POST /mesh/expel`` and ``POST /mesh/forget``."""
 
     node: Annotated[str, Meta(max_length=63)]
 
@@ -182,6 +179,17 @@ async def expel(request: Request) -> JsonResponse:
     body = await _body(request, ExpelBody)
     await _keeper(request).expel(NodeId(body.node))
     return JsonResponse({"expelled": body.node})
+
+
+async def forget(request: Request) -> JsonResponse:
+    """Answer ``POST /mesh/forget``."""
+    _require_socket(request, "mesh membership can be managed")
+    body = await _body(request, ExpelBody)
+    network = request.app.state.service.network
+    if network is None:
+        raise NotReadyError("this node is starting: try again in a moment")
+    await network.roster.forget(NodeId(body.node))
+    return JsonResponse({"forgotten": body.node})
 
 
 class UseModelBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -125,7 +125,9 @@ class _NodeCollector(Collector):
         if status.custody is not None:
             custody = status.custody
             yield GaugeMetricFamily("meshmoe_experts_in_custody", "Experts in this node's custody", custody.experts)
-            yield GaugeMetricFamily("meshmoe_experts_lost", "Experts that no live node has", custody.lost_total)
+            yield GaugeMetricFamily("meshmoe_experts_lost", "Experts that no member has", custody.lost_total)
+            absent = "Experts that only absent members have"
+            yield GaugeMetricFamily("meshmoe_experts_absent", absent, custody.absent_total)
             yield GaugeMetricFamily("meshmoe_migrations_active", "Running migrations, in and out", custody.migrations)
             yield GaugeMetricFamily("meshmoe_intakes_active", "Experts being received", custody.intakes)
             moved = {"given": custody.given, "taken": custody.taken}

@@ -29,6 +29,7 @@ from meshmoe.api.admin.mesh import (
     NewTokenBody,
     StatusFeed,
     expel,
+    forget,
     health,
     list_models,
     mesh_events,
@@ -259,6 +260,7 @@ def description() -> dict[str, Any]:
         "/mesh/tokens/{id}": {"delete": operation("Revoke a join token", _OBJECT, **named("id"))},
         "/mesh/rotate": {"post": operation("Rotate the mesh's secret", _OBJECT)},
         "/mesh/expel": {"post": operation("Expel a member from the mesh", _OBJECT, of[ExpelBody])},
+        "/mesh/forget": {"post": operation("Forget an absent member", _OBJECT, of[ExpelBody])},
     }
     info = {
         "title": "meshmoe",
@@ -326,6 +328,7 @@ _ROUTES = [
     Route("/mesh/tokens/{id}", one_token, methods=["DELETE"]),
     Route("/mesh/rotate", rotate, methods=["POST"]),
     Route("/mesh/expel", expel, methods=["POST"]),
+    Route("/mesh/forget", forget, methods=["POST"]),
     Route("/mesh/events", mesh_events),
     Route("/mesh/history", mesh_history),
     Route("/mesh/trace", mesh_trace),

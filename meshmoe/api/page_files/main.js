@@ -6,7 +6,7 @@ import { ask, follow, setKey } from "./feed.js";
 import { duration, partWord, percent, three } from "./format.js";
 import { Graph } from "./graph.js";
 import { HeatMap } from "./heat.js";
-import { showAgreement, showGroups, showLocalModels, showMoves, showNodes } from "./tables.js";
+import { showAgreement, showGroups, showIndispensable, showLocalModels, showMoves, showNodes } from "./tables.js";
 
 const find = (id) => document.getElementById(id);
 const graph = new Graph(find("graph"), pick);
@@ -63,6 +63,7 @@ function show(status) {
   find("figure-p99").textContent = p99 === null ? "–" : duration(p99 / 1000);
   graph.show(status, picked);
   showNodes(document.querySelector("#nodes tbody"), status, picked, pick);
+  showIndispensable(find("indispensable"), status);
   showGroups(find("groups"), status);
   showLocalModels(find("local-models"), status.local_models);
   heat.show(status, picked);

@@ -31,7 +31,7 @@ function nodeRow(status, peer, index, picked, onPick) {
   const figures = peer.capacity_bytes ? `${size(peer.held_bytes)} of ${size(peer.capacity_bytes)}` : "–";
   const cells = [
     element("td", { children: [swatch, pick, peer.is_self ? element("span", { text: " this node", className: "muted detail" }) : ""] }),
-    element("td", { text: peer.state, className: WORDS[peer.state] ?? "" }),
+    element("td", { className: WORDS[peer.state] ?? "", children: [peer.state, ...absence(status, peer)] }),
     element("td", { children: [
       held(status, peer, index),
       element("span", { text: benefit(status, peer, index), className: "muted detail" }),
@@ -39,8 +39,36 @@ function nodeRow(status, peer, index, picked, onPick) {
     element("td", { children: [figures, bar(used, `${peer.node}: capacity used`)] }),
     element("td", { text: peer.rtt_ms === null || GONE.has(peer.state) ? "–" : duration(peer.rtt_ms / 1000), className: "number" }),
     element("td", { text: peer.rate_bytes_per_s === null ? "–" : rate(peer.rate_bytes_per_s), className: "number" }),
+    element("td", { children: switchOff(peer) }),
   ];
   return element("tr", { className: GONE.has(peer.state) ? "gone" : "", children: cells });
+}
+
+/** Say when an absent member was last seen, and how much of it the mesh needs. */
+function absence(status, peer) {
+  if (!peer.last_seen_s) return [];
+  const needed = peer.needed_experts ? `, has ${peer.needed_experts} missing ${partWord(status)}s` : "";
+  const seen = ago(Math.max(0, Date.now() / 1000 - peer.last_seen_s));
+  return [element("span", { text: ` last seen ${seen}${needed}`, className: "muted detail" })];
+}
+
+const COSTS = { nothing: ["no effect", ""], speed: ["slower", "word-warn"], service: ["no service", "word-bad"] };
+
+/** Say what switching a node off would cost. `showIndispensable` has the advice. */
+function switchOff(peer) {
+  const [text, className] = COSTS[peer.switch_off] ?? ["–", ""];
+  return [element("span", { text, className, attributes: { title: peer.switch_off_note ?? "" } })];
+}
+
+/** Say why some nodes cannot be switched off, and what would change that. For a single node, that is obvious. */
+export function showIndispensable(list, status) {
+  const running = status.peers.filter((peer) => peer.switch_off);
+  const lines = running.length < 2 ? [] : running.flatMap((peer) => [
+    ...(peer.switch_off === "service" ? [`Keep ${peer.node} on: ${peer.switch_off_note}`] : []),
+    ...(peer.only_models?.length ? [`Only ${peer.node} has ${peer.only_models.join(", ")}`] : []),
+  ]);
+  list.hidden = !lines.length;
+  list.replaceChildren(...lines.map((text) => element("li", { text, className: "muted" })));
 }
 
 /** List the groups (tensor parallelism), this node's waits in them, and why it is in none with the other peers. */

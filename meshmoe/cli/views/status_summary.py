@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import textwrap
+import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
@@ -14,7 +15,7 @@ from rich.cells import cell_len
 from rich.text import Text
 
 from meshmoe.core.ids import in_runs, in_words
-from meshmoe.core.units import format_duration, format_size
+from meshmoe.core.units import format_age, format_duration, format_size
 from meshmoe.node.status.groups import GroupStatus
 from meshmoe.node.status.schema import (
     LocalModelStatus,
@@ -31,6 +32,9 @@ WIDTH_CHARS = 80
 
 STATE_STYLES = {"alive": "green", "suspect": "yellow", "joining": "cyan", "dead": "red", "left": "dim"}
 
+_SWITCH_OFF = {"nothing": ("no effect", ""), "speed": ("slower", "yellow"), "service": ("no service", "red")}
+"""The text and style of the column IF OFF."""
+
 Row = dict[str, Text]
 """The cells of one table row, by column heading."""
 
@@ -41,6 +45,7 @@ _SHORTENED = ("NODE", "DEVICE", "LAYERS")
 """Columns whose cells may be cut short, but not below `_SHORTENED_CHARS_MIN`."""
 _SHORTENED_CHARS_MIN = 12
 _MODELS_SHOWN_MAX = 8
+_ABSENT_SHOWN_MAX = 6
 _VENDOR_WORDS = re.compile(r"\b(NVIDIA|GeForce|AMD) ")
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
@@ -73,6 +78,8 @@ def summary_lines(status: NodeStatus, width: int, height: int | None = None, *, 
 def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
     """Yield the label, text and style of each line above the table."""
     yield "Mesh", *_health(status)
+    if absent := _absent(status):
+        yield "Absent", absent, "yellow"
     yield "Model", _model(status.model), ""
     if status.model_warning:
         yield "Warning", status.model_warning, "yellow"
@@ -97,6 +104,8 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
     for peer in status.peers:
         if peer.standby:
             yield "Standby", f"{peer.node} computes nothing for the others, because {peer.standby}", ""
+    for text in _indispensable(status):
+        yield "Keep on", text, ""
     if movement := _movement(status):
         yield "Placement", movement, "cyan"
     if status.waits:
@@ -119,6 +128,35 @@ def _headlines(status: NodeStatus) -> Iterator[tuple[str, str, str]]:
         yield "Warning", "traffic is not encrypted and any node can join (--insecure)", "yellow"
     if status.spot_checks is not None and status.spot_checks.disagreements:
         yield "Warning", f"{plural(status.spot_checks.disagreements, 'spot check')} failed; see the log", "red"
+
+
+def _absent(status: NodeStatus) -> str:
+    """Say when each absent member was last seen, and what needs it. Empty if there is none."""
+    absent = sorted(
+        (peer for peer in status.peers if peer.last_seen_s is not None), key=lambda one: -one.needed_experts
+    )
+    described = []
+    for peer in absent[:_ABSENT_SHOWN_MAX]:
+        age = format_age(time.time() - (peer.last_seen_s or 0))
+        need = f", has {plural(peer.needed_experts, status.part)} that the mesh needs" if peer.needed_experts else ""
+        described.append(f"{peer.node}, last seen {age}{need}")
+    if len(absent) > len(described):
+        described.append(f"{len(absent) - len(described)} more")
+    return f"{'; '.join(described)}. If one is gone for good: `meshmoe forget NODE`" if absent else ""
+
+
+def _indispensable(status: NodeStatus) -> Iterator[str]:
+    """Say why some nodes cannot be switched off, and what would change that. For a single node, that is obvious."""
+    if sum(bool(peer.switch_off) for peer in status.peers) < 2:
+        return
+    needed = [peer for peer in status.peers if peer.switch_off == "service"]
+    if len({peer.switch_off_note for peer in needed}) == 1:
+        yield f"{in_words([peer.node for peer in needed])}: {needed[0].switch_off_note}"
+    elif needed:
+        others = in_words([peer.node for peer in needed[1:]])
+        yield f"{needed[0].node}: {needed[0].switch_off_note}. The mesh also needs {others}"
+    if hosts := [f"{peer.node} for {in_words(peer.only_models)}" for peer in status.peers if peer.only_models]:
+        yield f"{'; '.join(hosts)}, which no other node has"
 
 
 def _outdated(status: NodeStatus) -> str:
@@ -280,6 +318,7 @@ def _node_row(status: NodeStatus, peer: PeerStatus, layers: str) -> Row:
     return {
         "NODE": node_cell(peer),
         "STATE": Text(peer.state, STATE_STYLES.get(peer.state, "")),
+        "IF OFF": Text(*_SWITCH_OFF.get(peer.switch_off, ("-", ""))),
         "DEVICE": cell(device or ("unknown" if present else "")),
         "VRAM": cell(gpu_bytes and (format_size(own_bytes) if own_bytes > 0 else "shared")),
         "RAM": cell(peer.ram_bytes and format_size(peer.ram_bytes)),

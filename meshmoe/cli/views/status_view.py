@@ -134,6 +134,9 @@ def _details(status: NodeStatus) -> Iterator[_Detail]:
     if status.placement is not None:
         yield from _plan(status.placement)
         yield from _contributions(status.placement, status.peers)
+    for peer in status.peers:
+        if peer.switch_off_note:
+            yield "If off", f"{peer.node}: {peer.switch_off_note}", ""
     if status.groups is not None and len(status.peers) > 1:
         yield from _groups(status.groups)
     for wait in status.waits:
@@ -195,7 +198,7 @@ def _custody(custody: CustodyStatus, part: str) -> Iterator[_Detail]:
         yield "Custody", f"{custody.given} handed over and {custody.taken} taken over since the start", ""
     if custody.lost_total:
         shown = ", ".join(custody.lost[:8]) + (", ..." if custody.lost_total > 8 else "")
-        yield "Custody", f"{custody.lost_total} lost, because no running node has a copy: {shown}", "red"
+        yield "Custody", f"{custody.lost_total} lost, because no known member has a copy: {shown}", "red"
 
 
 def _plan(placement: PlacementStatus) -> Iterator[_Detail]:

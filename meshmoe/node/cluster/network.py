@@ -24,6 +24,7 @@ from meshmoe.node.cluster.compatibility import ModelFingerprint
 from meshmoe.node.cluster.link_probes import LinkProber, answer_probes
 from meshmoe.node.cluster.membership_driver import MembershipDriver
 from meshmoe.node.cluster.peers import Changes, GossipDriver, Peers
+from meshmoe.node.cluster.roster_driver import RosterDriver, read_roster
 from meshmoe.node.cluster.security import Security
 from meshmoe.node.settings import DEFAULT_PORT, NodeSettings
 from meshmoe.node.weights.pacing import WeightPacer
@@ -108,6 +109,7 @@ class Network:
         admission: Decides which nodes belong to the mesh; None in an insecure one.
         gossip: Spreads each node's state.
         peers: Answers queries about peers from membership and gossip.
+        roster: Remembers the members while they are off.
         pacer: Makes background transfers yield to inference.
         unit_client: Fetches weights.
         basis: This node's model and arithmetic; None until the model is loaded.
@@ -155,6 +157,8 @@ class Network:
             )
         self.gossip = GossipDriver(self.messenger, node, generation, rng)
         self.peers = make_peers(node, self.gossip.view, self.gossip.changes, self.membership.machine)
+        self.peers.roster = read_roster(settings, security)
+        self.roster = RosterDriver(self.peers, self.gossip, settings.state_dir)
         self.pacer = WeightPacer()
         self.unit_client = UnitClient(self.messenger, self.calls, self.peers.observe_transfer, pacer=self.pacer)
         answer_probes(self.messenger)
@@ -173,7 +177,7 @@ class Network:
     async def run(self) -> None:
         """Work until cancelled."""
         async with trio.open_nursery() as nursery:
-            for part in (self.messenger, self.membership, self.gossip, self.admission, self._prober):
+            for part in (self.messenger, self.membership, self.gossip, self.admission, self.roster, self._prober):
                 if part is not None:
                     nursery.start_soon(part.run, name=type(part).__name__)
             nursery.start_soon(self._part_from_others)
@@ -219,6 +223,9 @@ class Network:
             how = "died" if isinstance(change, MemberDead) else "left"
             self.calls.fail_peer(change.member.node, how)
             self.peers.rates.forget(change.member.node)
+        if isinstance(change, MemberLeft):
+            self.roster.observe()
+            self.peers.roster.note_leave(change.member.node)
         self.gossip.feed(change)
 
     def _name_conflict(self, conflict: NameConflict) -> None:

@@ -16,9 +16,11 @@ from meshmoe.engine.backends.expert_pool import PoolChange
 from meshmoe.gossip.config import DEFAULT
 from meshmoe.gossip.machine import Gossip, GossipEvent, Publish
 from meshmoe.gossip.messages import GOSSIP_MESSAGES, HoldingsNews, Value
+from meshmoe.gossip.roster import Roster
 from meshmoe.gossip.store import NodeView, View
 from meshmoe.membership.events import Received, Tick
 from meshmoe.membership.machine import Membership
+from meshmoe.membership.messages import MemberState
 from meshmoe.node.cluster.membership_driver import Ticker
 from meshmoe.placement.cost.inputs import HOP_S
 from meshmoe.transport.base import Parcel
@@ -112,6 +114,7 @@ class Peers:
         view: The gossiped state of all nodes.
         changes: Signals changes of the view.
         membership: The live members and their round-trip times.
+        roster: Remembers the members that are not running.
         rates: The bandwidth to each peer, from probes and from transfers of weights and KV blocks.
         lost: Experts that, according to custody, no present node has in memory or on disk.
         row_bytes: The size of one row of an expert call; infinite until the model is loaded.
@@ -122,6 +125,7 @@ class Peers:
         self.view = view
         self.lost: set[ExpertId] = set()
         self.membership = membership
+        self.roster = Roster(node)
         self.changes = changes
         self.rates = LinkRates()
         self.row_bytes = math.inf
@@ -131,6 +135,15 @@ class Peers:
     async def wait_changed(self) -> None:
         """Wait for the next change of the view, the membership, or this node's resident experts."""
         await self.changes.wait()
+
+    def listed(self) -> list[NodeId]:
+        """Return the other nodes that the status shows, by name: those that membership tracks, and absent members."""
+        names = {NodeId(record.node) for record in self.roster.absent(self.view.nodes)}
+        for name, member in self.membership.members.items():
+            is_dead = name in self.roster.records and member.state is MemberState.DEAD
+            if not (is_dead and self.roster.has_forgotten(name, member.generation)):
+                names.add(name)
+        return sorted(names)
 
     # -- who holds what ----------------------------------------------------------------------------------------------
 

@@ -17,15 +17,16 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from meshmoe.core.errors import CapacityError, MeshmoeError, NotReadyError
+from meshmoe.core.errors import MeshmoeError
+from meshmoe.core.errors import NotReadyError as NotReadyError  # released under this module
 from meshmoe.core.ids import ExpertId, NodeId
-from meshmoe.core.units import format_size
 from meshmoe.engine.draft_loading import draft_warning
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.generation import FinishEvent, GenerationEvent, GenerationRequest, GenerationStats, TokenEvent
 from meshmoe.gossip.messages import unpack_bitmap
 from meshmoe.node.cluster.peers import Peers
 from meshmoe.node.serving.vision import VisionService
+from meshmoe.node.status.availability import Availability, OwnState
 from meshmoe.node.status.schema import CoverageStatus, DraftSourceStatus, LatencyStatus, ServingStatus
 from meshmoe.placement.cost.inputs import PROMPT_ROWS, RESPONSE_TOKENS
 from meshmoe.remote.client import Client
@@ -308,11 +309,13 @@ class Coverage:
     milliseconds with a model of 6,144 experts.
     """
 
-    def __init__(self, peers: Peers, experts: Sequence[ExpertId], part: str = "expert") -> None:
-        """Track the model's ``experts``. ``part`` is the noun that messages use for one of them."""
+    def __init__(
+        self, peers: Peers, experts: Sequence[ExpertId], part: str = "expert", availability: Availability | None = None
+    ) -> None:
+        """Track the model's ``experts``. Without ``availability``, no disks are known, and messages say ``part``."""
         self._peers = peers
         self._experts = experts
-        self._part = part
+        self._availability = availability or Availability(peers.node, "", dict.fromkeys(experts, 1), part, peers.roster)
         self._lacking: tuple[object, list[ExpertId]] = None, []
         self._status: tuple[object, CoverageStatus] | None = None
         self._by_layer: dict[int, list[ExpertId]] = {}
@@ -339,30 +342,21 @@ class Coverage:
             self._layers_lacking[layer] = bits, [experts[index] for index in indices]
         return self._layers_lacking[layer][1]
 
-    def problem(self, missing: Callable[[], int]) -> MeshmoeError | None:
-        """Return the reason why a request cannot be served now, or None if it can.
+    def problem(self, missing: Callable[[], int], own: OwnState | None = None) -> MeshmoeError | None:
+        """Return why the mesh lacks the weights for a request, or None if it has them; see `Availability.problem`.
 
         Args:
             missing: Returns the additional bytes of capacity that the mesh needs to hold every expert once.
+            own: What else this node knows. Without it, every expert must have a holder.
         """
-        lacking = self.lacking()
-        # Permanently lost experts must not block all requests. A request that needs one fails and names it.
-        if all(expert in self._peers.lost for expert in lacking):
+        if not self.lacking():
             return None
-        missing_bytes = missing()
-        if missing_bytes:
-            return CapacityError(
-                f"the mesh cannot hold the whole model: {format_size(missing_bytes)} ({missing_bytes} bytes) of "
-                f"capacity are missing, and no node holds {len(lacking)} {self._part}s; start another node, or raise "
-                "--capacity"
-            )
-        return NotReadyError(
-            f"{len(lacking)} of {len(self._experts)} {self._part}s are still being loaded: try again in a moment"
-        )
+        own = (own or OwnState())._replace(unfound=self._peers.lost, missing_bytes=missing())
+        return self._availability.problem(self._peers.view.nodes, own, time.time())
 
     def status(self, missing_bytes: int) -> CoverageStatus:
         """Report the holders of every expert. ``missing_bytes`` is the additional capacity that the mesh needs."""
-        names = self._peers.node, *sorted(self._peers.membership.members)
+        names = self._peers.node, *self._peers.listed()
         key = self._peers.view.holders_version, names
         if self._status is None or self._status[0] != key:
             self._status = key, self._compute(names)

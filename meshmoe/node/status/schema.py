@@ -31,7 +31,7 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     Attributes:
         node: The node's name.
         state: ``alive``, ``suspect``, ``dead`` or ``left`` (from membership), ``joining`` until it has loaded the
-            trunk, or ``leaving``.
+            trunk, or ``leaving``. A member that has not been seen since this node started is ``dead``.
         is_self: Whether it is the node that made this report.
         address: ``host:port`` of its control lane.
         capacity_bytes: Memory that it may use for experts.
@@ -64,6 +64,12 @@ class PeerStatus(msgspec.Struct, kw_only=True):
         first_token_s_without, tokens_per_s_without: The speeds of `PlacementStatus` without this node. None for the
             reporting node, while they are unknown, and if the other nodes could not hold the model.
         standby: Why it computes nothing for other nodes; empty if it does.
+        last_seen_s: For an absent member, the Unix time at which it last answered; otherwise None.
+        needed_experts: For an absent member, the number of its experts that no running node has.
+        switch_off: What cutting its power now would cost: ``nothing``, ``speed`` or the ``service``. Empty if it is
+            absent, or if the mesh cannot serve anyway.
+        switch_off_note: Why, and for ``service`` what would change that.
+        only_models: The local models that no other running node has.
     """
 
     node: str
@@ -98,6 +104,11 @@ class PeerStatus(msgspec.Struct, kw_only=True):
     first_token_s_without: float | None = None
     tokens_per_s_without: float | None = None
     standby: str = ""
+    last_seen_s: int | None = None
+    needed_experts: int = 0
+    switch_off: str = ""
+    switch_off_note: str = ""
+    only_models: list[str] = []
 
 
 class LinkStatus(msgspec.Struct, kw_only=True):

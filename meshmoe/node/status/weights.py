@@ -12,8 +12,9 @@ class CustodyStatus(msgspec.Struct, kw_only=True):
         experts: Number of experts in its custody.
         intakes: Number of experts whose weights it is receiving.
         migrations: Number of migrations in progress, in either direction.
-        lost: The first 64 experts that no running node holds or stores. Requests that need one fail.
+        lost: The first 64 experts that no known member holds or stores, whether it is running or not.
         lost_total: Number of lost experts.
+        absent_total: Number of experts that only absent members have. Requests are refused while either is above 0.
         given: Experts handed over to other nodes since this node started.
         taken: Experts taken over from other nodes since this node started.
         spare_bytes: Disk space of experts from peers that this node keeps although it does not hold them.
@@ -29,6 +30,7 @@ class CustodyStatus(msgspec.Struct, kw_only=True):
     taken: int = 0
     spare_bytes: int = 0
     compact_layers: int = 0
+    absent_total: int = 0
 
 
 class MigrationStatus(msgspec.Struct, kw_only=True):

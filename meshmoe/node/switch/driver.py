@@ -18,7 +18,14 @@ from pathlib import Path
 import msgspec
 import trio
 
-from meshmoe.core.errors import CapacityError, CheckpointError, MeshmoeError, NotReadyError, RequestError
+from meshmoe.core.errors import (
+    CapacityError,
+    CheckpointError,
+    ExpertUnavailableError,
+    MeshmoeError,
+    NotReadyError,
+    RequestError,
+)
 from meshmoe.engine.loaded_model import LoadedModel
 from meshmoe.model.bundled import bundled_model_dir
 from meshmoe.model.store.partial import PartialStore
@@ -218,7 +225,7 @@ class SwitchDriver:
         views = [view for node, view in network.gossip.view.nodes.items() if node != self._settings.node]
         if lacking and all(view.info is not None and view.info.state != "starting" for view in views):
             problem = worker.coverage.problem(worker.missing_bytes)
-            if problem is None:
+            if isinstance(problem, ExpertUnavailableError) and network.peers.lost:
                 obstacle = f"no running node has {len(lacking)} of its experts"
             elif isinstance(problem, CapacityError):
                 obstacle = str(problem)

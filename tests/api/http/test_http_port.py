@@ -307,6 +307,7 @@ def test_what_lets_others_into_the_mesh_is_for_the_socket_only(port: int) -> Non
         ("DELETE", "/mesh/tokens/12"),
         ("POST", "/mesh/rotate"),
         ("POST", "/mesh/expel"),
+        ("POST", "/mesh/forget"),
         ("POST", "/mesh/model"),
     ):
         answer = httpx.request(method, base + path, json={"node": "b"} if path.endswith("expel") else None)

@@ -6,6 +6,7 @@ import socket
 import threading
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -52,6 +53,8 @@ class Keeper:
     async def expel(self, node: str) -> None:
         pass
 
+    forget = expel
+
 
 class Service(ScriptedService):
     def keeper(self) -> Keeper:
@@ -60,6 +63,7 @@ class Service(ScriptedService):
     def __init__(self) -> None:
         super().__init__()
         self._keeper = Keeper()
+        self.network = SimpleNamespace(roster=self._keeper)
 
 
 @pytest.fixture(scope="module")

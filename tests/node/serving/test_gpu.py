@@ -73,7 +73,7 @@ def test_a_node_serves_once_its_gpu_is_ready(tmp_path):
 
     async def main():
         async with open_test_mesh(tmp_path) as mesh:
-            node = await mesh.add("card", directory, 1.0, device=device, kv_cache_bytes=16 << 20)
+            node = await mesh.add("card", directory, 1.0, device=device, kv_cache_bytes=16 << 20, wait=False)
             reasons = set()
             while not (status := node.status().serving).ready:
                 reasons.add(status.reason)

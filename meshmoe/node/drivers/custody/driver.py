@@ -54,8 +54,10 @@ from meshmoe.model.store.forms import Conditions
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.drivers.custody.file import CustodyFile
 from meshmoe.node.drivers.custody.history import CustodyHistory
+from meshmoe.node.drivers.custody.inventory import Inventory
 from meshmoe.node.drivers.custody.leaving import HandOverWatch
 from meshmoe.node.models.source import ModelSource
+from meshmoe.node.status.availability import Availability
 from meshmoe.node.status.schema import LeaveProgress
 from meshmoe.node.weights.reloader import Reloader, conditions_of
 from meshmoe.node.weights.unit_intake import ExpertIntake
@@ -92,6 +94,7 @@ class CustodyDriver:
         intake: Fetches, stores and loads the experts.
         reloader: Keeps each expert in the right form, and replaces damaged ones.
         history: The changes of custody that this node took part in.
+        availability: Finds out whether the mesh has every expert, and who has those that it lacks.
         leaving: The progress of a hand-over.
         settled: Number of times that the weights began to follow a new set of plans.
     """
@@ -140,6 +143,10 @@ class CustodyDriver:
         self.reloader = Reloader(model, self.files, pool, conditions, is_computing)
         self.intake = ExpertIntake(self.files, pool, network.unit_client, self.reloader.load, self.feed)
         self.feed(self.intake.on_disk())
+        part = source.source.architecture.part
+        self.availability = Availability(node_run.node, digest, sizes, part, network.peers.roster)
+        self._inventory = Inventory(network, self.availability)
+        self._inventory.update(self.on_disk)
         for message_type in CUSTODY_MESSAGES:
             network.messenger.on(message_type, self._received)
 
@@ -250,11 +257,12 @@ class CustodyDriver:
             await peers.wait_changed()
 
     async def _keep_current(self) -> None:
-        """Once per second, expire the needs and update the progress."""
+        """Once per second, expire the needs, and update the inventory and the progress."""
         lacking: list[ExpertId] = []
         while True:
             await next_beat(1.0)
             self._feed_all(self.needs.expire(trio.current_time()))
+            self._inventory.update(self.on_disk)
             loaded_bytes = self.budget.size_of(expert for expert in lacking if expert in self._pool)
             lacking = [expert for expert in self.wanted if expert not in self._pool]
             self.loading.sample(self.budget.size_of(lacking) if self.machine.is_loading else 0, loaded_bytes)

@@ -45,13 +45,11 @@ class CustodyHistory:
                 self._record_move(effect, peer, "given")
             case Lost(expert=expert):
                 self._peers.lost.add(expert)
-                _logger.error(
-                    "expert %s is lost: no running node holds or stores it; requests that need it fail", expert
-                )
+                _logger.debug("expert %s has no known source", expert)
                 self._peers.changes.tell()
             case Found(expert=expert):
                 self._peers.lost.discard(expert)
-                _logger.info("expert %s is available again", expert)
+                _logger.debug("expert %s is available again", expert)
 
     def _record_move(self, move: Adopted | Released, peer: NodeId, outcome: str) -> None:
         self.moved.append((system.uptime_s(), move))

@@ -1,0 +1,144 @@
+"""Remembers the mesh's members while they are off. It does no I/O, and its times are Unix seconds.
+
+Membership knows a failed node for an hour at most, and not across a restart. The roster keeps each member's last
+record until the member leaves, the user has it forgotten, or a month has passed. Nodes gossip their records of absent
+members, so a newcomer learns of them, and a node that was off learns who has been forgotten meanwhile.
+
+Forgetting is not expelling: a forgotten node keeps its key, and is a member again as soon as it runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from meshmoe.core.ids import NodeId
+from meshmoe.gossip.messages import VALUE_BYTES_MAX
+from meshmoe.gossip.store import NodeView
+from meshmoe.gossip.whereabouts import Absent, LayerBitmaps, MemberRecord, Standing
+
+FORGET_AFTER_S = 30 * 24 * 3600
+
+_RECORDS_MAX = 1024
+"""Beyond this number, the records that were seen longest ago are dropped."""
+
+Views = Mapping[NodeId, NodeView]
+
+
+def held_bitmaps(view: NodeView) -> LayerBitmaps:
+    """Return the experts that are resident at a node."""
+    return tuple(view.holdings.get(layer, b"") for layer in range(1 + max(view.holdings, default=-1)))
+
+
+def stored_bitmaps(view: NodeView) -> LayerBitmaps:
+    """Return the experts on a node's disk. Of an older node, only the resident ones are known."""
+    return held_bitmaps(view) if view.stored is None else view.stored.experts
+
+
+class Roster:
+    """One node's records of the other members.
+
+    Attributes:
+        records: The latest record of each, including those of forgotten ones.
+        version: Grows with every change other than that of a time.
+    """
+
+    def __init__(
+        self, me: NodeId, records: Iterable[MemberRecord] = (), is_admitted: Callable[[NodeId], bool] = lambda _: True
+    ) -> None:
+        """Begin with the records of an earlier run. Those that ``is_admitted`` rejects, once expelled, are ignored."""
+        self._me = me
+        self._is_admitted = is_admitted
+        self.records = {NodeId(record.node): record for record in records if record.node != me}
+        self.version = 0
+
+    def absent(self, views: Views) -> list[MemberRecord]:
+        """Return the members that are not running, by name."""
+        return [record for record in self._not_running(views) if record.standing is not Standing.FORGOTTEN]
+
+    def has_forgotten(self, node: NodeId, generation: int) -> bool:
+        """Return whether a run of a node has been forgotten."""
+        record = self.records.get(node)
+        return record is not None and record.standing is Standing.FORGOTTEN and record.generation >= generation
+
+    def observe(self, views: Views, now_s: float) -> None:
+        """Record the running nodes, learn what they know of absent ones, and forget those whose time has come."""
+        for node, view in views.items():
+            if node == self._me:
+                continue
+            self._see(view, int(now_s))
+            for record in view.absent.members if view.absent is not None else ():
+                self._learn(record, views, now_s)
+        recent = [record for record in self.records.values() if now_s - record.seen_s < FORGET_AFTER_S]
+        if len(self.records) > min(len(recent), _RECORDS_MAX):
+            recent.sort(key=lambda record: record.seen_s)
+            self.records = {NodeId(record.node): record for record in recent[-_RECORDS_MAX:]}
+            self.version += 1
+
+    def note_leave(self, node: NodeId) -> None:
+        """Note that a member has left. `forget_leavers` forgets it, unless the mesh cannot do without it."""
+        record = self.records.get(node)
+        if record is not None and record.standing is Standing.MEMBER:
+            self._put(replace(record, standing=Standing.LEFT))
+
+    def forget_leavers(self, views: Views) -> None:
+        """Forget the members that have left. Call it while the nodes that stay hold every expert."""
+        for record in self.absent(views):
+            if record.standing is Standing.LEFT:
+                self.forget(NodeId(record.node), record.generation, record.seen_s)
+
+    def forget(self, node: NodeId, generation: int, now_s: float) -> None:
+        """Forget a member, up to its recorded run or the given later one."""
+        if (record := self.records.get(node)) is not None:
+            generation = max(generation, record.generation)
+        self._put(MemberRecord(node, generation, Standing.FORGOTTEN, int(now_s)))
+
+    def news(self, views: Views) -> Absent:
+        """Return the entry to gossip. If not all records fit, it has those that were seen last."""
+        free_bytes = VALUE_BYTES_MAX - 4
+        kept = []
+        for record in sorted(self._not_running(views), key=lambda record: -record.seen_s):
+            size_bytes = len(msgspec.msgpack.encode(record))
+            if size_bytes <= free_bytes:
+                free_bytes -= size_bytes
+                kept.append(record)
+        return Absent(tuple(kept))
+
+    def _not_running(self, views: Views) -> list[MemberRecord]:
+        return [self.records[node] for node in sorted(self.records.keys() - views.keys()) if self._is_admitted(node)]
+
+    def _see(self, view: NodeView, now_s: int) -> None:
+        info = view.info
+        known = self.records.get(view.node)
+        if info is None or (view.suspect and known is not None):
+            return
+        address = info.endpoints.address()
+        record = MemberRecord(view.node, view.generation, Standing.MEMBER, now_s, address, info.model_digest)
+        if info.state != "starting":
+            experts = () if info.stores_model else stored_bitmaps(view)
+            self._put(
+                replace(record, capacity_bytes=info.capacity_bytes, stores_model=info.stores_model, experts=experts)
+            )
+        elif known is not None and known.standing is not Standing.FORGOTTEN:  # It has not looked at its disk yet.
+            self._put(replace(known, generation=view.generation, standing=Standing.MEMBER, seen_s=now_s))
+
+    def _learn(self, record: MemberRecord, views: Views, now_s: float) -> None:
+        node = NodeId(record.node)
+        if node == self._me or node in views or now_s - record.seen_s >= FORGET_AFTER_S:
+            return
+        known = self.records.get(node)
+        if known is None or _order(record) > _order(known):
+            self._put(record)
+
+    def _put(self, record: MemberRecord) -> None:
+        known = self.records.get(NodeId(record.node))
+        self.records[NodeId(record.node)] = record
+        if known is None or replace(known, seen_s=record.seen_s) != record:
+            self.version += 1
+
+
+def _order(record: MemberRecord) -> tuple[int, int, int]:
+    """Order the records of one member. The time comes last, because clocks differ."""
+    return record.generation, record.standing, record.seen_s

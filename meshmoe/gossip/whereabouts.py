@@ -1,0 +1,72 @@
+"""The gossip entries that say where weights are besides memory: on a disk, or on a machine that is off."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from meshmoe.core.ids import ExpertId
+from meshmoe.core.messages import ByteCount, Digest, Generation, NodeName, ShortText
+
+LayerBitmaps = Annotated[tuple[Annotated[bytes, Meta(max_length=8192)], ...], Meta(max_length=4096)]
+"""A set of experts, as one bitmap for each layer up to the last one that has any."""
+
+
+def layer_bitmaps(experts: Iterable[ExpertId]) -> LayerBitmaps:
+    """Encode a set of experts."""
+    bits: dict[int, int] = {}
+    for layer, index in experts:
+        bits[layer] = bits.get(layer, 0) | 1 << index
+    layers = (bits.get(layer, 0) for layer in range(1 + max(bits, default=-1)))
+    return tuple(one.to_bytes((one.bit_length() + 7) // 8, "little") for one in layers)
+
+
+class Stored(msgspec.Struct, frozen=True, array_like=True):
+    """The experts on a node's disk. Its key is ``stored``. Older nodes do not publish it."""
+
+    experts: LayerBitmaps
+
+
+class Standing(IntEnum):
+    """What became of a member's run. Of two records of one run, that with the higher value is the later one."""
+
+    MEMBER = 0
+    LEFT = 1
+    """It has left with experts that no other node holds yet."""
+    FORGOTTEN = 2
+
+
+class MemberRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A member as it was last seen.
+
+    Attributes:
+        node: Its name.
+        generation: Its last known run.
+        standing: Whether it still belongs to the mesh.
+        seen_s: The Unix time at which it last answered, by the clock of the node that saw it.
+        address: ``host:port`` of its control lane.
+        model_digest: The model to which the next three fields refer.
+        capacity_bytes: Its memory for experts.
+        stores_model: Whether it has all experts on its disk.
+        experts: Otherwise, those that it has.
+    """
+
+    node: NodeName
+    generation: Generation
+    standing: Standing
+    seen_s: Annotated[int, Meta(ge=0, lt=1 << 37)]
+    address: ShortText = ""
+    model_digest: Digest | None = None
+    capacity_bytes: ByteCount = 0
+    stores_model: bool = False
+    experts: LayerBitmaps = ()
+
+
+class Absent(msgspec.Struct, frozen=True, array_like=True):
+    """A node's records of the members that are not running, including forgotten ones. Its key is ``absent``."""
+
+    members: tuple[MemberRecord, ...]

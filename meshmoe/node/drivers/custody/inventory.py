@@ -1,0 +1,45 @@
+"""Tells the mesh which experts are on this node's disk, and the user when some are on no running node."""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import suppress
+
+from meshmoe.core.errors import ExpertUnavailableError
+from meshmoe.core.ids import ExpertId
+from meshmoe.gossip.whereabouts import Stored, layer_bitmaps
+from meshmoe.node.cluster.network import Network
+from meshmoe.node.status.availability import Availability, OwnState
+
+# Log filters and dashboards select these messages by this name.
+_logger = logging.getLogger("meshmoe.node.instance.custody_driver")
+
+
+class Inventory:
+    """Compares this node's disk and the roster with the model. Call `update` about once per second."""
+
+    def __init__(self, network: Network, availability: Availability) -> None:
+        self._network = network
+        self._availability = availability
+        self._published: frozenset[ExpertId] | None = None
+        self._is_outage_logged = False
+
+    def update(self, on_disk: frozenset[ExpertId]) -> None:
+        """Publish the experts on disk, forget the members that left and are replaced, and log an outage once."""
+        if on_disk is not self._published:
+            self._published = on_disk
+            with suppress(ValueError):  # Over 60,000 experts do not fit. Peers then go by the resident ones.
+                self._network.gossip.publish(Stored(layer_bitmaps(on_disk)))
+        peers = self._network.peers
+        views = peers.view.nodes
+        if self._availability.is_self_sufficient(views):
+            peers.roster.forget_leavers(views)
+            if self._is_outage_logged:
+                _logger.info("the whole model is available again")
+            self._is_outage_logged = False
+        elif peers.lost and not self._is_outage_logged:
+            problem = self._availability.problem(views, OwnState(on_disk, peers.lost), time.time())
+            if isinstance(problem, ExpertUnavailableError):
+                _logger.error("requests are refused, because %s", problem)
+                self._is_outage_logged = True

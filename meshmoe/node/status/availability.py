@@ -1,0 +1,266 @@
+"""Whether the mesh has the weights to serve a request now, and whether it would have them without one of its nodes.
+
+Both answers come from gossip and the roster alone, without I/O, so the simulator asks the same code as a real node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import reduce
+from operator import or_
+from typing import Literal, NamedTuple
+
+from meshmoe.core.errors import CapacityError, ExpertUnavailableError, MeshmoeError, NotReadyError
+from meshmoe.core.ids import ExpertId, NodeId, in_words
+from meshmoe.core.units import format_age, format_size
+from meshmoe.gossip.roster import Roster, Views, held_bitmaps, stored_bitmaps
+from meshmoe.gossip.store import NodeView
+from meshmoe.gossip.whereabouts import LayerBitmaps, MemberRecord, layer_bitmaps
+
+_NAMED_MAX = 8
+"""A message describes at most this many absent members."""
+
+
+class OwnState(NamedTuple):
+    """What only a node itself knows about its weights.
+
+    Attributes:
+        on_disk: The experts on its disk.
+        unfound: The experts for which custody has long found no source.
+        missing_bytes: The capacity that the mesh lacks; 0 if this node can make up for it by paging.
+        has_served: Whether it has seen a holder for every expert since it started.
+        can_page: Whether it can load an expert for a request, however full its memory is.
+        blocked: The experts that it should load but cannot, because of a problem with its disk.
+    """
+
+    on_disk: frozenset[ExpertId] = frozenset()
+    unfound: Collection[ExpertId] = ()
+    missing_bytes: int = 0
+    has_served: bool = False
+    can_page: bool = False
+    blocked: Collection[ExpertId] = ()
+
+
+class SwitchOff(NamedTuple):
+    """What switching a node off would cost, and why. If it is the ``service``, the note says what would change that."""
+
+    cost: Literal["nothing", "speed", "service"]
+    note: str = ""
+
+
+class Availability:
+    """Finds out where one model's experts are. Internally, a set of experts is an integer with a bit for each."""
+
+    def __init__(
+        self, me: NodeId, digest: str, expert_bytes: Mapping[ExpertId, int], part: str, roster: Roster
+    ) -> None:
+        """Describe the model with this digest. ``part`` is the noun that messages use for one of its experts."""
+        self._me = me
+        self._digest = digest
+        self._part = part
+        self._roster = roster
+        self._total_bytes = sum(expert_bytes.values())
+        self._layer_bytes = {expert.layer: size for expert, size in expert_bytes.items()}
+        self._stride_bytes = max(expert.index for expert in expert_bytes) // 8 + 1
+        self._all = -1
+        self._all = self._bits(layer_bitmaps(expert_bytes))
+        self._own_disk: tuple[frozenset[ExpertId], int] = frozenset(), 0
+
+    # -- now ---------------------------------------------------------------------------------------------------------
+
+    def problem(self, views: Views, own: OwnState, now_s: float) -> MeshmoeError | None:
+        """Return why the mesh lacks the weights for a request, or None if it has them. ``now_s`` is the Unix time.
+
+        Once the mesh has served, the experts of a failed node need not be loaded yet, provided that they have a source.
+        A request then waits for those that it calls.
+        """
+        lacking = self._lacking(views)
+        if not lacking:
+            return None
+        nowhere = self._nowhere(views, own.on_disk)
+        absent = self._roster.absent(views)
+        if any(nowhere & self._had(record) for record in absent):
+            return ExpertUnavailableError(self._absence(nowhere, absent, now_s))
+        if lost := self.lost(views, own):
+            return ExpertUnavailableError(
+                f"no running node has {self._count(len(lost))} of the model, and no known member had them: start a "
+                "node that has the model's files, with --model"
+            )
+        if own.missing_bytes:
+            return CapacityError(self._shortage(lacking, own.missing_bytes, absent, now_s))
+        blocked = (lacking & self._bits(layer_bitmaps(own.blocked))).bit_count()
+        if own.has_served and (own.can_page or not blocked) and self._can_restore(lacking, views, own.on_disk):
+            return None
+        if blocked:  # This names no file, because /health shows it to clients without an API key.
+            return NotReadyError(
+                f"{blocked} {self._part}s are missing, because of a problem with the files or the disk of {self._me}"
+            )
+        counts = f"{lacking.bit_count()} of {self._all.bit_count()}"
+        return NotReadyError(f"{counts} {self._part}s are still being loaded: try again in a moment")
+
+    def lost(self, views: Views, own: OwnState) -> list[ExpertId]:
+        """Return the experts that no known member has, whether it is running or not."""
+        if not own.unfound or any(map(_may_have_more, views.values())):
+            return []
+        bits = self._nowhere(views, own.on_disk) & ~_union(map(self._had, self._roster.absent(views)))
+        stride = 8 * self._stride_bytes
+        return sorted(expert for expert in own.unfound if bits >> (stride * expert.layer + expert.index) & 1)
+
+    def needs(self, views: Views, on_disk: frozenset[ExpertId]) -> tuple[int, dict[str, int]]:
+        """Return the number of experts that only absent members have, and how many of these each of them has."""
+        absent = self._roster.absent(views)
+        nowhere = self._nowhere(views, on_disk) if absent else 0
+        has = {record.node: nowhere & self._had(record) for record in absent}
+        return _union(has.values()).bit_count(), {node: bits.bit_count() for node, bits in has.items()}
+
+    def is_self_sufficient(self, views: Views) -> bool:
+        """Return whether the nodes that are not leaving hold every expert."""
+        return not self._lacking({view.node: view for view in views.values() if _is_serving(view)})
+
+    def _can_restore(self, lacking: int, views: Views, on_disk: frozenset[ExpertId]) -> bool:
+        """Return whether this node can get all of some experts. Custody fetches none from a peer's partial store."""
+        peers = (view for view in views.values() if view.node != self._me and not view.suspect)
+        if any(view.info and view.info.stores_model and view.info.state != "leaving" for view in peers):
+            return True
+        return not lacking & ~self._on_own_disk(on_disk)
+
+    def _absence(self, nowhere: int, absent: Sequence[MemberRecord], now_s: float) -> str:
+        """Name the absent members that have some experts, and the fewest that would bring them back."""
+        has = {record.node: nowhere & self._had(record) for record in absent}
+        left = _union(has.values())
+        count = self._count(left.bit_count())
+        described = _described([record for record in absent if has[record.node]], now_s)
+        if enough := [node for node in has if has[node] == left]:
+            advice = " or ".join(enough[:_NAMED_MAX])
+        else:
+            chosen = []
+            while left:
+                chosen.append(max(((has[node] & left).bit_count(), node) for node in has)[1])
+                left &= ~has[chosen[-1]]
+            advice = in_words(sorted(chosen))
+        return f"no running node has {count} of the model, only {described}: start {advice}"
+
+    def _shortage(self, lacking: int, missing_bytes: int, absent: Sequence[MemberRecord], now_s: float) -> str:
+        advice = "start another node, or raise --capacity"
+        if helpful := [record for record in absent if record.capacity_bytes]:
+            advice = f"start {_described(helpful, now_s)}, or raise --capacity"
+        return (
+            f"the mesh cannot hold the whole model: {format_size(missing_bytes)} ({missing_bytes} bytes) of "
+            f"capacity are missing, and no node holds {lacking.bit_count()} {self._part}s; {advice}"
+        )
+
+    # -- without a node ----------------------------------------------------------------------------------------------
+
+    def switch_off(self, views: Views, slowdowns: Mapping[NodeId, float]) -> dict[NodeId, SwitchOff]:
+        """Predict the effect of cutting each running node's power. Empty if the mesh cannot serve with all of them.
+
+        ``slowdowns`` has the nodes without which placement expects requests to take longer, each with the factor.
+        """
+        serving = [view for view in views.values() if _is_serving(view)]
+        if self._obstacle(serving):
+            return {}
+        held = {view.node: self._bits(held_bitmaps(view)) for view in serving}
+        found = {}
+        for node in views:
+            rest = [view for view in serving if view.node != node]
+            alone = held.get(node, 0) & ~_union(held[view.node] for view in rest)
+            if obstacle := self._obstacle(rest):
+                found[node] = SwitchOff("service", obstacle)
+            elif short_bytes := self._short_bytes(rest) if node in held else 0:
+                found[node] = SwitchOff("speed", f"the others would page {format_size(short_bytes)} from disk")
+            elif node in slowdowns:
+                found[node] = SwitchOff("speed", f"requests would take {slowdowns[node]:.1f}× as long")
+            elif alone:
+                found[node] = SwitchOff("speed", f"the others would first have to load {self._amount(alone)}")
+            else:
+                found[node] = SwitchOff("nothing")
+        return found
+
+    def _obstacle(self, nodes: Sequence[NodeView]) -> str:
+        """Return why some nodes could not serve without the last one, and what would change that. Empty if they can."""
+        if not nodes:
+            return f"it is the only node; add a machine with {format_size(self._total_bytes)} for {self._part}s"
+        nowhere = self._all & ~_union(map(self._has, nodes))
+        short_bytes = self._short_bytes(nodes)
+        can_page = any(view.info is not None and view.info.maps for view in nodes)
+        more = f"give the others {format_size(short_bytes)} more memory"
+        if short_bytes and not can_page:
+            return f"the others cannot hold the model; add a machine, or {more}"
+        if not nowhere:
+            return ""
+        advice = "start another node with --model and the model's files"
+        advice += f", or {more}" if short_bytes else ", or wait until the others have made their copies"
+        return f"it has the only copy of {self._amount(nowhere)}; {advice}. `meshmoe leave` hands them over first"
+
+    def _short_bytes(self, nodes: Sequence[NodeView]) -> int:
+        """Return the memory that some nodes lack to hold every expert once. Each can only hold whole experts."""
+        least_bytes = min(self._layer_bytes.values())
+        capacities = (view.info.capacity_bytes * 100 // view.info.compact_percent for view in nodes if view.info)
+        return max(0, self._total_bytes - sum(size - size % least_bytes for size in capacities))
+
+    # -- sets of experts ---------------------------------------------------------------------------------------------
+
+    def _bits(self, bitmaps: LayerBitmaps) -> int:
+        stride = self._stride_bytes
+        joined = b"".join(bitmap[:stride].ljust(stride, b"\0") for bitmap in bitmaps)
+        return int.from_bytes(joined, "little") & self._all
+
+    def _lacking(self, views: Views) -> int:
+        return self._all & ~_union(self._bits(held_bitmaps(view)) for view in views.values())
+
+    def _nowhere(self, views: Views, on_disk: frozenset[ExpertId]) -> int:
+        """Return the experts that no running node has in memory or on disk."""
+        others = _union(self._has(view) for view in views.values() if view.node != self._me)
+        return self._lacking(views) & ~others & ~self._on_own_disk(on_disk)
+
+    def _on_own_disk(self, on_disk: frozenset[ExpertId]) -> int:
+        if self._own_disk[0] is not on_disk:
+            self._own_disk = on_disk, self._bits(layer_bitmaps(on_disk))
+        return self._own_disk[1]
+
+    def _has(self, view: NodeView) -> int:
+        """Return the experts in a running node's memory or on its disk."""
+        if view.info is not None and view.info.stores_model and view.info.model_digest == self._digest:
+            return self._all
+        if view.info is None or view.info.state == "starting":
+            record = self._roster.records.get(view.node)
+            return 0 if record is None else self._had(record)
+        return self._bits(held_bitmaps(view)) | self._bits(stored_bitmaps(view))
+
+    def _had(self, record: MemberRecord) -> int:
+        if record.model_digest != self._digest:
+            return 0
+        return self._all if record.stores_model else self._bits(record.experts)
+
+    def _count(self, count: int) -> str:
+        return f"{count:,} {self._part}{'' if count == 1 else 's'}"
+
+    def _amount(self, bits: int) -> str:
+        stride = 8 * self._stride_bytes
+        mask = (1 << stride) - 1
+        size_bytes = sum(
+            size * (bits >> stride * layer & mask).bit_count() for layer, size in self._layer_bytes.items()
+        )
+        return f"{self._count(bits.bit_count())} ({format_size(size_bytes)})"
+
+
+def _union(sets: Iterable[int]) -> int:
+    return reduce(or_, sets, 0)
+
+
+def _is_serving(view: NodeView) -> bool:
+    return view.info is not None and view.info.state == "serving" and not view.suspect
+
+
+def _may_have_more(view: NodeView) -> bool:
+    """Return whether a node may have experts on its disk that it has not reported."""
+    if view.info is None or view.info.state == "starting":
+        return True
+    return view.stored is None and view.load is not None and view.load.loading_bytes > 0
+
+
+def _described(records: Sequence[MemberRecord], now_s: float) -> str:
+    described = [f"{record.node} (last seen {format_age(now_s - record.seen_s)})" for record in records[:_NAMED_MAX]]
+    if len(records) > _NAMED_MAX:
+        described.append(f"{len(records) - _NAMED_MAX} others")
+    return f"{', '.join(described[:-1])} and {described[-1]}" if len(described) > 1 else described[0]
