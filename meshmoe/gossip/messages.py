@@ -254,8 +254,20 @@ class Plan(msgspec.Struct, frozen=True, array_like=True):
     """A compressed bitmap over all experts; see `meshmoe.placement.messages.pack_held`."""
 
 
+class ModelOffer(msgspec.Struct, frozen=True, array_like=True):
+    """A loaded local model that may answer for a peer's copy; see `meshmoe.node.local.spreading`."""
+
+    identity: ShortText
+    """Equal for copies whose answers have the same bits."""
+    step_ns: Annotated[int, Meta(ge=1)]
+    token_ns: Annotated[int, Meta(ge=1)]
+    """The estimated time of a forward pass, and of each token in it."""
+    requests: Annotated[int, Meta(ge=0, lt=1 << 32)]
+    """Its running requests, without those that peers have spread to it."""
+
+
 class LocalModelInfo(msgspec.Struct, frozen=True, array_like=True):
-    """A model that one node runs by itself. The fields are those of `meshmoe.node.status.schema.LocalModelStatus`."""
+    """A model that one node runs by itself. `meshmoe.node.status.schema.LocalModelStatus` describes the fields."""
 
     name: ShortText
     kind: Literal["generate", "embed", "rerank"]
@@ -265,6 +277,7 @@ class LocalModelInfo(msgspec.Struct, frozen=True, array_like=True):
     memory_bytes: ByteCount = 0
     context_tokens: Annotated[int, Meta(ge=0, lt=1 << 40)] = 0
     expires_s: UnixS | None = None
+    offer: ModelOffer | None = None
 
 
 class LocalModels(msgspec.Struct, frozen=True, array_like=True):

@@ -298,6 +298,13 @@ class ForwardedDefaults(msgspec.Struct, array_like=True, frozen=True):
     sampling: Annotated[dict[ShortText, int | float], Meta(max_length=32)]
 
 
+class ExpectedModel(msgspec.Struct, array_like=True, frozen=True):
+    """The sender's own copy of a model: the identity of its `ModelOffer`, and its context."""
+
+    identity: ShortText
+    context_tokens: Annotated[int, Meta(ge=0, lt=1 << 40)]
+
+
 class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     """A forwarded HTTP request: its path, the local model that is to answer it, and the size of its JSON body."""
 
@@ -308,6 +315,8 @@ class RequestHead(msgspec.Struct, array_like=True, frozen=True):
     """The id that the response must have, because the client may know it before the response begins."""
     defaults: ForwardedDefaults | None = None
     """The defaults of the node that the client talks to. An older node sends none, and the receiver's own apply."""
+    expected: ExpectedModel | None = None
+    """Set if the sender has the model too, and spreads its load. The answer must then be the one that it would give."""
 
 
 class ResponseHead(msgspec.Struct, array_like=True, frozen=True):

@@ -2,11 +2,13 @@
 
 A forwarded request is the client's own HTTP request, so forwarding works alike for every route and API. The peer runs
 it through the same `_ModelRoute`, for exactly the model that this node selected, and never forwards it again.
+A local model that both nodes have is chosen by load, and this node answers if the peer fails to begin a response.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, nullcontext, suppress
 from functools import partial
 from types import SimpleNamespace
@@ -22,6 +24,7 @@ from meshmoe.api.errors import ClientGoneError, error_response
 from meshmoe.api.http.early_stream import PREAMBLES, EarlyStream, preamble_of
 from meshmoe.api.http.precheck import Handler as Handler
 from meshmoe.api.http.precheck import with_precheck
+from meshmoe.api.http.workload import workload_of
 from meshmoe.api.models import Lease, registry_of
 from meshmoe.api.prompt.json_body import decode_json
 from meshmoe.api.prompt.request_body import GenerationFields, defaults_of
@@ -32,7 +35,7 @@ from meshmoe.node.local.forwarding import Output, Write
 from meshmoe.node.local.registry import Selection
 from meshmoe.node.models.names import DEFAULT_NAME
 from meshmoe.node.settings import RequestDefaults
-from meshmoe.transport.messages import ForwardedDefaults, RequestHead, ResponseHead
+from meshmoe.transport.messages import ExpectedModel, ForwardedDefaults, RequestHead, ResponseHead
 
 logger = logging.getLogger("meshmoe.api")
 
@@ -81,7 +84,7 @@ class _ModelRoute:
             await EarlyStream(preamble, send).run(partial(self._answer, request, fields))
 
     async def _answer(self, request: Request, fields: ModelFields, send: Send) -> None:
-        """Answer a request here if this node has its model and the memory for it, and otherwise at a peer."""
+        """Select a request's model, and have one of the nodes with that model answer."""
         scope = request.scope
         older = fields.name if scope["path"].startswith("/api/") and isinstance(fields.name, str) else None
         registry = registry_of(request)
@@ -89,11 +92,24 @@ class _ModelRoute:
             selection = registry.select_own(forwarded)
         else:
             selection = await _select(request, fields.model or older)
+        answer_here = partial(self._answer_selected, request, selection, fields, send)
+        if selection.entry is None or not selection.peers:
+            await answer_here()
+        else:
+            await _spread(request, selection, send, answer_here, is_vector=self._is_queued)
+
+    async def _answer_selected(self, request: Request, selection: Selection, fields: ModelFields, send: Send) -> None:
+        """Answer a request here if this node has its model and the memory for it, and otherwise at a peer."""
+        scope = request.scope
+        registry = registry_of(request)
         if selection.is_mesh_model or selection.entry is not None:
             async with AsyncExitStack() as stack:
                 scope["lease"] = Lease(selection, fields.keep_alive, stack)
                 if selection.is_mesh_model:  # held at once, so that the mesh cannot switch to a model of another name
                     scope["model"] = await stack.enter_async_context(registry.use(selection))
+                elif (expected := scope.get("expected_model")) is not None:
+                    assert registry.spreading is not None and selection.entry is not None
+                    scope["model"] = await stack.enter_async_context(registry.spreading.lend(selection.entry, expected))
                 try:
                     response = await self._handle(request, selection)
                 except CapacityError:
@@ -124,52 +140,83 @@ async def _select(request: Request, name: str | None) -> Selection:
             return selection
 
 
+async def _spread(
+    request: Request, selection: Selection, send: Send, answer_here: Callable[[], Awaitable[None]], *, is_vector: bool
+) -> None:
+    """Answer with the copy of a local model that is predicted to finish first. A failed peer is replaced."""
+    registry = registry_of(request)
+    entry = selection.entry
+    assert entry is not None and registry.spreading is not None and registry.host is not None
+    follows_urls = bool(registry.host.settings.images_from)
+    workload = workload_of(request.scope["path"], await request.body(), is_vector=is_vector, follows_urls=follows_urls)
+    if workload is not None:
+        for _ in range(len(selection.peers) + 1):
+            with registry.spreading.assign(entry, workload.prompt, workload.tokens_max) as lender:
+                if lender is None:
+                    await answer_here()
+                    return
+                with suppress(PeerError):
+                    if await _Relay(request, send, lender.node, lender.expected).attempt(selection.name, is_last=False):
+                        return
+                registry.spreading.avoid(entry, lender.node)
+    await answer_here()
+
+
 async def _forward(request: Request, selection: Selection, send: Send) -> None:
     """Have a peer answer. Until the response has begun, a peer that fails or is unavailable is replaced by the next."""
     for peer in selection.peers:
-        relay = _Relay(request, send, peer)
-        try:
-            async with watching(request):
-                if await relay.run(selection.name, is_last=peer == selection.peers[-1]):
-                    return
-        except Exception as group:
-            error = cause(group)
-            if isinstance(error, PeerError):
-                error = PeerError(f"{selection.name} runs on another node, and {error}: try again")
-            if relay.ended:
+        is_last = peer == selection.peers[-1]
+        with nullcontext() if is_last else suppress(PeerError):
+            if await _Relay(request, send, peer).attempt(selection.name, is_last=is_last):
                 return
-            if relay.head is not None and isinstance(error, MeshmoeError):
-                await relay.fail(error)
-                return
-            if not isinstance(error, PeerError) or peer == selection.peers[-1]:
-                raise error from None
 
 
 class _Relay:
     """Passes one peer's response on to the client. ``head`` and ``ended`` record how much of it has been sent."""
 
-    def __init__(self, request: Request, send: Send, peer: NodeId) -> None:
+    def __init__(self, request: Request, send: Send, peer: NodeId, expected: ExpectedModel | None = None) -> None:
         self._request = request
+        self._expected = expected
         self._send = send
         self._peer = peer
         self.head: ResponseHead | None = None
         self.ended = False
         self._events_sent = 0
 
-    async def run(self, model: str, *, is_last: bool) -> bool:
-        """Forward the request. Returns False, having sent nothing, if the peer is unavailable and is not the last."""
+    async def attempt(self, model: str, *, is_last: bool) -> bool:
+        """Forward the request. Returns False, having sent nothing, if the peer is unavailable and is not the last.
+
+        Raises:
+            PeerError: The peer has failed before its response began.
+        """
+        try:
+            async with watching(self._request):
+                return await self._run(model, is_last=is_last)
+        except Exception as group:
+            error = cause(group)
+            if isinstance(error, PeerError):
+                error = PeerError(f"{model} runs on another node, and {error}: try again")
+            if self.ended:
+                return True
+            if self.head is None or not isinstance(error, MeshmoeError):
+                raise error from None
+            await self.fail(error)
+            return True
+
+    async def _run(self, model: str, *, is_last: bool) -> bool:
         forwarding = registry_of(self._request).forwarding
         body = await self._request.body()
         assert forwarding is not None
         own = defaults_of(self._request)
         defaults = ForwardedDefaults(own.system_prompt, own.reasoning, dict(own.sampling))
         response_id = self._request.scope.get("response_id", "")
-        head = RequestHead(self._request.url.path, model, len(body), response_id, defaults)
+        head = RequestHead(self._request.url.path, model, len(body), response_id, defaults, self._expected)
         async with forwarding.request(self._peer, head, body) as read:
             output = await read()
             if output.head is None:
                 raise PeerError(f"{self._peer} sent an invalid reply")
-            if output.head.status in (429, 503) and not is_last:
+            has_failed = output.head.status >= 500 and self._expected is not None
+            if (output.head.status in (429, 503) or has_failed) and not is_last:
                 return False
             self.head = output.head
             headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in self.head.headers]
@@ -214,6 +261,7 @@ async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write
     scope = {"type": "http", "method": "POST", "path": head.path, "query_string": b"", "headers": []}
     scope |= {"app": app, "state": state, "forwarded_model": head.model}  # type: ignore[dict-item]
     scope["response_id"] = head.response_id
+    scope["expected_model"] = head.expected
     response: ResponseHead | None = None
     started = False
 

@@ -107,6 +107,11 @@ class Catalog:
         return CatalogEntry(name, path, kind_of(path), sum(stat.st_size for stat in stats), modified_s, stamp)
 
 
+def model_files(path: Path) -> tuple[list[Path], list[Path]]:
+    """List a model's weight files, and the other files that determine its answers."""
+    return _weight_files(path), _other_files(path)
+
+
 def _weight_files(path: Path) -> list[Path]:
     if path.is_file():
         return [path.with_name(name) for name in shards_of(path.name)]

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import trio
 
-from meshmoe.core.errors import NotReadyError, RequestError
+from meshmoe.core.errors import MeshmoeError, NotReadyError, RequestError
 from meshmoe.core.files import model_path
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import LocalModelInfo, LocalModels
@@ -19,9 +19,10 @@ from meshmoe.model.embedding.description import ModelKind
 from meshmoe.model.hub.names import HubName, parse_hub_name
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.local.catalog import Catalog, CatalogEntry, cached_repository
-from meshmoe.node.local.forwarding import Forwarding, Handler, Write
+from meshmoe.node.local.forwarding import Forwarding, Handler, Output, Write
 from meshmoe.node.local.loading import ModelCard, Reserve, open_local_model, read_card
 from meshmoe.node.local.residency import Residency
+from meshmoe.node.local.spreading import PRELOAD_PATH, Spreading
 from meshmoe.node.models.names import DEFAULT_NAME, best_match, is_among, is_default, not_found
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.served_model import MeshModel, PinnedModel, ServedModel, unused_kv_bytes
@@ -82,6 +83,7 @@ class ModelRegistry:
 
     Attributes:
         residency: The loaded local models; None until `run` has started.
+        spreading: Shares bursts with the peers that have the same model; None until `run` has started.
         forwarding: Exchanges requests with peers; None until `connect` is called.
         handler: Answers the requests that peers forward. The API sets it.
     """
@@ -92,6 +94,7 @@ class ModelRegistry:
         self._switcher = switcher
         self._queue = WaitQueue()
         self.residency: Residency | None = None
+        self.spreading: Spreading | None = None
         self.forwarding: Forwarding | None = None
         self.handler: Handler | None = None
         self._catalog = Catalog(None)
@@ -112,9 +115,13 @@ class ModelRegistry:
         self.residency.queue = self._queue
         async with trio.open_nursery() as nursery:
             await nursery.start(self.residency.run)
+            self.spreading = Spreading(self, self._node, nursery)
+            self.residency.on_use = self.spreading.wake
+            nursery.start_soon(self.spreading.run)
             task_status.started()
             while True:
                 await self.refresh()
+                self.spreading.wake()  # A peer may have got one of the loaded models.
                 await next_beat(_SCAN_INTERVAL_S)
 
     def connect(self, network: Network, nursery: trio.Nursery) -> None:
@@ -306,7 +313,12 @@ class ModelRegistry:
         return 0 if worker is None else worker.pool.free_bytes + unused_kv_bytes(worker.engine)
 
     async def _serve_peer(self, head: RequestHead, body: bytes, write: Write) -> None:
-        if self.handler is not None:
+        if head.path == PRELOAD_PATH:
+            with suppress(MeshmoeError):
+                if self.spreading is not None and (entry := self._own().get(head.model)) is not None:
+                    await self.spreading.preload(entry)
+            await write(Output(None, b"", more=False))
+        elif self.handler is not None:
             await self.handler(head, body, write)
 
     # -- listing -----------------------------------------------------------------------------------------------------
@@ -315,7 +327,7 @@ class ModelRegistry:
         """List the local models of all nodes: this node's first, and then in the order in which they are asked."""
         own = [(self._node.settings.node, model) for model in self._describe_own()]
         theirs = [pair for _, holders in sorted(self._of_peers().items()) for pair in holders]
-        return [LocalModelStatus(node=node, **msgspec.structs.asdict(model)) for node, model in own + theirs]
+        return [_status_of(node, model) for node, model in own + theirs]
 
     def _describe_own(self) -> list[LocalModelInfo]:
         described = []
@@ -325,7 +337,11 @@ class ModelRegistry:
             if slot is not None and slot.state == "loaded":
                 context_tokens = slot.model.context_tokens if entry.kind == "generate" else slot.model.tokens_max
                 info = msgspec.structs.replace(
-                    info, memory_bytes=slot.memory_bytes, context_tokens=context_tokens, expires_s=slot.expires_s
+                    info,
+                    memory_bytes=slot.memory_bytes,
+                    context_tokens=context_tokens,
+                    expires_s=slot.expires_s,
+                    offer=None if self.spreading is None else self.spreading.offer(entry),
                 )
             described.append(info)
         return described
@@ -338,6 +354,12 @@ class ModelRegistry:
         announced = LocalModels.of(self._describe_own())
         if announced.models != network.gossip.view.nodes[network.peers.node].models:
             network.gossip.publish(announced)
+
+
+def _status_of(node: NodeId, model: LocalModelInfo) -> LocalModelStatus:
+    fields = msgspec.structs.asdict(model)
+    del fields["offer"]
+    return LocalModelStatus(node=node, **fields)
 
 
 def _is_same_model(entry: Path, mesh: Path) -> bool:

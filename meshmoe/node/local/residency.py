@@ -94,6 +94,7 @@ class Residency:
         meters: Request statistics by model name, which outlast unloading.
         counts: By model name, the number of ``requests``, ``loads`` and ``load_failures``.
         on_change: Called when a model has been loaded or unloaded.
+        on_use: Called when a request begins or ends to use one.
         queue: The requests that wait for a model.
     """
 
@@ -108,6 +109,7 @@ class Residency:
         self.meters = defaultdict[str, Meters](Meters)
         self.counts = defaultdict[str, Counter[str]](Counter)
         self.on_change: Callable[[], None] = lambda: None
+        self.on_use: Callable[[], None] = lambda: None
         self.queue = WaitQueue()
         self._loading = trio.Lock()
         self._nursery: trio.Nursery | None = None
@@ -200,6 +202,7 @@ class Residency:
         slot.used_s = trio.current_time()
         slot.expires_s = round(time.time() + slot.keep_alive_s) if slot.keep_alive_s < math.inf else None
         slot.life.deadline = slot.used_s + slot.keep_alive_s if slot.state == "loaded" and not slot.users else math.inf
+        self.on_use()
 
     async def _host(self, slot: _Slot) -> None:
         name = slot.entry.name

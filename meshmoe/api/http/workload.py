@@ -1,0 +1,109 @@
+"""Estimates a request's work from its JSON body, for spreading it over the copies of a local model."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import Raw
+
+from meshmoe.node.local.balancer import Prompt
+from meshmoe.placement.cost.inputs import RESPONSE_TOKENS
+
+_GENERATING_PATHS = (
+    "/v1/completions",
+    "/v1/chat/completions",
+    "/v1/responses",
+    "/v1/messages",
+    "/api/chat",
+    "/api/generate",
+)
+
+_BLOCK_BYTES = 256
+"""A prompt that is not a list of messages is compared with earlier ones in blocks of this size."""
+
+_PARTS_MAX = 1024
+
+_TEMPLATE_TOKENS_MAX = 4096
+"""What a chat template and a default system prompt may add, as an upper limit of a prompt's length."""
+
+_EMPTY = (b"", b'""', b"[]", b"null")
+
+
+class _Fields(msgspec.Struct):
+    """The fields of all APIs that make up a prompt, or limit the response."""
+
+    cache_salt: Raw = Raw()
+    system: Raw = Raw()
+    instructions: Raw = Raw()
+    tools: Raw = Raw()
+    messages: Raw = Raw()
+    input: Raw = Raw()
+    prompt: Raw = Raw()
+    documents: Raw = Raw()
+    store: Any = None
+    previous_response_id: Any = None
+    max_tokens: Any = None
+    max_completion_tokens: Any = None
+    max_output_tokens: Any = None
+    options: Any = None
+
+
+class Workload(NamedTuple):
+    """A request's work, and an upper limit of the tokens of its prompt and response, which may be infinite."""
+
+    prompt: Prompt
+    tokens_max: float
+
+
+def workload_of(path: str, body: bytes, *, is_vector: bool, follows_urls: bool) -> Workload | None:
+    """Describe a request. Returns None if it computes nothing, or if only this node can answer it.
+
+    Args:
+        path: Its route.
+        body: A JSON object.
+        is_vector: Whether it asks for embeddings or scores.
+        follows_urls: Whether this node loads images from URLs, which a peer does not do for it.
+    """
+    try:
+        fields = msgspec.json.decode(body, type=_Fields)
+    except (ValueError, RecursionError):  # The handler reports it.
+        return None
+    contents = (fields.messages, fields.input, fields.prompt, fields.documents)
+    content = next((raw for raw in contents if len(raw) > 4 or bytes(raw) not in _EMPTY), None)
+    if content is None:  # It only loads or unloads the model.
+        return None
+    if is_vector:
+        return Workload(Prompt.of([memoryview(content)], 0), 0)
+    may_have_images = b"image" in body
+    is_stored = path == "/v1/responses" and (fields.store is not False or fields.previous_response_id is not None)
+    if path not in _GENERATING_PATHS or is_stored or (follows_urls and may_have_images):
+        return None
+    preamble = [fields.cache_salt, fields.system, fields.instructions, fields.tools]
+    parts = [memoryview(raw) for raw in preamble if len(raw)] + _parts(content)
+    limit = _limit(path, fields)
+    prompt = Prompt.of(parts, int(min(limit, RESPONSE_TOKENS)))
+    return Workload(prompt, math.inf if may_have_images else 2 * len(body) + _TEMPLATE_TOKENS_MAX + limit)
+
+
+def _parts(content: Raw) -> list[memoryview]:
+    """Split a prompt into its messages, or into blocks if it is text or token ids."""
+    whole = memoryview(content)
+    if b"".join(bytes(whole[:64]).split()).startswith(b"[{"):
+        return [memoryview(message) for message in msgspec.json.decode(whole, type=list[Raw])[:_PARTS_MAX]]
+    size_bytes = max(_BLOCK_BYTES, len(whole) // _PARTS_MAX)
+    return [whole[at : at + size_bytes] for at in range(0, len(whole), size_bytes)]
+
+
+def _limit(path: str, fields: _Fields) -> float:
+    """Return the most tokens that a request generates."""
+    if path.startswith("/api/"):
+        limit = fields.options.get("num_predict") if isinstance(fields.options, dict) else None
+    elif path == "/v1/responses":
+        limit = fields.max_output_tokens
+    elif path == "/v1/messages" or fields.max_completion_tokens is None:
+        limit = fields.max_tokens
+    else:
+        limit = fields.max_completion_tokens
+    return limit if isinstance(limit, int) and 0 < limit < 1 << 32 else math.inf
