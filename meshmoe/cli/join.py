@@ -26,6 +26,7 @@ from meshmoe.api.http.listeners import (
 )
 from meshmoe.cli.join_options import SAMPLING_DEFAULTS, JoinCommand, is_dry_run, join_options, keys_from_settings
 from meshmoe.cli.options import MODEL, MODEL_OR_NAME
+from meshmoe.core.blas import import_numpy_single_threaded
 from meshmoe.core.config import parse_capacity, parse_profile
 from meshmoe.core.errors import CheckpointError, ConfigError, MeshmoeError, StartAgainError, cause
 from meshmoe.core.files import SOCKET_NAME, at_home, is_usable, private_dir, settings_path
@@ -126,6 +127,8 @@ def join(  # noqa: D103 - the help text stands above
 ) -> None:
     if new_mesh and peers:
         raise ConfigError("--new-mesh starts a mesh and --peer joins one: give only one of them")
+    if not is_dry_run():
+        import_numpy_single_threaded()
     if name is None:
         state = state or state_before_renaming(default_node_name())
     node = node_id(name) if name is not None else _kept_name(state) or default_node_name()

@@ -410,7 +410,9 @@ async def open_worker(
             plans = PlanFile(
                 settings.state_dir, source.manifest.model_digest, custody.budget.memory_bytes, source.share
             )
-        placement = PlacementDriver(settings, network, known, node_run, engine.routing.take, custody.follow, plans)
+        placement = PlacementDriver(
+            settings, network, known, node_run, engine.routing.take, custody.follow, plans, engine.is_computing
+        )
         fetch = partial(fetch_encoder, network)
         vision = VisionService(source.source, model, fetch, limits.kv_disk, settings.images_from, settings.image_tokens)
         spares = None

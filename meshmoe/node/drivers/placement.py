@@ -1,6 +1,6 @@
 """Drives the placement planner: feeds it the gossip state and messages from peers, and carries out its effects.
 
-A planning pass takes a good part of a second, so the planner handles one event at a time in its own thread and never
+A planning pass takes a good part of a second, so the planner handles one event at a time in a worker thread and never
 blocks the event loop. Everything that it reads is either a copy or immutable.
 """
 
@@ -10,7 +10,6 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Collection
-from functools import partial
 
 import numpy as np
 import trio
@@ -22,6 +21,7 @@ from meshmoe.custody.rule import NodeRun
 from meshmoe.membership.events import Send
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S
+from meshmoe.node.drivers.pass_budget import PassBudget
 from meshmoe.node.drivers.plan_file import PlanFile
 from meshmoe.node.settings import NodeSettings
 from meshmoe.node.status.schema import ExchangeStatus
@@ -83,10 +83,12 @@ class PlacementDriver:
         take_routed: Callable[[], list[Routed]],
         follow: Callable[[Follow], None],
         file: PlanFile | None = None,
+        is_computing: Callable[[], bool] = lambda: False,
     ) -> None:
         """Start without a plan, or resume the one in ``file``. ``follow`` moves weights according to the plans.
 
         ``take_routed`` returns the experts that this node's requests have used since it was last called.
+        Routine passes are postponed while ``is_computing`` returns True.
         """
         self._messenger = network.messenger
         self._gossip = network.gossip
@@ -107,6 +109,8 @@ class PlacementDriver:
         self.contributions: Contributions | None = None
         self.observer = MeshObserver(node_run.node, model, self._gossip.view, self._link, time.monotonic)
         self.is_timing: Callable[[], bool] = lambda: False
+        self._budget = PassBudget(is_computing)
+        self._report_budget = PassBudget(is_computing)
         self._inbox: deque[MessageReceived] = deque()
         self._woken = trio.Event()
         for message_type in PLAN_MESSAGES:
@@ -123,13 +127,24 @@ class PlacementDriver:
         """Return a snapshot of the mesh for the planner."""
         return self.observer.planner_view(self.keeper.use(time.monotonic()), timing=self.is_timing())
 
-    async def present(self, nodes: Collection[NodeId], prompt_rows: float | None = None) -> tuple[MeshCosts, Mask]:
+    def mesh_state(self) -> object:
+        """Return the facts whose change cannot wait. Round trips are not among them: they vary with the load."""
+        nodes = [
+            (name, view.generation, view.suspect, view.info, view.plan and view.plan.version, view.group)
+            for name, view in self._gossip.view.nodes.items()
+        ]
+        return nodes, self.observer.holders_version(), self.is_moving
+
+    async def present(
+        self, nodes: Collection[NodeId], prompt_rows: float | None = None, *, budget: PassBudget | None = None
+    ) -> tuple[MeshCosts, Mask]:
         """Return the costs of those of some nodes that serve, and the experts that they hold now.
 
         ``nodes`` must include this node, which must serve. ``prompt_rows`` is as for `PlannerView.mesh`.
+        The CPU time counts against ``budget``, by default the planner's.
         """
         compute = self.observer.prepare_costs(self.keeper.use(time.monotonic()), nodes, prompt_rows)
-        return await trio.to_thread.run_sync(compute)
+        return await (budget or self._budget).run(compute)
 
     @property
     def is_moving(self) -> bool:
@@ -154,12 +169,12 @@ class PlacementDriver:
 
     async def _work(self) -> None:
         planner = self.planner
-        limiter = trio.CapacityLimiter(1)
         report = planner.report
         while True:
             # Gossip first: a proposal is for what nodes hold by now.
             events: list[PlannerEvent] = []
-            if self.observer.take_plan_news(self.keeper.version):
+            is_postponed = self._budget.postpones((self.mesh_state(), self.keeper.version)) and not self._inbox
+            if not is_postponed and self.observer.take_plan_news(self.keeper.version):
                 events.append(self.planner_view())
             if self._inbox:
                 events.append(self._inbox.popleft())
@@ -167,7 +182,7 @@ class PlacementDriver:
                 events.append(Wake())
             for event in events:
                 started_s = time.monotonic()
-                effects = await trio.to_thread.run_sync(partial(planner.handle, event, started_s), limiter=limiter)
+                effects = await self._budget.run(planner.handle, event, started_s)
                 self.longest_pass_s = max(self.longest_pass_s, time.monotonic() - started_s)
                 for effect in effects:
                     match effect:
@@ -181,9 +196,11 @@ class PlacementDriver:
                             self._follow(effect)
                 if self._file is not None and (plans := [one.plan for one in effects if isinstance(one, PublishPlan)]):
                     await trio.to_thread.run_sync(self._file.write, plans[-1])
-            if planner.report is not report and not self._inbox:
+            # An empty report costs nothing, and withdraws figures about a node that has gone.
+            is_affordable = planner.report.mesh is None or self._report_budget.allows_routine()
+            if planner.report is not report and not self._inbox and is_affordable:
                 report = planner.report
-                self.worth_s, self.contributions = await trio.to_thread.run_sync(_read, report)
+                self.worth_s, self.contributions = await self._report_budget.run(_read, report)
             if not self._inbox:
                 with trio.move_on_after(max(0.0, planner.next_deadline() - time.monotonic())):
                     await self._woken.wait()

@@ -14,6 +14,7 @@ from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.remote import PrefillRoute
 from meshmoe.engine.remote_interface import Pipeline
 from meshmoe.gossip.messages import MISS_PERCENT_MAX
+from meshmoe.node.drivers.pass_budget import PassBudget
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.placement.observer import ROUTE_REFRESH_S
 from meshmoe.placement.router import Router, Routes
@@ -54,6 +55,7 @@ class PipelineRoutes:
         self._client = client
         tied = engine.model.native.tied if engine.model.native else ()
         self.router = Router(self._peers.node, engine.backend.sizes.moe, tied)
+        self._budget = PassBudget(engine.is_computing)
         self._overhead_s = _BESIDES_S
         self._logged: tuple[tuple[Pipeline, ...], tuple[Pipeline, ...] | None] = (), None
         self.expected_s = 0.0
@@ -69,6 +71,8 @@ class PipelineRoutes:
             await trio.sleep(_INTERVAL_S_MIN)
 
     async def _update(self) -> None:
+        if self._budget.postpones(self._placement.mesh_state()):
+            return
         observer = self._placement.observer
         if not self._placement.serves or not observer.take_route_news(self._peers.rtt_s):
             return
@@ -76,8 +80,8 @@ class PipelineRoutes:
         groups = observer.groups()
         own = self._peers.view.nodes[self._peers.node].info
         before = self.router.routes
-        mesh, held = await self._placement.present({*peers, self._peers.node})
-        routes = await trio.to_thread.run_sync(self.router.update, mesh, held, groups)
+        mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self._budget)
+        routes = await self._budget.run(self.router.update, mesh, held, groups)
         self._apply(before, routes)
         is_alone = not groups and set(routes.decode) == {self._peers.node}
         if own is not None and own.read_bytes_per_s and is_alone and routes.paging_s:

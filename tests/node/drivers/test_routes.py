@@ -12,7 +12,7 @@ def test_a_route_is_logged_once_and_only_after_the_weights_have_stopped_moving(c
     taken = []
     placement = SimpleNamespace(peers=SimpleNamespace(node="a", serving=dict), is_moving=True)
     backend = SimpleNamespace(sizes=SimpleNamespace(moe=[True] * 3), steps_s=[])
-    engine = SimpleNamespace(backend=backend, model=SimpleNamespace(native=None))
+    engine = SimpleNamespace(backend=backend, model=SimpleNamespace(native=None), is_computing=bool)
     driver = PipelineRoutes(placement, engine, SimpleNamespace(take_pipelines=taken.append))
 
     def change(before, after):

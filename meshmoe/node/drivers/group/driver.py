@@ -96,7 +96,8 @@ class GroupDriver:
                         if await self._timer.probe(self._connector, self._members()):
                             self._woken.set()
                         self._publish()
-                        if observer.take_group_news(self._following.exchange, decodes=self._engine.is_decoding()):
+                        refreshes = self._engine.is_decoding() and self._leading.budget.allows_routine()
+                        if observer.take_group_news(self._following.exchange, decodes=refreshes):
                             is_decided = await self._leading.decide()
                             if not is_decided:
                                 observer.retry_group()

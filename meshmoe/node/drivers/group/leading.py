@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import numpy as np
-import trio
 
 from meshmoe.core.errors import MeshmoeError
 from meshmoe.core.ids import NodeId
@@ -18,6 +17,7 @@ from meshmoe.native.exchange import Exchange
 from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S, Peers
 from meshmoe.node.drivers.group.following import Following
 from meshmoe.node.drivers.group.timing import LinkTimer
+from meshmoe.node.drivers.pass_budget import PassBudget
 from meshmoe.node.drivers.placement import PlacementDriver
 from meshmoe.placement.cost.inputs import MeshCosts
 from meshmoe.placement.group_machine import (
@@ -43,6 +43,7 @@ class Leading:
         leader: The group that it leads, if any.
         machine: The state machine that makes the decisions.
         failures: How many of its groups have ended because an exchange failed.
+        budget: Counts the CPU time of its decisions.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class Leading:
         tied = engine.model.native.tied if engine.model.native else ()
         self.machine = GroupMachine(peers.node, engine.backend.sizes.moe, tied)
         self.failures = 0
+        self.budget = PassBudget(engine.is_computing)
         self._peers = peers
         self._node = peers.node
         self._engine = engine
@@ -138,11 +140,11 @@ class Leading:
             self.machine.predicted = {}
             self.dissolve("its links are gone")
             return True
-        mesh, held = await self._placement.present({self._node, *self._timer.candidates()})
+        mesh, held = await self._placement.present({self._node, *self._timer.candidates()}, budget=self.budget)
         current = self.leader.members if self.leader else self._following.members
         leaders = {*self._engine.backend.peer_groups, *current[:1]}
         placed = Placed(mesh, held, leaders, bool(self._following.members), self._placement.is_moving)
-        effects = await trio.to_thread.run_sync(self.machine.handle, placed)
+        effects = await self.budget.run(self.machine.handle, placed)
         self._carry_out(effects)
         for effect in effects:
             if isinstance(effect, Lead) and not self._following.members:
