@@ -258,7 +258,7 @@ async def serve_forwarded(app: Any, head: RequestHead, body: bytes, write: Write
     """Answer a request that a peer has forwarded. Only routes that name a model can be reached this way."""
     # The request ends by cancellation when its client disconnects, so this event is never set.
     state = {"over_tcp": True, "connection": SimpleNamespace(gone=trio.Event())}
-    scope: Scope = {"type": "http", "method": "POST", "path": head.path, "query_string": b"", "headers": []}
+    scope: dict[str, Any] = {"type": "http", "method": "POST", "path": head.path, "query_string": b"", "headers": []}
     scope |= {"app": app, "state": state, "forwarded_model": head.model}
     scope["response_id"] = head.response_id
     scope["expected_model"] = head.expected
