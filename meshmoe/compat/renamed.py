@@ -292,7 +292,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "meshmoe.compat.retired.call_pacer",
     ),
     "meshmoe.node.drivers.routes": ("meshmoe.placement.cost.routing",),
-    "meshmoe.placement.cost.contention": ("meshmoe.placement.cost.token_time",),
+    "meshmoe.placement.cost.contention": ("meshmoe.placement.cost.token_time", "meshmoe.compat.retired.saturation"),
     "meshmoe.placement.cost.inputs": (
         "meshmoe.placement.cost.from_graph",
         "meshmoe.placement.messages",
@@ -645,6 +645,7 @@ DELEGATED: dict[str, dict[str, dict[str, str]]] = {
 DROPPED: dict[str, dict[str, dict[str, int | None]]] = {
     "meshmoe.api.tools.xml_calls": {"PartialXmlCall.__init__()": {"parse": 4}},
     "meshmoe.node.drivers.custody.driver": {"CustodyDriver.__init__()": {"take_call_p99_s": 7}},
+    "meshmoe.node.worker": {"Worker.__init__()": {"saturation": 19}},
     "meshmoe.placement.cost.groups": {"speedups()": {"in_place": None}, "groups_of()": {"in_place": None}},
     "meshmoe.placement.cost.inputs": {"MeshCosts.__init__()": {"stall_s": 18}},
     "meshmoe.placement.cost.token_time": {"token_times()": {"in_place": None}, "queue_times()": {"at_home": 3}},
@@ -659,6 +660,7 @@ EXTENDED: dict[str, dict[str, str]] = {
     "meshmoe.node.weights.reloader": {"Reloader": "meshmoe.compat.retired.expert_members.ReleasedReloader"},
     "meshmoe.node.models.history": {"ModelHistory": "meshmoe.compat.retired.model_history.ReleasedModelHistory"},
     "meshmoe.lab.sim.serving": {"ServingNode": "meshmoe.compat.retired.constants.ReleasedServingNode"},
+    "meshmoe.node.worker": {"Worker": "meshmoe.compat.retired.saturation.ReleasedWorker"},
     "meshmoe.placement.cost.inputs": {"MeshCosts": "meshmoe.compat.retired.constants.ReleasedMeshCosts"},
     "meshmoe.remote.calls": {"CallLatency": "meshmoe.compat.retired.call_pacer.ReleasedCallLatency"},
 }

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import chain, pairwise
 from time import perf_counter
 from typing import Any
 
@@ -49,6 +49,7 @@ from meshmoe.native.exchange import Exchange
 from meshmoe.native.gpu import GpuError
 from meshmoe.native.library import ThreadPool
 from meshmoe.native.matrix import Matrix
+from meshmoe.placement.balance import RouteLoad
 from meshmoe.transport.base import open_service_nursery
 
 _KV_CACHE_BYTES_MIN = 64 << 20
@@ -74,7 +75,7 @@ class EngineLimits:
     """The engine's resource limits and defaults.
 
     Attributes:
-        active_max: Maximum number of concurrent requests. Each one holds KV cache blocks.
+        active_max: Maximum number of concurrent requests for each route. Each one holds KV cache blocks.
         queue_max: Maximum number of requests that wait for admission.
         peer_calls_max: Maximum number of queued or running expert calls from peers. At 1 ms per call, 256 calls are a
             quarter of a second of waiting. A peer that is refused tries another node.
@@ -181,6 +182,7 @@ class Engine:
         schema = request.sampling.json_schema
         constraint = None if schema is None else await self._grammars.constraint(schema)
         arrived = perf_counter()
+        self._admission.fit(len(self.backend.route_offers))
         async with self._admission.place(is_accepted=request.is_accepted):
             stats = GenerationStats(queue_s=perf_counter() - arrived)
             events = EventQueue(self.limits.events_max, self._scheduler.look)
@@ -346,6 +348,20 @@ class Engine:
         lengths = [self._latest_context_tokens, *(request.computed for request in self._running)]
         return sum(self.model.cache.bytes_for(tokens) for tokens in lengths if tokens)
 
+    def routed_load(self, home: NodeId) -> dict[NodeId, RouteLoad]:
+        """Return the work that this node's requests give to each node. ``home`` is this node's name."""
+        loads = dict[NodeId, RouteLoad]()
+        for request in self._running:
+            route = request.pipelines if request.running else request.decode_route()
+            nodes = {NodeId(layers.node) for layers in chain(*route, request.followers)}
+            if not self.backend.is_remote(route):
+                nodes.add(home)
+            tokens = 0 if request.decoding else max(0, request.unprefilled)
+            for node in sorted(nodes):
+                before = loads.get(node, RouteLoad())
+                loads[node] = RouteLoad(before.requests + 1, before.prompt_tokens + tokens)
+        return loads
+
     def is_decoding(self, *, within_s: float = _DECODING_S) -> bool:
         """Return whether this node generates tokens for its own requests, or has done so for peers ``within_s``."""
         server = self._layer_server
@@ -506,12 +522,16 @@ class _Admission:
     def __init__(self, active_max: int, queue_max: int) -> None:
         self.active_max = active_max
         self.queue_max = queue_max
-        self._places = trio.Semaphore(active_max)
+        self._places = trio.CapacityLimiter(active_max)
+
+    def fit(self, routes: int) -> None:
+        """Allow ``active_max`` requests for each of so many routes, or for one if there are none."""
+        self._places.total_tokens = self.active_max * max(1, routes)
 
     @property
     def active(self) -> int:
         """The number of running requests."""
-        return self.active_max - self._places.value
+        return self._places.borrowed_tokens
 
     @property
     def queued(self) -> int:
@@ -525,13 +545,17 @@ class _Admission:
         Raises:
             OverloadedError: The queue is full, and the request was not accepted earlier.
         """
-        if self._places.value == 0 and self.queued >= self.queue_max and not is_accepted:
+        if self._places.available_tokens <= 0 and self.queued >= self.queue_max and not is_accepted:
             raise OverloadedError(
-                f"this node is serving {self.active_max} requests and {self.queued} are waiting already; "
+                f"this node is serving {self.active} requests and {self.queued} are waiting already; "
                 "try again in a moment"
             )
-        async with self._places:
+        borrower = object()  # A task may run several requests.
+        await self._places.acquire_on_behalf_of(borrower)
+        try:
             yield
+        finally:
+            self._places.release_on_behalf_of(borrower)
 
 
 def _default_kv_cache_bytes(model: LoadedModel, active_max: int, pool: ExpertPool) -> int:

@@ -142,6 +142,18 @@ class NodeInfo(msgspec.Struct, frozen=True, array_like=True):
 DISK_PROBLEM_CHARS_MAX = 400
 
 
+ROUTED_NODES_MAX = 16
+
+
+class RoutedWork(msgspec.Struct, frozen=True, array_like=True):
+    """The requests that the entry's owner has routed through one node."""
+
+    node: NodeName
+    requests: Annotated[int, Meta(ge=0, lt=1 << 32)]
+    prompt_tokens: Annotated[int, Meta(ge=0, lt=1 << 32)]
+    """The tokens that they have yet to prefill, rounded down to a power of two."""
+
+
 class Load(msgspec.Struct, frozen=True, array_like=True):
     """A node's current load and memory use, which change constantly. Its key is ``load``."""
 
@@ -159,7 +171,7 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     loading_bytes_per_s: PerSecond = 0
     """The recent rate at which it loads them."""
     saturated: bool = False
-    """Whether it has had requests of its own for most of the last minute (`meshmoe.placement.cost.contention`)."""
+    """Whether a node of an earlier release has had requests of its own for most of the last minute."""
     cpu_taken_percent: Annotated[int, Meta(ge=0, le=100)] = 0
     """The share of its compute threads for which other programs leave no core. Only for display."""
     disk_problem: Annotated[str, Meta(max_length=DISK_PROBLEM_CHARS_MAX)] = ""
@@ -169,6 +181,8 @@ class Load(msgspec.Struct, frozen=True, array_like=True):
     prompt_tokens: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
     response_tokens: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
     """The rounded mean lengths of its recent requests, without cached prefixes; 0 if it has had none."""
+    routed: Annotated[tuple[RoutedWork, ...], Meta(max_length=ROUTED_NODES_MAX)] = ()
+    """Where its own requests are computed now, so that other nodes can avoid that work."""
 
 
 class Link(msgspec.Struct, frozen=True, array_like=True):

@@ -5,12 +5,21 @@ from __future__ import annotations
 from functools import cache
 from typing import Literal
 
-import trio
-
 from meshmoe import __version__
 from meshmoe.core.resources import cores, memory
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
-from meshmoe.gossip.messages import DISK_PROBLEM_CHARS_MAX, LINKS_MAX, ApiAccess, Hardware, Link, Links, Load, NodeInfo
+from meshmoe.gossip.messages import (
+    DISK_PROBLEM_CHARS_MAX,
+    LINKS_MAX,
+    ROUTED_NODES_MAX,
+    ApiAccess,
+    Hardware,
+    Link,
+    Links,
+    Load,
+    NodeInfo,
+    RoutedWork,
+)
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.models.source import ModelSource
 from meshmoe.node.worker import Worker
@@ -77,8 +86,7 @@ def announce(
     stats = worker.engine.stats()
     calls = stats.peer_calls
     queue_us = round(calls * 1e6 * times.call_s) if times is not None else 0
-    context_bytes = 1 << worker.engine.context_bytes.bit_length() >> 1  # A precise size would reveal prompts' lengths.
-    worker.saturation.sample(trio.current_time(), running=stats.active > 0)
+    context_bytes = _blurred(worker.engine.context_bytes)
     worker.cpu.note(worker.speeds.cpu_times())
     prompt_tokens, response_tokens = worker.serving.mean_lengths()
     load = Load(
@@ -89,14 +97,25 @@ def announce(
         context_bytes=context_bytes,
         loading_bytes=worker.custody.loading.left_bytes,
         loading_bytes_per_s=round(worker.custody.loading.bytes_per_s),
-        saturated=worker.saturation.saturated,
         cpu_taken_percent=worker.cpu.taken_percent,
         disk_problem=worker.custody.intake.problem.encode(errors="replace").decode()[:DISK_PROBLEM_CHARS_MAX],
         offer=_steady_offer(network, worker),
         prompt_tokens=prompt_tokens,
         response_tokens=response_tokens,
+        routed=_routed_work(network, worker),
     )
     network.gossip.publish(load, *_link_news(network))
+
+
+def _blurred(size: int) -> int:
+    """Round down to a power of two. A precise size would reveal prompts' lengths."""
+    return 1 << size.bit_length() >> 1
+
+
+def _routed_work(network: Network, worker: Worker) -> tuple[RoutedWork, ...]:
+    loads = worker.engine.routed_load(network.peers.node)
+    work = (RoutedWork(node, int(load.requests), _blurred(int(load.prompt_tokens))) for node, load in loads.items())
+    return tuple(work)[:ROUTED_NODES_MAX]
 
 
 def _steady_offer(network: Network, worker: Worker) -> MemoryOffer | None:

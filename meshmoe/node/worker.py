@@ -56,8 +56,6 @@ from meshmoe.node.settings import NodeSettings, auto_capacity_bytes, memory_offe
 from meshmoe.node.status.availability import OwnState
 from meshmoe.node.weights.rechecks import FileChecks
 from meshmoe.node.weights.reloader import conditions_of
-from meshmoe.placement.cost.contention import Saturation
-from meshmoe.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.remote.calls import Home
 from meshmoe.remote.client import Client
 from meshmoe.remote.peer_times import SpotChecks
@@ -104,7 +102,6 @@ class Worker:
         groups: Forms and dissolves this node's group.
         spares: Limits the unused experts on disk; None unless the weights came from peers.
         rechecks: Checks the files of the weights again while they are in use.
-        saturation: Whether this node has requests of its own nearly all the time.
         cpu: How much of the CPU other programs take.
         slowdown: How much slower than usual this machine is now.
         disk: Measures the disk that it pages experts from; None if it cannot page.
@@ -135,7 +132,6 @@ class Worker:
     mtp_digest: str | None = None
     groups: GroupDriver | None = None
     spares: SpareExperts | None = None
-    saturation: Saturation = field(default_factory=Saturation)
     cpu: CpuContention = field(default_factory=CpuContention)
     was_complete: bool = False
     rechecks: FileChecks | None = None
@@ -191,9 +187,6 @@ class Worker:
             self.memory_rows_per_s = max(self.memory_rows_per_s, round(rows_per_s))
         if self.warm:  # Before that, the GPU's kernels are not compiled.
             await self._measure_gpu_prefill()
-        model = self.placement.model
-        token_bytes = len(model.expert_bytes) * model.prefill_bytes(REPORTED_PROMPT_TOKENS)
-        self.engine.backend.prefill_token_s = token_bytes / model.mean_expert_bytes / max(1, self.expert_rows_per_s)
 
     def _doubts_disk(self) -> bool:
         return self.routes is not None and self.routes.is_disk_in_doubt

@@ -94,7 +94,7 @@ class Dissolve:
 
 @dataclass(frozen=True)
 class Withdraw:
-    """An effect: do not offer the link to a peer for at least so many seconds; see `next_wait_s`."""
+    """An effect: do not offer the link to a peer for a while; see `next_wait_s`."""
 
     peer: NodeId
     problem: str
@@ -111,10 +111,13 @@ GroupEffect = Lead | Dissolve | Withdraw | ForgetSpeed
 
 
 def next_wait_s(least_s: float, last_wait_s: float, last_until_s: float, now: float) -> float:
-    """Return for how long to withdraw a link: four times as long as the last time, unless that was long ago."""
-    is_recent = now < last_until_s + 10 * last_wait_s
+    """Return for how long to withdraw a link: briefly at first, and then four times as long as the last time."""
+    # The cause may have been a disturbance, for which the planner moves no weights:
+    # test_a_group_that_was_slow_once_is_tried_again_before_weights_move.
+    if now >= last_until_s + 10 * max(last_wait_s, least_s):
+        return min(least_s, SETTINGS.disturbance_s)
     # A group that is always slow should cost little: test_a_group_that_is_always_slow_is_tried_only_a_few_times_a_day.
-    return min(WAIT_S_MAX, max(least_s, 4 * last_wait_s if is_recent else 0.0))
+    return min(WAIT_S_MAX, max(least_s, 4 * last_wait_s))
 
 
 class GroupMachine:

@@ -125,7 +125,7 @@ class MeshObserver:
     def take_route_news(self, rtt_s: Callable[[NodeId], float]) -> bool:
         """Return whether routes are due. Gossip changes constantly, but rarely affects them."""
         peers = self.trusted_peers()
-        published = [(view.info, view.load and view.load.saturated) for view in self._view.nodes.values()]
+        published = [view.info for view in self._view.nodes.values()]
         distances = [round(2 * math.log2(max(rtt_s(name), 1e-6))) for name in peers]
         inputs = self.holders_version(), peers, distances, self.groups(), published
         return self._routes.renew(inputs, self._clock(), ROUTE_REFRESH_S)

@@ -34,6 +34,7 @@ from meshmoe.membership.events import Send
 from meshmoe.placement.cost.inputs import MACHINE_KEY, Mask, MeshCosts, ModelBytes, nearest
 from meshmoe.placement.cost.request_time import Contributions, contributions, request_times
 from meshmoe.placement.cost.token_time import layers_held, worth
+from meshmoe.placement.disturbances import Disturbances
 from meshmoe.placement.messages import Answer, PlanAnswer, PlanDecision, PlanProposal, PlanRow, pack_held, unpack_held
 from meshmoe.placement.search.plan import best_plan, cost_s, first_choice, shrunk, works
 from meshmoe.placement.settings import SETTINGS
@@ -171,6 +172,7 @@ class Planner:
         self._rng = rng
         self._began_s = now
         self._view: PlannerView | None = None
+        self._disturbances = Disturbances()
         self._cause: tuple[object, ...] = ()
         self._planned_s = -np.inf
         self._planned_cost_s: float | None = None
@@ -209,7 +211,8 @@ class Planner:
         out: list[PlannerEffect] = []
         match event:
             case PlannerView():
-                self._see(event, now)
+                # Weights would move and then move back: test_a_short_disturbance_moves_no_weights.
+                self._see(self._disturbances.hide(event, now), now)
             case MessageReceived():
                 self._hear(event.peer, event.message, now, out)
         if self._promise is not None and now >= self._promise.until_s:

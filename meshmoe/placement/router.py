@@ -1,4 +1,7 @@
-"""Chooses the routes of one node's requests: one for decode steps, and one for long prompts. It does no I/O.
+"""Chooses the routes of one node's requests. It does no I/O.
+
+There is one route for decode steps, one for long prompts, and spare ones for the requests of a burst
+(`meshmoe.placement.balance`).
 
 Layers and hops are priced as for a plan, but with the experts where they are now. A route replaces the present one only
 if it saves the margin, because running requests then have to move their KV cache.
@@ -13,8 +16,8 @@ import numpy as np
 
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import Grouping
+from meshmoe.placement.balance import RouteSpeed
 from meshmoe.placement.cost.chunks import ChunkPace, PromptCosts, best_pace, stage_order
-from meshmoe.placement.cost.contention import queues
 from meshmoe.placement.cost.groups import Group
 from meshmoe.placement.cost.inputs import CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts
 from meshmoe.placement.cost.paging import miss_times
@@ -22,6 +25,9 @@ from meshmoe.placement.cost.request_time import REPORTED_PROMPT_TOKENS
 from meshmoe.placement.cost.routing import choose_route, time_of
 from meshmoe.placement.cost.token_time import LayerCosts, layer_costs
 from meshmoe.placement.settings import SETTINGS
+
+_SPARE_ROUTES_MAX = 7
+"""The home node computes every output head and samples every token, which limits what further routes would add."""
 
 
 class PrefillChoice(NamedTuple):
@@ -86,7 +92,9 @@ class Router:
 
     Attributes:
         routes: The result of the last `update`. At first, it has no route.
-        chunks: The sizes of a prompt's chunks on each of those routes.
+        speeds: The speeds of the route of the decode steps, and then of each spare route.
+        chunks: The sizes of a prompt's chunks on each of all these routes.
+        compute_bound: The routes whose chunks wait only for CPUs.
         gpu_shares: For each MoE layer, the share of this node's experts that the routes expect on its GPU.
     """
 
@@ -99,6 +107,8 @@ class Router:
         self._on_gpu: tuple[object, Floats | None] = None, None
         """What the GPUs held by the last update, and the inputs for which that is still possible."""
         self.routes = Routes()
+        self.speeds: dict[tuple[NodeId, ...], RouteSpeed] = {}
+        self.compute_bound: set[tuple[NodeId, ...]] = set()
         self.chunks: dict[tuple[NodeId, ...], ChunkChoice] = {}
         self.gpu_shares: tuple[float, ...] = ()
 
@@ -107,9 +117,7 @@ class Router:
         home = mesh.nodes.index(self._node)
         costs = self._layer_costs(mesh, held, published)
         layer_s = self._all_layers(costs.choices.layer_s[home], mesh.trunk_s)
-        queue_s = queues(mesh, costs.choices, has_groups=bool(published)).avoided_s[home]
-        step_s = layer_s + queue_s[:, None]
-        route = self._choose(mesh, costs, mesh.hop_s, step_s, self.routes.decode)
+        route = self._choose(mesh, costs, mesh.hop_s, layer_s, self.routes.decode)
         decode = tuple(mesh.nodes[node] for node in route)
         prefill = None
         long_chunks = False
@@ -119,7 +127,7 @@ class Router:
             prompt = PromptCosts(mesh, costs, tokens)
             prefill = self._prefill(mesh, costs, prompt, tokens, route[self._is_moe])
             if prefill is not None:
-                shared = self._choose(mesh, costs, mesh.hop_s, step_s, prefill.nodes)
+                shared = self._choose(mesh, costs, mesh.hop_s, layer_s, prefill.nodes)
                 # A prompt of medium length could not repay a change of routes, and would leave a node idle:
                 # test_decode_takes_the_route_of_long_prompts_if_it_is_as_fast_there.
                 if (shared == self._places(mesh, prefill.nodes)).all():
@@ -127,7 +135,12 @@ class Router:
                     decode = prefill.nodes
                     prefill = None
             for_prompts = decode if prefill is None else prefill.nodes
-            self.chunks = {nodes: self._chunks(mesh, prompt, nodes) for nodes in (decode, for_prompts)}
+            busy = [decode, *self._spare_routes(mesh, costs, layer_s, route)]
+            self.chunks = {nodes: self._chunks(mesh, prompt, nodes) for nodes in (*busy, for_prompts)}
+            self.compute_bound = {
+                nodes for nodes in self.chunks if prompt.is_compute_bound(home, self._places(mesh, nodes)[self._is_moe])
+            }
+            self.speeds = {nodes: self._speed(mesh, costs, layer_s, nodes, tokens) for nodes in busy}
             long_chunks = self.chunks[for_prompts].rows(tokens) > CHUNK_ROWS
         at = route[self._is_moe]
         layers = np.arange(len(at))
@@ -163,6 +176,45 @@ class Router:
         if costs.on_gpu is not None:
             self.gpu_shares = tuple(costs.on_gpu[mesh.nodes.index(self._node)].round(2).tolist())
         return costs
+
+    def _spare_routes(
+        self, mesh: MeshCosts, costs: LayerCosts, layer_s: Floats, usual: Ints
+    ) -> list[tuple[NodeId, ...]]:
+        """Return routes that call no remote expert, and share no node with the usual one or with each other."""
+        home = mesh.nodes.index(self._node)
+        asks = self._is_moe & (costs.choices.asks[home][:, self._layers] > 0)
+        free_s = np.where(asks, np.inf, layer_s)
+        free_s[[*usual, *(member for group in costs.groups for member in group.members[1:])]] = np.inf
+        head_s = float(costs.head_s[home])
+        limit_s = SETTINGS.spare_slower_max * (head_s + time_of(usual, home, mesh.hop_s, layer_s))
+        # Requests and cached prefixes are on the present routes, so those stay for as long as they work.
+        present = [nodes for nodes in self.speeds if set(nodes) <= set(mesh.nodes)]
+        spares = list[tuple[NodeId, ...]]()
+        while len(spares) < _SPARE_ROUTES_MAX and np.isfinite(free_s).any(axis=0).all():
+            is_present = bool(present)
+            if is_present:
+                route = self._places(mesh, present.pop(0))
+            else:
+                route = self._choose(mesh, costs, mesh.hop_s, free_s, ())
+            if head_s + time_of(route, home, mesh.hop_s, free_s) < limit_s:
+                spares.append(tuple(mesh.nodes[node] for node in route))
+                free_s[route] = np.inf
+            elif not is_present:
+                break
+        return spares
+
+    def _speed(
+        self, mesh: MeshCosts, costs: LayerCosts, layer_s: Floats, nodes: tuple[NodeId, ...], tokens: int
+    ) -> RouteSpeed:
+        home = mesh.nodes.index(self._node)
+        route = self._places(mesh, nodes)
+        model = mesh.model
+        prefill_s = self.chunks[nodes].token_s(tokens)
+        # A batch reads the trunk once, and those experts of a further request that no other one calls.
+        unshared = 1 - model.top_k / model.exists.sum(axis=1)
+        further_s = float((unshared * model.top_k * mesh.expert_s[route[self._is_moe]]).sum())
+        token_s = float(costs.head_s[home]) + time_of(route, home, mesh.hop_s, layer_s)
+        return RouteSpeed(prefill_s, token_s, max(prefill_s, further_s))
 
     def _chunks(self, mesh: MeshCosts, prompt: PromptCosts, nodes: Sequence[NodeId]) -> ChunkChoice:
         home = mesh.nodes.index(self._node)

@@ -17,6 +17,10 @@ class _PlacementConfig:
         second_copy_worth: How much slower than the fastest plan one may be that gives every expert two holders.
         peer_speed_trust: A peer gets layers that this node holds only if it takes less than this share of the time.
             Identical machines measure different speeds, and a higher value sends them each other's layers.
+        spare_slower_max: A spare route gets no requests if it decodes this many times as slowly as the usual one. A
+            response's length is unknown, so a higher value risks that a long one ends a burst late.
+        disturbance_s: How long speeds must have changed before weights move for it. A lower value moves them for a
+            short burst of other work.
         route_change_s: What it takes a request to change its route, besides moving its KV cache. A higher value keeps
             longer prompts on the route of their decode steps.
         settle_s: The longest that estimates hold still after weights have moved, so that caches are warm again.
@@ -34,7 +38,7 @@ class _PlacementConfig:
         promise_s: How long a node that has accepted waits for the decision. It must exceed ``answer_s``.
         neighbors: The least number of nodes that a planning pass covers. More take longer, and find better plans.
         group_failed_s: The first pause before a member that has failed is invited again.
-        group_slow_s: The least first pause before a group that measured slow is tried again.
+        group_slow_s: The least pause before a group that has measured slow twice is tried again.
         group_retry_moves: Trying it again moves its experts. The pause is at least this many times as long as that.
     """
 
@@ -59,6 +63,8 @@ class _PlacementConfig:
     group_failed_s: float = 1.0
     group_slow_s: float = 120.0
     group_retry_moves: float = 50.0
+    spare_slower_max: float = 4.0
+    disturbance_s: float = 60.0
 
     def is_faster(self, proposed_s: float, current_s: float) -> bool:
         """Return whether a change from one time to another saves the margin."""

@@ -259,7 +259,7 @@ def test_the_model_outlives_the_only_node_that_stores_it(seed):
 def test_a_route_for_long_prompts_stays_until_it_gains_nothing():
     held = timed.holding(timed.WHOLE, timed.WHOLE)
     clear, slight, none = (
-        timed.mesh_with(timed.machine(1.0), timed.machine(1.0), rate_bytes_per_s=rate) for rate in (125e6, 2.8e6, 1e6)
+        timed.mesh_with(timed.machine(1.0), timed.machine(1.0), rate_bytes_per_s=rate) for rate in (125e6, 2.7e6, 1e6)
     )
     assert Router("a", range(8)).update(slight, held, []).prefill is None
     router = Router("a", range(8))

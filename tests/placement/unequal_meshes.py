@@ -14,7 +14,7 @@ def machine(share, bytes_per_s=10e9, disk_bytes_per_s=1e9):
 
 
 def mesh_with(*machines, prompt_tokens=8192, rate_bytes_per_s=125e6):
-    graph = nx.complete_graph("abc"[: len(machines)])
+    graph = nx.complete_graph("abcd"[: len(machines)])
     nx.set_node_attributes(graph, dict(zip(graph, machines, strict=True)), "box")
     nx.set_edge_attributes(graph, 0.3e-3, "rtt_s")
     nx.set_edge_attributes(graph, rate_bytes_per_s, "rate_bytes_per_s")

@@ -44,6 +44,8 @@ from meshmoe.engine.runtime.job import Job, Wakeup
 from meshmoe.engine.speculative import DraftLengths, DraftMode, DraftModel
 from meshmoe.native.gpu import GpuUse
 from meshmoe.native.library import ThreadPool
+from meshmoe.placement.balance import RouteOffer
+from meshmoe.placement.cost.inputs import RESPONSE_TOKENS
 from meshmoe.placement.demand import RoutingLog
 from meshmoe.transport.messages import LayerRange, SequenceRows
 
@@ -478,9 +480,9 @@ class Backend(ABC):
     - The compute thread changes ``blocks``, ``draft_lengths``, the drafters' state and a native backend's
       ``residents``. It also appends to ``routing`` and ``steps_s``, which placement and route planning empty.
     - The trio thread assigns the ``remote`` attributes, ``relay``, ``direct`` and ``on_wait`` before the first request.
-      It assigns ``mtp``, ``draft_warning``, ``peer_groups``, ``prefill_token_s`` and a native backend's ``group`` at
-      any time. Each is replaced whole, and a request or a pass keeps the ``mtp`` or ``group`` with which it began.
-    - Route planning assigns ``link_s``, ``prefill_route``, ``chunk_rows``, ``peer_tokens_max`` and ``gpu_shares``.
+      It assigns ``mtp``, ``draft_warning``, ``peer_groups`` and a native backend's ``group`` at any time.
+      Each is replaced whole, and a request or a pass keeps the ``mtp`` or ``group`` with which it began.
+    - Route planning assigns the attributes that are listed from ``link_s`` to ``gpu_shares``, and ``prefill_token_s``.
     - All others are constant once the engine is open.
 
     Attributes:
@@ -501,6 +503,9 @@ class Backend(ABC):
         remote_releases: Frees sequences on peers if there is no ``remote_cache``, which otherwise does that.
         link_s: The estimated time that a decode step spends on the links of the current route.
         prefill_route: The route for long prompts, if they have one of their own.
+        route_offers: The usual route under the key None, and then each spare route; empty if there is no spare one.
+        response_tokens: The expected length of a response.
+        compute_bound: The planned routes whose chunks wait only for CPUs, and so may shrink if they take too long.
         chunk_rows: For each planned route, a function from a prompt's uncached tokens to the size of its chunks.
         peer_tokens_max: The `tokens_max` of the peers that have published it.
         gpu_shares: For each MoE layer, the share of its experts that the routes expect on this node's GPUs.
@@ -542,6 +547,9 @@ class Backend(ABC):
         self.peer_groups: Mapping[NodeId, tuple[LayerRange, ...]] = {}
         self.link_s = 0.0
         self.prefill_route: PrefillRoute | None = None
+        self.route_offers: Mapping[tuple[Pipeline, ...] | None, RouteOffer] = {}
+        self.response_tokens: float = RESPONSE_TOKENS
+        self.compute_bound: Collection[tuple[Pipeline, ...]] = ()
         self.chunk_rows: Mapping[tuple[Pipeline, ...], Callable[[int], int]] = {}
         self.peer_tokens_max: Mapping[NodeId, int] = {}
         self.gpu_shares: tuple[float, ...] = ()
@@ -586,6 +594,10 @@ class Backend(ABC):
     def pipelines(self) -> tuple[Pipeline, ...]:
         """The pipelines that new sequences use."""
         return () if self.remote_layers is None else tuple(self.remote_layers.pipelines)
+
+    def is_remote(self, route: Sequence[Pipeline]) -> bool:
+        """Return whether peers compute all layers of a route."""
+        return len(route) == 1 and route[0][0].begin == 0 and route[0][-1].end == len(self.sizes.moe)
 
     def followers(self, route: Sequence[Pipeline], sequence: KvSequence | None = None) -> tuple[LayerRange, ...]:
         """Return the followers of the groups on a route, each with the layers whose KV cache it needs.

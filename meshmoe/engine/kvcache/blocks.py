@@ -52,7 +52,7 @@ __all__ = [
 Table = NDArray[np.int64]
 
 ROWS_MAX = 256
-"""Maximum number of rows in a step."""
+"""Maximum number of rows in a decode step. Every node accepts a prefill step of this size."""
 
 GPU_ROWS_MAX = 4096
 """Maximum number of rows in a prefill step on a GPU."""

@@ -37,6 +37,9 @@ A = TypeVar("A")
 _SHARE_MIN = 0.25
 """The smallest fraction of higher priorities' run time that a waiting priority earns as credit."""
 
+_LONG_PREFILL_SHARE = 1 / 64
+"""The same for a large chunk behind this node's own steps. A layer of half a second then runs twice a minute."""
+
 _SLICE_GUESS_S = 0.005
 """The assumed duration of a slice in seconds, until one of that priority has run."""
 
@@ -52,6 +55,8 @@ class Priority(IntEnum):
     """A decode step of this node's own requests."""
     PREFILL = 3
     """A prefill step of this node's own requests."""
+    LONG_PREFILL = 4
+    """Such a step with a large chunk, of which even one layer would be a noticeable pause in a response."""
 
 
 _CLASSES = len(Priority)
@@ -59,6 +64,8 @@ _CLASSES = len(Priority)
 
 def earned_share(lower: Priority, higher: Priority) -> float:
     """Return the fraction of the run time of ``higher`` that ``lower`` earns as credit while it waits."""
+    if lower is Priority.LONG_PREFILL and higher >= Priority.DECODE:
+        return _LONG_PREFILL_SHARE
     return 1.0 if (higher, lower) == (Priority.DECODE, Priority.PREFILL) else _SHARE_MIN
 
 
@@ -68,6 +75,7 @@ class RunQueue(Generic[T]):
     To prevent starvation, a waiting class earns `_SHARE_MIN` of the time that higher classes run, and gets a turn once
     it has earned the duration of its own last slice. If one higher class is always busy, the lower one therefore runs a
     fifth of the time. Prefill earns the full duration of this node's decode steps, so those two share the time evenly.
+    A large chunk earns little, because the small chunks that follow it share the time with far shorter pauses.
     """
 
     def __init__(self) -> None:

@@ -1,8 +1,8 @@
-"""The size of prefill chunks."""
+"""Limits the size of prefill chunks by their measured time. `meshmoe.placement.cost.chunks` chooses it."""
 
 from __future__ import annotations
 
-from meshmoe.engine.kvcache.blocks import ROWS_MAX
+from meshmoe.placement.cost.inputs import CPU_CHUNK_ROWS_MAX
 
 _ROWS_MIN = 8
 """Minimum prefill chunk size. A smaller chunk would take just as long."""
@@ -29,7 +29,7 @@ class ChunkRows:
 
     def __init__(self) -> None:
         self._row_s: dict[bool, float] = {}
-        self.rows_max = ROWS_MAX
+        self.rows_max = CPU_CHUNK_ROWS_MAX
         """The backend's limit on rows per step."""
 
     def within(self, seconds: float, beside: bool) -> int:

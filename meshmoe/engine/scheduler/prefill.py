@@ -3,12 +3,14 @@
 Prompts are prefilled in the order of their arrival, and what one leaves of a step's token budget goes to the next. A
 request with the same prefix as an earlier one therefore finds it cached.
 
-A *short* prompt, which has at most `_SHORT_SHARE` of an older one's uncached tokens, goes first. So a chat message
-waits for the chunk in progress, and not for all of an agent's long prompt. Once short prompts have taken `LEAD_TOKENS`
-more than the older ones, the two take turns, so a long prompt always gets half of the tokens.
+A *short* prompt, which has at most `_SHORT_SHARE` of an older one's uncached tokens, goes first. It also overtakes
+a large chunk in progress. So a chat message waits for one layer of that, and not for all of an agent's long prompt.
+Once short prompts have taken `LEAD_TOKENS` more than the older ones, the two take turns, so a long prompt always gets
+half of the tokens.
 
-The budget keeps a step short. A route may need larger chunks than it allows, for a GPU or a disk: the router chooses
-their size (`meshmoe.placement.cost.chunks`), which applies while none of this node's requests decodes.
+The router chooses the size of a chunk by the cost of reading the experts (`meshmoe.placement.cost.chunks`). Without a
+router, it is as large as the budget, which keeps a layer short by measured times. The budget also limits the router's
+size while other requests decode, and on a route that waits only for CPUs.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ TOGETHER_S = 0.25
 """On a GPU, a request delays decoding for this long after its arrival so that other short prompts can be prefilled."""
 
 ROWS_FOLLOWING_MAX = 128
-"""The usual limit of a long prompt's chunks in a pipeline. Smaller chunks let the next node start sooner."""
+"""The size of a long prompt's chunks in a pipeline, if the router has chosen none or other requests decode."""
 
 _SHORT_SHARE = 0.25
 """A higher value lets more prompts overtake, and computes more of a prefix twice if they share it with the long one."""
@@ -57,18 +59,25 @@ class PrefillPlanner:
             and sum(request.pending for request in prompts) <= GPU_ROWS_MAX
         )
 
-    def chunks(self, budget: int, *, beside: bool = False) -> dict[Request, int]:
+    def chunks(
+        self, budget: int, *, beside: bool = False, among: Sequence[Request] | None = None, overtakes: bool = False
+    ) -> dict[Request, int]:
         """Return the number of tokens to prefill for each request of the next step, about ``budget`` in all.
 
-        ``beside`` is whether other requests decode meanwhile.
+        Args:
+            budget: The most rows for which a layer is short enough.
+            beside: Whether other requests decode meanwhile.
+            among: The requests of the step's lane, oldest first. The default is all.
+            overtakes: Whether the step interrupts a large chunk, which only short prompts may do.
         """
-        prompts = [request for request in self._requests if not request.decoding and request.has_event_capacity]
+        requests = self._requests if among is None else among
+        prompts = [request for request in requests if not request.decoding and request.has_event_capacity]
         short = self._short_ones(prompts)
         first = short if self._lead_tokens < LEAD_TOKENS else []
         chunks = dict[Request, int]()
         left = budget
         is_full = False
-        for request in (*first, *(one for one in prompts if one not in first)):
+        for request in first if overtakes else (*first, *(one for one in prompts if one not in first)):
             if left <= 0:
                 break
             if request.busy and not request.follows:
@@ -80,7 +89,7 @@ class PrefillPlanner:
                 if not self._account.admit(request):
                     is_full = is_full or request not in first
                     continue
-            left = self._add(request, chunks, left, beside=beside)
+            left = self._add(request, chunks, left, beside=beside or overtakes)
         chunks = {request: count for request, count in chunks.items() if request.running}  # Some may be preempted.
         lead_tokens = sum(count if request in short else -count for request, count in chunks.items())
         self._lead_tokens = max(0, self._lead_tokens + lead_tokens) if len(prompts) > 1 else 0
@@ -93,7 +102,7 @@ class PrefillPlanner:
         short = dict[Request, int]()
         longest = 0
         for request in prompts:
-            tokens = request.pending if request.running else self._transfers.uncached_tokens(request)
+            tokens = request.unprefilled if request.running else self._transfers.uncached_tokens(request)
             if 0 < tokens <= _SHORT_SHARE * longest:
                 short[request] = tokens
             longest = max(longest, tokens)
@@ -103,19 +112,26 @@ class PrefillPlanner:
         """Add a running request's next chunk if it can share the step and gets its blocks. Returns the budget left."""
         if request.nodes != next(iter(chunks), request).nodes:
             return left
-        planned = request.planned_rows or ROWS_FOLLOWING_MAX
-        is_long = planned > ROWS_FOLLOWING_MAX
-        most = min(left, ROWS_MAX) if request.pipelines else left  # Every peer accepts so many.
-        if is_long and not beside and not chunks:
-            most = max(most, planned)
+        planned = None if beside else request.planned_rows
+        most = self._rows_max(request, left, None if chunks else planned)
         alone = bool(request.pipelines) and (request.busy or request.pending > min(most, ROWS_FOLLOWING_MAX))
         # Pipelined chunks hold one sequence each, so a failure affects only that request.
         shares = not alone and request.sequence.reading >= request.isolated_until
         if chunks and not shares:
             return left
-        size = min(most, request.pending, planned if alone else most)
+        size = min(most, request.pending, (planned or ROWS_FOLLOWING_MAX) if alone else most)
         count = request.chunk or request.uncut(size)
         if not self._account.grant(request, count):
             return left
         chunks[request] = count
         return most - count if self._backend.steady and shares else 0
+
+    def _rows_max(self, request: Request, left: int, planned: int | None) -> int:
+        """Return the most rows that a request may add to a step, given the budget and the router's size, if any."""
+        is_shared = bool(request.pipelines or request.followers)
+        most = min(left, ROWS_MAX) if is_shared else left  # Every peer accepts so many.
+        if planned is None:
+            return most
+        if request.pipelines in self._backend.compute_bound:
+            return min(left, max(planned, ROWS_MAX))
+        return max(most, planned) if planned > ROWS_FOLLOWING_MAX else most

@@ -45,6 +45,9 @@ class Request:
         arrived_s: The ``perf_counter()`` time of admission.
         sequence: The request's KV cache.
         pipelines: The layer ranges that peers compute. They stay fixed until the request starts again.
+        spare_route: The route of its lane, unless that is the usual one; see `meshmoe.engine.scheduler.lanes`.
+        expected_cached_tokens: How much of its prompt its lane had been given before.
+        is_spread: Whether spare routes were in use at its arrival. A route for long prompts would share their nodes.
         followers: The followers of the groups on its route, as long as all of them have its KV cache.
         transfer: Where it stands with fetching, repairing and moving its KV cache.
         computed: The most tokens that its KV cache has held.
@@ -84,6 +87,9 @@ class Request:
         self.done = trio.Event()
         self.failure: Exception | None = None
         self.pipelines: tuple[Pipeline, ...] = ()
+        self.spare_route: Route | None = None
+        self.expected_cached_tokens = 0
+        self.is_spread = False
         self.followers: tuple[LayerRange, ...] = ()
         self.transfer = TransferState()
         self.computed = 0
@@ -126,6 +132,11 @@ class Request:
         """The number of tokens still to be scheduled before the next one can be sampled."""
         repair = self.transfer.repair
         return (len(self.writer.ids) if repair is None else repair.tokens.stop) - self.sequence.reading
+
+    @property
+    def unprefilled(self) -> int:
+        """The number of tokens that are not in its KV cache yet. Until it runs, this is an estimate."""
+        return len(self.writer.ids) - (self.sequence.length if self.running else self.expected_cached_tokens)
 
     @property
     def nodes(self) -> object:
@@ -190,7 +201,7 @@ class Request:
         if choose is None or self.pipeline_failures:  # A node may have refused the size.
             return None
         rows = choose(len(self.writer.ids) - self.stats.shared_tokens)
-        if not self.pipelines:
+        if not self.pipelines and not self.followers:
             return min(rows, backend.rows_max)
         # Image rows and their positions would not fit in a message.
         return min(
@@ -200,7 +211,7 @@ class Request:
     def uncut(self, count: int) -> int:
         """Adjust a chunk size so that the chunk does not split an image with bidirectional attention.
 
-        Only the CPU computes such attention, so the large chunk of a GPU leaves the image to a chunk of its own.
+        Only a lone CPU computes such attention, so a large chunk leaves the image to a chunk of its own.
         """
         begin = self.sequence.reading
         for places in self._whole:
@@ -218,15 +229,25 @@ class Request:
         route = self._backend.prefill_route
         if route is None or self.pipeline_failures or self.transfer.repair is not None or self._alone:
             return None
-        return route if all(map(self._can_use, route.pipelines)) and route.pipelines != self.decode_route() else None
+        is_usable = not self.is_spread and self.can_take(route.pipelines)
+        return route if is_usable and route.pipelines != self.decode_route() else None
 
     def decode_route(self) -> Route:
         """Return the pipelines for its decode steps, and for a short prompt. Safe on any thread."""
         # If pipelines keep failing, fall back to remote calls for individual experts.
         failed = self.pipeline_failures > _PIPELINE_FAILURES_MAX
-        route = () if failed else tuple(filter(self._can_use, self._backend.pipelines))
+        spare = self.spare_route
+        route = () if failed else tuple(filter(self._can_use, self._backend.pipelines if spare is None else spare))
         repair = self.transfer.repair
         return route if repair is None else repair.within(route)
+
+    def can_take(self, route: Route) -> bool:
+        """Return whether it can use all pipelines of a route. Safe on any thread."""
+        return all(map(self._can_use, route))
+
+    def digests(self) -> list[bytes]:
+        """Return the digests of the full blocks of its prompt and its output so far."""
+        return block_digests(self.writer.ids, self._digests, self._asked.cache_salt)
 
     def followers_on(self, route: Route) -> tuple[LayerRange, ...]:
         """Return the followers that need its KV cache on a route, if all of them can hold it. Safe on any thread."""
@@ -238,7 +259,7 @@ class Request:
         ids = self.writer.ids
         # The last token is always computed, because its logits are needed.
         usable = 0 if self._alone else (len(ids) - 1) // BLOCK_TOKENS
-        digests = block_digests(ids, self._digests, self._asked.cache_salt)[:usable]
+        digests = self.digests()[:usable]
         prefix = Prefix(self._switch is not None and len(ids) > self._switch, digests)
         wanted = RoutedPrefix(prefix, self.best_route(), followers=())
         if (repair := self.transfer.repair) is not None:
@@ -314,7 +335,7 @@ class Request:
         sequence = self.sequence
         context = self.transfer.published
         self.computed = max(self.computed, sequence.length)
-        block_digests(self.writer.ids, self._digests, self._asked.cache_salt)
+        self.digests()
         sequence.publish_new()
         followers = self._backend.followers(self.pipelines, sequence)
         self._followed.update(self.followers, followers)

@@ -4,28 +4,27 @@ A *worker* is a greenlet that loops: admit new requests, release finished ones, 
 step. A *decode* step is one forward pass over the last token of every decoding request. A *prefill* step is one forward
 pass over a chunk of the pending prompts (`meshmoe.engine.scheduler.prefill`).
 
-Prefill and decode share the thread. Prefill yields to decode after every layer (see `meshmoe.engine.runtime.job`), and
-chunks are sized so that one layer takes no longer than a decode step, or `_CHUNK_BESIDE_S` if that is more. This bounds
-the latency that a prompt adds to other requests' tokens. When nothing is decoding, a chunk may take `CHUNK_ALONE_S`, or
-is as long as possible if each one waits for a disk or for slow peers. On a GPU, requests that arrive together are all
-prefilled before any of them decodes.
+Prefill and decode share the thread, and prefill yields after every layer (see `meshmoe.engine.runtime.job`). While
+requests decode, chunks are sized so that one layer takes no longer than a decode step, or `_CHUNK_BESIDE_S` if that is
+more. Otherwise chunks are large, because each reads nearly all experts. A large chunk waits between two layers for
+short prompts and for decode steps. On a GPU, requests that arrive together are all prefilled before any decodes.
 
 A GPU idles while Python runs, and the Python overhead of a step is a large part of a GPU pass. So when no other work
 is waiting, a decode step continues as a *burst* (multi-step scheduling): passes run back to back with only sampling
 between them for up to `BURST_S`, and then their tokens are emitted together.
 
-At most one decode step and one prefill step compute at a time. While a worker waits for peers, another takes the idle
-requests, or the next chunk of the same prompt, which keeps a pipeline of nodes full. A request that is in a step is
-*busy*, and only further chunks of its prompt may be scheduled. A request that has the pipeline to itself also sends
-decode steps *ahead*, on draft tokens (`meshmoe.engine.scheduler.run_ahead`).
+Concurrent requests are spread over routes, each with a *lane* (`meshmoe.engine.scheduler.lanes`). In a lane, one decode
+step and one prefill step compute at a time. While a worker waits for peers, another takes the idle requests, or the
+next chunk of the same prompt, which keeps a pipeline of nodes full. A request that is in a step is *busy*, and only
+further chunks of its prompt may be scheduled. A request that has the pipeline to itself also sends decode steps
+*ahead*, on draft tokens (`meshmoe.engine.scheduler.run_ahead`).
 
 KV blocks are allocated on demand. `meshmoe.engine.scheduler.block_account` decides which request gets them, and
 explains why some request can always advance.
 
 A failed step is retried one request at a time, so an unavailable expert stops only the requests that need it. If a
 peer fails to compute its layers, the request starts again from the blocks that survive in the mesh (see
-`meshmoe.engine.scheduler.kv_transfers`). Cancellation takes effect between steps, except that a step abandons its call
-to peers once all of its requests are cancelled.
+`meshmoe.engine.scheduler.kv_transfers`). A step ends after its current layer once all of its requests are cancelled.
 """
 
 from __future__ import annotations
@@ -53,18 +52,19 @@ from meshmoe.engine.runtime.job import Job, Priority, Wakeup
 from meshmoe.engine.runtime.thread import ComputeError, ComputeThread
 from meshmoe.engine.sampling.sampler import Choice, Sampler
 from meshmoe.engine.scheduler.block_account import BlockAccount, draft_room
-from meshmoe.engine.scheduler.chunk_rows import ChunkRows
 from meshmoe.engine.scheduler.emitter import EventQueue
 from meshmoe.engine.scheduler.in_flight import Flight
 from meshmoe.engine.scheduler.kv_transfers import KvTransfers
-from meshmoe.engine.scheduler.prefill import PrefillPlanner
+from meshmoe.engine.scheduler.lanes import Lane, Lanes
+from meshmoe.engine.scheduler.prefill import TOGETHER_S, PrefillPlanner
 from meshmoe.engine.scheduler.request import Request
 from meshmoe.engine.scheduler.run_ahead import Pace, StageTimes
 from meshmoe.engine.scheduler.stall_watch import Activity, StallWatch
 from meshmoe.engine.scheduler.transfer_state import Phase
+from meshmoe.placement.cost.inputs import CHUNK_LAYER_S
 
 WORKERS = 4
-"""The number of workers, and therefore of steps that can wait for peers at the same time."""
+"""The number of workers for each lane, and therefore of its steps that can wait for peers at the same time."""
 
 _PREFILLS_BESIDE_MAX = 2
 """Maximum number of prefill steps in flight while requests decode, so that a worker stays free for decoding."""
@@ -72,8 +72,8 @@ _PREFILLS_BESIDE_MAX = 2
 _CHUNK_BESIDE_S = 0.004
 """Seconds that one layer of a prefill chunk may take while requests decode, if a decode step is faster than this."""
 
-CHUNK_ALONE_S = 0.5
-"""Seconds that a prefill chunk may take when nothing decodes. A new request can wait this long to be scheduled."""
+CHUNK_ALONE_S = 30.0
+"""Seconds that a whole prefill chunk may take when nothing decodes. Its client sees no progress meanwhile."""
 
 BURST_S = 0.03
 _BURST_TOKENS_MAX = 15
@@ -109,6 +109,10 @@ class ScheduledStep:
         return all(request.cancelled or request.flight.is_interrupted for request in self.requests)
 
 
+class _LargeStep(ScheduledStep):
+    """A prefill step that is sized for throughput, so that short prompts and decode steps go before it."""
+
+
 class _Output(NamedTuple):
     """The output of one forward pass.
 
@@ -134,6 +138,7 @@ class _Worker:
         bell: Wakes the worker when there may be new work.
         running: Whether the worker has a job on the compute thread.
         step: Its current step, if any.
+        lane: The lane of its latest step.
         batch: The batch with which it runs forward passes.
     """
 
@@ -141,12 +146,18 @@ class _Worker:
         self.bell = Wakeup()
         self.running = False
         self.step: ScheduledStep | None = None
+        self.lane: Lane | None = None
         self.batch: Batch | None = None
 
     @property
     def prefills(self) -> bool:
         """Whether the current step is a prefill step."""
         return self.step is not None and bool(self.step.chunks)
+
+    @property
+    def decodes(self) -> bool:
+        """Whether the current step is a decode step."""
+        return self.step is not None and not self.step.chunks
 
     @property
     def computing(self) -> bool:
@@ -170,8 +181,7 @@ class Scheduler:
         self._requests: list[Request] = []
         """Admitted requests, oldest first."""
         self._serving = self._turns = 0
-        self._decode_s = _CHUNK_BESIDE_S
-        self._chunk_rows = ChunkRows()
+        self._lanes = Lanes(backend, self._requests)
         self._draft_lengths = backend.draft_lengths
         self._stage_times = StageTimes()
         self.serves_peers: Callable[[], bool] = lambda: False
@@ -218,17 +228,20 @@ class Scheduler:
     def _admit_and_release(self) -> None:
         while self._arrivals:
             self._requests.append(self._arrivals.popleft())
+            self._lanes.assign(self._requests[-1])
         ended = [
             r for r in self._requests if (r.cancelled or r.failure is not None or r.writer.finished) and not r.busy
         ]
         for request in ended:
             request.close()
             self._requests.remove(request)
+            self._lanes.remove(request)
             # Signalled after the last events. A client that has those may cancel, and its blocks would go uncached.
             self._compute.hub.defer(trio.Event.set, request.done)
         if ended:
             self._account.reconsider()
             self._compute.hub.flush()
+        self._lanes.review()
         for request in self._requests:
             if request.transfer.phase is Phase.MOVING and not request.busy:
                 request.restart()
@@ -238,8 +251,10 @@ class Scheduler:
         step = self._schedule()
         if step is None:
             return False
+        if self._lanes.is_spread:
+            self.look()  # Other lanes may have work too.
         with self._in_flight(worker, batch, step):
-            job.turn(Priority.PREFILL if step.chunks or step.ahead else Priority.DECODE)  # Others may run here.
+            job.turn(self._priority(step))  # Others may run here.
             for output in self._run(batch, step):
                 if self._may_burst(output):
                     self._burst(batch, output)
@@ -253,31 +268,75 @@ class Scheduler:
 
     def _schedule(self) -> ScheduledStep | None:
         """Choose the next step. Returns None if there is no work, or if other workers are already doing it."""
-        computing = [other.step for other in self._workers if other.step is not None and other.computing]
-        for step in computing:
-            if not step.chunks or (self._backend.gpu_only and not step.beside):
-                return None  # Two steps at once would only delay each other.
-        decoding = [request for request in self._requests if request.decoding]
-        prompts = not computing and len(decoding) < len(self._requests)
-        return (self._next_prefill(decoding) if prompts else None) or self._next_decode(decoding) or self._next_ahead()
+        return next(filter(None, map(self._next_in, self._lanes.in_use())), None)
 
-    def _next_prefill(self, decoding: Sequence[Request]) -> ScheduledStep | None:
-        """Fill a prefill step with prompt chunks, up to the token budget."""
-        self._compute.hub.flush()  # Deliver events first: starting a prompt may load a cached prefix from disk.
-        beside = bool(decoding) and not self._prefill.goes_before_decode(decoding[0])
-        if beside and sum(worker.prefills for worker in self._workers) >= _PREFILLS_BESIDE_MAX:
+    def _next_in(self, lane: Lane) -> ScheduledStep | None:
+        """Choose a lane's next step, as `_schedule` does."""
+        workers = [one for one in self._workers if one.step is not None and one.lane is lane]
+        if len(workers) >= WORKERS:
             return None
-        limit_s = self._backend.pauses * max(_CHUNK_BESIDE_S, self._decode_s) if beside else CHUNK_ALONE_S
-        self._chunk_rows.rows_max = self._backend.rows_max
-        allowed = self._chunk_rows.within(limit_s, beside)
-        chunks = self._prefill.chunks(allowed, beside=beside)
+        computing = [one.step for one in workers if one.step is not None and one.computing]
+        for step in computing:
+            if not step.chunks or (self._backend.gpu_only and not step.beside and not step.requests[0].pipelines):
+                return None  # Two steps at once would only delay each other.
+        decoding = [request for request in lane.requests if request.decoding]
+        prefill = None
+        if all(isinstance(step, _LargeStep) for step in computing) and len(decoding) < len(lane.requests):
+            prefill = self._next_prefill(lane, decoding, overtakes=bool(computing))
+        if (
+            prefill is None
+            and decoding
+            and any(one.prefills for one in workers)
+            and self._holds_back(lane, decoding[0])
+        ):
+            return None
+        return prefill or self._next_decode(lane, decoding) or self._next_ahead()
+
+    def _holds_back(self, lane: Lane, oldest: Request) -> bool:
+        """Return whether a lane's oldest decoding request should wait for prompts that have arrived with it."""
+        if not self._passes_through(oldest):
+            return self._prefill.goes_before_decode(oldest)
+        return perf_counter() - oldest.arrived_s + self._lanes.prefill_s(lane) < TOGETHER_S
+
+    def _next_prefill(self, lane: Lane, decoding: Sequence[Request], *, overtakes: bool) -> ScheduledStep | None:
+        """Fill a prefill step with prompt chunks, up to the token budget. It ``overtakes`` a large one in progress."""
+        self._compute.hub.flush()  # Deliver events first: starting a prompt may load a cached prefix from disk.
+        backend = self._backend
+        beside = bool(decoding) and not self._holds_back(lane, decoding[0])
+        prefills = sum(worker.prefills for worker in self._workers if worker.lane is lane)
+        if beside and prefills >= _PREFILLS_BESIDE_MAX:
+            return None
+        may_be_large = not beside and not overtakes and backend.pauses > 1 and backend.gpu is None
+        if beside:
+            limit_s = backend.pauses * max(_CHUNK_BESIDE_S, lane.decode_s)
+        else:
+            limit_s = min(CHUNK_ALONE_S, backend.pauses * CHUNK_LAYER_S) if may_be_large else CHUNK_LAYER_S
+        lane.chunk_rows.rows_max = backend.rows_max
+        allowed = lane.chunk_rows.within(limit_s, beside)
+        if not beside and backend.is_remote(backend.pipelines if lane.route is None else lane.route):
+            allowed = backend.rows_max  # This node's times say nothing about such a route.
+        chunks = self._prefill.chunks(allowed, beside=beside, among=lane.requests, overtakes=overtakes)
         if not chunks:
             return None
         if beside:
             self.look()  # Another worker decodes meanwhile.
-        return ScheduledStep(list(chunks), list(chunks.values()), allowed, beside, ahead=())
+        is_large = may_be_large and sum(chunks.values()) > lane.chunk_rows.within(CHUNK_LAYER_S, False)
+        kind = _LargeStep if is_large else ScheduledStep
+        return kind(list(chunks), list(chunks.values()), allowed, beside, ahead=())
 
-    def _next_decode(self, decoding: Sequence[Request]) -> ScheduledStep | None:
+    def _priority(self, step: ScheduledStep) -> Priority:
+        """Return a step's priority. One that only passes through this node must not leave its peers idle."""
+        if self._passes_through(step.requests[0]):
+            return Priority.PEER_PREFILL if step.chunks else Priority.PEER_DECODE
+        if isinstance(step, _LargeStep):
+            return Priority.LONG_PREFILL
+        return Priority.PREFILL if step.chunks or step.ahead else Priority.DECODE
+
+    def _passes_through(self, request: Request) -> bool:
+        """Return whether peers compute all of a request's layers, while other lanes may keep this node busy."""
+        return self._lanes.is_spread and self._backend.is_remote(request.pipelines)
+
+    def _next_decode(self, lane: Lane, decoding: Sequence[Request]) -> ScheduledStep | None:
         """Batch the decoding requests that are not busy, and that get a KV block if they need one."""
         idle = [request for request in decoding if not request.busy and request.has_event_capacity]
         ready = [request for request in idle if request.running and self._account.grant(request, 1)]
@@ -286,7 +345,11 @@ class Scheduler:
         if not self._backend.steady:  # Without batch invariance, requests take turns.
             ready = sorted(ready, key=lambda request: request.turn)[:1]
         if ready and ready[0].pipelines:  # One micro-batch per node keeps all of them busy.
-            nodes = 1 + len({layers.node for pipeline in ready[0].pipelines for layers in pipeline})
+            nodes = len({layers.node for pipeline in ready[0].pipelines for layers in pipeline})
+            if not self._passes_through(ready[0]):
+                nodes += 1
+            elif sum(one.decodes and one.lane is lane for one in self._workers) >= nodes:
+                return None  # A further step would only queue there, and read the same weights again.
             ready = ready[: -(-len(decoding) // min(nodes, WORKERS))]
         return ScheduledStep(ready, ahead=()) if ready else None
 
@@ -327,12 +390,13 @@ class Scheduler:
             if len(step.requests) == 1 or isinstance(error, BatchAbandonedError | PipelineError):
                 raise
         else:
+            lane = self._lanes.of(step.requests[0])
             if step.chunks:
-                self._chunk_rows.took(sum(step.chunks), step.allowed, batch.computed_s, step.beside)
+                lane.chunk_rows.took(sum(step.chunks), step.allowed, batch.computed_s, step.beside)
                 self._transfers.prefilled(sum(step.chunks), whole.began_s)
                 self._account.reconsider()
             else:
-                self._decode_s += (batch.computed_s - self._decode_s) / 8
+                lane.decode_s += (batch.computed_s - lane.decode_s) / 8
             yield whole
             return
         for request, length in zip(step.requests, lengths, strict=True):
@@ -425,7 +489,8 @@ class Scheduler:
                 events.append((request.events, found))
         if events:
             self._compute.hub.defer(_deliver, events)
-        if output.rows == 1 and not output.step.chunks and not output.step.ahead:
+        step = output.step
+        if output.rows == 1 and not step.chunks and not step.ahead and step.requests[0].spare_route is None:
             self._backend.steps_s.append((perf_counter() - output.began_s) / passes)
 
     def _may_burst(self, output: _Output) -> bool:
@@ -471,6 +536,7 @@ class Scheduler:
         lengths = [request.sequence.length for request in step.requests]
         batch.peers.abandoned = False
         worker.step = step
+        worker.lane = self._lanes.of(step.requests[0])
         self._turns += 1
         for request in step.requests:
             request.flight.begin()
@@ -507,6 +573,8 @@ class Scheduler:
             _log.info("restoring a request's KV cache: %s", error)
             request.pipeline_failures += 1
             request.stats.retries += 1
+            if not error.forgotten:
+                self._lanes.fail(request)
             self._transfers.restart(request, forgotten=error.forgotten)
         elif not isinstance(error, NoBlocksError):  # A peer took blocks after the grant; the account sees that next.
             request.failure = error
@@ -521,8 +589,12 @@ class Scheduler:
         """
         self._arrivals.append(request)
         self._serving += 1
-        has_peers = bool(self._backend.pipelines) or self._backend.prefill_route is not None
-        for worker in self._workers if has_peers else self._workers[: self._serving]:
+        routes = len(self._backend.route_offers)
+        has_peers = bool(self._backend.pipelines) or self._backend.prefill_route is not None or routes > 1
+        count = WORKERS * max(1, min(routes, self._serving)) if has_peers else min(WORKERS, self._serving)
+        # A new list, because the compute thread may be reading the old one.
+        self._workers = self._workers + [_Worker() for _ in range(count - len(self._workers))]
+        for worker in self._workers[:count]:
             if not worker.running:
                 worker.running = True
                 self._nursery.start_soon(self._drive, worker)
@@ -585,6 +657,8 @@ class Scheduler:
                 for request in (*self._requests, *self._arrivals):
                     request.failure = request.failure or ComputeError("the node is stopping; try another node")
                     request.done.set()
+                if self._requests:
+                    self._lanes = Lanes(self._backend, self._requests)
                 self._requests.clear()
                 self._arrivals.clear()
 

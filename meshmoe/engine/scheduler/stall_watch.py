@@ -2,7 +2,7 @@
 
 Should a bug cause that all the same, the node logs the state of its requests, fails the one that is stuck, and reports
 it on ``/health``. Slow work never counts as a stall, however long a forward pass, a peer or a client takes. Neither
-does a compute thread that is busy with other work, because each check waits for its turn at the lowest priority.
+does a compute thread that is busy with other work, because each check waits for its turn like a prefill step.
 """
 
 from __future__ import annotations

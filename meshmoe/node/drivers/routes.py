@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from statistics import fmean, median
 
@@ -13,9 +14,10 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.engine import Engine
 from meshmoe.engine.kvcache.remote import PrefillRoute
 from meshmoe.engine.remote_interface import Pipeline
-from meshmoe.gossip.messages import MISS_PERCENT_MAX
+from meshmoe.gossip.messages import MISS_PERCENT_MAX, RoutedWork
 from meshmoe.node.drivers.pass_budget import PassBudget
 from meshmoe.node.drivers.placement import PlacementDriver
+from meshmoe.placement.balance import RouteLoad, RouteOffer, RouteSpeed
 from meshmoe.placement.observer import ROUTE_REFRESH_S
 from meshmoe.placement.router import Router, Routes
 from meshmoe.remote.client import Client
@@ -66,6 +68,9 @@ class PipelineRoutes:
         """Work until cancelled."""
         while True:
             await self._update()
+            loads = (view.load for view in self._peers.serving().values() if view.load is not None)
+            others = [work for load in loads for work in load.routed]
+            self._backend.route_offers = offers_of(self._peers.node, self.router.speeds, others)
             with trio.move_on_after(ROUTE_REFRESH_S):
                 await self._peers.wait_changed()
             await trio.sleep(_INTERVAL_S_MIN)
@@ -83,6 +88,10 @@ class PipelineRoutes:
         mesh, held = await self._placement.present({*peers, self._peers.node}, budget=self._budget)
         routes = await self._budget.run(self.router.update, mesh, held, groups)
         self._apply(before, routes)
+        if mesh.prefill is not None:
+            self._backend.response_tokens = mesh.prefill.response_tokens
+            if own is not None and own.read_bytes_per_s:
+                self._backend.prefill_token_s = self.router.speeds[routes.decode].prefill_s
         is_alone = not groups and set(routes.decode) == {self._peers.node}
         if own is not None and own.read_bytes_per_s and is_alone and routes.paging_s:
             self._measure_paging(routes, own.miss_percent)
@@ -100,6 +109,7 @@ class PipelineRoutes:
         if not self._placement.is_moving:  # Meanwhile, the routes change with nearly every layer that arrives.
             self._log(self._pipelines(routes.decode), None if apart is None else apart.pipelines)
         backend.chunk_rows = {self._pipelines(nodes): choice.rows for nodes, choice in self.router.chunks.items()}
+        backend.compute_bound = set(map(self._pipelines, self.router.compute_bound))
         infos = {name: view.info for name, view in self._peers.serving().items()}
         backend.peer_tokens_max = {
             name: info.kv_tokens_max for name, info in infos.items() if info and info.kv_tokens_max
@@ -145,13 +155,32 @@ class PipelineRoutes:
         self.expected_s = routes.token_s + nodes * self._overhead_s
 
     def _pipelines(self, route: Sequence[NodeId]) -> tuple[Pipeline, ...]:
-        """Group consecutive remote layers into pipelines, and each node's part of a pipeline into a range."""
-        pipelines = []
-        for away, places in groupby(enumerate(route), key=lambda place: place[1] != self._peers.node):
-            if away:
-                runs = [(name, [at for at, _ in run]) for name, run in groupby(places, key=lambda place: place[1])]
-                pipelines.append(tuple(LayerRange(name, run[0], run[-1] + 1) for name, run in runs))
-        return tuple(pipelines)
+        return pipelines_of(self._peers.node, route)
+
+
+def pipelines_of(home: NodeId, route: Sequence[NodeId]) -> tuple[Pipeline, ...]:
+    """Group a route's consecutive remote layers into pipelines, and each node's part of a pipeline into a range."""
+    pipelines = []
+    for away, places in groupby(enumerate(route), key=lambda place: place[1] != home):
+        if away:
+            runs = [(name, [at for at, _ in run]) for name, run in groupby(places, key=lambda place: place[1])]
+            pipelines.append(tuple(LayerRange(name, run[0], run[-1] + 1) for name, run in runs))
+    return tuple(pipelines)
+
+
+def offers_of(
+    home: NodeId, speeds: Mapping[tuple[NodeId, ...], RouteSpeed], others: Iterable[RoutedWork]
+) -> dict[tuple[Pipeline, ...] | None, RouteOffer]:
+    """Return `Backend.route_offers`, given `Router.speeds` and the work that other nodes have published."""
+    loads = defaultdict[str, RouteLoad](RouteLoad)
+    for work in others:
+        before = loads[work.node]
+        loads[work.node] = RouteLoad(before.requests + work.requests, before.prompt_tokens + work.prompt_tokens)
+    offers = dict[tuple[Pipeline, ...] | None, RouteOffer]()
+    for nodes, speed in speeds.items():
+        busiest = RouteLoad._make(map(max, zip(*(loads[node] for node in set(nodes)), strict=True)))
+        offers[pipelines_of(home, nodes) if offers else None] = RouteOffer(speed, busiest)
+    return offers if len(offers) > 1 else {}
 
 
 def _described(pipelines: Sequence[Pipeline]) -> str:

@@ -3,8 +3,8 @@
 Chunks follow each other along the route, so that the slowest node or link sets the pace. A chunk calls nearly all
 experts: it reads those that a node has only on disk once, and waits for a peer even if few of its rows need one.
 
-Small chunks let the next node start sooner. Large ones share the reading of weights, from a disk or over a GPU's bus,
-among more rows. No chunk is larger than any node of its route accepts.
+Small chunks let the next node start sooner. Large ones share the reading of weights, from memory, from a disk or over a
+GPU's bus, among more rows. No chunk is larger than any node of its route accepts.
 """
 
 from __future__ import annotations
@@ -12,12 +12,22 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
 
 from meshmoe.placement.cost.groups import Group, group_prefill_times
-from meshmoe.placement.cost.inputs import CHUNK_ROWS, LONG_CHUNK_ROWS, Floats, Ints, Mask, MeshCosts
+from meshmoe.placement.cost.inputs import (
+    CHUNK_LAYER_S,
+    CHUNK_ROWS,
+    CPU_CHUNK_ROWS_MAX,
+    LONG_CHUNK_ROWS,
+    Floats,
+    Ints,
+    Mask,
+    MeshCosts,
+)
 from meshmoe.placement.cost.paging import chunk_miss_times
 from meshmoe.placement.cost.prefill import ComputeTimes, chunk_times
 from meshmoe.placement.cost.routing import balanced_routes
@@ -223,28 +233,46 @@ class PromptCosts:
         return list(dict.fromkeys([self.sized(), self.sized(most)]))
 
     def allowed(self, home: int, route: Ints) -> list[ChunkCosts]:
-        """Return the sizes among which a route chooses, in ascending order.
+        """Return the sizes among which a route chooses, in ascending order."""
+        return list(dict.fromkeys(map(self.sized, self._allowed_rows(home, route))))
 
-        A chunk holds up the next request, and a CPU takes long for one. So chunks grow only for a GPU, for a disk, or
-        for a slow holder of remote experts, which the usual size would leave too few rows per expert.
-        """
-        mesh = self._mesh
-        is_grouped = any(group.members[0] in route for group in self._costs.groups)
-        if mesh.has_gpu[route].any() and not is_grouped:
-            most = int(mesh.rows_max[[home, *route]].min())
-            rows = [CHUNK_ROWS << doublings for doublings in range((most // CHUNK_ROWS).bit_length())] or [most]
-        elif not is_grouped and self.sized().waits_for_peers(home, route):
-            rows = [LONG_CHUNK_ROWS]
-        elif self._costs.paged[route, np.arange(len(route))].any():
-            rows = [CHUNK_ROWS, LONG_CHUNK_ROWS]
-        else:
-            rows = [CHUNK_ROWS]
-        return list(dict.fromkeys(map(self.sized, rows)))
+    def is_compute_bound(self, home: int, route: Ints) -> bool:
+        """Return whether a route's chunks wait only for CPUs, and not for a GPU's bus, a disk or remote experts."""
+        return not (self._mesh.has_gpu[route].any() or self._waits_for_weights(home, route))
 
     def on(self, home: int, route: Ints) -> ChunkCosts:
         """Return the costs of the best size for a route."""
-        sizes = self.allowed(home, route)
-        if len(sizes) == 1:
-            return sizes[0]
-        paces = [chunks.pace(home, route) for chunks in sizes]
+        sizes = list[ChunkCosts]()
+        paces = list[ChunkPace]()
+        for rows in self._allowed_rows(home, route):
+            sizes.append(self.sized(rows))
+            paces.append(sizes[-1].pace(home, route))
+            times_s = [pace.prefill_s(self._tokens) for pace in paces[-2:]]
+            if rows >= self._tokens or times_s[-1] > times_s[0]:  # Larger ones would be slower still.
+                break
         return sizes[paces.index(best_pace(paces, self._tokens))]
+
+    def _allowed_rows(self, home: int, route: Ints) -> list[int]:
+        """Return the powers of two up to the limit of the route's nodes, for which a CPU's layer is short enough."""
+        mesh = self._mesh
+        most = int(mesh.rows_max[[home, *route]].min())
+        if not mesh.has_gpu[route].any() or self._is_grouped(route):
+            layer_rows = CHUNK_LAYER_S / self._row_s[route].max()
+            least = LONG_CHUNK_ROWS if self._waits_for_weights(home, route) else CHUNK_ROWS
+            most = min(most, CPU_CHUNK_ROWS_MAX, max(least, int(layer_rows)))
+        return [CHUNK_ROWS << doublings for doublings in range((most // CHUNK_ROWS).bit_length())] or [most]
+
+    @cached_property
+    def _row_s(self) -> Floats:
+        """``[nodes]``, the time that a row adds to a layer of a large chunk."""
+        trunk_s, experts_s = chunk_times(self._mesh, CPU_CHUNK_ROWS_MAX, self._tokens, self._costs.on_gpu)
+        row_s: Floats = (trunk_s + experts_s.max(axis=1)) / CPU_CHUNK_ROWS_MAX
+        return row_s
+
+    def _is_grouped(self, route: Ints) -> bool:
+        return any(group.members[0] in route for group in self._costs.groups)
+
+    def _waits_for_weights(self, home: int, route: Ints) -> bool:
+        if self._costs.paged[route, np.arange(len(route))].any():
+            return True
+        return not self._is_grouped(route) and self.sized().waits_for_peers(home, route)

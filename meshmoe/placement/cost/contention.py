@@ -1,18 +1,16 @@
-"""The queue model, which planner and router share: the steps of several nodes' requests delay each other.
+"""The queue model, for plans: the steps of several nodes' requests delay each other.
 
 A node batches its own requests, so it has at most one step under way and never waits for itself. A layer on a node
 waits for as many layers as other nodes' steps are expected there, as in mean value analysis. A step that waits for the
 network delays nobody. The estimate therefore changes gradually even in an overloaded mesh.
 
-A node that has requests all the time is *saturated*, and chooses its route with the queues of other saturated nodes.
-Measured queues would make all of them leave a busy peer at once, and then return at once. Instead, each simulates all
-of them choosing in the order of their names, and plays its own part of the outcome. All other nodes keep their routes,
-and the cached prefixes on them.
+A node that has requests all the time is *saturated*. Its requests avoid the work of other nodes, one by one
+(`meshmoe.placement.balance`). For a lasting load, as in ``meshmoe bench paper``, this model predicts where that ends:
+all saturated nodes choose a route in the order of their names, each with the queues that the others cause.
 """
 
 from __future__ import annotations
 
-import math
 from typing import NamedTuple
 
 import numpy as np
@@ -21,40 +19,14 @@ from meshmoe.placement.cost.inputs import Floats, Ints, MeshCosts
 from meshmoe.placement.cost.prefill import row_times
 from meshmoe.placement.cost.routing import choose_routes
 
-_HALF_LIFE_S = 30.0
-
 SATURATED_FROM = 0.75
-_SATURATED_UNTIL = 0.5
-"""The shares of recent time with running requests at which a node becomes saturated, and stops being so. That takes a
-minute of continuous use, and at most half a minute without any. A new route moves KV caches, so it must not follow
-single requests."""
+"""The share of the time with running requests from which a node counts as saturated."""
 
 ROUNDS = 2
 """How often each node chooses. In the first round, it sees only the nodes before it."""
 
 _ITERATIONS = 8
 """Queues and the time that steps spend in them depend on each other, and converge within this many iterations."""
-
-
-class Saturation:
-    """Tracks whether a node has had requests of its own for most of the recent time.
-
-    Attributes:
-        saturated: The result, as of the last sample.
-    """
-
-    def __init__(self) -> None:
-        """Start idle."""
-        self._sampled_s = math.inf
-        self._share = 0.0
-        self.saturated = False
-
-    def sample(self, now: float, *, running: bool) -> None:
-        """Record whether requests are running at ``now`` monotonic seconds. Call it about once per second."""
-        kept = 0.5 ** (max(0.0, now - self._sampled_s) / _HALF_LIFE_S)
-        self._sampled_s = now
-        self._share = kept * self._share + (1 - kept) * running
-        self.saturated = self._share >= (_SATURATED_UNTIL if self.saturated else SATURATED_FROM)
 
 
 class RouteChoices(NamedTuple):

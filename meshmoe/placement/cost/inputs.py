@@ -45,7 +45,13 @@ RESPONSE_TOKENS = 256
 
 CHUNK_ROWS = 128
 LONG_CHUNK_ROWS = 256
-"""The usual and the largest size of a prompt's chunks on a route without a GPU."""
+"""The smallest size of a prompt's chunks that a route gets, and the same if chunks wait for a disk or for experts."""
+
+CPU_CHUNK_ROWS_MAX = 2048
+"""The largest size on a route without a GPU."""
+
+CHUNK_LAYER_S = 0.5
+"""How long a CPU may compute one layer of a chunk. A short prompt or a cancellation may have to wait this long."""
 
 ROW_SHARE = 1 / 8
 """The time of each further row relative to the first. Computing eight rows takes about as long as reading the
@@ -153,7 +159,7 @@ class Machine:
         cpu_row_share: With a GPU, the same as ``row_share`` for the experts in RAM.
         miss_share: What paging has cost its decode steps, relative to the cost model's estimate.
         prompt_tokens, response_tokens: The mean lengths of its requests without cached prefixes; 0 if it has had none.
-        saturated: Whether it has requests of its own nearly all the time.
+        saturated: Whether it has requests of its own nearly all the time; see `meshmoe.placement.cost.contention`.
         slowdown: How many times as long as usual it takes for now. Its speeds include that.
         moves_kv: Whether it both offers and receives KV blocks.
         gpu_layer_s: The time of a layer on the GPU beyond ``gpu_s``. A measured ``gpu_s`` includes it.

@@ -1,8 +1,8 @@
 """The time that a node computes on a chunk of a prompt. Plans, routes, groups and queues all derive from this.
 
-A chunk reads each expert that it calls once, and multiplies it by all rows that call it. A CPU overlaps the two, so it
-gains nothing beyond a few rows per expert. A GPU computes so fast that it needs thousands of rows, above all if some
-experts are only in RAM: it then copies those over its bus once per chunk, unless the CPU computes them sooner.
+A chunk reads each expert that it calls once, and multiplies it by all rows that call it. A CPU mostly overlaps the two,
+so it gains little beyond some dozens of rows per expert. A GPU computes so fast that it needs thousands of rows, above
+all if some experts are only in RAM: it then copies those over its bus once per chunk, unless the CPU is faster.
 """
 
 from __future__ import annotations
@@ -12,6 +12,9 @@ from typing import NamedTuple
 import numpy as np
 
 from meshmoe.placement.cost.inputs import CHUNK_ROWS, Floats, MeshCosts
+
+_EXPOSED_SHARE = 0.25
+"""The share of the shorter of reading and multiplying that a CPU does not hide behind the longer."""
 
 
 class ComputeTimes(NamedTuple):
@@ -44,9 +47,9 @@ def chunk_times(mesh: MeshCosts, rows: float | Floats, prompt_tokens: float, on_
     trunk_s = rows * row_bytes * mesh.prefill.byte_s
     gpus = mesh.gpus
     if gpus is None or on_gpu is None:
-        experts_s = np.maximum(called * mesh.expert_s[:, None], calls * mesh.prefill.expert_s[:, None])
+        experts_s = _overlapped(called * mesh.expert_s[:, None], calls * mesh.prefill.expert_s[:, None])
         return ComputeTimes(np.maximum(mesh.trunk_s, trunk_s), experts_s)
-    cpu_s = np.maximum(called * gpus.cpu_expert_s[:, None], calls * gpus.cpu_row_s[:, None])
+    cpu_s = _overlapped(called * gpus.cpu_expert_s[:, None], calls * gpus.cpu_row_s[:, None])
     gpu_s = called * gpus.expert_s[:, None] + calls * mesh.prefill.expert_s[:, None]
     divided_s = np.maximum(on_gpu * gpu_s, (1 - on_gpu) * cpu_s)
     streamed_s = gpu_s + (1 - on_gpu) * called * gpus.copy_s[:, None]
@@ -54,6 +57,11 @@ def chunk_times(mesh: MeshCosts, rows: float | Floats, prompt_tokens: float, on_
         np.where(gpus.present, mesh.trunk_s + trunk_s, np.maximum(mesh.trunk_s, trunk_s)),
         np.where(gpus.present[:, None], np.minimum(divided_s, streamed_s), cpu_s),
     )
+
+
+def _overlapped(read_s: Floats, multiply_s: Floats) -> Floats:
+    times_s: Floats = np.maximum(read_s, multiply_s) + _EXPOSED_SHARE * np.minimum(read_s, multiply_s)
+    return times_s
 
 
 def row_times(mesh: MeshCosts, on_gpu: Floats | None = None) -> ComputeTimes:

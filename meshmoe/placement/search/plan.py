@@ -180,7 +180,7 @@ def _gpu_plans(mesh: MeshCosts, current: Mask, rng: np.random.Generator) -> Iter
 
 def _paging_plans(mesh: MeshCosts, others: Sequence[Mask]) -> Iterator[Mask]:
     """Yield placements with the whole model on the fastest node that can page, or on the fastest that stores it."""
-    # A disk can be faster than a slow peer: test_a_machine_that_becomes_slow_is_avoided_within_a_minute_and_used_again.
+    # A disk can be faster than a slow peer: test_a_machine_that_stays_slow_is_avoided_and_used_again.
     if mesh.disks is None:
         return
     able = np.flatnonzero(mesh.can_page & (mesh.capacity_bytes < mesh.model.total_bytes)).tolist()

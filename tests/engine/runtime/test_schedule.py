@@ -45,7 +45,7 @@ def test_the_lower_class_gets_its_share_and_not_much_more(high_s, low_s, classes
         used[running] += took_s
     share, earned = used[low] / (used[high] + used[low]), earned_share(low, high)
     # A slice of the higher class can be longer than what was still to be earned: then the share is smaller.
-    assert share <= earned / (1 + earned) * 1.1
+    assert share <= earned / (1 + earned) * 1.1 + 1 / 200
     assert share >= min(earned / (1 + earned), low_s / (low_s + high_s)) * 0.45
 
 

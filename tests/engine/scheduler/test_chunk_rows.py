@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from meshmoe.engine.kvcache.blocks import ROWS_MAX
-from meshmoe.engine.scheduler.scheduler import ROWS_MIN, ROWS_MIN_ALONE, ChunkRows
+from meshmoe.engine.scheduler.chunk_rows import ChunkRows
+from meshmoe.engine.scheduler.scheduler import ROWS_MIN, ROWS_MIN_ALONE
 
 
 def read(chunks, cost, target_s, beside, tokens, position=0):
@@ -69,5 +70,5 @@ def test_short_chunks_beside_writers_and_long_ones_alone_are_measured_apart():
     cost = lambda rows, _: 1e-3 * (2 + 0.05 * rows)  # noqa: E731
     read(chunks, cost, 4e-3, True, 500)
     read(chunks, cost, 0.1, False, 1000)
-    assert chunks.within(0.1, False) == ROWS_MAX
+    assert chunks.within(0.1, False) > 1000
     assert cost(chunks.within(4e-3, True), 0) <= 4e-3

@@ -79,7 +79,7 @@ RULES = {
     "candidate-by-locality": Rule(
         "placement/search/plan.py", "mesh.demand is not None and len(mesh.nodes) > 1", "False", "stay_at_home"
     ),
-    "candidate-that-pages": Rule("placement/search/plan.py", "if mesh.disks is None:", "if True:", "becomes_slow"),
+    "candidate-that-pages": Rule("placement/search/plan.py", "if mesh.disks is None:", "if True:", "stays_slow"),
     "candidate-fills-empty-nodes": Rule("placement/search/plan.py", "if empty:", "if False:", "fetches_only"),
     "candidate-refills-storing-nodes": Rule(
         "placement/search/plan.py", "if storing:", "if False:", "join_a_group_together"
@@ -129,6 +129,12 @@ RULES = {
         "token_s >= usual_token_s",
         "their_own_route",
     ),
+    "short-disturbances-are-hidden": Rule(
+        "placement/planner.py", "self._disturbances.hide(event, now)", "event", "a_short_disturbance"
+    ),
+    "slow-group-gets-a-second-chance": Rule(
+        "placement/group_machine.py", "min(least_s, SETTINGS.disturbance_s)", "least_s", "was_slow_once"
+    ),
     "saturated-nodes-avoid-queues": Rule(
         "placement/cost/contention.py", "len(saturated) > 1 and not has_groups", "False", "only_saturated"
     ),
@@ -165,7 +171,7 @@ RULES = {
     "pause-repays-moves": Rule(
         "placement/group_machine.py", "SETTINGS.group_retry_moves * seen.move_s[member]", "0.0", "measures_slow"
     ),
-    "pauses-grow": Rule("placement/group_machine.py", "4 * last_wait_s if is_recent else 0.0", "0.0", "always_slow"),
+    "pauses-grow": Rule("placement/group_machine.py", "4 * last_wait_s", "0.0", "always_slow"),
     "weights-yield-to-decode": Rule(
         "core/pace.py", "if is_needed or not (decodes or source_readers):", "if True:", "a_third_machine"
     ),

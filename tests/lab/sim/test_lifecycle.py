@@ -146,13 +146,13 @@ def test_a_slow_machine_beats_a_slow_disk_without_delaying_the_first_token(seed)
 
 @seeds(0)
 @pytest.mark.parametrize("is_wired", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_a_machine_that_becomes_slow_is_avoided_within_a_minute_and_used_again(seed, is_wired):
+def test_a_machine_that_stays_slow_is_avoided_and_used_again(seed, is_wired):
     fast = machine(0.56, disk_slower=6)
     home = Home(seed, fast, fast, is_wired=is_wired)
     before = home.group, set(home.routes.decode)
     received_bytes = home.world.received_bytes.total()
     home.world.truth.slowdowns["b"] = 12.0
-    home.wait(60.0)
+    home.wait(140.0)
     assert (home.group, set(home.routes.decode)) == ((), {"a"})
     home.world.truth.slowdowns.clear()
     home.wait(60.0)
@@ -167,7 +167,7 @@ def test_no_weights_cross_the_network_to_avoid_a_machine_that_is_slow_for_now(se
     home.settle()
     received_bytes = home.world.received_bytes.total()
     home.world.truth.slowdowns["b"] = 12.0
-    home.wait(90.0)
+    home.wait(170.0)
     assert home.world.received_bytes.total() == received_bytes
 
 

@@ -5,7 +5,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from meshmoe.placement.cost.contention import Saturation
 from meshmoe.placement.cost.from_graph import mesh_of
 from meshmoe.placement.cost.routing import choose_route
 from meshmoe.placement.cost.token_time import layer_times, queue_times, token_times
@@ -52,23 +51,3 @@ def test_steps_that_wait_for_the_network_hardly_delay_others():
     held[0, :, :12] = True
     held[1, :, 12:] = True
     assert queue_times(mesh, held, [0, 1]).max() < 0.05 * mesh.expert_s.min()
-
-
-def states(running):
-    saturation = Saturation()
-    found = []
-    for second, now in enumerate(running):
-        saturation.sample(1000.0 + second, running=now)
-        found.append(saturation.saturated)
-    return found
-
-
-def test_saturation_takes_a_minute_and_outlasts_a_pause():
-    found = states([True] * 120 + [False] * 40)
-    assert found.index(True) == pytest.approx(60, abs=1)
-    assert all(found[61:140])
-    assert not any(found[150:])
-
-
-def test_a_node_that_is_idle_half_of_the_time_is_not_saturated():
-    assert not any(states(([True] * 10 + [False] * 10) * 20))

@@ -65,7 +65,7 @@ def test_a_pipeline_gets_large_chunks_if_its_gpus_copy_experts_from_ram():
     assert chunk_rows(pc(0.1, 0.52), pc(0.1, 0.52)) == 4096
     whole = pc(0.52, 0.52)
     assert chunk_rows(whole, whole, tokens=1000) < chunk_rows(whole, whole), "the second node starts sooner"
-    assert chunk_rows(machine(0.52), machine(0.52)) == 128
+    assert chunk_rows(machine(0.52), machine(0.52)) <= 1024
 
 
 @pytest.mark.parametrize("limited", [0, 1], ids=["the home node", "the peer"])

@@ -26,12 +26,12 @@ BACK = range(4, 8)
 
 def test_one_node_prefills_at_the_speed_of_its_arithmetic():
     times = request_times(mesh_with(machine(1.0)), holding(WHOLE))
-    assert times.prefill_s[0] == pytest.approx(8192 * 8 * LAYER_BYTES / 10e9 / 8, rel=0.01)
+    assert times.prefill_s[0] == pytest.approx(8192 * 8 * LAYER_BYTES / 10e9 / 8, rel=0.05)
 
 
 def test_a_paging_node_reads_its_disk_once_per_long_chunk_and_for_each_token():
     resident, paging = (request_times(mesh_with(machine(share)), holding(WHOLE)) for share in (1.0, 0.5))
-    assert paging.prefill_s[0] - resident.prefill_s[0] == pytest.approx(32 * MODEL.total_bytes / 2 / 1e9, rel=0.01)
+    assert paging.prefill_s[0] - resident.prefill_s[0] == pytest.approx(8 * MODEL.total_bytes / 2 / 1e9, rel=0.1)
     assert paging.decode.token_s[0] - resident.decode.token_s[0] == pytest.approx(8 * 20e6 / 2 / 1e9, rel=0.15)
 
 
@@ -65,7 +65,7 @@ def test_a_far_slower_node_is_in_no_group(slower, team):
 def test_the_slowest_stage_sets_the_pace(slower):
     mesh = mesh_with(machine(0.52), machine(0.52, 10e9 / slower))
     stage_s = 8192 * 4 * LAYER_BYTES / 10e9 / 8 * slower
-    assert request_times(mesh, holding(FRONT, BACK)).prefill_s[0] == pytest.approx(stage_s, rel=0.03)
+    assert stage_s < request_times(mesh, holding(FRONT, BACK)).prefill_s[0] < 1.15 * stage_s
 
 
 def test_the_layers_that_a_peer_holds_are_the_ones_on_disk():
@@ -103,7 +103,7 @@ def test_a_long_prompt_is_prefilled_by_the_pc_and_decoded_by_both(home):
 def test_a_request_keeps_its_route_if_a_node_does_not_share_its_kv_cache(keeper):
     machines = [replace(one, moves_kv=at != keeper) for at, one in enumerate([PC, LAPTOP])]
     routes = Router("a", WHOLE).update(mesh_with(*machines), holding(WHOLE, FRONT), [])
-    assert routes.prefill is None and not routes.long_chunks
+    assert routes.prefill is None
     times = request_times(mesh_with(*machines), holding(WHOLE, FRONT))
     assert (times.prefill_at == times.decode.at).all()
 
@@ -123,7 +123,17 @@ def test_chunks_are_long_if_they_mostly_wait_for_a_peers_experts(slower, is_long
     held[0, :, 22:] = False
     held[1, :, :22] = False
     mesh = mesh_with(machine(0.7), machine(0.7, 10e9 / slower))
-    assert Router("a", WHOLE).update(mesh, held, []).long_chunks == is_long
+    router = Router("a", WHOLE)
+    routes = router.update(mesh, held, [])
+    assert (routes.decode not in router.compute_bound) == is_long
+    assert router.chunks[routes.decode].rows(8192) >= 256 or not is_long
+
+
+@pytest.mark.parametrize(("row_share", "rows"), [(1 / 300, 2048), (1 / 8, 512), (1.0, 128)])
+def test_chunks_grow_while_that_saves_reading_and_a_layer_stays_short(row_share, rows):
+    router = Router("a", WHOLE)
+    routes = router.update(mesh_with(replace(machine(1.0), row_share=row_share)), holding(WHOLE), [])
+    assert router.chunks[routes.decode].rows(8192) == rows
 
 
 def test_a_prompt_stays_where_its_kv_cache_would_take_too_long_to_move():

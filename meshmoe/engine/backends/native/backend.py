@@ -48,6 +48,7 @@ from meshmoe.engine.speculative import AUTO, DraftMode
 from meshmoe.native.gpu import GpuError, GpuUse
 from meshmoe.native.library import ROW, LayerTable, ModelTable, ThreadPool, WorkspaceTable, library, locked_library
 from meshmoe.native.matrix import PANEL
+from meshmoe.placement.cost.inputs import CPU_CHUNK_ROWS_MAX
 from meshmoe.transport.messages import LayerRange
 
 _log = logging.getLogger(__name__)
@@ -117,7 +118,9 @@ class NativeBackend(Backend):
     @property
     def rows_max(self) -> int:
         """See `Backend.rows_max`."""
-        return self.residents.rows_max
+        if self.gpu is not None:
+            return self.residents.rows_max
+        return max(ROWS_MAX, min(CPU_CHUNK_ROWS_MAX, self._cpu_rows_max))
 
     @property
     def pipeline_rows_max(self) -> int:

@@ -227,7 +227,7 @@ class MtpSequence(DraftSequence):
     def note(self, begin: int, hidden: Tensor) -> None:
         """Buffer the hidden states ``[n, H]`` of the tokens from position `begin` on.
 
-        Only the last `ROWS_MAX` of a GPU's long chunk are kept, because the CPU computes this layer.
+        Only the last `ROWS_MAX` of a large chunk are kept, because the CPU computes this layer.
         """
         if len(hidden) > ROWS_MAX:
             begin += len(hidden) - ROWS_MAX

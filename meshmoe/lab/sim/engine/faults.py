@@ -21,6 +21,7 @@ from meshmoe.engine.speculative import parse_draft_mode
 from meshmoe.lab.sim.engine import audit
 from meshmoe.lab.sim.engine.models import Model
 from meshmoe.lab.sim.engine.nodes import Machine, Mesh, Node
+from meshmoe.placement.balance import RouteOffer, RouteSpeed
 from meshmoe.transport.codec import CODEC, Frame
 from meshmoe.transport.messages import LayerRange
 
@@ -238,9 +239,18 @@ class Faults:
         node.engine.backend.chunk_rows = (
             {tuple(node.engine.backend.pipelines): lambda _: GPU_ROWS_MAX} if is_long else {}
         )
+        node.engine.backend.compute_bound = {route} if self._rng.random() < 0.5 else ()
+        node.engine.backend.route_offers = self._draw_offers(node, places)
         node.engine.backend.prefill_route = None
         if self._rng.random() < self._prefill_route_chance:
             self._set_prefill_route(node)
+
+    def _draw_offers(self, node: Node, places: Sequence[NodeId]) -> dict[Route | None, RouteOffer]:
+        """Offer some of the nodes that the usual route leaves out as spare routes, with any speeds."""
+        spares = [name for name in self._mesh.members if name not in places and self._rng.random() < 0.5]
+        routes = [None, *(_route(node.node, [name] * len(places)) for name in spares)]
+        offers = {route: RouteOffer(RouteSpeed(0.1, self._rng.choice((1.0, 2.0)), 0.5)) for route in routes}
+        return offers if spares else {}
 
     def _set_prefill_route(self, node: Node) -> None:
         places = self._draw_places(node)

@@ -311,18 +311,28 @@ class _TimedExperts(ResidentExperts):
         self._mesh = mesh
 
     def run(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
-        """See `ResidentExperts.run`. Work that has arrived meanwhile makes it return after one layer."""
+        """See `ResidentExperts.run`. Work that arrives meanwhile makes it return after the current layer."""
+        if self._mesh.failure_chance and self._fails(workspace):
+            if begin < end:
+                self._run_timed(workspace, begin, self._mesh.rng.randint(begin + 1, end))
+            return NO_MEMORY
+        return self._run_timed(workspace, begin, end)
+
+    def _run_timed(self, workspace: WorkspaceTable, begin: int, end: int) -> int:
+        at = begin
+        while at < end:
+            self._thread.spend(self._layer_s * (1 + _ROW_SHARE * workspace.count))
+            at = super().run(workspace, at, at + 1)
+            if at < 0 or at == end or self._node.engine.compute.hub.stop_flag.is_set:
+                return at
+        return super().run(workspace, begin, end)
+
+    def _fails(self, workspace: WorkspaceTable) -> bool:
         rows = int(workspace.count)
-        if begin < end:
-            self._thread.spend((end - begin) * self._layer_s * (1 + _ROW_SHARE * rows))
-        if not self._mesh.failure_chance:
-            return super().run(workspace, begin, end)
         table = np.frombuffer(ctypes.string_at(workspace.rows, rows * np.dtype(ROW).itemsize), ROW)
         tables = set(table["pages"].tolist())
         if not self._mesh.fails(rows, len(tables)):
-            return super().run(workspace, begin, end)
+            return False
         if len(tables) == 1:  # Several sequences are retried one by one.
             self._node.doomed.update(one.events for one in audit.requests_in(self._node.engine, workspace))
-        if begin < end:
-            super().run(workspace, begin, self._mesh.rng.randint(begin + 1, end))
-        return NO_MEMORY
+        return True

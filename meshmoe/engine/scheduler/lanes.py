@@ -1,0 +1,137 @@
+"""Spreads a node's requests over its routes. `meshmoe.placement.balance` makes the choice.
+
+A *lane* has the requests of one route. The routes share no node, so the scheduler batches each lane by itself, and all
+of them compute at once. Wherever its layers run, a request is sampled and streamed by this node.
+
+A request stays in its lane, unless that route fails or is withdrawn, or a clearly faster one falls idle. It then joins
+the usual lane, and its KV cache follows as after any change of route (`meshmoe.engine.scheduler.kv_transfers`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from time import perf_counter
+
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS
+from meshmoe.engine.kvcache.remote import Route
+from meshmoe.engine.scheduler.chunk_rows import ChunkRows
+from meshmoe.engine.scheduler.request import Request
+from meshmoe.placement.balance import Balancer, RouteLoad
+from meshmoe.placement.settings import SETTINGS
+
+_AVOIDED_S = 60.0
+"""How long a spare route gets no requests after it has failed one."""
+
+
+class Lane:
+    """The requests of one route, and the times of its steps.
+
+    Attributes:
+        route: A spare route, or None for the usual one.
+        requests: Its requests, oldest first.
+        chunk_rows: Sizes its prefill chunks.
+        decode_s: The time that this node computes in one of its decode steps; 0 before the first.
+    """
+
+    def __init__(self, route: Route | None) -> None:
+        self.route = route
+        self.requests: list[Request] = []
+        self.chunk_rows = ChunkRows()
+        self.decode_s = 0.0
+
+    @property
+    def load(self) -> RouteLoad:
+        """The work that is left."""
+        prompts = (request for request in self.requests if not request.decoding)
+        return RouteLoad(len(self.requests), sum(request.unprefilled for request in prompts))
+
+
+class Lanes:
+    """A scheduler's lanes. They belong to the compute thread.
+
+    Attributes:
+        usual: The lane of the usual route.
+    """
+
+    def __init__(self, backend: Backend, requests: Sequence[Request]) -> None:
+        """``requests`` is the scheduler's own list, oldest first."""
+        self._backend = backend
+        self._requests = requests
+        self.usual = Lane(None)
+        self._lanes: dict[Route | None, Lane] = {None: self.usual}
+        self._balancer = Balancer[Route | None](BLOCK_TOKENS)
+        self._avoided_until_s: dict[Route | None, float] = {}
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether any request is on a spare route."""
+        return len(self.usual.requests) < len(self._requests)
+
+    def in_use(self) -> list[Lane]:
+        """Return the lanes that have requests. The usual one is last, so that peers get their work first."""
+        return [lane for lane in reversed(self._lanes.values()) if lane.requests]
+
+    def of(self, request: Request) -> Lane:
+        """Return a request's lane."""
+        return self._lanes.get(request.spare_route, self.usual)
+
+    def prefill_s(self, lane: Lane) -> float:
+        """Predict the time for a lane's remaining prompts. It is infinite if its route is not offered."""
+        offer = self._backend.route_offers.get(lane.route)
+        return math.inf if offer is None else lane.load.prompt_tokens * offer.speed.prefill_s
+
+    def assign(self, request: Request) -> None:
+        """Choose the lane of a request that has just been added to the scheduler's list."""
+        offers = self._backend.route_offers
+        if len(offers) > 1:
+            now_s = perf_counter()
+            usable = {
+                route: offer
+                for route, offer in offers.items()
+                if route is None or (request.can_take(route) and now_s >= self._avoided_until_s.get(route, 0.0))
+            }
+            loads = {route: lane.load for route, lane in self._lanes.items()}
+            digests = request.digests()
+            response_tokens = min(request.writer.room, self._backend.response_tokens)
+            route = self._balancer.choose(usable, loads, digests, len(request.writer.ids), response_tokens)
+            request.spare_route = route
+            request.expected_cached_tokens = self._balancer.cached_tokens(route, digests)
+            request.is_spread = any(one.spare_route is not None for one in self._requests)
+            self._balancer.keep_only(offers)
+            self._balancer.remember(route, digests)
+        self._lanes.setdefault(request.spare_route, Lane(request.spare_route)).requests.append(request)
+
+    def remove(self, request: Request) -> None:
+        """Take out a request that has ended, and remember where its conversation can continue."""
+        self.of(request).requests.remove(request)
+        if len(self._backend.route_offers) > 1:
+            self._balancer.remember(request.spare_route, request.digests())
+
+    def fail(self, request: Request) -> None:
+        """Move a request whose pipeline has failed to the usual lane."""
+        if request.spare_route is not None:
+            self._avoided_until_s[request.spare_route] = perf_counter() + _AVOIDED_S
+            self._recall(request)
+
+    def review(self) -> None:
+        """Empty the lanes of withdrawn routes, and give an idle usual lane a request from a clearly slower one."""
+        if len(self._lanes) == 1:
+            return
+        offers = self._backend.route_offers
+        for route, lane in list(self._lanes.items())[1:]:
+            if route not in offers:
+                for request in lane.requests.copy():
+                    self._recall(request)
+                del self._lanes[route]
+                self._avoided_until_s.pop(route, None)
+            elif lane.requests and not self.usual.requests and not offers[None].others.requests:
+                is_slower = SETTINGS.peer_speed_trust * offers[route].speed.token_s > offers[None].speed.token_s
+                if is_slower and lane.requests[0].decoding:
+                    self._recall(lane.requests[0])
+
+    def _recall(self, request: Request) -> None:
+        self.of(request).requests.remove(request)
+        request.spare_route = None
+        self.usual.requests = [one for one in self._requests if one.spare_route is None]

@@ -1,0 +1,113 @@
+"""Chooses the route of each request by the load at that moment. It does no I/O.
+
+The router offers a node its usual route, and *spare* routes that share no node with it or with each other. A request
+takes the one on which it would end first, behind the work that is already there. The balancer remembers which prefixes
+it has sent where, as SGLang's cache-aware router does, so a conversation stays with its KV cache.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Generic, NamedTuple, TypeVar
+
+from meshmoe.placement.settings import SETTINGS
+
+_Route = TypeVar("_Route", bound=Hashable)
+
+_BLOCKS_MAX = 16384
+"""The most KV blocks that are remembered for each route. A route's nodes may have dropped some of them."""
+
+
+class RouteSpeed(NamedTuple):
+    """The predicted speed of a route.
+
+    Attributes:
+        prefill_s: The time per token of a prompt.
+        token_s: The time of a decode step for one request.
+        further_s: What each further request adds to that step.
+    """
+
+    prefill_s: float
+    token_s: float
+    further_s: float
+
+
+class RouteLoad(NamedTuple):
+    """The work on a route.
+
+    Attributes:
+        requests: The number of requests.
+        prompt_tokens: The tokens that they have yet to prefill.
+    """
+
+    requests: float = 0.0
+    prompt_tokens: float = 0.0
+
+
+class RouteOffer(NamedTuple):
+    """A route's speed, and the work that other nodes have given to it."""
+
+    speed: RouteSpeed
+    others: RouteLoad = RouteLoad()
+
+
+class Balancer(Generic[_Route]):
+    """Assigns one node's requests to routes."""
+
+    def __init__(self, block_tokens: int) -> None:
+        """``block_tokens`` is the number of tokens in a KV block."""
+        self._block_tokens = block_tokens
+        self._sent: dict[_Route, OrderedDict[bytes, None]] = {}
+        """For each route, the digests of the blocks that it has been given, least recently used first."""
+
+    def choose(
+        self,
+        offers: Mapping[_Route, RouteOffer],
+        loads: Mapping[_Route, RouteLoad],
+        digests: Sequence[bytes],
+        prompt_tokens: int,
+        response_tokens: float,
+    ) -> _Route:
+        """Return the route for a new request.
+
+        Args:
+            offers: The routes that it can use. The first is the usual one, which any other must beat by the margin.
+            loads: This node's own work on each route that has any.
+            digests: Those of the full blocks of its prompt.
+            prompt_tokens: The length of its prompt.
+            response_tokens: The expected length of its response.
+        """
+        cached = {route: self.cached_tokens(route, digests) for route in offers}
+        most_cached = max(cached.values())
+
+        def time_s(route: _Route) -> float:
+            speed, others = offers[route]
+            own = loads.get(route, RouteLoad())
+            # Tokens that another route has cached count twice, because computing them again also delays later requests.
+            tokens = prompt_tokens - cached[route] + most_cached - cached[route]
+            prefill_s = (others.prompt_tokens + own.prompt_tokens + tokens) * speed.prefill_s
+            return prefill_s + response_tokens * (speed.token_s + (others.requests + own.requests) * speed.further_s)
+
+        usual = next(iter(offers))
+        best = min(offers, key=time_s)
+        return best if SETTINGS.is_faster(time_s(best), time_s(usual)) else usual
+
+    def cached_tokens(self, route: _Route, digests: Sequence[bytes]) -> int:
+        """Return the length of the longest prefix that a route has been given."""
+        sent = self._sent.get(route, ())
+        blocks = next((at for at, digest in enumerate(digests) if digest not in sent), len(digests))
+        return blocks * self._block_tokens
+
+    def remember(self, route: _Route, digests: Sequence[bytes]) -> None:
+        """Record that a route has a prefix, or is about to compute it."""
+        sent = self._sent.setdefault(route, OrderedDict())
+        for digest in reversed(digests):  # A prefix is forgotten from its end.
+            sent[digest] = None
+            sent.move_to_end(digest)
+        while len(sent) > _BLOCKS_MAX:
+            sent.popitem(last=False)
+
+    def keep_only(self, routes: Mapping[_Route, object]) -> None:
+        """Forget the prefixes of all other routes."""
+        self._sent = {route: sent for route, sent in self._sent.items() if route in routes}

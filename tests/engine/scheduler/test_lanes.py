@@ -1,0 +1,246 @@
+"""A burst at one node uses every node that holds the model, and large chunks hold up nobody.
+
+The real router, scheduler and layer servers run in virtual time.
+"""
+
+import math
+from dataclasses import replace
+from itertools import pairwise
+from random import Random
+
+import networkx as nx
+import numpy as np
+import pytest
+import trio
+
+from meshmoe.core.ids import NodeId
+from meshmoe.engine.backends.base import Backend
+from meshmoe.engine.engine import EngineLimits
+from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
+from meshmoe.engine.scheduler.scheduler import Scheduler
+from meshmoe.engine.speculative import OFF
+from meshmoe.lab.sim.engine import nodes as simulated
+from meshmoe.lab.sim.engine.models import load_kind
+from meshmoe.lab.sim.engine.network import Network
+from meshmoe.lab.sim.engine.threads import Simulation
+from meshmoe.node.drivers.routes import offers_of, pipelines_of
+from meshmoe.placement.cost.from_graph import mesh_of
+from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine, ModelBytes
+from meshmoe.placement.router import Router
+from tests.engine.support import complete
+
+pytestmark = pytest.mark.xdist_group("engine simulation")  # They share their models.
+
+CPU = 0.02, 1 / 8
+GPU = 0.002, 1 / 100
+"""The time of a layer, and the share of it that each row adds."""
+
+
+def tokens(seed, count):
+    return tuple(Random(seed).choices(range(3, 259), k=count))
+
+
+def offer_routes(home, layers_s, row_share):
+    """Give the home node the routes that the router finds for machines of these speeds."""
+    backend = home.engine.backend
+    layers = len(backend.sizes.moe)
+    model = ModelBytes(np.full((layers, 32), 25_000), trunk_bytes=50_000, row_bytes=128, top_k=2)
+    graph = nx.complete_graph(list(layers_s))
+    for name, layer_s in layers_s.items():
+        graph.nodes[name][MACHINE_KEY] = Machine(10**9, layer_s / model.layer_bytes, row_share=row_share)
+    nx.set_edge_attributes(graph, 3e-4, "rtt_s")
+    nx.set_edge_attributes(graph, 125e6, "rate_bytes_per_s")
+    router = Router(home.node, backend.sizes.moe)
+    router.update(mesh_of(model, graph), np.ones((len(graph), layers, 32), bool), [])
+    backend.route_offers = offers_of(home.node, router.speeds, [])
+    backend.chunk_rows = {pipelines_of(home.node, nodes): choice.rows for nodes, choice in router.chunks.items()}
+    backend.compute_bound = {pipelines_of(home.node, nodes) for nodes in router.compute_bound}
+
+
+@pytest.fixture
+def on_a_mesh(monkeypatch):
+    def run(case, slower=(1,), device=CPU, kind="full attention"):
+        """Return the result of ``case(home engine, mesh)`` on nodes that take so many times as long as the device."""
+        layer_s, row_share = device
+        monkeypatch.setattr(simulated, "_ROW_SHARE", row_share)
+        if device == GPU:  # The scheduler then prefills the requests that arrive together before any decodes.
+            monkeypatch.setattr(Backend, "gpu_only", True)
+        model = load_kind(kind)
+        simulation = Simulation(0)
+        limits = EngineLimits(drafts=OFF, kv_cache_bytes=2000 * model.plain.native.block_bytes)
+        layers_s = {NodeId(f"n{at}"): factor * layer_s for at, factor in enumerate(slower)}
+        machine = simulated.Machine(NodeId("n0"), model.plain, limits, model.plain.experts, layer_s, 0.0)
+
+        async def main():
+            network = Network(Random(0), 1e-4, 125e6)
+            mesh = simulated.Mesh(simulation, network, model, Random(0))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(network.run)
+                for name, own_s in layers_s.items():
+                    await nursery.start(simulated.Node(mesh, replace(machine, name=name, layer_s=own_s)).run)
+                offer_routes(mesh.members["n0"], layers_s, row_share)
+                with trio.fail_after(5000):
+                    result = await case(mesh.members["n0"].engine, mesh)
+                nursery.cancel_scope.cancel()
+            return result
+
+        return simulation.run(main)
+
+    return run
+
+
+def burst_of(count, prompt_tokens=96, max_tokens=8):
+    async def case(engine, _mesh):
+        found = {}
+
+        async def one(seed):
+            result = await complete(engine, tokens(seed, prompt_tokens), max_tokens=max_tokens, ignore_eos=True)
+            found[seed] = result.ids, result.logprobs
+
+        began_s = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            for seed in range(count):
+                nursery.start_soon(one, seed)
+        return trio.current_time() - began_s, found
+
+    return case
+
+
+@pytest.mark.parametrize("device", [CPU, GPU], ids=["CPU", "GPU"])
+@pytest.mark.parametrize("count", [2, *(pytest.param(count, marks=pytest.mark.slow) for count in (3, 5, 8))])
+def test_equal_nodes_serve_a_burst_nearly_as_many_times_as_fast(on_a_mesh, count, device):
+    alone_s, expected = on_a_mesh(burst_of(4 * count, 512, 4), device=device)
+    together_s, found = on_a_mesh(burst_of(4 * count, 512, 4), [1] * count, device)
+    assert found == expected
+    assert alone_s / together_s >= 0.8 * count
+
+
+@pytest.mark.parametrize("slower", [3, 10])
+def test_a_slow_node_never_makes_a_burst_take_longer(on_a_mesh, slower):
+    alone_s, _ = on_a_mesh(burst_of(6))
+    together_s, _ = on_a_mesh(burst_of(6), [1, slower])
+    assert together_s <= 1.01 * alone_s
+
+
+@pytest.mark.parametrize("kind", ["full attention", pytest.param("linear attention", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("after_s", [0.3, 5.0], ids=["in a chunk", "later"])
+def test_a_burst_has_one_nodes_tokens_although_a_spare_route_dies(on_a_mesh, kind, after_s):
+    burst = burst_of(4, 300, 40)
+
+    async def with_a_crash(engine, mesh):
+        async def crash():
+            await trio.sleep(after_s)
+            assert "n1" in engine.routed_load("n0")
+            mesh.network.detach("n1")
+            mesh.members["n1"].life.cancel()
+            await trio.sleep(1)
+            mesh.declare_dead("n1")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(crash)
+            return await burst(engine, mesh)
+
+    assert on_a_mesh(with_a_crash, [1, 1], kind=kind)[1] == on_a_mesh(burst, kind=kind)[1]
+
+
+@pytest.mark.slow
+def test_follow_up_turns_find_their_cache(on_a_mesh):
+    hits = []
+
+    async def converse(engine, seed):
+        rng = Random(seed)
+        prompt = tokens(seed, rng.randrange(200, 600))
+        for turn in range(5):
+            await trio.sleep(rng.expovariate(1 / 5))
+            result = await complete(engine, prompt, max_tokens=12, ignore_eos=True)
+            if turn:
+                hits.append(result.finish.stats.shared_tokens >= len(prompt) - 100)
+            prompt += (*result.ids, *tokens(f"{seed} {turn}", 30))
+
+    async def case(engine, mesh):
+        engine.backend.response_tokens = 12
+        for node in mesh.members.values():  # Otherwise, a copy of the cache would hide a wrong route.
+            node.engine.backend.remote_cache._source._offers = False
+        async with trio.open_nursery() as nursery:
+            for seed in range(9):
+                nursery.start_soon(converse, engine, seed)
+        return mesh.members["n0"].client.calls_by_peer
+
+    assert set(on_a_mesh(case, [1, 1, 1])) == {"n1", "n2"}
+    assert sum(hits) > 0.9 * len(hits)
+
+
+def test_a_request_returns_from_a_slower_route_when_the_usual_one_falls_idle(on_a_mesh):
+    async def case(engine, _mesh):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: complete(engine, tokens(0, 900), max_tokens=1))
+            await trio.sleep(0.1)
+            engine.backend.response_tokens = 4
+            nursery.start_soon(lambda: complete(engine, tokens(1, 8), max_tokens=300, ignore_eos=True))
+            await trio.sleep(2)
+            before = set(engine.routed_load("n0"))
+            await trio.sleep(15)
+            return before, set(engine.routed_load("n0"))
+
+    assert on_a_mesh(case, [1, 3]) == ({"n0", "n1"}, {"n0"})
+
+
+@pytest.fixture
+def large_chunk(monkeypatch):
+    """Is set when a step of over 256 rows begins."""
+    begun = []
+    forward = Scheduler._forward
+
+    def noting(scheduler, batch, step):
+        if sum(step.chunks) > 256:
+            begun.append(sum(step.chunks))
+        return forward(scheduler, batch, step)
+
+    monkeypatch.setattr(Scheduler, "_forward", noting)
+
+    async def wait():
+        while not begun:
+            await trio.sleep(0.01)
+
+    return wait
+
+
+FAST_CPU = 0.01, 1 / 16
+
+
+def test_a_short_request_waits_for_one_layer_of_a_large_chunk_and_then_never(on_a_mesh, large_chunk):
+    async def case(engine, _mesh):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: complete(engine, tokens(0, 1500), max_tokens=1))
+            await large_chunk()
+            times_s = [trio.current_time()]
+            request = GenerationRequest(
+                prompt_ids=tokens(1, 8), sampling=SamplingParams(max_tokens=40, ignore_eos=True)
+            )
+            async with engine.generate(request) as events:
+                times_s += [trio.current_time() async for event in events if isinstance(event, TokenEvent)]
+        return [later - earlier for earlier, later in pairwise(times_s)], len(engine.backend.sizes.moe)
+
+    (first_s, *pauses_s), layers = on_a_mesh(case, device=FAST_CPU)
+    step_s = layers * FAST_CPU[0]
+    assert first_s < 0.5 + 2 * step_s
+    assert max(pauses_s) < 1.5 * step_s
+
+
+def test_a_cancelled_request_leaves_a_large_chunk_after_one_layer(on_a_mesh, large_chunk):
+    async def case(engine, _mesh):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: complete(engine, tokens(0, 1500), max_tokens=1))
+            await large_chunk()
+            began_s = trio.current_time()
+            nursery.cancel_scope.cancel()
+        return trio.current_time() - began_s
+
+    assert on_a_mesh(case, device=FAST_CPU) <= 0.5
+
+
+@pytest.mark.parametrize("kind", ["full attention", pytest.param("linear attention", marks=pytest.mark.slow)])
+def test_the_size_of_chunks_changes_no_bit(on_a_mesh, kind):
+    devices = (0.1, 1.0), FAST_CPU, (1e-6, math.ulp(1.0))
+    first, *others = (on_a_mesh(burst_of(1, 1500), device=device, kind=kind)[1] for device in devices)
+    assert others == [first, first]

@@ -1,0 +1,87 @@
+"""Which spare routes a node has, and which route a request takes."""
+
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshmoe.placement.balance import Balancer, RouteLoad, RouteOffer, RouteSpeed
+from meshmoe.placement.router import Router
+from tests.placement.unequal_meshes import FRONT, WHOLE, holding, machine, mesh_with
+
+SPEED = RouteSpeed(prefill_s=0.01, token_s=0.1, further_s=0.05)
+TWO = {"usual": RouteOffer(SPEED), "spare": RouteOffer(SPEED)}
+BACK = range(4, 8)
+
+
+def routes_of(machines, held, router=None):
+    router = router or Router("a", WHOLE)
+    router.update(mesh_with(*machines), held, [])
+    return ["".join(nodes) for nodes in router.speeds]
+
+
+def digests(name, blocks):
+    return [f"{name} {at}".encode() for at in range(blocks)]
+
+
+def test_each_node_that_holds_the_model_is_a_route():
+    assert routes_of([machine(1.0)] * 3, holding(WHOLE, WHOLE, WHOLE)) == ["a" * 8, "b" * 8, "c" * 8]
+
+
+def test_two_pipelines_are_two_routes():
+    usual, spare = routes_of([machine(0.52)] * 4, holding(FRONT, BACK, FRONT, BACK))
+    assert {*usual, *spare} == set("abcd") and not set(usual) & set(spare)
+
+
+def test_a_node_that_would_call_remote_experts_is_no_route():
+    assert routes_of([machine(1.0), machine(0.52)], holding(WHOLE, FRONT)) == ["a" * 8]
+
+
+def test_a_far_slower_node_is_no_route():
+    assert routes_of([machine(1.0), machine(1.0, 1e9)], holding(WHOLE, WHOLE)) == ["a" * 8]
+
+
+def test_a_slow_home_node_is_a_spare_route_of_its_own_requests():
+    assert routes_of([machine(1.0, 5e9), machine(1.0)], holding(WHOLE, WHOLE)) == ["b" * 8, "a" * 8]
+
+
+def test_noise_does_not_change_a_spare_route():
+    router = Router("a", WHOLE)
+    held = holding(WHOLE, range(6), range(2, 8))
+    found = set()
+    for noise in (0.9, 1.1, 0.9):
+        noisy = replace(machine(0.8), read_s=noise * machine(0.8).read_s)
+        found.add(tuple(routes_of([machine(1.0), noisy, machine(0.8)], held, router)))
+    assert [len(routes) for routes in found] == [2]
+
+
+def test_a_lone_request_takes_the_usual_route():
+    nearly = {"usual": RouteOffer(SPEED), "spare": RouteOffer(SPEED._replace(token_s=0.098))}
+    assert Balancer(32).choose(nearly, {}, [], 10, 100) == "usual"
+
+
+def test_a_request_avoids_the_work_of_other_nodes():
+    offers = TWO | {"usual": RouteOffer(SPEED, RouteLoad(1, 0))}
+    assert Balancer(32).choose(offers, {}, [], 10, 100) == "spare"
+
+
+@given(blocks=st.integers(30, 2000), route=st.sampled_from(list(TWO)))
+def test_a_conversation_stays_with_its_cache_beside_another_request(blocks, route):
+    balancer = Balancer(32)
+    balancer.remember(route, digests("chat", blocks))
+    assert balancer.choose(TWO, {route: RouteLoad(1, 100)}, digests("chat", blocks + 1), 32 * blocks + 40, 100) == route
+
+
+def test_a_short_conversation_does_not_wait_for_a_long_prompt():
+    balancer = Balancer(32)
+    balancer.remember("usual", digests("chat", 4))
+    assert balancer.choose(TWO, {"usual": RouteLoad(1, 20_000)}, digests("chat", 5), 170, 100) == "spare"
+
+
+@pytest.mark.parametrize(("later", "cached"), [(16_000, 384), (16_384, 0)])
+def test_old_prefixes_are_forgotten_from_their_end(later, cached):
+    balancer = Balancer(1)
+    balancer.remember("usual", digests("old", 1000))
+    balancer.remember("usual", digests("new", later))
+    assert balancer.cached_tokens("usual", digests("old", 1000)) == cached
