@@ -8,7 +8,7 @@ The runtime drives it like this::
     effects = membership.handle(Tick(), now)
 
 Sources: SWIM (Das, Gupta, Motivala 2002), Lifeguard (arXiv 1707.00788), memberlist (states, buddy system, push-pull).
-docs/decisions/membership-swim.md lists the differences from them.
+`meshmoe.membership` lists the differences from them.
 """
 
 from __future__ import annotations

@@ -3,6 +3,30 @@
 The kernels are in ``kernels/``, and the host code that launches them is in ``source/gpu_host/``. Kernels are compiled
 when a model first needs them, for this GPU and the model's weight formats, and are kept in the user's cache. A `Device`
 holds everything that differs between a real GPU and an emulated one.
+
+A decode step of up to 32 rows is a chain of short kernels, recorded as a CUDA graph. On Hopper and later, each kernel
+starts while the previous one is still running, and prefetches its weights (programmatic dependent launch). A single row
+takes seven kernels per layer, and each kernel's file in ``meshmoe/native/kernels`` explains its layout.
+
+With several rows, the rows are sorted into tiles by expert, and tensor cores multiply each tile by weights that are
+read once. Prefill uses tiles of 64 rows (``prefill.h``).
+
+Recurrent layers (``recurrent.h``) prefill token by token, with the state in registers. The usual chunked form would use
+tensor cores, but its bits depend on where chunks begin, so decoding could not give the same bits as prefill.
+
+Hyper-connections (``streams.h``) keep a token's streams on the GPU, in the CPU's layout, so the CPU can finish a layer
+whose experts are on other nodes. Qwen3.8-Flash-Next's n-gram table stays on disk: the host looks up a pass's rows and
+uploads them with it.
+
+Sampling stays on the CPU, where grammars and penalties are. It skips most of the vocabulary, so it needs no kernel.
+
+Attention's long sums are exact in any order, so they run on float16 tensor cores. Prefill keeps scores and outputs in
+registers, as FlashAttention-2 does. Decode computes all chunks in parallel, and a second kernel adds them in order, so
+no block waits for another. Keys and values pass through shared memory in pieces, so the same two kernels serve every
+head size, latent and sparse attention, and a ``q8_0`` cache.
+
+NVIDIA does not document how many bits a tensor core keeps while it adds. The emulated GPU keeps only the 24 of a
+float32, and truncates. The self-test checks sums that need all 24 bits.
 """
 
 from __future__ import annotations

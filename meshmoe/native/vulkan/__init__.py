@@ -27,4 +27,40 @@ kept in an array. All 32 threads of a warp must reach each shuffle, and all thre
 Call ``share_global_memory()`` before the barriers of a kernel whose threads pass data through global memory, or
 overwrite what another has read there. Call ``expect_work()`` on the host before a launch that takes longer with a
 larger matrix or context.
+
+Watchdogs:
+
+Windows and AMD's driver in Linux 7 reset a GPU that is busy with one submission for 2 s. A submission therefore gets at
+most 2^32 multiply-adds for each compute unit, which is 0.3 s at a tenth of an AMD unit's peak. A larger grid runs in
+slices, which also keeps it within the 65,535 blocks that Intel's drivers allow. One thread block cannot be divided, and
+in prefill attention it reads the whole context, so a slow GPU can still be reset at several hundred thousand tokens.
+
+Shared memory:
+
+Every launch fits in 32 KiB, the limit of AMD's driver for Windows and of Intel's older ones. That figure comes from the
+drivers' reports in Vulkan-Profiles, which list every other feature that the kernels need, except that an early Arc
+driver lacks 64-bit integers.
+
+Copies to shared memory are synchronous, so the kernels take compact forms with fewer stages and buffers, as they do on
+Turing. These add in the same order as the full forms. Attention and recurrent layers are compiled for 32 KiB on every
+GPU, which keeps packages small; the other kernels use up to 64 KiB where the driver offers it.
+
+Cooperative matrices:
+
+Vulkan does not say which elements of a matrix a thread holds, so the weights' scales are loaded as matrices too, with a
+stride of zero. Packages hold the prefill kernels for the shapes of RDNA 3 and 4, Xe2 and NVIDIA. Those of Arc A are
+left out, because llama.cpp found them slower than dot products. Decode multiplies too few rows to fill a matrix.
+
+No vendor promises exact float16 sums, so the probe decides on attention separately. A report to the ROCm project shows
+that those of ``gfx1151`` are inexact, so expect the self-test's warning on RDNA 3.
+
+Memory:
+
+An integrated GPU gets a copy of the weights, and the CPU's pages are released. The GPU could instead read the CPU's
+memory in place, but AMD's Linux driver imports only anonymous memory, not mapped files, and a firmware carve-out would
+stay unused. A copy also works alike on CUDA. The trunk's files are named after their content, so a change in how rows
+are packed cannot revive a stale one. The price is that each start hashes the trunk.
+
+The trunk is released layer by layer, so the peak is one copy too (``python -m tests.engine.backends.gpu.unified_probe
+vulkan MODEL DIRECTORY`` measures it).
 """
