@@ -35,9 +35,13 @@ nav:
   - User's manual:
       - Installation: install.md
       - Quick start: quickstart.md
+      - Daily life: daily-life.md
+      - Configuration: configuration.md
+      - Troubleshooting: troubleshooting.md
       - GPUs: gpus.md
       - What is tested: tested.md
       - Models: models.md
+      - Predicting speed: planning.md
       - Switching and deleting models: switching.md
       - Local models: local-models.md
       - Embeddings and reranking: embeddings.md
@@ -48,6 +52,7 @@ nav:
       - Monitoring: monitoring.md
       - Security: security.md
       - Comparison: comparison.md
+  - Commands and settings: reference.md
   - For contributors:
       - Contributing: contributing.md
       - Adding a model family: adding-a-family.md
@@ -58,6 +63,8 @@ nav:
       - KV cache: kv-cache.md
       - Protocol: protocol.md
       - Message index: messages.md
+      - Edge cases: details.md
       - Decision records: decisions/README.md
       - Benchmarks: benchmarks.md
       - Profiles and topologies: topology.md
+      - Other projects: other-projects.md

@@ -1,4 +1,22 @@
-"""The embedding routes of OpenAI's and Ollama's APIs, and reranking as Cohere, Jina and llama.cpp offer it."""
+"""The embedding routes of OpenAI's and Ollama's APIs, and reranking as Cohere, Jina and llama.cpp offer it.
+
+- A node queues up to 8,192 concurrent requests, and answers 429 beyond that.
+- A request has at most 2,048 inputs or documents. The limit for one input is the model's own (``max_seq_length``, which
+  is 256 tokens for all-MiniLM-L6-v2), and never above 8,192 tokens. Padding that yields no tokens does not count, but
+  an input is refused if its first 4 million characters are almost all padding.
+- ``dimensions`` keeps the leading dimensions of each vector, before normalization. That suits only models that were
+  trained for it, such as Qwen3-Embedding.
+- Reranking returns ``results`` in order of relevance. Each has the document's ``index`` and a ``relevance_score`` from
+  0 to 1, which is the sigmoid of the model's logit.
+- Some models expect a prefix such as ``query: ``. Add it yourself, or select one of a safetensors model's prompts with
+  ``prompt_name`` or ``input_type`` (``query``, ``document``).
+- Other servers' fields that would change the result, such as ``task`` and ``raw_scores``, are refused. So are model
+  settings that cannot be applied.
+- Token ids must come from the model's own tokenizer, and include its special tokens. LangChain's ``OpenAIEmbeddings``
+  sends the ids of OpenAI's tokenizer by default. The node refuses those, because they lack the special tokens. If the
+  model has no special tokens, it cannot tell, and the vectors are wrong. In both cases, pass
+  ``check_embedding_ctx_length=False``, or use ``OllamaEmbeddings``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""``POST /infill``: code completion in the format of llama.cpp's server, which llama.vim and llama.vscode use."""
+"""``POST /infill``: code completion in the format of llama.cpp's server, which llama.vim and llama.vscode use.
+
+- ``input_prefix`` followed by ``prompt`` is the text before the cursor, and ``input_suffix`` the text after it.
+- ``input_extra`` has context from other files, as a list of ``{"filename", "text"}``.
+- ``n_predict`` is the most tokens to generate; 0 only fills the prefix cache.
+- ``n_indent`` cuts the completion before the first line that is indented less. It cannot be combined with ``stream``.
+- ``samplers``, ``t_max_predict_ms`` and ``n_cmpl`` are ignored. The other sampling fields apply.
+
+The response has ``content``, ``stop_type`` and ``timings``. A model without fill-in-the-middle tokens gets a 400. If
+the prompt is too long, this route and ``/api/generate`` drop the first of the other files, and then the code farthest
+from the cursor.
+"""
 
 from __future__ import annotations
 

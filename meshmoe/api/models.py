@@ -2,6 +2,11 @@
 
 `meshmoe.api.http.dispatch` selects the model before a handler runs. The handler validates the body and then calls
 `use_model` or `use_embedder`, so an invalid request loads nothing.
+
+``GET /v1/models`` gives each model's ``meshmoe.kind``, ``node`` and ``loaded``, and ``"images": true`` for a vision
+model. Once the mesh's model is known, ``meshmoe.sampling`` holds its recommended sampling settings. A starting node
+answers 503 until it has a model, there and on ``/api/tags``. That route omits ``capabilities`` for other nodes' chat
+models; ``/api/show`` has them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""``/api/pull`` and ``/api/delete``: Ollama's routes that change the models on this machine's disk."""
+"""``/api/pull`` and ``/api/delete``: Ollama's routes that change the models on this machine's disk.
+
+- A pull runs ``meshmoe model fetch`` on the node that receives it, with that node's ``$HF_ENDPOINT`` and ``$HF_TOKEN``.
+  It runs no code from the repository.
+- Only ``[hf.co/]OWNER/NAME[:TAG][@REVISION]`` can be downloaded. Names from Ollama's library, such as ``llama3.2``, and
+  other hosts are refused.
+- Over TCP, both routes need the API key, or ``--allow-pull`` and a client on loopback.
+- A delete unloads the model, and then does what ``meshmoe model rm`` does. It is refused for the mesh's model, for
+  another node's model, for a ``--local-model`` or one of Ollama's, and while the model is answering requests.
+"""
 
 from __future__ import annotations
 

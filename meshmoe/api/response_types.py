@@ -1,6 +1,26 @@
 """OpenAI's response bodies and stream chunks, as msgspec structs.
 
 UNSET fields are omitted from the JSON, and None becomes null. OpenAI's formats need both.
+
+A response's extra object ``meshmoe`` has these fields:
+
+- ``prompt_tokens``, ``completion_tokens``: Token counts over all choices.
+- ``images_s``, ``queue_s``, ``prefill_s``, ``decode_s``: Seconds spent encoding images, in the queue, until the first
+  token, and from there to the last. With several choices, the longest counts.
+- ``decode_steps``, ``decode_tokens``, ``tokens_per_pass``, ``tokens_per_s``: Forward passes after the first token, the
+  tokens that they produced, tokens per pass, and tokens/s.
+- ``decode_rounds``, ``prefill_rounds``, ``rounds_per_token``: How often a layer or a pipeline waited for other nodes.
+- ``drafted_tokens``, ``accepted_tokens``, ``acceptance``, ``drafted_per_pass``: Draft tokens proposed and accepted, the
+  acceptance rate (null without drafts), and draft tokens per pass.
+- ``expert_calls_local``, ``expert_calls_remote``, ``hit_ratio``: (Token, expert) pairs computed on this node and on
+  others, and the local share. A group's calls count by each member's share of the work.
+- ``sent_bytes``, ``received_bytes``, ``retries``, ``remote_wait_s``: Traffic of calls to peers (the first also of a
+  group's exchanges), repeated calls, and the time spent waiting for peers.
+
+``meshmoe run --json`` prints these fields together with ``model``, ``text``, ``reasoning``, ``token_ids`` and
+``finish_reason``. It groups the durations under ``timings`` and adds ``total_s``. ``meshmoe run`` samples with the
+model's recommended settings, and is greedy by default only for a base model that recommends none. It generates at most
+256 tokens, or with ``--chat`` as many as fit.
 """
 
 from __future__ import annotations

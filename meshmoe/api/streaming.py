@@ -2,6 +2,14 @@
 
 This module is independent of any one API. An endpoint parses its request, builds the engine requests, and passes them
 to `respond` with a `Dialect`, which formats the output for its clients.
+
+A stream is never silent for much more than 15 s, whatever its request waits for. Errors before the first token get an
+HTTP status for 10 s. The keep-alives are events without text, because the parsers of clients drop comments. On
+Anthropic's API, they can leave an empty block in the message.
+
+If a request fails after its stream has started, the error is the last event, and the ``openai`` client raises it. In
+Responses, ``response.failed`` comes before it. A client that closes its connection (not just its sending side) cancels
+the request on all nodes. A client that reads nothing for 30 s is disconnected.
 """
 
 from __future__ import annotations

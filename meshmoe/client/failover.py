@@ -2,6 +2,11 @@
 
 The next node gets the same request with the same seed and date, and therefore generates the same tokens. The client
 compares them with those that it has already received, and passes on only the rest.
+
+The client picks a seed unless the user does. If the tokens differ, as after a switch of the model, the request fails.
+Unless nodes are named, the client asks the node at its socket for the others. It can use one on the same machine, and
+one that admits it by a trusted network, or by a key that its own node has too or that is in $MESHMOE_API_KEY. If no
+node qualifies, the error says why.
 """
 
 from __future__ import annotations

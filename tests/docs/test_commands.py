@@ -4,7 +4,8 @@ A fenced block of ``sh`` or ``python`` is run as it stands, in a directory of it
 on the default socket. Not run but checked are
 
 - lines of a command that lives until it is stopped (``meshmoe join``): its options are parsed as it does itself;
-- blocks after a comment ``<!-- not run: WHY -->``: ``meshmoe`` lines are parsed, ``make`` targets must exist.
+- blocks after a comment ``<!-- not run: WHY -->``: ``meshmoe`` lines are parsed, ``make`` targets must exist;
+- blocks after a comment ``<!-- on MACHINE -->``, which `tests.docs.test_walkthroughs` runs in their order.
 
 A reason is required, so that the exceptions can be read in the source of the pages.
 """
@@ -26,7 +27,8 @@ from tests.docs.running import RunningNode
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 LIVES_ON = re.compile(r"^meshmoe join\b")
 FENCE = re.compile(
-    r"(?:<!-- not run: (?P<why>[^>]+) -->\n+)?^(?P<indent> *)```(?P<language>sh|python)\n(?P<body>.*?)^ *```$",
+    r"(?:<!-- (?:not run: (?P<why>[^>]+)|on (?P<machine>\w+)) -->\n+)?"
+    r"^(?P<indent> *)```(?P<language>sh|python)\n(?P<body>.*?)^ *```$",
     re.MULTILINE | re.DOTALL,
 )
 BLOCK_S_MAX = 300
@@ -59,7 +61,8 @@ def blocks() -> Iterator[Block]:
         for match in FENCE.finditer(text):
             body = "".join(line.removeprefix(match["indent"]) for line in match["body"].splitlines(keepends=True))
             line = text.count("\n", 0, match.start("language")) + 1
-            yield Block(str(page.relative_to(ROOT)), line, match["language"], body, match["why"])
+            why_not = "test_walkthroughs.py runs it" if match["machine"] else match["why"]
+            yield Block(str(page.relative_to(ROOT)), line, match["language"], body, why_not)
 
 
 BLOCKS = list(blocks())

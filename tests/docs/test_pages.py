@@ -12,15 +12,20 @@ from pathlib import Path
 import pytest
 
 from tests.docs.message_page import PAGE, page
+from tests.docs.reference_page import REFERENCE, reference
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-MANUAL_WORDS_MAX = 22_000
+MANUAL_WORDS_MAX = 15_000
 ALL_WORDS_MAX = 45_000
 
 
 def test_the_message_reference_is_current() -> None:
     assert PAGE.read_text(encoding="utf-8") == page(), "run `python -m tests.docs.message_page`"
+
+
+def test_the_reference_of_commands_and_settings_is_current() -> None:
+    assert REFERENCE.read_text(encoding="utf-8") == reference(), "run `python -m tests.docs.reference_page`"
 
 
 @pytest.mark.parametrize("source", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
@@ -54,7 +59,7 @@ def manual() -> set[Path]:
 
 def test_every_page_is_either_for_users_or_for_contributors() -> None:
     records = listed_under("Decision records", ROOT / "docs" / "decisions" / "README.md")
-    assert listed_under("For contributors") | records == set(PAGES) - manual()
+    assert listed_under("For contributors") | records == set(PAGES) - manual() - {REFERENCE}
 
 
 def test_the_manual_stays_short() -> None:
@@ -62,7 +67,14 @@ def test_the_manual_stays_short() -> None:
 
 
 def test_all_pages_together_stay_short() -> None:
-    assert words_in(PAGES) < ALL_WORDS_MAX, "cut repeats and old runs, or move details to a docstring"
+    assert words_in(set(PAGES) - {REFERENCE}) < ALL_WORDS_MAX, "cut repeats, or move details to a docstring"
+
+
+def test_the_modules_with_the_edge_cases_exist() -> None:
+    table = (ROOT / "docs" / "details.md").read_text(encoding="utf-8").partition("|---|")[2]
+    modules = [ROOT.joinpath("meshmoe", *name.split(".")) for name in re.findall(r"`([\w.]+)`", table)]
+    assert modules
+    assert [module for module in modules if not module.is_dir() and not module.with_suffix(".py").exists()] == []
 
 
 def anchor_of(heading: str) -> str:

@@ -1,4 +1,11 @@
-"""Tells local clients where the APIs are: this node's (``GET /mesh/address``) and its peers' (``/mesh/fallbacks``)."""
+"""Tells local clients where the APIs are: this node's (``GET /mesh/address``) and its peers' (``/mesh/fallbacks``).
+
+A client learns the other nodes' APIs from its own node, which has them from gossip. Because gossip can be forged,
+addresses are verified. Use a random API key, because members see signatures made with it.
+
+The node gives its own key to a client on its socket for this, whose user can read the key's file anyway. Do not expose
+the socket through a proxy. Without TLS, whoever takes over a signed address receives the key.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Settings for clients on other machines: networks that are trusted for inference without an API key, and TLS."""
+"""Settings for clients on other machines: networks that are trusted for inference without an API key, and TLS.
+
+Machines in a trusted network may not pull or delete models, or read the status or the metrics, so the web page still
+needs the key. Their ``Host`` must be an IP address, a name without a dot, a name in ``.local``, ``.lan``, ``.internal``
+or ``.home.arpa``, or the host of a ``--cors-origin``.
+
+A page from a ``--cors-origin`` gets CORS headers, and needs the key if the node has one. On a node without a key,
+``Host`` may also name that origin, or be ``host.docker.internal``.
+
+The certificate and the key are PEM files, the key must not be encrypted, and a renewed certificate needs a restart.
+"""
 
 from __future__ import annotations
 

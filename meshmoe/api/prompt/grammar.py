@@ -4,6 +4,14 @@ The engine samples only tokens that the grammar allows. The grammar is written i
 the model's own tool call syntax, so the output is parsed like any other answer.
 
 llguidance matches text with ordinary tokens only. Added tokens, which most markers are, must be referenced by id.
+
+For JSON schemas:
+
+- Keywords that cannot be enforced (``not``, ``if``, ``uniqueItems``) are rejected.
+- If a schema lists ``properties`` and says nothing about additional ones, none are generated.
+- After 64 digits, a number ends as soon as its schema allows. The same applies to a string whose pattern allows digits
+  but no letters. Strings and arrays are limited only by ``maxLength``, ``maxItems`` and ``max_tokens``.
+- Non-standard formats (``path``, ``binary``) and patterns with lookahead or lookbehind are not enforced.
 """
 
 from __future__ import annotations

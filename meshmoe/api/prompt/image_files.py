@@ -1,4 +1,21 @@
-"""Gets the bytes of an image: from the request itself, or from a URL or directory that the node may fetch from."""
+"""Gets the bytes of an image: from the request itself, or from a URL or directory that the node may fetch from.
+
+What a client can expect of images, which a text-only model rejects:
+
+- The formats are PNG, JPEG, WebP and the first frame of a GIF. The EXIF orientation is applied, and transparent areas
+  become white.
+- An image may have at most 20 MiB and 51 million pixels, and a message at most 32 images. Larger or damaged images are
+  rejected.
+- An image is scaled down to 1,280 tokens (1.3 megapixels with Qwen), or to the model's own limit if that is lower.
+  ``meshmoe join --image-max-tokens N`` sets another limit: more keeps finer detail, but encoding takes much longer.
+  Gemma 4 uses 280 by default, and up to 1,120.
+- A URL or a path is rejected unless it lies under a location given with ``--images-from https://HOST/`` or
+  ``--images-from DIR``. Redirects are not followed.
+- Images need the chat template, so ``/v1/completions`` and ``/api/generate`` with ``raw`` reject them.
+- A rejected image causes an error only when it is in the newest message. In earlier messages it is replaced by a short
+  note, so the conversation can continue.
+- The ``context`` field of Ollama's ``/api/generate`` does not keep images. Use ``/api/chat`` for follow-up questions.
+"""
 
 from __future__ import annotations
 

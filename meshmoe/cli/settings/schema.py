@@ -60,7 +60,7 @@ def option_for(key: str, options: Mapping[str, click.Option]) -> click.Option:
     if (positive := key.removeprefix("no-")) in options and options[positive].is_flag:
         raise ConfigError(f"is not a setting: write {positive} = false")
     near = difflib.get_close_matches(key, options, 1)
-    hint = f"did you mean {near[0]}?" if near else "`meshmoe settings --help` explains the keys"
+    hint = f"did you mean {near[0]}?" if near else "the keys are the flags in `meshmoe join --help`"
     raise ConfigError(f"is not a setting: {hint}")
 
 

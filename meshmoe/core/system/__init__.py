@@ -8,6 +8,21 @@
 `base.System` documents the interface, and each system has one file. No other module asks which system it runs on
 (``tests/core/test_system.py`` checks this). Importing the package needs only the standard library, because the build
 hook uses it before any dependency is installed.
+
+On Windows:
+
+- directories: ``state``, ``cache``, ``data`` and ``config`` in ``%LOCALAPPDATA%/meshmoe``. The XDG variables move them.
+  The node's key and the mesh secret have an access list with only your account.
+- the socket: ``%LOCALAPPDATA%/meshmoe/meshmoe.sock`` is a private file that holds a loopback port and a key. The
+  commands and ``meshmoe.connect`` use it, and both sides prove that they have the key before a request is sent. Other
+  programs need ``--http``.
+- latency between nodes: It is higher, because calls go through Python: pyzmq's Windows wheel does not expose libzmq to
+  the C library.
+- restarts: A node that restarts itself to adopt another mesh's model becomes a new process in the same window, so the
+  prompt returns while it keeps running.
+
+Nodes on Windows and macOS cannot announce a smaller TCP segment size, so a tunnel between two of them must have the
+right MTU.
 """
 
 import sys

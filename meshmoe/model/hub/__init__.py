@@ -1,1 +1,21 @@
-"""Downloads whole or partial models from a Hugging Face hub."""
+"""Downloads whole or partial models from a Hugging Face hub.
+
+- A name that matches several models is rejected with a list of the candidates.
+- A complete copy of the named revision (by default ``main``) on disk or in the hub's cache (``~/.cache/huggingface``)
+  is served without contacting the hub.
+- Weights that another download, that cache or Ollama has are hard-linked, so do not edit them in place. ``--to`` copies
+  them.
+- A download that would replace a file which you have added or changed is refused.
+- Repeat the command to resume an interrupted download. An update needs disk space for the files that changed, and
+  replaces the old revision only when it is complete.
+- A machine that joins without the model's files gets them from its peers, or from the hub where that is faster.
+  ``HF_HUB_OFFLINE=1`` turns the hub off.
+- ``$HTTPS_PROXY`` and ``$ALL_PROXY`` set an HTTP or SOCKS 5 proxy, ``$HF_ENDPOINT`` selects another hub, and
+  ``$HF_TOKEN`` gives access to private and gated models.
+- ``model fetch --json`` prints lines of ``{"activity", "done_bytes", "total_bytes"}``, and then ``{"model", "kind",
+  "path"}``.
+
+The parts of ``--part K/N`` together cover all experts, whereas ``--capacity SIZE`` downloads as many as fit. Without
+``--manifest``, all weights are streamed once to compute their digests. Repeat the command to resume, or to add experts
+(``--part 1-2/3``). Give ``meshmoe join`` at least as much capacity as you downloaded.
+"""

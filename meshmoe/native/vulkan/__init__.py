@@ -63,4 +63,19 @@ are packed cannot revive a stale one. The price is that each start hashes the tr
 
 The trunk is released layer by layer, so the peak is one copy too (``python -m tests.engine.backends.gpu.unified_probe
 vulkan MODEL DIRECTORY`` measures it).
+
+What users see:
+
+Prefill uses the GPU's matrix units (cooperative matrices) where the driver offers them. If that is slower on your GPU,
+set ``MESHMOE_VULKAN_MATRICES=off``.
+
+- The driver compiles each kernel at its first launch, so the first start and the first long prompt are slower; with
+  Intel's Linux driver, by a minute or more.
+- The output head must fit in one allocation, often 2 or 4 GiB. Only unquantized heads of large models exceed that, and
+  ``--weights 8bit`` halves them.
+- If the driver resets a slow GPU at a very long context, the node continues on its CPU. On Linux, the kernel parameter
+  ``amdgpu.lockup_timeout=20000`` allows 20 s instead of 2 s.
+
+If kernels are missing, for example for a model with unusual head sizes, the node names the version of PyPI's
+``ziglang`` to install, which then compiles them at the first start.
 """

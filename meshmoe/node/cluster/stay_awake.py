@@ -1,4 +1,8 @@
-"""Keeps an unattended machine from falling asleep while other nodes rely on its experts."""
+"""Keeps an unattended machine from falling asleep while other nodes rely on its experts.
+
+macOS lists the request in ``pmset -g assertions``, Windows in ``powercfg /requests``, and Linux in ``systemd-inhibit
+--list``. If the request fails, the node logs a warning.
+"""
 
 from __future__ import annotations
 

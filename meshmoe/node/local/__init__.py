@@ -1,1 +1,51 @@
-"""Local models: those that one node runs by itself, beside the model that the mesh shares."""
+"""Local models: those that one node runs by itself, beside the model that the mesh shares.
+
+The node needs no restart, and notices updated files within 5 s. An inference request never starts a download, and a
+name that no node has gets a 404 with the names that exist. ``meshmoe list``, the web page, ``/v1/models`` and
+``/api/tags`` list the models of all nodes, and ``meshmoe ps`` and ``/api/ps`` those that are loaded.
+
+A model loads at its first request, and concurrent requests share one load. It is unloaded when it has been idle for
+``--keep-alive`` (5 minutes by default), or earlier, least recently used first, when another model needs its memory. A
+model is never unloaded during a request. A request's ``keep_alive`` field sets the time for its model, in seconds or as
+a duration such as ``"10m"``: 0 unloads the model after the response, and a negative value keeps it. As in Ollama, a
+request to ``/api/generate`` or ``/api/chat`` without a prompt only loads the model, or unloads it if ``keep_alive`` is
+0. The mesh's model always stays loaded.
+
+A model reserves memory for its weights and its KV cache. The cache holds 32,768 tokens or one full context, whichever
+is more, if that takes at most a quarter of the spare memory. Otherwise it is smaller, down to 4,096 tokens, and
+``/api/ps`` reports the context length that results. Without ``--local-memory``, local models use what the mesh's model
+leaves free.
+
+If models in use hold the memory that another needs, its requests wait for up to 5 minutes. A model that cannot fit gets
+a 503 at once, which says how many bytes are missing.
+
+Nodes announce their local models. A node that lacks the model, or the memory for it, forwards the request over the
+mesh's encrypted connections to a node that has it, preferably one where it is loaded. That node needs no ``--http``,
+and the response names it in the header ``x-meshmoe-node``. If it fails or is overloaded before the response has begun,
+the next node with the model is asked.
+
+There is no failover after that: a stream ends with an error event, and the client must repeat the request.
+
+If several nodes have a model, a burst at one of them is spread over all. Each request goes where it is predicted to
+finish first. A lone request stays on its node, and a conversation stays with its KV cache. The first burst makes the
+peers load the model, and no request waits for that. A peer that fails before its response begins is replaced.
+
+Only copies that give the same bits are used: the same files and meshmoe version, and a context that is no shorter.
+Embedding and reranking models, and those on the transformers backend, also need the same CPU features and
+``--threads``. A node is left out if it is four times as slow, or has not measured its speed because it holds no
+experts. ``/v1/responses`` is spread only with ``"store": false``.
+
+Limits:
+
+- Each local model has its own ``--threads`` threads. A request to one slows down the mesh's model while it runs.
+- ``--weights``, ``--dtype`` and ``--kv-cache-type`` apply only to the mesh's model. Local models are computed as
+  published, and their KV cache is not kept on disk.
+- The memory of a vision encoder, which loads at the first image, is not reserved.
+- A forwarded request must carry its images; ``--images-from`` does not apply to it. A forwarded ``/v1/responses``
+  request is stored on the node that answered, so ``GET /v1/responses/ID`` works only there.
+- While the mesh switches its model, loaded local models answer only on their own node, and under their full name.
+- A node that lacks a model forwards by name alone, even if its peers have different revisions, and does not balance the
+  load.
+- A forwarded request gets the defaults, such as ``--system``, of the node that received it.
+- A node announces about 80 models. Further ones answer only requests sent to that node.
+"""

@@ -1,1 +1,29 @@
-"""Carries out model switches on a node. `meshmoe.switching` has the protocol."""
+"""Carries out model switches on a node. `meshmoe.switching` has the protocol.
+
+The stages, which the command and the status show:
+
+- download: This machine downloads the model, unless it or the mesh has it. No other node contacts the hub.
+- ``checking``: The node computes the model's digests, and tries to load it.
+- ``preparing``: If the nodes have enough memory, each copies its share of the model from the others to its disk.
+- ``draining``: Running requests finish, for up to 5 minutes. Any that take longer end with a retryable error.
+- ``loading``: Every node frees the old model and loads the new one from its disk.
+- ``held``: The switch is complete.
+
+New requests wait while the nodes drain and load: up to 256 of them, for up to 5 minutes. Beyond that they get a 503. A
+switch can be started only through a node's local socket. After it, the old name means a local model if a node has
+downloaded it, and otherwise gets a 404 that explains the switch.
+
+If the model is damaged, unsupported or too large, or a disk is full, the switch is ``refused`` with the reason, and no
+request is interrupted. ``--force`` skips the check of the mesh's total memory. If the mesh cannot load the model after
+all, the switch is ``reverted``, and all nodes load the old model again. A switch goes on when a node fails, if the
+others have enough memory and all the weights. Of two switches at once, the later one wins.
+
+Limits:
+
+- A node needs disk space for its share of both models.
+- The memory check is an estimate. What it misses ends in a revert.
+- Loaded local models are not unloaded for a switch, so their memory does not count toward a node's default capacity.
+  Unload them first if the new model needs it.
+- A node's request counters start again at zero.
+- A model may have at most 40,000 experts.
+"""

@@ -1,4 +1,4 @@
-"""docs/api.md tells of every request field that means something here."""
+"""The manual documents every request field that means something here."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from meshmoe.api.prompt.chat_body import ChatBody
 from meshmoe.api.prompt.unsupported_fields import _REFUSED
 from meshmoe.core.errors import RequestError
 
-PAGE = (Path(__file__).parents[3] / "docs" / "api.md").read_text(encoding="utf-8")
+DOCS = Path(__file__).parents[3] / "docs"
+UNSUPPORTED = (DOCS / "reference.md").read_text(encoding="utf-8").partition("## Unsupported request fields")[2]
+PAGE = (DOCS / "api.md").read_text(encoding="utf-8") + UNSUPPORTED
 
 
 def test_all_fields_are_documented() -> None:

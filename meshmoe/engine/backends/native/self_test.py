@@ -9,6 +9,15 @@ batches and draft verification. If they differ on several GPUs together, none of
 
 The passes end at about 300 tokens, so they reach neither the edge of a longer sliding window nor the top-k selection of
 sparse attention.
+
+Before a GPU serves a model for the first time, the node compares its results with the CPU's. If they are equal only
+without a feature such as tensor cores, the node works without it, which is slower. If they still differ, it uses its
+other GPUs or its CPU, or exits with ``--device cuda`` or ``vulkan``.
+
+The log, ``meshmoe status`` (``gpu_warning`` in its JSON) and ``meshmoe doctor`` report these cases. A passed test is
+cached. ``MESHMOE_GPU_SELF_TEST=off`` skips the test, with a warning.
+
+The test reaches only about 300 tokens, so it does not cover long sliding windows or sparse attention.
 """
 
 from __future__ import annotations

@@ -1,0 +1,137 @@
+"""Writes docs/reference.md from the commands' help texts: ``python -m tests.docs.reference_page``."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+import textwrap
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import click
+
+from meshmoe.api.openai.completions import CompletionBody
+from meshmoe.api.openai.response_input import ResponsesBody
+from meshmoe.api.prompt.chat_body import ChatBody
+from meshmoe.api.prompt.unsupported_fields import _REFUSED
+from meshmoe.cli.join_options import join_parameters
+from meshmoe.cli.main import _SECTIONS, cli
+from meshmoe.cli.settings.schema import PLACES, options_by_key
+
+REFERENCE = Path(__file__).parents[2] / "docs" / "reference.md"
+
+HEAD = """# Commands and settings
+
+`python -m tests.docs.reference_page` generates this page from the code. `meshmoe COMMAND --help` prints the same text,
+and also describes the commands for developers.
+"""
+
+
+class MarkdownFormatter(click.HelpFormatter):
+    """Collects a command's help as paragraphs of Markdown."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.paragraphs: list[str] = []
+
+    def write_usage(self, prog: str, args: str = "", prefix: str | None = None) -> None:
+        self.paragraphs.append(fenced(f"{prog} {args}"))
+
+    def write_heading(self, heading: str) -> None:
+        if heading not in ("Options", "Commands"):
+            self.paragraphs.append(f"**{heading}**")
+
+    def write_text(self, text: str) -> None:
+        for paragraph in inspect.cleandoc(text).split("\n\n"):
+            if paragraph.startswith("\b\n"):  # click's mark for lines that must not be wrapped
+                self.paragraphs.append(fenced(textwrap.dedent(paragraph[2:])))
+            else:
+                self.paragraphs.append(escaped(paragraph))
+
+    def write_dl(self, rows: Iterable[tuple[str, str]], col_max: int = 30, col_spacing: int = 2) -> None:
+        options = [(name, text) for name, text in rows if name.startswith("-") and not name.endswith("--help")]
+        if options:
+            self.paragraphs.append(table("option", "effect", [(code(name), escaped(text)) for name, text in options]))
+
+
+def fenced(text: str) -> str:
+    return f"```text\n{text}\n```"
+
+
+def code(text: str) -> str:
+    """Format alternatives such as ``[on|off]`` as code, without the bar that would end a table's cell."""
+    return " or ".join(f"`{one}`" for one in re.sub(r"[\[\]]", "", text).split("|"))
+
+
+def escaped(text: str) -> str:
+    """Join the lines of a help text, and escape what Markdown would interpret outside of its code spans."""
+    parts = " ".join(text.split()).split("`")
+    parts[::2] = [re.sub(r"([\[\]*|])", r"\\\1", part).replace("<", "&lt;") for part in parts[::2]]
+    return "`".join(parts)
+
+
+def table(left: str, right: str, rows: Iterable[tuple[str, str]]) -> str:
+    return "\n".join([f"| {left} | {right} |", "|---|---|", *(f"| {one} | {other} |" for one, other in rows)])
+
+
+def sections(name: str, parent: click.Context) -> Iterator[str]:
+    """Yield the paragraphs of a command and of its subcommands."""
+    assert isinstance(parent.command, click.Group)
+    command = parent.command.get_command(parent, name)
+    if command is None or command.hidden:
+        return
+    context = click.Context(command, info_name=name, parent=parent)
+    formatter = MarkdownFormatter()
+    command.format_help(context, formatter)
+    yield f"### {context.command_path}"
+    yield from formatter.paragraphs
+    if isinstance(command, click.Group):
+        for inner in command.list_commands(context):
+            yield from sections(inner, context)
+
+
+def settings() -> Iterator[str]:
+    """Yield the paragraphs that list every key of the settings file."""
+    rows = []
+    for key, option in sorted(options_by_key(join_parameters()).items()):
+        if key != option.opts[0].removeprefix("--") and not option.is_flag:  # an earlier name
+            continue
+        if option.is_flag:
+            value = "`true` or `false`"
+        elif isinstance(option.type, click.Choice):
+            value = ", ".join(f"`{choice}`" for choice in option.type.choices)
+        else:
+            value = code("DIR" if key in PLACES else option.metavar or option.type.name.upper())
+        rows.append((f"`{key}`", f"{value}, or a list of them" if option.multiple else value))
+    places = " and ".join(f"`{place}`" for place in PLACES)
+    yield "## Settings"
+    yield (
+        "Each key does the same as the flag of [`meshmoe join`](#meshmoe-join) that has its name. "
+        f"[`meshmoe settings`](#meshmoe-settings) describes {places}, which are not flags."
+    )
+    yield table("key", "value", rows)
+
+
+def unsupported_fields() -> Iterator[str]:
+    """Yield the paragraphs that list the fields which no OpenAI endpoint supports."""
+    supported = {name for body in (ChatBody, CompletionBody, ResponsesBody) for name in body.__struct_fields__}
+    yield "## Unsupported request fields"
+    yield "The [API](api.md#request-fields) refuses another endpoint's fields and these, unless they are switched off:"
+    yield ", ".join(f"`{name}`" for name in sorted(_REFUSED.keys() - supported)) + "."
+
+
+def reference() -> str:
+    """Return the whole page."""
+    root = click.Context(cli, info_name="meshmoe")
+    paragraphs = []
+    for heading, names in _SECTIONS.items():
+        if heading != "For developers":
+            paragraphs.append(f"## {heading}")
+            paragraphs += [paragraph for name in names for paragraph in sections(name, root)]
+    return "\n\n".join([HEAD.strip(), *paragraphs, *settings(), *unsupported_fields()]) + "\n"
+
+
+if __name__ == "__main__":
+    REFERENCE.write_text(reference(), encoding="utf-8")
+    sys.stdout.write(f"{REFERENCE}\n")
