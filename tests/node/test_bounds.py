@@ -1,4 +1,4 @@
-"""What a node does when its box runs out of something, or its clock jumps (docs/operations.md says what)."""
+"""What a node does when its box runs out of something, or its clock jumps (`meshmoe.node` says what)."""
 
 from __future__ import annotations
 
