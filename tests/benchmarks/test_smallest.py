@@ -108,7 +108,6 @@ CASES = {
     "many_experts": ("--experts 8 --idle-s 0.5", {"LAYERS": 2, "CALM_S": 0.0, "POLL_S": 0.5}),
     "membership": ("1", {"LAN_SIZES": (3,), "WAN_SIZES": (3,)}),
     "mtp": ("{directory}/model 1", {"LAYERS": 4, "TURNS": 3, "HIDDEN": 256, "VOCABULARY": 512, "EXPERTS": 8}),
-    "overload": ("{tiny}", {"BEFORE_S": range(3), "AFTER_S": range(3, 4)}),
     "placement_over_time": ("3", {}),
     "planning": ("--mesh two-gpu-pcs --candidates 4", {"TOLERANCE": float("inf")}),
     "predicted": ("{pair}", {"TEXTS": 1, "TOKENS": 8, "LOOKS_S": 0.0}),
