@@ -15,21 +15,23 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
 from meshmoe.core.errors import MeshmoeError, NotReadyError, PeerError
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.messages import LocalModelInfo, ModelOffer
+from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.peers import RATE_UNKNOWN_BYTES_PER_S
 from meshmoe.node.local.balancer import Balancer, Copy, Prompt
 from meshmoe.node.local.catalog import CatalogEntry
+from meshmoe.node.local.forwarding import Forwarding
 from meshmoe.node.local.identity import identity_of
+from meshmoe.node.local.residency import Residency
+from meshmoe.node.settings import NodeSettings
+from meshmoe.node.worker import Worker
 from meshmoe.transport.messages import ExpectedModel, RequestHead
-
-if TYPE_CHECKING:
-    from meshmoe.node.local.registry import Host, ModelRegistry
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +49,25 @@ _AVOIDED_S = 30.0
 
 _LOAD_BYTES_PER_S = 500e6
 """The assumed rate at which this node loads a model again."""
+
+
+class _Registry(Protocol):
+    """The part of `meshmoe.node.local.registry.ModelRegistry` that spreading uses."""
+
+    residency: Residency | None
+    forwarding: Forwarding | None
+
+    def announce(self) -> None:
+        """Publish this node's local models if they have changed."""
+
+
+class _Host(Protocol):
+    """The part of the node that spreading uses."""
+
+    settings: NodeSettings
+    phase: str
+    network: Network | None
+    worker: Worker | None
 
 
 class Lender(NamedTuple):
@@ -80,7 +101,7 @@ class _Model:
 class Spreading:
     """Both ends of spreading: the node that the client talks to, and the peer that lends its copy."""
 
-    def __init__(self, registry: ModelRegistry, host: Host, nursery: trio.Nursery) -> None:
+    def __init__(self, registry: _Registry, host: _Host, nursery: trio.Nursery) -> None:
         """Peers are asked to load models in ``nursery``."""
         self._registry = registry
         self._host = host

@@ -18,8 +18,9 @@ from meshmoe.engine.engine import open_engine
 from tests.engine.support import Scattered, complete, edge, edge_pool, subset, until, with_engine
 
 
-def test_a_peers_call_is_served_within_a_chunk_of_prefill():
+def test_a_peers_call_is_served_within_a_chunk_of_prefill(monkeypatch):
     """The peer's call waits for a layer, not for the chunk: between its arrival and its answer no chunk can end."""
+    monkeypatch.setattr("meshmoe.engine.scheduler.chunk_rows.ChunkRows.within", lambda *_: 256)
 
     async def test(engine):
         rng = random.Random(2)

@@ -120,7 +120,7 @@ class NativeBackend(Backend):
         """See `Backend.rows_max`."""
         if self.gpu is not None:
             return self.residents.rows_max
-        return max(ROWS_MAX, min(CPU_CHUNK_ROWS_MAX, self._cpu_rows_max))
+        return max(self.residents.rows_max, min(CPU_CHUNK_ROWS_MAX, self._cpu_rows_max))
 
     @property
     def pipeline_rows_max(self) -> int:
