@@ -473,6 +473,12 @@ class JobLoop:
         if parked or self._queue.remove(job.priority, job):
             self._unwinding.append(job)
 
+    def reprioritize(self, job: Job, priority: Priority) -> None:
+        """Move a job to another class, whether or not it is queued."""
+        if job.priority is not priority and self._queue.remove(job.priority, job):
+            self._queue.push(priority, job)
+        job.priority = priority
+
     def wake(self, job_and_call: tuple[Job, Call[Any] | Wakeup]) -> None:
         """Requeue a job if it is parked on this call or wakeup."""
         job, call = job_and_call

@@ -2,7 +2,8 @@
 
 Like the workers of `meshmoe.engine.scheduler.scheduler`, these workers loop on the compute thread: batch the queued
 steps, run one forward pass over the layer range, and reply. Decode steps run before prefill steps. Only one prefill
-step computes at a time, but another may start while it waits for a remote expert.
+step computes at a time, but another may start while it waits for a remote expert. A large chunk ends after its current
+layer once its sequence is released.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import trio
 from meshmoe.core.errors import OverloadedError, WireError
 from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend, Batch
+from meshmoe.engine.backends.peer_calls import BatchAbandonedError
 from meshmoe.engine.generation import GenerationStats
 from meshmoe.engine.kvcache.blocks import GPU_ROWS_MAX, ROWS_MAX, KvSequence, Row
 from meshmoe.engine.loaded_model import LoadedModel
@@ -37,6 +39,8 @@ EXPIRY_CHECK_S = 60.0
 RUNNING_S = 10.0
 """How long after the latest step peers' sequences count as running."""
 
+_RELEASED = "the step's sequence has been released"
+
 _log = logging.getLogger(__name__)
 
 
@@ -55,8 +59,8 @@ class LayerServer:
         self._steps: dict[int, PeerStep] = {}
         """The queued steps, oldest first, by `id`. Comparing a step with its retry would compare their tensors."""
         self._busy: set[SequenceKey] = set()
-        self._prefills: list[Batch] = []
-        """The batches that are currently in a prefill step."""
+        self._prefills: dict[Batch, PeerStep] = {}
+        """The batches that are currently in a prefill step, each with the first of its steps."""
         self._wakeups = [Wakeup() for _ in range(WORKERS)]
         self._stepped_s = -RUNNING_S
         self._relay_steps = 0
@@ -84,6 +88,13 @@ class LayerServer:
             queued = [key for step in self._queued() if step.home == home for key in _keys(step)]
             for key in queued:
                 self.sequences.release(home, key.name)
+            return
+        for step in self._queued():
+            if _is_large_chunk_of(step, home, name):
+                self._refuse(step, _RELEASED)
+        for batch, step in self._prefills.items():
+            if _is_large_chunk_of(step, home, name):  # No other step shares its batch.
+                batch.abandon()
 
     async def run(self, compute: ComputeThread) -> None:
         """Serve until cancelled. Runs on the trio thread."""
@@ -139,17 +150,19 @@ class LayerServer:
             while True:
                 group = self._schedule()
                 if not group:
+                    job.priority = Priority.PEER_DECODE  # It may be woken for a step that must interrupt a chunk.
                     wakeup.wait(job)
                     continue
                 decode = group[0].rows.decode
+                batch.peers.abandoned = False
                 if not decode:
-                    self._prefills.append(batch)
+                    self._prefills[batch] = group[0]
                 try:
-                    job.turn(Priority.PEER_DECODE if decode else Priority.PEER_PREFILL)
+                    job.turn(self._priority(group[0]))
                     self._run(batch, group)
                 finally:
                     if not decode:
-                        self._prefills.remove(batch)
+                        del self._prefills[batch]
                     self._stepped_s = perf_counter()
                     self.decode_steps += decode
                     for step in group:
@@ -157,6 +170,13 @@ class LayerServer:
                     self._ring()  # Later chunks of the same sequences may be waiting.
         finally:
             batch.close()
+
+    def _priority(self, step: PeerStep) -> Priority:
+        """Return a step's priority. A CPU's large chunk yields to this node's decode steps, which would wait long."""
+        if step.rows.decode:
+            return Priority.PEER_DECODE
+        is_large = step.rows.size > ROWS_MAX and self._backend.gpu is None
+        return Priority.PREFILL if is_large else Priority.PEER_PREFILL
 
     def _schedule(self) -> list[PeerStep]:
         """Choose the next batch: the first runnable step, and later ones for the same layer range."""
@@ -233,7 +253,7 @@ class LayerServer:
                 for sequence in sequences:
                     sequence.truncate(sequence.length)  # This empties one whose recurrent state cannot go back.
                 if len(entered) == 1:
-                    step.answer(error)
+                    step.answer(PipelineError(_RELEASED) if isinstance(error, BatchAbandonedError) else error)
                 elif [one.length for one in sequences] != [part.length for part in step.rows.sequences]:
                     step.answer(PipelineError("a failed batch has changed the recurrent state", forgotten=True))
                 else:  # Retry one by one to isolate the failure.
@@ -248,6 +268,10 @@ class LayerServer:
 
 def _keys(step: PeerStep) -> list[SequenceKey]:
     return [SequenceKey(step.home, sequence.name, step.begin, step.end) for sequence in step.rows.sequences]
+
+
+def _is_large_chunk_of(step: PeerStep, home: NodeId, name: int) -> bool:
+    return step.rows.size > ROWS_MAX and step.home == home and all(one.name == name for one in step.rows.sequences)
 
 
 def _corrected(steps: Sequence[PeerStep]) -> list[PeerStep]:

@@ -7,7 +7,8 @@ pass over a chunk of the pending prompts (`meshmoe.engine.scheduler.prefill`).
 Prefill and decode share the thread, and prefill yields after every layer (see `meshmoe.engine.runtime.job`). While
 requests decode, chunks are sized so that one layer takes no longer than a decode step, or `_CHUNK_BESIDE_S` if that is
 more. Otherwise chunks are large, because each reads nearly all experts. A large chunk waits between two layers for
-short prompts and for decode steps. On a GPU, requests that arrive together are all prefilled before any decodes.
+short prompts, and for up to `_LARGE_WAIT_S` for decode steps. On a GPU, requests that arrive together are all prefilled
+before any decodes.
 
 A GPU idles while Python runs, and the Python overhead of a step is a large part of a GPU pass. So when no other work
 is waiting, a decode step continues as a *burst* (multi-step scheduling): passes run back to back with only sampling
@@ -75,6 +76,9 @@ _CHUNK_BESIDE_S = 0.004
 CHUNK_ALONE_S = 30.0
 """Seconds that a whole prefill chunk may take when nothing decodes. Its client sees no progress meanwhile."""
 
+_LARGE_WAIT_S = 20.0
+"""How long a large chunk waits for decode steps before it gets half of the time. Other long prompts wait behind it."""
+
 BURST_S = 0.03
 _BURST_TOKENS_MAX = 15
 """Limits of a burst: the seconds that it may hold tokens back, and tokens per request (an event queue fits two)."""
@@ -139,6 +143,7 @@ class _Worker:
         running: Whether the worker has a job on the compute thread.
         step: Its current step, if any.
         lane: The lane of its latest step.
+        began_s: The ``perf_counter()`` time at which that step was scheduled.
         batch: The batch with which it runs forward passes.
     """
 
@@ -147,6 +152,7 @@ class _Worker:
         self.running = False
         self.step: ScheduledStep | None = None
         self.lane: Lane | None = None
+        self.began_s = 0.0
         self.batch: Batch | None = None
 
     @property
@@ -206,6 +212,7 @@ class Scheduler:
                 if not self._requests:
                     return
                 if not self._step(job, worker, worker.batch):
+                    job.priority = min(job.priority, Priority.PREFILL)  # It may be woken to decode beside a chunk.
                     worker.bell.wait(job)
         finally:
             worker.batch.close()
@@ -254,6 +261,7 @@ class Scheduler:
         if self._lanes.is_spread:
             self.look()  # Other lanes may have work too.
         with self._in_flight(worker, batch, step):
+            self._pace_large_steps(worker.lane)
             job.turn(self._priority(step))  # Others may run here.
             for output in self._run(batch, step):
                 if self._may_burst(output):
@@ -331,6 +339,17 @@ class Scheduler:
         if isinstance(step, _LargeStep):
             return Priority.LONG_PREFILL
         return Priority.PREFILL if step.chunks or step.ahead else Priority.DECODE
+
+    def _pace_large_steps(self, lane: Lane | None) -> None:
+        """Give an overdue large chunk the priority of a small one, except while a short prompt overtakes it."""
+        prefills = [one for one in self._workers if one.lane is lane and one.prefills]
+        is_overtaken = any(one.computing and not isinstance(one.step, _LargeStep) for one in prefills)
+        for one in prefills:
+            batch = one.batch
+            if isinstance(one.step, _LargeStep) and batch is not None and batch.peers.job.priority >= Priority.PREFILL:
+                waited_s = perf_counter() - one.began_s - batch.computed_s - batch.peers.waited_s
+                is_due = waited_s > _LARGE_WAIT_S and not is_overtaken
+                self._compute.hub.reprioritize(batch.peers.job, Priority.PREFILL if is_due else Priority.LONG_PREFILL)
 
     def _passes_through(self, request: Request) -> bool:
         """Return whether peers compute all of a request's layers, while other lanes may keep this node busy."""
@@ -537,6 +556,7 @@ class Scheduler:
         batch.peers.abandoned = False
         worker.step = step
         worker.lane = self._lanes.of(step.requests[0])
+        worker.began_s = perf_counter()
         self._turns += 1
         for request in step.requests:
             request.flight.begin()
@@ -567,6 +587,8 @@ class Scheduler:
         for worker in self._workers:
             if worker.batch is not None and worker.step is not None and worker.step.abandoned:
                 worker.batch.abandon()
+                if isinstance(worker.step, _LargeStep):  # It needs a turn to end, and to release its requests.
+                    self._compute.hub.reprioritize(worker.batch.peers.job, Priority.DECODE)
 
     def _fail(self, request: Request, error: Exception) -> None:
         if isinstance(error, PipelineError):

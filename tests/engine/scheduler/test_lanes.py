@@ -17,6 +17,8 @@ from meshmoe.core.ids import NodeId
 from meshmoe.engine.backends.base import Backend
 from meshmoe.engine.engine import EngineLimits
 from meshmoe.engine.generation import GenerationRequest, SamplingParams, TokenEvent
+from meshmoe.engine.runtime import job as job_module
+from meshmoe.engine.scheduler import scheduler as scheduler_module
 from meshmoe.engine.scheduler.scheduler import Scheduler
 from meshmoe.engine.speculative import OFF
 from meshmoe.lab.sim.engine import nodes as simulated
@@ -244,3 +246,107 @@ def test_the_size_of_chunks_changes_no_bit(on_a_mesh, kind):
     devices = (0.1, 1.0), FAST_CPU, (1e-6, math.ulp(1.0))
     first, *others = (on_a_mesh(burst_of(1, 1500), device=device, kind=kind)[1] for device in devices)
     assert others == [first, first]
+
+
+async def note_tokens(engine, times_s, max_tokens):
+    """Answer a short prompt, and append the time of each token."""
+    sampling = SamplingParams(max_tokens=max_tokens, ignore_eos=True)
+    async with engine.generate(GenerationRequest(prompt_ids=tokens(1, 8), sampling=sampling)) as events:
+        async for event in events:
+            if isinstance(event, TokenEvent):
+                times_s.append(trio.current_time())
+
+
+async def prefill_until_cancelled(engine, seed, task_status):
+    with trio.CancelScope() as scope:
+        task_status.started(scope)
+        await complete(engine, tokens(seed, 1500), max_tokens=1)
+
+
+def test_a_cancelled_request_does_not_wait_for_the_responses_that_went_before_it(on_a_mesh, large_chunk):
+    async def case(engine, _mesh):
+        async with trio.open_nursery() as nursery:
+            long = await nursery.start(prefill_until_cancelled, engine, 0)
+            await large_chunk()
+            nursery.start_soon(note_tokens, engine, [], 1000)
+            await trio.sleep(1)
+            long.cancel()
+            await trio.sleep(0.1)
+            active = engine.stats().active
+            nursery.cancel_scope.cancel()
+        return active
+
+    assert on_a_mesh(case, device=FAST_CPU) == 1
+
+
+def test_a_large_chunk_does_not_wait_for_all_of_a_long_response(on_a_mesh, large_chunk, monkeypatch):
+    monkeypatch.setattr(scheduler_module, "_LARGE_WAIT_S", 1.0)
+
+    async def case(engine, _mesh):
+        async def respond():
+            await large_chunk()
+            await note_tokens(engine, [], 1000)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(respond)
+            await complete(engine, tokens(0, 500), max_tokens=1)
+            nursery.cancel_scope.cancel()
+        return trio.current_time()
+
+    assert on_a_mesh(case, device=FAST_CPU) < 4  # The prompt alone takes 1 s, and the response 32 s.
+
+
+def test_a_worker_that_has_computed_a_large_chunk_decodes_beside_the_next_prompt(on_a_mesh, large_chunk, monkeypatch):
+    monkeypatch.setattr(scheduler_module, "_LARGE_WAIT_S", math.inf)
+    monkeypatch.setattr(job_module, "_LONG_PREFILL_SHARE", 1 / 8)
+
+    async def case(engine, _mesh):
+        times_s = []
+
+        async def respond():
+            await large_chunk()
+            await note_tokens(engine, times_s, 1000)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(respond)
+            await complete(engine, tokens(0, 500), max_tokens=1)
+            times_s[:] = [trio.current_time()]
+            await complete(engine, tokens(2, 500), max_tokens=1)
+            nursery.cancel_scope.cancel()
+        return max(later - earlier for earlier, later in pairwise([*times_s, trio.current_time()]))
+
+    assert on_a_mesh(case, device=FAST_CPU) < 0.2
+
+
+async def send_a_large_chunk_to_the_peer(engine, nursery):
+    await nursery.start(prefill_until_cancelled, engine, 0)
+    await trio.sleep(0.01)
+    scope = await nursery.start(prefill_until_cancelled, engine, 3)
+    await trio.sleep(0.3)
+    assert "n1" in engine.routed_load("n0")
+    return scope
+
+
+def test_a_cancelled_request_leaves_a_peers_large_chunk_after_one_layer(on_a_mesh):
+    async def case(engine, mesh):
+        peer = mesh.members["n1"].engine
+        async with trio.open_nursery() as nursery:
+            scope = await send_a_large_chunk_to_the_peer(engine, nursery)
+            scope.cancel()
+            await trio.sleep(0.6)
+            is_computing = peer.is_computing(within_s=0.0)
+            nursery.cancel_scope.cancel()
+        return is_computing
+
+    assert not on_a_mesh(case, [1, 1], FAST_CPU)
+
+
+def test_a_peers_own_tokens_wait_for_one_layer_of_a_large_chunk(on_a_mesh):
+    async def case(engine, mesh):
+        times_s = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(note_tokens, mesh.members["n1"].engine, times_s, 60)
+            await send_a_large_chunk_to_the_peer(engine, nursery)
+        return max(later - earlier for earlier, later in pairwise(times_s))
+
+    assert on_a_mesh(case, [1, 1], FAST_CPU) < 0.4
