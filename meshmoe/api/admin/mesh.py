@@ -102,14 +102,17 @@ def _model(request: Request, name: str) -> dict[str, Any]:
 async def health(request: Request) -> JsonResponse:
     """Answer ``GET /health``: 200 if the node can serve a request now, and otherwise 503 with the reason.
 
-    For a minute after the scheduler has failed a request for lack of progress, the reason of a 200 says so.
+    It also answers 503 for a minute after the scheduler has failed a request for lack of progress. The node still takes
+    requests then, but a load balancer should prefer another one.
     """
     service: Node = request.app.state.service
     try:
         service.require_ready()
     except MeshmoeError as error:
         return JsonResponse({"status": "unavailable", "reason": str(error)}, status_code=503)
-    return JsonResponse({"status": "ok", "reason": getattr(service, "stall", "")})  # A program's own may have none.
+    if reason := getattr(service, "stall", "") or getattr(service, "loss", ""):  # A program's own may have neither.
+        return JsonResponse({"status": "unavailable", "reason": reason}, status_code=503)
+    return JsonResponse({"status": "ok", "reason": ""})
 
 
 async def mesh_leave(request: Request) -> ASGIApp:

@@ -84,4 +84,4 @@ def test_health_reports_a_stall(served: Served) -> None:
     served.service.stall = "the scheduler made no progress"
     with served.client() as client:
         answer = client.get("/health")
-    assert (answer.status_code, answer.json()["reason"]) == (200, "the scheduler made no progress")
+    assert (answer.status_code, answer.json()["reason"]) == (503, "the scheduler made no progress")
