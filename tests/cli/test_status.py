@@ -177,6 +177,7 @@ def test_devices_memory_and_layers_of_eight_nodes(monkeypatch: pytest.MonkeyPatc
     status = healthy(8)
     assert status.coverage is not None
     status.coverage.holders_by_layer[8][0] = [1, 2]
+    status.coverage.covered = status.coverage.total
     lines = shown(monkeypatch, status, 80).splitlines()
     assert lines[0] == "Mesh      healthy: 8 of 8 nodes up, the whole model is loaded"
     assert lines[5:9] == [
@@ -295,6 +296,14 @@ def test_loading_is_named_with_the_time_left() -> None:
     )
 
 
+def test_a_small_model_is_not_called_loaded_while_experts_are_restored() -> None:
+    status = healthy(2)
+    assert status.coverage is not None
+    status.coverage.total = 24
+    status.coverage.covered = 21
+    assert summary_of(status).startswith("Mesh degraded but serving: 2 of 2 nodes up; still loading 3 of 24 experts ")
+
+
 def test_a_busy_cpu_is_named_in_the_first_line() -> None:
     status = healthy(2)
     status.peers[1].cpu_taken_percent = 50
@@ -311,6 +320,7 @@ def test_paging_from_disk_is_not_healthy() -> None:
         "Mesh degraded but serving: 1 of 1 node up; 61.0 MiB of memory is missing, so experts are paged from disk"
     )
     status.coverage.paged_bytes = 0
+    status.coverage.covered = status.coverage.total
     assert summary_of(status).startswith("Mesh healthy")
 
 

@@ -233,6 +233,9 @@ def _health(status: NodeStatus) -> tuple[str, str]:
     if problems:
         verdict = "degraded but serving" if is_degraded else "healthy but slow"
         return f"{verdict}: {nodes}; {'; '.join(problems)}", style
+    if status.coverage is not None and not is_complete:  # Too little is missing to count as a slowdown.
+        counts = f"{status.coverage.total - status.coverage.covered:,} of {plural(status.coverage.total, status.part)}"
+        return f"degraded but serving: {nodes}; still loading {counts}", "yellow"
     return f"healthy: {nodes}, the whole model is loaded", "green"
 
 
