@@ -6,6 +6,7 @@ import dataclasses
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 import trio
@@ -19,6 +20,7 @@ from meshmoe.model.store.partial import is_store
 from meshmoe.node.cluster.compatibility import require_same_release
 from meshmoe.node.cluster.network import Network
 from meshmoe.node.cluster.returning import is_returning, remember_join
+from meshmoe.node.cluster.roster_driver import last_mesh_model
 from meshmoe.node.handshake import JoinClient, NoAnswerError, RefusedError, contact_of, former_members, rejoin
 from meshmoe.node.models.finding import DIGEST_CHARS, find, paths_of
 from meshmoe.node.models.history import Choice, log_following, log_using_peers
@@ -116,6 +118,9 @@ class Arrival:
             if wanted is None or wanted.digest == digest:
                 return
         named = self.own
+        if last_digest is None and is_member:
+            last_digest = await trio.to_thread.run_sync(partial(last_mesh_model, settings, has_company=has_company))
+            self._last_digest = last_digest
         if wanted is not None:
             self.own = await switcher.open_known(wanted)
         elif not settings.peers:

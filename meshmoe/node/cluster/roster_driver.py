@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from pathlib import Path
 
@@ -14,9 +15,11 @@ from meshmoe.core.files import write_whole
 from meshmoe.core.ids import NodeId
 from meshmoe.gossip.roster import Roster
 from meshmoe.gossip.whereabouts import MemberRecord
+from meshmoe.model.store.unit_names import MANIFEST_NAME
 from meshmoe.node.cluster.peers import GossipDriver, Peers
 from meshmoe.node.cluster.returning import is_returning
 from meshmoe.node.cluster.security import Security
+from meshmoe.node.paths import stores_of
 from meshmoe.node.settings import NodeSettings
 from meshmoe.transport.base import next_beat
 
@@ -43,6 +46,21 @@ def read_roster(settings: NodeSettings, security: Security | None) -> Roster:
             reason = error.strerror if isinstance(error, OSError) else "it is damaged"
             logger.warning("%s cannot be read (%s): absent members are unknown until a peer reports them", path, reason)
     return Roster(settings.node, records, lambda node: security is None or node in security.members)
+
+
+def last_mesh_model(settings: NodeSettings, *, has_company: bool) -> str | None:
+    """Return the digest of the model that a node's mesh served last, or None if it is unknown. Reads files.
+
+    It is for a member without a custody file, which is written only with the first claim on an expert.
+    """
+    records = [record for record in read_roster(settings, None).records.values() if record.model_digest]
+    if records:
+        return max(records, key=lambda record: record.seen_s).model_digest
+    # Earlier releases kept no roster, and the record of a forgotten member names no model.
+    stores = stores_of(settings.state_dir) if has_company else []
+    manifests = filter(os.path.exists, (store / MANIFEST_NAME for store in stores))
+    newest = max(manifests, key=os.path.getmtime, default=None)
+    return None if newest is None else newest.parent.name
 
 
 class RosterDriver:

@@ -3,9 +3,12 @@
 import pytest
 import trio
 
+from meshmoe.cli.views.status_summary import summary_lines
+from meshmoe.core.errors import ExpertUnavailableError
 from meshmoe.node.cluster.roster_driver import ROSTER_FILE
-from tests.node.local.support import in_trio
-from tests.node.support import open_test_mesh
+from meshmoe.node.paths import CUSTODY_FILE
+from tests.node.local.support import client_of, in_trio
+from tests.node.support import GREEDY, open_test_mesh, written
 
 pytestmark = pytest.mark.slow
 
@@ -18,6 +21,62 @@ async def until(condition):
 
 def row(node, name):
     return next((peer for peer in node.status().peers if peer.node == name), None)
+
+
+def screen(node):
+    return " ".join(" ".join(line.plain for line in summary_lines(node.status(), 80)).split())
+
+
+async def restart_without_claims(mesh, node, peers=()):
+    """Restart a stopped node as if it had never had an expert in custody, which depends on timing in a small mesh."""
+    (node.settings.state_dir / CUSTODY_FILE).unlink(missing_ok=True)
+    return await mesh.add(node.settings.node, None, 0.3, cache_dir=node.settings.cache_dir, peers=peers)
+
+
+@pytest.mark.parametrize("has_peer_option", [False, True])
+@in_trio
+async def test_after_a_power_cut_everything_names_the_machine_that_is_still_off(tiny, tmp_path, has_peer_option):
+    async with open_test_mesh(tmp_path) as mesh:
+        cellar = await mesh.add("cellar", tiny(), 1.0)
+        attic = await mesh.add("attic", None, 0.3, cache_dir=tmp_path / "attic-cache")
+        await mesh.settle()
+        await until(lambda: "cellar" in attic.network.peers.roster.records)
+        await until(lambda: row(attic, "cellar").switch_off == "service")
+        assert row(attic, "attic").switch_off in ("nothing", "speed")
+        assert "Keep on cellar: the others cannot hold the model; add a machine" in screen(attic)
+        digest = cellar.status().model.digest
+        await mesh.remove(attic)
+        await mesh.remove(cellar)
+
+        attic = await restart_without_claims(mesh, attic, attic.settings.peers if has_peer_option else ())
+        client = await client_of(attic, mesh)
+        status = attic.status()
+        assert status.model.digest == digest
+        reason = "only cellar (last seen "
+        assert not status.serving.ready and reason in status.serving.reason
+        assert row(attic, "cellar").needed_experts == status.custody.absent_total > 0
+        assert "Absent cellar, last seen" in screen(attic)
+        for response in (await client.get("/health"), await client.post("/v1/completions", json={"prompt": "The"})):
+            assert response.status_code == 503 and reason in response.text
+        assert "meshmoe_ready 0.0" in (await client.get("/metrics")).text
+        await until(lambda: attic.network.peers.lost)
+        assert attic.status().custody.lost_total == 0
+
+        assert (await client.post("/mesh/forget", json={"node": "celar"})).status_code == 404
+        assert (await client.post("/mesh/forget", json={"node": "attic"})).status_code == 409
+        assert (await client.post("/mesh/forget", json={"node": "cellar"})).status_code == 200
+        assert row(attic, "cellar") is None and attic.status().custody.lost_total > 0
+        with pytest.raises(ExpertUnavailableError, match="no known member had them"):
+            await written(attic, (1, 2), GREEDY)
+
+        await mesh.remove(attic)
+        attic = await restart_without_claims(mesh, attic)
+        assert row(attic, "cellar") is None
+        assert attic.status().model.digest == digest
+
+        await mesh.add("cellar", tiny(), 1.0)
+        await until(lambda: attic.status().serving.ready)
+        assert await written(attic, (1, 2), GREEDY)
 
 
 @in_trio
