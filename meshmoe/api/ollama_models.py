@@ -14,6 +14,7 @@ from meshmoe.api.errors import JsonResponse
 from meshmoe.api.models import local_models, registry_of, selection_of
 from meshmoe.api.prompt.infill import can_infill
 from meshmoe.api.prompt.json_body import decode_json
+from meshmoe.api.prompt.request_body import defaults_of
 from meshmoe.api.streaming import model_of
 from meshmoe.api.tools.model_formats import tool_format_of
 from meshmoe.core.errors import MeshmoeError
@@ -124,10 +125,11 @@ async def show(request: Request) -> JsonResponse:
         own = next((model for model in registry_of(request).status() if model.name == selection.name), None)
         if own is not None and own.context_tokens:  # it is loaded, and its KV cache may hold less than its file allows
             card = card._replace(context_tokens=own.context_tokens)
+    sampling = {**card.sampling, **defaults_of(request).sampling}
     return JsonResponse(
         {
             "modelfile": "",
-            "parameters": "\n".join(f"{name} {value}" for name, value in card.sampling.items()),
+            "parameters": "\n".join(f"{name} {value}" for name, value in sampling.items()),
             "template": str(getattr(card.tokenizer, "chat_template", None) or "{{ .Prompt }}"),
             "details": _details(card.family),
             "model_info": {

@@ -161,7 +161,7 @@ def run(
         hint("This continues your text. To get an answer to it, add --chat.")
     elif sys.stderr.isatty() and str(prompt).rstrip().endswith("?"):
         hint_at_base_model(about["id"])
-    # Greedy decoding suits a base model whose authors recommend no sampling parameters.
+    # Greedy decoding suits a base model for which neither its authors nor the node set sampling parameters.
     defaults = {"max_tokens": _MAX_TOKENS_DEFAULT} | ({} if may_chat or "sampling" in details else {"temperature": 0})
     body = {**defaults, **asked, "prompt": prompt}
     output = Output(show=not as_json)

@@ -98,3 +98,12 @@ def test_examples(generated, monkeypatch):
     monkeypatch.setattr(generated.service, "_own_tokenizer", ScriptedService().tokenizer)  # a base model
     assert generated("/api/generate", defaults, {"prompt": "Hi"})[0].endswith("Be brief.\n\nHi")
     assert "Be brief." not in generated("/api/generate", defaults, {"prompt": "Hi", "raw": True})[0]
+
+
+def test_a_model_is_described_with_the_defaults_in_effect(tmp_path):
+    service = ScriptedService()
+    service.sampling = {"temperature": 0.6, "top_k": 20}
+    service.defaults = RequestDefaults(sampling={"temperature": 0.25})
+    with Served(service, tmp_path / "s") as served, served.client() as client:
+        assert client.get("/v1/models/default").json()["meshmoe"]["sampling"] == {"temperature": 0.25, "top_k": 20}
+        assert client.post("/api/show", json={"model": "default"}).json()["parameters"] == "temperature 0.25\ntop_k 20"

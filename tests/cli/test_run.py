@@ -17,6 +17,7 @@ from meshmoe.cli.chat import input as chat_input
 from meshmoe.cli.chat.input import Typed
 from meshmoe.core.errors import CapacityError, ExpertUnavailableError
 from meshmoe.core.starting import starting_note
+from meshmoe.node.settings import RequestDefaults
 from tests.api.chatting import ChattingService
 from tests.api.scripted import TEXT, tokenizer
 from tests.api.serving import Served
@@ -44,6 +45,12 @@ def test_samples_as_the_model_recommends(served: Served, invoke: Invoke) -> None
         assert invoke("run", "hello", "--max-tokens", "2", *flags).exit_code == 0
     asked = [(request.sampling.temperature, request.sampling.top_k) for request in served.service.requests]
     assert asked == [(0.6, 20), (0.6, 20), (0, 0)]
+
+
+def test_samples_a_base_model_with_the_defaults_of_the_node(served: Served, invoke: Invoke) -> None:
+    served.service.defaults = RequestDefaults(sampling={"temperature": 0.75})
+    assert invoke("run", "hello", "--max-tokens", "2").exit_code == 0
+    assert served.service.requests[0].sampling.temperature == 0.75
 
 
 def test_all_flags_arrive(served: Served, invoke: Invoke) -> None:

@@ -32,7 +32,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshmoe.api.errors import JsonResponse, error_answer
 from meshmoe.api.models import local_models, registry_of
-from meshmoe.api.prompt.request_body import require_model
+from meshmoe.api.prompt.request_body import defaults_of, require_model
 from meshmoe.api.streaming import Dialect, StreamedResponse, encode_event, encode_line, watching
 from meshmoe.core.errors import MeshmoeError, NotReadyError, OverloadedError, RequestError, cause
 from meshmoe.core.ids import NodeId
@@ -87,7 +87,8 @@ def _model(request: Request, name: str) -> dict[str, Any]:
     try:
         # Present only if true. Clients use it to choose between chat and plain completion.
         taught_to_chat = {"chat_template": True} if service.tokenizer.chat_template else {}
-        sampling = {"sampling": service.sampling} if service.sampling else {}
+        in_effect = {**service.sampling, **defaults_of(request).sampling}
+        sampling = {"sampling": in_effect} if in_effect else {}
         takes_images = service.vision is not None and not service.vision.unsupported_reason
         sees = {"images": True, "pictures": True} if takes_images else {}  # "pictures" is the older name
         own = {"context_tokens": (tokens := service.context_tokens), **taught_to_chat, **sees, **sampling}
