@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import networkx as nx
+
 from meshmoe.core.ids import NodeId
 from meshmoe.placement.cost.inputs import MACHINE_KEY, Machine
 from meshmoe.placement.settings import SETTINGS
@@ -31,7 +33,7 @@ class Disturbances:
         """Return a view without its recent disturbances, at ``now`` monotonic seconds. Pass every view."""
         recent_s = now - SETTINGS.disturbance_s - _NOTICED_S
         graph = view.graph.copy()
-        machines: dict[NodeId, Machine] = dict(graph.nodes(data=MACHINE_KEY))
+        machines: dict[NodeId, Machine] = nx.get_node_attributes(graph, MACHINE_KEY)
         slow = [name for name, machine in machines.items() if machine.slowdown > 1]
         self._slow_since_s = {name: self._slow_since_s.get(name, now) for name in slow}
         for name in slow:

@@ -5,7 +5,7 @@
 /* The outputs of many rows are sent in up to this many parts, each while the next is computed. */
 enum { EXPERT_PARTS_MAX = 4 };
 enum { SPLIT_ROWS_MIN = 2 * ROWS_PER_READ }; /* for each holder that reads the same expert */
-enum { HELD_BYTES = EXPERTS_MAX / 8 }; /* per layer */
+enum { HELD_BYTES = EXPERTS_MAX / 8 };       /* per layer */
 
 static uint32_t holders_of(const Group *g, int moe, int expert) {
     uint32_t mask = 0;
