@@ -27,6 +27,9 @@ from meshmoe.node.settings import default_node_name
 MESH_FILE = "mesh.msgpack"
 """The file in a node's state directory that holds the mesh's secret and its members."""
 
+ROSTER_FILE = "members.msgpack"
+"""The members that a node knows, including absent ones."""
+
 CUSTODY_FILE = "custody.msgpack"
 """The file in the state directory with the node's claims on the experts of its current model."""
 

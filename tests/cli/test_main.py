@@ -198,6 +198,24 @@ def test_join_names_a_wrong_flag_before_it_imports_torch(flags: tuple[str, ...],
     assert flags[1] in done.stderr
 
 
+def test_join_begins_to_read_the_weights_before_it_imports_torch(tmp_path: Path) -> None:
+    """An earlier import would leave the disk idle, and would bypass `meshmoe.model.quick_imports`."""
+    words = ["join", "--no-discovery", "--listen", "127.0.0.1:0", "--socket", str(tmp_path / "s")]
+    code = f"""
+import os, sys
+from meshmoe.cli import main, serve
+def report(_):
+    print([name for name in ("torch", "transformers") if name in sys.modules], flush=True)
+    os._exit(0)
+serve.reading_ahead = report
+sys.argv[1:] = {words!r}
+main.cli()
+"""
+    environment = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}
+    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
+    assert done.stdout == "[]\n", done.stderr
+
+
 @pytest.mark.parametrize("arguments", [("--help",), ("status",)])
 def test_a_quick_command_runs_without_anything_heavy(arguments: tuple[str, ...]) -> None:
     code = f"import sys; from meshmoe.cli.main import cli; sys.argv[1:] = {list(arguments)!r}\ntry: cli()\n"

@@ -19,13 +19,11 @@ from meshmoe.model.store.unit_names import MANIFEST_NAME
 from meshmoe.node.cluster.peers import GossipDriver, Peers
 from meshmoe.node.cluster.returning import is_returning
 from meshmoe.node.cluster.security import Security
-from meshmoe.node.paths import stores_of
+from meshmoe.node.paths import ROSTER_FILE, stores_of
 from meshmoe.node.settings import NodeSettings
 from meshmoe.transport.base import next_beat
 
 logger = logging.getLogger(__name__)
-
-ROSTER_FILE = "members.msgpack"
 
 _OBSERVE_S = 0.5
 
