@@ -157,6 +157,8 @@ class Architecture:
             raise CheckpointError(
                 f"{origin} has attention layers of an unknown kind ({self.family}); choose another model"
             ) from error
+        except ValueError as error:
+            raise CheckpointError(f"{origin}/config.json: {error}; compare it with the published one") from error
 
     @property
     def part(self) -> str:

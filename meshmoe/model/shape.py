@@ -44,10 +44,12 @@ class ModelShape:
         layer_count: The number of decoder layers.
         hidden_size: The size of a hidden state.
         expert_input_size: The size of an expert's input, which is smaller in a latent MoE.
-        streams: The number of hidden states that a token has between layers (hyper-connections).
+        streams: The number of hidden states that a token has between layers: hyper-connections or attention residuals.
         vocabulary_size: The number of token ids.
-        attention: The attention layers, in the model's order. Recurrent layers are not among them.
+        attention: The attention layers, in the model's order and once for each visit. Recurrent layers are not among
+            them.
         recurrent_numbers: The size of a sequence's state in all layers of linear attention or of a state space model.
+        visits: For each layer, how often a token passes through it.
     """
 
     layer_count: int
@@ -57,21 +59,49 @@ class ModelShape:
     vocabulary_size: int
     attention: tuple[AttentionShape, ...]
     recurrent_numbers: int = 0
+    visits: tuple[int, ...] = ()
 
 
 def model_shape(model: Any) -> ModelShape:
     """Read the dimensions of a transformers causal language model. Its parameters may be on the meta device."""
     config = model.config.get_text_config()
-    attention = (attention_shape(module, config) for module in model.modules())
+    visits = layer_visits(config)
+    attention = list[AttentionShape]()
+    for module in model.modules():
+        if (shape := attention_shape(module, config)) is not None:
+            attention += [shape] * (visits[module.layer_idx] if max(visits) > 1 else 1)
     return ModelShape(
         layer_count=int(config.num_hidden_layers),
         hidden_size=int(config.hidden_size),
         expert_input_size=int(getattr(config, "moe_latent_size", None) or config.hidden_size),
-        streams=int(getattr(config, "hc_mult", None) or getattr(config, "hc_count", None) or 1),
+        streams=stream_count(config),
         vocabulary_size=int(model.get_input_embeddings().num_embeddings),
-        attention=tuple(shape for shape in attention if shape is not None),
+        attention=tuple(attention),
         recurrent_numbers=sum(map(_recurrent_numbers, model.modules())),
+        visits=visits,
     )
+
+
+def layer_visits(config: Any) -> tuple[int, ...]:
+    """Return how often a token passes through each layer. That is once, except in a loop (Inkling 2).
+
+    Raises:
+        ValueError: The loop is not within the model's layers.
+    """
+    count = int(config.num_hidden_layers)
+    if not hasattr(config, "loop_num_passes"):
+        return (1,) * count
+    loop = range(config.loop_layer_index_start, config.loop_layer_index_end)
+    if not 0 < loop.start <= loop.stop <= count:
+        raise ValueError(f"the loop over layers {loop.start} to {loop.stop} is not within the model's {count} layers")
+    return tuple(config.loop_num_passes if at in loop else 1 for at in range(count))
+
+
+def stream_count(config: Any) -> int:
+    """Return the number of hidden states that a token has between layers."""
+    if hasattr(config, "n_layers_per_attn_res_block"):  # the embedding, and the sum of each block
+        return 1 + math.ceil(int(config.num_hidden_layers) / int(config.n_layers_per_attn_res_block))
+    return int(getattr(config, "hc_mult", None) or getattr(config, "hc_count", None) or 1)
 
 
 def _recurrent_numbers(module: Any) -> int:
@@ -98,6 +128,7 @@ def attention_shape(module: Any, config: Any) -> AttentionShape | None:
         key_size = value_size = cached_numbers = module.head_dim
     else:
         output = next((getattr(module, name) for name in _OUTPUT_PROJECTIONS if hasattr(module, name)), None)
+        output = getattr(output, "linear", output)  # Inkling 2 wraps its projections
         if not hasattr(output, "in_features") or not hasattr(module, "head_dim"):
             return None
         key_size = module.head_dim
@@ -112,7 +143,7 @@ def attention_shape(module: Any, config: Any) -> AttentionShape | None:
 
 def _kv_heads(module: Any, heads: int) -> int:
     if (keys := getattr(module, "k_proj", None)) is not None:
-        return int(keys.out_features // module.head_dim)
+        return int(getattr(keys, "linear", keys).out_features // module.head_dim)
     if (joint := getattr(module, "qkv_proj", None)) is not None:
         return int((joint.out_features // module.head_dim - heads) // 2)
     return int(heads // max(1, module.num_key_value_groups))

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 ON_TRANSFORMERS = """
     aria_text axk1 axk2 bailing_hybrid beam doge dots3_note_text ergo ernie4_5_vl_moe_text flex_olmo flint
-    granitemoe_swa hy_v4_vl_text inkling2_loop_text inkling2_text inkling_text jamba kolibri1 kolibri1_1 lara_mini
+    granitemoe_swa hy_v4_vl_text inkling_text jamba kolibri1 kolibri1_1 lara_mini
     longcat_flash mellum minicpm5_moe minimax muse_spark_text param2moe sarvam_mla sarvam_moe solar_open
     unlimited_ocr_text
 """

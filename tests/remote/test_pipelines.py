@@ -50,6 +50,7 @@ def either_model(request, tmp_path_factory):
         "qwen3_moe",
         "qwen3_next",
         *slow(GENERAL, "deepseek_v3", "glm_moe_dsa", "deepseek_v4", "qwen4_exp_text", "mistral_large4_text"),
+        *slow("inkling2_loop_text"),
     ],
 )
 def any_model(request, tmp_path_factory):

@@ -129,6 +129,24 @@ _NAMED = {"moe_intermediate_size": 48, "num_experts": 8, "num_experts_per_tok": 
 _ROUTED = {"intermediate_size": 96, "moe_intermediate_size": 48, "n_routed_experts": 8, "num_experts_per_tok": 2}
 _GROUPED = {**_ROUTED, "first_k_dense_replace": 1, "n_group": 2, "topk_group": 1}
 _SHARED = {"shared_expert_intermediate_size": 40}
+_INKLING_2 = {
+    "moe_intermediate_size": 48,
+    "n_routed_experts": 8,
+    "num_experts_per_tok": 2,
+    "unpadded_vocab_size": TINY_VOCAB,
+    "head_dim": 16,
+    "swa_head_dim": 16,
+    "swa_num_attention_heads": 4,
+    "swa_num_key_value_heads": 2,
+    "sliding_window_size": 16,
+    "rel_extent": 24,
+    "log_scaling_n_floor": 32,
+    "qk_l2_clip_threshold": 1.0,
+    "rel_l2_clip_threshold": 0.4,
+    "route_scale": 2.5,
+    "n_layers_per_attn_res_block": 2,
+    "layer_types": ["hybrid_sliding", "hybrid", "hybrid_sliding"],
+}
 _COHERE = {
     "intermediate_size": 48,
     "num_experts": 8,
@@ -373,6 +391,16 @@ _FAMILIES: dict[str, dict[str, Any]] = {
         "swa_num_key_value_heads": 2,
         "sliding_window_size": 16,
         "rel_extent": 32,
+    },
+    "inkling2_text": _INKLING_2,
+    "inkling2_loop_text": {
+        **_INKLING_2,
+        "num_hidden_layers": 4,
+        "layer_types": ["hybrid", "hybrid_sliding"] * 2,
+        "n_layers_per_attn_res_block": 1,
+        "loop_layer_index_start": 1,
+        "loop_layer_index_end": 3,
+        "loop_gate_rank": 16,
     },
     "laguna": {
         **_NAMED,

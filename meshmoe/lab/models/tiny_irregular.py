@@ -16,6 +16,7 @@ _WIDE_LATENT = {**_EIGHT_HEADS, "num_key_value_heads": 8, "kv_lora_rank": 48}
 _WIDE_VALUES = {**_WIDE_LATENT, "qk_nope_head_dim": 24, "v_head_dim": 32}
 _MAMBA_GROUPS = {**_WIDE_HEADS, "n_groups": 2}
 _DELTA_NET = {**_WIDE_HEADS, "head_dim": 32}
+_INKLING_2 = {**_WIDE_HEADS, "swa_num_attention_heads": 6, "d_rel": 8, "unpadded_vocab_size": 270}
 
 IRREGULAR: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("qwen3_moe", "gpt_oss", "glm4_moe", "minimax_m2", "minimax_m3_vl_text", "hy_v3"), _WIDE_HEADS),
@@ -30,6 +31,7 @@ IRREGULAR: dict[str, dict[str, Any]] = {
     "kimi_linear": {"kv_lora_rank": 48},
     "exaone_moe": {**_WIDE_HEADS, "layer_types": ["sliding_attention", "sliding_attention", "full_attention"]},
     "inkling_text": {"swa_num_key_value_heads": 4, "layer_types": ["hybrid_sliding", "hybrid", "hybrid_sliding"]},
+    **dict.fromkeys(("inkling2_text", "inkling2_loop_text"), _INKLING_2),
     "llama4_text": {"interleave_moe_layer_step": 2, "num_hidden_layers": 4},
     "granitemoe": {"tie_word_embeddings": True},
 }

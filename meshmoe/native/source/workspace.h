@@ -40,10 +40,10 @@ typedef struct {
     float *index_scores;
     uint8_t *gathered_kv;
     float *spare;        /* [rows][hidden]: swapped with `normed` if the experts have their own input */
-    float *layer_inputs; /* per-layer embeddings: see blocks/embeddings.h */
-    float *streams;      /* [rows][streams][hidden]: replaces x for hyper-connections; then their weights */
+    float *layer_inputs; /* per-layer embeddings, or the sums from a loop's previous round */
+    float *streams;      /* [rows][streams][hidden]: residual streams or block sums; then the streams' weights */
     int32_t picks_known; /* whether an indexer has run in this batch */
-    int32_t room;        /* padding */
+    int32_t visit;       /* the round of a loop, from 0; 0 outside it */
     int64_t sizes[32];   /* bytes of each buffer, in the order of BUFFERS */
     Group *group;        /* set by Python while this node computes the layers together with others */
 } Workspace;
@@ -200,6 +200,19 @@ static void measure_layer(const Model *m, const Layer *l, int64_t *most) {
             NEEDS(q8, blocks_of(l->streams->ngrams->key.inputs));
         }
     }
+    if (l->relative) {
+        NEEDS(decay, padded(l->relative->states.outputs) + 2 * padded(l->relative->k_dynamic.outputs));
+        NEEDS(beta, padded(l->heads));
+    }
+    if (l->residuals) {
+        NEEDS(streams, (int64_t)m->sum_count * m->hidden);
+    }
+    if (l->residuals && l->residuals->visits > 1) {
+        NEEDS(layer_inputs, (int64_t)loop_blocks(m) * m->hidden);
+        NEEDS(attn_out, 2LL * m->hidden);
+        NEEDS(q8, blocks_of(2 * m->hidden));
+        NEEDS(low_rank, padded(l->residuals->inputs->down.outputs));
+    }
     NEEDS(q8, blocks_of((int)most[BUFFER_low_rank]));
 #undef NEEDS
 }
@@ -219,6 +232,7 @@ int meshmoe_fit(Workspace *b, const Model *m, int rows, int logits) {
     b->count = rows;
     b->moe_layers = (int32_t)moe_layers;
     b->picks_known = 0;
+    b->visit = 0;
 #define FLOATS_OF(name) RESERVE(b, name, 4 * r * most[BUFFER_##name])
     const int64_t width = most[BUFFER_gate];
     const int64_t q8_bytes = (int64_t)sizeof(Q8Block);

@@ -185,9 +185,11 @@ async def measure_ram_rows(engine: Engine) -> float:
 
 
 def whole_run(engine: Engine) -> range:
-    """Return the longest range of layers whose experts are all resident."""
+    """Return the longest range of layers whose experts are all resident, outside a loop, which runs only whole."""
     counts = Counter(expert.layer for expert in engine.pool.weights())
     lacks = [moe >= 0 and counts[moe] < engine.model.layers[moe].n_experts for moe in engine.backend.sizes.moe]
+    for at in engine.model.native.loop if engine.model.native else ():
+        lacks[at] = True
     ends = [-1, *(at for at, lack in enumerate(lacks) if lack), len(lacks)] if engine.model.divisible else [-1, 0]
     return max((range(before + 1, end) for before, end in pairwise(ends)), key=len)
 

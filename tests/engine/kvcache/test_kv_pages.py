@@ -16,6 +16,7 @@ LAYOUT = BlockLayout([0, 4, 4, 12, 16])
 """Layer 1 has no page."""
 
 KINDS = "deepseek_v3", "glm_moe_dsa", "minimax_m3_vl_text", "nemotron_h", "lfm2_moe", "kimi_linear", "qwen4_exp_text"
+KINDS += ("inkling2_loop_text",)
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,7 @@ IDS = random.Random(3).choices(range(3, 288), k=LASTING_TOKENS + 600)
             "deepseek_v4",
             "glm5_next_text",
             "qwen4_exp_text",
+            "inkling2_loop_text",
         ],
         "qwen3_5_moe_text",
         "nemotron_h",

@@ -372,7 +372,7 @@ class NativeBatch(Batch):
 
     def _compute_with_images(self, begin: int, end: int) -> None:
         if (group := self._engine.group) is not None and not self.alone:
-            self._shared = group.open(self._columns, self._runs, begin, end)
+            self._shared = group.open(self._columns, self._runs, begin, end, self._model.loop)
         try:
             super()._compute_with_images(begin, end)
         finally:
@@ -427,9 +427,10 @@ class NativeBatch(Batch):
         self._lacked = True
         if direct is None or not direct.experts(self.peers, self._model.moe[at], partial(self._own_experts, at)):
             self._ask_experts(at)
-        if not library().meshmoe_join(byref(self._engine.residents.model), byref(self.workspace), at):
+        tables = byref(self._engine.residents.model), byref(self.workspace)
+        if not library().meshmoe_join(*tables, at):
             raise MemoryError
-        return at + 1
+        return int(locked_library().meshmoe_next_layer(*tables, at))
 
     def _own_experts(self, at: int) -> None:
         began = perf_counter()

@@ -34,6 +34,7 @@ class NativeFamily:
         jitter: SparseMixer's jitter.
         total_added: Epsilon added to the sum that `normalise` divides by.
         activation: The experts' activation, if the configuration does not name it.
+        activation_settings: The two configuration entries that have the constants of such an activation.
         window: Size of the sliding window, if the attention modules do not have it.
         whole_norm: Whether the QK norm spans all heads. Shapes do not show this in a model with one head.
         interleaved: Whether RoPE pairs neighboring dimensions instead of the two halves of a head.
@@ -72,6 +73,7 @@ class NativeFamily:
     rounded: tuple[str, ...] = (".gate.weight",)
     index_rotated_last: bool = False
     clamps_dense: bool = True
+    activation_settings: tuple[str, str] = ("swiglu_limit", "swiglu_alpha")
 
 
 def _deepseek(**changes: Any) -> NativeFamily:
@@ -87,6 +89,15 @@ def _deepseek(**changes: Any) -> NativeFamily:
 
 
 _GRANITE = NativeFamily(Router.SOFTMAX_OF_CHOSEN, routed_scale="residual_multiplier")
+
+_INKLING_2 = NativeFamily(
+    Router.SIGMOID,
+    True,
+    routed_scale="route_scale",
+    activation=Activation.CAPPED_SILU,
+    activation_settings=("mlp_gate_softcap", "mlp_up_softcap"),
+    rounded=(),
+)
 
 _DENSE = NativeFamily(Router.NONE)
 
@@ -159,6 +170,7 @@ FAMILIES = {
         Router.SIGMOID, True, routed_scale="route_scale", near_rotated=True, scaled_embedding="mup_enabled"
     ),
     "hy_v3": NativeFamily(Router.SIGMOID, True, routed_scale="router_scaling_factor"),
+    **dict.fromkeys(("inkling2_text", "inkling2_loop_text"), _INKLING_2),
 }
 """Keyed by ``model_type``. A new family needs only an entry here if the library has all of its parts."""
 
@@ -216,4 +228,4 @@ def describe(family: NativeFamily, config: Any, table: ModelTable, *, dense: boo
             table.normalise = 0
     if family.activation is not None:
         table.activation = family.activation
-        table.gate_limit, table.gate_alpha = (value_of(config, f"swiglu_{name}") for name in ("limit", "alpha"))
+        table.gate_limit, table.gate_alpha = (value_of(config, name) for name in family.activation_settings)

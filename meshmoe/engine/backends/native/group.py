@@ -6,6 +6,9 @@ pass is one run. A prefill pass is one run per layer, so that decode passes can 
 
 A follower that lacks a sequence's KV cache declines, and is then *left out* of that sequence. If a follower fails, the
 leader finishes the pass alone, with remote calls for the experts that it lacks. Neither changes a result.
+
+A loop of layers is never split between runs, because followers cannot resume it. For the same reason they are left out
+if the group lacks one of its experts.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from meshmoe.engine.backends.native.group_trial import StepTimes, Trial
 from meshmoe.engine.kvcache.blocks import BLOCK_TOKENS, KvSequence, Replica
 from meshmoe.gossip.messages import CHUNK_ROWS_MAX
 from meshmoe.native.exchange import MEMBERS_MAX, Exchange
-from meshmoe.native.library import ModelTable, WorkspaceTable
+from meshmoe.native.library import ModelTable, WorkspaceTable, locked_library
 from meshmoe.transport.messages import STEP_ROWS_MAX, SequenceRows
 
 _SHARE_MAX = 1000
@@ -95,7 +98,8 @@ def compute_run(exchange: Exchange, residents: Layers, workspace: WorkspaceTable
     """Vote on a run, and compute it. A follower declines by passing no workspace.
 
     Returns:
-        The result of ``meshmoe_run``. None if nothing was computed, because the group has failed or nobody takes part.
+        The result of ``meshmoe_run``. None if nothing was computed, because the group has failed, nobody takes part, or
+        no member holds an expert of a loop.
     """
     table = exchange.table
     table.shares[: table.size] = run.shares
@@ -104,6 +108,11 @@ def compute_run(exchange: Exchange, residents: Layers, workspace: WorkspaceTable
     table.by_rows = run.by_rows
     voted = exchange.vote(addressof(residents.model), run.begin, run.end, takes_part=workspace is not None)
     if not voted or workspace is None or not any(table.shares[1 : table.size]):
+        return None
+    model = residents.model
+    if model.loop_end and not locked_library().meshmoe_group_holds_loop(
+        exchange.address, addressof(model), run.begin, run.end
+    ):
         return None
     stop = workspace.stop
     workspace.stop = None
@@ -222,9 +231,13 @@ class Leader:
         self._cold_runs = _WINDOW_STEPS
         self.speedup = None
 
-    def open(self, columns: Columns, runs: Sequence[Run], begin: int, end: int) -> SharedPass | None:
+    def open(
+        self, columns: Columns, runs: Sequence[Run], begin: int, end: int, loop: range = range(0)
+    ) -> SharedPass | None:
         """Begin a pass in which this node computes these layers. Returns None if the group has none of them."""
         layers = range(max(begin, self.layers.start), min(end, self.layers.stop))
+        if layers.stop in loop[1:]:
+            layers = range(layers.start, loop.start)
         return SharedPass(self, next(self._numbers), columns, runs, layers) if layers else None
 
     def lacks(self, sequence: KvSequence) -> bool:
@@ -313,14 +326,17 @@ class SharedPass:
         self.followers_share = 0.0
         if begin < layers.start:
             return residents.run(workspace, begin, min(end, layers.start))
-        opens = self._describe() if begin == layers.start else None
+        # A loop may return to the first layer.
+        opens = self._describe() if begin == layers.start and not self._replicas else None
         decode = self._columns.decode[0]
         if table.failure or not self._followers or begin >= layers.stop:
             return residents.run(workspace, begin, end)
+        model = residents.model
+        next_cut = model.loop_end if model.loop_begin <= begin < model.loop_end else begin + 1
         run = GroupRun(
             self._number,
             begin,
-            min(end, layers.stop) if decode else begin + 1,
+            min(end, layers.stop) if decode else next_cut,
             *leader.terms(self._followers),
             opens,
             b"" if begin == self.known_layer else hidden().tobytes(),
@@ -341,6 +357,7 @@ class SharedPass:
         leader.measure(took_s, alone_s, decode=decode and found is not None)
         self._keep(0 if table.failure else sum(1 << rank for rank in range(1, table.size) if table.shares[rank]))
         if found is None:
+            self.close()
             return residents.run(workspace, begin, end)
         if decode and total > 0 and self._followers == leader.followers:
             leader.time_step(len(self._columns.token), took_s / total)

@@ -12,6 +12,7 @@ from torch import Tensor
 from meshmoe.engine.backends.native.compressed import halves, read_compressed, read_pools, read_streams
 from meshmoe.engine.backends.native.families import NativeFamily, expert_share, limit_of, value_of
 from meshmoe.engine.backends.native.gated import read_gated, read_groups, read_indexer
+from meshmoe.engine.backends.native.inkling.residuals import read_inkling
 from meshmoe.engine.backends.native.weights import RopeTables, TrunkWeights, UnsupportedModelError, require, transposed
 from meshmoe.model.architecture import ExpertsModule
 from meshmoe.model.shape import attention_shape
@@ -71,7 +72,9 @@ class LayerReader:
         if hasattr(block, "attn_hyper_connection"):
             last = block is self._model.layers[-1]
             row.streams = read_gated(weights, self._config, block, self._model.hyper_connection_mixer if last else None)
-        if mixer is not None:
+        if hasattr(block, "mlp_input"):
+            read_inkling(row, weights, self._config, self._model, block)
+        elif mixer is not None:
             norm = part(block, "input_layernorm", "norm", "operator_norm")
             row.in_norm = weights.norm(norm)
             row.in_norm_bias = weights.numbers(norm, "bias")

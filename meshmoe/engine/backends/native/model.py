@@ -17,6 +17,7 @@ import torch
 from meshmoe.engine.backends.native.compressed import StreamsTable, block_entries, block_numbers, by_token, stream_count
 from meshmoe.engine.backends.native.families import FAMILIES, activation_of, describe, round_parameters, value_of
 from meshmoe.engine.backends.native.gated import BlocksTable, index_numbers
+from meshmoe.engine.backends.native.inkling.residuals import describe_residuals, visits_of
 from meshmoe.engine.backends.native.key_factors import key_factors
 from meshmoe.engine.backends.native.layers import LAYER_INPUT_SHARE, QUERY_NORMS, LayerReader, part
 from meshmoe.engine.backends.native.rope import attention_scale
@@ -58,6 +59,8 @@ class NativeModel:
         moe: For each layer, its index among the MoE layers; -1 for a dense layer.
         gpu_unsupported: The feature of this model that GPUs cannot compute, in words; empty if there is none.
         tied: Layers that need more from the previous layer than its hidden state, so one node must compute both.
+        loop: The layers that a token passes through several times; empty if there are none.
+        visits: For each layer, how often a token passes through it.
         shares_kv: Whether some layers read the KV cache of earlier ones, so that one GPU has to compute all layers.
         top_k: The most experts that a token is routed to in any layer.
         hidden: Number of values per token that pass from one layer to the next.
@@ -146,6 +149,10 @@ class NativeModel:
         reader = LayerReader(weights, config, family, self.positions, model)
         self.layers = (LayerTable * len(model.layers))(*(reader.read(block, ordinals) for block in model.layers))
         table.layers = addressof(self.layers)
+        if self.layers[0].residuals:
+            describe_residuals(table, weights, config, model)
+        self.loop = range(table.loop_begin, table.loop_end)
+        self.visits = [visits_of(layer) for layer in self.layers]
         if table.kv_dtype != Kind.F32:
             self._balance_keys()
         self.block_bytes = 0
@@ -155,8 +162,8 @@ class NativeModel:
             layer.state_at = self.state_bytes
             if table.kv_dtype == Kind.Q8_0 and (layer.compressed or layer.blocks):
                 raise ValueError("the KV cache of sparse attention cannot be stored in q8_0: omit --kv-cache-type")
-            self.block_bytes += self._layer_block_bytes(layer)
-            if layer.mixer == Mixer.RECURRENT or layer.compressed:
+            self.block_bytes += visits_of(layer) * self._layer_block_bytes(layer)
+            if layer.mixer == Mixer.RECURRENT or layer.compressed or layer.residuals:
                 self.state_bytes += -(-library().meshmoe_state_bytes(byref(layer)) // _LINE_BYTES) * _LINE_BYTES
         # Blocks also identify cached prefixes, so a model with only recurrent layers needs some too.
         self.block_bytes = self.block_bytes or BLOCK_TOKENS * _LINE_BYTES
@@ -166,13 +173,14 @@ class NativeModel:
         sparse_layers = {
             at: layer for at, layer in enumerate(self.layers) if layer.mixer == Mixer.LATENT and layer.window
         }
-        streams = stream_count(self.layers[0])
+        streams = table.sum_count or stream_count(self.layers[0])
         self.gpu_unsupported = _unsupported_on_gpus(table, list(self.layers))
         self.tied = {at for at, layer in sparse_layers.items() if not layer.decay.outputs}
         if any(at - 1 not in sparse_layers for at in self.tied):
             raise ValueError("config.json: indexer_types has a shared layer that does not follow a sparse one")
         # Some early layers need the token ids, and only the node that computes layer 0 receives those.
         self.tied |= set(range(1, max((at for at, layer in enumerate(self.layers) if by_token(layer)), default=0) + 1))
+        self.tied |= set(self.loop[1:])
         self.shares_kv = any(layer.kv_distance for layer in self.layers)
         for at, layer in enumerate(self.layers):
             self.tied |= set(range(at - layer.kv_distance + 1, at + 1))
@@ -208,6 +216,8 @@ class NativeModel:
             switch_tokens=self.positions.switch_tokens,
         )
         self.token_trunk_bytes = weights.size_bytes - lookup_bytes - (0 if tied else embedding_bytes)
+        for at in self.loop:
+            self.token_trunk_bytes += (self.visits[at] - 1) * sum(matrix.size_bytes for matrix in weights.groups[at])
 
     def release_pages(self, layer: int) -> None:
         """Free the RAM of a layer's matrices if they are mapped from files. The CPU reads them again on demand.
@@ -278,6 +288,7 @@ def _unsupported_on_gpus(table: ModelTable, layers: Sequence[LayerTable]) -> str
     pools_keys = any(layer.compressed for layer in latent)
     lacking = {
         "compressed attention": any(layer.mixer == Mixer.COMPRESSED for layer in layers),
+        "attention residuals": any(layer.residuals for layer in layers),
         "scalable softmax": any(layer.query_scales for layer in layers),
         "gated latent attention": any(layer.v.outputs for layer in latent),
         "hyper-connections that do not mix their streams": any(one.magnitude for one in streams),

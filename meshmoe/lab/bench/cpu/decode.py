@@ -170,9 +170,11 @@ async def write_text(
 
 def token_bytes(model: LoadedModel) -> int:
     """Return the bytes of weights that a decode step reads: the trunk without embeddings, head and chosen experts."""
-    experts = sum((layer.top_k or 0) * size for layer, size in zip(model.layers, model.expert_bytes, strict=True))
-    if model.native is not None:
-        return model.native.token_trunk_bytes + experts
+    each = [(layer.top_k or 0) * size for layer, size in zip(model.layers, model.expert_bytes, strict=True)]
+    if (native := model.native) is not None:
+        layers = zip(native.moe, native.visits, strict=True)
+        return native.token_trunk_bytes + sum(visits * each[moe] for moe, visits in layers if moe >= 0)
+    experts = sum(each)
     trunk = {parameter.data_ptr(): parameter.nbytes for parameter in model.trunk.parameters()}
     embedding = model.trunk.get_input_embeddings().weight  # type: ignore[operator]
     head = model.trunk.get_output_embeddings().weight  # type: ignore[operator]

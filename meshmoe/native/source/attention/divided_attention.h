@@ -63,7 +63,7 @@ static void sum_range(Wave *w, int range) {
             aim_prefetcher(&t, at);
         }
         prefetched = chunk + 1;
-        weigh_chunk(s->m, s->l, &t, at, weights_of_chunk(w, chunk));
+        weigh_chunk(s->m, s->l, s->b, &t, at, weights_of_chunk(w, chunk));
         float *sums = sums_of_chunk(w, chunk);
         for (int column = 0; column < output_dims(s->l); column += COLUMNS) {
             sum_values(&t, column);

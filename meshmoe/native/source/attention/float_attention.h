@@ -279,8 +279,8 @@ static void add_sink(float sink, int value_dim, FloatTile *t, int i) {
 static void store_outputs(const Layer *l, const Workspace *b, FloatTile *t) {
     for (int i = 0; i < t->count; i++) {
         float *to = output_of(l, b, t->of, i);
-        if (l->sinks) {
-            add_sink(l->sinks[t->of.head + i % t->of.heads], l->value_dim, t, i);
+        if (has_sinks(l)) {
+            add_sink(sink_of(l, b, t->of, i), l->value_dim, t, i);
         }
         for (int j = 0; j < l->value_dim; j++) {
             to[j] = t->out[i][j] / t->exp_sum[i];
@@ -295,6 +295,9 @@ static __attribute__((noinline)) void attend_floats(const Model *m, const Layer 
     for (int begin = first_seen(l->window, t.rows->position) / CHUNK * CHUNK; begin < t.end; begin += CHUNK) {
         const int n = t.end - begin < CHUNK ? t.end - begin : CHUNK;
         compute_scores(l, &t, begin, n);
+        for (int i = 0; l->relative && i < t.count; i++) {
+            add_position_bias(l, b, of, i, begin, 1.f, t.scores[i], (int)padded(n));
+        }
         online_softmax(m, l, &t, begin, n);
         weigh_values(l, &t, begin, n);
     }

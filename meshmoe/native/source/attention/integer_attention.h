@@ -345,13 +345,18 @@ static ChunkWeights round_weights(const Model *m, const Layer *l, IntegerTile *t
     return (ChunkWeights){top, chunk_sum(weights), size};
 }
 /* Move on to the chunk at `begin`, and compute the weights of all queries. */
-static void weigh_chunk(const Model *m, const Layer *l, IntegerTile *t, int begin, ChunkWeights *to) {
+static void weigh_chunk(const Model *m, const Layer *l, const Workspace *b, IntegerTile *t, int begin,
+                        ChunkWeights *to) {
     open_chunk(t, begin);
     if (t->layout.latent) {
         score_codes(t, 1, 0);
     }
     if (t->layout.key_dim) {
         score_codes(t, 0, t->layout.latent);
+    }
+    for (int i = 0; l->relative && i < t->count; i++) {
+        add_position_bias(l, b, t->of, i, begin + t->from, LOG2_E, t->scores[i] + t->from,
+                          (int)padded(t->till - t->from));
     }
     for (int i = 0; i < t->count; i++) {
         to[i] = round_weights(m, l, t, i);
@@ -387,7 +392,7 @@ INLINE_FN void add_sums(float *out, const float *sums, const int n, ChunkShares 
 /* After the last chunk, normalize and store query i's output. `out` has its n dimensions from `column` on. */
 static void store_output(const Layer *l, const Workspace *b, QueryTile of, int i, Softmax softmax, const float *out,
                          int column, int n) {
-    const float before = l->sinks ? add_sink_chunk(&softmax, l->sinks[of.head + i % of.heads]) : 1.f;
+    const float before = has_sinks(l) ? add_sink_chunk(&softmax, sink_of(l, b, of, i)) : 1.f;
     const int end = column + n < l->value_dim ? n : l->value_dim - column;
     float *to = output_of(l, b, of, i) + column;
     for (int j = 0; j < end; j += 4) {
@@ -418,7 +423,7 @@ static __attribute__((noinline)) void attend_integers(const Model *m, const Laye
     for (int begin = first_chunk_at(&t); begin < t.end; begin += CODE_CHUNK) {
         ChunkWeights weights[TILE_QUERIES];
         ChunkShares shares[TILE_QUERIES];
-        weigh_chunk(m, l, &t, begin, weights);
+        weigh_chunk(m, l, b, &t, begin, weights);
         for (int i = 0; i < t.count; i++) {
             shares[i] = add_weights(softmax + i, weights[i]);
         }

@@ -5,6 +5,7 @@
  *     codes.h            the rounding and the KV records of integer attention, shared with GPUs
  *     integer_attention.h, float_attention.h, tiles.h
  *                        the CPU kernels of attention.h, for a rounded and for a float32 KV cache
+ *     relative.h         attention with a relative position bias and convolved keys and values (Inkling 2)
  *     recurrence.h       linear attention and state space models, with a state instead of a KV cache
  *     sparse.h           MLA over the top-k tokens that an indexer selects (DeepSeek-V3.2)
  *     compressed.h       attention over entries that each compress several tokens (DeepSeek-V4)

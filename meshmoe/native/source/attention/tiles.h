@@ -43,6 +43,44 @@ static float *output_of(const Layer *l, const Workspace *b, QueryTile of, int i)
     return b->attn_out + ((int64_t)(of.row + i / of.heads) * l->heads + of.head + i % of.heads) * l->value_dim;
 }
 
+/* Return whether a layer has attention sinks, and the sink of a tile's query i if it has. */
+static int has_sinks(const Layer *l) { return l->sinks || l->relative; }
+static float sink_of(const Layer *l, const Workspace *b, QueryTile of, int i) {
+    const int head = of.head + i % of.heads;
+    return l->relative ? b->beta[(of.row + i / of.heads) * padded(l->heads) + head] : l->sinks[head];
+}
+/* Add `unit` times the relative position bias (see relative.h) to the scores of a tile's query i, for the positions
+ * from `begin` on. `begin` and `length` are multiples of 16. */
+static void add_position_bias(const Layer *l, const Workspace *b, QueryTile of, int i, int begin, float unit, float *s,
+                              int length) {
+    const Relative *bias = l->relative;
+    const int row = of.row + i / of.heads;
+    const float *state = b->decay + row * padded(bias->states.outputs) + (of.head + i % of.heads) * bias->size;
+    const int farthest = b->rows[row].position - bias->extent + 1;
+    for (int j = 0; j < length; j += PANEL) {
+        const int at = begin + j - farthest;
+        if (at <= -PANEL || at >= bias->extent) {
+            continue;
+        }
+        const float *profile = bias->profiles + PANEL + at;
+        Floats sum[PARTS];
+        UNROLL
+        for (int p = 0; p < PARTS; p++) {
+            sum[p] = f_set(0);
+        }
+        for (int k = 0; k < bias->size; k++, profile += bias->extent + 2 * PANEL) {
+            UNROLL
+            for (int p = 0; p < PARTS; p++) {
+                sum[p] = f_fma(f_set(state[k]), f_load(profile + p * LANES), sum[p]);
+            }
+        }
+        UNROLL
+        for (int p = 0; p < PARTS; p++) {
+            f_store(s + j + p * LANES, f_fma(sum[p], f_set(unit), f_load(s + j + p * LANES)));
+        }
+    }
+}
+
 /* Return one past the last position that a row attends to. */
 static int end_of(const Layer *l, const Row *row) { return row->position + 1 + (l->window > 0 ? row->ahead : 0); }
 /* The same for all rows of a tile. */

@@ -36,7 +36,7 @@ static void embed_rows(void *what, int begin, int end) {
         if (s->b->rows[r].token >= 0) {
             unpack_row(&m->embedding, s->b->rows[r].token, x);
             if (m->embedding_normed) {
-                norm(RMS, F32, 0, 0, m->norm_eps, x, x, m->hidden);
+                norm(RMS, F32, m->embedding_norm, 0, m->norm_eps, x, x, m->hidden);
             }
             for (int i = 0; i < m->hidden; i++) {
                 x[i] = rounded(m->dtype, x[i] * m->embedding_scale);

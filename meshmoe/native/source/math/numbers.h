@@ -2,7 +2,7 @@
 #pragma once
 #include "quant/weights.h"
 
-enum { SILU, CLAMPED_SWIGLU, GELU, RELU_SQUARED, LIMITED_SILU, CLAMPED_SILU };
+enum { SILU, CLAMPED_SWIGLU, GELU, RELU_SQUARED, LIMITED_SILU, CLAMPED_SILU, CAPPED_SILU };
 enum { RMS, LAYER_NORM, NO_NORM };
 enum { SOFTMAX, SOFTMAX_OF_CHOSEN, SIGMOID, SPARSEMIXER, SIGMOID_OF_INPUT, ROOT_SOFTPLUS, NO_ROUTER };
 enum { NORM_SILU, NORM_SIGMOID, SILU_NORM }; /* library.py's Gating: the order of norm and gate in a recurrent layer */
@@ -119,3 +119,15 @@ INLINE_FN float ngram_gate(float product, int n) {
 }
 /* Soft-capping: cap tanh(x / cap). */
 INLINE_FN float capped(float x, float cap) { return cap * (2.f * sigmoid_of(2.f * x / cap) - 1.f); }
+/* tanh(x). Near 0, where the formula of capped() loses digits, it is a Taylor series. */
+INLINE_FN float tanh_of(float x) {
+    const float z = x * x;
+    const float series = fma_one(fma_one(fma_one(62.f / 2835.f, z, -17.f / 315.f), z, 2.f / 15.f), z, -1.f / 3.f);
+    const float near = fma_one(x * z, series, x);
+    const float far = 2.f * sigmoid_of(2.f * x) - 1.f;
+    return z < 0.09f ? near : far;
+}
+/* CAPPED_SILU: like SILU, but the gate's linear factor and the up projection are soft-capped (Inkling 2). */
+INLINE_FN float capped_silu(float gate, float up, float gate_cap, float up_cap) {
+    return gate_cap * tanh_of(gate / gate_cap) * sigmoid_of(gate) * (up_cap * tanh_of(up / up_cap));
+}

@@ -33,10 +33,13 @@ typedef struct {
 } RelayStep;
 
 static int width_of(const Model *m) { /* floats per row between two layers */
+    if (m->sum_count) {
+        return m->hidden * m->sum_count;
+    }
     return m->hidden * (m->layer_count && m->layers->streams ? m->layers->streams->count : 1);
 }
 static float *between_layers(const Model *m, const Workspace *b, int row) {
-    return (m->layers->streams ? b->streams : b->x) + row * padded(width_of(m));
+    return (m->sum_count || m->layers->streams ? b->streams : b->x) + row * padded(width_of(m));
 }
 static int moe_between(const Model *m, int begin, int end) {
     int count = 0;

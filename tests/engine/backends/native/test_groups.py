@@ -10,6 +10,7 @@ import socket
 import threading
 import time
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import combinations
 from types import SimpleNamespace
 
@@ -31,6 +32,7 @@ from meshmoe.native.matrix import PANEL
 from meshmoe.transport.messages import SequenceRows
 from tests.engine.batches import IDS, Bench, NoJob, digests_of
 from tests.engine.support import pool_of
+from tests.model.inkling_models import LOOP, inkling_model, save_inkling
 
 NATIVE = sorted(set(FAMILIES) & set(tiny.TINY_FAMILIES))
 FORMATS = [(torch.bfloat16, "4bit"), (torch.float32, "published"), (torch.float16, "8bit")]
@@ -438,3 +440,32 @@ def test_a_run_that_does_not_fit_the_model_is_refused(qwen, run, opens):
     changed = msgspec.structs.replace(valid, opens=msgspec.structs.replace(valid.opens, **opens), **run)
     with pytest.raises(WireError):
         read_run(msgspec.msgpack.encode(changed), 2, qwen[1])
+
+
+@pytest.fixture(scope="module")
+def looped(tmp_path_factory):
+    checkpoint = Checkpoint.open(save_inkling(inkling_model(), tmp_path_factory.mktemp("inkling")))
+    return checkpoint, load_model(checkpoint, torch.bfloat16, decode="lean")
+
+
+@pytest.mark.parametrize("layers", [range(8), range(2, 6), range(1, 7)])
+def test_a_group_computes_the_loop_as_a_whole(looped, layers):
+    check(*looped, 2, layers=layers)
+
+
+def test_a_group_that_ends_inside_the_loop_leaves_it_to_the_leader(looped):
+    check(*looped, 2, layers=range(4), whole_leader=True)
+
+
+def test_a_group_that_lacks_an_expert_of_the_loop_leaves_its_followers_out(looped, monkeypatch):
+    """The expert is one that no token calls, so the leader needs no further peer."""
+    checkpoint, model = looped
+    bias = ctypes.c_float.from_address(model.native.layers[LOOP[-1]].correction)
+    monkeypatch.setattr(bias, "value", -10.0)
+    expected, _ = logits_of(Bench(model, pool_of(checkpoint, model, model.experts)))
+    fewer = replace(model, experts=tuple(one for one in model.experts if one != (LOOP[-1], 0)))
+    with group_of(checkpoint, fewer, 2, whole_leader=True, layers=LOOP) as (leader, _, links):
+        found, sequences = logits_of(leader)
+        assert links[0].failure is None
+        assert all(map(leader.engine.group.lacks, sequences))
+    assert torch.equal(found, expected)
