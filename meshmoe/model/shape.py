@@ -7,6 +7,7 @@ differently, and in some a setting differs between layers: Gemma 4's heads have 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -60,6 +61,17 @@ class ModelShape:
     attention: tuple[AttentionShape, ...]
     recurrent_numbers: int = 0
     visits: tuple[int, ...] = ()
+
+    @property
+    def loop(self) -> range:
+        """The layers that a token passes through several times; empty if there are none."""
+        return loop_of(self.visits)
+
+
+def loop_of(visits: Sequence[int]) -> range:
+    """Return the layers with more than one visit, which are consecutive."""
+    looped = [at for at, count in enumerate(visits) if count > 1]
+    return range(looped[0], looped[-1] + 1) if looped else range(0)
 
 
 def model_shape(model: Any) -> ModelShape:

@@ -188,6 +188,8 @@ def _chunk_costs(mesh: MeshCosts, costs: LayerCosts, calls: Floats, prompt_token
         group_s += (held_share * disk_s[list(members)]).max(axis=0)
         layer_s[:, members[0], layers] = group_s[layers]
         asked_s[:, members[0], layers] = np.isin(nodes, members[1:]) * group_s[layers, None]
+    layer_s *= model.visits
+    asked_s *= model.visits[:, None]
     # A chunk takes no less than one of its rows, which includes the wait for experts that no node holds.
     layer_s = np.maximum(layer_s, costs.choices.layer_s[nodes])
     hop_s = mesh.hop_s + (rows - 1) * model.streams * model.row_bytes * mesh.byte_s

@@ -60,7 +60,8 @@ def queues(mesh: MeshCosts, choices: RouteChoices, *, has_groups: bool = False) 
     work_s = mesh.trunk_s + mesh.model.top_k * mesh.expert_s
     # A GPU's memory goes to the layers that it computes, so those are its fastest.
     work_s = np.where(mesh.has_gpu, np.minimum(work_s, choices.layer_s.min(axis=(0, 2))), work_s)
-    routes = choose_routes(range(nodes), mesh.hop_s, *choices[:3])
+    begins = mesh.model.begins
+    routes = choose_routes(range(nodes), mesh.hop_s, *choices[:3], begins)
     avoided_s = np.zeros((nodes, nodes))
     steps = np.zeros((nodes, nodes))  # the share of the time that each home node's step spends on each node
     saturated = [mesh.nodes.index(name) for name in sorted(mesh.saturated.intersection(mesh.nodes))]
@@ -70,7 +71,7 @@ def queues(mesh: MeshCosts, choices: RouteChoices, *, has_groups: bool = False) 
             avoided_s[home] = work_s * (steps.sum(axis=0) - steps[home])
             queued_s = choices.layer_s[home] + avoided_s[home, :, None]
             at = slice(home, home + 1)
-            routes[at] = choose_routes([home], mesh.hop_s, queued_s[None], choices.asks[at], choices.own[at])
+            routes[at] = choose_routes([home], mesh.hop_s, queued_s[None], choices.asks[at], choices.own[at], begins)
             token_s, spent_s = _Visits.of(mesh, choices, routes, work_s).with_waits(avoided_s)
             steps[home] = spent_s[home] / token_s[home]
     visits = _Visits.of(mesh, choices, routes, work_s)

@@ -100,6 +100,7 @@ class ModelBytes:
         attention_bytes: Attending to one earlier token in a layer takes as long as a row takes with this many bytes of
             weights.
         recurrent_bytes: The same for updating the recurrent state, in the mean over all layers.
+        loop: The layers that a token passes through ``loop_visits`` times. One node computes them all.
     """
 
     expert_bytes: Ints
@@ -113,6 +114,21 @@ class ModelBytes:
     kv_bytes: int = 0
     attention_bytes: float = 0.0
     recurrent_bytes: float = 0.0
+    loop: range = range(0)
+    loop_visits: int = 1
+
+    @property
+    def visits(self) -> Ints:
+        """For each layer, how often a token passes through it."""
+        visits = np.ones(len(self.expert_bytes), np.int64)
+        visits[self.loop.start : self.loop.stop] = self.loop_visits
+        return visits
+
+    @property
+    def begins(self) -> list[int]:
+        """The layers at which another node may take over."""
+        inside = self.loop[1:]
+        return [layer for layer in range(len(self.expert_bytes)) if layer not in inside]
 
     @property
     def exists(self) -> Mask:

@@ -65,7 +65,9 @@ def request_times(mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = 
     prompt = PromptCosts(mesh, costs, tokens)
     sizes = prompt.extremes()
     choices = costs.choices
-    fastest = [choose_routes(range(len(held)), one.hop_s, one.layer_s, choices.asks, choices.own) for one in sizes]
+    begins = mesh.model.begins
+    homes = range(len(held))
+    fastest = [choose_routes(homes, one.hop_s, one.layer_s, choices.asks, choices.own, begins) for one in sizes]
     busiest = sorted(range(len(held)), key=lambda node: (-mesh.share[node], mesh.nodes[node]))[:_BALANCED_HOMES_MAX]
     for home, route in enumerate(decode.at):
         prefill_s[home] = prompt.on(home, route).prefill_s(home, route, tokens)
@@ -76,7 +78,7 @@ def request_times(mesh: MeshCosts, held: Mask, groups: Sequence[Group] | None = 
         if home in busiest:
             layers = np.ones(len(route), bool)
             for chunks in sizes:
-                others += chunks.balanced(home, route, tokens, stage_order(costs), layers, range(len(route)))
+                others += chunks.balanced(home, route, tokens, stage_order(costs), layers, begins)
         others = list(np.unique(others, axis=0))
         times_s = [prompt.on(home, other).copying_s(home, other, route, tokens) + change_s for other in others]
         if SETTINGS.is_faster(min(times_s), prefill_s[home]):

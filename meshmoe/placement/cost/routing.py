@@ -68,7 +68,9 @@ def time_of(way: Ints, home: int, hop_s: Floats, layer_s: Floats) -> float:
     return float(hop_s[places[:-1], places[1:]].sum() + layer_s[way, np.arange(len(way))].sum())
 
 
-def choose_routes(homes: Sequence[int], hop_s: Floats, layer_s: Floats, asks: Floats, own: Floats) -> Ints:
+def choose_routes(
+    homes: Sequence[int], hop_s: Floats, layer_s: Floats, asks: Floats, own: Floats, begins: Sequence[int] | None = None
+) -> Ints:
     """Choose the node that computes each layer for some home nodes, as ``[homes, layers]``.
 
     Calls to remote experts count as `CALLS_SLOWER`, and leaving the home node must save more than the error of
@@ -80,8 +82,12 @@ def choose_routes(homes: Sequence[int], hop_s: Floats, layer_s: Floats, asks: Fl
         layer_s: ``[homes, nodes, layers]``, seconds per layer, including calls to remote experts.
         asks: In the same shape, the fraction of tokens that need remote experts.
         own: ``[homes, layers]``, the fraction of the called experts that the home node holds.
+        begins: Layers at which another node may take over. The default is all.
     """
-    return _best_routes(homes, hop_s, _cautious(homes, layer_s, asks, own))
+    layers = layer_s.shape[2]
+    begins = range(layers) if begins is None else begins
+    routes = _best_routes(homes, hop_s, np.add.reduceat(_cautious(homes, layer_s, asks, own), begins, axis=2))
+    return np.repeat(routes, np.diff([*begins, layers]), axis=1)
 
 
 def _cautious(homes: Sequence[int], layer_s: Floats, asks: Floats, own: Floats) -> Floats:

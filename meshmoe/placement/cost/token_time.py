@@ -57,7 +57,7 @@ class LayerCosts:
     Attributes:
         held: ``[nodes, layers, experts]``, the placement.
         groups: The groups at work.
-        time_s: ``[nodes, layers, tokens]``, the time for each simulated token, without queues.
+        time_s: ``[nodes, layers, tokens]``, the time of all visits for each simulated token, without queues.
         head_s: ``[nodes]``, the time of the output head for each node's own requests.
         readers: ``[nodes, layers, experts]``, the node that would compute each expert, or -1.
         calls: ``[nodes, layers, tokens, holders]``, how many of a token's experts each holder would compute.
@@ -92,6 +92,7 @@ def layer_costs(
     readers, calls, plain_s = _calls_and_times(mesh, held, paged, on_gpu)
     groups = groups_of(mesh, held, plain_s.mean(axis=2)) if groups is None else groups
     time_s, head_s = speed_up(mesh, held, plain_s, groups)
+    time_s = time_s * mesh.model.visits[:, None]
     weights = _token_weights(mesh)
     called = np.maximum(1, (mesh.calls[_simulated(mesh)] >= 0).sum(axis=2).T)
     own = calls[nodes, :, :, nodes] / called
@@ -155,7 +156,7 @@ def _token_weights(mesh: MeshCosts) -> Floats:
 
 
 def layer_times(mesh: MeshCosts, held: Mask) -> Floats:
-    """Return the time of each layer on each node, including remote experts, as ``[nodes, layers, tokens]``."""
+    """Return the time of one visit to each layer on each node, with remote experts, as ``[nodes, layers, tokens]``."""
     *_, time_s = _calls_and_times(mesh, held, paged_shares(mesh, held), gpu_shares(mesh, held))
     return time_s
 

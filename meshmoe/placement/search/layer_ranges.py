@@ -204,9 +204,12 @@ class _Search:
         self._mesh = mesh
         self._starts = starts
         line = _line(mesh)
-        # Merge neighboring layers of a deep model.
-        self._until = np.append(line[: -1 : -(-(len(line) - 1) // _GROUPS_MAX)], line[-1])
+        # Merge the layers of a loop, and neighboring layers of a deep model.
+        begins = mesh.model.begins
+        begins = begins[:: -(-len(begins) // _GROUPS_MAX)]
+        self._until = np.append(line[begins], line[-1])
         depth = (len(line) - 1) / (len(self._until) - 1)
+        self._visits = np.add.reduceat(mesh.model.visits, begins) / depth if mesh.model.loop else 1.0
         self._homes, self._weights = _homes(mesh)
         shape = len(starts), max(len(start.teams) for start in starts)
         layers = len(self._until) - 1
@@ -370,7 +373,7 @@ class _Search:
         shape += (1,) * (parts.ndim - len(shape))
         trunk_s, read_s = (each[of].reshape(shape) for each in (self._trunk_s, self._read_s))
         partly_s = np.maximum(np.where(parts > 0, read_s, 0.0) * parts, ask_s)
-        time_s: Floats = trunk_s + np.where(parts == 1.0, read_s, partly_s)
+        time_s: Floats = self._visits * (trunk_s + np.where(parts == 1.0, read_s, partly_s))
         return time_s
 
     def _around(self, layer_s: Floats, mover: Ints) -> tuple[list[Floats], list[Floats], Floats]:

@@ -7,7 +7,7 @@ from typing import Any
 
 from meshmoe.engine.backends.native.inkling.attention import read_relative, taps_by_lag
 from meshmoe.engine.backends.native.weights import TrunkWeights, require
-from meshmoe.model.shape import layer_visits, stream_count
+from meshmoe.model.shape import layer_visits, loop_of, stream_count
 from meshmoe.native.library import LayerTable, MatrixTable, ModelTable
 from meshmoe.native.matrix import PANEL
 
@@ -54,10 +54,9 @@ def describe_residuals(table: ModelTable, weights: TrunkWeights, config: Any, mo
     """Fill in a model's blocks and loop, and what precedes and follows its layers."""
     table.sum_count = stream_count(config)
     table.block_layers = config.n_layers_per_attn_res_block
-    looped = [at for at, visits in enumerate(layer_visits(config)) if visits > 1]
-    if looped:
-        table.loop_begin = looped[0]
-        table.loop_end = looped[-1] + 1
+    loop = loop_of(layer_visits(config))
+    table.loop_begin = loop.start
+    table.loop_end = loop.stop
     table.head_query = weights.numbers(model.final_input, "query")
     table.embedding_norm = weights.norm(model.embed_tokens.embed_norm)
 
