@@ -23,7 +23,7 @@ import torch
 from meshmoe.core.errors import CheckpointError
 from meshmoe.core.ids import ExpertId
 from meshmoe.model.architecture import Architecture, ExpertForm, ExpertWeights, bias_of, is_bias
-from meshmoe.model.formats.quantization import FACTOR, WEIGHT
+from meshmoe.model.formats.quantization import DENOMINATOR, FACTOR, WEIGHT
 from meshmoe.model.formats.tensors import (
     DTYPE_CODES,
     DTYPES,
@@ -121,7 +121,7 @@ def expert_shapes(source: WeightSource, ordinal: int, dtype: torch.dtype | None 
     pieces = tuple(piece for piece in layer.pieces if piece.part != "groups")
     blank = [view_as(torch.zeros(piece.spec.size_bytes, dtype=torch.uint8), piece.spec) for piece in pieces]
     for piece, tensor in zip(pieces, blank, strict=True):
-        if piece.part == "divisor":
+        if piece.part in ("divisor", DENOMINATOR):
             tensor.fill_(1)
     return _stored_matrices(source.architecture, dataclasses.replace(layer, pieces=pieces), 0, blank)
 

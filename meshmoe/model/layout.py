@@ -30,7 +30,9 @@ from meshmoe.model.formats import mimo
 from meshmoe.model.formats.mlx import LATENT_HALF, LATENT_PARTS
 from meshmoe.model.formats.quantization import (
     CODES,
+    DENOMINATOR,
     FACTOR,
+    INKLING_PARTS,
     WEIGHT,
     count_weights,
     is_needless,
@@ -357,7 +359,8 @@ def _uses(architecture: Architecture, tensors: Mapping[str, TensorSpec], origin:
             continue
         if weight not in packed:
             parameter, pattern = architecture.resolve(key)
-            if parameter is not None:  # includes parameters whose names only look like a quantization part
+            # This includes parameters whose names only look like a quantization part.
+            if parameter is not None and not key.endswith(tuple(INKLING_PARTS)):
                 uses[key] = _Use(parameter, pattern, key, WEIGHT)
                 continue
             if part != WEIGHT:
@@ -416,7 +419,9 @@ def _plan_layer(
     found: list[tuple[str, TensorSpec, _Use]] = []
     unused: list[str] = []
     for group in groups.values():
-        if len(group) == 1 and shape.n_experts > 1:
+        if uses[group[0]].part == DENOMINATOR and math.prod(tensors[group[0]].shape) == 1:
+            found.append((f"{group[0]}:{WHOLE}", tensors[group[0]], uses[group[0]]))
+        elif len(group) == 1 and shape.n_experts > 1:
             spec = tensors[group[0]]
             if not spec.shape or spec.shape[0] % shape.n_experts:
                 raise CheckpointError(

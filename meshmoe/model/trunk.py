@@ -221,6 +221,8 @@ class _TrunkReader:
         """Return whether a weight is a quantized matrix, or one part of a matrix that is stored in parts."""
         if len(self._source.architecture.parameters[weight.parameter]) != 2:
             return False
+        if weight.parameter.endswith((".query", ".norm.scale")):  # stacked vectors, which nothing multiplies packed
+            return False
         return weight.name != weight.parameter or (weight.pattern is None and not self._is_plain(weight))
 
     def tensor(self, weight: TrunkWeight) -> torch.Tensor:

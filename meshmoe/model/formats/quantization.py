@@ -17,7 +17,8 @@ the number of inputs and ``g`` the group size. ``n`` and ``q`` are codes, ``z`` 
 - MXFP4: ``X_blocks`` U8 ``[o, i/32, 16]``; ``X_scales`` U8 ``[o, i/32]``; or ``weight`` ``[o, i/2]`` in bytes of either
   kind, and its scales as U8 or F8_E8M0. ``e2m1(n) * 2^(s-127)``
 - NVFP4: ``weight`` or ``weight_packed`` U8 ``[o, i/2]``; ``weight_scale`` F8_E4M3 ``[o, i/16]``; a per-tensor
-  ``weight_scale_2``, or its inverse ``weight_global_scale``. ``e2m1(n) * s * s2``
+  ``weight_scale_2``, or its inverse ``weight_global_scale``. ``e2m1(n) * s * s2``. In Inkling 2, ``s2`` is each
+  expert's ``weight_amax`` divided by one ``weight_outer_scale_denominator``
 - MLX: ``weight`` U32 ``[o, i*bits/32]``, numbers of 2 to 8 bits one after the other; ``scales`` and ``biases``
   ``[o, i/g]``. ``n * s + b``. Its MXFP4 and NVFP4 have no ``biases``, and scales as U8
 
@@ -51,6 +52,9 @@ WEIGHT = "weight"
 FACTOR = "factor"
 """The part that scales a whole matrix."""
 
+DENOMINATOR = "denominator"
+"""The part that divides the factors of all experts of a layer."""
+
 _METHODS = ("fp8", "compressed-tensors", "gptq", "awq", "mxfp4", "mxfp8", "modelopt", "mlx")
 """The supported values of ``quant_method`` in config.json. Names of variants start with one of these."""
 
@@ -70,7 +74,15 @@ _OF_WEIGHT = {
     "zero_point": "zeros",
     "g_idx": "groups",
 }
+INKLING_PARTS = {
+    f".experts.{matrix}_weight_{name}": (f".experts.{matrix}_weight", part)
+    for matrix in ("w13", "w2")
+    for name, part in (("scale", "scales"), ("amax", FACTOR), ("outer_scale_denominator", DENOMINATOR))
+}
+"""The parts of Inkling 2's experts. transformers' name mapping takes some of them for the weight itself."""
+
 _PARTS = {
+    **INKLING_PARTS,
     **{f".weight_{name}": (".weight", part) for name, part in _OF_WEIGHT.items()},
     **{f"_proj_weight_{name}": ("_proj", part) for name, part in _OF_WEIGHT.items()},
     "_proj_scale": ("_proj", "scales"),
@@ -449,7 +461,7 @@ _USED = {
     Storage.FP8: {"scales"},
     Storage.INT8: {"scales", "zeros", "groups"},
     Storage.MXFP4: {"scales"},
-    Storage.NVFP4: {"scales", "factor", "divisor"},
+    Storage.NVFP4: {"scales", "factor", "divisor", DENOMINATOR},
     Storage.COMPRESSED: {"scales", "zeros", "groups"},
     Storage.GPTQ: {"scales", "zeros", "groups"},
     Storage.AWQ: {"scales", "zeros"},
@@ -477,6 +489,8 @@ def _four_bit_floats(codes: Tensor, parts: Mapping[str, Tensor]) -> StoredMatrix
     if exponents:
         return StoredMatrix(Scheme.MXFP4, len(codes), inputs, codes, scales)
     factor = float(parts["factor"]) if "factor" in parts else 1 / float(parts["divisor"])
+    if DENOMINATOR in parts:
+        factor = float(parts[FACTOR].float() / parts[DENOMINATOR].float())
     return StoredMatrix(Scheme.NVFP4, len(codes), inputs, codes, scales, factor=factor)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from meshmoe.model.gguf.inkling import inkling_config
 from meshmoe.model.gguf.metadata import Metadata, alternating, head_dim, only, rope_scaling, rotary_share, sliding
 
 EMBEDDING = "token_embd.weight"
@@ -129,6 +130,7 @@ NAMES = {
     "cohere2moe": "num_experts sliding_window logit_scale",
     "afmoe": "num_experts moe_intermediate_size num_shared_experts num_dense_layers route_scale sliding_window",
     "hy_v3": "num_experts moe_intermediate_size router_scaling_factor",
+    **dict.fromkeys(("inkling2", "inkling2_loop"), "n_routed_experts moe_intermediate_size route_scale"),
 }
 """The config.json entries of each architecture. The file is part of the model's digest, so extra entries change it."""
 
@@ -513,6 +515,8 @@ FAMILIES = {
     "cohere2moe": GgufFamily(("cohere2_moe",), "Cohere2MoeForCausalLM", _cohere, "cohere2moe"),
     "afmoe": GgufFamily(("afmoe",), "AfmoeForCausalLM", _afmoe, "afmoe"),
     "hy_v3": GgufFamily(("hy_v3",), "HYV3ForCausalLM", _hy3, "hunyuan-dense"),
+    "inkling2": GgufFamily(("inkling2_text",), "Inkling2ForCausalLM", inkling_config, "inkling2"),
+    "inkling2_loop": GgufFamily(("inkling2_loop_text",), "Inkling2LoopForCausalLM", inkling_config, "inkling2"),
 }
 """Keyed by ``general.architecture``."""
 

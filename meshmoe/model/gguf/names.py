@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from meshmoe.core.errors import CheckpointError
-from meshmoe.model.gguf import dense
+from meshmoe.model.gguf import dense, inkling
 from meshmoe.model.gguf.families import EXPERT_PARTS, FAMILIES
 from meshmoe.model.gguf.matrices import ACTIVATION_SCALES
 from meshmoe.native.elementary import log
@@ -145,7 +145,7 @@ class _Change:
     Attributes:
         rows: Returns, for each row of the parameter, its index in the stored tensor.
         columns: The same for columns.
-        values: Undoes an elementwise change.
+        values: Undoes an elementwise change, or a transposition of a tensor that is never quantized.
     """
 
     rows: Callable[[Any, str], Tensor] | None = None
@@ -160,6 +160,11 @@ def _rates(stored: Tensor) -> Tensor:
 def _minus_one(stored: Tensor) -> Tensor:
     return stored - 1
 
+
+_INKLING = {
+    r"static_weight$": _Change(values=lambda stored: stored.T.flip(0)),
+    r"relative_position_bias\.proj$": _Change(values=torch.t),
+}
 
 _QWEN35 = {
     r"A_log$": _Change(rows=_heads, values=_rates),
@@ -197,6 +202,7 @@ _CHANGES: dict[str, dict[str, _Change]] = {
         r"layernorm\.weight$": _Change(values=_minus_one),
     },
     "granitemoehybrid": {r"[qk]_proj\.": _Change(rows=_interleaved_rows), r"A_log$": _Change(values=_rates)},
+    **dict.fromkeys(inkling.MODEL_TYPES, _INKLING),
 }
 """Keyed by ``model_type``, then by a pattern for the parameter's name. The first match applies."""
 
@@ -206,46 +212,18 @@ class GgufNames:
 
     def __init__(self, architecture: Architecture) -> None:
         """Look up the names of all parameters."""
-        import gguf
-
         self._family = architecture.family
-        families = dense.FAMILIES if architecture.dense else FAMILIES
-        name = next(name for name, family in families.items() if self._family in family.model_types)
-        by_name = {known: kind for kind, known in gguf.MODEL_ARCH_NAMES.items()}
-        kinds = [by_name[one] for one in ((name,) if name in by_name else _SAME_NAMES.get(name, _MOST_NAMES))]
         self._config = architecture.config
         self._shapes = architecture.parameters
         self._layers = int(self._config.num_hidden_layers)
         self._changes = _CHANGES.get(self._family, {})
         if getattr(self._config, dense.ROTARY_HALVES, False):
             self._changes = {r"[qk]_proj\.": _Change(rows=_glm4_rows)}
-        names = [gguf.get_tensor_name_map(kind, self._layers) for kind in kinds]
-        self._parameters: dict[str, str] = {}
-
-        def known(stem: str) -> str | None:
-            stem = stem.replace("forget_gate.", "")
-            stems = stem, stem.replace("model.", "backbone.", 1)
-            return next((found for one in names for stem in stems if (found := one.get_name(stem))), None)
-
-        for parameter in architecture.parameters:
-            stem, _, leaf = parameter.rpartition(".")
-            other = next((own for end, own in _OTHER_NAMES.items() if parameter.endswith(end)), None)
-            if other is not None:
-                block = f"blk.{_layer_of(parameter)}." if ".layers." in parameter else ""
-                self._parameters[f"{block}{other}"] = parameter
-                if other == "exp_probs_b.bias":  # Hy3's has no suffix
-                    self._parameters[f"{block}exp_probs_b"] = parameter
-            elif leaf in ("weight", "bias"):
-                self._parameters[f"{known(stem)}.{leaf}"] = parameter
-            else:
-                self._parameters |= {f"{known(parameter)}.weight": parameter, f"{known(parameter)}": parameter}
-            if parameter.endswith(".ngram_embedding.weight"):
-                self._parameters["per_layer_token_embd.weight"] = parameter
-            # A dense model either stores gate and up in one tensor or has no fused parameter.
-            if architecture.dense and parameter.endswith("gate_up_proj.weight"):
-                continue
-            for part in parts_of(parameter):
-                self._parameters[f"blk.{_layer_of(parameter)}.{part}"] = f"{parameter}/{part}"
+        if self._family in inkling.MODEL_TYPES:
+            listed = inkling.inkling_parameters(self._config)
+            self._parameters = {name: one for name, one in listed.items() if one.partition("/")[0] in self._shapes}
+        else:
+            self._parameters = _usual_parameters(architecture)
         if architecture.dense:
             return
         for experts in architecture.experts:
@@ -294,6 +272,8 @@ class GgufNames:
 
     def joint(self, name: str) -> list[str]:
         """Return the parameters whose rows a fused tensor holds, in order. Most tensors have none."""
+        if name == "output.weight" and self._family in inkling.MODEL_TYPES:  # rows of padding follow
+            return ["lm_head.weight"]
         stem, _, leaf = name.rpartition(".")
         block, _, own = stem.rpartition(".")
         if name in self._parameters:
@@ -327,6 +307,44 @@ class GgufNames:
         return next((one for end, one in self._changes.items() if re.search(end, parameter)), _Change())
 
 
+def _usual_parameters(architecture: Architecture) -> dict[str, str]:
+    """Return parameters by tensor name, as the gguf library maps them."""
+    import gguf
+
+    families = dense.FAMILIES if architecture.dense else FAMILIES
+    name = next(name for name, family in families.items() if architecture.family in family.model_types)
+    by_name = {known: kind for kind, known in gguf.MODEL_ARCH_NAMES.items()}
+    kinds = [by_name[one] for one in ((name,) if name in by_name else _SAME_NAMES.get(name, _MOST_NAMES))]
+    names = [gguf.get_tensor_name_map(kind, int(architecture.config.num_hidden_layers)) for kind in kinds]
+    parameters: dict[str, str] = {}
+
+    def known(stem: str) -> str | None:
+        stem = stem.replace("forget_gate.", "")
+        stems = stem, stem.replace("model.", "backbone.", 1)
+        return next((found for one in names for stem in stems if (found := one.get_name(stem))), None)
+
+    for parameter in architecture.parameters:
+        stem, _, leaf = parameter.rpartition(".")
+        other = next((own for end, own in _OTHER_NAMES.items() if parameter.endswith(end)), None)
+        if other is not None:
+            block = f"blk.{_layer_of(parameter)}." if ".layers." in parameter else ""
+            parameters[f"{block}{other}"] = parameter
+            if other == "exp_probs_b.bias":  # Hy3's has no suffix
+                parameters[f"{block}exp_probs_b"] = parameter
+        elif leaf in ("weight", "bias"):
+            parameters[f"{known(stem)}.{leaf}"] = parameter
+        else:
+            parameters |= {f"{known(parameter)}.weight": parameter, f"{known(parameter)}": parameter}
+        if parameter.endswith(".ngram_embedding.weight"):
+            parameters["per_layer_token_embd.weight"] = parameter
+        # A dense model either stores gate and up in one tensor or has no fused parameter.
+        if architecture.dense and parameter.endswith("gate_up_proj.weight"):
+            continue
+        for part in parts_of(parameter):
+            parameters[f"blk.{_layer_of(parameter)}.{part}"] = f"{parameter}/{part}"
+    return parameters
+
+
 def parts_of(parameter: str) -> tuple[str, ...]:
     """Return the names of the tensors that a parameter may be split into, in order. Most parameters have none."""
     return next((parts for end, parts in _PARTED.items() if parameter.endswith(end)), ())
@@ -336,6 +354,8 @@ def joined(parameter: str, parts: Mapping[str, Tensor], config: Any) -> Tensor:
     """Assemble a parameter from its parts, which are given as matrices."""
     if parameter.endswith("ngram_embedding.weight"):
         return torch.cat(list(parts.values()))
+    if parameter == inkling.MESSAGE_QUERIES:
+        return torch.stack([parts[layer] for layer in sorted(parts, key=int)])
     first, second, *more = (parts[name] for name in parts_of(parameter))
     if parameter.endswith(("input_linear.weight", "gate_up_proj.weight", "index_qk_proj.weight")):
         return torch.cat([first, second])

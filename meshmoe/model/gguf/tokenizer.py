@@ -75,6 +75,7 @@ _SPLITS: dict[str, Sequence[str]] = {
     "exaone-moe": (_EXAONE,),
     "kimi-k2": (KIMI_SPLIT,),
     "afmoe": _AFMOE,
+    "inkling2": (GGUF_PRE_TOKENIZER_SPLITS["gpt-4o"],),
     "laguna": (r"[^\n]+|\n+", GGUF_PRE_TOKENIZER_SPLITS["qwen2"]),
     **dict.fromkeys(("cohere2moe", "tiny_aya"), (r"\d{1,3}(?=(?:\d{3})*\b)", GGUF_PRE_TOKENIZER_SPLITS["gpt-4o"])),
 }
@@ -84,7 +85,7 @@ _LLAMA3 = {"llama3", "llama-v3", "llama-bpe", "falcon3", "falcon-h1", "pixtral",
 _ADDS_BOS = _LLAMA3 | {"tekken", "tekken-num3"}
 """Pre-tokenizers that add a BOS token unless the file sets ``add_bos_token``."""
 
-_WHOLE_WORDS = _ADDS_BOS | {"glm4", "glm5"}
+_WHOLE_WORDS = _ADDS_BOS | {"glm4", "glm5", "inkling2"}
 """Pre-tokenizers that use a whole word's token if there is one, even if no merges lead to it."""
 
 _ENDS = frozenset(

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from meshmoe.core.errors import CheckpointError
+from meshmoe.model.gguf import inkling
 from meshmoe.model.gguf.metadata import Metadata, head_dim, rope_scaling, sliding
 
 _SOFTMAX = 1
@@ -24,14 +25,14 @@ _GATING = {
     **dict.fromkeys(("deepseek_v3", "deepseek_v32", "dots1", "exaone_moe", "kimi_linear", "lfm2_moe"), _SIGMOID),
     **dict.fromkeys(("glm4_moe", "glm5_next_text", "glm_moe_dsa"), _SIGMOID),
     **dict.fromkeys(("minimax_m2", "minimax_m3_vl_text", "step3p5"), _SIGMOID),
-    **dict.fromkeys(("afmoe", "hy_v3", "laguna"), _SIGMOID),
+    **dict.fromkeys(("afmoe", "hy_v3", "laguna", *inkling.MODEL_TYPES), _SIGMOID),
     "deepseek_v4": _SQRT_SOFTPLUS,
 }
 """The router's fixed activation, for the model types whose files llama.cpp reads ``expert_gating_func`` from."""
 
 _NORMALIZES = {
     "deepseek_v2": False,
-    **dict.fromkeys(("minimax_m3_vl_text", "step3p5", "afmoe", "hy_v3", "laguna"), True),
+    **dict.fromkeys(("minimax_m3_vl_text", "step3p5", "afmoe", "hy_v3", "laguna", *inkling.MODEL_TYPES), True),
 }
 """Whether the selected experts' weights are normalized, for model types that have no setting for it."""
 
@@ -61,9 +62,11 @@ def check_supported(data: Metadata, config: Mapping[str, Any], origin: str) -> N
 
 
 def _attention(data: Metadata, _config: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the unsupported keys about attention masks and norms."""
+    """Yield the unsupported keys about attention masks, norms and looped layers."""
     if not data.get("attention.causal", True):
         yield "attention.causal"
+    if data.get("loop.varying"):
+        yield "loop.varying"
     window = data.get("attention.sliding_window")
     if data.architecture == "lfm2" and window:
         yield "attention.sliding_window"
@@ -95,7 +98,8 @@ def _rope(data: Metadata, config: Mapping[str, Any]) -> Iterator[str]:
         yield "rope.scaling.attn_factor"
     rotated = data.get("rope.dimension_count")
     partial = any(name in config or name in rope for name in _PARTIAL_ROPE)
-    if rotated is not None and not partial and rotated != head_dim(data):
+    usual = 0 if config["model_type"] in inkling.MODEL_TYPES else head_dim(data)
+    if rotated is not None and not partial and rotated != usual:
         yield "rope.dimension_count"
     base = data.get("rope.freq_base", 10000.0)
     if data.architecture in _ONE_ROPE_BASE and data.get("rope.freq_base_swa", base) != base:

@@ -179,7 +179,9 @@ class TrunkWeights:
         return None if weight is None else self.keep(weight.data.float() + norm_offset(module.__class__))
 
     def keep(self, numbers: Tensor) -> int:
-        """Keep a float32 copy of a tensor, and return its address."""
+        """Keep a float32 copy of a tensor, and return its address. Raises `ValueError` if it is quantized."""
+        if numbers.is_meta:
+            raise ValueError(f"a tensor of shape {list(numbers.shape)} that is no weight matrix is quantized")
         # Copy even float32 tensors, because the trunk may be freed.
         copy = numbers.to(torch.float32, copy=True).contiguous()
         self._kept.append(copy)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
+from transformers import AutoModelForCausalLM
 
 from meshmoe.core.errors import CheckpointError
 from meshmoe.engine.loaded_model import load_model
 from meshmoe.model.checkpoint import Checkpoint
+from meshmoe.model.experts import load_expert
 from meshmoe.native.library import TAKEN_BACK
 from tests.engine.batches import IDS, Bench, NoJob, digests_of
 from tests.engine.support import pool_of
@@ -67,6 +70,40 @@ def test_rounded_attention_has_the_position_bias_and_the_sinks(kv_cache_type, er
     found = torch.cat([bench.read(sequence, IDS[:290]), *(bench.read(sequence, [token]) for token in IDS[290:300])])
     errors = (found - expected).square().mean(1).sqrt()
     assert errors.mean() < error_max
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_loop", [True, False])
+def test_the_published_expert_formats_have_the_weights_of_transformers(has_loop, tmp_path):
+    """Layer 0 is in NVFP4, and the others in MXFP8. transformers dequantizes them only for the looped model."""
+    directories = [save_inkling(inkling_model(looped=one), tmp_path / str(one)) for one in {True, has_loop}]
+    for directory in directories:
+        quantize_experts(directory / "model.safetensors")
+    layers = AutoModelForCausalLM.from_pretrained(tmp_path / "True", dtype=torch.float32).model.layers
+    checkpoint = Checkpoint.open(tmp_path / str(has_loop))
+    for expert in checkpoint.experts():
+        for name, found in load_expert(checkpoint, expert, torch.float32).items():
+            torch.testing.assert_close(found, getattr(layers[expert.layer].mlp.experts, name)[expert.index])
+    assert {"NVFP4", "FP8"} < set(checkpoint.formats)
+    bench = bench_of(checkpoint.directory, torch.bfloat16)
+    assert bench.read(bench.engine.sequence(), IDS[:5]).isfinite().all()
+
+
+def quantize_experts(path):
+    """Replace a file's experts by random quantized ones, which depend only on their shapes."""
+    tensors = load_file(path)
+    torch.manual_seed(0)
+    for key in sorted(key for key in tensors if key.endswith(("w13_weight", "w2_weight"))):
+        experts, rows, columns = tensors[key].shape
+        if ".layers.0." in key:
+            tensors[key] = torch.randint(256, (experts, rows, columns // 2), dtype=torch.uint8)
+            tensors[f"{key}_scale"] = (1 + torch.rand(experts, rows, columns // 16)).to(torch.float8_e4m3fn)
+            tensors[f"{key}_amax"] = 1 + torch.rand(experts)
+            tensors[f"{key}_outer_scale_denominator"] = torch.tensor([50.0])
+        else:
+            tensors[key] = torch.randn(experts, rows, columns).to(torch.float8_e4m3fn)
+            tensors[f"{key}_scale"] = torch.randint(122, 125, (experts, rows, columns // 32), dtype=torch.uint8)
+    save_file(tensors, path, metadata={"format": "pt"})
 
 
 def test_rejected_drafts_leave_no_trace(looped):
